@@ -55,7 +55,7 @@ use tracing::{debug, info, warn};
 use crate::agent::drain_slots::DrainSlots;
 use crate::agent::hand_over::HandOver;
 use crate::agent::handle::Requests;
-use crate::agent::reconcile::{Ended, Serving};
+use crate::agent::reconcile::{Ended, Reconciler};
 use crate::agent::resume::SavedSession;
 use crate::client::Client;
 use crate::client::clock::Moment;
@@ -302,7 +302,7 @@ impl Agent {
                 timers::Commands { config: self.config.clone().into(), fence: self.profile.fence, parent: session };
             let stop_timers = stop.child_token();
             self.timers.spawn(timers.run(self.client.clone(), stop_timers.clone()));
-            let serving = Serving {
+            let reconciler = Reconciler {
                 config: &self.config,
                 client: &self.client,
                 supervisor: &self.supervisor,
@@ -314,7 +314,7 @@ impl Agent {
                 told: &mut told,
                 keeper: &keeper,
             };
-            let ended = serving.run(&adopted, stop).await;
+            let ended = reconciler.run(&adopted, stop).await;
             stop_timers.cancel();
             self.requests.leave_loop();
             match ended {

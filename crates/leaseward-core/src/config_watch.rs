@@ -30,7 +30,7 @@ use self::follow::{FileFollower, FileLookup};
 use self::format::Format;
 use self::newest::{FetchedVersion, Prefetcher};
 use self::progress::VersionTracker;
-use self::reporter::{Reporter, leave_word};
+use self::reporter::{Reporter, report_once};
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::limits::{ATTEMPT, CONFIG_RETRY, REASON_CHARS_MAX, WRITE_WITHIN};
@@ -58,24 +58,24 @@ pub struct ConfigWatch<T> {
     newest: Prefetcher,
     format: Format,
     current: ConfigVersion<T>,
-    /// The content that the program got last.
+    /// The digest of the content that was delivered last.
     content: Digest,
-    /// The content that could not be read last, and why.
+    /// The content that last failed to parse, and the reason.
     unreadable: Option<(Digest, String)>,
-    words: VersionTracker,
+    tracker: VersionTracker,
     about: WatchTarget,
     reporter: Reporter,
-    /// The entry that made the set.
+    /// The revision that created the set.
     life: Revision,
 }
 
 /// How a version changes the watched file.
 enum FileUpdate<T> {
-    /// The file that it knows.
+    /// The program already has this content.
     Unchanged,
-    /// Another file, by its name.
+    /// New content, with its digest.
     New(Digest, T),
-    /// Nothing that it could use: the name of the file, if it is one, and why.
+    /// No usable content. Holds the file's digest, if there is a file, and the reason.
     Refused(Option<Digest>, String),
 }
 
@@ -96,8 +96,8 @@ struct WatchTarget {
 }
 
 impl WatchTarget {
-    fn says(&self, applied: u64, rejected: Option<RejectedVersion>) -> ProgramReport {
-        let rejected = rejected.map(|rejected| RejectedVersion { why: cut(&rejected.why), ..rejected });
+    fn status_report(&self, applied: u64, rejected: Option<RejectedVersion>) -> ProgramReport {
+        let rejected = rejected.map(|rejected| RejectedVersion { why: truncate_reason(&rejected.why), ..rejected });
         ProgramReport { set: self.set.clone(), file: self.file.clone(), applied, rejected }
     }
 }
@@ -107,7 +107,7 @@ impl<T: DeserializeOwned> ConfigWatch<T> {
         let about = WatchTarget { set: SetName::new(set)?, file: file.to_owned() };
         let format = Format::of(file)?;
         check_path(file).map_err(|bad| Error::Config { code: Code::Invalid.as_str(), why: bad.to_string() })?;
-        // What is awaited for seconds must not stand in the way of the program's leases, nor be given up with them.
+        // Long polls must not delay the program's renewals, or fail when those move to another node.
         let client = client.another();
         if let Err(error) = client.learn().await {
             debug!(%error, "failed to discover the other nodes");
@@ -118,7 +118,7 @@ impl<T: DeserializeOwned> ConfigWatch<T> {
             Ok(first) => first,
             Err((code, why)) => {
                 let rejected = Some(RejectedVersion { version: order.number, why: why.clone() });
-                let word = leave_word(&client, name, about.says(0, rejected));
+                let word = report_once(&client, name, about.status_report(0, rejected));
                 if !matches!(timeout(ATTEMPT, word).await, Ok(Ok(()))) {
                     debug!(set, file, "failed to report the rejection of the initial version");
                 }
@@ -128,11 +128,12 @@ impl<T: DeserializeOwned> ConfigWatch<T> {
         };
         follow.done(&view);
         let current = ConfigVersion { version: order.number, value: Arc::new(value) };
-        let words = VersionTracker::beginning(order.number);
+        let tracker = VersionTracker::starting_at(order.number);
         let closing = client.closing();
-        let reporter = Reporter::start(client, name.to_owned(), about.says(words.works_with(), words.refused()));
+        let reporter =
+            Reporter::start(client, name.to_owned(), about.status_report(tracker.in_use(), tracker.refused()));
         let newest = Prefetcher::start(follow, closing);
-        Ok(Self { newest, format, current, content, unreadable: None, words, about, reporter, life: view.created })
+        Ok(Self { newest, format, current, content, unreadable: None, tracker, about, reporter, life: view.created })
     }
 
     /// Waits until the file changes and parses, and returns the newest version. Intermediate versions are skipped.
@@ -155,20 +156,20 @@ impl<T: DeserializeOwned> ConfigWatch<T> {
             let FetchedVersion { life, version, file } = self.newest.next().await?;
             let is_another = std::mem::replace(&mut self.life, life) != life;
             if is_another {
-                // What was said of the other one is forgotten with it.
-                self.words.begin_anew();
+                // The set was recreated, and the reports on the old set were deleted with it.
+                self.tracker.set_recreated();
             }
-            let news =
+            let update =
                 file.map_or_else(|why| FileUpdate::Refused(None, why), |(digest, bytes)| self.read(digest, &bytes));
-            let new = self.take(version, news);
-            self.reporter.say(self.about.says(self.words.works_with(), self.words.refused()), is_another);
+            let new = self.take(version, update);
+            self.reporter.submit(self.about.status_report(self.tracker.in_use(), self.tracker.refused()), is_another);
             if let Some(new) = new {
                 return Ok(new);
             }
         }
     }
 
-    /// Returns what a file has for the program.
+    /// Parses a file, unless its content is already known.
     fn read(&self, digest: Digest, bytes: &[u8]) -> FileUpdate<T> {
         if digest == self.content {
             return FileUpdate::Unchanged;
@@ -180,11 +181,11 @@ impl<T: DeserializeOwned> ConfigWatch<T> {
         }
     }
 
-    /// Takes a version. Returns it if it is for the program.
-    fn take(&mut self, version: u64, news: FileUpdate<T>) -> Option<ConfigVersion<T>> {
-        match news {
+    /// Records a version, and returns it if the program should receive it.
+    fn take(&mut self, version: u64, update: FileUpdate<T>) -> Option<ConfigVersion<T>> {
+        match update {
             FileUpdate::Unchanged => {
-                self.words.unchanged(version);
+                self.tracker.unchanged(version);
                 None
             }
             FileUpdate::Refused(digest, why) => {
@@ -193,7 +194,7 @@ impl<T: DeserializeOwned> ConfigWatch<T> {
                 None
             }
             FileUpdate::New(digest, value) => {
-                self.words.give(version);
+                self.tracker.deliver(version);
                 self.content = digest;
                 self.current = ConfigVersion { version, value: Arc::new(value) };
                 info!(set = %self.about.set, file = self.about.file, version, "received a new config version");
@@ -204,7 +205,7 @@ impl<T: DeserializeOwned> ConfigWatch<T> {
 
     fn refuse(&mut self, version: u64, why: String) {
         warn!(set = %self.about.set, file = self.about.file, version, why, "rejected a config version");
-        self.words.unreadable(version, why);
+        self.tracker.unreadable(version, why);
     }
 }
 
@@ -229,8 +230,8 @@ impl<T> ConfigWatch<T> {
     /// # Cancel safety
     /// Cancel safe: after the first poll, the report is sent even if the future is dropped, and again after an outage.
     pub async fn applied(&mut self, version: u64) -> Result<()> {
-        self.words.applied(version);
-        self.say().await
+        self.tracker.applied(version);
+        self.submit().await
     }
 
     /// Reports that the program rejected `version`. The monitor shows the first 1,000 characters of `why`. Otherwise
@@ -239,13 +240,13 @@ impl<T> ConfigWatch<T> {
     /// # Errors
     /// As [`ConfigWatch::applied`].
     pub async fn rejected(&mut self, version: u64, why: impl fmt::Display) -> Result<()> {
-        self.words.rejected(version, why.to_string());
-        self.say().await
+        self.tracker.rejected(version, why.to_string());
+        self.submit().await
     }
 
-    async fn say(&self) -> Result<()> {
-        self.reporter.say(self.about.says(self.words.works_with(), self.words.refused()), false);
-        self.reporter.heard().await
+    async fn submit(&self) -> Result<()> {
+        self.reporter.submit(self.about.status_report(self.tracker.in_use(), self.tracker.refused()), false);
+        self.reporter.acknowledged().await
     }
 
     /// Stops watching and waits for the program's removal from the monitor. Call it before exiting: dropping the watch
@@ -255,7 +256,7 @@ impl<T> ConfigWatch<T> {
     }
 }
 
-/// Returns the set as it is now, and the version for programs.
+/// Returns the current view of the set, and the version that programs get.
 pub(crate) async fn first(follow: &FileFollower, set: &SetName) -> Result<(SetView, VersionOrder)> {
     let view = follow.now().await?;
     let missing = |why: String| Error::Config { code: Code::NotFound.as_str(), why };
@@ -266,8 +267,7 @@ pub(crate) async fn first(follow: &FileFollower, set: &SetName) -> Result<(SetVi
     }
 }
 
-/// Returns the first value with the name of its file, or why there is none. What is not to be had yet is tried again for a
-/// while.
+/// Returns the initial value and its digest, or why there is none. Retries failed fetches for a limited time.
 async fn first_value<T: DeserializeOwned>(
     follow: &mut FileFollower,
     format: Format,
@@ -296,6 +296,6 @@ async fn first_value<T: DeserializeOwned>(
     }
 }
 
-pub(crate) fn cut(why: &str) -> String {
+pub(crate) fn truncate_reason(why: &str) -> String {
     why.chars().take(REASON_CHARS_MAX).collect()
 }

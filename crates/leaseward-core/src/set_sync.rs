@@ -21,7 +21,7 @@ use crate::background::Background;
 use crate::client::Client;
 use crate::config_watch::follow::FileFollower;
 use crate::config_watch::reporter::Reporter;
-use crate::config_watch::{cut, first};
+use crate::config_watch::{first, truncate_reason};
 use crate::error::{Error, Result};
 use crate::fetch::FromVoters;
 use crate::limits::ATTEMPT;
@@ -115,7 +115,7 @@ impl SyncRequest {
             while let Some(report) = reports.recv().await {
                 let (applied, live) = (report.applied, want.borrow().get(&self.set).and_then(|set| set.live));
                 let Some(outcome) = outcome(report, live) else { continue };
-                reporter.say(self.report(applied, outcome.clone().err()), false);
+                reporter.submit(self.report(applied, outcome.clone().err()), false);
                 publish.send_if_modified(|latest| latest.replace(outcome.clone()) != Some(outcome));
             }
         };
@@ -143,7 +143,7 @@ impl SyncRequest {
             }
             want.send_replace(wanted(&view).map(|wanted| (self.set.clone(), wanted)).into_iter().collect());
             follower.done(&view);
-            view = follower.news().await?;
+            view = follower.next_view().await?;
         }
     }
 
@@ -157,7 +157,7 @@ type Outcome = Result<WantedVersion, RejectedVersion>;
 
 fn outcome(report: Report, wanted: Option<WantedVersion>) -> Option<Outcome> {
     match report.state {
-        SyncState::Rejected { version, why } => Some(Err(RejectedVersion { version, why: cut(&why) })),
+        SyncState::Rejected { version, why } => Some(Err(RejectedVersion { version, why: truncate_reason(&why) })),
         SyncState::Applied | SyncState::Drifted { .. } => wanted.filter(|live| live.number == report.applied).map(Ok),
         _ => None,
     }

@@ -31,9 +31,9 @@ use crate::limits::{CHECKER_GONE, TURN_AGAIN_AFTER, TURN_GRACE, TURNS_TRIED_MAX}
 
 /// Acquires drain slots and updates this machine's readiness.
 pub(crate) struct DrainSlots {
-    asker: SlotRequester,
+    requester: SlotRequester,
     readiness: Arc<Readiness>,
-    /// The turn that a set of this machine has.
+    /// The slot that this machine's sets share.
     held: Mutex<Weak<HeldSlot>>,
 }
 
@@ -58,7 +58,7 @@ struct SlotRequester {
 impl DrainSlots {
     pub(crate) fn new(client: Client, machine: MachineName, readiness: Arc<Readiness>) -> Self {
         Self {
-            asker: SlotRequester { cluster: Cluster::with_client(client), machine },
+            requester: SlotRequester { cluster: Cluster::with_client(client), machine },
             readiness,
             held: Mutex::default(),
         }
@@ -69,45 +69,46 @@ impl DrainSlots {
         if let Some(turn) = held.upgrade().filter(|turn| !turn.lost.is_cancelled()) {
             return Some(turn);
         }
-        // Another set may be about to bring it back, as their turn is lost.
+        // A machine that is out of service needs no slot, unless another set has lost its slot and is about to return
+        // it to service.
         if !self.readiness.serves(set) && held.strong_count() == 0 {
             return None;
         }
-        let (over, (came, has_come)) = (CancellationToken::new(), oneshot::channel());
+        let (over, (granted, grant)) = (CancellationToken::new(), oneshot::channel());
         let ends = over.clone().drop_guard();
-        let (asker, readiness) = (self.asker.clone(), Arc::clone(&self.readiness));
-        // A task of its own, so that it leaves the queue, or gives the lease back, when nobody waits for it any more.
+        let (requester, readiness) = (self.requester.clone(), Arc::clone(&self.readiness));
+        // A separate task, so that it leaves the queue or releases the lease after the caller is cancelled.
         tokio::spawn(async move {
-            let Some(lease) = asker.wait(most, &over).await else { return };
-            came.send(lease.cancelled()).ok();
+            let Some(lease) = requester.wait(most, &over).await else { return };
+            granted.send(lease.cancelled()).ok();
             over.cancelled().await;
-            timeout(CHECKER_GONE, readiness.is_known_to_be_back()).await.ok();
+            timeout(CHECKER_GONE, readiness.wait_until_back()).await.ok();
             drop(lease);
         });
-        let turn = Arc::new(HeldSlot { lost: has_come.await.ok()?, _over: ends });
+        let turn = Arc::new(HeldSlot { lost: grant.await.ok()?, _over: ends });
         *held = Arc::downgrade(&turn);
         Some(turn)
     }
 }
 
 impl SlotRequester {
-    /// Waits for one of `most` leases, through outages, too; `None` once it is `over`.
+    /// Waits for one of `most` leases, even through outages. Returns `None` once `over` is cancelled.
     async fn wait(&self, most: u32, over: &CancellationToken) -> Option<Lease> {
-        let mut is_said = false;
+        let mut is_logged = false;
         while !over.is_cancelled() {
             match self.acquire(most, over).await {
                 Ok(lease) => return Some(lease),
-                Err(error) if is_said || over.is_cancelled() => debug!(%error, "cannot acquire a drain slot"),
+                Err(error) if is_logged || over.is_cancelled() => debug!(%error, "cannot acquire a drain slot"),
                 Err(error) => warn!(%error, "cannot acquire a drain slot; delaying the config update"),
             }
-            is_said = true;
+            is_logged = true;
             sleep(TURN_AGAIN_AFTER).await;
         }
         None
     }
 
     async fn acquire(&self, most: u32, over: &CancellationToken) -> Result<Lease> {
-        // Machines begin at different ones, so that few ask in vain.
+        // Machines start at different slots to reduce contention.
         let [a, b, c, d, ..] = digest_of(self.machine.as_str().as_bytes()).0;
         let own = u64::from(u32::from_le_bytes([a, b, c, d]));
         let waits = over.child_token();
@@ -120,15 +121,15 @@ impl SlotRequester {
                 return Ok(lease);
             }
         }
-        // In each line, as the machine before it in one of them may hang.
-        let mut lines = JoinSet::new();
+        // Queues for every slot, because the holder of any one may hang.
+        let mut queued = JoinSet::new();
         for next in 0..most.min(TURNS_TRIED_MAX) {
-            lines.spawn(request(next)?.acquire());
+            queued.spawn(request(next)?.acquire());
         }
-        let first = lines.join_next().await;
-        // The others leave their lines, or give back what they got meanwhile.
+        let first = queued.join_next().await;
+        // The other requests leave their queues, or release a lease that they got meanwhile.
         waits.cancel();
-        lines.detach_all();
+        queued.detach_all();
         first.and_then(Result::ok).unwrap_or(Err(Error::NotGranted))
     }
 }

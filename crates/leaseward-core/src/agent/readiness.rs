@@ -34,73 +34,72 @@ use self::sessions::sessions;
 use crate::client::Client;
 use crate::limits::{CHECKS_AT_ONCE, DRAINED_WITHIN, SESSIONS_LOOK_EACH};
 
-/// A load balancer that says nothing first gets the agent check's answer after this.
-const SPEAKS_WITHIN: Duration = Duration::from_millis(50);
+/// A connection that sends nothing for this long is answered as an agent check.
+const REQUEST_WITHIN: Duration = Duration::from_millis(50);
 
-/// How a probe by HTTP begins. The last one is HAProxy's, unless it is told another.
+/// The prefixes of an HTTP probe. The last one is HAProxy's default.
 const METHODS: [&str; 3] = ["GET ", "HEAD ", "OPTIONS "];
 
-/// An answer to a load balancer has arrived, and its last request before it, after this.
-const ON_THEIR_WAY: Duration = Duration::from_millis(100);
+/// Time for a reply to reach a load balancer, and for the last request that it forwarded to arrive here.
+const IN_FLIGHT_FOR: Duration = Duration::from_millis(100);
 
-/// A new machine has heard which sets it is to have; those that take it out of its load balancers do so within this.
-const SETS_ASK_WITHIN: Duration = Duration::from_secs(1);
+/// After a new machine learns its config sets, those that need a drain request it within this time.
+const SETS_DRAIN_WITHIN: Duration = Duration::from_secs(1);
 
-/// A node that could not say whether the machine is drained is followed by the next one after this. Those of an earlier release
-/// do not know the question.
-const ASKED_AGAIN_AFTER: Duration = Duration::from_secs(2);
+/// The pause after a failed poll for the drain status. Nodes of an earlier release do not support that request.
+const POLL_RETRY_AFTER: Duration = Duration::from_secs(2);
 
 /// A machine's readiness for traffic. Share it with the agent through [`crate::AgentConfig::readiness`], and answer
 /// probes with [`Readiness::serve`].
 #[derive(Debug)]
 pub struct Readiness {
     now: Mutex<ReadinessState>,
-    /// Ports of this machine whose connections are the sessions that are waited for.
+    /// The local ports whose client connections a drain waits for.
     ports: Vec<u16>,
-    /// Whether anybody can ask at all.
+    /// Whether load balancers can probe this machine.
     asked: bool,
-    /// A file that is there while the machine is drained: the agent is started again before a voter can say so.
+    /// A file that exists while the machine is drained, because a restarted agent is probed before it reaches a voter.
     drained_at: PathBuf,
-    /// A file that is there once the machine was ready for the first time.
+    /// A file that exists once the machine has been ready.
     introduced_at: PathBuf,
-    /// A file that names the sets which the machine was given while it served, a line each: it does so under its next agent, too.
+    /// A file that lists the sets assigned while the machine was in service, so that the next agent stays in service.
     added_at: PathBuf,
-    /// One that names all its sets: what is given while no agent runs is given to a machine that serves, too.
+    /// A file that lists all sets, so that a set assigned while no agent ran also counts as assigned in service.
     known_at: PathBuf,
-    /// One that names those for which it is out as they have no version here: no voter may be there to tell the next agent.
+    /// A file that lists the sets whose missing version keeps the machine out. The next agent may not reach a voter.
     bare_at: PathBuf,
 }
 
 #[derive(Debug, Default)]
 struct ReadinessState {
-    /// Sets that asked the machine to leave.
+    /// Sets that requested a drain.
     out: BTreeSet<SetName>,
-    /// Sets that the machine was given while it served.
+    /// Sets that were assigned while the machine was in service.
     added: BTreeSet<SetName>,
-    /// Sets that have no version here: only who asks for one of them hears of that.
+    /// Sets that have no local version. Only a probe for that set reports this.
     lacking: BTreeSet<SetName>,
-    /// Sets whose directory somebody took away; of that, too.
+    /// Sets whose directory was deleted. Only a probe for that set reports this.
     gone: BTreeSet<SetName>,
-    /// The cluster says that another machine has this one's name: nothing new comes here.
+    /// Whether another machine has this one's name, so that this one receives no updates.
     is_refused: bool,
     /// A hand-over has begun. Not persisted: the next agent serves again.
     is_shutting_down: bool,
-    /// Since when this agent knows that an operator empties the machine.
+    /// When this agent learned of an operator's drain.
     drained: Option<Instant>,
-    /// Shared with each server that waits to stop for a drain: it stops though the machine is resumed meanwhile.
+    /// Shared with each server that waits to stop for a drain. The server stops even if the drain ends meanwhile.
     stopping: Arc<()>,
-    /// Whether the machine ever heard what it is to have. Until then it is of no use to anybody.
+    /// Whether the machine has ever learned its config sets. Until then it is not ready.
     introduced: bool,
-    /// Sets may still ask a new machine to leave until then.
+    /// Until this time, sets may still request a drain of a new machine.
     sets_ask_until: Option<Instant>,
-    /// The sets that this machine is to have; `None` until a voter said it. Without any, all are taken for known: an outage
-    /// takes nobody out of a load balancer.
+    /// The assigned sets, or `None` until a voter has sent them. Until then every set counts as known, so that an
+    /// outage takes no machine out of service.
     known: Option<BTreeSet<SetName>>,
-    /// The sets that the last agent here knew of, if the machine was ready by then.
+    /// The sets that the previous agent knew, if the machine had been ready.
     known_before: Option<BTreeSet<SetName>>,
-    /// Sets that kept the machine out under the last agent, until this one has looked at them.
+    /// Sets that kept the machine out under the previous agent, until this agent has checked them.
     out_before: BTreeSet<SetName>,
-    /// What is noted for the next one.
+    /// The sets that are persisted for the next agent.
     bare: BTreeSet<SetName>,
     checkers: Checkers,
     agent_check: AgentCheck,
@@ -115,7 +114,7 @@ impl Readiness {
     #[must_use]
     pub fn new(ports: Vec<u16>, asked: bool, data: &Path) -> Arc<Self> {
         let (drained_at, introduced_at) = (data.join("drained"), data.join("introduced"));
-        // Agents of earlier releases did not say so.
+        // Agents of earlier releases did not write the marker.
         let introduced = introduced_at.exists() || had_sets(&data.join("sync"));
         let (added_at, known_at) = (data.join("added"), data.join("known"));
         let (added, known_before) =
@@ -136,7 +135,7 @@ impl Readiness {
     }
 
     fn now(&self) -> MutexGuard<'_, ReadinessState> {
-        // A panic while it was held cannot leave it half-changed.
+        // A panic under the lock cannot leave the state inconsistent.
         self.now.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -176,8 +175,8 @@ impl Readiness {
         };
     }
 
-    /// As [`Self::why_not`], for a load balancer that is told. What is ready for one is no new machine any more.
-    fn tell(&self, set: Option<&str>) -> Option<String> {
+    /// As [`Self::why_not`], for a reply to a probe. A machine that has reported ready is no longer new.
+    fn probe_result(&self, set: Option<&str>) -> Option<String> {
         let why = self.why_not(set);
         let is_first = || {
             let now = self.now();
@@ -189,7 +188,7 @@ impl Readiness {
         why
     }
 
-    /// Notes for the next agent here that the machine is no new one.
+    /// Persists that the machine is no longer new.
     fn introduce(&self) {
         match std::fs::write(&self.introduced_at, "") {
             Ok(()) => self.now().sets_ask_until = None,
@@ -212,7 +211,7 @@ impl Readiness {
         now.lacking.retain(|set| known.contains(set));
         now.gone.retain(|set| known.contains(set));
         now.out_before.retain(|set| known.contains(set));
-        // Where nothing was noted, what an agent hears first may have been due long before it was started.
+        // Without a record, the first sets that an agent receives may have been assigned long before it started.
         let before = now.known.replace(known.clone()).or_else(|| now.known_before.take());
         if let Some(before) = &before
             && now.sets_ask_until.is_none()
@@ -220,18 +219,18 @@ impl Readiness {
             now.added.extend(known.difference(before).cloned());
         }
         if !std::mem::replace(&mut now.introduced, true) {
-            now.sets_ask_until = Some(Instant::now() + SETS_ASK_WITHIN);
+            now.sets_ask_until = Some(Instant::now() + SETS_DRAIN_WITHIN);
         }
         let notes = [(&self.added_at, Some(added), now.added.clone()), (&self.known_at, before, known)];
         drop(now);
         for (path, _, sets) in notes.iter().filter(|(_, was, is)| self.asked && was.as_ref() != Some(is)) {
             write_sets(path, sets);
         }
-        self.note_bare();
+        self.persist_missing_sets();
     }
 
-    /// Notes for the next agent which sets keep the machine out for want of a version.
-    fn note_bare(&self) {
+    /// Persists which sets keep the machine out because they have no local version.
+    fn persist_missing_sets(&self) {
         let mut now = self.now();
         let bare = now.out.intersection(&now.lacking).chain(&now.out_before).cloned().collect();
         if self.asked && now.bare != bare {
@@ -240,12 +239,12 @@ impl Readiness {
         }
     }
 
-    /// Says whether the cluster refuses this machine a session, as it does to a clone beside its original.
+    /// Records whether the cluster refuses this machine a session, as it does for a clone of a running machine.
     pub(crate) fn set_refused(&self, is_refused: bool) {
         self.now().is_refused = is_refused;
     }
 
-    /// Hears whether the machine is drained, until it is dropped. An outage changes nothing. Asks nobody if nobody asks here.
+    /// Polls the drain status until cancelled, if load balancers can probe this machine. An outage changes nothing.
     pub(crate) async fn follow(self: Arc<Self>, client: Client, machine: MachineName) {
         if !self.asked {
             return;
@@ -260,29 +259,29 @@ impl Readiness {
                 Ok(_) => {}
                 Err(error) => {
                     debug!(%error, "failed to poll the drain status");
-                    sleep(ASKED_AGAIN_AFTER).await;
+                    sleep(POLL_RETRY_AFTER).await;
                 }
             }
         }
     }
 
-    /// Returns whether load balancers can ask at all.
-    pub(crate) fn is_asked(&self) -> bool {
+    /// Returns whether load balancers can probe this machine.
+    pub(crate) fn is_probed(&self) -> bool {
         self.asked
     }
 
-    /// Waits, if the machine is drained, until load balancers have heard it and its sessions have ended: for [`DRAINED_WITHIN`] since it
-    /// heard of it at most. Cancel safe.
-    pub(crate) async fn is_left_if_drained(&self, client: &Client, machine: &MachineName) {
+    /// If the machine is drained, waits until load balancers have seen that and client connections have closed. The
+    /// wait ends [`DRAINED_WITHIN`] after the agent learned of the drain. Cancel safe.
+    pub(crate) async fn wait_if_drained(&self, client: &Client, machine: &MachineName) {
         let known = self.now().drained;
-        // What follows from a drain may be heard before it. Whichever question is wrong is answered at once.
+        // A stop order can arrive before the drain that caused it. The poll with the wrong status returns at once.
         let asked = async {
             tokio::select! {
                 said = client.is_drained(machine, true) => said,
                 said = client.is_drained(machine, false) => said,
             }
         };
-        if known.is_none() && !matches!(timeout(ASKED_AGAIN_AFTER, asked).await, Ok(Ok(true))) {
+        if known.is_none() && !matches!(timeout(POLL_RETRY_AFTER, asked).await, Ok(Ok(true))) {
             return;
         }
         let _stays_out = Arc::clone(&self.now().stopping);
@@ -321,7 +320,7 @@ impl Readiness {
         }
     }
 
-    /// Returns whether a load balancer may ask for a set.
+    /// Returns whether a probe may name this set.
     fn knows(&self, set: &str) -> bool {
         self.now().known.as_ref().is_none_or(|known| known.iter().any(|known| known.as_str() == set))
     }
@@ -342,7 +341,7 @@ impl Readiness {
                     continue;
                 }
             };
-            // Too many at once are let go: they ask again.
+            // Excess connections are closed. Load balancers probe again.
             let Ok(slot) = Arc::clone(&slots).try_acquire_owned() else { continue };
             let this = Arc::clone(&self);
             tokio::spawn(async move {
@@ -354,7 +353,7 @@ impl Readiness {
 
     async fn answer(&self, mut stream: TcpStream, from: IpAddr) {
         let mut asked = [0; 1024];
-        let length = match timeout(SPEAKS_WITHIN, stream.read(&mut asked)).await {
+        let length = match timeout(REQUEST_WITHIN, stream.read(&mut asked)).await {
             Ok(Ok(length)) => length,
             Ok(Err(_)) => return,
             Err(_) => 0,
@@ -364,19 +363,19 @@ impl Readiness {
         let path = line.split(' ').nth(1).filter(|_| METHODS.iter().any(|method| line.starts_with(method)));
         let answer = match path {
             None => {
-                let out = self.tell(None).is_some();
-                self.now().checkers.told(Checker::Agent(from), out);
+                let out = self.probe_result(None).is_some();
+                self.now().checkers.record(Checker::Agent(from), out);
                 self.now().agent_check.reply(from, line, out).to_owned()
             }
             Some(path) => {
                 let set = path.split_once("?set=").map(|(_, set)| set);
                 let known = path == "/readyz" || path.starts_with("/readyz?set=");
-                let why = self.tell(set);
+                let why = self.probe_result(set);
                 if known
                     && set.is_none_or(|set| self.knows(set))
                     && let Ok(about) = set.map(SetName::new).transpose()
                 {
-                    self.now().checkers.told(Checker::Http(from, about), why.is_some());
+                    self.now().checkers.record(Checker::Http(from, about), why.is_some());
                 }
                 let (status, body) = match why {
                     _ if !known => ("404 Not Found", "not found; use /readyz\n".to_owned()),
@@ -397,30 +396,30 @@ impl Readiness {
         stream.shutdown().await.ok();
     }
 
-    async fn is_left_for(&self, set: &SetName) {
-        // Without ports nobody can say when sessions ended: the whole time is theirs.
+    async fn wait_for_set_drain(&self, set: &SetName) {
+        // Without ports, connections cannot be counted, so the drain takes its full time.
         while self.ports.is_empty() || !self.now().checkers.stay_away(set) {
             sleep(SESSIONS_LOOK_EACH).await;
         }
         self.sessions_end().await;
     }
 
-    /// Waits for them, once load balancers have been told to stay away.
+    /// Waits for client connections to close. Call it after the load balancers have seen the drain.
     async fn sessions_end(&self) {
-        // The answer is on its way, and a request that was sent just before it, too.
-        sleep(ON_THEIR_WAY).await;
+        // The reply, and a request that was forwarded just before it, may still be in flight.
+        sleep(IN_FLIGHT_FOR).await;
         while sessions(&self.ports) > 0 {
             sleep(SESSIONS_LOOK_EACH).await;
         }
     }
 
-    /// Returns whether load balancers may be sending requests here that would stay away for this set: some ask about it alone.
+    /// Returns whether a drain for this set would stop any traffic. Some load balancers probe only one set.
     pub(crate) fn serves(&self, set: &SetName) -> bool {
         self.asked && (self.why_not(None).is_none() || self.why_not(Some(set.as_str())).is_none())
     }
 
-    /// Waits until each load balancer that was told to drain has heard otherwise, unless the machine stays out. Cancel safe.
-    pub(crate) async fn is_known_to_be_back(&self) {
+    /// Waits until each load balancer that saw the drain has seen its end, unless the machine stays out. Cancel safe.
+    pub(crate) async fn wait_until_back(&self) {
         loop {
             let away = self.now().checkers.not_back();
             if away.iter().all(|about| self.why_not(about.as_ref().map(SetName::as_str)).is_some()) {
@@ -440,7 +439,7 @@ impl Readiness {
             now.out.insert(set.clone());
         }
         drop(now);
-        self.note_bare();
+        self.persist_missing_sets();
         served
     }
 
@@ -448,17 +447,17 @@ impl Readiness {
     pub(crate) fn has_version(&self, set: &SetName, has: bool) {
         let mut now = self.now();
         now.out_before.remove(set);
-        // The last word of a set may come after it was removed.
+        // A set's last update can arrive after its removal.
         if has || now.known.as_ref().is_some_and(|known| !known.contains(set)) {
             now.lacking.remove(set);
         } else {
             now.lacking.insert(set.clone());
         }
         drop(now);
-        self.note_bare();
+        self.persist_missing_sets();
     }
 
-    /// Takes the machine out because of a set. Returns when its sessions have ended, or after `within`.
+    /// Drains the machine for a set. Returns when client connections have closed, or after `within`.
     pub(crate) async fn leave(&self, set: &SetName, within: Duration) {
         let first = self.now().out.insert(set.clone());
         if !self.asked || within.is_zero() {
@@ -467,15 +466,15 @@ impl Readiness {
         if first {
             info!(%set, "draining this machine for a config update");
         }
-        timeout(within, self.is_left_for(set)).await.ok();
+        timeout(within, self.wait_for_set_drain(set)).await.ok();
     }
 
-    /// Puts the machine back, as far as this set is concerned.
+    /// Ends this set's drain.
     pub(crate) fn come_back(&self, set: &SetName) {
         if self.now().out.remove(set) {
             info!(%set, "config set no longer keeps this machine drained");
         }
-        self.note_bare();
+        self.persist_missing_sets();
     }
 }
 

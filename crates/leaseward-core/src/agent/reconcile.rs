@@ -42,21 +42,21 @@ use crate::client::keepalive::{Keeper, SessionStatus};
 use sets::{SetAvailability, Sets};
 use views::follow_views;
 
-/// A grant that an order names must show up in an answer within this; else the order is stale.
+/// An order is stale unless a renewal confirms its token within this time.
 const GRANT_WITHIN: Duration = Duration::from_secs(2);
 
-/// What could not be done is tried again after this.
-const AGAIN: Duration = Duration::from_millis(250);
+/// The pause before a failed step is retried.
+const RETRY_AFTER: Duration = Duration::from_millis(250);
 
-/// A start that was not possible yet is tried again after this, then after twice as long each time, up to [`AGAIN`].
-const START_AGAIN: Duration = Duration::from_millis(10);
+/// The first pause before a deferred start is retried. It doubles up to [`RETRY_AFTER`].
+const START_RETRY_FIRST: Duration = Duration::from_millis(10);
 
-/// How often it is looked who is connected to floating addresses.
+/// How often the connections to floating addresses are listed.
 const CLIENTS_EVERY: Duration = Duration::from_secs(3);
 
-/// How serving ended.
+/// Why the loop ended.
 pub(crate) enum Ended {
-    /// The agent is told to stop.
+    /// The agent is stopping.
     Stopped,
     /// The session is over.
     SessionOver,
@@ -64,8 +64,8 @@ pub(crate) enum Ended {
     HandOver(BTreeMap<ServerName, ServerSpec>),
 }
 
-/// Everything that serving needs.
-pub(crate) struct Serving<'a> {
+/// The reconcile loop of one session.
+pub(crate) struct Reconciler<'a> {
     pub(crate) config: &'a AgentConfig,
     pub(crate) client: &'a Client,
     pub(crate) supervisor: &'a Supervisor,
@@ -74,12 +74,12 @@ pub(crate) struct Serving<'a> {
     pub(crate) reports: &'a mpsc::Sender<Command>,
     pub(crate) wanted: &'a watch::Sender<Wanted>,
     pub(crate) synced: &'a mut mpsc::Receiver<Report>,
-    /// What was said last of each config set, whatever became of the session in which it was.
-    pub(crate) told: &'a mut BTreeMap<SetName, Report>,
+    /// The latest report of each config set. It outlives the session.
+    pub(crate) set_reports: &'a mut BTreeMap<SetName, Report>,
     pub(crate) keeper: &'a Keeper,
 }
 
-/// A step that was carried out in the background.
+/// The result of a background step.
 enum Step {
     Started {
         order: Order,
@@ -91,20 +91,20 @@ enum Step {
         outcome: Result<Certificate, leaseward_node::Error>,
         report: bool,
     },
-    /// Load balancers and sessions are in the way of its stop no more.
+    /// Load balancers and client connections no longer delay the server's stop.
     Left {
         server: ServerName,
         token: FencingToken,
     },
-    /// Nothing more is to be done about it.
-    Told,
+    /// The step needs no follow-up.
+    Done,
     Prepared {
         server: ServerName,
         token: FencingToken,
         lacking: Option<String>,
     },
-    /// Who is connected to a server's floating addresses.
-    Looked {
+    /// The connections to a server's floating addresses.
+    Clients {
         server: ServerName,
         token: FencingToken,
         clients: Vec<Connection>,
@@ -116,24 +116,24 @@ enum Step {
 struct LocalServers {
     running: BTreeMap<ServerName, (FencingToken, ServerSpec)>,
     busy: BTreeSet<ServerName>,
-    /// Those that we end ourselves: their end is no failure.
+    /// Instances that the agent is stopping. Their exit is not a failure.
     ending: BTreeSet<(ServerName, FencingToken)>,
-    /// The last token of each server whose end was reported: nothing is done under it again, whatever a view says that
-    /// does not know of the report yet.
+    /// The highest token of each server whose end was reported. Orders under it are ignored, because a view can predate
+    /// the report.
     ended: BTreeMap<ServerName, FencingToken>,
-    /// Starts that are under way, with their tokens: a stop calls them off.
+    /// Starts in progress, with their tokens. A stop cancels them.
     starting: BTreeMap<ServerName, FencingToken>,
-    /// Those that are to stop, and whether load balancers and sessions let them.
+    /// Instances that are ordered to stop, and whether their drain has finished.
     leaving: BTreeMap<(ServerName, FencingToken), bool>,
-    /// Starts that were not possible yet.
-    put_off: BTreeMap<ServerName, DeferredStart>,
-    /// The copies elsewhere for whose loss we make ready, or are ready.
+    /// Starts that wait for a retry.
+    deferred: BTreeMap<ServerName, DeferredStart>,
+    /// Instances on other machines for which this machine is the failover target.
     prepared: BTreeMap<ServerName, FencingToken>,
-    /// Those whose addresses we keep an eye on; ended when it is dropped.
+    /// Tasks that monitor the addresses of those instances.
     watched: BTreeMap<ServerName, JoinSet<()>>,
-    /// Servers that are left as they are; `None` until that was said in this session.
+    /// The paused servers, or `None` until the supervisor has been given them in this session.
     held: Option<BTreeSet<ServerName>>,
-    /// What was told last of who is connected.
+    /// The client connections that were reported last.
     clients: BTreeMap<ServerName, Vec<Connection>>,
     /// Why the current run of a server is failing, if an event has said so.
     causes: BTreeMap<ServerName, String>,
@@ -158,29 +158,28 @@ impl LocalServers {
         ordered.chain(self.running.into_iter().map(|(server, (_, spec))| (server, spec))).collect()
     }
 
-    /// Notes that a server's end under a token was reported, or one under a greater token was.
+    /// Records that the end of an instance was reported.
     fn ended(&mut self, server: &ServerName, token: FencingToken) {
         let last = self.ended.entry(server.clone()).or_insert(token);
         *last = token.max(*last);
     }
 
-    /// Puts off a start that was not possible: for `pause` if somebody said so, else for longer each time. Returns since when it
-    /// is not possible.
-    fn put_off(&mut self, order: &Order, pause: Option<Duration>) -> Instant {
-        let before = self.put_off.get(&order.server).filter(|before| before.token == order.token);
-        let longer = || before.map_or(START_AGAIN, |before| (before.pause * 2).min(AGAIN));
+    /// Defers a start by `pause`, or else with exponential backoff. Returns when the start was first deferred.
+    fn defer(&mut self, order: &Order, pause: Option<Duration>) -> Instant {
+        let before = self.deferred.get(&order.server).filter(|before| before.token == order.token);
+        let longer = || before.map_or(START_RETRY_FIRST, |before| (before.pause * 2).min(RETRY_AFTER));
         let (now, pause) = (Instant::now(), pause.unwrap_or_else(longer));
         let since = before.map_or(now, |before| before.since);
-        self.put_off
+        self.deferred
             .insert(order.server.clone(), DeferredStart { token: order.token, since, until: now + pause, pause });
         since
     }
 }
 
-impl Serving<'_> {
+impl Reconciler<'_> {
     pub(crate) async fn run(mut self, adopted: &[Adopted], stop: &CancellationToken) -> Ended {
         let mut here = LocalServers::default();
-        self.tell_again(&mut here).await;
+        self.resend_set_reports(&mut here).await;
         for server in adopted {
             here.running.insert(server.server.clone(), (server.token, server.spec.clone()));
         }
@@ -193,8 +192,8 @@ impl Serving<'_> {
             self.keeper.standing(),
             publish,
         ));
-        let mut looks = interval(CLIENTS_EVERY);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut client_scans = interval(CLIENTS_EVERY);
+        client_scans.set_missed_tick_behavior(MissedTickBehavior::Delay);
         helpers.spawn(extend_deadlines(self.supervisor.clone(), self.keeper.standing()));
         let mut steps: JoinSet<Step> = JoinSet::new();
         let mut standing = self.keeper.standing();
@@ -203,7 +202,7 @@ impl Serving<'_> {
         self.supervisor.stop_before_deadlines(budget.mul_f64(0.8)).await.ok();
         let mut gave_warning = false;
         let mut previous = MachineView::default();
-        let mut tick = Instant::now() + AGAIN;
+        let mut tick = Instant::now() + RETRY_AFTER;
         loop {
             self.requests.begin_iteration();
             let left = standing.borrow_and_update().remaining();
@@ -219,7 +218,7 @@ impl Serving<'_> {
                 self.stop_in_time(&mut here, &mut steps, left);
             }
             if left.is_zero() && self.everything_is_dead().await {
-                // Nobody answers; the leader ends the session meanwhile, or is heard again.
+                // The cluster is unreachable. Either the leader ends the session, or renewals resume.
                 here.running.clear();
             }
             let warning = Instant::now() + left.saturating_sub(budget).max(Duration::from_millis(5));
@@ -242,7 +241,7 @@ impl Serving<'_> {
                         previous = view;
                     }
                 }
-                Some(event) = self.events.recv() => self.happened(event, &mut here).await,
+                Some(event) = self.events.recv() => self.handle_event(event, &mut here).await,
                 Some(report) = self.synced.recv() => {
                     self.synced(report, &mut here).await;
                     let view = views.borrow().clone();
@@ -251,15 +250,15 @@ impl Serving<'_> {
                 Some(done) = steps.join_next() => {
                     if let Ok(step) = done {
                         self.step_done(step, &mut here).await;
-                        tick = here.put_off.values().map(|put_off| put_off.until).fold(tick, Instant::min);
+                        tick = here.deferred.values().map(|deferred| deferred.until).fold(tick, Instant::min);
                     }
                     let view = views.borrow().clone();
                     self.reconcile(&view, &mut here, &mut steps);
                 }
                 () = sleep_until(warning), if !gave_warning => {}
-                _ = looks.tick() => self.look_for_clients(&mut here, &mut steps),
+                _ = client_scans.tick() => self.scan_clients(&mut here, &mut steps),
                 () = sleep_until(tick) => {
-                    tick = Instant::now() + AGAIN;
+                    tick = Instant::now() + RETRY_AFTER;
                     let view = views.borrow().clone();
                     self.reconcile(&view, &mut here, &mut steps);
                 }
@@ -310,7 +309,7 @@ impl Serving<'_> {
                 }
                 continue;
             }
-            // What is being brought up may take long: a stop calls it off.
+            // A start can take long, so a stop cancels it.
             let overtakes = !matches!(order.action, Action::Run { .. } | Action::Prepare { .. })
                 && here.starting.get(&order.server) == Some(&order.token);
             if overtakes {
@@ -332,7 +331,7 @@ impl Serving<'_> {
                                 if let Action::Run { spec, .. } = order.action {
                                     supervisor.revise(&order.server, order.token, *spec).await.ok();
                                 }
-                                Step::Told
+                                Step::Done
                             });
                         }
                     }
@@ -353,11 +352,11 @@ impl Serving<'_> {
                     self.stop(here, steps, &order.server, order.token, mode, true);
                 }
                 Action::Kill => self.stop(here, steps, &order.server, order.token, StopMode::Force, true),
-                // What runs here is of an older placement: below.
+                // A local instance belongs to an older placement, and is stopped below.
                 Action::Prepare { .. } => {}
             }
         }
-        // What runs and is ordered by nobody: its server was moved or forgotten while we did not look.
+        // An instance without an order belongs to a server that was moved or removed in the meantime.
         let ours = view.orders.iter().filter(|order| !matches!(order.action, Action::Prepare { .. }));
         let ordered: BTreeSet<_> = ours.map(|order| (&order.server, order.token)).collect();
         let surplus: Vec<_> = here
@@ -375,8 +374,8 @@ impl Serving<'_> {
         }
     }
 
-    /// Looks who is connected to floating addresses, so that their next owner can wake them.
-    fn look_for_clients(&self, here: &mut LocalServers, steps: &mut JoinSet<Step>) {
+    /// Lists the connections to floating addresses, so that the next owner can make those clients reconnect.
+    fn scan_clients(&self, here: &mut LocalServers, steps: &mut JoinSet<Step>) {
         let LocalServers { running, clients, .. } = here;
         clients.retain(|server, _| running.contains_key(server));
         for (server, (token, spec)) in running {
@@ -391,12 +390,12 @@ impl Serving<'_> {
                 let mut clients: Vec<_> = found.map(|(local, peer)| Connection { local, peer }).collect();
                 clients.sort_unstable();
                 clients.truncate(CLIENTS_KEPT_MAX);
-                Step::Looked { server, token, clients }
+                Step::Clients { server, token, clients }
             });
         }
     }
 
-    /// Has the supervisor leave alone what an operator paused, and nothing else: not what was paused in an earlier session, either.
+    /// Gives the supervisor the paused servers. This also clears pauses from an earlier session.
     fn hold(&self, view: &MachineView, here: &mut LocalServers, steps: &mut JoinSet<Step>) {
         let paused = |order: &&Order| matches!(order.action, Action::Run { paused: true, .. });
         let held: BTreeSet<_> = view.orders.iter().filter(paused).map(|order| order.server.clone()).collect();
@@ -410,18 +409,18 @@ impl Serving<'_> {
             if supervisor.hold(held).await.is_ok() && !paused.is_empty() {
                 info!(servers = paused.join(", "), "leaving paused servers unchanged");
             }
-            Step::Told
+            Step::Done
         });
     }
 
     fn start(&self, view: &MachineView, here: &mut LocalServers, steps: &mut JoinSet<Step>, order: &Order) {
         let Action::Run { spec, clients, .. } = &order.action else { return };
-        let put_off = here.put_off.get(&order.server).filter(|put_off| put_off.token == order.token);
-        let put_off = put_off.map(|put_off| put_off.until);
-        if put_off.is_some_and(|until| Instant::now() < until) {
+        let deferred = here.deferred.get(&order.server).filter(|deferred| deferred.token == order.token);
+        let deferred = deferred.map(|deferred| deferred.until);
+        if deferred.is_some_and(|until| Instant::now() < until) {
             return;
         }
-        let say = |step| {
+        let report_step = |step| {
             let report = ServerReport::Status { status: ServerStatus::Preparing { step }, restarts: 0 };
             let command = Command::ReportServer { server: order.server.clone(), token: order.token, report };
             self.reports.try_send(command).ok();
@@ -429,7 +428,7 @@ impl Serving<'_> {
         let needed = here.sets.needed_by(view, order, spec);
         if let SetAvailability::Awaited { set, is_new } = &needed {
             if *is_new {
-                say(format!("waiting for config/{set}"));
+                report_step(format!("waiting for config/{set}"));
             }
             return;
         }
@@ -440,9 +439,9 @@ impl Serving<'_> {
             steps.spawn(std::future::ready(Step::Started { order: order.clone(), outcome }));
             return;
         }
-        // Said once, however often it is tried.
-        if let Some(step) = preparing(spec).filter(|_| put_off.is_none()) {
-            say(step);
+        // Reported only on the first attempt.
+        if let Some(step) = preparing(spec).filter(|_| deferred.is_none()) {
+            report_step(step);
         }
         let (supervisor, standing) = (self.supervisor.clone(), self.keeper.standing());
         self.keeper.renew_now();
@@ -481,28 +480,28 @@ impl Serving<'_> {
         });
     }
 
-    /// Says once more how config sets are: a session is new because the machine was away, and perhaps forgotten meanwhile.
-    async fn tell_again(&self, here: &mut LocalServers) {
-        let reports: Vec<Report> = self.told.values().cloned().collect();
+    /// Repeats the config reports in a new session, because the machine may have been removed while it was away.
+    async fn resend_set_reports(&self, here: &mut LocalServers) {
+        let reports: Vec<Report> = self.set_reports.values().cloned().collect();
         for report in reports {
-            self.tell(report, here).await;
+            self.send_set_report(report, here).await;
         }
     }
 
     async fn synced(&mut self, report: Report, here: &mut LocalServers) {
         info!(set = %report.set, applied = report.applied, state = ?report.state, "config set status");
-        self.told.insert(report.set.clone(), report.clone());
-        self.tell(report, here).await;
+        self.set_reports.insert(report.set.clone(), report.clone());
+        self.send_set_report(report, here).await;
     }
 
-    async fn tell(&self, report: Report, here: &mut LocalServers) {
-        here.sets.heard_of(&report);
+    async fn send_set_report(&self, report: Report, here: &mut LocalServers) {
+        here.sets.record(&report);
         let machine = self.config.machine.clone();
         let Report { set, applied, state, terms } = report;
         self.reports.send(Command::ReportSyncUnder { machine, set, applied, state, terms: Box::new(terms) }).await.ok();
     }
 
-    /// The session could not be renewed: servers hear of it while there is time to end well.
+    /// Stops all servers while there is still time to do so gracefully. Called when renewals fail.
     fn stop_in_time(&self, here: &mut LocalServers, steps: &mut JoinSet<Step>, left: Duration) {
         let running: Vec<_> = here.running.iter().map(|(server, (token, _))| (server.clone(), *token)).collect();
         for (server, token) in running {
@@ -520,7 +519,7 @@ impl Serving<'_> {
         status.is_ok_and(|servers| servers.iter().all(|server| server.certificate.is_some()))
     }
 
-    /// The session is over, and with it every right to run anything.
+    /// Kills all servers, because their leases ended with the session.
     async fn end_everything(&self) {
         let Ok(servers) = self.supervisor.status().await else { return };
         let mut ends = JoinSet::new();
@@ -532,18 +531,19 @@ impl Serving<'_> {
     }
 }
 
-/// Returns what has to be made ready around a server before it is executed, in words.
+/// Lists the resources to set up before a server starts, for its status.
 fn preparing(spec: &ServerSpec) -> Option<String> {
-    let words = [
+    let steps_needed = [
         (!spec.mounts.is_empty(), "mount"),
         (!spec.addresses.is_empty(), "address"),
         (spec.hooks.contains_key(&HookStep::PreStart), "pre_start"),
     ];
-    let words: Vec<_> = words.into_iter().filter(|(is, _)| *is).map(|(_, word)| word).collect();
-    (!words.is_empty()).then(|| words.join(", "))
+    let steps_needed: Vec<_> =
+        steps_needed.into_iter().filter(|(is_needed, _)| *is_needed).map(|(_, step_name)| step_name).collect();
+    (!steps_needed.is_empty()).then(|| steps_needed.join(", "))
 }
 
-/// Starts a server once an answered renewal names its token.
+/// Starts a server once a renewal confirms its token.
 async fn start_granted(
     supervisor: &Supervisor,
     mut standing: watch::Receiver<SessionStatus>,
@@ -553,7 +553,7 @@ async fn start_granted(
 ) -> Result<(), leaseward_node::Error> {
     let lease = order.server.lease();
     let granted = standing.wait_for(|standing| standing.over || standing.held.get(&lease) == Some(&order.token));
-    // Before anything else is waited for: what remains is less afterwards.
+    // Computed before any further wait, which would outdate the remaining time.
     let deadline = match timeout(GRANT_WITHIN, granted).await {
         Ok(Ok(standing)) => BootInstant::after(|| standing.remaining()),
         Ok(Err(_)) | Err(_) => BootInstant::now(),
@@ -565,15 +565,14 @@ async fn start_granted(
     supervisor.start(StartOrder { server, spec, token, deadline, clients }).await.map(drop)
 }
 
-/// Has nothing started under a token any more, before somebody hears so. What an agent before this one began counts, too.
+/// Prevents further starts under a token, including any that an earlier agent began. Call it before reporting the end.
 pub(super) async fn retire(supervisor: &Supervisor, server: &ServerName, token: FencingToken) {
     if let Err(error) = supervisor.retire(server, token).await {
         warn!(%server, %token, %error, "failed to persist the token's retirement");
     }
 }
 
-/// As [`retire`], where a run was heard to be over. Returns false if another one under the same token is under way: whoever told
-/// of the end was late, and the token's end is yet to come.
+/// As [`retire`], after an exit event. Returns false if the event is stale: another run under the token is in progress.
 async fn retire_if_over(supervisor: &Supervisor, server: &ServerName, token: FencingToken) -> bool {
     supervisor.retire_if_over(server, token).await.unwrap_or_else(|error| {
         warn!(%server, %token, %error, "failed to persist the token's retirement");
@@ -581,7 +580,7 @@ async fn retire_if_over(supervisor: &Supervisor, server: &ServerName, token: Fen
     })
 }
 
-/// Extends the deadlines of everything that runs under a token that the session holds, by answered renewals only.
+/// Extends the deadlines of the instances whose tokens the session holds, after each acknowledged renewal.
 pub(super) async fn extend_deadlines(supervisor: Supervisor, mut standing: watch::Receiver<SessionStatus>) {
     while standing.changed().await.is_ok() {
         let (held, deadline) = {
@@ -612,17 +611,17 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_start_that_is_not_possible_is_put_off_for_longer_each_time_and_anew_for_each_token() {
+    async fn deferred_start_backs_off_and_resets_for_a_new_token() {
         let server = ServerName::new("pay").expect("a name");
         let order = |token| Order { server: server.clone(), token: FencingToken(token), action: Action::Kill };
         let mut here = LocalServers::default();
         let mut left = |order: &Order, pause| {
-            here.put_off(order, pause);
-            here.put_off[&server].until - Instant::now()
+            here.defer(order, pause);
+            here.deferred[&server].until - Instant::now()
         };
         let paused: Vec<Duration> = (0..8).map(|_| left(&order(7), None)).collect();
-        assert_eq!((paused[0], paused[1], paused[7]), (START_AGAIN, START_AGAIN * 2, AGAIN));
+        assert_eq!((paused[0], paused[1], paused[7]), (START_RETRY_FIRST, START_RETRY_FIRST * 2, RETRY_AFTER));
         assert_eq!(left(&order(7), Some(TRY_LATER_PAUSE)), TRY_LATER_PAUSE);
-        assert_eq!(left(&order(8), None), START_AGAIN);
+        assert_eq!(left(&order(8), None), START_RETRY_FIRST);
     }
 }

@@ -27,15 +27,15 @@ use crate::error::{Error, Result};
 use crate::fetch::FromVoters;
 use crate::limits::{CONFIG_FILE_BYTES_MAX, CONFIG_RETRY, VIEW_WITHIN, WRITE_WITHIN};
 
-/// How often it is looked whether renewals go to another node by now. Nothing is asked for it.
-const LOOK_EACH: Duration = Duration::from_millis(250);
+/// How often the follower checks whether renewals have moved to another node. The check sends no request.
+const NODE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The result of looking up the watched path in a version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum FileLookup {
     /// The file.
     File(FileAt),
-    /// Nothing that it could use, with code and reason.
+    /// The path is unusable, with the error code and the reason.
     Unusable(&'static str, String),
 }
 
@@ -54,9 +54,9 @@ pub(crate) struct FileFollower {
     set: SetName,
     path: String,
     known: Revision,
-    /// The newest that was ever known: of a set that is gone nothing is, and a voter that is behind still has it.
+    /// The highest revision seen. A deleted set has no revision, and a lagging voter may still return the set.
     newest: Revision,
-    /// The manifest that was looked at last, and what it has: a set changes more often than its content.
+    /// The last manifest and its lookup result. A set changes more often than its content.
     looked_at: Option<(Digest, FileLookup)>,
     /// The file that was fetched last.
     fetched: Option<(Digest, Arc<Vec<u8>>)>,
@@ -72,10 +72,10 @@ impl FileFollower {
         &self.set
     }
 
-    /// Returns the set as it is now.
+    /// Returns the current view of the set.
     ///
     /// # Errors
-    /// [`Error`], if nobody can say it.
+    /// [`Error`] if no node returns it.
     pub(crate) async fn now(&self) -> Result<SetView> {
         let ask = RpcRequest::Set { set: self.set.clone(), known: None };
         match self.client.ask(&ask, WRITE_WITHIN).await? {
@@ -87,11 +87,11 @@ impl FileFollower {
         }
     }
 
-    /// Waits until the set is another one than what was [`FileFollower::done`] with. Cancel safe.
+    /// Waits until the set differs from the view last passed to [`FileFollower::done`]. Cancel safe.
     ///
     /// # Errors
-    /// [`Error::Failed`] if the cluster refuses to speak with this program.
-    pub(crate) async fn news(&self) -> Result<SetView> {
+    /// [`Error::Failed`] if the cluster rejects this client.
+    pub(crate) async fn next_view(&self) -> Result<SetView> {
         let ask = RpcRequest::Set { set: self.set.clone(), known: Some(self.known) };
         let mut pause = CONFIG_RETRY.0;
         loop {
@@ -102,8 +102,8 @@ impl FileFollower {
             };
             match answer {
                 Ok(RpcResponse::Set(view)) => {
-                    // A voter that is behind must not take us back; a set that is gone has no revision.
-                    if is_news(view.revision, self.known, self.newest) {
+                    // Ignores the older view of a lagging voter. A deleted set has no revision.
+                    if is_newer(view.revision, self.known, self.newest) {
                         return Ok(view);
                     }
                     if view.revision <= self.known {
@@ -113,7 +113,7 @@ impl FileFollower {
                     debug!(set = %self.set, "voter is behind and still has the deleted set");
                     self.client.rotate(turn).await;
                 }
-                // It speaks another protocol, and will tomorrow. Other refusals are those of a node that stops.
+                // A protocol mismatch is permanent. Other refusals come from a node that is stopping.
                 Err(CallError::Refused { code, why }) if code == Code::ProtocolVersion => {
                     return Err(Error::Failed { code, why });
                 }
@@ -133,24 +133,24 @@ impl FileFollower {
         }
     }
 
-    /// Says that a view has been dealt with: the next news are later ones.
+    /// Marks a view as handled, so that the next poll waits for a later one.
     pub(crate) fn done(&mut self, view: &SetView) {
         self.known = view.revision;
         self.newest = self.newest.max(view.revision);
     }
 
-    /// Waits until the client speaks with another node than it did.
+    /// Waits until the client has moved to another node.
     async fn moved_on(&self, turn: usize) {
-        let mut look = interval(LOOK_EACH);
+        let mut lookup = interval(NODE_CHECK_INTERVAL);
         while self.client.turn() == turn {
-            look.tick().await;
+            lookup.tick().await;
         }
     }
 
-    /// Returns what a version has for this program. Cancel safe.
+    /// Looks up the watched path in a version. Cancel safe.
     ///
     /// # Errors
-    /// [`Error::Failed`] if nobody gives its manifest now.
+    /// [`Error::Failed`] if no voter supplies the manifest.
     pub(crate) async fn find(&mut self, view: &SetView, version: Digest) -> Result<FileLookup> {
         if view.spec.templates || view.spec.key.is_some() {
             let what = if view.spec.key.is_some() { "is encrypted" } else { "uses templates" };
@@ -163,7 +163,7 @@ impl FileFollower {
             return Ok(found.clone());
         }
         let found = match manifest::decode(&self.blob(version).await?) {
-            Ok(tree) => look(&tree, &self.path),
+            Ok(tree) => lookup(&tree, &self.path),
             Err(error) => FileLookup::Unusable(error.code(), error.to_string()),
         };
         self.looked_at = Some((version, found.clone()));
@@ -173,13 +173,14 @@ impl FileFollower {
     /// Fetches a file and verifies it. Cancel safe.
     ///
     /// # Errors
-    /// [`Error::Failed`] if nobody gives it now.
+    /// [`Error::Failed`] if no voter supplies the content.
     pub(crate) async fn fetch(&mut self, file: &FileAt) -> Result<Arc<Vec<u8>>> {
         if let Some((_, bytes)) = self.fetched.as_ref().filter(|(digest, _)| *digest == file.digest) {
             return Ok(Arc::clone(bytes));
         }
-        let pieces = self.blobs(file.chunks.iter().map(|chunk| chunk.digest).collect(), CONFIG_FILE_BYTES_MAX).await?;
-        let bytes = joined(file, &pieces).map(Arc::new).ok_or_else(|| {
+        let fetched_chunks =
+            self.blobs(file.chunks.iter().map(|chunk| chunk.digest).collect(), CONFIG_FILE_BYTES_MAX).await?;
+        let bytes = assemble(file, &fetched_chunks).map(Arc::new).ok_or_else(|| {
             let why = format!("the chunks of `{}` in config/{} do not match the manifest", self.path, self.set);
             Error::Failed { code: Code::DigestMismatch.into(), why }
         })?;
@@ -192,7 +193,7 @@ impl FileFollower {
         Ok(got.remove(&digest).unwrap_or_default())
     }
 
-    /// Fetches blobs and verifies them. All of them together have at most so many bytes.
+    /// Fetches and verifies blobs whose total size is at most `bytes_max`.
     async fn blobs(&self, wanted: BTreeSet<Digest>, bytes_max: u64) -> Result<BTreeMap<Digest, Vec<u8>>> {
         let failed = |code: &str, why: String| Error::Failed { code: code.into(), why };
         let mut left: Vec<Digest> = wanted.into_iter().collect();
@@ -210,7 +211,7 @@ impl FileFollower {
                 ));
             }
             for (digest, blob) in given {
-                match opened(digest, blob) {
+                match decode_verified(digest, blob) {
                     Ok(bytes) => {
                         all += bytes.len() as u64;
                         if all > bytes_max {
@@ -238,19 +239,19 @@ impl FileFollower {
     }
 }
 
-/// Returns a file from its pieces, if they make it.
-fn joined(file: &FileAt, pieces: &BTreeMap<Digest, Vec<u8>>) -> Option<Vec<u8>> {
+/// Assembles a file from its chunks. Returns `None` if they do not match the manifest.
+fn assemble(file: &FileAt, fetched_chunks: &BTreeMap<Digest, Vec<u8>>) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(file.size as usize);
     for chunk in &file.chunks {
-        // A piece may stand in a file many times: only as long as it says it cannot fill the memory.
-        let piece = pieces.get(&chunk.digest).filter(|piece| piece.len() as u64 == u64::from(chunk.size))?;
+        // A chunk can occur many times, so its length is checked to bound memory use.
+        let piece = fetched_chunks.get(&chunk.digest).filter(|piece| piece.len() as u64 == u64::from(chunk.size))?;
         bytes.extend_from_slice(piece);
     }
     (digest_of(&bytes) == file.digest).then_some(bytes)
 }
 
-/// Returns the plain bytes of a blob, if they are what its name says.
-fn opened(digest: Digest, blob: Blob) -> leaseward_sync::Result<Vec<u8>> {
+/// Decodes a blob and verifies its digest.
+fn decode_verified(digest: Digest, blob: Blob) -> leaseward_sync::Result<Vec<u8>> {
     let origin = Path::new("a voter");
     match blob {
         Blob::Frame(bytes) => frame::unpack(digest, bytes.as_slice(), origin),
@@ -262,8 +263,8 @@ fn opened(digest: Digest, blob: Blob) -> leaseward_sync::Result<Vec<u8>> {
     }
 }
 
-/// Returns what a tree has at a path for a program.
-fn look(tree: &Manifest, path: &str) -> FileLookup {
+/// Looks up a path in a manifest.
+fn lookup(tree: &Manifest, path: &str) -> FileLookup {
     match tree.entries.iter().find(|entry| entry.path == path).map(|entry| &entry.node) {
         Some(ManifestNode::File { size, .. }) if *size > CONFIG_FILE_BYTES_MAX => FileLookup::Unusable(
             Code::SetTooLarge.as_str(),
@@ -283,8 +284,8 @@ fn look(tree: &Manifest, path: &str) -> FileLookup {
     }
 }
 
-/// Returns whether a view of this revision says something later than what is `known`: zero of a set that is gone.
-fn is_news(revision: Revision, known: Revision, newest: Revision) -> bool {
+/// Returns whether a view at `revision` is newer than `known`. A deleted set has revision 0.
+fn is_newer(revision: Revision, known: Revision, newest: Revision) -> bool {
     let is_gone = revision == Revision(0) && known > Revision(0);
     is_gone || revision > newest
 }
@@ -296,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_plain_file_of_a_bounded_size_is_for_a_program() {
+    fn only_regular_files_of_bounded_size_can_be_watched() {
         let digest = Digest([1; 32]);
         let file = |size: u64| ManifestNode::File { mode: 0o644, size, digest, chunks: Vec::new() };
         let at = |path: &str, node: ManifestNode| ManifestEntry { path: path.into(), node };
@@ -309,43 +310,43 @@ mod tests {
                 at("link.toml", ManifestNode::Symlink { target: "d/a.toml".into() }),
             ],
         };
-        assert!(matches!(look(&tree, "d/a.toml"), FileLookup::File(found) if found.digest == digest));
+        assert!(matches!(lookup(&tree, "d/a.toml"), FileLookup::File(found) if found.digest == digest));
         for (path, code) in [("d", "LW0815"), ("link.toml", "LW0815"), ("large.toml", "LW0808"), ("a.toml", "LW0404")] {
-            assert!(matches!(look(&tree, path), FileLookup::Unusable(found, _) if found == code), "{path}");
+            assert!(matches!(lookup(&tree, path), FileLookup::Unusable(found, _) if found == code), "{path}");
         }
     }
 
     #[test]
-    fn only_the_right_pieces_make_a_file() {
+    fn file_is_assembled_only_from_matching_chunks() {
         let chunk = |text: &str, size: u32| Chunk { digest: digest_of(text.as_bytes()), size };
         let file = |chunks: Vec<Chunk>| FileAt { digest: digest_of(b"abab"), size: 4, chunks };
-        let pieces = |all: &[&str]| {
+        let fetched_chunks = |all: &[&str]| {
             all.iter().map(|text| (digest_of(text.as_bytes()), text.as_bytes().to_vec())).collect::<BTreeMap<_, _>>()
         };
-        let ab = pieces(&["ab"]);
-        assert_eq!(joined(&file(vec![chunk("ab", 2), chunk("ab", 2)]), &ab).unwrap(), b"abab");
-        assert_eq!(joined(&file(vec![chunk("ab", 2)]), &ab), None, "half of it");
-        assert_eq!(joined(&file(vec![chunk("ab", 2), chunk("x", 2)]), &ab), None, "one is not there");
-        assert_eq!(joined(&file(vec![chunk("abab", 1)]), &pieces(&["abab"])), None, "longer than it says");
+        let ab = fetched_chunks(&["ab"]);
+        assert_eq!(assemble(&file(vec![chunk("ab", 2), chunk("ab", 2)]), &ab).unwrap(), b"abab");
+        assert_eq!(assemble(&file(vec![chunk("ab", 2)]), &ab), None, "half of it");
+        assert_eq!(assemble(&file(vec![chunk("ab", 2), chunk("x", 2)]), &ab), None, "one is not there");
+        assert_eq!(assemble(&file(vec![chunk("abab", 1)]), &fetched_chunks(&["abab"])), None, "longer than it says");
     }
 
     #[test]
-    fn bytes_with_another_name_are_refused() {
+    fn blob_with_a_wrong_digest_is_rejected() {
         let (right, wrong) = (digest_of(b"right"), Digest([9; 32]));
         let frame = || Blob::Frame(frame::pack(b"right").unwrap().into());
-        assert_eq!(opened(right, frame()).unwrap(), b"right");
-        assert_eq!(opened(right, Blob::Plain(b"right".to_vec())).unwrap(), b"right");
+        assert_eq!(decode_verified(right, frame()).unwrap(), b"right");
+        assert_eq!(decode_verified(right, Blob::Plain(b"right".to_vec())).unwrap(), b"right");
         for blob in [frame(), Blob::Plain(b"right".to_vec()), Blob::Frame(vec![1, 2, 3].into())] {
-            assert_eq!(opened(wrong, blob).unwrap_err().code(), "LW0802");
+            assert_eq!(decode_verified(wrong, blob).unwrap_err().code(), "LW0802");
         }
     }
 
     #[test]
-    fn after_a_removal_a_voter_that_is_behind_takes_nobody_back() {
+    fn lagging_voter_does_not_revive_a_deleted_set() {
         let [none, five, six] = [0, 5, 6].map(Revision);
-        assert!(is_news(five, none, none) && is_news(six, five, five) && !is_news(five, five, five));
-        assert!(is_news(none, five, five), "it is gone");
-        assert!(!is_news(none, none, five) && !is_news(five, none, five), "what was removed is heard of again");
-        assert!(is_news(six, none, five), "it was made anew");
+        assert!(is_newer(five, none, none) && is_newer(six, five, five) && !is_newer(five, five, five));
+        assert!(is_newer(none, five, five), "it is gone");
+        assert!(!is_newer(none, none, five) && !is_newer(five, none, five), "what was removed is heard of again");
+        assert!(is_newer(six, none, five), "it was made anew");
     }
 }

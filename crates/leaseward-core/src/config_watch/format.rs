@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 
 use crate::error::{Error, Result};
 
-/// How a file is written.
+/// The syntax of a config file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Format {
     Toml,
@@ -15,10 +15,10 @@ pub(crate) enum Format {
 }
 
 impl Format {
-    /// Returns the format of a file by its name.
+    /// Selects the format by the file's extension.
     ///
     /// # Errors
-    /// [`Error::Config`] with LW0101, which says the known ones.
+    /// [`Error::Config`] with LW0101, which lists the supported extensions.
     pub(crate) fn of(file: &str) -> Result<Self> {
         let name = file.rsplit('/').next().unwrap_or_default();
         match name.rsplit_once('.').map(|(_, ending)| ending) {
@@ -31,7 +31,7 @@ impl Format {
         }
     }
 
-    /// Returns what a file says, or in one line why it says nothing.
+    /// Parses a file. The error is a single line.
     pub(crate) fn read<T: DeserializeOwned>(self, bytes: &[u8]) -> Result<T, String> {
         let text = std::str::from_utf8(bytes).map_err(|error| format!("the file is not UTF-8: {error}"))?;
         match self {
@@ -44,7 +44,7 @@ impl Format {
     }
 }
 
-/// Says where in a text a byte stands, as serde_json does.
+/// Formats a byte offset as a line and column, as serde_json does.
 fn place(text: &str, at: usize) -> String {
     let before = &text.as_bytes()[..at.min(text.len())];
     let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
@@ -52,7 +52,7 @@ fn place(text: &str, at: usize) -> String {
     format!(" at line {line} column {column}")
 }
 
-/// A reason stands in a table.
+/// Joins the lines of a reason, because the monitor shows it in a table.
 fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_by_its_ending() {
+    fn extension_selects_the_format() {
         let read = |file: &str, text: &str| Format::of(file).unwrap().read::<Limits>(text.as_bytes()).unwrap();
         assert_eq!(read("limits.toml", "max = 5\n"), Limits { max: 5 });
         assert_eq!(read("conf.d/limits.json", r#"{"max": 6}"#), Limits { max: 6 });
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_said_in_one_line() {
+    fn parse_error_is_one_line() {
         let cases: [(&str, &[u8], &str); 8] = [
             ("a.toml", b"# a note\nmax = \"many\"\n", "invalid type: string \"many\", expected u32 at line 2 column 7"),
             ("a.toml", b"max = \n", "string values must be quoted, expected literal string at line 1 column 7"),

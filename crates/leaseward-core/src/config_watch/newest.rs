@@ -21,18 +21,18 @@ use crate::limits::CONFIG_RETRY;
 
 /// The watched file in one version of its set.
 pub(super) struct FetchedVersion {
-    /// The entry that made the set.
+    /// The revision that created the set.
     pub(super) life: Revision,
     pub(super) version: u64,
-    /// The file with its name, or why there is none.
+    /// The file's digest and content, or why it is unusable.
     pub(super) file: Result<(Digest, Arc<Vec<u8>>), String>,
 }
 
-/// What there is for the program, until it takes it.
+/// The newest result, kept until the program takes it.
 #[derive(Default)]
 struct Latest {
     arrived: Option<FetchedVersion>,
-    /// Why the cluster does not speak with it.
+    /// Why the cluster rejects this client.
     refused: Option<Error>,
 }
 
@@ -46,14 +46,14 @@ pub(super) struct Prefetcher {
 impl Prefetcher {
     pub(super) fn start(follow: FileFollower, closing: CancellationToken) -> Self {
         let latest = watch::Sender::new(Latest::default());
-        let fetching = closing.clone().run_until_cancelled_owned(fetch_on(follow, latest.clone()));
+        let fetching = closing.clone().run_until_cancelled_owned(prefetch(follow, latest.clone()));
         Self { _task: AbortOnDropHandle::new(tokio::spawn(fetching)), closing, latest }
     }
 
-    /// Waits for a version that has not been returned yet, or for the same one in a set that has changed otherwise. Cancel safe.
+    /// Waits for a new version, or for the same version after another change to the set. Cancel safe.
     ///
     /// # Errors
-    /// As [`FileFollower::news`], which is tried on.
+    /// As [`FileFollower::next_view`]. Polling continues after an error.
     pub(super) async fn next(&self) -> Result<FetchedVersion> {
         let mut told = self.latest.subscribe();
         loop {
@@ -71,22 +71,22 @@ impl Prefetcher {
     }
 }
 
-async fn fetch_on(mut follow: FileFollower, tell: watch::Sender<Latest>) {
+async fn prefetch(mut follow: FileFollower, publish: watch::Sender<Latest>) {
     let mut pause = CONFIG_RETRY.0;
     loop {
-        let view = match follow.news().await {
+        let view = match follow.next_view().await {
             Ok(view) => view,
             Err(error) => {
-                tell.send_modify(|latest| latest.refused = Some(error));
+                publish.send_modify(|latest| latest.refused = Some(error));
                 sleep(CONFIG_RETRY.1).await;
                 continue;
             }
         };
-        tell.send_replace(Latest::default());
+        publish.send_replace(Latest::default());
         match fetch(&mut follow, &view).await {
             Ok(arrived) => {
                 follow.done(&view);
-                tell.send_replace(Latest { arrived, refused: None });
+                publish.send_replace(Latest { arrived, refused: None });
                 pause = CONFIG_RETRY.0;
             }
             Err(error) => {
@@ -101,7 +101,7 @@ async fn fetch_on(mut follow: FileFollower, tell: watch::Sender<Latest>) {
     }
 }
 
-/// Returns what the version of a view has for the program, if there is one.
+/// Fetches the watched file of the view's version, if the view has one.
 async fn fetch(follow: &mut FileFollower, view: &SetView) -> Result<Option<FetchedVersion>> {
     let Some(order) = view.version else { return Ok(None) };
     let file = match follow.find(view, order.manifest).await? {

@@ -31,56 +31,56 @@ struct ReportAck {
     refused: Option<Refusal>,
 }
 
-/// Says how far a program is, until it is dropped.
+/// Reports a program's config status until dropped.
 pub(crate) struct Reporter {
-    said: watch::Sender<PendingReport>,
-    heard: watch::Receiver<ReportAck>,
+    pending: watch::Sender<PendingReport>,
+    acknowledged: watch::Receiver<ReportAck>,
     task: JoinHandle<()>,
 }
 
 impl Reporter {
-    /// Starts to say it.
+    /// Starts with an initial report.
     pub(crate) fn start(client: Client, name: String, report: ProgramReport) -> Self {
-        let (said, to_say) = watch::channel(PendingReport { step: 1, report });
-        let (tell, heard) = watch::channel(ReportAck { step: 0, refused: None });
-        let task = tokio::spawn(keep_saying(client, name, to_say, tell));
-        Self { said, heard, task }
+        let (pending, to_say) = watch::channel(PendingReport { step: 1, report });
+        let (tell, acknowledged) = watch::channel(ReportAck { step: 0, refused: None });
+        let task = tokio::spawn(keep_reporting(client, name, to_say, tell));
+        Self { pending, acknowledged, task }
     }
 
-    /// Says this from now on: if it is something else, or `again`.
-    pub(crate) fn say(&self, report: ProgramReport, again: bool) {
-        self.said.send_if_modified(|said| {
-            let is_new = again || said.report != report;
+    /// Replaces the report. An unchanged report is resent only if `again` is set.
+    pub(crate) fn submit(&self, report: ProgramReport, again: bool) {
+        self.pending.send_if_modified(|pending| {
+            let is_new = again || pending.report != report;
             if is_new {
-                *said = PendingReport { step: said.step + 1, report };
+                *pending = PendingReport { step: pending.step + 1, report };
             }
             is_new
         });
     }
 
-    /// Waits until the cluster has heard what was said last. Cancel safe: it is said whether or not somebody waits.
+    /// Waits until the cluster has recorded the latest report. Cancel safe: the report is sent regardless.
     ///
     /// # Errors
-    /// [`Error::Refused`] if it is not heard; [`Error::Unavailable`] if it is not heard yet.
-    pub(crate) async fn heard(&self) -> Result<()> {
-        let (step, mut heard) = (self.said.borrow().step, self.heard.clone());
+    /// [`Error::Refused`] if the report is refused; [`Error::Unavailable`] if it is not acknowledged in time.
+    pub(crate) async fn acknowledged(&self) -> Result<()> {
+        let (step, mut acknowledged) = (self.pending.borrow().step, self.acknowledged.clone());
         let late = || Error::Unavailable("timed out reporting the config status; retrying in the background".into());
-        match timeout(WRITE_WITHIN, heard.wait_for(|heard| heard.step >= step)).await {
-            Ok(Ok(heard)) => heard.refused.clone().map_or(Ok(()), |refusal| Err(refusal.into())),
+        match timeout(WRITE_WITHIN, acknowledged.wait_for(|acknowledged| acknowledged.step >= step)).await {
+            Ok(Ok(acknowledged)) => acknowledged.refused.clone().map_or(Ok(()), |refusal| Err(refusal.into())),
             Ok(Err(_)) => Err(Error::shut_down()),
             Err(_) => Err(late()),
         }
     }
 
-    /// Says no more, and waits until the cluster knows, for ten seconds at most. Cancel safe.
+    /// Stops reporting, and waits up to 10 s for the session to close. Cancel safe.
     pub(crate) async fn close(self) {
-        drop(self.said);
+        drop(self.pending);
         self.task.await.ok();
     }
 }
 
-/// Says something once, for a program that cannot go on: it is shown until the session has run out.
-pub(crate) async fn leave_word(client: &Client, name: &str, report: ProgramReport) -> Result<()> {
+/// Sends one report for a watch that cannot start. The monitor shows it until its session expires.
+pub(crate) async fn report_once(client: &Client, name: &str, report: ProgramReport) -> Result<()> {
     let session = open(client, name).await?;
     client.write(Command::ReportProgram { session, step: 1, report }).await.map(drop)
 }
@@ -95,18 +95,18 @@ async fn open(client: &Client, name: &str) -> Result<SessionId> {
     }
 }
 
-/// Why nothing more is said under a session.
+/// Why reporting under a session ended.
 enum Ended {
-    /// Nobody is there any more who would say something.
+    /// The reporter was dropped or closed.
     Gone,
     /// The session is over.
     Over,
 }
 
-async fn keep_saying(
+async fn keep_reporting(
     client: Client,
     name: String,
-    mut said: watch::Receiver<PendingReport>,
+    mut pending: watch::Receiver<PendingReport>,
     tell: watch::Sender<ReportAck>,
 ) {
     let (closing, _reporting) = (client.closing(), client.work_guard());
@@ -114,12 +114,12 @@ async fn keep_saying(
         let sent = Moment::now();
         let opened = tokio::select! {
             opened = open(&client, &name) => opened,
-            _ = closing.run_until_cancelled(gone(&mut said)) => return,
+            _ = closing.run_until_cancelled(gone(&mut pending)) => return,
         };
         match opened {
             Ok(session) => {
                 let keeper = Keeper::start(client.clone(), session, PROGRAM_TTL, sent);
-                let ended = closing.run_until_cancelled(under(&client, &keeper, &mut said, &tell)).await;
+                let ended = closing.run_until_cancelled(report_in_session(&client, &keeper, &mut pending, &tell)).await;
                 if matches!(ended, None | Some(Ended::Gone)) {
                     drop(keeper);
                     client.write(Command::EndSession { session }).await.ok();
@@ -131,39 +131,39 @@ async fn keep_saying(
                 warn!(%error, "failed to open a session for config status reports; retrying");
                 tokio::select! {
                     () = sleep(CONFIG_RETRY.1) => {}
-                    _ = closing.run_until_cancelled(gone(&mut said)) => return,
+                    _ = closing.run_until_cancelled(gone(&mut pending)) => return,
                 }
             }
         }
     }
 }
 
-/// Waits until nobody is there any more who would say something.
-async fn gone(said: &mut watch::Receiver<PendingReport>) {
-    while said.changed().await.is_ok() {}
+/// Waits until the reporter is dropped or closed.
+async fn gone(pending: &mut watch::Receiver<PendingReport>) {
+    while pending.changed().await.is_ok() {}
 }
 
-/// Says what is to be said under one session.
-async fn under(
+/// Sends reports for the duration of one session.
+async fn report_in_session(
     client: &Client,
     keeper: &Keeper,
-    said: &mut watch::Receiver<PendingReport>,
+    pending: &mut watch::Receiver<PendingReport>,
     tell: &watch::Sender<ReportAck>,
 ) -> Ended {
     let (session, mut standing) = (keeper.session(), keeper.standing());
     loop {
-        let PendingReport { step, report } = said.borrow_and_update().clone();
+        let PendingReport { step, report } = pending.borrow_and_update().clone();
         match client.write(Command::ReportProgram { session, step, report }).await {
             Ok(_) => drop(tell.send_replace(ReportAck { step, refused: None })),
             Err(Error::Refused(Refusal::NoSession { .. })) => return Ended::Over,
             Err(Error::Refused(refusal)) => {
-                // Said again it would be refused again, each time with an entry of the log: the next word is awaited.
+                // Waits for the next report. Each retry of this one would cost a log entry and be refused again.
                 debug!(%session, %refusal, "config status report was rejected");
                 tell.send_replace(ReportAck { step, refused: Some(refusal) });
             }
             Err(error) => {
                 debug!(%session, %error, "failed to send a config status report");
-                if said.has_changed().is_err() {
+                if pending.has_changed().is_err() {
                     return Ended::Gone;
                 }
                 sleep(CONFIG_RETRY.0).await;
@@ -171,7 +171,7 @@ async fn under(
             }
         }
         tokio::select! {
-            changed = said.changed() => if changed.is_err() { return Ended::Gone },
+            changed = pending.changed() => if changed.is_err() { return Ended::Gone },
             _ = standing.wait_for(|standing| standing.over) => return Ended::Over,
         }
     }

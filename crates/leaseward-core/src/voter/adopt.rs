@@ -29,14 +29,14 @@ use tracing::{info, warn};
 use crate::content::QuorumContent;
 use crate::error::{Error, Result};
 
-/// Pieces in one question.
-const PIECES_AT_ONCE: usize = 1_000;
+/// Maximum chunks in one agent query.
+const CHUNKS_PER_QUERY: usize = 1_000;
 
-/// What could not be adopted is tried again after this.
-const AGAIN: Duration = Duration::from_secs(5);
+/// The pause before a failed adoption is retried.
+const RETRY_AFTER: Duration = Duration::from_secs(5);
 
-/// The longest pause before a set is adopted again whose files are changed again right after each version: each of them takes one from
-/// its history.
+/// The longest pause between adoptions of a set that drifts again after each one. Every adoption pushes a version out
+/// of the set's history.
 const PAUSE_MAX: Duration = Duration::from_hours(1);
 
 /// Retry times of deferred adoptions, by set, machine and base version.
@@ -58,7 +58,7 @@ impl QuorumContent {
         let state = Arc::clone(&self.replica().published().borrow().state);
         let found = state.set(set).ok_or_else(|| missing(format!("config/{set}")))?;
         let at = state.machine(machine).ok_or_else(|| missing(format!("machine/{machine}")))?;
-        if is_made(found) {
+        if is_rendered(found) {
             let why = format!(
                 "cannot adopt config/{set}: members render its files (overlays, templates or a key); publish \
                  its sources instead"
@@ -97,7 +97,7 @@ impl QuorumContent {
         let tree = manifest::decode(encoded.as_slice()).map_err(bad)?;
         let mut lacking = self.lacking(&tree.chunk_names().into_iter().collect::<Vec<_>>()).await;
         while !lacking.is_empty() {
-            let digests: Vec<Digest> = lacking.iter().take(PIECES_AT_ONCE).copied().collect();
+            let digests: Vec<Digest> = lacking.iter().take(CHUNKS_PER_QUERY).copied().collect();
             let AgentQueryResult::Pieces(pieces) = tell(AgentQueryKind::Pieces { set: set.clone(), digests }).await?
             else {
                 return Err(unheard("its agent no longer has the files that it listed"));
@@ -117,8 +117,8 @@ impl QuorumContent {
     }
 }
 
-/// Returns a member's tree with what the version before has at ignored paths, where its directory is still there. The member says
-/// nothing of those, and nobody has removed them from the set.
+/// Adds the previous version's ignored paths to a member's tree, where their directory still exists. The member does
+/// not report those paths, but they are still part of the set.
 fn with_ignored(mut tree: Manifest, before: &Manifest, ignore: &Patterns) -> Manifest {
     let mut nodes: BTreeMap<_, _> = tree.entries.drain(..).map(|entry| (entry.path, entry.node)).collect();
     for ManifestEntry { path, node } in before.entries.iter().filter(|entry| ignore.ignores(&entry.path)) {
@@ -134,37 +134,41 @@ fn with_ignored(mut tree: Manifest, before: &Manifest, ignore: &Patterns) -> Man
     tree
 }
 
-fn is_made(set: &ConfigSet) -> bool {
+fn is_rendered(set: &ConfigSet) -> bool {
     set.spec.overlays || set.spec.templates || set.spec.key.is_some()
 }
 
 /// Sets whose files were rendered on members, each with the revision at which that stopped, if it has.
 type RenderedSets = BTreeMap<SetName, Option<Revision>>;
 
-fn note_made(state: &State, made: &mut RenderedSets) {
-    made.retain(|name, _| state.set(name).is_some());
+fn track_rendered(state: &State, rendered: &mut RenderedSets) {
+    rendered.retain(|name, _| state.set(name).is_some());
     for (name, set) in state.sets() {
-        if is_made(set) {
-            made.insert(name.clone(), None);
-        } else if let Some(until) = made.get_mut(name) {
+        if is_rendered(set) {
+            rendered.insert(name.clone(), None);
+        } else if let Some(until) = rendered.get_mut(name) {
             until.get_or_insert(set.modified);
         }
     }
 }
 
-/// Returns a set that is to be adopted from a member, if there is one: changed by hand there since its newest version. Not from
-/// whom it is tried later.
-fn drifted(state: &State, later: &DeferredAdoptions, made: &RenderedSets) -> Option<(SetName, MachineName, u64)> {
+/// Returns a set to adopt, a member that has drifted from its newest version, and that version. Skips deferred ones.
+fn drifted(
+    state: &State,
+    deferred: &DeferredAdoptions,
+    rendered: &RenderedSets,
+) -> Option<(SetName, MachineName, u64)> {
     for (name, set) in state.sets() {
-        if set.spec.drift != DriftRule::Adopt || is_made(set) || set.rollout.is_some() {
+        if set.spec.drift != DriftRule::Adopt || is_rendered(set) || set.rollout.is_some() {
             continue;
         }
         for (machine, known) in state.members_of(name, set) {
             let Some(sync) = state.sync(name, machine) else { continue };
-            // What it said before is about a tree with its own layer alone, or its own words in the templates.
-            let is_of_published = made.get(name).is_none_or(|until| until.is_some_and(|until| sync.reported > until));
+            // An earlier report describes files with the member's overlay applied or its templates rendered.
+            let is_of_published =
+                rendered.get(name).is_none_or(|until| until.is_some_and(|until| sync.reported > until));
             let is_drift = is_of_published && matches!(sync.state, SyncState::Drifted { .. });
-            let is_now = !later.contains_key(&(name.clone(), machine.clone(), set.head));
+            let is_now = !deferred.contains_key(&(name.clone(), machine.clone(), set.head));
             if is_now
                 && is_drift
                 && sync.applied == set.head
@@ -178,52 +182,52 @@ fn drifted(state: &State, later: &DeferredAdoptions, made: &RenderedSets) -> Opt
     None
 }
 
-/// Adopts what members changed by hand, where sets say so. Runs until the state is no longer published. Cancel safe.
+/// Adopts drifted files of sets whose policy is `adopt`. Runs until the state is no longer published. Cancel safe.
 pub(crate) async fn run(
     replica: Replica,
     content: QuorumContent,
     mut states: watch::Receiver<Arc<State>>,
     mut reign: watch::Receiver<Option<Term>>,
 ) {
-    // With the version that was made last: what comes after another one is another matter.
-    let (mut later, mut paces) = (DeferredAdoptions::new(), BTreeMap::<SetName, (u64, Pace)>::new());
-    let mut made = RenderedSets::new();
+    // Each backoff belongs to the version adopted last. Any other version resets it.
+    let (mut deferred, mut paces) = (DeferredAdoptions::new(), BTreeMap::<SetName, (u64, Pace)>::new());
+    let mut rendered = RenderedSets::new();
     loop {
         let state = Arc::clone(&states.borrow_and_update());
-        note_made(&state, &mut made);
+        track_rendered(&state, &mut rendered);
         let leads = reign.borrow_and_update().is_some();
-        later.retain(|_, until| *until > Instant::now());
-        let found = if leads { drifted(&state, &later, &made) } else { None };
+        deferred.retain(|_, until| *until > Instant::now());
+        let found = if leads { drifted(&state, &deferred, &rendered) } else { None };
         drop(state);
         if let Some((set, machine, head)) = found {
             let mut pace =
-                paces.remove(&set).filter(|(made, _)| *made == head).map_or_else(Pace::default, |(_, pace)| pace);
+                paces.remove(&set).filter(|(adopted, _)| *adopted == head).map_or_else(Pace::default, |(_, pace)| pace);
             if let Some(left) = pace.undone(PAUSE_MAX) {
                 paces.insert(set.clone(), (head, pace));
                 warn!(%set, %machine, ?left, "files drift again after every version; delaying adoption");
-                later.insert((set, machine, head), Instant::now() + left);
+                deferred.insert((set, machine, head), Instant::now() + left);
                 continue;
             }
-            match take(&replica, &content, &set, &machine, head).await {
+            match publish_drift(&replica, &content, &set, &machine, head).await {
                 Ok(version) => {
                     info!(%set, %machine, version, "published drifted files as a new version");
                     pace.done();
                     paces.insert(set.clone(), (version, pace));
-                    // This node hears of it.
+                    // Waits until this node has applied the version.
                     let newer = states.wait_for(|state| state.set(&set).is_none_or(|set| set.head != head));
-                    tokio::time::timeout(AGAIN, newer).await.ok();
+                    tokio::time::timeout(RETRY_AFTER, newer).await.ok();
                     continue;
                 }
                 Err(error) => {
                     warn!(%set, %machine, %error, "failed to adopt drifted files");
                     paces.insert(set.clone(), (head, pace));
-                    // It holds nobody else up.
-                    later.insert((set, machine, head), Instant::now() + AGAIN);
+                    // A failed adoption must not block the others.
+                    deferred.insert((set, machine, head), Instant::now() + RETRY_AFTER);
                     continue;
                 }
             }
         }
-        let again = later.values().min().copied();
+        let again = deferred.values().min().copied();
         tokio::select! {
             changed = states.changed() => if changed.is_err() { return },
             changed = reign.changed() => if changed.is_err() { return },
@@ -232,7 +236,7 @@ pub(crate) async fn run(
     }
 }
 
-async fn take(
+async fn publish_drift(
     replica: &Replica,
     content: &QuorumContent,
     set: &SetName,
@@ -246,7 +250,7 @@ async fn take(
         (base, state.set(set).and_then(|set| Patterns::new(&set.spec.ignore).ok()).unwrap_or_default())
     };
     if ignore.other_files(&*content.manifest(named).await?).next().is_none() {
-        // A disk that was not mounted, or a slip of somebody's hand: everybody's files would go.
+        // Probably an unmounted disk or a mistake. Adopting it would delete every member's files.
         let why = format!("the member has no files of config/{set}; if that is intended, publish manually");
         return Err(Error::Failed { code: Code::Invalid.into(), why });
     }

@@ -24,8 +24,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
-/// A hook that failed is tried again after this.
-const AGAIN: Duration = Duration::from_secs(5);
+/// The pause before a failed hook is retried.
+const RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// A server instance to fence.
 #[derive(Debug, Clone)]
@@ -37,8 +37,8 @@ struct LostInstance {
     hook: Hook,
 }
 
-/// Runs fence hooks while this node leads, until the state is no longer published. `dir` keeps what hooks print.
-/// Cancel safe.
+/// Runs fence hooks while this node leads, until the state is no longer published. `dir` holds their output. Cancel
+/// safe.
 pub(crate) async fn run(
     propose: impl Propose,
     mut states: watch::Receiver<Arc<State>>,
@@ -47,15 +47,15 @@ pub(crate) async fn run(
     dir: PathBuf,
 ) {
     let mut running: JoinSet<(ServerName, FencingToken)> = JoinSet::new();
-    // When each may be tried (again); `None` while it runs.
+    // When each hook may run next, or `None` while it runs.
     let mut next: BTreeMap<(ServerName, FencingToken), Option<Instant>> = BTreeMap::new();
-    let (mut reigned, begun) = (None, Instant::now());
+    let (mut last_term, begun) = (None, Instant::now());
     let mut observed = LeaderObservations::default();
     loop {
         let term = *reign.borrow_and_update();
         let state = Arc::clone(&states.borrow_and_update());
-        if term != reigned {
-            (running, next, reigned) = (JoinSet::new(), BTreeMap::new(), term);
+        if term != last_term {
+            (running, next, last_term) = (JoinSet::new(), BTreeMap::new(), term);
             observed = LeaderObservations::default();
         }
         let since = begun.elapsed();
@@ -64,7 +64,7 @@ pub(crate) async fn run(
         }
         let brake = brake(&state, &observed, since).map(|(_, left)| Instant::now() + left);
         let lost = if term.is_some() { lost(&state) } else { Vec::new() };
-        // One that runs is waited for, whatever happens meanwhile: another one would end it.
+        // A running hook always keeps its entry, because starting another would kill it.
         next.retain(|key, at| at.is_none() || lost.iter().any(|lost| (&lost.server, &lost.token) == (&key.0, &key.1)));
         for (lost, term) in lost.into_iter().zip(std::iter::repeat(term)) {
             let (Some(term), now) = (term, Instant::now()) else { continue };
@@ -82,8 +82,8 @@ pub(crate) async fn run(
             changed = states.changed() => if changed.is_err() { return },
             changed = reign.changed() => if changed.is_err() { return },
             Some(done) = running.join_next() => if let Ok(key) = done {
-                // If the proof is in the state it is not asked for again.
-                next.insert(key, Some(Instant::now() + AGAIN));
+                // The retry is dropped once the proof is in the state.
+                next.insert(key, Some(Instant::now() + RETRY_AFTER));
             },
             () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
         }

@@ -17,8 +17,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
-/// A step that was not committed is planned again after this.
-const AGAIN: Duration = Duration::from_millis(200);
+/// The pause before a step that was not committed is planned again.
+const RETRY_AFTER: Duration = Duration::from_millis(200);
 
 /// For each rollout: its last step, and when it became stable after that step.
 type SoakTimers = BTreeMap<SetName, (Revision, Instant)>;
@@ -30,26 +30,26 @@ pub(crate) async fn run(
     mut reign: watch::Receiver<Option<Term>>,
 ) {
     let mut quiet = SoakTimers::new();
-    let mut reigned = None;
+    let mut last_term = None;
     loop {
         let term = *reign.borrow_and_update();
         let state = Arc::clone(&states.borrow_and_update());
-        if term != reigned {
+        if term != last_term {
             quiet.clear();
-            reigned = term;
+            last_term = term;
         }
         let mut again = None;
         if let Some(term) = term {
             let (steps, wait) = plan(&state, &mut quiet, Instant::now());
             again = wait;
             for (set, version, step) in steps {
-                let words = words(&step);
+                let step_name = step_name(&step);
                 let command = Command::StepRollout { set: set.clone(), version, step, term };
                 match propose.propose_internal(command.into()).await {
-                    Ok(_) => info!(%set, version, step = words, "rollout step committed"),
+                    Ok(_) => info!(%set, version, step = step_name, "rollout step committed"),
                     Err(error) => {
                         warn!(%set, version, %error, "failed to commit a rollout step; retrying");
-                        again = Some(AGAIN);
+                        again = Some(RETRY_AFTER);
                     }
                 }
             }
@@ -63,7 +63,7 @@ pub(crate) async fn run(
     }
 }
 
-fn words(step: &RolloutStep) -> &'static str {
+fn step_name(step: &RolloutStep) -> &'static str {
     match step {
         RolloutStep::Release(_) => "release",
         RolloutStep::Halt(_) => "halt",
@@ -72,7 +72,7 @@ fn words(step: &RolloutStep) -> &'static str {
     }
 }
 
-/// Returns the steps to take now, and when to look again if nothing changes.
+/// Returns the steps to take now, and when to plan again if the state does not change.
 fn plan(state: &State, quiet: &mut SoakTimers, now: Instant) -> (Vec<(SetName, u64, RolloutStep)>, Option<Duration>) {
     let mut steps = Vec::new();
     let mut again: Option<Duration> = None;
@@ -92,7 +92,7 @@ fn plan(state: &State, quiet: &mut SoakTimers, now: Instant) -> (Vec<(SetName, u
         };
         match next(state, name, set, rollout, since) {
             Next::Step(step) => {
-                // Of two sets that take machines out, the second is planned once it is known who leaves for the first.
+                // Only one set drains machines per plan, because the next must know which ones are out of service.
                 let drains = set.drains() && matches!(step, RolloutStep::Release(_));
                 if !(drains && leaves) {
                     steps.push((name.clone(), rollout.version, step));

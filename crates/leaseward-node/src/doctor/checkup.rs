@@ -31,11 +31,11 @@ use crate::os::watchdog::{self, WatchdogInfo};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
-    /// As it should be.
+    /// The check passed.
     Ok,
-    /// It works, but less well than it could.
+    /// The facility works, with limitations.
     Warning,
-    /// Something does not work without it.
+    /// A required facility does not work.
     Failed,
 }
 
@@ -46,9 +46,9 @@ pub struct Finding {
     pub name: &'static str,
     /// The result.
     pub state: State,
-    /// What was seen.
+    /// What the check observed.
     pub fact: String,
-    /// What to do about it; empty if nothing.
+    /// The fix, or empty if none is needed.
     pub advice: String,
 }
 

@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use crate::limits::{SPARE_SHIMS, SPARES_PAUSE};
 use crate::shim::launch::{IdleShim, Program};
 
-/// The shims of a machine that wait for an order.
+/// A machine's idle shims.
 #[derive(Debug)]
 pub(crate) struct Spares {
     pub(crate) program: Program,
@@ -16,15 +16,15 @@ pub(crate) struct Spares {
 }
 
 impl Spares {
-    /// Returns none yet.
+    /// Creates an empty pool.
     pub(crate) fn of(program: Program) -> Self {
         Self { program, waiting: Mutex::default() }
     }
 
-    /// Returns a shim that waits for an order, if need be a new one.
+    /// Takes an idle shim, or starts a new one.
     ///
     /// # Errors
-    /// None waited, and none could be started.
+    /// The pool is empty, and a new shim failed to start.
     pub(crate) fn take(&self) -> Result<IdleShim, String> {
         loop {
             let spare = self.waiting.lock().unwrap_or_else(PoisonError::into_inner).pop();
@@ -40,19 +40,19 @@ impl Spares {
         IdleShim::for_a_server(&self.program)
     }
 
-    /// Starts those that are missing, once whoever is starting now is through.
+    /// Refills the pool after a pause, so as not to slow the servers that are starting now.
     pub(crate) async fn refill_soon(&self) {
         tokio::time::sleep(SPARES_PAUSE).await;
         self.refill();
     }
 
-    /// Starts those that are missing.
+    /// Starts shims until the pool is full.
     fn refill(&self) {
         let missing = |waiting: &mut Vec<IdleShim>| {
             waiting.retain_mut(IdleShim::lives);
             waiting.len() < SPARE_SHIMS
         };
-        // Not under the lock: who starts a server must not wait for this.
+        // Shims are spawned outside the lock, so that a server's start does not wait for them.
         while missing(&mut self.waiting.lock().unwrap_or_else(PoisonError::into_inner)) {
             let Ok(spare) = self.fresh() else { return };
             let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);

@@ -227,7 +227,7 @@ impl Owner {
             (entry.token, entry.suspension.replace(is_done))
         });
         info!(%server, "{} the server", if suspended { "suspending" } else { "resuming" });
-        self.look_after(server);
+        self.start_checks(server);
         async move {
             let _done = done;
             let Some((token, previous)) = entry else { return Ok(()) };

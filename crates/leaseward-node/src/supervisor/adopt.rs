@@ -68,7 +68,7 @@ impl Owner {
         Ok((owner, adopted))
     }
 
-    /// Takes away the addresses of servers that are not here, and takes over those of servers that are.
+    /// Adopts the addresses of the servers that run here, and removes the others.
     async fn sweep_addresses(&self) {
         let here = self.entries.keys().cloned().collect();
         match self.addresses.sweep(&here).await {
@@ -90,10 +90,10 @@ impl Owner {
     async fn take_over(&mut self, files: &Files, server: &str) -> Result<Option<Adopted>> {
         self.stop_leftover(files, server).await;
         let running = launch::find(files, &self.boot_id).await;
-        // After the shim has answered, or is known not to: it writes this before it answers.
+        // Read after the attempt to connect, because the shim writes this record before it responds.
         let read = files::read::<LiveRecord>(&files.live());
         if let (Ok(running), Err(error)) = (&running, &read) {
-            // It lives, and nobody could say what it is or take down what surrounds it: another start would find it in its way.
+            // Without the record, this live server cannot be identified or torn down, and would block a new start.
             error!(%server, %error, "cannot read the server's record (from another release?); killing the server");
             for process in [&running.shim, &running.init].into_iter().flatten() {
                 process.kill();
@@ -101,7 +101,7 @@ impl Owner {
             let both = [running.init.clone(), running.shim.clone()];
             if !self.ended_in_time(&both).await? || unfenced::may_run(files) {
                 let (token, attempt) = (running.status.token, running.status.attempt);
-                // What surrounds it is on record apart; of the rest nothing is known.
+                // Only the resources are known, from their separate record.
                 let spec = match resources::record(files).ok().flatten().map(|record| record.order.work) {
                     Some(Work::Server { spec, .. }) => *spec,
                     _ => ServerSpec::new([""]),
@@ -124,7 +124,7 @@ impl Owner {
         if read.as_ref().is_err_and(|error| error.kind() != io::ErrorKind::NotFound) && unfenced::may_run(files) {
             return Err(unknown(files.live(), &unfenced::advice(files)));
         }
-        // After a boot nothing lives, and process ids mean others.
+        // No process survives a reboot, and the recorded PIDs now belong to others.
         let live = read.ok().filter(|live| live.order.boot_id == self.boot_id);
         let Some(live) = live else {
             self.take_over_end(files)?;
@@ -181,7 +181,8 @@ impl Owner {
         Ok(None)
     }
 
-    /// Returns whether processes that were killed are over soon: one in uninterruptible sleep may take for ever, and the others here need us.
+    /// Returns whether killed processes exit soon. One in uninterruptible sleep may never, and must not block other
+    /// servers.
     async fn ended_in_time(&self, killed: &[Option<Arc<Pidfd>>]) -> Result<bool> {
         for process in killed.iter().flatten() {
             match timeout(ADOPT_WAIT, process.ended()).await {
@@ -192,7 +193,7 @@ impl Owner {
         Ok(true)
     }
 
-    /// Takes in the record of an end, if it is of this boot; removes what is not.
+    /// Adopts an exit record of this boot, or removes one of an earlier boot.
     fn take_over_end(&mut self, files: &Files) -> Result<()> {
         files.forget_live();
         let ended = files::read::<ExitRecord>(&files.exit()).ok();
@@ -207,8 +208,8 @@ impl Owner {
                     let _ = fs::remove_file(path);
                 }
             } else if !ended.as_ref().is_some_and(|ended| ended.order.is_same_run(&stands.order)) {
-                // Its agent was killed before its shim let it run: without a record no shim did, and none will while
-                // the way down holds the server's lock.
+                // The agent was killed before the shim started the server. No shim starts one without a record, and
+                // none can while the teardown holds the server's lock.
                 self.take_over_beginning(stands.order);
                 return Ok(());
             }
@@ -230,7 +231,7 @@ impl Owner {
 }
 
 impl Owner {
-    /// Takes in a server that never ran, but whose surroundings may stand.
+    /// Adopts a server that never ran, but whose resources may be set up.
     fn take_over_beginning(&mut self, order: Order) {
         let (Work::Server { spec, .. }, Ok(name)) = (order.work, ServerName::new(order.server)) else {
             return;
@@ -242,8 +243,8 @@ impl Owner {
     }
 }
 
-/// Removes what a power cut left of records, which may be nothing that anybody can read: after a boot nothing of it lives. What can be
-/// read says itself of which boot it is.
+/// Removes records that a power loss left unreadable; their servers ended with that boot. A readable record names its
+/// own boot.
 fn forget_torn_records(run_dir: &Path, boot_id: &str) -> io::Result<()> {
     let path = run_dir.join("boot");
     if fs::read(&path).is_ok_and(|known| known == boot_id.as_bytes()) {
@@ -275,7 +276,7 @@ fn make_dir(path: &Path, mode: u32) -> Result<std::path::PathBuf> {
     fs::canonicalize(path).map_err(io_error("resolve", path))
 }
 
-/// Locks the directory as soon as an agent that was killed a moment ago has let go of it.
+/// Locks the directory, waiting for an agent that was just killed to release it.
 async fn lock_soon(run_dir: &Path) -> Result<File> {
     let until = BootInstant::now() + DYING_AGENT_WAIT;
     loop {
@@ -296,7 +297,7 @@ fn lock(run_dir: &Path) -> Result<File> {
     }
 }
 
-/// Returns the stems that something is on record for, ascending.
+/// Returns the sorted file stems of all records.
 fn servers(run_dir: &Path) -> Result<BTreeSet<String>> {
     let mut found = BTreeSet::new();
     for file in fs::read_dir(run_dir).map_err(io_error("list", run_dir))? {

@@ -29,20 +29,20 @@ use crate::shim::spares::Spares;
 use crate::supervisor::state_file::StateFile;
 
 impl Owner {
-    /// Returns what is to stand around a server's present run.
-    pub(super) fn surroundings(&self, server: &ServerName) -> Option<ServerResources> {
+    /// Returns the resources of a server's current run.
+    pub(super) fn resources_of(&self, server: &ServerName) -> Option<ServerResources> {
         let entry = self.entries.get(server)?;
         let order = order(&self.config, &self.boot_id, server, entry);
         ServerResources::of(order, entry.turn.clone(), self.addresses.clone(), self.spares.program.clone())
     }
 
-    /// Completes an end that is proven: takes down what stands, then concludes.
+    /// Tears down the resources of a server that is proven dead, then concludes its run.
     pub(super) fn settle(&mut self, server: &ServerName, conclusion: Conclusion) {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
         let files = Files::of(&self.config.run_dir, server.as_str());
-        // One that cannot be read says that something may stand.
+        // An unreadable record means that resources may still be set up.
         if matches!(resources::record(&files), Ok(None)) {
             self.conclude(server, conclusion);
             return;
@@ -51,9 +51,9 @@ impl Owner {
         self.take_down(server);
     }
 
-    /// Takes down, or tries again to.
+    /// Starts or retries the teardown.
     pub(super) fn take_down(&mut self, server: &ServerName) {
-        let Some(around) = self.surroundings(server) else {
+        let Some(around) = self.resources_of(server) else {
             return;
         };
         let Some(run) = self.entries.get(server).map(|entry| entry.run) else {
@@ -95,7 +95,7 @@ impl Owner {
         self.emit(server, NodeEventKind::Stuck { step, why: failure.why });
     }
 
-    /// Tells an end that is complete.
+    /// Reports the end of a run whose teardown is complete.
     fn conclude(&mut self, server: &ServerName, conclusion: Conclusion) {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
@@ -113,8 +113,8 @@ impl Owner {
         }
     }
 
-    /// A server passed its check for the first time: `post_start`, then it is ready.
-    pub(super) fn greet(&mut self, server: &ServerName) {
+    /// Runs `post_start` after a server's first successful check. The server is ready afterwards.
+    pub(super) fn run_post_start(&mut self, server: &ServerName) {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
@@ -122,17 +122,17 @@ impl Owner {
             return;
         }
         if !entry.spec.hooks.contains_key(&HookStep::PostStart) {
-            self.greeted(server, Ok(()));
+            self.post_start_done(server, Ok(()));
             return;
         }
         let (run, until, stopping) = (entry.run, entry.until.subscribe(), entry.stop.is_some());
-        let Some(around) = self.surroundings(server).filter(|_| !stopping) else {
+        let Some(around) = self.resources_of(server).filter(|_| !stopping) else {
             return;
         };
-        self.send_later(server, run, async move { Notice::Greeted(around.greet(&until).await) });
+        self.send_later(server, run, async move { Notice::Greeted(around.run_post_start(&until).await) });
     }
 
-    pub(super) fn greeted(&mut self, server: &ServerName, outcome: Result<(), Failure>) {
+    pub(super) fn post_start_done(&mut self, server: &ServerName, outcome: Result<(), Failure>) {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
@@ -150,18 +150,18 @@ impl Owner {
                 info!(%server, token = %entry.token, pid, "server ready");
                 self.emit(server, NodeEventKind::Ready { pid });
             }
-            // It was called off.
+            // The hook was cancelled.
             Err(_) if entry.is_stopping() => {}
             Err(failure) => {
                 let mode = entry.graceful();
-                self.blame(server, failure);
+                self.record_failure(server, failure);
                 self.end(server, mode);
             }
         }
     }
 
-    /// Notes why a run failed, and reports it.
-    pub(super) fn blame(&mut self, server: &ServerName, failure: Failure) {
+    /// Records and reports why a run failed.
+    pub(super) fn record_failure(&mut self, server: &ServerName, failure: Failure) {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
@@ -175,15 +175,15 @@ impl Owner {
         }
     }
 
-    /// Runs `pre_stop` once, before a graceful stop; returns a future that ends when no hook of it runs any more.
+    /// Runs `pre_stop` once, before a graceful stop. The future completes when none of the server's hooks is running.
     pub(super) fn leave(&mut self, server: &ServerName) -> impl Future<Output = ()> + Send + 'static {
-        let around = self.surroundings(server);
+        let around = self.resources_of(server);
         let notices = self.notices.clone();
         let name = server.clone();
         let entry = self.entries.get_mut(server).map(|entry| {
             let first = !std::mem::replace(&mut entry.took_leave, true);
             if first {
-                // A `post_start` that still runs has lost its purpose.
+                // A running `post_start` is no longer needed.
                 entry.call_off();
                 entry.until = watch::channel(entry.deadline).0;
             }
@@ -197,8 +197,8 @@ impl Owner {
         }
     }
 
-    /// Has each server's state file say how it stands.
-    pub(super) fn tell_states(&mut self) {
+    /// Updates each server's state file.
+    pub(super) fn write_state_files(&mut self) {
         for (server, entry) in self.entries.iter().filter(|(_, entry)| entry.spec.state_file.is_some()) {
             if let Some(line) = entry.line() {
                 self.state_files.entry(server.clone()).or_insert_with(StateFile::new).tell(&entry.spec, line);
@@ -207,7 +207,7 @@ impl Owner {
     }
 }
 
-/// Returns what callers hear who wait for a start that failed.
+/// Returns the error for the callers that wait for a failed start.
 pub(super) fn refusal(server: &ServerName, entry: &Entry, failure: Failure) -> Box<dyn Fn() -> Error + Send + Sync> {
     let (server, stopping) = (server.to_string(), entry.stop.is_some());
     Box::new(move || {
@@ -221,12 +221,12 @@ pub(super) fn refusal(server: &ServerName, entry: &Entry, failure: Failure) -> B
     })
 }
 
-/// Returns whether trying again on this machine is of no use.
+/// Returns whether a retry on this machine cannot succeed.
 pub(super) fn is_hopeless_here(outcome: HookOutcome) -> bool {
     matches!(outcome, HookOutcome::WrongHere | HookOutcome::WrongEverywhere | HookOutcome::NeedsFence)
 }
 
-/// Brings up what surrounds a server, and starts its shim.
+/// Sets up a server's resources, and starts its shim.
 pub(super) async fn launch_in(
     spares: &Arc<Spares>,
     mut order: Order,
@@ -248,7 +248,7 @@ pub(super) async fn launch_in(
             *cgroup = made;
         }
     }
-    // It may have moved meanwhile.
+    // The deadline may have been extended meanwhile.
     order.deadline = *until.borrow();
     if order.deadline == BootInstant(0) {
         return Err(Failure::launch("the start was cancelled"));

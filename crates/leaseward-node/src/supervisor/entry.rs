@@ -35,7 +35,7 @@ pub(super) enum Notice {
     /// What surrounded it was taken down, or not.
     Down(Result<(), Failure>),
     DownDue,
-    Looked(Result<(), String>, Verdict),
+    Checked(Result<(), String>, Verdict),
     /// A daemon has started, with this main process.
     MainProcess(u32),
     /// Init has exited, but at fence level F0 other processes may remain.

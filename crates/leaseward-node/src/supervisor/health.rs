@@ -12,16 +12,16 @@ use crate::limits::STARTING_PAUSE;
 use crate::supervisor::entry::Notice;
 use crate::supervisor::probe::Prober;
 
-/// What a look means.
+/// The effect of a health check's result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Its first good look, or the first after bad ones.
+    /// The first success, or the first after failures.
     Good,
-    /// As before.
+    /// No change.
     Same,
-    /// The first bad look after a good one.
+    /// The first failure after a success.
     Ailing(String),
-    /// It must be stopped; repeated at each failure from then on.
+    /// The server must be stopped. Repeated for each later failure.
     Hung(String),
     /// As [`Self::Hung`], and a restart on this machine would not help.
     Unfit(String),
@@ -116,9 +116,9 @@ pub(super) async fn watch(plan: Plan, mut prober: Prober, mut notify: impl Async
             break;
         }
         let why = format!("timed out after {} ms waiting for {awaited}", plan.start_timeout.as_millis());
-        notify(Notice::Looked(Err(why.clone()), Verdict::Hung(why))).await;
+        notify(Notice::Checked(Err(why.clone()), Verdict::Hung(why))).await;
     }
-    let Some(check) = plan.check else { return notify(Notice::Looked(Ok(()), Verdict::Good)).await };
+    let Some(check) = plan.check else { return notify(Notice::Checked(Ok(()), Verdict::Good)).await };
     let mut tracker = HealthTracker::new(&check, plan.is_warming_up.then_some(plan.start_timeout));
     let interval = Duration::from_millis(check.interval_ms.max(1));
     // A starting server is checked more often, so that it does not wait an interval to become ready.
@@ -129,7 +129,7 @@ pub(super) async fn watch(plan: Plan, mut prober: Prober, mut notify: impl Async
             Verdict::Hung(why) if prober.failed_permanently => Verdict::Unfit(why),
             verdict => verdict,
         };
-        notify(Notice::Looked(result, verdict)).await;
+        notify(Notice::Checked(result, verdict)).await;
         pause = if tracker.ready || !plan.is_warming_up { interval } else { (pause * 2).min(interval) };
         sleep(pause).await;
     }

@@ -34,19 +34,19 @@ use crate::supervisor::restart::{self, Next};
 use crate::supervisor::state_file::NodeManagerState;
 
 impl Owner {
-    /// Takes in what a task says, unless it speaks of an older run.
-    pub(super) fn take_in(&mut self, server: &ServerName, run: u64, notice: Notice) {
+    /// Handles a task's notice, unless it concerns an earlier run.
+    pub(super) fn handle_notice(&mut self, server: &ServerName, run: u64, notice: Notice) {
         if self.entries.get(server).is_none_or(|entry| entry.run != run) {
             return;
         }
         match notice {
             Notice::Launched(Ok(running)) => self.launched(server, running),
             Notice::Launched(Err(failure)) => self.not_launched(server, failure),
-            Notice::Greeted(outcome) => self.greeted(server, outcome),
+            Notice::Greeted(outcome) => self.post_start_done(server, outcome),
             Notice::LeftRudely(failure) => self.emit_stuck(server, failure),
             Notice::Down(outcome) => self.taken_down(server, outcome),
             Notice::DownDue => self.take_down(server),
-            Notice::Looked(look, verdict) => self.looked(server, look, verdict),
+            Notice::Checked(look, verdict) => self.checked(server, look, verdict),
             Notice::MainProcess(main) => {
                 if let Some(State::Running { pid, .. }) = self.entries.get_mut(server).map(|entry| &mut entry.state) {
                     *pid = main;
@@ -58,7 +58,7 @@ impl Owner {
         }
     }
 
-    /// Takes over a server that executes: one just launched, or one adopted.
+    /// Begins to supervise a running server that was just launched or adopted.
     fn launched(&mut self, server: &ServerName, running: Running) {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
@@ -95,14 +95,14 @@ impl Owner {
             let (at, exit) = launch::see_off(Some(&files), &status, init.as_deref(), shim.as_deref(), over).await;
             Notice::Ended { at, exit }
         });
-        self.look_after(server);
+        self.start_checks(server);
         if let Some(mode) = stop {
             self.end(server, mode);
         }
     }
 
-    /// Has a server that executes looked at as its specification says, and in no other way any more.
-    pub(super) fn look_after(&mut self, server: &ServerName) {
+    /// Starts the health checks of a running server's spec, replacing any earlier ones.
+    pub(super) fn start_checks(&mut self, server: &ServerName) {
         let Some(entry) = self.entries.get_mut(server).filter(|entry| !entry.is_stopping()) else { return };
         let order = order(&self.config, &self.boot_id, server, entry);
         let State::Running { pid, checks, ready, .. } = &mut entry.state else { return };
@@ -116,9 +116,9 @@ impl Owner {
             let (pid, is_ready) = (*pid, *ready);
             entry.last_check = None;
             match is_ready {
-                // Whatever a check said that is none any more.
+                // The result of a removed check no longer counts.
                 true => self.emit(server, NodeEventKind::Ready { pid }),
-                false => self.greet(server),
+                false => self.run_post_start(server),
             }
             return;
         };
@@ -132,7 +132,7 @@ impl Owner {
         *checks = Some(self.tasks.spawn(watch));
     }
 
-    /// Keeps a server by another specification, unless it would have to be started again for that.
+    /// Applies a new spec to a server, unless the change needs a restart.
     pub(super) fn revise(&mut self, server: &ServerName, token: FencingToken, spec: ServerSpec) {
         let Some(entry) = self.entries.get_mut(server).filter(|entry| entry.token == token) else { return };
         if matches!(entry.state, State::Over(_)) || !entry.spec.runs_alike(&spec) || check(&spec).is_err() {
@@ -142,7 +142,7 @@ impl Owner {
         let mut spec = spec;
         for (begins, ends) in [(HookStep::Mount, HookStep::Unmount), (HookStep::AddressAdd, HookStep::AddressDel)] {
             if entry.spec.hooks.get(&begins) != spec.hooks.get(&begins) {
-                // What stands was brought up by the old ones, and only they can take it down.
+                // Resources must be torn down with the settings that set them up.
                 for step in [begins, ends] {
                     match entry.spec.hooks.get(&step) {
                         Some(hook) => drop(spec.hooks.insert(step, hook.clone())),
@@ -153,7 +153,7 @@ impl Owner {
         }
         let before = std::mem::replace(&mut entry.spec, spec);
         if before.check != entry.spec.check || before.options().kind != entry.spec.options().kind {
-            self.look_after(server);
+            self.start_checks(server);
         }
     }
 
@@ -165,11 +165,11 @@ impl Owner {
         warn!(%server, token = %entry.token, why = failure.why, "server could not be started");
         entry.certificate = Some(certificate.clone());
         if entry.starters.is_empty() {
-            self.blame(server, failure);
+            self.record_failure(server, failure);
             self.after_end(server, certificate);
             return;
         }
-        // Whoever ordered it hears it first-hand and decides.
+        // The caller that ordered the start gets the error, and decides what follows.
         let refuse = refusal(server, entry, failure);
         self.settle(
             server,
@@ -177,7 +177,7 @@ impl Owner {
         );
     }
 
-    fn looked(&mut self, server: &ServerName, look: Result<(), String>, verdict: Verdict) {
+    fn checked(&mut self, server: &ServerName, look: Result<(), String>, verdict: Verdict) {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
@@ -198,7 +198,7 @@ impl Owner {
                 info!(%server, token = %entry.token, pid, "server healthy again");
                 self.emit(server, NodeEventKind::Ready { pid });
             }
-            Verdict::Good => self.greet(server),
+            Verdict::Good => self.run_post_start(server),
             Verdict::Ailing(why) => {
                 warn!(%server, token = %entry.token, why, "server unhealthy");
                 self.emit(server, NodeEventKind::Unhealthy { why });
@@ -254,7 +254,7 @@ impl Owner {
         self.after_end(server, certificate);
     }
 
-    /// Decides what follows an end that is proven.
+    /// Decides what follows a proven exit.
     fn after_end(&mut self, server: &ServerName, certificate: Certificate) {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
@@ -294,7 +294,7 @@ impl Owner {
                 let run = entry.run;
                 self.emit(server, exited(Some(wait)));
                 self.send_later(server, run, async move {
-                    // A timer takes a millisecond, however short it is.
+                    // Even a zero sleep takes a millisecond.
                     if !wait.is_zero() {
                         tokio::time::sleep(wait).await;
                     }
@@ -333,7 +333,7 @@ impl Owner {
         self.launch(server);
     }
 
-    /// Takes in a server that was found alive or dying.
+    /// Adopts a server that was found alive or dying.
     pub(super) fn adopt(&mut self, server: &ServerName, entry_of: &Order, spec: ServerSpec, running: Running) {
         self.runs += 1;
         let deadline = running.status.deadline;
@@ -344,7 +344,7 @@ impl Owner {
         self.launched(server, running);
     }
 
-    /// Takes in a server that was killed and whose `init` or shim has not ended yet. Nobody can speak with it any more.
+    /// Adopts a killed server whose init or shim has not exited yet. The shim no longer responds.
     pub(super) fn adopt_dying(
         &mut self,
         server: &ServerName,
@@ -355,7 +355,7 @@ impl Owner {
     ) {
         warn!(%server, %token, "server has not exited after SIGKILL");
         self.runs += 1;
-        // Nobody knows how far its time was extended: the watchdog counts from now, and from the next renewal.
+        // The last deadline is unknown, so the watchdog counts from now, and then from the next renewal.
         let mut entry = Entry::new(token, spec.clone(), BootInstant::now(), attempt);
         (entry.run, entry.state, entry.stop) = (self.runs, State::Dying, Some(StopMode::Force));
         let run = entry.run;
@@ -379,14 +379,14 @@ impl Owner {
         });
     }
 
-    /// Takes in the end of a server that no agent may have reported.
+    /// Adopts an exit that the previous agent may not have reported.
     pub(super) fn adopt_end(&mut self, server: &ServerName, spec: ServerSpec, attempt: u32, certificate: Certificate) {
         let exited =
             NodeEventKind::Exited { exit: certificate.exit, certificate: certificate.clone(), restarts_in: None };
         self.adopt_as(server, spec, attempt, certificate, exited);
     }
 
-    /// Takes in an end that is told as `what`, once nothing stands around the server any more.
+    /// Adopts an exit, and reports it as `what` after the teardown.
     pub(super) fn adopt_as(
         &mut self,
         server: &ServerName,
@@ -401,7 +401,7 @@ impl Owner {
         entry.state = State::Over(None);
         entry.certificate = Some(certificate);
         self.entries.insert(server.clone(), entry);
-        // What still stands says that its end was never told.
+        // Remaining resources show that the exit was never reported.
         let files = Files::of(&self.config.run_dir, server.as_str());
         let word = (!matches!(resources::record(&files), Ok(None))).then_some(NodeManagerState::FailedMigratable);
         let name = server.to_string();

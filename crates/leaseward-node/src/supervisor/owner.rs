@@ -162,7 +162,7 @@ impl Owner {
         let spares = Arc::clone(&self.spares);
         self.tasks.spawn(async move { spares.refill_soon().await });
         loop {
-            self.tell_states();
+            self.write_state_files();
             tokio::select! {
                 command = ordered.recv() => match command {
                     Some(Command::Guard(dog)) => {
@@ -173,7 +173,7 @@ impl Owner {
                     None => break,
                 },
                 _ = pets.tick(), if watchdog.is_some() => self.pet(watchdog.as_mut()),
-                Some((server, run, notice)) = self.noticed.recv() => self.take_in(&server, run, notice),
+                Some((server, run, notice)) = self.noticed.recv() => self.handle_notice(&server, run, notice),
                 Some(ended) = self.tasks.join_next() => if let Err(error) = ended
                     && !error.is_cancelled()
                 {

@@ -14,16 +14,16 @@ use tokio::time::Instant;
 
 use crate::limits::{CHECKER_GONE, PROBES_TO_FALL, PROBES_TO_RISE};
 
-/// Who asks: what watches a load balancer's host by HTTP is not its agent check.
+/// The source of a probe. An HTTP probe and an agent check from the same host count separately.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Checker {
     Agent(IpAddr),
-    /// About the machine, or about one set.
+    /// The set that it probes, or `None` for the whole machine.
     Http(IpAddr, Option<SetName>),
 }
 
 impl Checker {
-    /// Returns after how many equal answers in a row it sends no more requests, and after how many it does again.
+    /// Returns how many consecutive equal replies stop its traffic, and how many restore it.
     fn acts_after(&self) -> (u32, u32) {
         match self {
             Self::Agent(_) => (1, 1),
@@ -35,52 +35,53 @@ impl Checker {
 #[derive(Debug)]
 struct ProbeHistory {
     at: Instant,
-    /// What it was told last, and how often in a row.
+    /// The last reply, and how many times in a row it was sent.
     drain: bool,
     times: u32,
-    /// Whether it was ever told to drain.
+    /// Whether any reply was `drain`.
     has_drained: bool,
 }
 
-/// Those who have asked lately.
+/// The load balancers that have probed recently.
 #[derive(Debug, Default)]
 pub(super) struct Checkers(BTreeMap<Checker, ProbeHistory>);
 
 impl Checkers {
-    pub(super) fn told(&mut self, checker: Checker, drain: bool) {
-        self.0.retain(|_, heard| heard.at.elapsed() < CHECKER_GONE);
+    pub(super) fn record(&mut self, checker: Checker, drain: bool) {
+        self.0.retain(|_, history| history.at.elapsed() < CHECKER_GONE);
         let before = self.0.get(&checker);
-        let times = before.filter(|heard| heard.drain == drain).map_or(1, |heard| heard.times.saturating_add(1));
-        let has_drained = drain || before.is_some_and(|heard| heard.has_drained);
+        let times =
+            before.filter(|history| history.drain == drain).map_or(1, |history| history.times.saturating_add(1));
+        let has_drained = drain || before.is_some_and(|history| history.has_drained);
         self.0.insert(checker, ProbeHistory { at: Instant::now(), drain, times, has_drained });
     }
 
-    fn asking(&self) -> impl Iterator<Item = (&Checker, &ProbeHistory)> {
-        self.0.iter().filter(|(_, heard)| heard.at.elapsed() < CHECKER_GONE)
+    fn probing(&self) -> impl Iterator<Item = (&Checker, &ProbeHistory)> {
+        self.0.iter().filter(|(_, history)| history.at.elapsed() < CHECKER_GONE)
     }
 
-    /// Returns whether all stay away that hear of it when the machine leaves for a set. One that has not asked yet may send requests all
-    /// the same: until somebody has, nobody knows.
+    /// Returns whether all load balancers that see this set's drain have stopped their traffic. Returns false before
+    /// the first probe, because a load balancer that has not probed yet may still send requests.
     pub(super) fn stay_away(&self, set: &SetName) -> bool {
         let hears = |checker: &Checker| !matches!(checker, Checker::Http(_, Some(other)) if other != set);
-        let mut hearing = self.asking().filter(|(checker, _)| hears(checker)).peekable();
+        let mut hearing = self.probing().filter(|(checker, _)| hears(checker)).peekable();
         hearing.peek().is_some() && hearing.all(Self::stays_away)
     }
 
-    /// Returns whether nobody who asks sends requests any more.
+    /// Returns whether every probing load balancer has stopped its traffic.
     pub(super) fn all_stay_away(&self) -> bool {
-        self.asking().all(Self::stays_away)
+        self.probing().all(Self::stays_away)
     }
 
-    fn stays_away((checker, heard): (&Checker, &ProbeHistory)) -> bool {
-        heard.drain && heard.times >= checker.acts_after().0
+    fn stays_away((checker, history): (&Checker, &ProbeHistory)) -> bool {
+        history.drain && history.times >= checker.acts_after().0
     }
 
-    /// Returns what those ask about that were told to drain and send no requests yet: a set, or the machine.
+    /// Returns the set, or `None` for the machine, of each drained load balancer that has not restored its traffic.
     pub(super) fn not_back(&self) -> Vec<Option<SetName>> {
-        let away = self
-            .asking()
-            .filter(|(checker, heard)| heard.has_drained && (heard.drain || heard.times < checker.acts_after().1));
+        let away = self.probing().filter(|(checker, history)| {
+            history.has_drained && (history.drain || history.times < checker.acts_after().1)
+        });
         let about = |checker: &Checker| match checker {
             Checker::Agent(_) => None,
             Checker::Http(_, set) => set.clone(),
@@ -94,20 +95,20 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_probe_acts_after_several_equal_answers_also_one_that_asks_about_the_set_alone() {
+    async fn load_balancer_reacts_after_consecutive_replies_also_for_one_set() {
         let [app, other] = ["app", "other"].map(|name| SetName::new(name).unwrap());
         let of = |set: Option<&SetName>| Checker::Http([10, 0, 0, 1].into(), set.cloned());
         for about in [None, Some(&app)] {
             let mut checkers = Checkers::default();
-            checkers.told(of(Some(&other)), false);
+            checkers.record(of(Some(&other)), false);
             assert!(!checkers.stay_away(&app), "nobody has asked who would hear of it");
-            let mut tell = |drain| {
-                checkers.told(of(about), drain);
+            let mut probe_result = |drain| {
+                checkers.record(of(about), drain);
                 (checkers.stay_away(&app), checkers.not_back().is_empty())
             };
             let (serves, unsure, away) = ((false, true), (false, false), (true, false));
-            assert_eq!([false, true, true, true].map(&mut tell), [serves, unsure, unsure, away]);
-            assert_eq!([false, false, true].map(&mut tell), [unsure, serves, unsure]);
+            assert_eq!([false, true, true, true].map(&mut probe_result), [serves, unsure, unsure, away]);
+            assert_eq!([false, false, true].map(&mut probe_result), [unsure, serves, unsure]);
             tokio::time::advance(CHECKER_GONE).await;
             assert!(checkers.not_back().is_empty());
         }

@@ -10,7 +10,7 @@ pub(super) fn sessions(ports: &[u16]) -> usize {
 }
 
 fn open_in(table: &Path, ports: &[u16]) -> usize {
-    /// `TCP_ESTABLISHED` and `TCP_CLOSE_WAIT`, as the kernel writes them: who has said all may still wait for the answer.
+    /// `TCP_ESTABLISHED` and `TCP_CLOSE_WAIT`. A client that has closed its side may still wait for a response.
     const OPEN: [&str; 2] = ["01", "08"];
     let Ok(text) = std::fs::read_to_string(table) else { return 0 };
     let is_ours = |line: &&str| {

@@ -3,7 +3,7 @@
 use super::*;
 use crate::limits::{CHECKER_GONE, PROBES_TO_FALL};
 
-/// A machine that has heard before what it is to have.
+/// Returns a machine that is not new.
 fn known(ports: Vec<u16>) -> Arc<Readiness> {
     let readiness = Readiness::new(ports, true, Path::new("/nowhere"));
     readiness.now().introduced = true;
@@ -19,7 +19,7 @@ async fn ask(port: u16, say: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_set_takes_the_machine_out_and_puts_it_back() {
+async fn set_drains_the_machine_and_returns_it_to_service() {
     let service = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = service.local_addr().unwrap().port();
     let readiness = known(vec![port]);
@@ -53,7 +53,7 @@ async fn a_set_takes_the_machine_out_and_puts_it_back() {
     }
     assert!(ask(checks, "GET /readyz?set=other HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.1 200"));
     assert!(ask(checks, "GET / HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.1 404"));
-    // As soon as it is known which sets there are, a typo is none of them.
+    // Once the sets are known, a mistyped name is rejected.
     readiness.has([set.clone(), SetName::new("third").unwrap()].iter());
     for (name, status) in [("app", "503"), ("third", "200"), ("other", "404")] {
         let answer = ask(checks, &format!("GET /readyz?set={name} HTTP/1.0\r\n\r\n")).await;
@@ -71,7 +71,7 @@ async fn a_set_takes_the_machine_out_and_puts_it_back() {
 }
 
 #[tokio::test]
-async fn a_machine_that_serves_goes_on_when_it_is_given_a_set_until_it_leaves_for_it() {
+async fn new_set_leaves_the_machine_in_service_until_it_requests_a_drain() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("introduced"), "").unwrap();
     let agent = || Readiness::new(Vec::new(), true, dir.path());
@@ -96,7 +96,7 @@ async fn a_machine_that_serves_goes_on_when_it_is_given_a_set_until_it_leaves_fo
 }
 
 #[test]
-fn a_set_without_a_version_keeps_the_machine_out_under_its_next_agent_and_others_serve_meanwhile() {
+fn missing_version_survives_an_agent_restart_and_spares_other_sets() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("introduced"), "").unwrap();
     let agent = || Readiness::new(Vec::new(), true, dir.path());
@@ -112,7 +112,7 @@ fn a_set_without_a_version_keeps_the_machine_out_under_its_next_agent_and_others
 }
 
 #[test]
-fn a_drained_machine_whose_agent_is_started_again_is_drained_before_anybody_says_so() {
+fn drain_survives_an_agent_restart_without_a_voter() {
     let dir = tempfile::tempdir().unwrap();
     let agent = || Readiness::new(Vec::new(), true, dir.path());
     std::fs::write(dir.path().join("introduced"), "").unwrap();
@@ -124,7 +124,7 @@ fn a_drained_machine_whose_agent_is_started_again_is_drained_before_anybody_says
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_machine_is_ready_once_it_knows_what_it_is_to_have_and_has_it() {
+async fn new_machine_is_ready_once_it_has_its_sets() {
     let dir = tempfile::tempdir().unwrap();
     let agent = || Readiness::new(Vec::new(), true, dir.path());
     let (readiness, set) = (agent(), SetName::new("app").unwrap());
@@ -132,14 +132,14 @@ async fn a_new_machine_is_ready_once_it_knows_what_it_is_to_have_and_has_it() {
     readiness.has(std::iter::once(&set));
     assert!(readiness.why_not(None).is_some(), "its set may be about to take it out");
     readiness.leave(&set, Duration::ZERO).await;
-    sleep(SETS_ASK_WITHIN * 2).await;
+    sleep(SETS_DRAIN_WITHIN * 2).await;
     assert!(readiness.why_not(None).is_some_and(|why| why.contains("app")));
     assert!(agent().why_not(None).is_some(), "it has nothing yet, whoever starts it again");
     readiness.come_back(&set);
-    assert_eq!(readiness.tell(None), None);
+    assert_eq!(readiness.probe_result(None), None);
     assert_eq!(agent().why_not(None), None, "the next agent may be started in an outage");
 
-    // An earlier release left no note.
+    // An earlier release left no marker.
     std::fs::remove_file(dir.path().join("introduced")).unwrap();
     assert!(agent().why_not(None).is_some());
     std::fs::create_dir_all(dir.path().join("sync/sets/app")).unwrap();
@@ -149,18 +149,18 @@ async fn a_new_machine_is_ready_once_it_knows_what_it_is_to_have_and_has_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_load_balancer_that_has_not_heard_of_it_is_waited_for_within_the_bound() {
+async fn drain_waits_a_bounded_time_for_each_load_balancer() {
     let readiness = known(vec![1]);
-    readiness.now().checkers.told(Checker::Agent([127, 0, 0, 1].into()), false);
+    readiness.now().checkers.record(Checker::Agent([127, 0, 0, 1].into()), false);
     let set = SetName::new("app").unwrap();
     let began = Instant::now();
-    // One that asks no more is forgotten.
+    // A load balancer that stops probing is no longer waited for.
     readiness.leave(&set, CHECKER_GONE / 2).await;
     assert_eq!(began.elapsed(), CHECKER_GONE / 2);
-    // And while nobody asks, nobody is known to know.
+    // Without probes, no load balancer is known to have seen the drain.
     readiness.leave(&set, CHECKER_GONE * 2).await;
     assert_eq!(began.elapsed(), CHECKER_GONE / 2 + CHECKER_GONE * 2);
-    readiness.now().checkers.told(Checker::Agent([127, 0, 0, 1].into()), true);
+    readiness.now().checkers.record(Checker::Agent([127, 0, 0, 1].into()), true);
     let began = Instant::now();
     readiness.leave(&set, CHECKER_GONE).await;
     assert!(began.elapsed() < CHECKER_GONE);

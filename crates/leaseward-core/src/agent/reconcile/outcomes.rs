@@ -14,13 +14,13 @@ use leaseward_state::server::{Exit, ServerStatus};
 use leaseward_state::{Command, FencingToken, ServerName};
 use tracing::{debug, info, warn};
 
-use super::{LocalServers, Serving, Step};
+use super::{LocalServers, Reconciler, Step};
 use crate::limits::REPORTS_WAITING_MAX;
 
-impl Serving<'_> {
+impl Reconciler<'_> {
     pub(super) async fn step_done(&self, step: Step, here: &mut LocalServers) {
         match step {
-            Step::Told => {}
+            Step::Done => {}
             Step::Left { server, token } => drop(here.leaving.insert((server, token), true)),
             Step::Prepared { server, token, lacking } => {
                 if here.prepared.get(&server) != Some(&token) {
@@ -33,9 +33,9 @@ impl Serving<'_> {
                 let machine = self.config.machine.clone();
                 self.reports.send(Command::ReportPrepared { machine, server, token, lacking }).await.ok();
             }
-            Step::Looked { server, token, clients } => {
+            Step::Clients { server, token, clients } => {
                 let runs = here.running.get(&server).is_some_and(|(running, _)| *running == token);
-                // They are looked at again soon: while reports wait, there is room for what is said once.
+                // The next scan repeats this report, so it leaves queue space for reports that are sent only once.
                 let has_room = self.reports.capacity() > REPORTS_WAITING_MAX / 2;
                 if runs && has_room && here.clients.get(&server) != Some(&clients) {
                     here.clients.insert(server.clone(), clients.clone());
@@ -44,7 +44,7 @@ impl Serving<'_> {
                 }
             }
             Step::Started { order, outcome } => {
-                // If a stop overtook it, the stop says what became of it.
+                // If a stop cancelled the start, that stop reports the outcome.
                 if here.starting.get(&order.server) != Some(&order.token) {
                     return;
                 }
@@ -53,7 +53,7 @@ impl Serving<'_> {
                 let Action::Run { spec, .. } = &order.action else { return };
                 match outcome {
                     Ok(()) => {
-                        here.put_off.remove(&order.server);
+                        here.deferred.remove(&order.server);
                         here.ending.retain(|(server, _)| *server != order.server);
                         here.running.insert(order.server.clone(), (order.token, (**spec).clone()));
                     }
@@ -70,7 +70,7 @@ impl Serving<'_> {
                                 && run.phase != leaseward_node::supervisor::Phase::Over
                         };
                         if !self.supervisor.status().await.is_ok_and(|all| !all.iter().any(lives)) {
-                            here.put_off(&order, Some(TRY_LATER_PAUSE));
+                            here.defer(&order, Some(TRY_LATER_PAUSE));
                             return;
                         }
                         warn!(
@@ -81,7 +81,7 @@ impl Serving<'_> {
                         self.report(here, order.server, order.token, report).await;
                     }
                     Err(error @ leaseward_node::Error::Retired { .. }) => {
-                        // An agent before this one was about to say so.
+                        // The previous agent retired the token, and was about to report that.
                         info!(
                             server = %order.server, token = %order.token, %error,
                             "token is retired; reporting the server absent"
@@ -90,13 +90,14 @@ impl Serving<'_> {
                     }
                     Err(leaseward_node::Error::Hook { outcome: HookOutcome::TryLater, why, .. }) => {
                         debug!(server = %order.server, why, "a hook asked to retry the start later");
-                        here.put_off(&order, Some(TRY_LATER_PAUSE));
+                        here.defer(&order, Some(TRY_LATER_PAUSE));
                     }
                     Err(
                         error @ (leaseward_node::Error::Remains { .. } | leaseward_node::Error::OtherTokenLives { .. }),
                     ) => {
-                        // What is in the way may last, and elsewhere it could run. But a stop has its time.
-                        let since = here.put_off(&order, None);
+                        // The obstacle may persist while another machine could run the server. A stop gets its full
+                        // time.
+                        let since = here.defer(&order, None);
                         let hooks = spec.hooks.iter().filter(|(step, _)| step.is_stop_side());
                         let stop_ms = match &error {
                             leaseward_node::Error::Remains { .. } => 0,
@@ -107,7 +108,7 @@ impl Serving<'_> {
                                 server = %order.server, token = %order.token, %error,
                                 "cannot start server on this machine"
                             );
-                            here.put_off.remove(&order.server);
+                            here.deferred.remove(&order.server);
                             let report = ServerReport::NotStarted { why: error.to_string() };
                             self.report(here, order.server, order.token, report).await;
                         }
@@ -122,7 +123,7 @@ impl Serving<'_> {
                     }
                     Err(error) => {
                         debug!(server = %order.server, %error, "cannot start server yet; retrying");
-                        here.put_off(&order, None);
+                        here.defer(&order, None);
                     }
                 }
             }
@@ -136,9 +137,9 @@ impl Serving<'_> {
                         }
                     }
                     Err(leaseward_node::Error::NotHere { .. }) => {
-                        // Nothing of it ever ran here, or its end was told before.
+                        // The instance never ran here, or its end was already reported.
                         here.running.remove(&server);
-                        if report && self.knows(token) {
+                        if report && self.can_find(token) {
                             self.report(here, server, token, ServerReport::Absent).await;
                         } else if report {
                             debug!(%server, %token, "server of an earlier session not found; cannot confirm its death");
@@ -151,7 +152,7 @@ impl Serving<'_> {
         }
     }
 
-    pub(super) async fn happened(&self, event: NodeEvent, here: &mut LocalServers) {
+    pub(super) async fn handle_event(&self, event: NodeEvent, here: &mut LocalServers) {
         let NodeEvent { server, token, attempt, what } = event;
         let ours = here.ending.contains(&(server.clone(), token));
         let is_end = matches!(
@@ -226,9 +227,9 @@ impl Serving<'_> {
         self.report(here, server, token, report).await;
     }
 
-    /// Returns whether this agent would find what runs under a token. Copies of an earlier session may be where it does not
-    /// look: their run directory was wiped, or is another one. What is known of those was said when this session was opened.
-    fn knows(&self, token: FencingToken) -> bool {
+    /// Returns whether this agent would find an instance with this token. One from an earlier session may belong to a
+    /// wiped or different run directory. Known deaths of those were reported when this session opened.
+    fn can_find(&self, token: FencingToken) -> bool {
         token.revision() > self.keeper.session().opened()
     }
 

@@ -9,10 +9,10 @@ use leaseward_state::order::{Action, Order};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
-use super::{LocalServers, Serving, Step};
+use super::{LocalServers, Reconciler, Step};
 
-impl Serving<'_> {
-    /// Makes ready for servers whose machines are not heard, each copy once; ends what nobody needs any more.
+impl Reconciler<'_> {
+    /// Starts the preparations that are ordered, and cancels those that no longer are.
     pub(super) fn prepare(&self, view: &MachineView, here: &mut LocalServers, steps: &mut JoinSet<Step>) {
         let mut wanted = BTreeMap::new();
         for order in &view.orders {
@@ -46,7 +46,7 @@ impl Serving<'_> {
                 if let Err(why) = supervisor.end_preparation(&server).await {
                     warn!(%server, why, "failed to cancel the failover preparation");
                 }
-                Step::Told
+                Step::Done
             });
         }
     }

@@ -19,12 +19,12 @@ use tracing::warn;
 
 use crate::limits::SETS_WITHIN;
 
-/// What this machine has of config sets, and who waits for them.
+/// The local status of each config set, and the servers that wait for one.
 #[derive(Default)]
 pub(super) struct Sets {
-    /// The version on this disk. Changed by hand, or while a newer one is refused, it is there all the same; not if its directory is gone.
+    /// The installed version. It counts despite drift or a rejected successor, but not if its directory is missing.
     applied: BTreeMap<SetName, u64>,
-    /// Why no version is to be expected.
+    /// Why no version is expected.
     refused: BTreeMap<SetName, String>,
     /// The version that was rejected. Waiting for it would only prolong an outage.
     rejected: BTreeMap<SetName, u64>,
@@ -41,18 +41,18 @@ struct ConfigWait {
 /// Whether a server's config sets are available.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum SetAvailability {
-    Here,
-    /// This one is waited for; `is_new` the first time that it is.
+    Available,
+    /// The server waits for this set. `is_new` is true when that wait begins.
     Awaited {
         set: SetName,
         is_new: bool,
     },
-    /// One will not come in time, and why.
+    /// A set will not arrive in time, for this reason.
     Missing(String),
 }
 
 impl Sets {
-    pub(super) fn heard_of(&mut self, report: &Report) {
+    pub(super) fn record(&mut self, report: &Report) {
         self.rejected.remove(&report.set);
         if report.state.is_gone() {
             self.applied.remove(&report.set);
@@ -71,28 +71,28 @@ impl Sets {
         };
     }
 
-    /// Returns whether a server can start. Its time runs from the first question under its token.
+    /// Returns whether a server has its sets. The timeout runs from the first call for its token.
     pub(super) fn needed_by(&mut self, view: &MachineView, order: &Order, spec: &ServerSpec) -> SetAvailability {
         if spec.needs_sets.is_empty() {
-            return SetAvailability::Here;
+            return SetAvailability::Available;
         }
         self.waiting.retain(|server, waited| {
             view.orders.iter().any(|order| (&order.server, order.token) == (server, waited.token))
         });
         let waited = self.waiting.get(&order.server);
         let since = waited.map_or_else(Instant::now, |waited| waited.since);
-        let mut needed = SetAvailability::Here;
+        let mut needed = SetAvailability::Available;
         for set in spec.needs_sets.iter().filter_map(|name| SetName::new(name.clone()).ok()) {
             let given = view.sets.get(&set);
             let wanted = given.and_then(|given| given.live).map(|live| live.number);
-            // What a set left here that was forgotten, or is for others now, is no copy of it: the next agent would not know it either.
+            // Files of a deleted or unassigned set do not count, because the next agent would not know of them.
             let why = match (given.and(self.applied.get(&set)), self.refused.get(&set)) {
                 (Some(applied), _) if wanted.is_none_or(|wanted| wanted == *applied) => continue,
                 (Some(_), _) if self.rejected.get(&set) == wanted.as_ref() => {
                     warn!(server = %order.server, %set, "the newest config was rejected; starting with an older version");
                     continue;
                 }
-                // An operator answers for what stands there.
+                // An operator pinned the current files.
                 _ if given.is_some_and(|given| given.live.is_none() && given.staged.is_none()) => continue,
                 _ if since.elapsed() < SETS_WITHIN => None,
                 (Some(_), _) => {
@@ -101,7 +101,7 @@ impl Sets {
                 }
                 (None, _) if given.is_none() => Some("no version is assigned to this machine".to_owned()),
                 (None, Some(why)) => Some(why.clone()),
-                // A large one takes its time, and a first one may wait for its turn.
+                // A large set takes time, and a first version may wait for its rollout step.
                 (None, None) if since.elapsed() < Duration::from_millis(spec.start_timeout_ms) => None,
                 (None, None) => Some("timed out after the server's start_timeout".to_owned()),
             };
@@ -132,8 +132,12 @@ mod tests {
 
     use super::*;
 
-    /// Returns how it stands at first, after a short wait, and after the start timeout, until it is decided.
-    async fn story(given: Option<(Option<u64>, Option<u64>)>, applied: u64, state: SyncState) -> Vec<SetAvailability> {
+    /// Returns the availability at once, after a short wait, and after the start timeout, until it is decided.
+    async fn availability(
+        given: Option<(Option<u64>, Option<u64>)>,
+        applied: u64,
+        state: SyncState,
+    ) -> Vec<SetAvailability> {
         let set = SetName::new("app").expect("a name");
         let version = |number| VersionOrder { number, manifest: Digest([0; 32]) };
         let sets = given.map(|(live, staged)| {
@@ -148,37 +152,48 @@ mod tests {
         let spec = ServerSpec { needs_sets: vec!["app".into()], start_timeout_ms, ..ServerSpec::new(["serve"]) };
         let mut sets = Sets::default();
         let terms = RenderInputs::of(0, &SetSpec::default(), &BTreeMap::new());
-        sets.heard_of(&Report { set, applied, state, terms });
-        let mut said = vec![sets.needed_by(&view, &order, &spec)];
+        sets.record(&Report { set, applied, state, terms });
+        let mut results = vec![sets.needed_by(&view, &order, &spec)];
         for wait in [SETS_WITHIN, 2 * SETS_WITHIN] {
-            if matches!(said.last(), Some(SetAvailability::Awaited { .. })) {
+            if matches!(results.last(), Some(SetAvailability::Awaited { .. })) {
                 advance(wait).await;
-                said.push(sets.needed_by(&view, &order, &spec));
+                results.push(sets.needed_by(&view, &order, &spec));
             }
         }
-        assert_eq!(Some(&sets.needed_by(&view, &order, &spec)), said.last(), "a start that is tried again waits anew");
-        said
+        assert_eq!(
+            Some(&sets.needed_by(&view, &order, &spec)),
+            results.last(),
+            "a start that is tried again waits anew"
+        );
+        results
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_starts_with_some_copy_of_its_set_or_is_told_why_not() {
-        use SetAvailability::Here;
+    async fn server_starts_with_any_local_version_or_fails_with_a_reason() {
+        use SetAvailability::Available;
         let awaited = |is_new| SetAvailability::Awaited { set: SetName::new("app").expect("a name"), is_new };
         let missing = |why: &str| SetAvailability::Missing(format!("required config set app is unavailable: {why}"));
         let (live, coming, as_is) = (Some((Some(4), None)), Some((None, Some(4))), Some((None, None)));
         let refused = || SyncState::Rejected { version: 4, why: "no".into() };
-        assert_eq!(story(live, 4, SyncState::Drifted { paths: Vec::new(), all: 1 }).await, [Here]);
-        assert_eq!(story(as_is, 0, SyncState::Disabled).await, [Here]);
-        assert_eq!(story(live, 3, refused()).await, [Here]);
-        assert_eq!(story(Some((Some(5), None)), 3, refused()).await, [awaited(true), Here]);
-        assert_eq!(story(live, 0, refused()).await, [awaited(true), missing("the version was rejected: no")]);
+        assert_eq!(availability(live, 4, SyncState::Drifted { paths: Vec::new(), all: 1 }).await, [Available]);
+        assert_eq!(availability(as_is, 0, SyncState::Disabled).await, [Available]);
+        assert_eq!(availability(live, 3, refused()).await, [Available]);
+        assert_eq!(availability(Some((Some(5), None)), 3, refused()).await, [awaited(true), Available]);
+        assert_eq!(availability(live, 0, refused()).await, [awaited(true), missing("the version was rejected: no")]);
         let root = DriftedPath { path: String::new(), what: "missing".into(), owner: None, at: None };
         let gone = SyncState::Drifted { paths: vec![root], all: 1 };
-        assert_eq!(story(live, 4, gone).await, [awaited(true), missing("its directory is missing")]);
+        assert_eq!(availability(live, 4, gone).await, [awaited(true), missing("its directory is missing")]);
         let none = || missing("no version is assigned to this machine");
-        assert_eq!(story(None, 0, SyncState::Disabled).await, [awaited(true), none()]);
-        assert_eq!(story(None, 4, SyncState::Applied).await, [awaited(true), none()], "it was for this machine once");
+        assert_eq!(availability(None, 0, SyncState::Disabled).await, [awaited(true), none()]);
+        assert_eq!(
+            availability(None, 4, SyncState::Applied).await,
+            [awaited(true), none()],
+            "it was for this machine once"
+        );
         let late = missing("timed out after the server's start_timeout");
-        assert_eq!(story(coming, 0, SyncState::OnDisk { version: 4 }).await, [awaited(true), awaited(false), late]);
+        assert_eq!(
+            availability(coming, 0, SyncState::OnDisk { version: 4 }).await,
+            [awaited(true), awaited(false), late]
+        );
     }
 }

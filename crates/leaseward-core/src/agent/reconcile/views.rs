@@ -11,14 +11,14 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::debug;
 
-use super::AGAIN;
+use super::RETRY_AFTER;
 use crate::client::Client;
 use crate::client::keepalive::SessionStatus;
 
-/// Whoever does not answer for so long may only be slow.
+/// A voter that is silent for less than this may only be slow.
 const SILENT_MIN: Duration = Duration::from_millis(100);
 
-/// Asks for the machine's view again and again; each question waits at the voter until something changes.
+/// Long-polls the machine's view, and publishes each newer one.
 pub(crate) async fn follow_views(
     client: Client,
     machine: MachineName,
@@ -47,7 +47,7 @@ pub(crate) async fn follow_views(
             }
         };
         match answer {
-            // A voter that is behind must not take us back.
+            // Ignores the older view of a lagging voter.
             Ok(view) if view.revision > known => {
                 publish.send_replace(view);
             }
@@ -60,23 +60,22 @@ pub(crate) async fn follow_views(
     }
 }
 
-/// Waits until the voter that we asked for our view is silent. A machine that loses its power closes no connection, and
-/// orders that follow from its death must not wait for what it would have said.
+/// Waits until the polled voter stops responding. A machine that loses power closes no connection, and the orders that
+/// its death causes must not wait for the poll's timeout.
 async fn silent(client: &Client, ttl: Duration) {
-    let look = (ttl / 4).max(SILENT_MIN);
+    let period = (ttl / 4).max(SILENT_MIN);
     loop {
-        sleep(look).await;
-        if !client.is_heard(look).await {
+        sleep(period).await;
+        if !client.is_heard(period).await {
             return;
         }
     }
 }
 
-/// Waits until the answers to renewals have spoken of newer orders for a while: then the voter that we asked for our
-/// view is stopped, or behind.
+/// Waits until renewals have announced newer orders for a while, which means that the polled voter is stopped or lags.
 async fn overdue(standing: &mut watch::Receiver<SessionStatus>, known: Revision) {
     if standing.wait_for(|standing| standing.orders > known).await.is_err() {
         std::future::pending::<()>().await;
     }
-    sleep(AGAIN).await;
+    sleep(RETRY_AFTER).await;
 }

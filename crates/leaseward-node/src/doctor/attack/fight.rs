@@ -42,7 +42,7 @@ pub(super) struct AttackRound<'a> {
 }
 
 impl AttackRound<'_> {
-    /// Ends with processes alive if it fails: its caller sees to them.
+    /// A failure can leave processes alive, which the caller must kill.
     pub(super) fn run(&self, arena: &Arena) -> Result<Vec<Trial>, Fault> {
         let (agent, targets) = self.start(arena)?;
         let traffic = self.wires.map(|wires| wires.traffic(self.servers)).transpose()?;
@@ -67,7 +67,7 @@ impl AttackRound<'_> {
         }
     }
 
-    /// Starts the agent and its servers, until every part of each runs.
+    /// Starts the agent and its servers, and waits until all their processes run.
     fn start(&self, arena: &Arena) -> Result<(Child, Vec<Target>), Fault> {
         // Addresses are probed before they are claimed, which takes a while.
         let (kind, first) = match self.attack.beside {
@@ -92,8 +92,8 @@ impl AttackRound<'_> {
         Ok((agent, targets))
     }
 
-    /// Waits until every server lives by an extension and no longer by its first deadline, which lies further ahead.
-    /// Its fence already does: compared with the first deadline it would seem to close early.
+    /// Waits until an extension has replaced each server's first deadline, which is later. The fence already follows
+    /// the extension, and would appear to close early against the first deadline.
     fn wait_for_extension(&self) -> Result<(), Fault> {
         for n in 0..self.servers {
             while self.ask(n)?.deadline > BootInstant::now() + ATTACK_LEASE {
@@ -104,7 +104,7 @@ impl AttackRound<'_> {
         Ok(())
     }
 
-    /// Attacks. Returns when the time of each server is over.
+    /// Performs the attack, and returns the deadline of each server.
     fn strike(&self, agent: &Child, targets: &[Target]) -> Result<Vec<BootInstant>, Fault> {
         deed(self.attack.agent, agent.id());
         let mut over_at = Vec::new();
@@ -113,7 +113,7 @@ impl AttackRound<'_> {
             deed(self.attack.init, target.status.init.pid);
             let killed_at = BootInstant::now();
             deed(self.attack.shim, target.status.shim.pid);
-            // The shim's death is the server's.
+            // The server must die with its shim.
             over_at.push(if self.attack.shim == ProcessAction::Kill { killed_at.min(deadline) } else { deadline });
         }
         Ok(over_at)
@@ -134,7 +134,7 @@ impl AttackRound<'_> {
         Ok(())
     }
 
-    /// Whoever stamps on runs on; whoever is in the namespace may.
+    /// Counts survivors: processes that still write timestamps, or remain in the namespace.
     fn trials(&self, targets: &[Target], over_at: &[BootInstant]) -> Vec<Trial> {
         let before: Vec<_> = (0..self.servers).map(|n| self.stamps(n)).collect();
         std::thread::sleep(ATTACK_STILL);
@@ -151,7 +151,7 @@ impl AttackRound<'_> {
         trials.collect()
     }
 
-    /// Returns by how much the last packet of each server's addresses was late, and how many ways are still open.
+    /// Returns how late each server's last packet was, and how many packet paths are still open.
     fn crossings(&self, traffic: &Traffic, trials: &[Trial], over_at: &[BootInstant]) -> Result<Vec<Trial>, Fault> {
         let over = over_at.iter().max().copied().unwrap_or(BootInstant(0));
         while BootInstant::now() < over + ATTACK_PACKETS_WATCH {
@@ -170,7 +170,7 @@ impl AttackRound<'_> {
         Ok(crossings.collect())
     }
 
-    /// Does what is done beside, while the agent still extends.
+    /// Applies the attack's extra condition, while the agent still extends deadlines.
     fn prepare(&self, targets: &[Target]) -> Result<(), Fault> {
         if self.attack.beside == ExtraCondition::Terminate {
             for pid in targets.iter().flat_map(|target| target.namespace.processes()) {
@@ -200,7 +200,7 @@ impl AttackRound<'_> {
         Ok(Target { status, init, namespace })
     }
 
-    /// Asks a server's shim how things are.
+    /// Requests the status of a server's shim.
     fn ask(&self, n: usize) -> Result<Status, Fault> {
         let name = agent::server(n).map_err(Fault::Broken)?;
         let socket = Files::of(&self.dir.join("run"), name.as_str()).socket();
@@ -268,15 +268,14 @@ impl AttackRound<'_> {
     }
 }
 
-/// Puts the machine to sleep past every deadline. Returns from when on nothing may run: the first moment at which
-/// anything could.
+/// Suspends the machine past every deadline. Returns the moment of the resume, after which no server may run.
 fn sleep_through(over_at: &[BootInstant]) -> Result<Vec<BootInstant>, Fault> {
     let suspend = suspend::look().map_err(Fault::LeftOut)?;
     let last = over_at.iter().max().copied().unwrap_or(BootInstant(0));
     let slept = suspend.sleep_past(last).map_err(|e| Fault::LeftOut(format!("cannot suspend this machine: {e}")))?;
     match over_at.iter().all(|at| slept.covers(*at)) {
         true => Ok(vec![slept.to; over_at.len()]),
-        // Another try would put it to sleep as often.
+        // A retry would suspend the machine again.
         false => Err(Fault::LeftOut("the machine was not suspended when the deadlines passed".into())),
     }
 }
@@ -290,7 +289,7 @@ fn deed(deed: ProcessAction, pid: u32) {
 }
 
 fn signal(pid: u32, signal: Signal) {
-    // Zero would be all of us.
+    // PID 0 would signal this whole process group.
     if let Some(pid) = i32::try_from(pid).ok().filter(|pid| *pid > 0) {
         let _ = kill(Pid::from_raw(pid), signal);
     }

@@ -26,11 +26,11 @@ pub struct Trial {
     pub real_time: bool,
 }
 
-/// Why there is no trial.
+/// Why an attack produced no trial.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Fault {
-    /// It was called off.
+    /// The attack was cancelled.
     #[error("cancelled")]
     Abandoned,
     /// This machine or user does not allow the attack.
@@ -39,7 +39,7 @@ pub enum Fault {
     /// The machine was too busy to attack in time. Try again.
     #[error("{0}")]
     Missed(String),
-    /// Something else than the fence does not work.
+    /// Something other than the fence failed.
     #[error("{0}")]
     Broken(String),
 }
