@@ -3,6 +3,7 @@
 pub mod attack;
 pub mod checkup;
 pub mod directory;
+mod finding;
 pub mod host;
 pub mod program;
 pub mod server;

@@ -1,5 +1,7 @@
 //! Supervises the servers of one machine, and has the kernel kill them when their lease expires.
 //!
+//! This crate is part of the implementation of `leaseward`. Programs should depend on that crate instead.
+//!
 //! Every server runs under a *shim*: a single-threaded process that arms a kernel timer on itself (`CLOCK_BOOTTIME`,
 //! absolute, `SIGKILL`) before it forks. The server runs in a PID namespace whose init dies with the shim, and the
 //! kernel then kills every process in the namespace. Neither the agent nor the shim has to run any code at the

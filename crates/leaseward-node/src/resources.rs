@@ -163,7 +163,7 @@ impl ServerResources {
     }
 
     /// Runs `post_start`, unless it was run for this run of the server.
-    pub(crate) async fn greet(&self, until: &DeadlineWatch) -> Result<(), Failure> {
+    pub(crate) async fn run_post_start(&self, until: &DeadlineWatch) -> Result<(), Failure> {
         let Some(mut record) = self.record()?.filter(|record| !record.greeted) else { return Ok(()) };
         self.hook_if_any(HookStep::PostStart, Some(until)).await?;
         record.greeted = true;

@@ -9,13 +9,8 @@
 //!
 //! The caller renews leases and extends deadlines. The `fence` hook runs on the leader's node, not here.
 
-mod actions;
-mod adopt;
-mod around;
 mod entry;
 pub(crate) mod health;
-mod leftovers;
-mod lifecycle;
 pub(crate) mod log_rotation;
 mod owner;
 pub(crate) mod prepare;

@@ -1,5 +1,7 @@
 //! Config sync for Leaseward: the voters' content store, and each member's copy of its config sets.
 //!
+//! This crate is part of the implementation of `leaseward`. Programs should depend on that crate instead.
+//!
 //! A publisher turns a directory into a manifest and chunks with [`scan`]. Voters keep them in a [`BlobStore`]. A
 //! [`member::Member`] fetches and verifies the wanted version, installs it as a whole tree ([`Applier`]) or file by
 //! file ([`InPlace`]), runs the set's hooks and reports its status. [`rollout`] plans the order in which members get a

@@ -1,7 +1,4 @@
-//! Plans drains, failbacks, moves off faulty links, failover preparation, quarantine and the end of expired pauses.
-//!
-//! Invariant: a running server is moved only if another machine can take it now, and never while it is paused. A
-//! drain moves one server at a time off each machine.
+//! Tracks which servers have a better machine, and plans quarantines and the end of expired pauses.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -9,12 +6,12 @@ use std::time::Duration;
 
 use leaseward_state::machine::{Cordon, Machine};
 use leaseward_state::network::Severity;
-use leaseward_state::server::{Assignment, Cause, Failback, FailoverTarget, Placement, Readiness, Server, Wanted};
+use leaseward_state::server::{Failback, Server};
 use leaseward_state::{Command, MachineName, ServerName, State, Term, UnixMillis};
 
-use super::{LeaderObservations, Plan, Round, group, nowhere, was_lost_with_most};
-use crate::limits::{CLOCK_AGAIN, IMPAIRED_SETTLE, LINK_SETTLE, QUARANTINED_PERCENT_MAX};
-use crate::placement::{Load, Member, Unfit, choose, has_sound_links, members, preferred, rank};
+use super::{LeaderObservations, Plan, was_lost_with_most};
+use crate::limits::{CLOCK_AGAIN, QUARANTINED_PERCENT_MAX};
+use crate::placement::{Load, Member, Unfit, choose, has_sound_links, members, preferred};
 
 /// Notes since when servers could fail back, or leave a faulty link.
 pub(super) fn look(observed: &mut LeaderObservations, state: &State, now: Duration) {
@@ -58,7 +55,7 @@ pub(super) fn better_place(state: &State, load: &Load, name: &ServerName, server
 }
 
 /// Whether a server that runs could go to a machine without need: not to one that is only better than none.
-fn could_go(state: &State, load: &Load, name: &ServerName, server: &Server, to: &MachineName) -> bool {
+pub(super) fn could_go(state: &State, load: &Load, name: &ServerName, server: &Server, to: &MachineName) -> bool {
     let choice = choose(state, load, name, server);
     choice.fit.contains(to) && !choice.unfit.contains_key(to)
 }
@@ -114,92 +111,8 @@ pub(super) fn quarantine(state: &State, observed: &LeaderObservations, plan: &mu
     }
 }
 
-/// Has the failover target prepare while the lease of a suspected machine runs out.
-fn prepare(round: &mut Round<'_>, (name, server): Member<'_>, assignment: &Assignment) {
-    if !server.spec.migrates {
-        return;
-    }
-    let state = round.state;
-    let choice = choose(state, &round.load, name, server);
-    let stays = |heir: &FailoverTarget| {
-        let link = state.link_fault(&heir.machine, &server.spec);
-        let has_link = link.is_none_or(|link| link.fault.severity() == Severity::Unproven);
-        (heir.readiness != Readiness::Preparing && has_link) || choice.fit.contains(&heir.machine)
-    };
-    if server.heir().is_some_and(stays) {
-        return;
-    }
-    let Some(to) = choice.fit.first().filter(|machine| **machine != assignment.machine) else { return };
-    let members = members(state, name, server);
-    let is_planned = |command: &Command| matches!(command, Command::Prepare { server, .. } if members.iter().any(|(member, _)| *member == server));
-    if round.plan.commands.last().is_some_and(is_planned) {
-        return;
-    }
-    for (name, server) in members {
-        let Some(at) = server.assignment().filter(|at| at.machine == assignment.machine) else { continue };
-        round.load.give(state, to, name, server);
-        round.plan.commands.push(Command::Prepare {
-            server: name.clone(),
-            token: at.token,
-            machine: to.clone(),
-            term: round.term,
-        });
-    }
-}
-
-/// Moves a running server with its group, if it should be elsewhere.
-pub(super) fn of_assigned(round: &mut Round<'_>, member: Member<'_>) {
-    let (state, (name, server)) = (round.state, member);
-    let Some(at) = server.assignment().filter(|at| server.wanted == Wanted::Running && at.moving.is_none()) else {
-        return;
-    };
-    let machine = state.machine(&at.machine);
-    let is_draining = machine.and_then(|machine| machine.cordoned.as_ref()).is_some_and(|cordon| cordon.drains);
-    let outage = outage(state, server);
-    let must_leave = is_draining || outage.is_some();
-    let pause = state.pause_of(server).map(|pause| format!("paused: {}", pause.why));
-    if let Some(why) = pause.or_else(|| group::pause(state, &state.group(name))) {
-        if must_leave {
-            round.wait(name, why);
-        }
-    } else if machine.is_some_and(|machine| machine.suspected.is_some()) {
-        prepare(round, member, at);
-    } else if must_leave && !server.spec.migrates {
-        round.wait(name, "automatic migration is disabled: move or stop the server".into());
-    } else if let Some(severity) = outage {
-        leave_link(round, member, &at.machine, severity);
-    } else if is_draining {
-        drain(round, member, &at.machine);
-    } else if let Failback::AutoAfter(stable_ms) = server.spec.failback
-        && let Some((to, since)) = round.observed.could_return.get(name)
-        && is_due(round, *since + Duration::from_millis(stable_ms))
-        // This plan may have given the room to others.
-        && could_go(state, &round.load, name, server, to)
-    {
-        round.relocate(member, to, Cause::FailedBack);
-    }
-}
-
-fn is_due(round: &mut Round<'_>, due: Duration) -> bool {
-    if round.now < due {
-        round.plan.look_again(due - round.now);
-    }
-    round.now >= due
-}
-
-fn drain(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineName) {
-    if is_leaving(round.state, from) || plan_moves_from(round.state, &round.plan, from) {
-        return;
-    }
-    let ranking = rank(round.state, &round.load, name, server);
-    match ranking.choice.fit.first() {
-        Some(to) => round.relocate((name, server), to, Cause::Drained),
-        None => round.wait(name, nowhere(ranking.reasons().filter(|(machine, _)| *machine != from))),
-    }
-}
-
 /// Returns the severity of a link fault that a running server should leave.
-fn outage(state: &State, server: &Server) -> Option<Severity> {
+pub(super) fn outage(state: &State, server: &Server) -> Option<Severity> {
     let link = state.link_fault(&server.assignment()?.machine, &server.spec)?;
     Some(link.fault.severity()).filter(|severity| *severity > Severity::Unproven)
 }
@@ -209,45 +122,4 @@ fn has_better_link(state: &State, load: &Load, name: &ServerName, server: &Serve
     let (choice, members) = (choose(state, load, name, server), members(state, name, server));
     let busy = choice.unfit.iter().filter(|(_, why)| matches!(why, Unfit::Busy(_))).map(|(machine, _)| machine);
     choice.fit.iter().chain(busy).any(|machine| has_sound_links(state, &members, machine))
-}
-
-fn leave_link(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineName, severity: Severity) {
-    let state = round.state;
-    let (ranking, members) = (rank(state, &round.load, name, server), members(state, name, server));
-    let Some(to) = ranking.choice.fit.iter().find(|machine| has_sound_links(state, &members, machine)) else {
-        let recovering = ranking.choice.fit.iter().map(|machine| (machine, "its link has just recovered".to_owned()));
-        let others = recovering.chain(ranking.reasons()).filter(|(machine, _)| *machine != from);
-        round.plan.look_when_one_is_late(&round.load);
-        return round.wait(name, format!("no machine is better: {}", nowhere(others)));
-    };
-    let since = round.observed.could_return.get(name).map_or(round.now, |(_, since)| *since);
-    if is_due(round, since + if severity == Severity::Unusable { LINK_SETTLE } else { IMPAIRED_SETTLE }) {
-        round.relocate((name, server), to, Cause::NetworkLost);
-    }
-}
-
-/// Whether a server is on its way off a draining machine: it stops there, or is not up elsewhere yet.
-fn is_leaving(state: &State, machine: &MachineName) -> bool {
-    state.servers().any(|(name, server)| match &server.placement {
-        Placement::Assigned(at) if at.machine == *machine => at.moving.is_some(),
-        // It was stopped on its way: it stays where it is, which is nowhere.
-        _ if server.wanted == Wanted::Stopped => false,
-        Placement::Assigned(at) => at.cause == Cause::Drained && !at.ready,
-        Placement::Unplaced { next: Some(next) } => {
-            next.cause == Cause::Drained
-                && server.last_machine.as_ref() == Some(machine)
-                && state.start_blocker(name).is_none()
-        }
-        _ => false,
-    })
-}
-
-fn plan_moves_from(state: &State, plan: &Plan, machine: &MachineName) -> bool {
-    plan.commands.iter().any(|command| match command {
-        Command::Relocate { server, .. } => {
-            let at = state.server(server).and_then(Server::assignment);
-            at.is_some_and(|at| at.machine == *machine)
-        }
-        _ => false,
-    })
 }

@@ -4,6 +4,8 @@
 //! - A server starts only while its prerequisites run.
 //! - A member of a group starts only when no other member can be alive on another machine.
 
+mod moves;
+
 use std::time::Duration;
 
 use leaseward_state::command::Assign;
@@ -11,7 +13,7 @@ use leaseward_state::server::{Cause, Destination, FenceProof, Placement, Wanted}
 use leaseward_state::{Command, MachineName, ServerName, State, Term};
 
 use super::group::{self, Verdict};
-use super::{Fenced, LeaderObservations, Plan, backoff, cause, exhausted, fenced, nowhere, poison, relocate};
+use super::{Fenced, LeaderObservations, Plan, backoff, cause, exhausted, fenced, nowhere, poison};
 use crate::placement::{Load, Member, Unfit, awaits_set, check_joining, home, rank, should_run};
 
 pub(super) struct Round<'a> {
@@ -29,7 +31,7 @@ impl Round<'_> {
         if member.1.assignment().is_none() {
             self.unassigned(member, &mut None);
         } else if !self.order_stop(member) {
-            relocate::of_assigned(self, member);
+            moves::of_assigned(self, member);
         }
     }
 
@@ -41,7 +43,7 @@ impl Round<'_> {
         };
         let before = self.plan.commands.len();
         for member in members {
-            relocate::of_assigned(self, *member);
+            moves::of_assigned(self, *member);
             if matches!(self.plan.commands[before..].last(), Some(Command::Relocate { .. })) {
                 return;
             }

@@ -15,7 +15,6 @@
 
 mod agent;
 pub(crate) mod cgroup;
-mod fight;
 mod namespace;
 mod offspring;
 mod round;
@@ -28,11 +27,37 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 pub use cgroup::Cgroup;
-pub use round::{Arena, Fault, Trial};
+pub use round::{Arena, Trial};
 pub use verdict::{Cell, Verdict, verdict};
 
 /// The word before the roles of [`main`] on a program's command line.
 pub const WORD: &str = "attack";
+
+/// Why an attack produced no trial.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Fault {
+    /// The attack was cancelled.
+    #[error("cancelled")]
+    Abandoned,
+    /// This machine or user does not allow the attack.
+    #[error("{0}")]
+    LeftOut(String),
+    /// The machine was too busy to attack in time. Try again.
+    #[error("{0}")]
+    Missed(String),
+    /// Something other than the fence failed.
+    #[error("{0}")]
+    Broken(String),
+}
+
+impl Fault {
+    /// Returns whether the same attack may succeed later.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        matches!(self, Self::Missed(_))
+    }
+}
 
 /// The signal that an attack sends to a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

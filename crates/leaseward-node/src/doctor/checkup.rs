@@ -16,9 +16,9 @@ use nix::sys::time::TimeValLike;
 use nix::sys::timer::Timer;
 use nix::time::{ClockId, clock_gettime};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
-use serde::Serialize;
 
 use crate::doctor::attack::{self, Cgroup};
+pub use crate::doctor::finding::{Finding, State, bad, ok};
 use crate::doctor::host;
 use crate::fence::{self, Privileges};
 use crate::limits::{
@@ -26,57 +26,6 @@ use crate::limits::{
 };
 use crate::os::clock::BootInstant;
 use crate::os::watchdog::{self, WatchdogInfo};
-
-/// The result of a check.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum State {
-    /// The check passed.
-    Ok,
-    /// The facility works, with limitations.
-    Warning,
-    /// A required facility does not work.
-    Failed,
-}
-
-/// One check and its result.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Finding {
-    /// The name of the check.
-    pub name: &'static str,
-    /// The result.
-    pub state: State,
-    /// What the check observed.
-    pub fact: String,
-    /// The fix, or empty if none is needed.
-    pub advice: String,
-}
-
-impl Finding {
-    /// Prefixes the fact with the object that it concerns.
-    #[must_use]
-    pub fn about(self, subject: impl std::fmt::Display) -> Self {
-        Self { fact: format!("{subject}: {}", self.fact), ..self }
-    }
-
-    /// Lowers the severity to `state` if it is higher.
-    #[must_use]
-    pub fn at_most(self, state: State) -> Self {
-        Self { state: self.state.min(state), ..self }
-    }
-}
-
-/// Returns the finding of a check that passed.
-#[must_use]
-pub fn ok(name: &'static str, fact: impl Into<String>) -> Finding {
-    Finding { name, state: State::Ok, fact: fact.into(), advice: String::new() }
-}
-
-/// Returns a warning or failure, with its fix.
-#[must_use]
-pub fn bad(name: &'static str, state: State, fact: impl Into<String>, advice: &str) -> Finding {
-    Finding { name, state, fact: fact.into(), advice: advice.to_owned() }
-}
 
 /// Looks at this machine. Blocks for a few seconds at most on a slow disk; writes a few files in `data` and removes
 /// them. `watchdog` is the one that an agent would use.

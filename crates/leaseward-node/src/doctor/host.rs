@@ -9,7 +9,7 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags, ResolveFlags, StatxFlags};
 use rustix::process::{PidfdFlags, Signal};
 use rustix::thread::CapabilitySet;
 
-use super::checkup::{Finding, State, bad, ok};
+use super::finding::{Finding, State, bad, ok};
 use crate::address::inspect;
 use crate::limits::{CHECK_OFFSET_HIGH, CHECK_OFFSET_MAX};
 use crate::os::kernel;

@@ -9,7 +9,7 @@ use leaseward_state::server::Mount;
 use nix::unistd::{Gid, User};
 use rustix::fs::{Access, access};
 
-use super::checkup::{Finding, State, bad, ok};
+use super::finding::{Finding, State, bad, ok};
 use crate::shim::DEFAULT_PATH;
 
 /// Checks a program that the agent runs itself, in `/` and with the default `PATH`.

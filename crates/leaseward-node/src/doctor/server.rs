@@ -10,7 +10,7 @@ use leaseward_state::server::{CheckContext, FenceLevel, FloatingAddress, HookSte
 use nix::unistd::User;
 use rustix::thread::CapabilitySet;
 
-use super::checkup::{Finding, State, bad, ok};
+use super::finding::{Finding, State, bad, ok};
 use super::host::{nftables, privileges};
 use super::program::{self, Lookup};
 use crate::address::inspect;

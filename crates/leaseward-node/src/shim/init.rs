@@ -19,13 +19,9 @@ use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
 use super::exec::{silence_stdin, silence_stdout};
+use super::protocol::GO;
 use super::reaper::{Reaper, Workload};
 use super::{daemon, isolate, ocf, unfenced};
-
-/// The shim's word to init.
-pub(super) const GO: u8 = b'G';
-/// The shim's word to init.
-pub(super) const STOP: u8 = b'S';
 
 /// What init says to its shim, one a packet.
 #[derive(Debug, Serialize, Deserialize)]

@@ -3,6 +3,8 @@
 //! Invariant: [`server`] and [`command`] fail only after confirming that no process of the run is alive. Cancelling
 //! them leaves a shim with an armed deadline, which can be found later.
 
+pub(crate) mod spares;
+
 use std::ffi::OsString;
 use std::io::IoSlice;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -19,12 +21,12 @@ use tokio::process::{Child, Command};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+use self::spares::Spares;
 use crate::files::{self, Files, LiveRecord};
 use crate::limits::{ADOPT_WAIT, LAUNCH_WAIT, SHIM_LINGER};
 use crate::os::process::{Pidfd, ProcessId};
 use crate::shim::link::{Lines, Link};
 use crate::shim::protocol::{COMMAND_FOLLOWS, KEEP_DESCRIPTORS, Order, PassedFd, Reply, Request, Status, Work};
-use crate::shim::spares::Spares;
 use crate::shim::{marks, unfenced};
 
 /// How a shim is started.

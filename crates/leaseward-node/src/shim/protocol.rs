@@ -15,6 +15,11 @@ use serde::{Deserialize, Serialize};
 use crate::os::clock::BootInstant;
 use crate::os::process::ProcessId;
 
+/// The shim's request to init to start the server.
+pub(super) const GO: u8 = b'G';
+/// The shim's request to init to stop the server.
+pub(super) const STOP: u8 = b'S';
+
 /// The start request, sent to a shim once.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Order {

@@ -4,6 +4,9 @@
 //! - No context call is accepted before the server has finished starting. Until then, callers wait.
 //! - While the server runs, init touches files outside `/proc` only through [`in_child`].
 
+pub(super) mod pid_file;
+mod runner;
+
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::UnixListener;
@@ -21,9 +24,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::exec::Job;
-use super::init::STOP;
-use super::protocol::{Order, Work};
-use super::runner;
+use super::protocol::{Order, STOP, Work};
 use crate::files::{self, CauseRecord, Files};
 use crate::limits::CONTEXT_CALLS_MAX;
 use crate::os::{family, kernel};

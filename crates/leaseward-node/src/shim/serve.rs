@@ -20,7 +20,7 @@ use nix::sys::socket::{ControlMessageOwned, MsgFlags, UnixCredentials, getsockop
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::Pid;
 
-use super::init::{Report, STOP};
+use super::init::Report;
 use super::timer::KillTimer;
 use super::{Channel, unfenced};
 use crate::files::{self, CauseRecord, ExitRecord, Files};
@@ -28,7 +28,7 @@ use crate::limits::{CLIENTS_MAX, DEADLINE_AHEAD_MAX, LINE_BYTES_MAX};
 use crate::os::clock::BootInstant;
 use crate::os::kernel;
 use crate::os::process::Pidfd;
-use crate::shim::protocol::{Order, Reply, Request, Status, Work};
+use crate::shim::protocol::{Order, Reply, Request, STOP, Status, Work};
 
 /// One connection; the first one is the starter's.
 struct Client {

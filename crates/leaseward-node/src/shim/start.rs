@@ -21,7 +21,7 @@ use nix::unistd::Pid;
 
 use super::entry::Options;
 use super::exec::{Job, silence_stdin, silence_stdout};
-use super::init::{self, GO};
+use super::init;
 use super::isolate::{self, Isolation, Maps};
 use super::reaper::Workload;
 use super::serve::Shim;
@@ -32,7 +32,7 @@ use crate::limits::DEADLINE_AHEAD_MAX;
 use crate::os::clock::{BootInstant, boot_id};
 use crate::os::kernel;
 use crate::os::process::ProcessId;
-use crate::shim::protocol::{Order, Status, Work};
+use crate::shim::protocol::{GO, Order, Status, Work};
 
 impl Shim {
     /// Arms the timer, then makes the namespace and its init, then lets init go.

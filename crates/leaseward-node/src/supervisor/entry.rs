@@ -20,10 +20,24 @@ use crate::resources::{self, Failure};
 use crate::shim::launch::Running;
 use crate::shim::link::Link;
 use crate::shim::protocol::{Order, Work};
-use crate::supervisor::health::Verdict;
 use crate::supervisor::probe;
 use crate::supervisor::state_file::{Line, NodeManagerState};
 use crate::{Result, files};
+
+/// The effect of a health check's result.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// The first success, or the first after failures.
+    Good,
+    /// No change.
+    Same,
+    /// The first failure after a success.
+    Ailing(String),
+    /// The server must be stopped. Repeated for each later failure.
+    Hung(String),
+    /// As [`Self::Hung`], and a restart on this machine would not help.
+    Unfit(String),
+}
 
 /// What a task of ours says about one run.
 pub(super) enum Notice {

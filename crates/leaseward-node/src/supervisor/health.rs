@@ -9,23 +9,8 @@ use leaseward_state::server::{HealthCheck, Probe, ServerKind, ServerSpec};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::limits::STARTING_PAUSE;
-use crate::supervisor::entry::Notice;
+use crate::supervisor::entry::{Notice, Verdict};
 use crate::supervisor::probe::Prober;
-
-/// The effect of a health check's result.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    /// The first success, or the first after failures.
-    Good,
-    /// No change.
-    Same,
-    /// The first failure after a success.
-    Ailing(String),
-    /// The server must be stopped. Repeated for each later failure.
-    Hung(String),
-    /// As [`Self::Hung`], and a restart on this machine would not help.
-    Unfit(String),
-}
 
 /// Turns a sequence of check results into verdicts.
 #[derive(Debug)]

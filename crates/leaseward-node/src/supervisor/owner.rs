@@ -3,6 +3,12 @@
 //! Invariant: the loop never waits for a shim, a server or a disk, except for its own small files. Slow work runs in a
 //! task that sends a [`Notice`] tagged with a run number. Notices from older runs are ignored.
 
+mod actions;
+mod adopt;
+mod leftovers;
+mod lifecycle;
+mod setup;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::sync::Arc;
@@ -16,10 +22,10 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Interval, MissedTickBehavior, interval};
 use tracing::{error, info, warn};
 
-use super::actions::Action;
-use super::around::launch_in;
+use self::actions::Action;
+use self::leftovers::Leftovers;
+use self::setup::launch_in;
 use super::entry::{Conclusion, Entry, Notice, State, check, order};
-use super::leftovers::Leftovers;
 use super::{NodeConfig, NodeEvent, NodeEventKind, ServerReport, StartOrder, Started, StopMode};
 use crate::Result;
 use crate::address::Addresses;
@@ -30,8 +36,8 @@ use crate::os::clock::BootInstant;
 use crate::os::watchdog::Watchdog;
 use crate::resources::ServerResources;
 use crate::shim::launch::Program;
+use crate::shim::launch::spares::Spares;
 use crate::shim::protocol::Request;
-use crate::shim::spares::Spares;
 use crate::supervisor::state_file::{NodeManagerState, StateFile};
 
 /// Where records of addresses are, under the run directory.

@@ -3,6 +3,7 @@
 use leaseward_state::limits::IGNORES_MAX;
 use nix::unistd::{Group, User};
 
+use super::dir::Dir;
 use crate::error::{Error, Result};
 use crate::patterns::Patterns;
 
@@ -153,6 +154,16 @@ fn find(text: &str) -> Result<Owner> {
         return Err(refuse("ID 4294967295 is reserved: chown treats it as no change"));
     }
     Ok(Owner { user: number, group })
+}
+
+/// Gives a directory its owner and its mode.
+pub(crate) fn finish_directory(root: &Dir, path: &str, mode: u32, owner: Option<Owner>) -> Result<Dir> {
+    let dir = root.child(path)?;
+    if let Some(owner) = owner {
+        dir.give_to(owner.user, owner.group)?;
+    }
+    dir.set_mode(mode)?;
+    Ok(dir)
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use super::inotify::WatchScope;
+use super::watch_scope::WatchScope;
 use crate::fs::kernel::{handle_of, register};
 use crate::limits::{USERS_NAMED_WITHIN, WATCHES_MAX, WITNESS_RESTS, WITNESSED_MAX, WITNESSES_MAX};
 
@@ -143,7 +143,7 @@ impl AttributionTask {
             }
         }
         let ear = FanotifyGroup(Some((register(group.into())?, seat)));
-        let (heeded, ours) = (Arc::clone(&watched.heeded), std::process::id() as i32);
+        let (filter, ours) = (Arc::clone(&watched.filter), std::process::id() as i32);
         let noting = async move {
             while let Ok(told) = ear.hear().await {
                 let mut last: Option<(i32, Option<ChangeAuthor>)> = None;
@@ -151,7 +151,7 @@ impl AttributionTask {
                     let Some(path) = directories.get(directory).map(|directory| join(directory, name)) else {
                         continue;
                     };
-                    if !heeded.is_it(&path) {
+                    if !filter.matches(&path) {
                         continue;
                     }
                     if last.as_ref().is_none_or(|(last, _)| *last != pid) {

@@ -7,7 +7,7 @@ use leaseward_state::config::spec::Layout;
 use leaseward_state::config::{Digest, Manifest};
 
 use super::cache::Cache;
-use super::inotify::{WatchFilter, WatchScope};
+use super::watch_scope::{WatchFilter, WatchScope};
 use crate::error::{Error, Result};
 use crate::fs::binds::Bind;
 use crate::fs::owner::Owners;
@@ -184,11 +184,11 @@ impl Disk {
 
     /// Returns where somebody may change the set by hand.
     pub(crate) fn watched(&self) -> WatchScope {
-        let (directories, heeded) = match self {
+        let (directories, filter) = match self {
             Self::Tree(disk) => (disk.directories(), WatchFilter::AllBut(disk.ignored().clone())),
             Self::Files(disk) => (disk.directories(), WatchFilter::Only(disk.paths())),
         };
-        WatchScope { target: self.target(), directories, heeded: Arc::new(heeded) }
+        WatchScope { target: self.target(), directories, filter: Arc::new(filter) }
     }
 
     /// Puts a version beside the live one: a checked manifest with its name.

@@ -5,7 +5,7 @@
 //!   scan finds those changes.
 //! - Writes to ignored paths do not trigger a scan.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
@@ -17,36 +17,9 @@ use tokio::io::unix::AsyncFd;
 use tokio::time::sleep;
 
 use super::attribution::{AttributionTask, ChangeAuthors};
+use super::watch_scope::{WatchFilter, WatchScope};
 use crate::fs::kernel::register;
 use crate::limits::{WATCH_SETTLES, WATCHES_MAX};
-use crate::patterns::Patterns;
-
-/// Selects the paths below a target whose changes are relevant.
-#[derive(Debug)]
-pub(crate) enum WatchFilter {
-    /// All but what programs write themselves: whatever else is there does not belong there.
-    AllBut(Patterns),
-    /// These, and the directories above them: others have files beside them.
-    Only(HashSet<String>),
-}
-
-impl WatchFilter {
-    pub(super) fn is_it(&self, path: &str) -> bool {
-        match self {
-            Self::AllBut(ignored) => !ignored.ignores(path),
-            Self::Only(paths) => paths.contains(path),
-        }
-    }
-}
-
-/// The directories and paths to watch for a set.
-#[derive(Debug)]
-pub(crate) struct WatchScope {
-    pub(crate) target: PathBuf,
-    /// The target, and directories below it.
-    pub(crate) directories: Vec<PathBuf>,
-    pub(crate) heeded: Arc<WatchFilter>,
-}
 
 /// A watch of some directories, each alone.
 #[derive(Debug)]
@@ -54,7 +27,7 @@ pub(crate) struct Watch {
     events: AsyncFd<OwnedFd>,
     /// The directories by the kernel's numbers, from the target on.
     directories: HashMap<i32, PathBuf>,
-    heeded: Arc<WatchFilter>,
+    filter: Arc<WatchFilter>,
     /// Notes who it was, for as long as this watches.
     _witness: Option<AttributionTask>,
 }
@@ -66,7 +39,7 @@ impl Watch {
         if let Err(error) = &witness {
             tracing::debug!(target = %watched.target.display(), %error, "drift attribution is unavailable");
         }
-        let WatchScope { target, directories, heeded } = watched;
+        let WatchScope { target, directories, filter } = watched;
         let fd = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC)?;
         let what = inotify::WatchFlags::CLOSE_WRITE
             | inotify::WatchFlags::MODIFY
@@ -88,7 +61,7 @@ impl Watch {
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(Self { events: register(fd)?, directories: known, heeded, _witness: witness.ok() })
+        Ok(Self { events: register(fd)?, directories: known, filter, _witness: witness.ok() })
     }
 
     /// Returns when something may have changed. Cancel safe.
@@ -124,7 +97,7 @@ impl Watch {
     fn heeds(&self, event: &inotify::Event<'_>) -> bool {
         let Some(name) = event.file_name().and_then(|name| name.to_str().ok()) else { return true };
         let path = self.directories.get(&event.wd()).map(|directory| directory.join(name));
-        path.is_none_or(|path| path.to_str().is_none_or(|path| self.heeded.is_it(path)))
+        path.is_none_or(|path| path.to_str().is_none_or(|path| self.filter.matches(path)))
     }
 }
 
@@ -133,6 +106,7 @@ mod tests {
     use std::fs;
 
     use super::*;
+    use crate::patterns::Patterns;
 
     #[tokio::test]
     async fn what_is_not_the_sets_is_not_heard() {
@@ -141,9 +115,9 @@ mod tests {
         let write = |path: &str| fs::write(temp.path().join(path), path).expect("written");
         fs::create_dir(target.join("d")).expect("made");
         let directories = vec![target.clone(), target.join("d")];
-        let watch = |heeded| {
-            let heeded = Arc::new(heeded);
-            let watched = WatchScope { target: target.clone(), directories: directories.clone(), heeded };
+        let watch = |filter| {
+            let filter = Arc::new(filter);
+            let watched = WatchScope { target: target.clone(), directories: directories.clone(), filter };
             Watch::new(watched, Arc::default()).expect("it is watched")
         };
         let ignored = Patterns::new(&["./*.pid".to_owned(), "d/*.log".to_owned()]).expect("patterns");

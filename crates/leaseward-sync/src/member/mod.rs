@@ -16,6 +16,7 @@ mod disk;
 mod fetch;
 pub(crate) mod hooks;
 mod inotify;
+mod open_set;
 mod prepare;
 pub(crate) mod render;
 mod running;
@@ -23,6 +24,7 @@ mod secrets;
 pub mod servers;
 mod task;
 pub mod template;
+mod watch_scope;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::fetch::{Failure, Fetch, blocking, fetch_now};
 use super::running::Running;
 use super::servers::Servers;
-use super::{Blob, Source, WantedVersion, task::OpenSet};
+use super::{Blob, Source, WantedVersion, open_set::OpenSet};
 use crate::EncodedManifest;
 use crate::error::{Error, Result};
 use crate::format::frame;

@@ -17,8 +17,8 @@ mod switching;
 mod unignored;
 mod upkeep;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use leaseward_state::config::render_inputs::RenderInputs;
@@ -29,10 +29,11 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::attribution::ChangeAuthors;
-use super::cache::{Cache, MemoryBudget};
+use super::cache::MemoryBudget;
 use super::disk::Disk;
 use super::fetch::{Failure, blocking};
 use super::inotify::Watch;
+use super::open_set::OpenSet;
 use super::prepare::PreparedVersion;
 use super::servers::Servers;
 use super::{Claims, Gate, Report, Source, Turn, Wanted, WantedSet, WantedVersion, live_at, secrets};
@@ -48,23 +49,6 @@ pub(super) use due::ReloadMarker;
 use staying::RejectionState;
 use unignored::IgnoreRecord;
 use upkeep::is_directory;
-
-/// The open set. Locked on blocking threads only.
-#[derive(Clone)]
-pub(crate) struct OpenSet {
-    pub(crate) disk: Arc<Mutex<Disk>>,
-    pub(crate) cache: Arc<Cache>,
-}
-
-impl OpenSet {
-    fn with<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&mut Disk) -> Result<T> + Send + 'static,
-    ) -> impl Future<Output = Result<T>> {
-        let disk = Arc::clone(&self.disk);
-        blocking(move || work(&mut disk.lock().unwrap_or_else(PoisonError::into_inner)))
-    }
-}
 
 pub(crate) struct SetTask {
     pub(crate) set: SetName,

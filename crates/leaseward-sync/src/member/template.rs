@@ -98,6 +98,15 @@ fn unknown(environment: &Environment<'_>, text: &str, facts: &Facts, error: &min
     format!("{line}{} has no value on {}; its labels: {labels}", unknown.join(", "), facts.machine)
 }
 
+/// Checks the syntax of a template. The error quotes nothing of a secret one.
+fn parse(bytes: &[u8], is_secret: bool) -> Result<(), String> {
+    let text = std::str::from_utf8(bytes).map_err(|_| "the file is not UTF-8".to_owned())?;
+    environment().template_from_str(text).map(drop).map_err(|error| {
+        let detail = error.detail().filter(|_| !is_secret).map(|detail| format!(": {detail}"));
+        format!("line {}: {}{}", error.line().unwrap_or(1), error.kind(), detail.unwrap_or_default())
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

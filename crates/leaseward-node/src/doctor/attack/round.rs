@@ -1,5 +1,7 @@
 //! Sets up, retries and cleans up attack rounds.
 
+mod fight;
+
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -7,10 +9,10 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use super::fight::AttackRound;
+use self::fight::AttackRound;
 use super::offspring::{self, DescendantReaper};
 use super::wires::TestNetwork;
-use super::{Attack, Cgroup, ExtraCondition, WORD};
+use super::{Attack, Cgroup, ExtraCondition, Fault, WORD};
 use crate::limits::{
     ATTACK_FIRST_DEADLINE, ATTACK_FIRST_DEADLINE_MAX, ATTACK_MISSES_MAX, ATTACK_PATIENCE, ATTACK_SERVERS_MAX,
 };
@@ -24,32 +26,6 @@ pub struct Trial {
     pub epsilon_ms: f64,
     /// Whether its shim had the real-time class.
     pub real_time: bool,
-}
-
-/// Why an attack produced no trial.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum Fault {
-    /// The attack was cancelled.
-    #[error("cancelled")]
-    Abandoned,
-    /// This machine or user does not allow the attack.
-    #[error("{0}")]
-    LeftOut(String),
-    /// The machine was too busy to attack in time. Try again.
-    #[error("{0}")]
-    Missed(String),
-    /// Something other than the fence failed.
-    #[error("{0}")]
-    Broken(String),
-}
-
-impl Fault {
-    /// Returns whether the same attack may succeed later.
-    #[must_use]
-    pub fn is_retryable(&self) -> bool {
-        matches!(self, Self::Missed(_))
-    }
 }
 
 /// Where rounds are held, one at a time.

@@ -5,8 +5,8 @@
 
 use std::sync::{Mutex, PoisonError};
 
+use super::{IdleShim, Program};
 use crate::limits::{SPARE_SHIMS, SPARES_PAUSE};
-use crate::shim::launch::{IdleShim, Program};
 
 /// A machine's idle shims.
 #[derive(Debug)]

@@ -1,4 +1,4 @@
-//! The runner: a child of init that serves one [context call](super::context), so that init never waits for one.
+//! The runner: a child of init that serves one [context call](crate::shim::context), so that init never waits for one.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -15,14 +15,14 @@ use nix::unistd::Pid;
 use rustix::process::{PidfdFlags, WaitOptions, pidfd_open, waitpid};
 use serde::Serialize;
 
-use super::context::{Call, Exec, ExecOutput};
-use super::daemon::current_main;
-use super::exec::main_variables;
-use super::reaper::{Reaper, exit_of};
+use super::pid_file::current_main;
+use super::{Reaper, exit_of};
 use crate::limits::{EXEC_OUTPUT_BYTES_MAX, ORDER_BYTES_MAX};
 use crate::os::account::Account;
 use crate::os::clock::BootInstant;
 use crate::os::kernel;
+use crate::shim::context::{Call, Exec, ExecOutput};
+use crate::shim::exec::main_variables;
 
 /// Returns whether a child of init, by its ID in `/proc`, is a runner. A new one still has init's name.
 pub(super) fn is_runner(id: u32) -> bool {

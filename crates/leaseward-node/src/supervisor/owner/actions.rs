@@ -15,23 +15,23 @@ use tokio::sync::{Mutex, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info};
 
-use super::Supervisor;
-use super::entry::State;
-use super::owner::{Command, Owner};
+use super::{Command, Owner};
 use crate::files::{self, Files};
 use crate::limits::{CONTEXT_CALL_MARGIN, PID_FILE_POLL};
 use crate::shim::context::{Call, Context, Exec, ExecFailure, ExecOutput};
 use crate::shim::ocf;
+use crate::supervisor::Supervisor;
+use crate::supervisor::entry::State;
 use crate::{Error, Result};
 
 /// A request about a running server. Its channel is dropped if the server does not run under the token.
-pub(super) enum Action {
+pub(in crate::supervisor) enum Action {
     Inspect(oneshot::Sender<RunningServer>),
     Restart(oneshot::Sender<Result<(), String>>),
     SetSuspended(bool, oneshot::Sender<Result<(), String>>),
 }
 
-pub(super) struct RunningServer {
+pub(in crate::supervisor) struct RunningServer {
     context: Context,
     attempt: u32,
     spec: ServerSpec,

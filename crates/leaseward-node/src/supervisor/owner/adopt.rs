@@ -20,8 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
-use super::owner::{ADDRESSES, Owner};
-use super::{Adopted, NodeConfig, NodeEvent, NodeEventKind};
+use super::{ADDRESSES, Owner};
 use crate::Result;
 use crate::error::{Error, io_error};
 use crate::files::{self, ExitRecord, Files, LiveRecord};
@@ -31,11 +30,15 @@ use crate::os::clock::{BootInstant, boot_id};
 use crate::os::process::Pidfd;
 use crate::shim::protocol::{Order, Work};
 use crate::shim::{launch, unfenced};
+use crate::supervisor::{Adopted, NodeConfig, NodeEvent, NodeEventKind};
 use crate::{fence, resources};
 
 impl Owner {
     /// Takes over the run directory.
-    pub(super) async fn open(mut config: NodeConfig, events: mpsc::Sender<NodeEvent>) -> Result<(Self, Vec<Adopted>)> {
+    pub(in crate::supervisor) async fn open(
+        mut config: NodeConfig,
+        events: mpsc::Sender<NodeEvent>,
+    ) -> Result<(Self, Vec<Adopted>)> {
         config.run_dir = make_dir(&config.run_dir, 0o700)?;
         config.log_dir = make_dir(&config.log_dir, 0o750)?;
         let run_dir = config.run_dir.clone();

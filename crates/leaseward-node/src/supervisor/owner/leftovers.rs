@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{error, info};
 
-use super::owner::Owner;
+use super::Owner;
 use crate::address::Addresses;
 use crate::files::{self, Files};
 use crate::limits::{STUCK_PAUSE, STUCK_PAUSE_MAX};

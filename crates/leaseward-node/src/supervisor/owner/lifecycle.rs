@@ -13,10 +13,8 @@ use leaseward_state::server::{Certificate, Exit, HookStep, ServerSpec};
 use leaseward_state::token::FencingToken;
 use tracing::{error, info, warn};
 
-use super::around::{is_hopeless_here, refusal};
-use super::entry::{Conclusion, Entry, Notice, State, check, order};
-use super::owner::Owner;
-use super::{NodeEventKind, Started, StopMode};
+use super::Owner;
+use super::setup::{is_hopeless_here, refusal};
 use crate::error::Error;
 use crate::files::{self, CauseRecord, Files};
 use crate::hook::outcome::HookOutcome;
@@ -28,10 +26,12 @@ use crate::shim::context::Context;
 use crate::shim::launch::{self, Running};
 use crate::shim::protocol::{Order, Request};
 use crate::shim::unfenced;
-use crate::supervisor::health::{self, Verdict};
+use crate::supervisor::entry::{Conclusion, Entry, Notice, State, Verdict, check, order};
+use crate::supervisor::health;
 use crate::supervisor::probe::Prober;
 use crate::supervisor::restart::{self, Next};
 use crate::supervisor::state_file::NodeManagerState;
+use crate::supervisor::{NodeEventKind, Started, StopMode};
 
 impl Owner {
     /// Handles a task's notice, unless it concerns an earlier run.

@@ -14,18 +14,18 @@ use leaseward_state::server::{Announce, FenceLevel, HookStep};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use super::NodeEventKind;
-use super::entry::{Conclusion, Entry, Notice, State, order};
-use super::owner::Owner;
+use super::Owner;
 use crate::error::Error;
 use crate::files::{self, Files};
 use crate::hook::outcome::HookOutcome;
 use crate::limits::{SHIM_LOG_BYTES_MAX, STUCK_PAUSE, STUCK_PAUSE_MAX};
 use crate::os::clock::BootInstant;
 use crate::resources::{self, DeadlineWatch, Failure, ServerResources};
+use crate::shim::launch::spares::Spares;
 use crate::shim::launch::{self, Running};
 use crate::shim::protocol::{Order, Work};
-use crate::shim::spares::Spares;
+use crate::supervisor::NodeEventKind;
+use crate::supervisor::entry::{Conclusion, Entry, Notice, State, order};
 use crate::supervisor::state_file::StateFile;
 
 impl Owner {

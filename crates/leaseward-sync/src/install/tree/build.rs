@@ -25,7 +25,7 @@ use crate::digest_of;
 use crate::error::{Error, Result, at};
 use crate::format::delta::plain_bytes;
 use crate::fs::dir::{Dir, Parents, read_piece};
-use crate::fs::owner::{Owner, Owners};
+use crate::fs::owner::{Owners, finish_directory};
 use crate::fs::writeback::Writeback;
 use crate::fs::xattr;
 use crate::limits::{SYNC_EACH_MAX, SYNCS_AT_ONCE, UNSYNCED_MAX};
@@ -338,14 +338,4 @@ impl Build<'_> {
         }
         Ok(())
     }
-}
-
-/// Gives a directory its owner and its mode.
-pub(crate) fn finish_directory(root: &Dir, path: &str, mode: u32, owner: Option<Owner>) -> Result<Dir> {
-    let dir = root.child(path)?;
-    if let Some(owner) = owner {
-        dir.give_to(owner.user, owner.group)?;
-    }
-    dir.set_mode(mode)?;
-    Ok(dir)
 }

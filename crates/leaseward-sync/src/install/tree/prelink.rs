@@ -12,7 +12,6 @@ use std::sync::Arc;
 use leaseward_state::config::{Manifest, ManifestNode};
 
 use super::Applier;
-use super::build::finish_directory;
 use super::plan::{Action, Origin, Plan, SourceTree};
 use super::record::{Stamp, look};
 use super::slot::{RootId, TreeId, root_id};
@@ -22,6 +21,7 @@ use crate::EncodedManifest;
 use crate::error::Error;
 use crate::error::Result;
 use crate::fs::dir::{CHANGEABLE, Dir, Parents};
+use crate::fs::owner::finish_directory;
 
 /// A hard-linked copy of the live tree at the staging path.
 #[derive(Debug)]

@@ -16,8 +16,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, ExitCode, ExitStatus
 
 use rustix::process::{DumpableBehavior, Resource, Rlimit, Signal, getrlimit, set_dumpable_behavior, setrlimit};
 
-use super::syntax::parse;
-use super::{Facts, fill_in};
+use super::{Facts, fill_in, parse};
 use crate::error::{Error, Result};
 use crate::limits::{TEMPLATE_MEMORY_BYTES, TEMPLATE_STACK_BYTES, TEMPLATES_PROCESSOR_SECONDS};
 

@@ -2,7 +2,7 @@
 
 use leaseward_state::config::{ManifestEntry, ManifestNode};
 
-use super::{Facts, Filler, Filling, environment};
+use super::{Facts, Filler, Filling};
 use crate::Scanned;
 use crate::error::{Error, Result};
 use crate::format::secret::{Key, is_sealed};
@@ -63,12 +63,4 @@ pub fn check_syntax(sources: impl IntoIterator<Item = Result<Source>>, filler: O
         return Ok(());
     }
     Err(Error::unusable("nothing was published; correct these templates", invalid.join("; ")))
-}
-
-pub(super) fn parse(bytes: &[u8], is_secret: bool) -> Result<(), String> {
-    let text = std::str::from_utf8(bytes).map_err(|_| "the file is not UTF-8".to_owned())?;
-    environment().template_from_str(text).map(drop).map_err(|error| {
-        let detail = error.detail().filter(|_| !is_secret).map(|detail| format!(": {detail}"));
-        format!("line {}: {}{}", error.line().unwrap_or(1), error.kind(), detail.unwrap_or_default())
-    })
 }

@@ -12,10 +12,10 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::namespace::Namespace;
-use super::round::{Arena, Fault, Trial};
-use super::wires::{TestNetwork, Traffic};
-use super::{Attack, Cgroup, ExtraCondition, ProcessAction, agent, suspend, victim};
+use super::{Arena, Trial};
+use crate::doctor::attack::namespace::Namespace;
+use crate::doctor::attack::wires::{TestNetwork, Traffic};
+use crate::doctor::attack::{Attack, Cgroup, ExtraCondition, Fault, ProcessAction, agent, suspend, victim};
 use crate::files::Files;
 use crate::limits::{
     ATTACK_LEASE, ATTACK_LOOK, ATTACK_PACKETS_WATCH, ATTACK_PATIENCE, ATTACK_SLEEP_LEASE, ATTACK_STILL,

@@ -1,0 +1,141 @@
+//! Plans drains, failbacks, moves off faulty links and failover preparation.
+//!
+//! Invariant: a running server is moved only if another machine can take it now, and never while it is paused. A
+//! drain moves one server at a time off each machine.
+
+use std::time::Duration;
+
+use leaseward_state::network::Severity;
+use leaseward_state::server::{Assignment, Cause, Failback, FailoverTarget, Placement, Readiness, Server, Wanted};
+use leaseward_state::{Command, MachineName, State};
+
+use super::Round;
+use crate::limits::{IMPAIRED_SETTLE, LINK_SETTLE};
+use crate::placement::{Member, choose, has_sound_links, members, rank};
+use crate::plan::relocate::{could_go, outage};
+use crate::plan::{Plan, group, nowhere};
+
+/// Has the failover target prepare while the lease of a suspected machine runs out.
+fn prepare(round: &mut Round<'_>, (name, server): Member<'_>, assignment: &Assignment) {
+    if !server.spec.migrates {
+        return;
+    }
+    let state = round.state;
+    let choice = choose(state, &round.load, name, server);
+    let stays = |target: &FailoverTarget| {
+        let link = state.link_fault(&target.machine, &server.spec);
+        let has_link = link.is_none_or(|link| link.fault.severity() == Severity::Unproven);
+        (target.readiness != Readiness::Preparing && has_link) || choice.fit.contains(&target.machine)
+    };
+    if server.heir().is_some_and(stays) {
+        return;
+    }
+    let Some(to) = choice.fit.first().filter(|machine| **machine != assignment.machine) else { return };
+    let members = members(state, name, server);
+    let is_planned = |command: &Command| matches!(command, Command::Prepare { server, .. } if members.iter().any(|(member, _)| *member == server));
+    if round.plan.commands.last().is_some_and(is_planned) {
+        return;
+    }
+    for (name, server) in members {
+        let Some(at) = server.assignment().filter(|at| at.machine == assignment.machine) else { continue };
+        round.load.give(state, to, name, server);
+        round.plan.commands.push(Command::Prepare {
+            server: name.clone(),
+            token: at.token,
+            machine: to.clone(),
+            term: round.term,
+        });
+    }
+}
+
+/// Moves a running server with its group, if it should be elsewhere.
+pub(super) fn of_assigned(round: &mut Round<'_>, member: Member<'_>) {
+    let (state, (name, server)) = (round.state, member);
+    let Some(at) = server.assignment().filter(|at| server.wanted == Wanted::Running && at.moving.is_none()) else {
+        return;
+    };
+    let machine = state.machine(&at.machine);
+    let is_draining = machine.and_then(|machine| machine.cordoned.as_ref()).is_some_and(|cordon| cordon.drains);
+    let outage = outage(state, server);
+    let must_leave = is_draining || outage.is_some();
+    let pause = state.pause_of(server).map(|pause| format!("paused: {}", pause.why));
+    if let Some(why) = pause.or_else(|| group::pause(state, &state.group(name))) {
+        if must_leave {
+            round.wait(name, why);
+        }
+    } else if machine.is_some_and(|machine| machine.suspected.is_some()) {
+        prepare(round, member, at);
+    } else if must_leave && !server.spec.migrates {
+        round.wait(name, "automatic migration is disabled: move or stop the server".into());
+    } else if let Some(severity) = outage {
+        leave_link(round, member, &at.machine, severity);
+    } else if is_draining {
+        drain(round, member, &at.machine);
+    } else if let Failback::AutoAfter(stable_ms) = server.spec.failback
+        && let Some((to, since)) = round.observed.could_return.get(name)
+        && is_due(round, *since + Duration::from_millis(stable_ms))
+        // This plan may have given the capacity to other servers.
+        && could_go(state, &round.load, name, server, to)
+    {
+        round.relocate(member, to, Cause::FailedBack);
+    }
+}
+
+fn is_due(round: &mut Round<'_>, due: Duration) -> bool {
+    if round.now < due {
+        round.plan.look_again(due - round.now);
+    }
+    round.now >= due
+}
+
+fn drain(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineName) {
+    if is_leaving(round.state, from) || plan_moves_from(round.state, &round.plan, from) {
+        return;
+    }
+    let ranking = rank(round.state, &round.load, name, server);
+    match ranking.choice.fit.first() {
+        Some(to) => round.relocate((name, server), to, Cause::Drained),
+        None => round.wait(name, nowhere(ranking.reasons().filter(|(machine, _)| *machine != from))),
+    }
+}
+
+fn leave_link(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineName, severity: Severity) {
+    let state = round.state;
+    let (ranking, members) = (rank(state, &round.load, name, server), members(state, name, server));
+    let Some(to) = ranking.choice.fit.iter().find(|machine| has_sound_links(state, &members, machine)) else {
+        let recovering = ranking.choice.fit.iter().map(|machine| (machine, "its link has just recovered".to_owned()));
+        let others = recovering.chain(ranking.reasons()).filter(|(machine, _)| *machine != from);
+        round.plan.look_when_one_is_late(&round.load);
+        return round.wait(name, format!("no machine is better: {}", nowhere(others)));
+    };
+    let since = round.observed.could_return.get(name).map_or(round.now, |(_, since)| *since);
+    if is_due(round, since + if severity == Severity::Unusable { LINK_SETTLE } else { IMPAIRED_SETTLE }) {
+        round.relocate((name, server), to, Cause::NetworkLost);
+    }
+}
+
+/// Whether a server is on its way off a draining machine: it stops there, or is not up elsewhere yet.
+fn is_leaving(state: &State, machine: &MachineName) -> bool {
+    state.servers().any(|(name, server)| match &server.placement {
+        Placement::Assigned(at) if at.machine == *machine => at.moving.is_some(),
+        // The server was stopped during its move, so it will not start elsewhere.
+        _ if server.wanted == Wanted::Stopped => false,
+        Placement::Assigned(at) => at.cause == Cause::Drained && !at.ready,
+        Placement::Unplaced { next: Some(next) } => {
+            next.cause == Cause::Drained
+                && server.last_machine.as_ref() == Some(machine)
+                && state.start_blocker(name).is_none()
+        }
+        _ => false,
+    })
+}
+
+fn plan_moves_from(state: &State, plan: &Plan, machine: &MachineName) -> bool {
+    plan.commands.iter().any(|command| match command {
+        Command::Relocate { server, .. } => {
+            let at = state.server(server).and_then(Server::assignment);
+            at.is_some_and(|at| at.machine == *machine)
+        }
+        _ => false,
+    })
+}
