@@ -6,26 +6,13 @@
 //! - An agent restarted within the same boot resumes its session and adopts the live shims. Otherwise it stops the
 //!   servers of earlier runs, and collects proofs of their death, before it opens a new session.
 
-mod actions;
-mod config;
-mod config_reload;
 mod directories;
-pub(crate) mod drain_slots;
-mod hand_over;
-mod handle;
-mod kills;
-mod network;
-pub mod outage;
-pub(crate) mod queries;
-pub mod readiness;
-pub(crate) mod reconcile;
+mod queries;
 pub(crate) mod reports;
 pub(crate) mod resume;
-mod services;
 pub(crate) mod session;
 #[doc(hidden)]
 pub mod simulated;
-mod timers;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -43,35 +30,37 @@ use leaseward_state::machine::MachineProfile;
 use leaseward_state::server::{Certificate, FenceLevel};
 use leaseward_state::session::Incarnation;
 use leaseward_state::{Code, Command, Revision, ServerName, SessionId};
-use leaseward_sync::Facts;
-use leaseward_sync::member::{Member, MemberConfig, Report, Wanted};
+use leaseward_sync::member::{Report, Wanted};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
-use crate::agent::drain_slots::DrainSlots;
-use crate::agent::hand_over::HandOver;
-use crate::agent::handle::Requests;
-use crate::agent::reconcile::{Ended, Reconciler};
 use crate::agent::resume::SavedSession;
 use crate::client::Client;
 use crate::client::clock::Moment;
-use crate::client::keepalive::{Keeper, SessionStatus};
+use crate::client::keepalive::Keeper;
 use crate::error::{Error, Result};
-use crate::fetch::FromVoters;
-use crate::limits::{REPORTED_AGAIN_AFTER, REPORTS_WAITING_MAX};
+use crate::limits::REPORTS_WAITING_MAX;
+use crate::machine::handle::Requests;
+use crate::machine::{AgentContext, update_profile};
+use crate::server::agent::actions::Actions;
+use crate::server::agent::hand_over::HandOver;
+use crate::server::agent::kills::Kills;
+use crate::server::agent::{Ended, Reconciler, network};
+use crate::{capabilities, config};
 
-pub use config::AgentConfig;
-pub use handle::AgentHandle;
+pub use crate::machine::handle::AgentHandle;
+pub use crate::machine::{AgentConfig, readiness};
+pub use crate::server::outage;
 
 /// How long an agent waits for the proof that its servers are dead before it opens a new session without it.
 const SWEEP_WITHIN: Duration = Duration::from_secs(10);
 
-/// Whether something of an expired server is still here is looked at so often, before the watchdog is opened.
-const OVERDUE_LOOKED_AT_EACH: Duration = Duration::from_millis(100);
+/// How often the agent checks for overdue servers before it opens the watchdog.
+const OVERDUE_POLL: Duration = Duration::from_millis(100);
 
 /// How long a hand-over waits for a session before it stops the servers without one.
 const RESUME_WITHIN: Duration = Duration::from_millis(500);
@@ -80,23 +69,23 @@ fn failed(code: impl Into<String>, why: String) -> Error {
     Error::Start { code: code.into(), why }
 }
 
-/// Opens the machine's watchdog. One that counts already is left alone while something of an expired server is here: to open it
-/// pets it, and the machine is to be reset. Returns after how many milliseconds without an agent that pets it the
-/// machine is reset: the kernel pets it once more when its last agent dies. `None` if it cannot be relied on.
+/// Opens the machine's watchdog. Opening pets it, so a running one is left to reset the machine while a server is
+/// overdue. Returns the milliseconds from the agent's last pet to a reset, which include the kernel's extra pet when
+/// the agent dies, or `None` if the watchdog is unreliable.
 async fn guard(supervisor: &Supervisor, path: &Path, timeout: Duration) -> Result<Option<u64>> {
     let closed = |error: leaseward_node::Error| failed(error.code(), error.to_string());
-    let mut said = false;
+    let mut is_logged = false;
     let counts = || leaseward_node::os::watchdog::may_be_counting(path);
     while let Some(server) = supervisor.overdue().await.map_err(closed)?
         && counts()
     {
-        if !std::mem::replace(&mut said, true) {
+        if !std::mem::replace(&mut is_logged, true) {
             warn!(
                 %server, watchdog = %path.display(),
                 "a server is alive past its deadline; not opening the watchdog until it exits"
             );
         }
-        sleep(OVERDUE_LOOKED_AT_EACH).await;
+        sleep(OVERDUE_POLL).await;
     }
     let watchdog = Watchdog::open(path, timeout)
         .map_err(|error| failed(Code::WatchdogUnusable, format!("cannot use watchdog {}: {error}", path.display())))?;
@@ -109,8 +98,8 @@ async fn guard(supervisor: &Supervisor, path: &Path, timeout: Duration) -> Resul
     Ok(weakness.is_none().then(|| u64::try_from(resets_within.as_millis()).unwrap_or(u64::MAX)))
 }
 
-/// Returns the level with what an operator set up beside the shims.
-fn with_more(level: FenceLevel, network_fence: bool, watchdog: bool) -> FenceLevel {
+/// Raises the fence level of the shims for a network fence and a watchdog.
+fn raised_level(level: FenceLevel, network_fence: bool, watchdog: bool) -> FenceLevel {
     match (level, network_fence, watchdog) {
         (FenceLevel::F2, true, true) => FenceLevel::F4,
         (FenceLevel::F2, true, false) => FenceLevel::F3,
@@ -123,14 +112,16 @@ pub struct Agent {
     config: AgentConfig,
     client: Client,
     boot_id: String,
-    /// Which run directory this is: one that was wiped is another one, and what it knew of servers is gone with it.
+    /// Identifies the run directory. A wiped one gets a new mark, because it has lost its records of servers.
     run_mark: String,
     supervisor: Supervisor,
     events: mpsc::Receiver<NodeEvent>,
     profile: MachineProfile,
     requests: Arc<Requests>,
     gateways: BTreeMap<String, IpAddr>,
-    timers: TaskTracker,
+    kills: Kills,
+    /// The tasks of capabilities that clean up before the agent exits.
+    tasks: TaskTracker,
 }
 
 impl Agent {
@@ -171,7 +162,7 @@ impl Agent {
                     .await
                     .map_err(|error| failed(error.code(), error.to_string()))?;
             }
-            let level = with_more(level, network_fence, watchdog_ms.is_some());
+            let level = raised_level(level, network_fence, watchdog_ms.is_some());
             let profile = MachineProfile {
                 labels: config.labels.clone(),
                 fence: level,
@@ -183,9 +174,21 @@ impl Agent {
             };
             info!(machine = %config.machine, fence = %profile.fence, adopted = adopted.len(), "agent started");
             let requests = Arc::new(Requests::new(Arc::clone(&config.readiness)));
-            let (gateways, timers) = (BTreeMap::new(), TaskTracker::new());
+            let (gateways, kills, tasks) = (BTreeMap::new(), Kills::default(), TaskTracker::new());
             Ok((
-                Self { config, client, boot_id, run_mark, supervisor, events, profile, requests, gateways, timers },
+                Self {
+                    config,
+                    client,
+                    boot_id,
+                    run_mark,
+                    supervisor,
+                    events,
+                    profile,
+                    requests,
+                    gateways,
+                    kills,
+                    tasks,
+                },
                 adopted,
             ))
         })
@@ -213,29 +216,20 @@ impl Agent {
         Box::pin(async move {
             let (reports, report_queue) = mpsc::channel(REPORTS_WAITING_MAX);
             let reporter = tokio::spawn(crate::agent::reports::send(self.client.clone(), report_queue));
-            let (wanted, wanted_sets) = watch::channel(Wanted::new());
-            let (sync_reports, mut synced) = mpsc::channel(64);
-            let mut sync_config = MemberConfig::new(&self.config.config_dir, self.config.data.join("sync"));
-            sync_config.targets = self.config.targets.clone();
             let (machine, log_dir) = (self.config.machine.clone(), self.config.log_dir.clone());
             let readiness = Arc::clone(&self.config.readiness);
-            let drained = tokio::spawn(Arc::clone(&readiness).follow(self.client.sharing(), machine.clone()));
-            let gate = Arc::new(DrainSlots::new(self.client.another(), machine.clone(), readiness));
-            let actions = actions::Actions::new(self.supervisor.clone(), self.requests.kills.clone());
-            let answering =
-                tokio::spawn(queries::answer(self.client.sharing(), machine, log_dir, sync_config.clone(), actions));
-            let source = Arc::new(FromVoters::of(&self.client).spread().beside(self.config.blobs.clone()));
-            sync_config.facts = Facts { machine: self.config.machine.to_string(), labels: self.config.labels.clone() };
-            sync_config.keys = self.config.keys.clone();
-            sync_config.filler = self.config.filler.clone();
-            let servers = Arc::new(config_reload::Reloader { supervisor: self.supervisor.clone(), stop: stop.clone() });
-            let member = Member::spawn_with_servers(sync_config, wanted_sets, source, gate, servers, sync_reports);
+            let drained = tokio::spawn(readiness.follow(self.client.sharing(), machine.clone()));
+            let actions = Actions::new(self.supervisor.clone(), self.kills.clone());
+            let sets = config::agent::locations(&self.config);
+            let answering = tokio::spawn(queries::answer(self.client.sharing(), machine, log_dir, sets, actions));
+            let (member, wanted, mut synced) =
+                config::agent::start(&self.config, &self.client, &self.supervisor, &stop);
             // A reload may take longer than the session lives: servers are renewed until it is over.
-            let (told, stop, renewed) = (stop, CancellationToken::new(), self.config.renewed_while_stopping);
-            let put_away = tokio::spawn({
+            let (stop_requested, stop, renewed) = (stop, CancellationToken::new(), self.config.renewed_while_stopping);
+            let member_stopped = tokio::spawn({
                 let stop = stop.clone();
                 async move {
-                    told.cancelled().await;
+                    stop_requested.cancelled().await;
                     let mut stopping = pin!(member.stop());
                     let in_time = timeout(renewed, &mut stopping).await.is_ok();
                     stop.cancel();
@@ -250,14 +244,14 @@ impl Agent {
                 () = self.serve(adopted, &reports, &wanted, &mut synced, &stop) => {}
                 never = probes => match never {},
             }
-            // Its events end after it: then a watchdog that nobody needs any more is asleep.
-            let Self { supervisor, mut events, timers, .. } = self;
+            // The events end once the supervisor has stopped, and has disarmed a watchdog that is no longer needed.
+            let Self { supervisor, mut events, tasks, .. } = self;
             drop(supervisor);
             answering.abort();
             while events.recv().await.is_some() {}
-            put_away.await.ok();
-            timers.close();
-            timers.wait().await;
+            member_stopped.await.ok();
+            tasks.close();
+            tasks.wait().await;
             reporter.abort();
             drained.abort();
         })
@@ -272,12 +266,12 @@ impl Agent {
         synced: &mut mpsc::Receiver<Report>,
         stop: &CancellationToken,
     ) {
-        let mut told = BTreeMap::new();
+        let mut set_reports = BTreeMap::new();
         let (publish, network) = watch::channel(None);
         let mut monitor = JoinSet::new();
         let (addresses, leftovers) = (self.supervisor.addresses().clone(), self.supervisor.leftovers());
         monitor.spawn(network::monitor(addresses, leftovers, self.gateways.clone(), publish));
-        let inherited = SavedSession::load(&self.memory_path(), &self.boot_id).map(|saved| saved.session());
+        let inherited = SavedSession::load(&self.session_path(), &self.boot_id).map(|saved| saved.session());
         let (specs, session) = loop {
             let (keeper, incarnation) = tokio::select! {
                 session = self.session(&mut adopted, reports) => session,
@@ -291,31 +285,25 @@ impl Agent {
             let mut reporter = JoinSet::new();
             reporter
                 .spawn(network::Reporter { client, machine, session }.run(network.clone(), inherited == Some(session)));
-            let services = services::Services {
-                client: self.client.another(),
-                machine: self.config.machine.clone(),
-                supervisor: self.supervisor.clone(),
-                status: keeper.standing(),
-            };
-            let _services = JoinSet::from_iter([services.run()]);
-            let timers =
-                timers::Commands { config: self.config.clone().into(), fence: self.profile.fence, parent: session };
-            let stop_timers = stop.child_token();
-            self.timers.spawn(timers.run(self.client.clone(), stop_timers.clone()));
+            let (config, client, supervisor) = (&self.config, &self.client, &self.supervisor);
+            let context = AgentContext { config, client, supervisor, keeper: &keeper, fence: self.profile.fence };
+            let stop_tasks = stop.child_token();
+            let _tasks = capabilities::start_agents(&context, &self.tasks, &stop_tasks);
             let reconciler = Reconciler {
-                config: &self.config,
-                client: &self.client,
-                supervisor: &self.supervisor,
+                config,
+                client,
+                supervisor,
+                kills: &self.kills,
                 requests: &self.requests,
                 events: &mut self.events,
                 reports,
                 wanted,
                 synced,
-                told: &mut told,
+                set_reports: &mut set_reports,
                 keeper: &keeper,
             };
             let ended = reconciler.run(&adopted, stop).await;
-            stop_timers.cancel();
+            stop_tasks.cancel();
             self.requests.leave_loop();
             match ended {
                 Ended::Stopped => return,
@@ -333,15 +321,15 @@ impl Agent {
         stop.cancelled().await;
     }
 
-    fn memory_path(&self) -> PathBuf {
+    fn session_path(&self) -> PathBuf {
         self.config.data.join("session.json")
     }
 
     /// Returns the session of this machine: the one of an earlier run in this boot, or a new one.
     async fn session(&self, adopted: &mut Vec<Adopted>, reports: &mpsc::Sender<Command>) -> (Keeper, Incarnation) {
-        let memory = SavedSession::load(&self.memory_path(), &self.boot_id)
+        let memory = SavedSession::load(&self.session_path(), &self.boot_id)
             .filter(|memory| memory.is_of(&self.config.run_dir, &self.run_mark));
-        let has_rebooted = SavedSession::read(&self.memory_path()).is_some_and(|saved| saved.boot_id != self.boot_id);
+        let has_rebooted = SavedSession::read(&self.session_path()).is_some_and(|saved| saved.boot_id != self.boot_id);
         if let Some(memory) = &memory
             && memory.ttl_ms == self.config.ttl.as_millis() as u64
             && let Some(incarnation) = memory.incarnation()
@@ -352,18 +340,18 @@ impl Agent {
                 "session resumed"
             );
             let open = Command::OpenMachine(self.opening(incarnation.clone(), false));
-            tokio::spawn(introduce(self.client.another(), open, keeper.standing(), self.config.ttl));
+            tokio::spawn(update_profile(self.client.another(), open, keeper.standing(), self.config.ttl));
             return (keeper, incarnation);
         }
         let (certificates, all) = self.sweep(adopted).await;
-        // Without a memory of this boot there may be servers that we cannot find: their proofs may be gone with it.
+        // Without a saved session of this boot, there may be servers whose records are lost.
         let knows_all =
             has_rebooted || memory.as_ref().is_some_and(|memory| memory.had_session() && !memory.lost_records);
         let swept = all && knows_all && self.supervisor.leftovers().borrow().is_empty();
         let incarnation = self.incarnation(memory.as_ref());
         let refused = |is_refused| self.config.readiness.set_refused(is_refused);
         let (session, sent) = session::open(&self.client, self.opening(incarnation.clone(), swept), refused).await;
-        if let Err(error) = self.remember(session, &incarnation, self.config.ttl.as_millis() as u64) {
+        if let Err(error) = self.save_session(session, &incarnation, self.config.ttl.as_millis() as u64) {
             warn!(%error, "failed to persist the session; restarting the agent will end it");
         }
         for (server, certificate) in certificates {
@@ -403,15 +391,15 @@ impl Agent {
         }
     }
 
-    /// Returns how this run calls itself, which is on disk first: if it dies before it hears of its session, the next run follows
-    /// it all the same.
+    /// Returns this run's incarnation. It is persisted first, so that the next run succeeds this one even if this one
+    /// dies before it learns its session.
     fn incarnation(&self, memory: Option<&SavedSession>) -> Incarnation {
         let mut incarnation =
             Incarnation { boot_id: self.boot_id.clone(), instance: SavedSession::next_instance(memory) };
         let before = memory.map_or(SessionId(0), SavedSession::session);
-        // The session of before has the time to live that it was opened with.
+        // The previous session keeps the TTL with which it was opened.
         let ttl_ms = memory.map_or(0, |memory| memory.ttl_ms);
-        if let Err(error) = self.remember(before, &incarnation, ttl_ms) {
+        if let Err(error) = self.save_session(before, &incarnation, ttl_ms) {
             warn!(%error, "failed to persist the agent's incarnation; waiting for the previous session to end");
             // The next run would give itself the same name.
             incarnation.instance = SavedSession::next_instance(None);
@@ -419,8 +407,8 @@ impl Agent {
         incarnation
     }
 
-    fn remember(&self, session: SessionId, incarnation: &Incarnation, ttl_ms: u64) -> io::Result<()> {
-        let lost_records = SavedSession::load(&self.memory_path(), &self.boot_id)
+    fn save_session(&self, session: SessionId, incarnation: &Incarnation, ttl_ms: u64) -> io::Result<()> {
+        let lost_records = SavedSession::load(&self.session_path(), &self.boot_id)
             .is_some_and(|saved| saved.lost_records || !saved.is_of(&self.config.run_dir, &self.run_mark));
         let memory = SavedSession {
             lost_records,
@@ -431,7 +419,7 @@ impl Agent {
             run_dir: self.config.run_dir.clone(),
             run_mark: Some(self.run_mark.clone()),
         };
-        memory.save(&self.memory_path())
+        memory.save(&self.session_path())
     }
 
     /// Ends every server of an earlier run. Returns the proofs that came in time, and whether these are all.
@@ -463,22 +451,5 @@ impl Agent {
             }
         }
         (proofs, all)
-    }
-}
-
-/// Says what the machine is like now: its labels, capacity or fence may be others than those with which the session was opened. Only
-/// while that surely lives: later it would open another one, which nobody renews.
-async fn introduce(client: Client, open: Command, standing: watch::Receiver<SessionStatus>, ttl: Duration) {
-    while !standing.borrow().over && standing.has_changed().is_ok() {
-        if standing.borrow().remaining() > ttl / 2 {
-            match client.write_within(open.clone(), ttl / 4).await {
-                Ok(_) => return,
-                Err(error) if error.is_retryable() || error.code() == Code::Quarantined => {
-                    debug!(%error, "failed to update the machine profile; retrying");
-                }
-                Err(error) => return warn!(%error, "failed to update the machine profile; the old one still applies"),
-            }
-        }
-        sleep(REPORTED_AGAIN_AFTER).await;
     }
 }

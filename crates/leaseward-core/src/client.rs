@@ -43,7 +43,7 @@ use tokio_util::sync::CancellationToken;
 use crate::client::cluster_id::ClusterPin;
 use crate::client::lifecycle::Lifecycle;
 pub(crate) use crate::client::lifecycle::WorkGuard;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, client_closed};
 use crate::limits::{ATTEMPT, LAST_ATTEMPT_MIN, RETRY_PAUSE, WRITE_WITHIN};
 
 /// A client that sends requests to one node at a time, and switches nodes on failure. Clones share the connection.
@@ -184,7 +184,7 @@ impl Client {
 
     async fn connection(&self) -> Result<Connection, CallError> {
         let connecting = self.shared.lifecycle.closed.run_until_cancelled(self.connect());
-        connecting.await.unwrap_or_else(|| Err(lifecycle::refusal()))
+        connecting.await.unwrap_or_else(|| Err(client_closed()))
     }
 
     async fn connect(&self) -> Result<Connection, CallError> {
@@ -192,7 +192,7 @@ impl Client {
         retire(&mut *self.shared.connection.lock().await);
         // In a task, because a renewal may be waiting for the same handshake when this request is cancelled.
         let connecting = tokio::spawn(async move { owner.closed().run_until_cancelled(owner.own_connection()).await });
-        connecting.await.ok().flatten().unwrap_or_else(|| Err(lifecycle::refusal()))
+        connecting.await.ok().flatten().unwrap_or_else(|| Err(client_closed()))
     }
 
     async fn own_connection(&self) -> Result<Connection, CallError> {

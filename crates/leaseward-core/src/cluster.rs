@@ -133,10 +133,6 @@ impl Cluster {
         SingletonHandle::start(&self.client, self.lease(name), singleton)
     }
 
-    pub(crate) fn name(&self) -> &str {
-        &self.name
-    }
-
     /// Builds a request for the named timer.
     ///
     /// ```no_run

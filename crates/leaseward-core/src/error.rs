@@ -58,10 +58,16 @@ pub enum Error {
 /// A result whose error type defaults to this library's.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// Returns the error of a request on a closed client.
+pub(crate) fn client_closed() -> CallError {
+    let why = "this cluster handle was shut down: connect, or start the node, again".into();
+    CallError::Refused { code: Code::ShutDown.into(), why }
+}
+
 impl Error {
     /// Returns the error of a call on a handle that was shut down.
     pub(crate) fn shut_down() -> Self {
-        crate::client::lifecycle::refusal().into()
+        client_closed().into()
     }
 
     /// Returns the stable error code, such as `LW0501`. Match on it instead of the message.

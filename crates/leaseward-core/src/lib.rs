@@ -1,4 +1,5 @@
-//! The implementation of the `leaseward` crate, which re-exports all of it and has the guide and the examples.
+//! The implementation of the `leaseward` crate, which documents the API and has the guide and the examples. Items that
+//! its docs do not show are implementation details.
 //!
 //! Depend on this crate directly for a smaller, client-only build. Under the name `leaseward`, the same source compiles
 //! with either crate:
@@ -25,22 +26,28 @@ pub mod timer;
 pub mod types;
 
 #[cfg(feature = "config")]
-pub mod config_watch;
+mod config;
 #[cfg(feature = "config")]
 mod fetch;
-#[cfg(feature = "config")]
-mod publish;
 
 #[cfg(feature = "server")]
 pub mod agent;
+#[cfg(feature = "server")]
+mod capabilities;
 #[cfg(feature = "server")]
 mod content;
 #[cfg(feature = "server")]
 pub mod host;
 #[cfg(feature = "server")]
+mod leader;
+#[cfg(feature = "server")]
+mod machine;
+#[cfg(feature = "server")]
 pub mod remote;
 #[cfg(feature = "server")]
-mod set_sync;
+mod server;
+#[cfg(feature = "server")]
+mod service;
 #[cfg(feature = "server")]
 pub mod testing;
 #[cfg(feature = "server")]
@@ -64,21 +71,24 @@ pub use tokio_util::sync::CancellationToken;
 
 #[cfg(feature = "config")]
 pub use self::{
-    config_watch::{ConfigVersion, ConfigWatch},
-    publish::PublishRequest,
+    config::publish::PublishRequest,
+    config::watch::{ConfigVersion, ConfigWatch},
 };
 
 #[cfg(feature = "server")]
 pub use self::{
     agent::{Agent, AgentConfig},
     cluster::Builder,
+    config::sync::{SetSync, SyncRequest},
     content::{Arrivals, PreparedVersion, QuorumContent},
-    set_sync::{SetSync, SyncRequest},
 };
 
 // Released paths of items that live elsewhere.
 #[doc(hidden)]
 pub use self::client::{clock, keepalive as keeper, lease};
+#[cfg(feature = "config")]
+#[doc(hidden)]
+pub use self::config::watch as config_watch;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub use self::{agent::readiness, content::PreparedVersion as Ready, voter::backup};

@@ -3,10 +3,25 @@
 //! The cluster stores each timer and assigns each of its runs to one worker. Runs of a timer never overlap. A run
 //! happens at least once: if its worker dies, another one repeats it with the same ID and a higher fencing token.
 
-pub(crate) mod attempt;
+// The path of a run. This is not a doc comment, because embedders read this module's docs.
+//
+// 1. `TimerRequest` or the HTTP API proposes a command from `leaseward-state/src/timer/command.rs`, with a spec from
+//    `leaseward-state/src/timer/spec.rs`. `leaseward-state/src/timer/apply.rs` stores the timer.
+// 2. `timer/leader.rs` checks its clock against a quorum. `timer/leader/plan.rs` finds the due runs with
+//    `timer/calendar.rs`, and picks their workers. Applying its steps grants each attempt a lease.
+// 3. `timer/worker.rs` long-polls a voter for its attempts. `timer/attempt.rs` decides how long each may run.
+// 4. `timer/handlers.rs` calls a program's handler, or `timer/agent.rs` runs the command under
+//    `leaseward-node/src/guarded.rs`.
+// 5. `timer/worker.rs` reports the result, which enters the history in `leaseward-state/src/timer.rs`.
+
+#[cfg(feature = "server")]
+pub(crate) mod agent;
+mod attempt;
 mod calendar;
 mod handlers;
-pub(crate) mod worker;
+#[cfg(feature = "server")]
+pub(crate) mod leader;
+mod worker;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +42,7 @@ use crate::BoxError;
 use crate::client::Client;
 use crate::client::acquire::millis;
 use crate::client::negotiate::{Negotiator, unexpected};
-#[cfg(doc)]
+#[allow(unused_imports, reason = "for doc links, which `leaseward` inlines from a build without `cfg(doc)`")]
 use crate::error::Error;
 use crate::error::Result;
 use crate::limits::{TTL, WRITE_WITHIN};

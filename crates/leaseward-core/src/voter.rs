@@ -1,38 +1,31 @@
-//! A cluster node: a Raft replica, its content store, and the failover and rollout loops that run while it leads.
+//! A cluster node: a Raft replica, its content store, and the leader loop of each capability.
 
-pub(crate) mod adopt;
 mod audit_log;
 pub mod backup;
 pub(crate) mod embedded;
-pub(crate) mod fence_hook;
 mod log_filter;
-pub(crate) mod rollouts;
 #[doc(hidden)]
 pub mod security;
-mod timers;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_failover::manager::NodeManager;
-use leaseward_failover::master::{self, LeaderClock};
 use leaseward_raft::runtime::BoxedFuture;
-use leaseward_raft::runtime::clock::{GrantClock, KernelClock, Reading};
 use leaseward_raft::{Replica, Settings, Start, StartError, StartOptions};
-use leaseward_state::order::Order;
-use leaseward_state::server::{Placement, ServerStatus};
-use leaseward_state::{Code, MachineName, State, UnixMillis};
+use leaseward_state::Code;
 use leaseward_sync::BlobStore;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tracing::warn;
 
+use crate::capabilities;
 use crate::content::QuorumContent;
 #[doc(hidden)]
 pub use crate::content::shared::{download_all, upload_all};
 use crate::error::{Error, Result};
+use crate::leader::LeaderContext;
 use crate::limits::PROMISED_FOR;
+use crate::server::leader::FENCE_DIR;
 
 /// A running cluster node. [`crate::Builder`] starts one with the common settings. Dropping it aborts its background
 /// tasks.
@@ -79,7 +72,7 @@ impl Voter {
             let store = open_store(&settings.data.join("blobs"))?;
             let settings_data = settings.data.clone();
             let replica = Replica::start_with(settings, start, options).await.map_err(|error| start_error(&error))?;
-            let fences = settings_data.join("fence");
+            let fences = settings_data.join(FENCE_DIR);
             std::fs::create_dir_all(&fences).map_err(|error| Error::Start {
                 code: Code::Io.into(),
                 why: format!("cannot create {}: {error}", fences.display()),
@@ -91,8 +84,8 @@ impl Voter {
             let mut tasks = JoinSet::new();
             tasks.spawn(content.clone().catch_up());
             tasks.spawn(content.clone().maintain_home());
-            tasks.spawn(audit_log::run(replica.published(), settings_data));
-            tasks.spawn(run_master(replica.clone(), content, fences));
+            tasks.spawn(audit_log::run(replica.published(), settings_data.clone()));
+            tasks.spawn(lead(replica.clone(), content, settings_data));
             Ok(Self { replica, content: shared, _tasks: tasks })
         })
     }
@@ -130,69 +123,19 @@ fn open_store(dir: &Path) -> Result<Arc<BlobStore>> {
     opened.map(Arc::new).map_err(|error| Error::Start { code: error.code().to_owned(), why: error.to_string() })
 }
 
-async fn run_master(replica: Replica, content: QuorumContent, fences: PathBuf) {
+async fn lead(replica: Replica, content: QuorumContent, data: PathBuf) {
     replica.ready().await;
     let Some(reign) = replica.reign() else { return };
     let mut objects = replica.objects();
     let (publish, states) = watch::channel(objects.state());
-    let managers = Agents { states: states.clone() };
+    let node = LeaderContext { replica, content, states, reign, data };
     let follow = async move {
         while objects.changed().await {
             publish.send_replace(objects.state());
         }
     };
-    let clock = MasterClock { start: KernelClock.now() };
     tokio::select! {
         () = follow => {}
-        () = timers::run(replica.clone(), reign.clone()) => {}
-        () = fence_hook::run(replica.internal(), states.clone(), reign.clone(), replica.status().name, fences) => {}
-        () = adopt::run(replica.clone(), content, states.clone(), reign.clone()) => {}
-        () = rollouts::run(replica.internal(), states.clone(), reign.clone()) => {}
-        () = master::run(replica.internal(), states, reign, managers, clock) => {}
+        () = capabilities::run_leaders(&node) => {}
     }
-}
-
-/// The master's clock: as slow as the leader's (rule R3), so that no grace is cut short.
-struct MasterClock {
-    start: Reading,
-}
-
-impl LeaderClock for MasterClock {
-    fn now(&self) -> Duration {
-        KernelClock.now().since(self.start)
-    }
-
-    fn wall(&self) -> UnixMillis {
-        UnixMillis(leaseward_raft::runtime::clock::wall_millis())
-    }
-}
-
-/// Our agents as node managers. An agent finds the order in its view of the state, which any voter sends it the
-/// moment it is committed; here it is watched whether the order is taken.
-struct Agents {
-    states: watch::Receiver<Arc<State>>,
-}
-
-impl NodeManager for Agents {
-    fn order(&self, machine: &MachineName, order: &Order) {
-        let (mut states, machine, order) = (self.states.clone(), machine.clone(), order.clone());
-        tokio::spawn(async move {
-            let taken = states.wait_for(|state| !is_waiting(state, &order));
-            if tokio::time::timeout(leaseward_failover::limits::ORDER_TAKEN_WITHIN, taken).await.is_err() {
-                warn!(
-                    %machine, server = %order.server, token = %order.token,
-                    "{}: timed out waiting for the agent to act on its order", Code::OrderNotTaken
-                );
-            }
-        });
-    }
-}
-
-fn is_waiting(state: &State, order: &Order) -> bool {
-    state.server(&order.server).is_some_and(|server| match &server.placement {
-        Placement::Assigned(assignment) => {
-            assignment.token == order.token && assignment.status == ServerStatus::Ordered
-        }
-        _ => false,
-    })
 }

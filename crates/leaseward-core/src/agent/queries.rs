@@ -24,8 +24,8 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::debug;
 
-use crate::agent::actions::Actions;
 use crate::client::Client;
+use crate::server::agent::actions::Actions;
 
 /// A node that has not answered for so much longer than it may take is lost.
 const LATE: Duration = Duration::from_millis(500);

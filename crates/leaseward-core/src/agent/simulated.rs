@@ -9,12 +9,13 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::agent::reconcile::views::follow_views;
-use crate::agent::{queries, timers};
+use crate::agent::queries;
 use crate::client::Client;
 use crate::client::balance::Balancer;
 use crate::client::keepalive::Keeper;
 use crate::fetch::FromVoters;
+use crate::server::agent::views::follow_views;
+use crate::timer::agent::until_needed;
 
 /// An agent's long polls and its choice of voter, which run until this is dropped.
 pub struct Polls {
@@ -33,7 +34,7 @@ impl Polls {
         tasks.spawn(Balancer::new(client, machine.clone(), None).run());
         tasks.spawn(follow_views(client.sharing(), machine.clone(), keeper.ttl(), keeper.standing(), publish));
         let (polls, name) = (client.sharing(), machine.clone());
-        tasks.spawn(async move { timers::until_needed(polls, &name).await });
+        tasks.spawn(async move { until_needed(polls, &name).await });
         let (polls, name) = (client.sharing(), machine.clone());
         tasks.spawn(async move {
             loop {

@@ -8,8 +8,8 @@
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
-use leaseward_raft_proto::net::connection::{CallError, ConnectionGroup};
-use leaseward_state::{Code, Command, SessionId};
+use leaseward_raft_proto::net::connection::ConnectionGroup;
+use leaseward_state::{Command, SessionId};
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -74,12 +74,6 @@ impl Drop for LeaseRegistration {
     fn drop(&mut self) {
         self.0.dropped.cancel();
     }
-}
-
-/// Returns the error of a request on a closed client.
-pub(crate) fn refusal() -> CallError {
-    let why = "this cluster handle was shut down: connect, or start the node, again".into();
-    CallError::Refused { code: Code::ShutDown.into(), why }
 }
 
 impl Lifecycle {

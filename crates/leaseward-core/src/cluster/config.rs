@@ -1,10 +1,15 @@
-//! The methods of [`Cluster`] that publish and watch config files.
+//! The methods of [`Cluster`] that publish, watch and sync config files.
+
+#[cfg(feature = "server")]
+use std::path::PathBuf;
 
 use serde::de::DeserializeOwned;
 
 #[allow(unused_imports, reason = "for doc links, which `leaseward` inlines from a build without `cfg(doc)`")]
 use crate::Error;
 use crate::{Cluster, ConfigWatch, PublishRequest, Result, SetName};
+#[cfg(feature = "server")]
+use crate::{SyncRequest, host};
 
 impl Cluster {
     /// Builds a request to publish a version of the config set `set`.
@@ -59,5 +64,18 @@ impl Cluster {
     /// Cancel safe: no watch is started.
     pub async fn config<T: DeserializeOwned>(&self, set: &str, file: &str) -> Result<ConfigWatch<T>> {
         ConfigWatch::start(&self.client, &self.name, set, file).await
+    }
+
+    /// Builds a request to keep the config set `set` in the directory `target`. `state_dir` holds the sync's records:
+    /// keep it across restarts, outside `target`, and use one for each sync.
+    ///
+    /// The program gets the same versions as with [`Cluster::config`]. The policy's `check`, `reload`, `owner` and
+    /// `drain` do not apply; for those, run the [agent](Cluster::agent).
+    ///
+    /// # Errors
+    /// [`Error::Name`] if `set` is not a valid set name.
+    #[cfg(feature = "server")]
+    pub fn sync(&self, set: &str, target: impl Into<PathBuf>, state_dir: impl Into<PathBuf>) -> Result<SyncRequest> {
+        Ok(SyncRequest::new(&self.client, set, target.into(), state_dir.into(), host::filler())?.name(&self.name))
     }
 }

@@ -25,6 +25,7 @@ impl Cluster {
     /// After this call, the node's state stays in memory, and its content store open, until the last clone of the
     /// handle is dropped, even after a shutdown.
     #[must_use]
+    #[doc(hidden)]
     pub fn voter(&self) -> Option<&Arc<Voter>> {
         self.node.as_ref()?.lend()
     }

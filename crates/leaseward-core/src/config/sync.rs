@@ -12,6 +12,7 @@ use leaseward_state::config::program::{ProgramReport, RejectedVersion};
 use leaseward_state::config::spec::{DrainRule, DriftRule, SetSpec};
 use leaseward_state::{Code, SetName};
 use leaseward_sync::format::secret::{Key, Keys};
+use leaseward_sync::member::template::Filler;
 use leaseward_sync::member::{Member, MemberConfig, Report, Ungated, Wanted, WantedSet, WantedVersion};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -19,35 +20,15 @@ use tokio_util::sync::CancellationToken;
 
 use crate::background::Background;
 use crate::client::Client;
-use crate::config_watch::follow::FileFollower;
-use crate::config_watch::reporter::Reporter;
-use crate::config_watch::{first, truncate_reason};
+use crate::config::watch::follow::FileFollower;
+use crate::config::watch::reporter::Reporter;
+use crate::config::watch::{first, truncate_reason};
 use crate::error::{Error, Result};
 use crate::fetch::FromVoters;
 use crate::limits::ATTEMPT;
-use crate::{Cluster, host};
 
 /// The file name under which the monitor shows a sync of a whole set.
 const ALL_FILES: &str = "*";
-
-impl Cluster {
-    /// Builds a request to keep the config set `set` in the directory `target`. `state_dir` holds the sync's records:
-    /// keep it across restarts, outside `target`, and use one for each sync.
-    ///
-    /// The program gets the same versions as with [`Cluster::config`]. The policy's `check`, `reload`, `owner` and
-    /// `drain` do not apply; for those, run the [agent](Cluster::agent).
-    ///
-    /// # Errors
-    /// [`Error::Name`] if `set` is not a valid set name.
-    pub fn sync(&self, set: &str, target: impl Into<PathBuf>, state_dir: impl Into<PathBuf>) -> Result<SyncRequest> {
-        let (set, state_dir) = (SetName::new(set)?, absolute(state_dir.into())?);
-        let mut config = MemberConfig::new(&state_dir, &state_dir);
-        config.targets.insert(set.clone(), absolute(target.into())?);
-        config.facts.machine = self.name().to_owned();
-        config.filler = host::filler();
-        Ok(SyncRequest { client: self.client().another(), set, config })
-    }
-}
 
 fn absolute(path: PathBuf) -> Result<PathBuf> {
     let unusable =
@@ -55,7 +36,7 @@ fn absolute(path: PathBuf) -> Result<PathBuf> {
     std::path::absolute(&path).map_err(unusable)
 }
 
-/// The options for syncing a set, from [`Cluster::sync`].
+/// The options for syncing a set, from [`Cluster::sync`](crate::Cluster::sync).
 #[must_use = "nothing is synced until `start` is awaited"]
 pub struct SyncRequest {
     client: Client,
@@ -64,6 +45,20 @@ pub struct SyncRequest {
 }
 
 impl SyncRequest {
+    pub(crate) fn new(
+        client: &Client,
+        set: &str,
+        target: PathBuf,
+        state_dir: PathBuf,
+        filler: Option<Filler>,
+    ) -> Result<Self> {
+        let (set, state_dir) = (SetName::new(set)?, absolute(state_dir)?);
+        let mut config = MemberConfig::new(&state_dir, &state_dir);
+        config.targets.insert(set.clone(), absolute(target)?);
+        config.filler = filler;
+        Ok(Self { client: client.another(), set, config })
+    }
+
     /// Sets the keys that decrypt the set.
     pub fn keys(mut self, keys: impl IntoIterator<Item = Key>) -> Self {
         self.config.keys = Keys::new(keys);
@@ -87,7 +82,7 @@ impl SyncRequest {
     ///
     /// # Errors
     /// - `LW0404` if the set does not exist, or no version has finished rolling out.
-    /// - `LW0814` if the set uses templates and the program has not called [`host::run_helper`].
+    /// - `LW0814` if the set uses templates and the program has not called [`crate::host::run_helper`].
     /// - Otherwise as [`SetSync::changed`], or as [`Client::ask`] if the cluster does not respond.
     pub async fn start(self) -> Result<SetSync> {
         let follower = FileFollower::new(self.client.clone(), self.set.clone(), ALL_FILES.into());

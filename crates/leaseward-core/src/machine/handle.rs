@@ -12,9 +12,8 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::agent::kills::Kills;
-use crate::agent::readiness::Readiness;
 use crate::error::{Error, Result};
+use crate::machine::readiness::Readiness;
 
 /// The reconcile loop runs several times a second, so a longer gap means that it is stalled.
 const ITERATION_GAP_MAX: Duration = Duration::from_secs(1);
@@ -65,7 +64,6 @@ impl AgentHandle {
 
 /// The agent's side of its handles.
 pub(crate) struct Requests {
-    pub(super) kills: Kills,
     shared: Arc<Shared>,
     outcome: watch::Sender<Option<Result<(), String>>>,
     /// When the reconcile loop last began an iteration; `None` while the agent is outside that loop.
@@ -73,39 +71,34 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
-    pub(super) fn new(readiness: Arc<Readiness>) -> Self {
+    pub(crate) fn new(readiness: Arc<Readiness>) -> Self {
         let shared =
             Shared { readiness, hand_over: CancellationToken::new(), probed: Notify::new(), responded: Notify::new() };
-        Self {
-            kills: Kills::default(),
-            shared: Arc::new(shared),
-            outcome: watch::Sender::new(None),
-            iteration: watch::Sender::new(None),
-        }
+        Self { shared: Arc::new(shared), outcome: watch::Sender::new(None), iteration: watch::Sender::new(None) }
     }
 
-    pub(super) fn handle(&self) -> AgentHandle {
+    pub(crate) fn handle(&self) -> AgentHandle {
         AgentHandle { shared: Arc::clone(&self.shared), outcome: self.outcome.subscribe() }
     }
 
-    pub(super) async fn hand_over_requested(&self) {
+    pub(crate) async fn hand_over_requested(&self) {
         self.shared.hand_over.cancelled().await;
     }
 
-    pub(super) fn finish_hand_over(&self, outcome: Result<(), String>) {
+    pub(crate) fn finish_hand_over(&self, outcome: Result<(), String>) {
         self.outcome.send_replace(Some(outcome));
     }
 
-    pub(super) fn begin_iteration(&self) {
+    pub(crate) fn begin_iteration(&self) {
         self.iteration.send_replace(Some(Instant::now()));
     }
 
-    pub(super) fn leave_loop(&self) {
+    pub(crate) fn leave_loop(&self) {
         self.iteration.send_replace(None);
     }
 
     /// Answers [`AgentHandle::responsive`]. Run it in the agent's own task, so that it stalls if that task blocks.
-    pub(super) async fn answer_probes(&self, supervisor: Supervisor, reports: &mpsc::Sender<Command>) -> Infallible {
+    pub(crate) async fn answer_probes(&self, supervisor: Supervisor, reports: &mpsc::Sender<Command>) -> Infallible {
         loop {
             self.shared.probed.notified().await;
             while self.is_stalled(reports) {

@@ -10,9 +10,9 @@ use leaseward_state::{MachineName, SetName};
 use leaseward_sync::format::secret::Keys;
 use leaseward_sync::member::template::Filler;
 
-use crate::agent::readiness::Readiness;
 use crate::content::Arrivals;
 use crate::limits::TTL;
+use crate::machine::readiness::Readiness;
 
 /// The settings of an [`Agent`](crate::Agent). [`AgentConfig::new`] supplies the defaults.
 #[derive(Debug, Clone)]
@@ -103,7 +103,7 @@ impl AgentConfig {
 }
 
 /// Returns the default limit on concurrent starts: a machine can run more servers than it can start at once.
-pub(super) fn start_slots() -> u32 {
+fn start_slots() -> u32 {
     let processors = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
     u32::try_from(processors).unwrap_or(u32::MAX).max(2)
 }

@@ -8,42 +8,45 @@
 //! - If the session cannot be renewed, servers get the stop signal one stop budget before their deadline. The kernel
 //!   kills what remains at the deadline.
 
+pub(crate) mod actions;
+mod grants;
+pub(crate) mod hand_over;
+pub(crate) mod kills;
 mod leaving;
+pub(crate) mod network;
 mod outcomes;
 mod prepare;
 mod sets;
-pub(super) mod views;
+pub(crate) mod views;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_node::address::connections;
-use leaseward_node::{Adopted, BootInstant, NodeEvent, StartOrder, StopMode, Supervisor};
-use leaseward_raft::net::wire::{MachineView, VersionOrder};
+use leaseward_node::{Adopted, NodeEvent, StopMode, Supervisor};
+use leaseward_raft::net::wire::MachineView;
 use leaseward_state::command::ServerReport;
 use leaseward_state::limits::CLIENTS_KEPT_MAX;
 use leaseward_state::order::{Action, Order};
 use leaseward_state::server::{Certificate, Connection, HookStep, ServerSpec, ServerStatus};
 use leaseward_state::{Command, FencingToken, Revision, ServerName, SetName};
-use leaseward_sync::member::{Report, Wanted, WantedSet, WantedVersion};
+use leaseward_sync::member::{Report, Wanted};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
-use crate::agent::config::AgentConfig;
-use crate::agent::handle::Requests;
-use crate::agent::kills::Kill;
 use crate::client::Client;
-use crate::client::keepalive::{Keeper, SessionStatus};
+use crate::client::keepalive::Keeper;
+use crate::config::agent::wanted_sets;
+use crate::machine::AgentConfig;
+use crate::machine::handle::Requests;
+use grants::{extend_deadlines, retire, start_granted};
+use kills::{Kill, Kills};
 use sets::{SetAvailability, Sets};
 use views::follow_views;
-
-/// An order is stale unless a renewal confirms its token within this time.
-const GRANT_WITHIN: Duration = Duration::from_secs(2);
 
 /// The pause before a failed step is retried.
 const RETRY_AFTER: Duration = Duration::from_millis(250);
@@ -70,6 +73,7 @@ pub(crate) struct Reconciler<'a> {
     pub(crate) client: &'a Client,
     pub(crate) supervisor: &'a Supervisor,
     pub(crate) requests: &'a Requests,
+    pub(crate) kills: &'a Kills,
     pub(crate) events: &'a mut mpsc::Receiver<NodeEvent>,
     pub(crate) reports: &'a mpsc::Sender<Command>,
     pub(crate) wanted: &'a watch::Sender<Wanted>,
@@ -267,22 +271,7 @@ impl Reconciler<'_> {
     }
 
     fn want_sets(&self, view: &MachineView) {
-        let wanted: Wanted = view
-            .sets
-            .iter()
-            .map(|(set, order)| {
-                let version = |order: VersionOrder| WantedVersion { number: order.number, manifest: order.manifest };
-                let (live, staged) = (order.live.map(version), order.staged.map(version));
-                let wanted = WantedSet {
-                    live,
-                    staged,
-                    attempt: order.attempt,
-                    restores: view.revision.restores(),
-                    spec: Arc::clone(&order.spec),
-                };
-                (set.clone(), wanted)
-            })
-            .collect();
+        let wanted = wanted_sets(view);
         if view.revision > Revision(0) {
             self.config.readiness.has(wanted.keys());
         }
@@ -301,7 +290,7 @@ impl Reconciler<'_> {
         self.hold(view, here, steps);
         self.prepare(view, here, steps);
         for order in &view.orders {
-            if let Some(kill) = self.requests.kills.overriding(order) {
+            if let Some(kill) = self.kills.overriding(order) {
                 if kill == Kill::Confirmed {
                     here.starting.remove(&order.server);
                     here.busy.remove(&order.server);
@@ -541,67 +530,6 @@ fn preparing(spec: &ServerSpec) -> Option<String> {
     let steps_needed: Vec<_> =
         steps_needed.into_iter().filter(|(is_needed, _)| *is_needed).map(|(_, step_name)| step_name).collect();
     (!steps_needed.is_empty()).then(|| steps_needed.join(", "))
-}
-
-/// Starts a server once a renewal confirms its token.
-async fn start_granted(
-    supervisor: &Supervisor,
-    mut standing: watch::Receiver<SessionStatus>,
-    order: &Order,
-    spec: ServerSpec,
-    clients: Vec<Connection>,
-) -> Result<(), leaseward_node::Error> {
-    let lease = order.server.lease();
-    let granted = standing.wait_for(|standing| standing.over || standing.held.get(&lease) == Some(&order.token));
-    // Computed before any further wait, which would outdate the remaining time.
-    let deadline = match timeout(GRANT_WITHIN, granted).await {
-        Ok(Ok(standing)) => BootInstant::after(|| standing.remaining()),
-        Ok(Err(_)) | Err(_) => BootInstant::now(),
-    };
-    if let Err(why) = supervisor.end_preparation(&order.server).await {
-        warn!(server = %order.server, why, "failed to cancel the failover preparation");
-    }
-    let (server, token) = (order.server.clone(), order.token);
-    supervisor.start(StartOrder { server, spec, token, deadline, clients }).await.map(drop)
-}
-
-/// Prevents further starts under a token, including any that an earlier agent began. Call it before reporting the end.
-pub(super) async fn retire(supervisor: &Supervisor, server: &ServerName, token: FencingToken) {
-    if let Err(error) = supervisor.retire(server, token).await {
-        warn!(%server, %token, %error, "failed to persist the token's retirement");
-    }
-}
-
-/// As [`retire`], after an exit event. Returns false if the event is stale: another run under the token is in progress.
-async fn retire_if_over(supervisor: &Supervisor, server: &ServerName, token: FencingToken) -> bool {
-    supervisor.retire_if_over(server, token).await.unwrap_or_else(|error| {
-        warn!(%server, %token, %error, "failed to persist the token's retirement");
-        true
-    })
-}
-
-/// Extends the deadlines of the instances whose tokens the session holds, after each acknowledged renewal.
-pub(super) async fn extend_deadlines(supervisor: Supervisor, mut standing: watch::Receiver<SessionStatus>) {
-    while standing.changed().await.is_ok() {
-        let (held, deadline) = {
-            let standing = standing.borrow_and_update();
-            if standing.remaining().is_zero() {
-                continue;
-            }
-            let held = standing.held.iter().filter_map(|(lease, token)| Some((lease.server()?, *token))).collect();
-            (held, BootInstant::after(|| standing.remaining()))
-        };
-        match supervisor.extend_all(held, deadline).await {
-            Ok(outcomes) => {
-                for (server, outcome) in outcomes {
-                    if let Err(error) = outcome {
-                        debug!(%server, %error, "failed to extend the server's deadline");
-                    }
-                }
-            }
-            Err(error) => warn!(%error, "failed to extend server deadlines"),
-        }
-    }
 }
 
 #[cfg(test)]

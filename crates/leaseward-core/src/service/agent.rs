@@ -28,24 +28,31 @@ use crate::client::Client;
 use crate::client::keepalive::SessionStatus;
 use crate::error::Error;
 use crate::limits::REPORTED_AGAIN_AFTER;
+use crate::machine::AgentContext;
 
-/// How often a worker looks at its host. It bounds the delay of an activation after a restart in place.
+/// How often a worker checks its host. It bounds the delay of an activation after a restart in place.
 const HOST_POLL: Duration = Duration::from_millis(100);
 
 /// A node that does not return an order within this time is replaced by the next one.
 const READ_WITHIN: Duration = Duration::from_secs(2);
 
+/// Runs the services of one session, until it ends or the future is dropped.
+pub(crate) fn run(session: &AgentContext<'_>) -> impl Future<Output = ()> + use<> {
+    let (client, machine) = (session.client.another(), session.config.machine.clone());
+    Services { client, machine, supervisor: session.supervisor.clone(), status: session.keeper.standing() }.run()
+}
+
 /// The services of one session.
-pub(super) struct Services {
-    pub(super) client: Client,
-    pub(super) machine: MachineName,
-    pub(super) supervisor: Supervisor,
-    pub(super) status: watch::Receiver<SessionStatus>,
+struct Services {
+    client: Client,
+    machine: MachineName,
+    supervisor: Supervisor,
+    status: watch::Receiver<SessionStatus>,
 }
 
 impl Services {
     /// Keeps one worker for each service lease of the session. Cancelling kills their running commands.
-    pub(super) async fn run(self) {
+    async fn run(self) {
         let (mut status, shared) = (self.status.clone(), Arc::new(self));
         let mut workers: BTreeMap<(ServiceName, FencingToken), JoinSet<Infallible>> = BTreeMap::new();
         loop {

@@ -19,9 +19,9 @@ use tokio::net::unix::pipe::{Receiver, pipe};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::agent::AgentConfig;
 use crate::client::Client;
 use crate::client::negotiate::Negotiator;
+use crate::machine::{AgentConfig, AgentContext};
 use crate::timer::attempt::{Assignment, STOP_WITHIN};
 use crate::timer::run_id;
 use crate::timer::worker::{self, Executor, POLL_WITHIN};
@@ -29,8 +29,19 @@ use crate::timer::worker::{self, Executor, POLL_WITHIN};
 /// The pause after a failed poll, and while the cluster runs an earlier release.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
+/// Runs until `stop` is cancelled and the commands have ended.
+pub(crate) fn run(session: &AgentContext<'_>, stop: CancellationToken) -> impl Future<Output = ()> + use<> {
+    let (client, parent) = (session.client.clone(), session.keeper.session());
+    let commands = Commands { config: session.config.clone().into(), fence: session.fence, parent };
+    async move {
+        stop.run_until_cancelled(until_needed(client.sharing(), &commands.config.machine)).await;
+        // A separate connection, because orders and results can be large.
+        worker::run(&client.another_at_same_node(), &commands, commands.config.ttl, &stop).await;
+    }
+}
+
 /// Waits until a timer can run on this machine.
-pub(super) async fn until_needed(client: Client, machine: &MachineName) {
+pub(crate) async fn until_needed(client: Client, machine: &MachineName) {
     let request = RpcRequest::Timers(TimerQuery::Needed(machine.clone()));
     let mut negotiator = Negotiator::default();
     loop {
@@ -46,20 +57,13 @@ pub(super) async fn until_needed(client: Client, machine: &MachineName) {
 
 /// The timer worker for one session of the machine.
 #[derive(Clone)]
-pub(super) struct Commands {
-    pub(super) config: Arc<AgentConfig>,
-    pub(super) fence: FenceLevel,
-    pub(super) parent: SessionId,
+struct Commands {
+    config: Arc<AgentConfig>,
+    fence: FenceLevel,
+    parent: SessionId,
 }
 
 impl Commands {
-    /// Runs until `stop` is cancelled and the commands have ended.
-    pub(super) async fn run(self, client: Client, stop: CancellationToken) {
-        stop.run_until_cancelled(until_needed(client.sharing(), &self.config.machine)).await;
-        // Its orders and results can be large.
-        worker::run(&client.another_at_same_node(), &self, self.config.ttl, &stop).await;
-    }
-
     async fn start(&self, assignment: &Assignment) -> io::Result<(Guarded, Receiver)> {
         let (timer, spec, attempt) = (&assignment.timer, &assignment.run.spec, &assignment.run.attempt);
         let variables = [

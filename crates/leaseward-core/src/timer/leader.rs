@@ -16,12 +16,12 @@ use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::propose::Propose;
 use leaseward_state::timer::TimerCommand;
 use leaseward_state::{Code, Command, Reply, Term, UnixMillis};
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error};
 
 use self::plan::Planner;
+use crate::leader::LeaderContext;
 
 /// Wall clocks that differ by more than this many milliseconds disagree.
 const SKEW_MS_MAX: u64 = 5_000;
@@ -36,11 +36,12 @@ const TICK: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// Runs until the node stops. Cancel safe.
-pub(super) async fn run(replica: Replica, mut reign: watch::Receiver<Option<Term>>) {
+pub(crate) async fn run(node: &LeaderContext) {
+    let mut reign = node.reign.clone();
     loop {
         let term = *reign.borrow_and_update();
         tokio::select! {
-            Some(()) = async { lead(&replica, term?).await } => {}
+            Some(()) = async { lead(&node.replica, term?).await } => {}
             changed = reign.changed() => if changed.is_err() { return },
         }
     }

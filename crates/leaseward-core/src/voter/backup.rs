@@ -19,7 +19,7 @@ mod format;
 mod leasing;
 mod marks;
 mod recover;
-pub(super) mod restore;
+pub(crate) mod restore;
 mod write;
 
 pub use check::{Contents, inspect, verify};

@@ -12,7 +12,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use leaseward_state::{MachineName, SetName};
+use leaseward_state::{LeaseName, MachineName, SetName};
 use leaseward_sync::digest_of;
 use leaseward_sync::member::{Gate, Leaving, Turn, Turning};
 use tokio::sync::{Mutex, oneshot};
@@ -21,13 +21,12 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{debug, warn};
 
-use crate::agent::readiness::Readiness;
 use crate::client::Client;
 use crate::client::acquire::LeaseRequest;
 use crate::client::lease::Lease;
-use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 use crate::limits::{CHECKER_GONE, TURN_AGAIN_AFTER, TURN_GRACE, TURNS_TRIED_MAX};
+use crate::machine::readiness::Readiness;
 
 /// Acquires drain slots and updates this machine's readiness.
 pub(crate) struct DrainSlots {
@@ -51,17 +50,13 @@ impl Turn for HeldSlot {
 
 #[derive(Clone)]
 struct SlotRequester {
-    cluster: Cluster,
+    client: Client,
     machine: MachineName,
 }
 
 impl DrainSlots {
     pub(crate) fn new(client: Client, machine: MachineName, readiness: Arc<Readiness>) -> Self {
-        Self {
-            requester: SlotRequester { cluster: Cluster::with_client(client), machine },
-            readiness,
-            held: Mutex::default(),
-        }
+        Self { requester: SlotRequester { client, machine }, readiness, held: Mutex::default() }
     }
 
     async fn take(&self, set: &SetName, most: u32) -> Option<Arc<dyn Turn>> {
@@ -113,8 +108,9 @@ impl SlotRequester {
         let own = u64::from(u32::from_le_bytes([a, b, c, d]));
         let waits = over.child_token();
         let request = |next: u32| -> Result<LeaseRequest> {
-            let lease = self.cluster.lease(format!("config-drain/{}", (own + u64::from(next)) % u64::from(most)))?;
-            Ok(lease.owner(self.machine.as_str()).lock_delay(TURN_GRACE).until_cancelled(waits.clone()))
+            let name = LeaseName::new(format!("config-drain/{}", (own + u64::from(next)) % u64::from(most)))?;
+            let lease = LeaseRequest::new(self.client.clone(), name, self.machine.as_str().to_owned());
+            Ok(lease.lock_delay(TURN_GRACE).until_cancelled(waits.clone()))
         };
         for next in (0..most.min(TURNS_TRIED_MAX)).filter(|_| most > 1) {
             if let Some(lease) = request(next)?.try_acquire().await? {

@@ -230,7 +230,7 @@ impl Manager {
         helpers.spawn(follow_views(self.client.another(), self.config.machine.clone(), publish));
         helpers.spawn(look(self.asker.clone(), self.config.poll.min(self.config.ttl / 3), self.patience()));
         let mut standing = keeper.standing();
-        let budget = crate::agent::outage::stop_budget(self.config.ttl, true);
+        let budget = crate::server::outage::stop_budget(self.config.ttl, true);
         let began = Instant::now();
         let mut unwilling = false;
         loop {

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::info;
 
-use crate::agent::kills::{Kill, Kills};
+use super::kills::{Kill, Kills};
 use crate::limits::{ACTION_RESULTS_KEPT, COMMANDS_RUNNING_MAX};
 
 /// The actions of one agent process. Dropping it cancels them.
@@ -28,18 +28,18 @@ pub(crate) struct Actions {
 }
 
 impl Actions {
-    pub(super) fn new(supervisor: Supervisor, kills: Kills) -> Self {
+    pub(crate) fn new(supervisor: Supervisor, kills: Kills) -> Self {
         let agent = format!("{:032x}", leaseward_raft::runtime::random::unique());
         Self { supervisor, kills, runs: Runs { agent, ..Runs::default() } }
     }
 
     /// Returns the ID of this agent process.
-    pub(super) fn agent(&self) -> &str {
+    pub(crate) fn agent(&self) -> &str {
         &self.runs.agent
     }
 
     /// Starts an action if it is new. The future yields its result, or `Pending` after a while.
-    pub(super) fn poll(&mut self, request: &ActionRequest) -> impl Future<Output = AgentQueryResult> + use<> {
+    pub(crate) fn poll(&mut self, request: &ActionRequest) -> impl Future<Output = AgentQueryResult> + use<> {
         let work = perform(self.supervisor.clone(), self.kills.clone(), request.clone());
         result_of(self.runs.join(request, work))
     }

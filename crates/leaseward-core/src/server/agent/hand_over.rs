@@ -23,11 +23,11 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use crate::agent::introduce;
-use crate::agent::reconcile::{extend_deadlines, retire};
+use super::grants::{extend_deadlines, retire};
 use crate::client::Client;
 use crate::client::keepalive::Keeper;
 use crate::error::Error;
+use crate::machine::update_profile;
 
 /// Time for a server's addresses and mounts to be released, beyond its stop grace and hook timeouts.
 const TEARDOWN_WITHIN: Duration = Duration::from_secs(30);
@@ -38,7 +38,7 @@ const REQUEST_WITHIN: Duration = Duration::from_secs(5);
 type Instance = (ServerName, FencingToken);
 
 /// One hand-over. No start may be in flight when it begins.
-pub(super) struct HandOver<'a> {
+pub(crate) struct HandOver<'a> {
     supervisor: &'a Supervisor,
     client: &'a Client,
     specs: BTreeMap<ServerName, ServerSpec>,
@@ -51,7 +51,7 @@ pub(super) struct HandOver<'a> {
 }
 
 impl<'a> HandOver<'a> {
-    pub(super) fn new(supervisor: &'a Supervisor, client: &'a Client, specs: BTreeMap<ServerName, ServerSpec>) -> Self {
+    pub(crate) fn new(supervisor: &'a Supervisor, client: &'a Client, specs: BTreeMap<ServerName, ServerSpec>) -> Self {
         Self {
             supervisor,
             client,
@@ -64,7 +64,7 @@ impl<'a> HandOver<'a> {
     }
 
     /// Hands over all servers. `session` is the machine's session, if any, with the command that opened it.
-    pub(super) async fn run(mut self, session: Option<(Keeper, OpenMachine)>) -> Result<(), String> {
+    pub(crate) async fn run(mut self, session: Option<(Keeper, OpenMachine)>) -> Result<(), String> {
         let servers = self.supervisor.status().await.map_err(|error| error.to_string())?;
         let live = servers.into_iter().filter(|server| server.phase != Phase::Over);
         self.stop(live.map(|server| (server.server, server.token)).collect());
@@ -86,7 +86,8 @@ impl<'a> HandOver<'a> {
         });
         keeper.renew_now();
         open.profile.capacity = Some(0);
-        let withdraw = introduce(self.client.another(), Command::OpenMachine(open), keeper.standing(), keeper.ttl());
+        let withdraw =
+            update_profile(self.client.another(), Command::OpenMachine(open), keeper.standing(), keeper.ttl());
         let is_connected = timeout(REQUEST_WITHIN, withdraw).await.is_ok();
         if is_connected {
             // Otherwise their dependents would be started elsewhere while they still seem to run.

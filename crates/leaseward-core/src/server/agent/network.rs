@@ -27,7 +27,7 @@ use crate::limits::REPORTED_AGAIN_AFTER;
 const UPGRADE_POLL: Duration = Duration::from_secs(5);
 
 /// Watches the machine's links, and its leftover OCF resources, until cancelled.
-pub(super) async fn monitor(
+pub(crate) async fn monitor(
     addresses: Addresses,
     mut leftovers: watch::Receiver<BTreeMap<PathBuf, String>>,
     gateways: BTreeMap<String, IpAddr>,
@@ -58,15 +58,15 @@ pub(super) async fn monitor(
 }
 
 /// Sends the reports of one session.
-pub(super) struct Reporter {
-    pub(super) client: Client,
-    pub(super) machine: MachineName,
-    pub(super) session: SessionId,
+pub(crate) struct Reporter {
+    pub(crate) client: Client,
+    pub(crate) machine: MachineName,
+    pub(crate) session: SessionId,
 }
 
 impl Reporter {
     /// Runs until cancelled. A resumed session may still have the previous agent's report.
-    pub(super) async fn run(self, mut reports: watch::Receiver<Option<NetworkReport>>, is_resumed: bool) {
+    pub(crate) async fn run(self, mut reports: watch::Receiver<Option<NetworkReport>>, is_resumed: bool) {
         let mut delivered = (!is_resumed).then(NetworkReport::default);
         loop {
             let newest = reports.borrow_and_update().clone();

@@ -14,6 +14,7 @@ use leaseward_state::server::{Exit, ServerStatus};
 use leaseward_state::{Command, FencingToken, ServerName};
 use tracing::{debug, info, warn};
 
+use super::grants::{retire, retire_if_over};
 use super::{LocalServers, Reconciler, Step};
 use crate::limits::REPORTS_WAITING_MAX;
 
@@ -162,7 +163,7 @@ impl Reconciler<'_> {
                 | NodeEventKind::GaveUp { .. }
                 | NodeEventKind::DeadlinePassed { .. }
         );
-        if is_end && !ours && !super::retire_if_over(self.supervisor, &server, token).await {
+        if is_end && !ours && !retire_if_over(self.supervisor, &server, token).await {
             debug!(%server, %token, attempt, "ignoring the exit of an earlier run; a new run has started");
             return;
         }
@@ -236,7 +237,7 @@ impl Reconciler<'_> {
     async fn report(&self, here: &mut LocalServers, server: ServerName, token: FencingToken, report: ServerReport) {
         if matches!(report, ServerReport::Dead { .. } | ServerReport::NotStarted { .. } | ServerReport::Absent) {
             here.ended(&server, token);
-            super::retire(self.supervisor, &server, token).await;
+            retire(self.supervisor, &server, token).await;
         }
         self.reports.send(Command::ReportServer { server, token, report }).await.ok();
     }

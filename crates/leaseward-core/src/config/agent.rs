@@ -1,0 +1,56 @@
+//! Connects the member loop of `leaseward-sync` to this machine's voters, load balancers and servers.
+
+mod drain_slots;
+mod reload;
+
+use std::sync::Arc;
+
+use leaseward_node::Supervisor;
+use leaseward_raft::net::wire::{MachineView, VersionOrder};
+use leaseward_sync::Facts;
+use leaseward_sync::member::{Member, MemberConfig, Report, Wanted, WantedSet, WantedVersion};
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
+
+use self::drain_slots::DrainSlots;
+use self::reload::Reloader;
+use crate::client::Client;
+use crate::fetch::FromVoters;
+use crate::machine::AgentConfig;
+
+/// Returns member settings that only locate the sets, without keys or render inputs.
+pub(crate) fn locations(config: &AgentConfig) -> MemberConfig {
+    let mut member = MemberConfig::new(&config.config_dir, config.data.join("sync"));
+    member.targets = config.targets.clone();
+    member
+}
+
+/// Starts the member loop, and returns it with its input and output. `stop` only ends the waits of a reload.
+pub(crate) fn start(
+    config: &AgentConfig,
+    client: &Client,
+    supervisor: &Supervisor,
+    stop: &CancellationToken,
+) -> (Member, watch::Sender<Wanted>, mpsc::Receiver<Report>) {
+    let (want, wanted) = watch::channel(Wanted::new());
+    let (report, reports) = mpsc::channel(64);
+    let mut member = locations(config);
+    member.facts = Facts { machine: config.machine.to_string(), labels: config.labels.clone() };
+    member.keys = config.keys.clone();
+    member.filler = config.filler.clone();
+    let gate = Arc::new(DrainSlots::new(client.another(), config.machine.clone(), Arc::clone(&config.readiness)));
+    let source = Arc::new(FromVoters::of(client).spread().beside(config.blobs.clone()));
+    let servers = Arc::new(Reloader { supervisor: supervisor.clone(), stop: stop.clone() });
+    (Member::spawn_with_servers(member, wanted, source, gate, servers, report), want, reports)
+}
+
+/// Returns the versions that a view orders this machine to have.
+pub(crate) fn wanted_sets(view: &MachineView) -> Wanted {
+    let version = |order: VersionOrder| WantedVersion { number: order.number, manifest: order.manifest };
+    let restores = view.revision.restores();
+    let sets = view.sets.iter().map(|(set, order)| {
+        let (live, staged) = (order.live.map(version), order.staged.map(version));
+        (set.clone(), WantedSet { live, staged, attempt: order.attempt, restores, spec: Arc::clone(&order.spec) })
+    });
+    sets.collect()
+}

@@ -1,0 +1,15 @@
+//! Runs the leader's config loops: rollouts, and the adoption of drifted files.
+
+mod adopt;
+mod rollouts;
+
+use crate::leader::LeaderContext;
+
+/// Runs until the node stops. Cancel safe.
+pub(crate) async fn run(node: &LeaderContext) {
+    let LeaderContext { replica, content, states, reign, .. } = node;
+    tokio::select! {
+        () = adopt::run(replica.clone(), content.clone(), states.clone(), reign.clone()) => {}
+        () = rollouts::run(replica.internal(), states.clone(), reign.clone()) => {}
+    }
+}

@@ -1,0 +1,51 @@
+//! What the agent shares with the agent part of every capability: its settings, session and readiness.
+
+pub(crate) mod handle;
+pub mod readiness;
+mod settings;
+
+use std::time::Duration;
+
+use leaseward_node::Supervisor;
+use leaseward_state::server::FenceLevel;
+use leaseward_state::{Code, Command};
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tracing::{debug, warn};
+
+pub use self::settings::AgentConfig;
+use crate::client::Client;
+use crate::client::keepalive::{Keeper, SessionStatus};
+use crate::limits::REPORTED_AGAIN_AFTER;
+
+/// One session of this machine.
+pub(crate) struct AgentContext<'a> {
+    pub(crate) config: &'a AgentConfig,
+    /// The client that renews the session. Large requests need another one.
+    pub(crate) client: &'a Client,
+    pub(crate) supervisor: &'a Supervisor,
+    pub(crate) keeper: &'a Keeper,
+    pub(crate) fence: FenceLevel,
+}
+
+/// Updates the labels, capacity and fence level of a session by repeating its `open` command. The command is sent only
+/// while the session is certainly alive; later it would open a new session that is never renewed.
+pub(crate) async fn update_profile(
+    client: Client,
+    open: Command,
+    standing: watch::Receiver<SessionStatus>,
+    ttl: Duration,
+) {
+    while !standing.borrow().over && standing.has_changed().is_ok() {
+        if standing.borrow().remaining() > ttl / 2 {
+            match client.write_within(open.clone(), ttl / 4).await {
+                Ok(_) => return,
+                Err(error) if error.is_retryable() || error.code() == Code::Quarantined => {
+                    debug!(%error, "failed to update the machine profile; retrying");
+                }
+                Err(error) => return warn!(%error, "failed to update the machine profile; the old one still applies"),
+            }
+        }
+        sleep(REPORTED_AGAIN_AFTER).await;
+    }
+}

@@ -1,0 +1,77 @@
+//! Passes the session's grants to the supervisor: starts under a confirmed token, extensions and retirement.
+
+use std::time::Duration;
+
+use leaseward_node::{BootInstant, StartOrder, Supervisor};
+use leaseward_state::order::Order;
+use leaseward_state::server::{Connection, ServerSpec};
+use leaseward_state::{FencingToken, ServerName};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tracing::{debug, warn};
+
+use crate::client::keepalive::SessionStatus;
+
+/// An order is stale unless a renewal confirms its token within this time.
+const GRANT_WITHIN: Duration = Duration::from_secs(2);
+
+/// Starts a server once a renewal confirms its token.
+pub(super) async fn start_granted(
+    supervisor: &Supervisor,
+    mut standing: watch::Receiver<SessionStatus>,
+    order: &Order,
+    spec: ServerSpec,
+    clients: Vec<Connection>,
+) -> Result<(), leaseward_node::Error> {
+    let lease = order.server.lease();
+    let granted = standing.wait_for(|standing| standing.over || standing.held.get(&lease) == Some(&order.token));
+    // Computed before any further wait, which would outdate the remaining time.
+    let deadline = match timeout(GRANT_WITHIN, granted).await {
+        Ok(Ok(standing)) => BootInstant::after(|| standing.remaining()),
+        Ok(Err(_)) | Err(_) => BootInstant::now(),
+    };
+    if let Err(why) = supervisor.end_preparation(&order.server).await {
+        warn!(server = %order.server, why, "failed to cancel the failover preparation");
+    }
+    let (server, token) = (order.server.clone(), order.token);
+    supervisor.start(StartOrder { server, spec, token, deadline, clients }).await.map(drop)
+}
+
+/// Prevents further starts under a token, including any that an earlier agent began. Call it before reporting the end.
+pub(super) async fn retire(supervisor: &Supervisor, server: &ServerName, token: FencingToken) {
+    if let Err(error) = supervisor.retire(server, token).await {
+        warn!(%server, %token, %error, "failed to persist the token's retirement");
+    }
+}
+
+/// As [`retire`], after an exit event. Returns false if the event is stale: another run under the token is in progress.
+pub(super) async fn retire_if_over(supervisor: &Supervisor, server: &ServerName, token: FencingToken) -> bool {
+    supervisor.retire_if_over(server, token).await.unwrap_or_else(|error| {
+        warn!(%server, %token, %error, "failed to persist the token's retirement");
+        true
+    })
+}
+
+/// Extends the deadlines of the instances whose tokens the session holds, after each acknowledged renewal.
+pub(super) async fn extend_deadlines(supervisor: Supervisor, mut standing: watch::Receiver<SessionStatus>) {
+    while standing.changed().await.is_ok() {
+        let (held, deadline) = {
+            let standing = standing.borrow_and_update();
+            if standing.remaining().is_zero() {
+                continue;
+            }
+            let held = standing.held.iter().filter_map(|(lease, token)| Some((lease.server()?, *token))).collect();
+            (held, BootInstant::after(|| standing.remaining()))
+        };
+        match supervisor.extend_all(held, deadline).await {
+            Ok(outcomes) => {
+                for (server, outcome) in outcomes {
+                    if let Err(error) = outcome {
+                        debug!(%server, %error, "failed to extend the server's deadline");
+                    }
+                }
+            }
+            Err(error) => warn!(%error, "failed to extend server deadlines"),
+        }
+    }
+}
