@@ -103,15 +103,62 @@
 //! | Test your program's failover | [`testing`] |
 //! | Supervise servers and sync config sets on a machine | [`host`], [`Agent`] |
 //! | Serve the HTTP API and the console | [`http::serve`] |
-//! | Start a node with custom Raft settings | [`voter::Voter`] |
-//! | Send commands or renew sessions directly | [`client::Client`], [`client::keepalive::Keeper`] |
-//! | Verify or restore a backup, or recover from a lost majority | [`backup`] |
-//! | Answer load balancer health checks | [`readiness`] |
-//! | Manage machines over SSH | [`remote`] |
-//! | Look up a timeout or size limit | [`limits`] |
+//! | Send a command that has no method of its own | [`client::Client`], [`types`] |
+//! | Answer load balancer health checks | [`agent::readiness`] |
+//!
+//! The other `leaseward-*` crates are the implementation. Paths of earlier releases that these pages do not show still
+//! work, and [`leaseward_core`] documents them.
+
+mod legacy;
 
 #[doc(inline)]
-pub use leaseward_core::*;
+pub use leaseward_core::{
+    Agent, AgentConfig, Arrivals, BoxError, Builder, CancellationToken, Cluster, Code, ConfigVersion, ConfigWatch,
+    Database, DatabaseError, Error, FencingToken, Holder, HolderWatch, Lease, LeaseLost, LeaseName, LeaseRequest,
+    LostReason, MachineName, Misfire, Node, PublishRequest, Result, Role, ServerName, ServiceName, SetName, SetSync,
+    Singleton, SingletonHandle, SyncRequest, TimerHandle, TimerName, TimerRequest, TimerRun, host, testing, timer,
+};
+#[doc(hidden)]
+pub use legacy::*;
+
+pub mod agent {
+    //! Control of a running [agent](crate::Agent). Start one as [`host`](crate::host) describes.
+
+    #[doc(hidden)]
+    pub use leaseward_core::agent::{Agent, AgentConfig, outage, simulated};
+    #[doc(inline)]
+    pub use leaseward_core::agent::{AgentHandle, readiness};
+}
+
+pub mod client {
+    //! The peer protocol client behind a [`Cluster`](crate::Cluster), and the renewal of sessions.
+
+    #[doc(inline)]
+    pub use leaseward_core::client::{Client, clock, keepalive};
+    #[doc(hidden)]
+    pub use leaseward_core::client::{balance, enrolment, lease};
+}
+
+pub mod types {
+    //! The types of other crates that appear in this crate's signatures, so that a program needs no other dependency
+    //! than Tokio and serde. The types inside them are under [`state`], [`raft`], [`sync`] and [`node`].
+
+    #[doc(inline)]
+    pub use leaseward_core::types::{
+        BadName, BoxedFuture, Filler, Generation, Key, Keys, Refusal, Revision, SessionId, UnixMillis,
+    };
+    // Only the low-level API needs these, so the docs link to their own crates.
+    #[doc(no_inline)]
+    pub use leaseward_core::types::{
+        Adopted, CallError, ClientTls, Command, Committed, Connector, Digest, MachineView, NodeStatus, NotCommitted,
+        Renewal, Renewed, Reply, RpcRequest, RpcResponse, Secret, TlsError, Transport, node, raft, state, sync,
+    };
+    #[doc(hidden)]
+    pub use leaseward_core::types::{
+        BlobStore, EncodedManifest, InlineDelta, Invitation, Issued, MachineRole, Replica, Settings, Start,
+        StartOptions, Timing, Tls, TlsFiles,
+    };
+}
 
 pub mod http {
     //! The HTTP API and the web console of an embedded node.
@@ -126,6 +173,8 @@ pub mod http {
     //! # Ok(()) }
     //! ```
 
+    #[doc(no_inline)]
+    pub use leaseward_http::model;
     #[doc(inline)]
-    pub use leaseward_http::{HttpServer, model, serve_embedded as serve};
+    pub use leaseward_http::{HttpServer, serve_embedded as serve};
 }
