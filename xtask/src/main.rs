@@ -13,6 +13,7 @@ mod links;
 mod packaged;
 mod previous;
 mod sim;
+mod surface;
 mod tidy;
 mod upgrade;
 
@@ -25,6 +26,7 @@ const USAGE: &str = "cargo xtask TASK
   check        the gate that CI runs; changes nothing
   fix          apply clippy's and rustfmt's fixes
   tidy         check the source tree and the docs, without a build
+  surface      update the list of public items (CONTRIBUTING.md)
   client-only  lint the client-only builds and check their dependencies
   deb          build the Debian package (docs/how-to/install.md)
   bench NAME   build and run a benchmark (docs/benchmarks.md)
@@ -48,6 +50,7 @@ fn main() -> ExitCode {
         "fuzz" => fuzz::run(&root(), std::env::args().skip(2)),
         "sim" => sim::run(&std::env::args().skip(2).collect::<Vec<_>>()),
         "client-only" => step("client-only", client_only::check),
+        "surface" => report("surface", &surface::update(&root())),
         "tidy" => step("tidy", is_tidy),
         _ => {
             eprintln!("{USAGE}");
@@ -107,7 +110,8 @@ fn build_binaries(profile: &str) -> bool {
 }
 
 fn is_tidy() -> bool {
-    report("tidy", &[tidy::problems(&root()), claims::problems(&root()), links::problems(&root())].concat())
+    let checks = [tidy::problems, claims::problems, links::problems, surface::problems];
+    report("tidy", &checks.map(|problems| problems(&root())).concat())
 }
 
 fn fix() -> bool {
