@@ -27,33 +27,33 @@ use crate::api::{Api, Key};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::escape::shell_quoted;
 
-/// Digests in one question about what is missing.
+/// The number of digests in one request for missing blobs.
 const DIGESTS_AT_ONCE: usize = 50_000;
 
 /// Batches that are compressed and sent at the same time.
 const BATCHES_AT_ONCE: usize = 4;
 
-/// Plain bytes of a batch at least, if there are so many: each is a request, and takes a thread and a connection of its own.
+/// The minimum uncompressed size of a full batch. Each batch costs a request, a thread and a connection.
 const BATCH_BYTES_MIN: usize = 1 << 20;
 
-/// Plain bytes that are sent uncompressed to a node on this machine: it holds no more of them in memory at one time, and
-/// soon compresses what it keeps.
+/// The largest upload that goes uncompressed to a local node. The node holds at most this much in memory, and
+/// compresses it soon afterwards.
 const PLAIN_BYTES_MAX: usize = 8 << 20;
 
-/// How often it is sent again when the node that had it is not the one that commits it.
+/// How often the upload is repeated when the commit reaches another node than the content did.
 pub(crate) const TRIES: usize = 3;
 
-/// A directory that was read.
+/// A scanned directory.
 pub(crate) struct Tree {
     pub(crate) scanned: Scanned,
-    /// Where is noted what was read, for the next time.
+    /// The scan cache for the next publish.
     seen: Option<PathBuf>,
 }
 
 impl Tree {
     /// Reads a directory, with the extended attributes of its files if the set keeps them.
     pub(crate) async fn of(from: &Path, rules: ScanRules, excludes: Excludes) -> Result<Self, Diagnostic> {
-        let (dir, seen) = (from.to_owned(), seen_file(from));
+        let (dir, seen) = (from.to_owned(), scan_cache_path(from));
         let known = seen.clone();
         let scanned = blocking(move || rules.scan(&dir, known.as_deref(), &|path| excludes.keeps(&dir, path)));
         Ok(Self { scanned: scanned.await?, seen })
@@ -64,18 +64,18 @@ impl Tree {
 pub(crate) struct PreparedPublish {
     set: String,
     scanned: Arc<Scanned>,
-    /// How many pieces the cluster lacked.
+    /// The number of chunks that the cluster lacked.
     new: usize,
-    /// What is yet to be sent whole.
+    /// The blobs that remain to be sent whole.
     missing: Vec<Digest>,
-    /// What is yet to be sent as patches.
+    /// The blobs that remain to be sent as patches.
     edited: Vec<Part>,
-    /// Where is noted what was read, for the next time.
+    /// The scan cache for the next publish.
     seen: Option<PathBuf>,
 }
 
-/// Returns where is noted what was read of a directory; none for whoever has no home.
-fn seen_file(dir: &Path) -> Option<PathBuf> {
+/// Returns the path of a directory's scan cache, or `None` if the user has no home directory.
+fn scan_cache_path(dir: &Path) -> Option<PathBuf> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let cache = cache.or_else(|| std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache")))?;
     let whole = std::fs::canonicalize(dir).ok()?;
@@ -96,23 +96,23 @@ pub(crate) async fn blocking<T: Send + 'static>(
 }
 
 impl PreparedPublish {
-    /// Asks what of a directory the cluster lacks. A node on another machine may be given the manifest for that.
+    /// Finds the content that the cluster lacks. This may upload the manifest to a remote node.
     pub(crate) async fn of(api: &Api, set: &str, tree: Tree) -> Result<Self, Diagnostic> {
-        let mut prepared = Self::unasked(set, tree);
-        let patches = !api.is_dry_run() && !api.is_near() && patching::pays(&prepared.scanned);
+        let mut prepared = Self::unchecked(set, tree);
+        let patches = !api.is_dry_run() && !api.is_near() && patching::is_worthwhile(&prepared.scanned);
         if !(patches && prepared.offer(api).await) {
-            // What was known was published before; if the cluster lacks it after all, the commit says so.
+            // Cached files were published before. If the cluster lacks them anyway, the commit reports that.
             let read = prepared.scanned.read_now().collect();
-            prepared.look(api, read).await?;
+            prepared.find_missing(api, read).await?;
         }
         Ok(prepared)
     }
 
-    fn unasked(set: &str, Tree { scanned, seen }: Tree) -> Self {
+    fn unchecked(set: &str, Tree { scanned, seen }: Tree) -> Self {
         Self { set: set.to_owned(), scanned: Arc::new(scanned), new: 0, missing: Vec::new(), edited: Vec::new(), seen }
     }
 
-    /// Asks what the cluster lacks, and what that replaces in the set. Returns whether it was told.
+    /// Requests the missing blobs and the blobs that they replace. Returns whether the node provided them.
     async fn offer(&mut self, api: &Api) -> bool {
         let offered = patching::offer(api, &self.set, &self.scanned).await;
         let offered =
@@ -124,15 +124,15 @@ impl PreparedPublish {
         true
     }
 
-    /// Asks which of these the cluster lacks, and whether it has the manifest.
-    async fn look(&mut self, api: &Api, mut digests: Vec<Digest>) -> Result<(), Diagnostic> {
+    /// Checks which of these blobs the cluster lacks, and whether it has the manifest.
+    async fn find_missing(&mut self, api: &Api, mut digests: Vec<Digest>) -> Result<(), Diagnostic> {
         digests.push(self.manifest());
         digests.sort_unstable();
         digests.dedup();
         (self.missing, self.edited) = (Vec::new(), Vec::new());
         for some in digests.chunks(DIGESTS_AT_ONCE) {
             let ask = MissingBlobs { digests: some.iter().map(ToString::to_string).collect() };
-            // A question, whatever its verb: it is asked also when nothing is to be done.
+            // This request only reads, despite its method, so a dry run sends it too.
             let asking = api.clone().dry_run(None);
             let answer: MissingBlobs = asking.call(Method::POST, "/v1/blobs/missing", Some(&ask)).await?;
             self.missing.extend(answer.digests.iter().filter_map(|text| Digest::parse(text)));
@@ -141,7 +141,7 @@ impl PreparedPublish {
         Ok(())
     }
 
-    /// Returns what the directory holds.
+    /// Returns the directory's manifest.
     pub(crate) fn tree(&self) -> &Manifest {
         self.scanned.manifest()
     }
@@ -162,7 +162,7 @@ impl PreparedPublish {
         }
     }
 
-    /// Says what there is to send.
+    /// Summarizes the upload.
     pub(crate) fn summary(&self) -> String {
         let (files, bytes) = self.scanned.manifest().totals();
         let whose = match self.scanned.owners() {
@@ -175,13 +175,13 @@ impl PreparedPublish {
         format!("{files}, {bytes}; {} of {} chunks are new{whose}", self.new, self.scanned.pieces() + 1)
     }
 
-    /// Sends what the cluster lacks.
+    /// Uploads the missing content.
     pub(crate) async fn send(&self, api: &Api) -> Result<(), Diagnostic> {
         let mut whole = patching::send_all(api, &self.scanned, &self.edited).await;
         whole.extend(&self.missing);
         let mut sending = JoinSet::new();
         let (batches, bytes) = self.batches(whole);
-        // A small upload is not worth the question, and may travel in its entry.
+        // A small upload does not justify the extra request, and may fit in the log entry.
         let is_first = bytes > PLAIN_BYTES_MAX && matches!(newest(api, &self.set).await, Ok(None));
         let wish = is_first.then(|| format!("forward={}", self.set));
         let pack = form(bytes, || api.is_near());
@@ -197,8 +197,8 @@ impl PreparedPublish {
         Ok(())
     }
 
-    /// Cuts what is missing into batches, in the order of the paths: small enough that each thread has some to compress.
-    /// Returns them and their plain bytes.
+    /// Splits the missing blobs into batches in path order, small enough to keep every compression thread busy. Returns
+    /// the batches and their uncompressed size.
     fn batches(&self, mut missing: DigestSet) -> (Vec<Vec<Digest>>, usize) {
         let manifest = self.scanned.spelled();
         let files = manifest.chunks();
@@ -224,7 +224,7 @@ impl PreparedPublish {
         (batches, all)
     }
 
-    /// Notes what was read, for the next time. Without it everything is read again.
+    /// Saves the scan cache. Without it, the next publish reads every file again.
     pub(crate) async fn remember(&self) {
         let Some(seen) = self.seen.clone() else { return };
         let scanned = Arc::clone(&self.scanned);
@@ -233,18 +233,18 @@ impl PreparedPublish {
         }
     }
 
-    /// Returns the name of its manifest.
+    /// Returns the manifest's digest.
     pub(crate) fn manifest(&self) -> Digest {
         self.scanned.spelled().name()
     }
 
-    /// Sends what the node that commits it lacks: the one that took it is gone.
+    /// Uploads the content that the committing node lacks, after the node that first received it failed.
     pub(crate) async fn send_again(&mut self, api: &Api) -> Result<(), Diagnostic> {
-        self.look(api, self.scanned.digests().collect()).await?;
+        self.find_missing(api, self.scanned.digests().collect()).await?;
         self.send(api).await
     }
 
-    /// Commits the version; sends again what the node that commits it does not find.
+    /// Commits the version, and uploads again any content that the committing node lacks.
     pub(crate) async fn commit(
         &mut self,
         api: &Api,
@@ -258,7 +258,7 @@ impl PreparedPublish {
         });
         let ask = Publish { parent, manifest: self.manifest().to_string(), author, message, size };
         let route = Route::set(&self.set)?.then("publish");
-        // A node that is gone may have committed it before the next one said that it lacks the content.
+        // A failed node may have committed the request before the next node reported missing content.
         let key = Key::new();
         for _ in 1..TRIES {
             match api.call_again(&key, Method::POST, &route, Some(&ask)).await {
@@ -272,7 +272,7 @@ impl PreparedPublish {
     }
 }
 
-/// Returns the manifest of the newest version of a set that the asked node knows, if it knows any.
+/// Returns the manifest of the set's newest version on the responding node, if any.
 async fn newest(api: &Api, set: &str) -> Result<Option<Digest>, Diagnostic> {
     match api.clone().consistency("stale").get::<ConfigSet>(Route::set(set)?).await {
         Err(error) if error.code == Code::NotFound => Ok(None),
@@ -280,7 +280,7 @@ async fn newest(api: &Api, set: &str) -> Result<Option<Digest>, Diagnostic> {
     }
 }
 
-/// Sends some blobs, whole.
+/// Uploads whole blobs.
 async fn send(
     api: Api,
     scanned: Arc<Scanned>,
@@ -299,13 +299,13 @@ async fn send(
     api.post_preferring(wish.as_deref(), "/v1/blobs", blocking(packed).await?).await.map(drop)
 }
 
-/// Returns the plain bytes of a chunk, or of the manifest.
+/// Returns the uncompressed bytes of a chunk or of the manifest.
 fn blob(scanned: &Scanned, digest: Digest) -> leaseward_sync::Result<Cow<'_, [u8]>> {
     let manifest = scanned.spelled();
     if digest == manifest.name() { Ok(manifest.text().into()) } else { scanned.read(digest).map(Cow::Owned) }
 }
 
-/// Returns how many bytes [`blob`] gives.
+/// Returns the length of the result of [`blob`].
 fn size(scanned: &Scanned, digest: Digest) -> u32 {
     let manifest = scanned.spelled();
     match digest == manifest.name() {
@@ -314,10 +314,10 @@ fn size(scanned: &Scanned, digest: Digest) -> u32 {
     }
 }
 
-/// Makes a frame.
+/// A function that encodes a frame.
 type Pack = fn(&[u8]) -> leaseward_sync::Result<Vec<u8>>;
 
-/// Returns in which form so many bytes are sent. A node on this machine compresses what it keeps when nobody waits for it.
+/// Chooses the encoding for an upload of this size. A local node compresses blobs later, in the background.
 fn form(bytes: usize, is_near: impl FnOnce() -> bool) -> Pack {
     if bytes <= PLAIN_BYTES_MAX && is_near() { frame::pack_later } else { frame::pack }
 }
@@ -343,7 +343,7 @@ mod tests {
     use super::*;
     use crate::api::target::Target;
 
-    /// The first answer is what a second node says after the first one committed and died.
+    /// The first response is that of a second node, after the first node committed and died.
     async fn commit(keys: &Mutex<Vec<String>>, headers: &HeaderMap) -> (StatusCode, Json<Value>) {
         let mut keys = keys.lock().expect("no panic");
         keys.push(headers["idempotency-key"].to_str().expect("text").to_owned());
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_little_and_stays_on_this_machine_is_sent_uncompressed() {
+    fn only_small_local_uploads_are_uncompressed() {
         let text = b"timeout = 30\n".repeat(1000);
         let sent = |bytes, near| form(bytes, || near)(&text).expect("a frame").len();
         assert!(sent(PLAIN_BYTES_MAX, true) > text.len());
@@ -390,7 +390,7 @@ mod tests {
         assert_eq!((keys.len(), &keys[0]), (2, &keys[1]), "the second would be another version");
     }
 
-    /// A node that keeps blobs until it is gone, at the first word of a version, or commits what it has.
+    /// A mock node that stores blobs. At the first publish request it either fails or commits.
     async fn node(goes: bool, names: Arc<Mutex<Vec<(bool, String)>>>) -> String {
         let (has, gone) = (Arc::new(Mutex::new(Vec::<String>::new())), Arc::new(tokio::sync::Notify::new()));
         let (missing, kept, looked) = (Arc::clone(&has), Arc::clone(&has), Arc::clone(&has));
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_goes_away_between_the_blobs_and_the_commit_is_nothing_that_a_user_hears_of() {
+    async fn publish_survives_node_failure_between_upload_and_commit() {
         let said = Arc::default();
         let nodes = vec![node(true, Arc::clone(&said)).await, node(false, Arc::clone(&said)).await];
         let dir = tempfile::tempdir().expect("a directory");
@@ -472,12 +472,12 @@ mod tests {
         let api = Api::new(&Target { api: nodes, timeout: Duration::from_secs(10), ..Target::default() });
         let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("a"), "edited").expect("written");
-        let mut prepared = PreparedPublish::unasked(
+        let mut prepared = PreparedPublish::unchecked(
             "web",
             Tree::of(dir.path(), ScanRules::default(), Excludes::default()).await.expect("it is read"),
         );
         assert!(!prepared.offer(&api).await);
-        // As if another node had asked for them, and was gone.
+        // Simulates a node that requested the patches and then failed.
         let new = vec![digest_of(b"edited"), prepared.manifest()];
         prepared.edited = vec![Part { old: vec![digest_of(b"before")], new }];
         prepared.send(&api).await.expect("it is sent");

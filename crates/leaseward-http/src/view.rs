@@ -105,7 +105,7 @@ pub fn phase(server: &Server) -> ServerPhase {
         Placement::Unplaced { .. } => ServerPhase::Unplaced,
         Placement::Expired(expired) if expired.fence.is_some() => ServerPhase::Fenced,
         Placement::Expired(_) => ServerPhase::Fencing,
-        // Whatever is asked of it, that is in the way.
+        // A stuck cleanup blocks every desired state.
         Placement::Assigned(assignment) if is_stuck(&assignment.status) => ServerPhase::Stuck,
         Placement::Assigned(_) if server.wanted == Wanted::Stopped => ServerPhase::Stopping,
         Placement::Assigned(assignment) if assignment.moving.is_some() => ServerPhase::Moving,
@@ -122,12 +122,12 @@ pub fn phase(server: &Server) -> ServerPhase {
     }
 }
 
-/// Returns whether something is in the way of a server's end. What comes before it is tried once, and holds up nothing.
+/// Returns whether a server's cleanup is blocked. The `pre_stop` hook is tried once and blocks nothing.
 pub(crate) fn is_stuck(status: &ServerStatus) -> bool {
     matches!(status, ServerStatus::Stuck { step, .. } if step != HookStep::PreStop.name())
 }
 
-/// Returns what a machine says of a server, in words, and the process.
+/// Returns a reported status as text, with the process ID.
 pub(crate) fn status(status: &ServerStatus) -> (String, Option<u32>) {
     match status {
         ServerStatus::Ordered => ("assigned, no report yet".into(), None),
@@ -231,7 +231,7 @@ pub fn server(state: &State, name: &ServerName, server: &Server) -> model::Serve
     }
 }
 
-/// Returns in a word how far a machine is with its preparation, and what is missing there.
+/// Returns a failover target's readiness, and its unmet requirement.
 pub(crate) fn readiness(readiness: &Readiness) -> (&'static str, Option<String>) {
     match readiness {
         Readiness::Preparing => ("preparing", None),
@@ -256,7 +256,7 @@ fn failure(failure: &leaseward_state::server::Failure) -> model::ServerFailure {
     }
 }
 
-/// The session's whole time with the clocks' drift of 0.1 % on both sides, and the grace of the fence.
+/// Returns the session's TTL, plus 0.1% clock drift on each side, plus the fence's grace period.
 fn worst_case(state: &State, server: &Server, machine: &MachineName) -> Option<Duration> {
     let machine = state.machine(machine)?;
     let ttl = state.session(machine.session?)?.ttl_ms;
@@ -353,7 +353,7 @@ fn rollout(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout) ->
     model::RolloutView {
         version: rollout.version,
         base: rollout.base,
-        // Who had his turn may be no member any more.
+        // A machine may have left the set since its rollout step.
         released: names(&rollout.released.intersection(&members).cloned().collect()),
         failed: names(&state.failed_members(name, rollout)),
         members: members.len() as u64,
@@ -379,11 +379,11 @@ pub(crate) fn is_in_sync(state: &State, name: &SetName, set: &ConfigSet, machine
     };
     let head = set.head;
     let is_refused = |state: &SyncState| matches!(state, SyncState::Rejected { version, .. } if *version == head);
-    // Of a first version whose reload failed the files stand there.
+    // If the reload of a first version failed, its files stay on disk.
     sync.applied == head && !matches!(sync.state, SyncState::Drifted { .. }) && !is_refused(&sync.state)
 }
 
-/// Returns in words which files were changed by hand, whose they are now, and since when.
+/// Lists the drifted files, each with its current owner and the time of the change.
 pub(crate) fn drifted(paths: &[DriftedPath], all: u64) -> String {
     let named = |drift: &DriftedPath| match drift.at {
         Some(at) => format!("{drift} at {}", model::Time::from(at)),
@@ -395,14 +395,14 @@ pub(crate) fn drifted(paths: &[DriftedPath], all: u64) -> String {
     format!("{}{more}", named.join(", "))
 }
 
-/// Returns how far a program is with a file of a set.
+/// Returns a program's sync status for one file of a set.
 #[must_use]
 pub(crate) fn program(state: &State, set: &ConfigSet, session: SessionId, sync: &ProgramSync) -> model::ProgramSync {
     let report = &sync.report;
     let phase = match (&report.rejected, set.for_programs()) {
         (Some(_), _) => SyncPhase::Rejected,
         (None, Some(version)) if version.number == report.applied => SyncPhase::Applied,
-        // Where there is no version for it yet, it speaks of a set that was forgotten.
+        // If the set has no version for programs yet, the report concerns a deleted set.
         (None, _) => SyncPhase::Behind,
     };
     model::ProgramSync {
@@ -417,7 +417,7 @@ pub(crate) fn program(state: &State, set: &ConfigSet, session: SessionId, sync: 
     }
 }
 
-fn unanswered(stale: StaleReason) -> &'static str {
+fn stale_text(stale: StaleReason) -> &'static str {
     match stale {
         StaleReason::Resync => "no report since a resync was requested",
         StaleReason::Terms => "no report since the policy or the machine's labels changed",
@@ -425,7 +425,7 @@ fn unanswered(stale: StaleReason) -> &'static str {
     }
 }
 
-/// Returns how far a machine is with a set: behind, too, while its word that it has the version is out of date.
+/// Returns a member's sync status. A member whose report of success is stale counts as behind.
 #[must_use]
 pub(crate) fn member(
     state: &State,
@@ -434,18 +434,18 @@ pub(crate) fn member(
     name: &MachineName,
     machine: &Machine,
 ) -> model::MemberSync {
-    let mut member = member_by_numbers(state, set_name, set, name, machine);
+    let mut member = member_as_reported(state, set_name, set, name, machine);
     if member.phase == SyncPhase::Applied
         && let Some(stale) = state.stale(set_name, set, name)
     {
-        (member.phase, member.why) = (SyncPhase::Behind, Some(unanswered(stale).to_owned()));
+        (member.phase, member.why) = (SyncPhase::Behind, Some(stale_text(stale).to_owned()));
     }
     member
 }
 
-/// Returns how far a machine is with a set, as it said last.
+/// Returns a member's sync status as it was last reported.
 #[must_use]
-pub(crate) fn member_by_numbers(
+pub(crate) fn member_as_reported(
     state: &State,
     set_name: &SetName,
     set: &ConfigSet,
@@ -478,7 +478,7 @@ pub(crate) fn member_by_numbers(
     }
     let Some(sync) = sync else { return member };
     member.phase = match &sync.state {
-        // It may not have heard of the version that it should have yet.
+        // The member may not have received its desired version yet.
         SyncState::Applied if member.wanted.is_some_and(|wanted| sync.applied != wanted) => SyncPhase::Behind,
         SyncState::Applied => SyncPhase::Applied,
         SyncState::Behind => SyncPhase::Behind,

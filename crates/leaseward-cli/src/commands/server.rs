@@ -95,19 +95,19 @@ pub(crate) async fn run(session: &Session, command: ServerCommand) -> Result<(),
         ServerCommand::Logs { name, lines, machine, .. } => logs(session, &name, lines, machine.as_deref()).await,
         ServerCommand::Diff { file } => diff(session, &file).await,
         ServerCommand::History { name } => history(session, &name).await,
-        ServerCommand::Start { name } => operation::ask(session, to(&name, "start")?, NOTHING).await,
+        ServerCommand::Start { name } => operation::ask(session, action_route(&name, "start")?, NO_BODY).await,
         ServerCommand::Stop { name } => {
             let what = format!("This stops {name} until you start it again.");
-            operation::ask_first(session, to(&name, "stop")?, NOTHING, &what).await
+            operation::ask_first(session, action_route(&name, "stop")?, NO_BODY, &what).await
         }
         ServerCommand::Kill { name } => {
             let what = format!("This kills {name} without a clean shutdown. It stays stopped until you start it.");
-            operation::ask_first(session, to(&name, "kill")?, NOTHING, &what).await
+            operation::ask_first(session, action_route(&name, "kill")?, NO_BODY, &what).await
         }
         ServerCommand::Exec { name, command } => actions::exec(session, &name, command).await,
         ServerCommand::Reload { name } => actions::reload(session, &name).await,
         ServerCommand::Suspend { name, message, lasting } => {
-            let route = to(&name, "suspend")?;
+            let route = action_route(&name, "suspend")?;
             session.confirm(&format!("This freezes {name} and interrupts its service until it is resumed."))?;
             let ask = BeginPause { reason: message, lasting: lasting.map(Into::into) };
             let _: Value = api.call(Method::POST, route, Some(&ask)).await?;
@@ -116,25 +116,25 @@ pub(crate) async fn run(session: &Session, command: ServerCommand) -> Result<(),
         }
         ServerCommand::Restart { name } => {
             let what = format!("This restarts {name} and interrupts its service.");
-            operation::ask_first(session, to(&name, "restart")?, NOTHING, &what).await
+            operation::ask_first(session, action_route(&name, "restart")?, NO_BODY, &what).await
         }
         ServerCommand::Move { name, to: machine, no_rollback } => {
-            let route = to(&name, "move")?.with("to", &machine).with("rollback", !no_rollback);
+            let route = action_route(&name, "move")?.with("to", &machine).with("rollback", !no_rollback);
             let what = format!("This moves {name} to {machine} and interrupts its service.");
-            operation::ask_first(session, route, NOTHING, &what).await
+            operation::ask_first(session, route, NO_BODY, &what).await
         }
         ServerCommand::Failback { name } => {
             let what = format!("This moves {name} to its first candidate machine and interrupts its service.");
-            operation::ask_first(session, to(&name, "failback")?, NOTHING, &what).await
+            operation::ask_first(session, action_route(&name, "failback")?, NO_BODY, &what).await
         }
         ServerCommand::Pause { name, message, lasting } => {
             let ask = BeginPause { reason: message, lasting: lasting.map(Into::into) };
-            let _: Value = api.call(Method::POST, to(&name, "pause")?, Some(&ask)).await?;
+            let _: Value = api.call(Method::POST, action_route(&name, "pause")?, Some(&ask)).await?;
             note!("✓ {name} paused: automatic restarts and moves are off");
             Ok(())
         }
         ServerCommand::Resume { name } => {
-            let _: Value = api.call(Method::POST, to(&name, "resume")?, NOTHING).await?;
+            let _: Value = api.call(Method::POST, action_route(&name, "resume")?, NO_BODY).await?;
             note!("✓ {name} resumed: automatic restarts and moves are on");
             Ok(())
         }
@@ -148,22 +148,22 @@ pub(crate) async fn run(session: &Session, command: ServerCommand) -> Result<(),
     }
 }
 
-const NOTHING: Option<&()> = None;
+const NO_BODY: Option<&()> = None;
 
-fn to(name: &str, verb: &str) -> Result<Route, Diagnostic> {
+fn action_route(name: &str, verb: &str) -> Result<Route, Diagnostic> {
     Ok(Route::server(name)?.then(verb))
 }
 
-/// Shows what a server printed, as the machine says that has it.
+/// Prints a server's logs, fetched from the machine that has them.
 async fn logs(session: &Session, name: &str, lines: u32, machine: Option<&str>) -> Result<(), Diagnostic> {
-    let route = to(name, "logs")?.with("lines", lines);
+    let route = action_route(name, "logs")?.with("lines", lines);
     let route = machine.into_iter().fold(route, |route, machine| route.with("machine", machine));
     let output: ServerOutput = session.api.get(route).await?;
     output.lines.iter().for_each(|text| content_line(text));
     Ok(())
 }
 
-/// Shows what a server printed here.
+/// Prints a server's logs from this machine's disk.
 fn logs_here(name: &str, lines: u32, config: &Path) -> Result<(), Diagnostic> {
     let agent = agent_config(&Settings::read(config)?)?;
     let server = ServerName::new(name).map_err(|error| Diagnostic::new(Code::Invalid, error.to_string()))?;
@@ -180,7 +180,7 @@ fn logs_here(name: &str, lines: u32, config: &Path) -> Result<(), Diagnostic> {
     }
 }
 
-/// Shows each key that a file would change. Ends with 1 if there is one.
+/// Shows each key that a file would change. Exits with 1 if there is one.
 async fn diff(session: &Session, file: &Path) -> Result<(), Diagnostic> {
     let (name, spec) = open(file)?;
     let wanted = spec.to_spec().map_err(|problem| Diagnostic::new(&problem.code, problem.detail))?;
@@ -211,10 +211,10 @@ async fn diff(session: &Session, file: &Path) -> Result<(), Diagnostic> {
 async fn history(session: &Session, name: &str) -> Result<(), Diagnostic> {
     session
         .show(|| async {
-            let history: History = session.api.get(to(name, "history")?).await?;
+            let history: History = session.api.get(action_route(name, "history")?).await?;
             match session.output {
                 Output::Table | Output::Wide => {
-                    story(&history).iter().for_each(|text| line(text));
+                    history_lines(&history).iter().for_each(|text| line(text));
                     Ok(())
                 }
                 _ => printer::object(&session.output, &history, &[column("SERVER", |of| field(of, "server"))]),
@@ -223,8 +223,8 @@ async fn history(session: &Session, name: &str) -> Result<(), Diagnostic> {
         .await
 }
 
-/// Returns the interruptions of a server as people read them.
-fn story(history: &History) -> Vec<String> {
+/// Formats a server's incidents.
+fn history_lines(history: &History) -> Vec<String> {
     let mut lines = Vec::new();
     if history.items.is_empty() {
         lines.push(format!("{} has no outages in the retained event history", history.server));
@@ -242,8 +242,8 @@ async fn get(session: &Session, name: &str) -> Result<Server, Diagnostic> {
     session.api.get(Route::server(name)?).await
 }
 
-/// Waits until a server runs, and is not the one of before any more.
-async fn runs(session: &Session, name: &str, is_new: impl Fn(&Server) -> bool) -> Result<(), Diagnostic> {
+/// Waits until an instance that satisfies `is_new` is running.
+async fn wait_until_running(session: &Session, name: &str, is_new: impl Fn(&Server) -> bool) -> Result<(), Diagnostic> {
     if session.global.no_wait {
         return Ok(());
     }
@@ -287,10 +287,10 @@ async fn apply(session: &Session, file: &Path, force: bool) -> Result<(), Diagno
         let stop = before.as_ref().and_then(|old| old.spec.to_spec().ok()).map(|old| stop_time(&old));
         let extra = async { Specs::fetch(session).await.restart_time(&name).saturating_add(stop.unwrap_or_default()) };
         let session = &session.extended(extra).await;
-        // What runs still is the process of before: it says nothing of the one that is asked for. A control script names none.
+        // The old process may still be running, and must not end the wait. A control script reports no PID.
         let named = before.filter(|before| before.pid != Some(0));
         let old = named.map(|before| (before.token, before.pid));
-        runs(session, &name, |server| old != Some((server.token, server.pid))).await?;
+        wait_until_running(session, &name, |server| old != Some((server.token, server.pid))).await?;
     }
     Ok(())
 }
@@ -310,11 +310,11 @@ async fn warn_about(session: &Session, name: &str, spec: &ServerSpec) {
     warnings.iter().flatten().for_each(|warning| note!("warning: {warning}"));
 }
 
-/// Returns whether a server runs, and would be started anew to be as a file says.
+/// Returns whether applying the spec restarts a running server.
 fn is_restarted(server: &Server, new: &ServerFile) -> bool {
     let alike = match (server.spec.to_spec(), new.to_spec()) {
         (Ok(old), Ok(new)) => old.runs_alike(&new),
-        // The cluster says what is wrong with it.
+        // The cluster will report the invalid spec.
         _ => true,
     };
     server.pid.is_some() && !alike
@@ -328,7 +328,7 @@ pub(super) fn open(file: &Path) -> Result<(String, ServerFile), Diagnostic> {
     read(&text, &stem, &file.display().to_string())
 }
 
-/// A file may name its server; else its own name does.
+/// Parses a spec. The server's name defaults to the file's stem.
 fn read(text: &str, stem: &str, origin: &str) -> Result<(String, ServerFile), Diagnostic> {
     #[derive(serde::Deserialize)]
     struct Named {

@@ -33,7 +33,7 @@ pub(crate) async fn run(session: &Session, condition: &str) -> Result<(), Diagno
     let (object, state) = condition.split_once('=').ok_or_else(bad)?;
     let (kind, name) = object.split_once('/').unwrap_or((object, ""));
     if kind == "config" {
-        let version = asked_version(state).ok_or_else(bad)?;
+        let version = parse_condition(state).ok_or_else(bad)?;
         return match session.until(condition, || is_synced(session, name, version)).await {
             Err(late) if late.code == Code::TimedOut => Err(with_reason(session, name, late).await),
             done => done,
@@ -68,7 +68,7 @@ async fn holds(session: &Session, route: &Route, kind: &str, state: &str) -> Res
         "server" => {
             let Some(server) = absent(api.get::<Server>(route).await)? else { return Ok(false) };
             if server.phase == ServerPhase::Failed && state != server.phase.as_str() {
-                // Somebody must start it again.
+                // A failed server stays failed until an operator starts it.
                 return Err(
                     Diagnostic::new(Code::ServerFailed, format!("{} failed: {}", server.name, server.status)).exit(1)
                 );
@@ -82,7 +82,7 @@ async fn holds(session: &Session, route: &Route, kind: &str, state: &str) -> Res
         "timer" => Ok(absent(api.get::<Timer>(route).await)?.is_some_and(|timer| timer.state == state)),
         "lease" => {
             let lease = absent(api.get::<Lease>(route).await)?;
-            // While its delay runs it is neither: nobody has it, and nobody can.
+            // During its lock delay, a lease is neither held nor free.
             Ok(if state == "held" {
                 lease.is_some_and(|lease| lease.state == LeaseState::Held)
             } else {
@@ -93,8 +93,8 @@ async fn holds(session: &Session, route: &Route, kind: &str, state: &str) -> Res
     }
 }
 
-/// Returns which version is waited for, `Some(None)` for whichever is the newest; `None` if the words are no condition.
-fn asked_version(state: &str) -> Option<Option<u64>> {
+/// Parses `synced[@VERSION]`. `Some(None)` means the newest version, and `None` an invalid condition.
+fn parse_condition(state: &str) -> Option<Option<u64>> {
     match state.strip_prefix("synced")? {
         "" => Some(None),
         version => {
@@ -106,12 +106,12 @@ fn asked_version(state: &str) -> Option<Option<u64>> {
 
 async fn is_synced(session: &Session, name: &str, asked: Option<u64>) -> Result<bool, Diagnostic> {
     let api = &session.api;
-    // First the members: what they are said to have is looked at with what became of it since.
+    // The members are read first, so that a rollback after their reports is noticed.
     let members = absent(api.list::<MemberSyncList>(Route::set(name)?.then("members")).await)?;
     let (Some(members), Some(set)) = (members, absent(api.get::<ConfigSet>(Route::set(name)?).await)?) else {
         return Ok(false);
     };
-    if let Some((version, why)) = was_taken_back(session, &set, asked).await? {
+    if let Some((version, why)) = find_rollback(session, &set, asked).await? {
         let newest = set.version;
         return Err(Diagnostic::new(Code::RolledBack, format!("{name} v{version} was rolled back"))
             .why(why)
@@ -121,7 +121,7 @@ async fn is_synced(session: &Session, name: &str, asked: Option<u64>) -> Result<
     Ok(is_live(&members, asked))
 }
 
-/// Adds to a wait for a set that ran out what the cluster says of that set.
+/// Adds the set's status to a timeout error.
 async fn with_reason(session: &Session, name: &str, late: Diagnostic) -> Diagnostic {
     let asked = async { absent(session.api.get::<ConfigSet>(Route::set(name)?).await) };
     let why = match asked.await {
@@ -136,8 +136,8 @@ async fn with_reason(session: &Session, name: &str, late: Diagnostic) -> Diagnos
     late.why(why).hint(format!("leaseward explain config/{name}      show which members are behind, and why"))
 }
 
-/// Returns the version that will not be live any more although it is waited for, and why.
-pub(crate) async fn was_taken_back(
+/// Returns the awaited version and the reason, if it was rolled back.
+pub(crate) async fn find_rollback(
     session: &Session,
     set: &ConfigSet,
     asked: Option<u64>,
@@ -148,7 +148,7 @@ pub(crate) async fn was_taken_back(
     };
     let Some((version, why)) = taken_back(set, &versions, asked) else { return Ok(None) };
     let is_bad = set.taken_back.iter().any(|bad| bad.version == version);
-    // Somebody else's change may make an earlier tree by chance, as with flags.
+    // An unrelated change, such as toggling a flag, may reproduce an earlier tree by chance.
     if let Some(known) = versions.iter().find(|known| known.version == version && !is_bad)
         && let Ok(own) = changed(session, set, known.parent, version).await
         && !own.is_empty()
@@ -168,13 +168,13 @@ async fn changed(session: &Session, set: &ConfigSet, from: u64, to: u64) -> Resu
 fn taken_back(set: &ConfigSet, versions: &[ConfigVersion], asked: Option<u64>) -> Option<(u64, String)> {
     let version = match asked {
         Some(version) => version,
-        // Where the newest version is there only to take the one before it back, that one is what was published.
+        // If the newest version is an automatic rollback, its parent is the version that was published.
         None => set.newest.as_ref()?.parent,
     };
     if let Some(bad) = set.taken_back.iter().find(|bad| bad.version == version) {
         return Some((version, bad.why.clone()));
     }
-    // What somebody brought back by a version of his own is what is wanted now, unless another one is waited for.
+    // An operator's rollback is the desired content, unless the wait names another version.
     asked?;
     if let Some(over) = versions.iter().find(|known| known.parent < version && version < known.version) {
         let what = if over.parent == 0 { "the set was recreated" } else { "the cluster was restored from a backup" };
@@ -192,8 +192,8 @@ fn taken_back(set: &ConfigSet, versions: &[ConfigVersion], asked: Option<u64>) -
     ))
 }
 
-/// Returns whether every member that can be waited for has the version. Those that are gone catch up when they come back, and
-/// pinned ones when they are let go.
+/// Returns whether every connected, unpinned member has the version. The others catch up when they reconnect or are
+/// unpinned.
 fn is_live(members: &MemberSyncList, asked: Option<u64>) -> bool {
     let mut live = members.items.iter().filter(|member| member.connected && !member.pinned).peekable();
     live.peek().is_some()
@@ -217,7 +217,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns a set whose versions have these contents, from v1 on, and of which these were taken back.
+    /// Returns a set whose versions have these contents, starting at v1. The `bad` versions were rolled back.
     fn set(contents: &[&str], bad: &[u64]) -> (ConfigSet, Vec<ConfigVersion>) {
         let version = |(i, content): (usize, &&str)| {
             json!({
@@ -241,18 +241,18 @@ mod tests {
     }
 
     #[test]
-    fn what_was_taken_back_lets_nobody_through() {
-        // v3 is what took v2 back.
+    fn wait_fails_for_a_rolled_back_version() {
+        // v3 is the rollback of v2.
         for (asked, failed) in [(None, Some(2)), (Some(2), Some(2)), (Some(3), None), (Some(1), None), (Some(4), None)]
         {
             assert_eq!(back(&["a", "b", "a"], &[2], asked), failed, "{asked:?}");
         }
-        // Published since.
+        // Another version was published after the rollback.
         assert_eq!(back(&["a", "b", "a", "c"], &[2], None), None);
-        // Somebody brought back what was there before: that is what is wanted now.
+        // An operator restored earlier content, which is now the desired content.
         assert_eq!(back(&["a", "b", "a"], &[], None), None);
         assert_eq!(back(&["a", "b", "a"], &[], Some(2)), Some(2));
-        // Published upon it, or the same again.
+        // The later version builds on the awaited one, or repeats it.
         assert_eq!(back(&["a", "b", "c"], &[], Some(2)), None);
         assert_eq!(back(&["a", "b", "b"], &[], Some(2)), None);
         assert_eq!(back(&["a", "b", "a", "a"], &[], Some(3)), None);
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_restore_lost_lets_nobody_through() {
+    fn wait_fails_for_a_version_lost_in_a_restore() {
         let (mut set, mut versions) = set(&["a", "b", "b"], &[]);
         (set.version, versions[0].version) = (1_000_002, 1_000_002);
         for (asked, is_lost) in [(1, false), (2, false), (3, true), (777, true), (1_000_002, false)] {
@@ -270,10 +270,10 @@ mod tests {
 
     #[test]
     fn a_version_is_named_with_or_without_v() {
-        assert_eq!(asked_version("synced"), Some(None));
-        assert_eq!([asked_version("synced@7"), asked_version("synced@v7")], [Some(Some(7)); 2]);
+        assert_eq!(parse_condition("synced"), Some(None));
+        assert_eq!([parse_condition("synced@7"), parse_condition("synced@v7")], [Some(Some(7)); 2]);
         for bad in ["live", "synced@", "synced7", "synced@x", "synced@-1"] {
-            assert_eq!(asked_version(bad), None, "{bad}");
+            assert_eq!(parse_condition(bad), None, "{bad}");
         }
     }
 }

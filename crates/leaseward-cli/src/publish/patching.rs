@@ -17,23 +17,24 @@ use crate::api::Api;
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
 
-/// Plain bytes of the manifest and of what was read, below which they are sent whole: compressed they go in the first window of a
-/// connection, and patches take four round trips more.
+/// Below this uncompressed size, the manifest and the scanned content are sent whole. Compressed, they fit a
+/// connection's first window, whereas patches take four more round trips.
 const BYTES_MIN: u64 = 48 << 10;
 
-/// Returns whether it is worth the questions.
-pub(super) fn pays(scanned: &Scanned) -> bool {
+/// Returns whether patches justify the extra requests.
+pub(super) fn is_worthwhile(scanned: &Scanned) -> bool {
     let sent = scanned.read_now().chain([scanned.spelled().name()]);
     sent.map(|digest| u64::from(size(scanned, digest))).sum::<u64>() >= BYTES_MIN
 }
 
-/// Gives the node the manifest. Returns what it lacks of the rest, and whether the manifest was new; nothing if the set has no version.
+/// Uploads the manifest. Returns the blobs that the node lacks and whether the manifest was new, or `None` if the set
+/// has no version.
 pub(super) async fn offer(
     api: &Api,
     set: &str,
     scanned: &Arc<Scanned>,
 ) -> Result<Option<(Vec<Part>, bool)>, Diagnostic> {
-    // Any version will do.
+    // Any version can serve as the base.
     let Some(base) = newest(api, set).await? else { return Ok(None) };
     let next = scanned.spelled().name();
     if next != base {
@@ -44,7 +45,7 @@ pub(super) async fn offer(
     Ok(Some((parts, next != base)))
 }
 
-/// Sends these parts until one is not taken. Returns the blobs that are left to be sent.
+/// Sends parts until the node refuses one. Returns the blobs that remain to be sent.
 pub(super) async fn send_all(api: &Api, scanned: &Arc<Scanned>, parts: &[Part]) -> DigestSet {
     let mut left: DigestSet = parts.iter().flat_map(|part| part.new.iter().copied()).collect();
     let sent = parts.iter().map(async |part| send(api, scanned, part).await.map(|()| part));

@@ -12,7 +12,7 @@ fn refused(text: &str, expected: Expect) {
 }
 
 #[test]
-fn a_whole_file_means_what_it_says_and_comes_back_the_same() {
+fn complete_spec_round_trips() {
     let file = ServerFile::from_toml(
         r#"
         name = "pay-1"
@@ -90,7 +90,7 @@ fn mistakes_are_named_with_their_line_and_a_suggestion() {
 }
 
 #[test]
-fn what_surrounds_a_server_comes_back_with_every_default_written_out() {
+fn resources_are_shown_with_every_default() {
     let text = r#"
         command = ["/usr/bin/pay"]
         labels = { disk = "ssd" }
@@ -127,7 +127,7 @@ fn what_surrounds_a_server_comes_back_with_every_default_written_out() {
 }
 
 #[test]
-fn surroundings_that_cannot_be_are_refused_with_the_key() {
+fn invalid_resources_are_refused_with_the_key() {
     for (text, why) in [
         ("vips = [{ ip = \"10.0.0.51/24\" }]", "without a prefix"),
         ("vips = [{ ip = \"224.0.0.1\" }]", "cannot be a floating address"),

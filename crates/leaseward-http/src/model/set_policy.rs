@@ -350,10 +350,10 @@ impl SetPolicy {
         Ok(policy)
     }
 
-    /// Writes the TOML form. A key that has no value stands in a comment at its top, with an example.
+    /// Writes the TOML form. An unset key appears as a comment with an example.
     ///
     /// # Errors
-    /// A [`Problem`] for values that TOML cannot hold; none of ours is one.
+    /// A [`Problem`] for a value that TOML cannot represent.
     pub fn to_toml(&self) -> Result<String, Box<Problem>> {
         let text = toml::to_string_pretty(self).map_err(|error| super::server_spec::invalid(error.to_string()))?;
         let examples = [
@@ -459,7 +459,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_policy_reads_what_it_writes_and_says_which_word_is_wrong() {
+    fn policy_round_trips_and_an_unknown_key_is_named() {
         let policy = SetPolicy::from_toml("drift = \"repair\"\nscan_each = \"5s\"\n[rollout]\ncanaries = 2\n").unwrap();
         assert_eq!(SetPolicy::from_toml(&policy.to_toml().unwrap()).unwrap(), policy);
         assert_eq!(SetPolicy::from(&SetSpec::from(&policy)), policy);
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn the_policy_in_the_manual_is_one() {
+    fn policy_in_the_manual_is_valid() {
         let manual = include_str!("../../../../docs/how-to/config.md");
         let (_, rest) = manual.split_once("```toml\n").unwrap();
         let (example, _) = rest.split_once("```").unwrap();

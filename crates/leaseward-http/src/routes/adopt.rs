@@ -21,7 +21,7 @@ use crate::api::Api;
 use crate::extract::{Body, Params, Write, name};
 use crate::model::{AdoptFiles, ConfigVersion};
 use crate::response::{At, Fault, tagged};
-use crate::routes::publish::{again, commit, content, manifest};
+use crate::routes::publish::{commit, content, manifest, replayed};
 use crate::{problem, view};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
@@ -58,23 +58,23 @@ async fn adopt(
             problem::of(Code::Invalid, "a dry run of an adoption does not support `if_changed`: omit one").into()
         );
     }
-    // As new as the caller's last write.
+    // The state must include the caller's last write.
     let state = api.read_now().await?;
-    if let Some(answer) = again(&api, &write, &state, &set) {
+    if let Some(answer) = replayed(&api, &write, &state, &set) {
         return answer;
     }
-    // A member that is kept at an older version, or whose turn has not come, knows nothing of the newest one.
-    let it_has = || state.sync(&set, &machine).map(|sync| sync.applied);
-    let parent = write.parent(body.parent)?.or_else(it_has);
+    // A member that is pinned, or that the rollout has not reached, lacks the newest version's changes.
+    let applied = || state.sync(&set, &machine).map(|sync| sync.applied);
+    let parent = write.parent(body.parent)?.or_else(applied);
     if let (Some(expected), Some(found)) = (parent, state.set(&set))
         && expected != found.head
     {
-        // Nobody's disk is read for what is refused anyway.
+        // Refuse early, to avoid scanning the member's disk for nothing.
         let (kind, name) = ("config".to_owned(), set.to_string());
         let refusal = Refusal::Version { kind, name, expected, current: found.head };
         return Err(problem::of_refusal(&refusal, &state).into());
     }
-    // What this node knew before the disk was read: a version since then is a conflict.
+    // A version that is published during the scan is a conflict.
     let head = state.set(&set).map_or(0, |found| found.head);
     let named = api.content.adopt(set.clone(), machine.clone()).await.map_err(content)?;
     let named = without_excluded(&api, named, &params.exclude).await?;
@@ -90,7 +90,7 @@ async fn adopt(
         return Err(problem::of(Code::Invalid, detail).into());
     }
     let message = if body.message.is_empty() { format!("adopted from {machine}") } else { body.message };
-    // Somebody else's version since would be lost: that is a conflict.
+    // The parent check keeps a concurrent publish from being overwritten.
     commit(&api, &write, &set, Some(parent.unwrap_or(head)), named, body.author, message).await
 }
 

@@ -95,7 +95,7 @@ async fn put_many(
     let digests: Vec<_> = frames.iter().map(|(digest, _)| *digest).collect();
     let frames = frames.into_iter().map(|(digest, frame)| (digest, joined.slice_ref(frame))).collect();
     api.content.keep(frames).await.map_err(content)?;
-    // Whether they are encrypted is known only with their manifest, and what is refused for that must be on no other disk.
+    // Only the manifest shows whether the blobs are encrypted, and refused plaintext must not reach another disk.
     let has_key = |set: &SetName| api.here().set(set).is_some_and(|set| set.spec.key.is_some());
     if forwarded_for(&headers).is_some_and(|set| !has_key(&set)) {
         api.content.forward(&digests);
@@ -103,7 +103,7 @@ async fn put_many(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Returns the set of `Prefer: forward=SET`. It is a header (RFC 7240), as nodes of earlier releases would refuse a parameter.
+/// Returns the set in `Prefer: forward=SET`. This is a header (RFC 7240), because older nodes would refuse a parameter.
 fn forwarded_for(headers: &HeaderMap) -> Option<SetName> {
     let mut wishes =
         headers.get_all("prefer").iter().filter_map(|list| list.to_str().ok()).flat_map(|list| list.split(','));

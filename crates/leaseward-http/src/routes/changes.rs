@@ -29,7 +29,7 @@ use crate::model::{ChangeFiles, ConfigDiff, ConfigVersion, FileChange, FileDiff,
 use crate::problem;
 use crate::response::{At, Fault};
 use crate::routes::configs::find;
-use crate::routes::publish::{again, commit, content, digest, manifest};
+use crate::routes::publish::{commit, content, digest, manifest, replayed};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     let change = OpenApiRouter::new().routes(routes!(change)).layer(DefaultBodyLimit::max(BLOB_BYTES_MAX));
@@ -56,7 +56,7 @@ async fn change(
     }
     let asked = write.parent(body.parent)?;
     let state = api.read_now().await?;
-    if let Some(answer) = again(&api, &write, &state, &set) {
+    if let Some(answer) = replayed(&api, &write, &state, &set) {
         return answer;
     }
     let newest = state.set(&set).and_then(|set| set.newest());
@@ -64,7 +64,7 @@ async fn change(
     if let Some(asked) = asked
         && asked != base
     {
-        // As the commit would say it: what was changed is not what is there.
+        // Report the conflict as the commit would: the changes are not based on the newest version.
         let refusal = leaseward_state::Refusal::Version {
             kind: "config".into(),
             name: set.to_string(),
@@ -98,12 +98,12 @@ async fn change(
     let frames = blobs
         .iter()
         .map(|blob| Ok((digest_of(blob), frame::pack(blob)?.into())))
-        // It is read again at once, and may have megabytes.
+        // The manifest is read again at once, and may be megabytes long.
         .chain([frame::pack_later(&encoded).map(|frame| (named, frame.into()))])
         .collect::<Result<Vec<_>, leaseward_sync::Error>>()
         .map_err(|error| problem::with_code(error.code(), error.to_string()))?;
     api.content.keep(frames).await.map_err(content)?;
-    // Upon exactly what was changed: somebody else's version in between is a conflict.
+    // The parent is the version that was changed, so a concurrent publish is a conflict.
     commit(&api, &write, &set, Some(base), named, body.author, body.message).await
 }
 

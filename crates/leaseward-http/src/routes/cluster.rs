@@ -41,7 +41,7 @@ async fn status(
     let stale = fresh.consistency() == Consistency::Stale;
     // Lost commits stop every node, so no other one has a better status.
     let has_stopped = matches!(api.replica.leasing().problem, Some((Code::DatabaseLostCommits, _)));
-    takes_part(&api, stale || has_stopped)?;
+    check_not_quarantined(&api, stale || has_stopped)?;
     let here = api.read_here(&fresh)?;
     let read = async {
         match stale {
@@ -79,7 +79,7 @@ async fn status(
 }
 
 /// Refuses to speak of a cluster that this node knows as it was, unless that is asked for: others know better.
-pub(crate) fn takes_part(api: &Api, stale: bool) -> Result<(), Fault> {
+pub(crate) fn check_not_quarantined(api: &Api, stale: bool) -> Result<(), Fault> {
     match api.replica.status().quarantined {
         Some(why) if !stale => Err(problem::of(Code::Quarantined, why).into()),
         _ => Ok(()),

@@ -17,11 +17,11 @@ use crate::extract::{Body, Consistency, Freshness, NoParams, Params, Write, name
 use crate::limits::PUBLISH_TRIES;
 use crate::model::{ConfigSet, MemberSync, PinView, Resync, SetPolicy, SteerRollout, SteerWord, SyncPhase, Unpin};
 use crate::response::{At, Fault, tagged};
-use crate::routes::cluster::takes_part;
+use crate::routes::cluster::check_not_quarantined;
 use crate::routes::publish::{content, is_encrypted};
 use crate::{problem, view};
 
-/// Digits by which a key is called.
+/// The number of digits in a key's fingerprint.
 const FINGERPRINT: usize = 16;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
@@ -88,11 +88,11 @@ async fn put_policy(
         return Err(problem::of(Code::Invalid, detail).into());
     }
     if spec.rollout.canaries == 0 && !spec.rollout.canary_labels.is_empty() {
-        // Everybody would get each version at once.
+        // Every member would get each version at once.
         let detail = "`rollout.canary_labels` has no effect without canaries: also set `rollout.canaries`";
         return Err(problem::of(Code::Invalid, detail).into());
     }
-    let revision = keep_so(&api, &write, &set, spec).await?;
+    let revision = commit_policy(&api, &write, &set, spec).await?;
     let state = api.after(revision, "the policy")?;
     let found = state.set(&set).ok_or_else(|| not_found("config", &set))?;
     Ok(At(revision, tagged(StatusCode::OK, found.spec_version, SetPolicy::from(&*found.spec))))
@@ -102,16 +102,16 @@ fn names_tree(check: &SetHook) -> bool {
     check.command.iter().any(|word| word.contains("{tree}"))
 }
 
-/// Commits how a set is kept. Where it forgets versions by that, no version may come between the look whether what stays
-/// can be made, and the entry.
-async fn keep_so(api: &Api, write: &Write, set: &SetName, spec: SetSpec) -> Result<Revision, Fault> {
+/// Commits a policy. If it prunes versions, no publish may come between the commit and the check that the retained
+/// versions can be rebuilt.
+async fn commit_policy(api: &Api, write: &Write, set: &SetName, spec: SetSpec) -> Result<Revision, Fault> {
     for step in 0.. {
         let now = api.read_now().await?;
         let found = now.set(set);
         let known = found.map_or(0, |found| found.spec_version);
         let mut conditions = Vec::new();
         if let Some(found) = found.filter(|found| found.spec.key.is_some() && spec.key.is_none()) {
-            may_lose_its_key(api, set, found).await?;
+            check_key_removal(api, set, found).await?;
             // The first encrypted version may be on its way.
             conditions.push(Condition::Set(set.clone(), found.head));
         }
@@ -119,12 +119,12 @@ async fn keep_so(api: &Api, write: &Write, set: &SetName, spec: SetSpec) -> Resu
             let newest = api.content.may_keep(set.clone(), spec.keep_versions).await.map_err(content)?;
             conditions.push(Condition::Set(set.clone(), newest));
         }
-        // Whether it makes fewer of them is known for this policy only.
+        // The checks above hold only for the policy that was read.
         let if_version = write.version().or(Some(known));
         let command = Command::PutSet { set: set.clone(), spec: Box::new(spec.clone()), if_version };
         match api.commit(write, step, conditions, command).await {
             Ok((revision, _)) => return Ok(revision),
-            // Another policy or version came in between; what the caller asked for himself is his.
+            // Retry after a concurrent change, unless the caller's own precondition failed.
             Err(Fault::Problem(problem))
                 if problem.code == Code::VersionConflict
                     && write.version().is_none_or(|asked| asked == known)
@@ -135,8 +135,8 @@ async fn keep_so(api: &Api, write: &Write, set: &SetName, spec: SetSpec) -> Resu
     Err(problem::of(Code::Internal, "failed to update the config policy").into())
 }
 
-/// Refuses to take away a key as long as a version is kept that needs it: a pin or a rollout that fails may bring it back.
-async fn may_lose_its_key(api: &Api, set: &SetName, found: &StoredSet) -> Result<(), Fault> {
+/// Refuses to remove the key while a retained version needs it. A pin or a failed rollout may restore that version.
+async fn check_key_removal(api: &Api, set: &SetName, found: &StoredSet) -> Result<(), Fault> {
     for version in found.versions.values().rev() {
         if is_encrypted(api, version.manifest).await? == Some(true) {
             let detail = format!(
@@ -257,13 +257,13 @@ async fn member(
     Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Response>, Fault> {
     let (set, machine): (SetName, MachineName) = (name(&set)?, name(&machine)?);
-    takes_part(&api, fresh.consistency() == Consistency::Stale)?;
+    check_not_quarantined(&api, fresh.consistency() == Consistency::Stale)?;
     let state = api.read(&fresh.or(Consistency::Stale)).await?;
     let found = state.set(&set).ok_or_else(|| not_found("config", &set))?;
     let known = state.machine(&machine).ok_or_else(|| not_found("machine", &machine))?;
     let member = view::member(&state, &set, found, &machine, known);
-    // A policy, or a request to look, reaches all members at once: nobody must leave a load balancer for that.
-    let status = match view::member_by_numbers(&state, &set, found, &machine, known).phase {
+    // A policy change or a resync makes all reports stale at once, which must not empty a load balancer.
+    let status = match view::member_as_reported(&state, &set, found, &machine, known).phase {
         SyncPhase::Applied if member.connected => StatusCode::OK,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };

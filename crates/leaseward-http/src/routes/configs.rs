@@ -126,7 +126,7 @@ async fn versions(
     Ok(At(page.revision, Json(ConfigVersionList { revision: page.revision.into(), items, next_page })))
 }
 
-/// Returns a version that is kept.
+/// Returns a retained version.
 pub(crate) fn find<'a>(state: &'a ClusterState, set: &SetName, number: u64) -> Result<&'a Version, Fault> {
     let found = state.set(set).ok_or_else(|| not_found("config", set))?;
     found.versions.get(&number).map(|version| &**version).ok_or_else(|| not_found("config", format!("{set} v{number}")))
@@ -180,7 +180,7 @@ async fn file(
     let Some(ManifestNode::File { size, digest, chunks, .. }) = found else {
         return Err(not_found("config", format!("{set} v{n}: {path}")));
     };
-    // What is missing is said before the first byte, as far as it can be known.
+    // Where possible, report missing content before the response starts.
     let first = match chunks.first() {
         Some(chunk) => Some(
             chunk_of(&api, *chunk)

@@ -20,7 +20,7 @@ use crate::metrics::Peers;
 use crate::model::{self, ServerHealth, ServerPhase};
 use crate::node_stats::Samples;
 use crate::response::{At, Fault};
-use crate::routes::cluster::takes_part;
+use crate::routes::cluster::check_not_quarantined;
 use crate::routes::nodes::nodes;
 use crate::{problem, view};
 
@@ -99,7 +99,7 @@ async fn server(
     Params(params): Params<HealthParams>,
 ) -> Result<At<Response>, Fault> {
     let server: ServerName = name(&server)?;
-    takes_part(&api, fresh.consistency() == Consistency::Stale)?;
+    check_not_quarantined(&api, fresh.consistency() == Consistency::Stale)?;
     let fresh = fresh.or(Consistency::Stale);
     let state = api.read(&fresh).await?;
     let found = state.server(&server).ok_or_else(|| not_found("server", &server))?;

@@ -24,7 +24,7 @@ use crate::page::{Page, number_key};
 use crate::problem;
 use crate::response::{At, Fault};
 use crate::routes::ListParams;
-use crate::routes::cluster::takes_part;
+use crate::routes::cluster::check_not_quarantined;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
@@ -44,7 +44,7 @@ async fn list(
     fresh: Freshness,
     Params(params): Params<ListParams>,
 ) -> Result<At<Json<NodeList>>, Fault> {
-    takes_part(&api, fresh.consistency() == Consistency::Stale)?;
+    check_not_quarantined(&api, fresh.consistency() == Consistency::Stale)?;
     // Membership is not part of the state, so there is nothing newer to wait for.
     let page = Page::open(&api, &fresh.here(), params.limit, params.page.as_deref()).await?;
     let all = nodes(&api).await.into_iter().filter(|node| node.name.starts_with(&params.prefix));

@@ -60,7 +60,7 @@ async fn parts(State(api): State<Api>, Params(asked): Params<Manifests>, write: 
         Ok((EncodedManifest::read_named(new, next, Some(&base))?, base))
     };
     let ((next, base), turn) = turn.work(read).await?;
-    // What the base names the cluster has, though this node may be behind.
+    // The cluster has every blob of the base, even if this node is behind.
     let fresh = only_in(&next, &base).iter().map(|chunk| chunk.digest).collect();
     let lacking = api.content.lacking(fresh).await.map_err(content)?;
     let find = move || Ok(Part::join(&patch::parts(&base, &next, lacking.into_iter().collect())));
@@ -127,7 +127,7 @@ impl PatchPermit {
         Self { _permit: api.shared.patches.clone().acquire_owned().await.expect("the patch semaphore is never closed") }
     }
 
-    /// Works where it may block. The turn goes along: the work goes on if whoever asked has gone.
+    /// Runs blocking work. The work owns the permit, because it continues after the client disconnects.
     async fn work<T: Send + 'static>(
         self,
         work: impl FnOnce() -> leaseward_sync::Result<T> + Send + 'static,

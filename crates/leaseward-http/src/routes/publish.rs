@@ -52,13 +52,13 @@ async fn publish(
     let parent = write.parent(body.parent)?;
     let manifest = digest(&body.manifest)?;
     if write.dry_run {
-        return Err(tried(&api, &write, set, parent, manifest, body.size).await);
+        return Err(predict(&api, &write, set, parent, manifest, body.size).await);
     }
     commit(&api, &write, &set, parent, manifest, body.author, body.message).await
 }
 
-/// Returns what would come of a version whose content need not be here, or why it would be refused.
-async fn tried(
+/// Returns the prediction or the refusal for a version whose content need not be uploaded.
+async fn predict(
     api: &Api,
     write: &Write,
     set: SetName,
@@ -97,21 +97,21 @@ async fn rollback(
 ) -> Result<At<Response>, Fault> {
     let set: SetName = name(&set)?;
     let state = api.read_now().await?;
-    if let Some(answer) = again(&api, &write, &state, &set).filter(|_| !write.dry_run) {
+    if let Some(answer) = replayed(&api, &write, &state, &set).filter(|_| !write.dry_run) {
         return answer;
     }
     let manifest = find(&state, &set, body.to)?.manifest;
-    may_come_back(&api, &state, &set, body.to, manifest).await?;
+    check_rollback(&api, &state, &set, body.to, manifest).await?;
     if write.dry_run {
-        return Err(tried(&api, &write, set, write.version(), manifest, None).await);
+        return Err(predict(&api, &write, set, write.version(), manifest, None).await);
     }
     let message = if body.message.is_empty() { format!("back to v{}", body.to) } else { body.message };
     commit(&api, &write, &set, write.version(), manifest, body.author, message).await
 }
 
-/// Returns the answer to a request that is sent again under its key: the version that it made. What it would be refused for now
-/// is its own doing.
-pub(crate) fn again(
+/// Returns the version that an earlier request with this idempotency key published. Validating the retry could refuse
+/// it because of its own effect.
+pub(crate) fn replayed(
     api: &Api,
     write: &Write,
     state: &ClusterState,
@@ -128,10 +128,10 @@ pub(crate) fn again(
             _ => None,
         })
     })?;
-    Some(made(state, set, number, revision))
+    Some(created(state, set, number, revision))
 }
 
-fn made(state: &ClusterState, set: &SetName, number: u64, revision: Revision) -> Result<At<Response>, Fault> {
+fn created(state: &ClusterState, set: &SetName, number: u64, revision: Revision) -> Result<At<Response>, Fault> {
     let version = published(state, set, number, revision)?;
     Ok(At(revision, tagged(StatusCode::CREATED, number, view::version(set, version))))
 }
@@ -146,14 +146,14 @@ pub(crate) async fn commit(
     message: String,
 ) -> Result<At<Response>, Fault> {
     for step in 0.. {
-        // What this node knows is usually the newest, and the answer of a quorum comes while the delta is made. Without
-        // a quorum nothing is proposed, as it might be committed long after the caller was told that it is not.
+        // The local head is usually current, so the delta is computed during the quorum read. Nothing is proposed
+        // without a quorum, because it might be committed long after the caller received an error.
         let guess = head(&api.here(), set).1;
-        let (now, publish) = tokio::join!(api.read_now(), checked(api, set.clone(), parent, manifest, guess));
+        let (now, publish) = tokio::join!(api.read_now(), prepare(api, set.clone(), parent, manifest, guess));
         let now = now?;
         let newest = head(&now, set).1;
         let publish =
-            if newest == guess { publish? } else { checked(api, set.clone(), parent, manifest, newest).await? };
+            if newest == guess { publish? } else { prepare(api, set.clone(), parent, manifest, newest).await? };
 
         let upon_newest = publish.delta.is_some();
         let command = Command::Publish { sets: vec![publish], author: author.clone(), message: message.clone() };
@@ -162,9 +162,9 @@ pub(crate) async fn commit(
                 let Reply::Versions(versions) = reply else {
                     return Err(problem::of(Code::Internal, "no version was published").into());
                 };
-                return made(&api.here(), set, versions.first().map_or(0, |(_, number)| *number), revision);
+                return created(&api.here(), set, versions.first().map_or(0, |(_, number)| *number), revision);
             }
-            // Somebody published between the reading and the entry.
+            // Another client published between the read and the commit.
             Err(Fault::Problem(problem))
                 if problem.code == Code::VersionConflict && upon_newest && parent.is_none() && step < PUBLISH_TRIES => {
             }
@@ -185,7 +185,7 @@ fn published<'a>(
     find(state, set, number)
 }
 
-/// Returns the number of the newest version, and what the next one may be built upon.
+/// Returns the number of the newest version, and the base for the next version's delta.
 fn head(state: &ClusterState, set: &SetName) -> (u64, Base) {
     let deltas =
         state.set(set).into_iter().flat_map(|set| set.versions.values()).filter_map(|kept| kept.delta.as_ref());
@@ -200,8 +200,8 @@ fn head(state: &ClusterState, set: &SetName) -> (u64, Base) {
     }
 }
 
-/// Returns the command's part for a manifest after everything that it names was found durable, or fits the command.
-pub(crate) async fn checked(
+/// Returns a set's part of the publish command, once its content is durable or fits in the command.
+pub(crate) async fn prepare(
     api: &Api,
     set: SetName,
     parent: Option<u64>,
@@ -210,21 +210,21 @@ pub(crate) async fn checked(
 ) -> Result<PublishSet, Fault> {
     // The voter validates every proposal. These checks keep a plain file from spreading to the other voters first, and
     // cover a `Content` that is not a voter's.
-    sealed(api, &set, manifest).await?;
+    check_encryption(api, &set, manifest).await?;
     let Ready { files, bytes, delta } = api.content.ready(base, manifest).await.map_err(content)?;
-    sealed(api, &set, manifest).await?;
+    check_encryption(api, &set, manifest).await?;
     Ok(PublishSet { set, parent, manifest, files, bytes, delta })
 }
 
-async fn sealed(api: &Api, set: &SetName, digest: Digest) -> Result<(), Fault> {
+async fn check_encryption(api: &Api, set: &SetName, digest: Digest) -> Result<(), Fault> {
     let state = api.here();
     let Some(known) = state.set(set).filter(|known| known.spec.key.is_some()) else { return Ok(()) };
     let (version, blob) = (manifest(api, digest).await?, |digest| api.content.get(digest));
     check_encrypted(set, &known.spec, &version, blob, |code, why| ContentError { code, why }).await.map_err(content)
 }
 
-/// Refuses a version of which members would make nothing: encrypted, and the set names no key now; or the other way round.
-async fn may_come_back(
+/// Refuses a version that members could not use: an encrypted one if the set has no key, or a plain one if it has.
+async fn check_rollback(
     api: &Api,
     state: &ClusterState,
     set: &SetName,
@@ -245,8 +245,8 @@ async fn may_come_back(
     Err(problem::of(Code::Invalid, detail).into())
 }
 
-/// Returns whether a version is encrypted: all its files are, and not only one that somebody encrypted himself. `None` if it has none
-/// that say anything.
+/// Returns whether all files of a version are encrypted, since a user may have encrypted a single one. Returns `None`
+/// if no file has content to check.
 pub(crate) async fn is_encrypted(api: &Api, digest: Digest) -> Result<Option<bool>, Fault> {
     let published = manifest(api, digest).await?;
     let begin = published.entries.iter().filter_map(|entry| match &entry.node {
@@ -270,12 +270,12 @@ pub(crate) async fn manifest(api: &Api, digest: Digest) -> Result<Arc<EncodedMan
     found.ok_or_else(|| problem::of(Code::ContentMissing, format!("manifest {digest} is missing")).into())
 }
 
-/// Returns the fault for what the content store says.
+/// Converts an error of the content store.
 pub(crate) fn content(error: ContentError) -> Fault {
     problem::with_code(&error.code, error.why).into()
 }
 
-/// Returns the name of a blob.
+/// Parses a digest.
 pub(crate) fn digest(text: &str) -> Result<Digest, Fault> {
     Digest::parse(text)
         .ok_or_else(|| problem::of(Code::Invalid, "a digest must be a blake3 hash of 64 hexadecimal digits").into())
@@ -290,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_log_keeps_so_many_bytes_of_deltas_for_a_set_and_the_next_version_goes_beside_it() {
+    fn content_goes_out_of_band_once_a_set_reaches_its_delta_limit() {
         let (mut state, set) = (ClusterState::default(), SetName::new("app").unwrap());
         let mut inline = 0;
         while let (base, Base::Empty | Base::Version(..)) = head(&state, &set) {
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_committed_and_not_here_yet_is_not_said_to_be_missing() {
+    fn committed_but_unapplied_version_is_not_reported_missing() {
         let (state, set) = (ClusterState::default(), SetName::new("app").unwrap());
         let code = |revision| match published(&state, &set, 3, Revision(revision)) {
             Err(Fault::Problem(problem)) => problem.code,

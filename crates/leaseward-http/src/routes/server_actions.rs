@@ -188,8 +188,8 @@ fn is_suspended(state: &leaseward_state::State, server: &ServerName) -> bool {
     matches!(status, Some(ServerStatus::Unhealthy { why, .. }) if why == "suspended")
 }
 
-/// Continues a suspended server whose pause ended at revision `id`. Its agent does that unasked, except in maintenance
-/// mode, where every server stays paused.
+/// Continues a suspended server whose pause ended at revision `id`. Its agent does that by itself, except in
+/// maintenance mode, where every server stays paused.
 pub(super) async fn thaw(api: &Api, write: &Write, server: &ServerName, id: Revision) -> Result<(), Fault> {
     let state = api.after(id, "the change")?;
     let in_maintenance =

@@ -118,10 +118,10 @@ async fn put(
     }
     let spec = Box::new(file.to_spec()?);
     let here = api.here();
-    // What was done under this key is not refused for what came of it.
+    // A retry must not be refused because of its own effect.
     if !how.force && api.kept(&write, 0, &here).is_none() {
-        // What this node knows is enough: nothing is safer for it.
-        can_work(&here, &server, &spec)?;
+        // The local state is enough, because safety does not depend on this check.
+        check_satisfiable(&here, &server, &spec)?;
     }
     let command = Command::PutServer { server: server.clone(), spec, if_version: write.version() };
     let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
@@ -129,8 +129,8 @@ async fn put(
     shown(&api, &server, revision, if is_new { StatusCode::CREATED } else { StatusCode::OK })
 }
 
-/// Refuses what no waiting could mend.
-fn can_work(state: &leaseward_state::State, server: &ServerName, spec: &ServerSpec) -> Result<(), Fault> {
+/// Refuses a spec that the cluster cannot satisfy, however long it waits.
+fn check_satisfiable(state: &leaseward_state::State, server: &ServerName, spec: &ServerSpec) -> Result<(), Fault> {
     match misfit(state, server, spec) {
         None => Ok(()),
         Some(why @ UnsatisfiableSpec::Nowhere(_)) => Err(problem::of(Code::NoEligibleMachine, why.to_string()).into()),
@@ -214,7 +214,7 @@ async fn relocate(
     write.without_version()?;
     let to: MachineName = name(&params.to)?;
     let state = api.read_now().await?;
-    // It would be stopped, and started elsewhere. Sent again it is what was asked before.
+    // The server would stop and then start on another machine than the target. A retry skips this check.
     if api.kept(&write, 0, &state).is_none()
         && let Some(why) = move_objection(&state, &server, &to)
     {
@@ -257,7 +257,7 @@ async fn failback(
     write.without_version()?;
     let server: ServerName = name(&server)?;
     let state = api.read_now().await?;
-    // Sent again it is what was asked before, wherever it would go now.
+    // A retry returns the original operation, even if the target would differ now.
     if let Some(kept) = api.kept(&write, 0, &state).filter(|kept| !matches!(kept.reply, Reply::Refused(_))) {
         return accepted(&api, kept.revision);
     }

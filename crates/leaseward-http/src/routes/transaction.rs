@@ -13,7 +13,7 @@ use crate::extract::{Body, NoParams, Params, Write, name};
 use crate::model::{Change, Condition, Duration, Outcome, Transaction, TransactionResult, Wanted};
 use crate::problem;
 use crate::response::{At, Fault};
-use crate::routes::publish::{checked, digest};
+use crate::routes::publish::{digest, prepare};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(transaction))
@@ -84,7 +84,7 @@ async fn command(api: &Api, operation: Change) -> Result<Command, Fault> {
             let (set, manifest) = (name(&set)?, digest(&manifest)?);
             // The set may have got a key a moment ago.
             api.read_now().await?;
-            let publish = checked(api, set, parent, manifest, Base::Whole).await?;
+            let publish = prepare(api, set, parent, manifest, Base::Whole).await?;
             Command::Publish { sets: vec![publish], author, message }
         }
     })

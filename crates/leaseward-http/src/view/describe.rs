@@ -360,7 +360,7 @@ fn of_server(event: &Event) -> (String, Value) {
     }
 }
 
-/// Returns in words how a death is known.
+/// Describes the proof that an instance is dead.
 pub(crate) fn proof(proof: &FenceProof) -> String {
     match proof {
         FenceProof::Certificate(certificate) => format!("certificate: {}", certificate.exit),

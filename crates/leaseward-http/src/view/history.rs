@@ -14,7 +14,7 @@ use crate::view;
 use crate::view::describe::{cause_word, describe, proof};
 use crate::view::position::Position;
 
-/// Returns the interruptions of a server that the ledger remembers, oldest first.
+/// Returns a server's incidents in the event history, oldest first.
 pub(crate) fn of(state: &State, name: &ServerName) -> History {
     let kept = timelines(state, name).into_iter().filter(|found| found.outcome != IncidentOutcome::Abandoned);
     let items = kept.map(|found| found.incident).collect();
@@ -66,7 +66,7 @@ fn replay(state: &State, name: &ServerName, events: &[&RecordedEvent]) -> Vec<Ti
     let (mut items, mut open, mut at) = (Vec::new(), None::<OpenIncident<'_>>, position.machine.cloned());
     let mut is_wanted = true;
     let mut link_outage = None;
-    // What others did while its machine was not heard, and nothing was lost yet.
+    // Events from the time when the machine was unreachable but its lease had not expired.
     let mut early: Vec<&RecordedEvent> = Vec::new();
     for &recorded in events {
         position.advance(name, &recorded.event);
@@ -139,19 +139,19 @@ struct OpenIncident<'a> {
     /// Set when the incident ends.
     outcome: Option<IncidentOutcome>,
     began: UnixMillis,
-    /// When it stopped working.
+    /// When the server stopped working.
     broken: Option<UnixMillis>,
     silent_ms: Option<u64>,
-    /// It began by the word of a machine, which may have come late.
+    /// The incident began with a machine's report, which may have been delayed.
     is_told: bool,
-    /// It began while nobody could renew, as without a quorum: for how long that had been so, nobody knows.
+    /// The incident began while no session could renew, such as without a quorum. The length of that period is unknown.
     is_longer: bool,
     decided: Option<UnixMillis>,
     grace_ms: u64,
 }
 
 impl<'a> OpenIncident<'a> {
-    /// Returns the interruption that this event begins, if it begins one.
+    /// Returns the incident that this event starts, if any.
     fn begin(recorded: &'a RecordedEvent, from: Option<&MachineName>) -> Option<Self> {
         let mut began = recorded.at;
         let mut silent = None;
@@ -201,7 +201,7 @@ impl<'a> OpenIncident<'a> {
         Some(open)
     }
 
-    /// Takes in what came before it was lost, and while it was feared to be.
+    /// Adds the events from the time when the machine was suspected but not yet lost.
     fn take_early(&mut self, early: &[&'a RecordedEvent]) {
         if self.silent_ms.is_none() {
             return;
@@ -236,7 +236,7 @@ impl<'a> OpenIncident<'a> {
         self.phases.push((Phase { name: name.to_owned(), at: at.into(), after, text }, machine));
     }
 
-    /// Takes in what happened next. Returns whether the interruption is over.
+    /// Adds the next event. Returns whether the incident is over.
     fn take(&mut self, recorded: &'a RecordedEvent) -> bool {
         self.machine = machine_of(&recorded.event);
         let (at, text) = (recorded.at, describe(recorded).text);
@@ -295,7 +295,7 @@ impl<'a> OpenIncident<'a> {
             }
             ServerStatus::Starting { .. } => "exec",
             ServerStatus::Running { .. } => {
-                // Before it stops, it still works.
+                // The server keeps working until it stops.
                 let Some(broken) = self.broken else { return false };
                 self.phase("ready", at, text);
                 self.outcome = Some(IncidentOutcome::Recovered);
@@ -335,7 +335,7 @@ impl<'a> OpenIncident<'a> {
             _ => String::new(),
         };
         incident.sentence = match incident.out_of_service {
-            // Without a quorum nobody hears of an end before there is one again.
+            // Without a quorum, a stop is not recorded until the quorum returns.
             Some(gap) if self.is_told => format!("{name}{way}: {cause}; out of service {gap} from the first report"),
             Some(gap) if self.is_longer => {
                 format!(

@@ -22,22 +22,22 @@ use super::local_files::{failed, refused, set_mode};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::note;
 
-/// What stands before the names of extended attributes in a tar file.
+/// The prefix of extended attribute names in a tar file.
 const XATTR: &str = "SCHILY.xattr.";
 
-/// What bsdtar escapes in these names, beside all that is not ASCII.
+/// The ASCII characters that bsdtar escapes in those names. It also escapes all non-ASCII characters.
 const BSDTAR: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'=');
 
-/// What compressed files begin with, and the program that made them.
-const PACKED: [(&[u8], &str); 3] = [(b"\xfd7zXZ", "xz"), (b"BZh", "bzip2"), (b"\x28\xb5\x2f\xfd", "zstd")];
+/// The magic numbers of compressed files, each with the program that writes the format.
+const COMPRESSED: [(&[u8], &str); 3] = [(b"\xfd7zXZ", "xz"), (b"BZh", "bzip2"), (b"\x28\xb5\x2f\xfd", "zstd")];
 
-/// A tar file is made of blocks of so many bytes; whoever writes one, by any tool, ends it with two of zeros.
+/// The size of a tar block. Every tool ends an archive with two blocks of zeros.
 const BLOCK_BYTES: usize = 512;
 
-/// Bytes of what a tar file says about one path, besides its content: more than a version keeps, and bounded.
+/// The limit on one entry's metadata. It exceeds what a version can store.
 const EXTENSIONS_BYTES_MAX: u64 = 1 << 20;
 
-/// Writes what the attributes of the next path are.
+/// Writes the extended attributes of the next entry.
 pub(super) fn append_xattrs(archive: &mut tar::Builder<impl Write>, xattrs: &Xattrs) -> io::Result<()> {
     let named: Vec<_> = xattrs.iter().map(|(name, value)| (keyword(name), value)).collect();
     archive.append_pax_extensions(named.iter().map(|(keyword, value)| (keyword.as_str(), value.as_slice())))
@@ -50,8 +50,8 @@ pub(super) struct EntryWriter<'a, W: Write> {
     padding: usize,
 }
 
-/// Begins a file of the size that its header says. The crate takes what it can read itself; here the bytes come from
-/// elsewhere, so it writes the header alone.
+/// Starts a file of the size given in its header. The tar crate needs a synchronous reader for content, so it writes
+/// only the header here.
 pub(super) fn begin_file<'a, W: Write>(
     archive: &'a mut tar::Builder<W>,
     header: &mut tar::Header,
@@ -76,7 +76,7 @@ impl<W: Write> Write for EntryWriter<'_, W> {
 }
 
 impl<W: Write> EntryWriter<'_, W> {
-    /// Ends it.
+    /// Finishes the entry.
     pub(super) fn end(self) -> io::Result<()> {
         if self.left > 0 {
             return Err(io::Error::other("a downloaded file is smaller than its size in the manifest"));
@@ -85,7 +85,7 @@ impl<W: Write> EntryWriter<'_, W> {
     }
 }
 
-/// Returns where a tar file stands that can be read twice: a pipe, or standard input, which is `-`, is written into `dir`.
+/// Returns a path from which the archive can be read twice. A pipe or standard input (`-`) is copied into `dir`.
 pub(super) fn spooled(tar: PathBuf, dir: &Path) -> Result<PathBuf, Diagnostic> {
     let mut stream: Box<dyn Read> = match tar == Path::new("-") {
         true => Box::new(io::stdin().lock()),
@@ -111,7 +111,7 @@ fn decompressed(tar: &Path) -> io::Result<Box<dyn Read>> {
 pub(super) fn unpack(tar: &Path, to: &Path, xattrs: bool) -> Result<(), Diagnostic> {
     let open = || decompressed(tar).map_err(failed(tar));
     let mut seen = Vec::new();
-    look(open()?, &mut seen).map_err(|error| damaged(tar, error))??;
+    validate(open()?, &mut seen).map_err(|error| damaged(tar, error))??;
     misread(open()?, seen).map_err(|error| damaged(tar, error))?.map_or(Ok(()), Err)?;
     std::fs::create_dir(to).map_err(failed(to))?;
     write_out(open()?, to).map_err(with_cause).map_err(failed(tar))?;
@@ -124,7 +124,7 @@ pub(super) fn unpack(tar: &Path, to: &Path, xattrs: bool) -> Result<(), Diagnost
         if !meta.is_file() {
             continue;
         }
-        // Its owner must be allowed to write to it meanwhile.
+        // Setting attributes needs the owner's write permission.
         let mode = meta.permissions().mode() & 0o7777;
         set_mode(&place, mode | 0o600)?;
         write_xattrs(to, &path, &xattrs).map_err(refused)?;
@@ -133,14 +133,14 @@ pub(super) fn unpack(tar: &Path, to: &Path, xattrs: bool) -> Result<(), Diagnost
     Ok(())
 }
 
-/// Says what is wrong with a file that is no whole tar file, or that cannot be read.
+/// Returns the error for a truncated, corrupt or unreadable archive.
 fn damaged(tar: &Path, error: io::Error) -> Diagnostic {
     if error.raw_os_error().is_some() {
         return failed(tar)(error);
     }
     let mut first = Vec::new();
     decompressed(tar).and_then(|file| file.take(BLOCK_BYTES as u64).read_to_end(&mut first)).ok();
-    let packed = PACKED.iter().find(|(begin, _)| first.starts_with(begin));
+    let packed = COMPRESSED.iter().find(|(begin, _)| first.starts_with(begin));
     if packed.is_none() && first.len() == BLOCK_BYTES && is_label(tar::Header::from_byte_slice(&first)) {
         let why = format!("{} begins with a volume label, which is not supported", tar.display());
         return Diagnostic::new(Code::UnusableEntry, why).hint("recreate the archive without --label");
@@ -156,18 +156,18 @@ fn damaged(tar: &Path, error: io::Error) -> Diagnostic {
     Diagnostic::new(Code::UnusableEntry, format!("{} is not a valid tar file: {why}", tar.display())).hint(hint)
 }
 
-/// Returns whether it is what GNU tar writes for `--label`: it has no size, so the crate gets no further.
+/// Returns whether this is the header of GNU tar's `--label`. It has no size, so the tar crate stops there.
 fn is_label(header: &tar::Header) -> bool {
     header.entry_type().as_byte() == b'V' && header.as_old().size == [0; 12]
 }
 
-/// The crate says what it did, and keeps why that failed to itself.
+/// Adds the cause, which the tar crate's own message omits.
 fn with_cause(error: io::Error) -> io::Error {
     let cause = std::iter::successors(std::error::Error::source(&error), |cause| cause.source()).last();
     cause.map(|cause| format!("{error}: {cause}")).map_or(error, io::Error::other)
 }
 
-fn cannot_be(path: &[u8], why: &str) -> Diagnostic {
+fn unsupported_entry(path: &[u8], why: &str) -> Diagnostic {
     Diagnostic::new(Code::UnusableEntry, refusal(path, why))
 }
 
@@ -175,13 +175,13 @@ fn refusal(path: &[u8], why: &str) -> String {
     format!("{} cannot be in a config set: {why}", String::from_utf8_lossy(path))
 }
 
-/// Returns the refusal of a file of whose extended header the crate would make something else than was meant: it takes that for lines of text,
-/// so a line break in a value ends a name, or begins another one. `seen` is what it made of them.
+/// Returns an error if the tar crate misreads an entry's extended header. The crate splits it into lines, so a line
+/// break in a value can end a name or start another. `seen` holds the entries as the crate read them.
 fn misread(tar: impl Read, seen: Vec<EntryMetadata>) -> io::Result<Option<Diagnostic>> {
     let (mut seen, mut refusal) = (seen.into_iter(), None);
     each_header(tar, |named, _, lines| {
         let why = if lines.iter().any(|(keyword, _)| keyword.starts_with(b"GNU.sparse.")) {
-            // It would unpack the list of its pieces in its place.
+            // The tar crate would unpack the sparse map as the file's content.
             "it is a sparse file in the pax format"
         } else if seen.next().as_ref() != Some(&named) {
             "its extended header has a line break"
@@ -189,7 +189,7 @@ fn misread(tar: impl Read, seen: Vec<EntryMetadata>) -> io::Result<Option<Diagno
             return;
         };
         let hint = "recreate the archive with tar --format=gnu, or bsdtar --format=gnutar";
-        refusal.get_or_insert_with(|| cannot_be(&named.path, why).hint(hint));
+        refusal.get_or_insert_with(|| unsupported_entry(&named.path, why).hint(hint));
     })?;
     Ok(refusal)
 }
@@ -199,7 +199,7 @@ fn misread(tar: impl Read, seen: Vec<EntryMetadata>) -> io::Result<Option<Diagno
 struct EntryMetadata {
     path: Vec<u8>,
     link: Option<Vec<u8>>,
-    /// None of a sparse file.
+    /// `None` for a sparse file.
     size: Option<u64>,
 }
 
@@ -207,7 +207,7 @@ fn is_regular(kind: tar::EntryType) -> bool {
     kind.is_file() || kind.is_contiguous() || kind.is_gnu_sparse()
 }
 
-/// Returns whether it is a directory, if only by the slash of old tar files.
+/// Returns whether the entry is a directory. Old archives mark one only by a trailing slash.
 fn is_directory(entry: &tar::Entry<'_, impl Read>) -> bool {
     let header = entry.header();
     header.entry_type().is_dir()
@@ -225,7 +225,7 @@ fn owner(header: &tar::Header) -> Option<String> {
         .then(|| format!("{}:{}", name(header.username_bytes(), user), name(header.groupname_bytes(), group)))
 }
 
-/// Unpacks what [`look`] has passed. Nothing is written outside: the crate refuses paths that lead out.
+/// Unpacks an archive that [`validate`] accepted. The tar crate refuses paths that leave the directory.
 fn write_out(tar: impl Read, to: &Path) -> io::Result<()> {
     let mut archive = tar::Archive::new(tar);
     let (mut directories, mut owners) = (BTreeMap::new(), BTreeSet::new());
@@ -237,7 +237,7 @@ fn write_out(tar: impl Read, to: &Path) -> io::Result<()> {
         }
         owners.extend(owner(entry.header()));
         for (end, _) in path.match_indices('/') {
-            // Not by the umask of whoever publishes.
+            // The mode must not depend on the publisher's umask.
             directories.entry(path[..end].to_owned()).or_insert(0o755);
         }
         if is_directory(&entry) {
@@ -245,7 +245,7 @@ fn write_out(tar: impl Read, to: &Path) -> io::Result<()> {
             directories.insert(path, entry.header().mode()? & 0o777);
             continue;
         }
-        // Of a file that was named twice, GNU tar makes a link to itself, or to its other name once more.
+        // GNU tar stores a file that was listed twice as a link to itself, or as a second link to its other name.
         if kind.is_hard_link() {
             let other = entry.link_name_bytes().and_then(|link| unpacked(&link)).unwrap_or_default();
             if other == path {
@@ -253,7 +253,7 @@ fn write_out(tar: impl Read, to: &Path) -> io::Result<()> {
             }
             let place = to.join(&path);
             std::fs::remove_file(&place).ok();
-            // The crate would follow it, and it may lead to what comes later, or nowhere.
+            // The tar crate would follow the link, whose target may come later or not exist.
             if let Ok(target) = std::fs::read_link(to.join(other)) {
                 std::fs::create_dir_all(place.parent().unwrap_or(to))?;
                 std::os::unix::fs::symlink(target, place)?;
@@ -266,15 +266,15 @@ fn write_out(tar: impl Read, to: &Path) -> io::Result<()> {
         let owners = Vec::from_iter(owners).join(", ");
         note!("members keep the archive's owners ({owners}) only if the policy's `owner` names them");
     }
-    // The deepest first: a mode may forbid to go on below.
+    // Deepest first, because a directory's mode may deny access to its children.
     let set = |(path, mode)| std::fs::set_permissions(to.join(path), std::fs::Permissions::from_mode(mode));
     directories.into_iter().rev().try_for_each(set)
 }
 
-/// Refuses what would be left out or made into something else: whoever publishes a tar file gets all of it, or nothing.
-fn look(tar: impl Read, seen: &mut Vec<EntryMetadata>) -> io::Result<Result<(), Diagnostic>> {
+/// Refuses entries that unpacking would skip or alter, so that an archive is published completely or not at all.
+fn validate(tar: impl Read, seen: &mut Vec<EntryMetadata>) -> io::Result<Result<(), Diagnostic>> {
     let mut archive = tar::Archive::new(tar);
-    // Whatever came so far and is no directory.
+    // The entries so far, except directories.
     let mut files = BTreeSet::new();
     let mut refused = Vec::new();
     for entry in archive.entries()? {
@@ -328,11 +328,12 @@ fn look(tar: impl Read, seen: &mut Vec<EntryMetadata>) -> io::Result<Result<(), 
     if !refused.is_empty() {
         return Ok(Err(Diagnostic::new(Code::UnusableEntry, refused.join("; "))));
     }
-    ends(archive.into_inner())
+    check_end_marker(archive.into_inner())
 }
 
-/// Looks whether what ends a tar file is there, and nothing after it. The crate goes as far as the first block of zeros, or as the file does.
-fn ends(tar: impl Read) -> io::Result<Result<(), Diagnostic>> {
+/// Checks that the end marker is present and that no data follows it. The tar crate stops at the first block of zeros
+/// or at the end of the file.
+fn check_end_marker(tar: impl Read) -> io::Result<Result<(), Diagnostic>> {
     let mut zeros = 0;
     for byte in io::BufReader::new(tar).bytes() {
         if byte? != 0 {
@@ -349,13 +350,13 @@ fn ends(tar: impl Read) -> io::Result<Result<(), Diagnostic>> {
         .hint("recreate the archive: a full disk or a broken pipe may have truncated it")))
 }
 
-/// Returns the extended attributes that any program may set, of all files of a tar file.
+/// Returns the unprivileged (`user.*`) extended attributes of all files in an archive.
 fn attributes(tar: impl Read) -> io::Result<BTreeMap<String, Xattrs>> {
     let mut found = BTreeMap::new();
     each_header(tar, |named, kind, lines| {
         let xattrs = lines.into_iter().filter_map(|(keyword, value)| Some((attribute(&keyword)?, value))).collect();
         if let Some(path) = unpacked(&named.path).filter(|_| is_regular(kind)) {
-            // The last file of a name is the one that stays.
+            // The last entry for a path wins.
             found.insert(path, xattrs);
         }
     })?;
@@ -365,8 +366,9 @@ fn attributes(tar: impl Read) -> io::Result<BTreeMap<String, Xattrs>> {
 /// Keywords with their values.
 type Lines = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// Tells of each path of a tar file that [`look`] has passed, with the lines of its extended header. The crate's own reader of these ends a value
-/// at its first line break, and its raw entries lose their way in a sparse file of many pieces.
+/// Visits each entry of an archive that [`validate`] accepted, with the records of its extended header. The tar crate's
+/// reader cuts a value at its first line break, and its raw entries lose their position in a sparse file with many
+/// extents.
 fn each_header(mut tar: impl Read, mut tell: impl FnMut(EntryMetadata, tar::EntryType, Lines)) -> io::Result<()> {
     let (mut lines, mut long_path, mut long_link) = (Lines::new(), None, None);
     let mut header = tar::Header::new_old();
@@ -408,12 +410,12 @@ fn each_header(mut tar: impl Read, mut tell: impl FnMut(EntryMetadata, tar::Entr
     }
 }
 
-/// Returns what the lines of an extended header say.
+/// Parses the records of an extended header.
 fn extensions(mut bytes: &[u8]) -> io::Result<Lines> {
     let bad = || std::io::Error::new(std::io::ErrorKind::InvalidData, "an extended header is damaged");
     let mut said = Vec::new();
     while !bytes.is_empty() {
-        // Its length, itself included; a blank; keyword=value; a line break.
+        // A record is its total length, a space, `keyword=value` and a line break.
         let blank = bytes.iter().position(|byte| *byte == b' ').ok_or_else(bad)?;
         let length: usize =
             std::str::from_utf8(&bytes[..blank]).ok().and_then(|text| text.parse().ok()).ok_or_else(bad)?;
@@ -425,7 +427,7 @@ fn extensions(mut bytes: &[u8]) -> io::Result<Lines> {
     Ok(said)
 }
 
-/// Returns where a path of a tar file is unpacked, if it is at all.
+/// Returns the path that an entry is unpacked to, or `None` if it is skipped.
 fn unpacked(path: &[u8]) -> Option<String> {
     let path = Path::new(std::ffi::OsStr::from_bytes(path));
     let mut parts = Vec::new();
@@ -444,13 +446,13 @@ fn keyword(name: &str) -> String {
     format!("{XATTR}{}", name.replace('%', "%25").replace('=', "%3D"))
 }
 
-/// Returns the extended attribute that a keyword is for, if it is one that any program may set.
+/// Returns the unprivileged extended attribute that a keyword names, if any.
 fn attribute(keyword: &[u8]) -> Option<String> {
     let spelled = std::str::from_utf8(keyword).ok()?.strip_prefix(XATTR)?;
     let is_bsdtars =
         |name: &Cow<'_, str>| !name.contains('\0') && utf8_percent_encode(name, BSDTAR).to_string() == spelled;
     let name = percent_decode_str(spelled).decode_utf8().ok().filter(is_bsdtars);
-    // GNU tar escapes two characters, and others none.
+    // GNU tar escapes two characters, and other tools escape none.
     let name = name.map_or_else(|| spelled.replace("%3D", "=").replace("%25", "%"), Cow::into_owned);
     name.starts_with("user.").then_some(name)
 }

@@ -2,12 +2,12 @@
 
 use super::*;
 
-fn look(tar: &[u8]) -> io::Result<Result<(), Diagnostic>> {
-    super::look(tar, &mut Vec::new())
+fn validate(tar: &[u8]) -> io::Result<Result<(), Diagnostic>> {
+    super::validate(tar, &mut Vec::new())
 }
 
 #[test]
-fn what_tar_itself_writes_is_taken_from_a_pipe_with_files_named_twice_and_directories_not_named() {
+fn system_tar_output_is_read_from_a_pipe_with_repeated_files_and_implicit_directories() {
     let temp = tempfile::tempdir().unwrap();
     for format in ["v7", "gnu", "pax"] {
         let dir = temp.path().join(format);
@@ -27,7 +27,7 @@ fn what_tar_itself_writes_is_taken_from_a_pipe_with_files_named_twice_and_direct
 }
 
 #[test]
-fn a_second_name_of_a_link_that_leads_nowhere_is_taken_and_a_volume_label_is_named() {
+fn hard_link_to_dangling_symlink_is_accepted_and_volume_label_is_reported() {
     let temp = tempfile::tempdir().unwrap();
     let script = "mkdir d; ln -s nowhere a; ln -P a d/b; tar cf links.tar a d/b; tar cf label.tar --label=x a";
     assert!(std::process::Command::new("sh").args(["-ec", script]).current_dir(&temp).status().unwrap().success());
@@ -39,7 +39,7 @@ fn a_second_name_of_a_link_that_leads_nowhere_is_taken_and_a_volume_label_is_nam
 }
 
 #[test]
-fn attributes_come_back_from_a_tar_file_as_they_went_in() {
+fn extended_attributes_round_trip() {
     let long = format!("{}/file", "deep".repeat(40));
     let want = BTreeMap::from([
         ("a".to_owned(), Xattrs::from([("user.origin".into(), b"m1".to_vec()), ("user.a=b%3D".into(), vec![])])),
@@ -58,7 +58,7 @@ fn attributes_come_back_from_a_tar_file_as_they_went_in() {
 }
 
 #[test]
-fn attributes_of_the_system_and_damaged_headers_are_not_taken() {
+fn system_attributes_and_corrupt_headers_are_not_accepted() {
     assert_eq!(attribute(b"SCHILY.xattr.security.selinux"), None);
     assert_eq!(attribute(b"SCHILY.acl.access"), None);
     assert_eq!(attribute(b"SCHILY.xattr.user.a"), Some("user.a".into()));
@@ -77,7 +77,7 @@ fn attributes_of_the_system_and_damaged_headers_are_not_taken() {
 }
 
 #[test]
-fn a_tar_file_that_was_cut_off_is_refused_wherever_it_ends() {
+fn truncated_archive_is_refused_at_any_length() {
     let mut archive = tar::Builder::new(Vec::new());
     for path in ["a", "b"] {
         let mut header = tar::Header::new_gnu();
@@ -85,13 +85,13 @@ fn a_tar_file_that_was_cut_off_is_refused_wherever_it_ends() {
         archive.append_data(&mut header, path, b"hi".as_slice()).unwrap();
     }
     let whole = archive.into_inner().unwrap();
-    let is_taken = |bytes: &[u8]| matches!(look(bytes), Ok(Ok(())));
+    let is_taken = |bytes: &[u8]| matches!(validate(bytes), Ok(Ok(())));
     assert_eq!(whole.len(), 6 * BLOCK_BYTES);
     for blocks in 0..6 {
         assert!(!is_taken(&whole[..blocks * BLOCK_BYTES]), "{blocks} blocks");
         assert!(!is_taken(&whole[..blocks * BLOCK_BYTES + 100]), "{blocks} blocks and a piece");
     }
-    // Tools fill up to the size of a record.
+    // Tools pad an archive to a whole record.
     assert!(is_taken(&whole) && is_taken(&[whole.as_slice(), &[0; 7168]].concat()));
     let alone = [&whole[..5 * BLOCK_BYTES], &whole[..BLOCK_BYTES]].concat();
     assert!(!is_taken(&alone), "one block of zeros ends nothing");
@@ -125,7 +125,7 @@ fn an_empty_line_in_an_attribute_hides_nothing_and_a_failure_has_its_cause() {
 }
 
 #[test]
-fn a_sparse_file_of_many_pieces_is_taken_in_the_format_of_gnu() {
+fn gnu_sparse_file_with_many_extents_is_accepted() {
     use std::os::unix::fs::FileExt as _;
     let temp = tempfile::tempdir().unwrap();
     let [holes, tar, to] = ["holes", "x.tar", "to"].map(|name| temp.path().join(name));
@@ -139,7 +139,7 @@ fn a_sparse_file_of_many_pieces_is_taken_in_the_format_of_gnu() {
 }
 
 #[test]
-fn what_is_no_whole_tar_file_is_told_apart() {
+fn each_kind_of_invalid_archive_has_its_own_error() {
     let temp = tempfile::tempdir().unwrap();
     let (tar, to) = (temp.path().join("x.tar"), temp.path().join("to"));
     let said = |bytes: &[u8]| {
@@ -148,12 +148,12 @@ fn what_is_no_whole_tar_file_is_told_apart() {
         assert_eq!(error.code, "LW0804");
         error.to_string()
     };
-    assert!(PACKED.iter().all(|(begin, _)| said(&[begin, &[8; 600][..]].concat()).contains("compressed")));
+    assert!(COMPRESSED.iter().all(|(begin, _)| said(&[begin, &[8; 600][..]].concat()).contains("compressed")));
     assert!(said(&[7; 700]).contains("not a valid tar file"));
 }
 
 #[test]
-fn links_that_would_reach_elsewhere_are_refused_by_name() {
+fn escaping_links_are_refused_by_name() {
     use tar::EntryType::{Link, Regular, Symlink};
     let said = |entries: &[(&str, tar::EntryType, &str)]| {
         let mut archive = tar::Builder::new(Vec::new());
@@ -164,7 +164,7 @@ fn links_that_would_reach_elsewhere_are_refused_by_name() {
             header.set_link_name_literal(to).unwrap();
             archive.append_data(&mut header, path, std::io::empty()).unwrap();
         }
-        look(archive.into_inner().unwrap().as_slice()).unwrap().map_err(|error| error.what().to_owned())
+        validate(archive.into_inner().unwrap().as_slice()).unwrap().map_err(|error| error.what().to_owned())
     };
     assert_eq!(said(&[("a", Regular, ""), ("b", Link, "./a"), ("c", Symlink, "a")]), Ok(()));
     assert!(said(&[("l", Symlink, "d"), ("l/x", Regular, "")]).unwrap_err().starts_with("l/x cannot be"));
@@ -174,7 +174,7 @@ fn links_that_would_reach_elsewhere_are_refused_by_name() {
 }
 
 #[test]
-fn a_sparse_file_that_would_be_unpacked_as_something_else_is_refused_and_so_is_a_path_without_end() {
+fn unsupported_sparse_format_and_oversized_path_are_refused() {
     let why = |path: &str, line: (&str, &[u8])| {
         let mut archive = tar::Builder::new(Vec::new());
         archive.append_pax_extensions([line]).unwrap();
@@ -182,7 +182,7 @@ fn a_sparse_file_that_would_be_unpacked_as_something_else_is_refused_and_so_is_a
         header.set_size(0);
         archive.append_data(&mut header, path, std::io::empty()).unwrap();
         let (tar, mut seen) = (archive.into_inner().unwrap(), Vec::new());
-        let refusal = super::look(tar.as_slice(), &mut seen).unwrap().err();
+        let refusal = super::validate(tar.as_slice(), &mut seen).unwrap().err();
         refusal.or_else(|| misread(tar.as_slice(), seen).unwrap()).unwrap().to_string()
     };
     assert!(why("a", ("SCHILY.xattr.user.n", b"x\n13 path=evil\nx")).contains("a cannot be"));
@@ -192,7 +192,7 @@ fn a_sparse_file_that_would_be_unpacked_as_something_else_is_refused_and_so_is_a
 }
 
 #[test]
-fn what_would_be_left_out_or_made_into_something_else_is_refused() {
+fn entries_that_would_be_skipped_or_altered_are_refused() {
     let archive = |path: &str, kind: tar::EntryType| {
         let mut archive = tar::Builder::new(Vec::new());
         let mut header = tar::Header::new_gnu();
@@ -204,7 +204,7 @@ fn what_would_be_left_out_or_made_into_something_else_is_refused() {
         archive.append(&header, std::io::empty()).unwrap();
         archive.into_inner().unwrap()
     };
-    let said = |path, kind| look(archive(path, kind).as_slice()).unwrap().map_err(|error| error.to_string());
+    let said = |path, kind| validate(archive(path, kind).as_slice()).unwrap().map_err(|error| error.to_string());
     use tar::EntryType::{Block, Char, Directory, Fifo, Regular};
     assert_eq!((said("a/b", Regular), said("./a/", Directory)), (Ok(()), Ok(())));
     let mut setuid = archive("a", Regular);
@@ -212,7 +212,7 @@ fn what_would_be_left_out_or_made_into_something_else_is_refused() {
     header.set_mode(0o4755);
     header.set_cksum();
     setuid[..BLOCK_BYTES].copy_from_slice(header.as_bytes());
-    assert!(look(setuid.as_slice()).unwrap().unwrap_err().to_string().contains("setuid"));
+    assert!(validate(setuid.as_slice()).unwrap().unwrap_err().to_string().contains("setuid"));
     for (path, kind) in [("../a", Regular), ("a/../../b", Regular), ("a", Char), ("a", Block), ("a", Fifo)] {
         let why = said(path, kind).unwrap_err();
         assert!(why.contains(path) && why.contains("cannot be in a config set"), "{why}");

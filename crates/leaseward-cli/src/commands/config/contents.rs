@@ -22,26 +22,26 @@ use crate::output::diagnostic::Diagnostic;
 use crate::output::printer;
 use crate::session::Session;
 
-/// Small files that are fetched at one time.
+/// The number of small files that are fetched concurrently.
 const FILES_AT_ONCE: usize = 16;
 
-/// Bytes of the largest file that is fetched before its turn.
-const AHEAD_BYTES_MAX: u64 = 1 << 20;
+/// The size of the largest file that is prefetched.
+const PREFETCH_BYTES_MAX: u64 = 1 << 20;
 
 /// Reads a key file, if one is named.
 pub(super) fn key_of(path: Option<PathBuf>) -> Result<Option<Key>, Diagnostic> {
     path.map(|path| Key::read(&path)).transpose().map_err(|error| Diagnostic::new(error.code(), error.to_string()))
 }
 
-/// Returns what a file says, with the key of its set if it has one.
-pub(super) fn opened(key: Option<&Key>, path: &str, bytes: Vec<u8>) -> Result<Vec<u8>, Diagnostic> {
+/// Returns a file's content, decrypted if a key is given.
+pub(super) fn decrypted(key: Option<&Key>, path: &str, bytes: Vec<u8>) -> Result<Vec<u8>, Diagnostic> {
     match key {
         Some(key) => key.open(path, bytes).map_err(|error| Diagnostic::new(error.code(), error.to_string())),
         None => Ok(bytes),
     }
 }
 
-/// Returns the bytes of a listed file, if they are those that were listed.
+/// Downloads a file and verifies it against its listing.
 pub(super) async fn file(session: &Session, set: &str, version: u64, entry: &FileEntry) -> Result<Vec<u8>, Diagnostic> {
     let bytes = session.api.get_bytes(Route::file(set, version, &entry.path)?).await?;
     is_listed(set, version, entry, digest_of(&bytes))?;
@@ -59,14 +59,14 @@ fn is_listed(set: &str, version: u64, entry: &FileEntry, came: Digest) -> Result
     .hint("--addr host:port      try another node"))
 }
 
-/// Prints what a file says.
+/// Prints a file's content.
 pub(super) async fn show(
     session: &Session,
     (set, version): (&str, u64),
     path: &str,
     key: Option<&Key>,
 ) -> Result<(), Diagnostic> {
-    // What is opened or shown on a terminal is looked at as a whole; the rest goes by.
+    // Decryption and terminal output need the whole file. Other output is streamed.
     let is_whole = key.is_some() || stdout().is_terminal();
     let (mut first, mut is_begun) = (Vec::new(), false);
     let look = |first: &[u8]| match key {
@@ -91,12 +91,12 @@ pub(super) async fn show(
     };
     session.api.download(Route::file(set, version, path)?, &mut take).await?;
     look(&first)?;
-    printer::content(&opened(key, path, first)?);
+    printer::content(&decrypted(key, path, first)?);
     Ok(())
 }
 
-fn is_ahead(entry: &FileEntry) -> bool {
-    entry.size.is_none_or(|size| size <= AHEAD_BYTES_MAX)
+fn is_prefetched(entry: &FileEntry) -> bool {
+    entry.size.is_none_or(|size| size <= PREFETCH_BYTES_MAX)
 }
 
 /// The files of a version, each once and in the order of their paths.
@@ -105,19 +105,19 @@ pub(super) struct Contents<'a> {
     set: &'a str,
     version: u64,
     key: Option<&'a Key>,
-    /// The small ones, some of them ahead of their turn.
+    /// The small files, which are prefetched.
     small: LocalBoxStream<'a, Result<Vec<u8>, Diagnostic>>,
 }
 
 impl<'a> Contents<'a> {
-    /// Begins to fetch them.
+    /// Starts fetching the files.
     pub(super) fn of(
         session: &'a Session,
         (set, version): (&'a str, u64),
         listing: &'a ManifestListing,
         key: Option<&'a Key>,
     ) -> Self {
-        let files = listing.entries.iter().filter(|entry| entry.kind == FileKind::File && is_ahead(entry));
+        let files = listing.entries.iter().filter(|entry| entry.kind == FileKind::File && is_prefetched(entry));
         let small = stream::iter(files).map(move |entry| file(session, set, version, entry)).buffered(FILES_AT_ONCE);
         Self { session, set, version, key, small: small.boxed_local() }
     }
@@ -135,10 +135,10 @@ impl<'a> Contents<'a> {
         out: &mut dyn Write,
         place: &Path,
     ) -> Result<(), Diagnostic> {
-        if !is_ahead(entry) && self.key.is_none() {
+        if !is_prefetched(entry) && self.key.is_none() {
             return self.stream(entry, out, place).await;
         }
-        let bytes = if is_ahead(entry) {
+        let bytes = if is_prefetched(entry) {
             let none =
                 || Diagnostic::new(Code::MalformedMessage, format!("{}: file content was not received", entry.path));
             self.small.next().await.ok_or_else(none)??
@@ -147,7 +147,7 @@ impl<'a> Contents<'a> {
             self.stream(entry, &mut bytes, place).await?;
             bytes
         };
-        out.write_all(&opened(self.key, &entry.path, bytes)?).map_err(failed(place))
+        out.write_all(&decrypted(self.key, &entry.path, bytes)?).map_err(failed(place))
     }
 
     async fn stream(&self, entry: &FileEntry, out: &mut dyn Write, place: &Path) -> Result<(), Diagnostic> {

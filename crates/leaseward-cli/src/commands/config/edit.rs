@@ -16,10 +16,10 @@ use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::contents::{self, file, key_of};
-use super::files::{change_of, is_private, published, say_if_halted, small_enough, text_diff};
+use super::files::{change_of, check_request_size, is_private, published, text_diff, warn_if_halted};
 use super::local_files::failed;
 use super::query::{listing, policy};
-use super::secrets::{fits, seal_change, stays_whole};
+use super::secrets::{check_policy_key, check_single_key, seal_change};
 use super::wait;
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
@@ -32,7 +32,7 @@ use crate::unfinished::private_dir;
 const EDIT_TTL: &str = "30s";
 const EDIT_RENEWED_EACH: Duration = Duration::from_secs(8);
 
-/// For so long it is tried to give that lease back; otherwise it runs out.
+/// The time limit for releasing that lease. After it, the lease is left to expire.
 const EDIT_CLOSED_WITHIN: Duration = Duration::from_secs(5);
 
 pub(super) async fn edit(
@@ -43,9 +43,9 @@ pub(super) async fn edit(
     message: String,
 ) -> Result<(), Diagnostic> {
     let key = key_of(key)?;
-    fits(set, &policy(session, set).await?, key.as_ref())?;
+    check_policy_key(set, &policy(session, set).await?, key.as_ref())?;
     if let Some(key) = &key {
-        stays_whole(session, set, key, &[path]).await?;
+        check_single_key(session, set, key, &[path]).await?;
     }
     let named = |name| std::env::var(name).ok().filter(|editor| !editor.trim().is_empty());
     let editor = named("VISUAL").or_else(|| named("EDITOR")).unwrap_or_else(|| "vi".into());
@@ -79,7 +79,7 @@ pub(super) async fn edit(
         Err(error) => Err(error),
     };
     let closed = api.call(Method::DELETE, Route::from("/v1/sessions").then(&id), None::<&()>);
-    // Not given up at Ctrl-C: the one that ended the editor may be told to us only now.
+    // Ctrl-C does not cancel this, because the signal that ended the editor may be delivered only now.
     let _: Result<Result<Value, _>, _> = tokio::time::timeout(EDIT_CLOSED_WITHIN, closed).await;
     // Others may edit meanwhile.
     let Some(version) = outcome? else { return Ok(()) };
@@ -90,7 +90,7 @@ pub(super) async fn edit(
     unless_interrupted(wait::everywhere(session, set, version.version)).await
 }
 
-/// Gives up at Ctrl-C, which does not end this program any more once an editor has run.
+/// Cancels the work at Ctrl-C, which no longer terminates this process once an editor has run.
 async fn unless_interrupted<T>(work: impl Future<Output = Result<T, Diagnostic>>) -> Result<T, Diagnostic> {
     tokio::select! {
         done = work => done,
@@ -101,18 +101,18 @@ async fn unless_interrupted<T>(work: impl Future<Output = Result<T, Diagnostic>>
 /// A file before it is edited.
 #[derive(Default)]
 struct OriginalFile {
-    /// What it says; nothing if there is none.
+    /// The content, which is empty for a new file.
     bytes: Vec<u8>,
     /// Only its owner may read it, by its own mode or by that of a directory above it.
     is_private: bool,
 }
 
 /// Returns a file of a version.
-async fn now(session: &Session, set: &str, version: u64, path: &str) -> Result<OriginalFile, Diagnostic> {
+async fn original_file(session: &Session, set: &str, version: u64, path: &str) -> Result<OriginalFile, Diagnostic> {
     if version == 0 {
         return Ok(OriginalFile::default());
     }
-    // That something does not exist may be said of the set, of the version or of the route too: the listing tells.
+    // A 404 could also refer to the set, the version or the route, so the listing decides whether the file exists.
     let listing = listing(session, set, version).await?;
     let is_private = listing.entries.iter().any(|entry| Path::new(path).starts_with(&entry.path) && is_private(entry));
     match listing.entries.iter().find(|entry| entry.path == path) {
@@ -135,13 +135,13 @@ async fn edit_held(
     fence: (&str, &str),
 ) -> Result<Option<ConfigVersion>, Diagnostic> {
     let read: ConfigSet = session.api.get(Route::set(set)?).await?;
-    let mut before = now(session, set, read.version, path).await?;
+    let mut before = original_file(session, set, read.version, path).await?;
     if is_sealed(&before.bytes) {
         let none =
             || Diagnostic::new(Code::UnusableEntry, format!("{path} is encrypted, but the policy of {set} has no key"));
         before.bytes = contents::opened(Some(key.ok_or_else(none)?), path, before.bytes)?;
     }
-    // It outlives a terminal that is closed: what was written there is nowhere else.
+    // The draft must survive a closed terminal, because it is the only copy of the edit.
     let dir = private_dir()?;
     let draft = dir.join(Path::new(path).file_name().unwrap_or_default());
     let done = match super::local_files::write_new(&draft, &before.bytes, 0o600) {
@@ -158,7 +158,7 @@ async fn edit_held(
     match done {
         Err(error) if is_written => Err(error.hint(format!("your edits are saved in {}", draft.display()))),
         done => {
-            // What cannot be removed is the system's to clean.
+            // If the removal fails, the system's cleanup of temporary files removes the draft.
             std::fs::remove_dir_all(&dir).ok();
             done
         }
@@ -175,7 +175,7 @@ async fn edit_draft(
     (draft, before): (&Path, &OriginalFile),
     (lease, token): (&str, &str),
 ) -> Result<Option<ConfigVersion>, Diagnostic> {
-    // Ctrl-C is for the editor alone: if that ends of it, the set is free at once.
+    // Only the editor reacts to Ctrl-C. If it exits, the set's lease is released at once.
     let _interrupts = signal(SignalKind::interrupt());
     let script = format!("trap : INT; {editor} \"$1\"");
     let status = tokio::process::Command::new("sh").args(["-c", &script, "sh"]).arg(draft).status().await;
@@ -197,7 +197,7 @@ async fn edit_draft(
         None if before.is_private => format!("{name} changed (readable only by its owner; diff hidden)\n"),
         None => text_diff(path, &before.bytes, &after),
     };
-    say_if_halted(read);
+    warn_if_halted(read);
     if shows_text(session) {
         let shown = printer::try_content(difference.as_bytes());
         shown.map_err(|error| {
@@ -211,10 +211,10 @@ async fn edit_draft(
         seal_change(key, &mut change)?;
     }
     let ask = ChangeFiles { parent: Some(read.version), changes: vec![change], author: person(), message };
-    small_enough(&ask)?;
+    check_request_size(&ask)?;
     unless_interrupted(super::checks::file_changes(session, read, &ask.changes, key.cloned())).await?;
     let set = &read.name;
-    // The numbers of a set that is made anew may begin alike, so its parent tells nothing.
+    // A recreated set may reuse version numbers, so checking the parent version is not enough.
     if unless_interrupted(session.api.get::<ConfigSet>(Route::set(set)?)).await?.created != read.created {
         return Err(Diagnostic::new(Code::NotFound, format!("{set} was deleted and recreated; nothing was published")));
     }
@@ -222,7 +222,7 @@ async fn edit_draft(
     let made = session.api.send(Method::POST, Route::set(set)?.then("changes"), Some(&ask), &fence);
     unless_interrupted(made).await.map(Some)
 }
-/// Returns whether a person reads what is printed, and no program.
+/// Returns whether the output is for a person rather than a program.
 fn shows_text(session: &Session) -> bool {
     matches!(session.output, Output::Table | Output::Wide)
 }

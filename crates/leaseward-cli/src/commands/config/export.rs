@@ -24,7 +24,7 @@ use super::archive;
 use super::contents::{Contents, key_of};
 use super::local_files::failed;
 use super::query::{listing, newest, policy};
-use super::secrets::opens;
+use super::secrets::check_version_key;
 use crate::commands::config::local_files::{create_new, refused, set_mode};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, line, note};
@@ -52,9 +52,9 @@ pub(super) async fn pull(
 ) -> Result<(), Diagnostic> {
     let (version, key) = (newest(session, set, version).await?, key_of(key)?);
     let listing = listing(session, set, version).await?;
-    if let Err(refusal) = is_legal(&listing, Links::Inside) {
+    if let Err(refusal) = check_listing(&listing, Links::Inside) {
         let policy = policy(session, set).await.map_err(|_| refusal)?;
-        is_legal(&listing, Links::of(&policy.ignore))?;
+        check_listing(&listing, Links::of(&policy.ignore))?;
     }
     let contents = Contents::of(session, (set, version), &listing, key.as_ref());
     match (to, tar) {
@@ -73,12 +73,13 @@ pub(super) async fn pull(
     Ok(())
 }
 
-/// Refuses what no member would write either: paths that lead elsewhere, also by way of a link, and modes that give away more.
-fn is_legal(listing: &ManifestListing, links: Links) -> Result<(), Diagnostic> {
+/// Refuses what members also refuse: paths that leave the tree, directly or through a link, and modes that grant
+/// privileges.
+fn check_listing(listing: &ManifestListing, links: Links) -> Result<(), Diagnostic> {
     let node = |entry: &FileEntry| match entry.kind {
         FileKind::Directory => ManifestNode::Directory { mode: mode(entry) },
         FileKind::Symlink => ManifestNode::Symlink { target: entry.target.clone().unwrap_or_default() },
-        // What it says is looked at when it comes.
+        // The content is verified when it is downloaded.
         FileKind::File => ManifestNode::File { mode: mode(entry), size: 0, digest: digest_of(&[]), chunks: Vec::new() },
     };
     let listed = |entry: &FileEntry| ManifestEntry { path: entry.path.clone(), node: node(entry) };
@@ -90,7 +91,7 @@ fn is_legal(listing: &ManifestListing, links: Links) -> Result<(), Diagnostic> {
     tree.check_with(links).map_err(bad)
 }
 
-/// Writes a version into a directory that is empty or not there.
+/// Writes a version into an empty or missing directory.
 async fn into_directory(listing: &ManifestListing, to: &Path, contents: Contents<'_>) -> Result<(), Diagnostic> {
     match std::fs::read_dir(to).map(|mut there| there.next().is_none()) {
         Ok(false) => Err(Diagnostic::new(Code::BadValue, format!("{} is not empty", to.display()))),
@@ -101,7 +102,7 @@ async fn into_directory(listing: &ManifestListing, to: &Path, contents: Contents
                 let place = to.join(&entry.path);
                 std::fs::rename(unfinished.path().join(&entry.path), &place).map_err(failed(&place))?;
             }
-            // Only now: a directory that must not be written to cannot be moved into another one.
+            // Modes come last, because a read-only directory cannot be moved to another parent.
             set_modes(listing, to)
         }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
@@ -117,7 +118,7 @@ async fn into_directory(listing: &ManifestListing, to: &Path, contents: Contents
     }
 }
 
-/// Makes everything of a version but the modes of its directories, in a new directory.
+/// Writes a version into a new directory, without setting the modes of its directories.
 async fn fill(listing: &ManifestListing, to: &Path, mut contents: Contents<'_>) -> Result<(), Diagnostic> {
     std::fs::create_dir(to).map_err(failed(to))?;
     for entry in &listing.entries {
@@ -129,7 +130,7 @@ async fn fill(listing: &ManifestListing, to: &Path, mut contents: Contents<'_>) 
             }
             FileKind::File => {
                 contents.write(entry, &mut create_new(&place, 0o600)?, &place).await?;
-                // While its owner may write to it.
+                // Setting attributes needs the owner's write permission.
                 write_xattrs(to, &entry.path, &xattrs(entry)?).map_err(refused)?;
                 set_mode(&place, mode(entry))?;
             }
@@ -140,7 +141,7 @@ async fn fill(listing: &ManifestListing, to: &Path, mut contents: Contents<'_>) 
 
 /// Sets the modes of directories.
 fn set_modes(listing: &ManifestListing, to: &Path) -> Result<(), Diagnostic> {
-    // The deepest first: a mode may forbid to go on below.
+    // Deepest first, because a directory's mode may deny access to its children.
     for entry in listing.entries.iter().rev().filter(|entry| entry.kind == FileKind::Directory) {
         set_mode(&to.join(&entry.path), mode(entry))?;
     }
@@ -153,13 +154,13 @@ async fn into_tar(listing: &ManifestListing, to: &Path, contents: Contents<'_>) 
         let out = std::io::stdout().as_fd().try_clone_to_owned().map_err(failed(to))?;
         return pack(listing, out.into(), to, contents).await;
     }
-    // Where a name leads elsewhere, the file there is meant; a pipe or a device takes it as it comes.
+    // A symbolic link is followed. A pipe or a device is written directly.
     let place = std::fs::canonicalize(to).unwrap_or_else(|_| to.to_owned());
     if std::fs::metadata(&place).is_ok_and(|there| !there.is_file()) {
         return pack(listing, std::fs::File::create(&place).map_err(failed(&place))?, to, contents).await;
     }
     let unfinished = TempPath::beside(&place)?;
-    // It may hold secrets, and files for their owners alone.
+    // The archive may hold secrets and owner-only files.
     pack(listing, create_new(unfinished.path(), 0o600)?, to, contents).await?;
     std::fs::rename(unfinished.path(), &place).map_err(failed(to))
 }
@@ -179,7 +180,7 @@ async fn pack(
     gzip.try_finish().map_err(failed(to))
 }
 
-/// Writes a version as a tar file into `out`, which `to` is the name of.
+/// Writes a version as a tar file into `out`, whose path is `to`.
 async fn write_tar(
     listing: &ManifestListing,
     out: impl Write + Send,
@@ -201,7 +202,7 @@ async fn write_tar(
                 header.set_entry_type(tar::EntryType::Symlink);
                 header.set_size(0);
                 let target = entry.target.as_deref().unwrap_or_default();
-                // The crate would tidy one that fits its header: `d/.` is not `d`.
+                // The tar crate would normalize a target that fits the header, but `d/.` differs from `d`.
                 match header.set_link_name_literal(target) {
                     Ok(()) => archive.append_data(&mut header, &entry.path, std::io::empty()),
                     Err(_) => archive.append_link(&mut header, &entry.path, target),
@@ -237,7 +238,7 @@ pub(super) async fn verify(
     let version = newest(session, set, version).await?;
     let mut listing = listing(session, set, version).await?;
     if let Some(key) = &key {
-        opens(session, (set, version), &listing.entries, key).await?;
+        check_version_key(session, (set, version), &listing.entries, key).await?;
     }
     let (place, ignored) = (dir.to_owned(), Patterns::new(&policy.ignore).map_err(refused)?);
     let xattrs = listing.entries.iter().any(|entry| entry.xattrs.is_some());
@@ -253,7 +254,7 @@ pub(super) async fn verify(
         .map_err(refused)?;
     let as_published = |mut entry: FileEntry| {
         if let Some(key) = key.as_ref().filter(|_| entry.kind == FileKind::File) {
-            // Equal files are encrypted alike.
+            // Encryption is deterministic, so equal files have equal ciphertext.
             let place = dir.join(&entry.path);
             let sealed = key.seal(&entry.path, std::fs::read(&place).map_err(failed(&place))?).map_err(refused)?;
             (entry.size, entry.digest) = (Some(sealed.len() as u64), Some(digest_of(&sealed).to_string()));

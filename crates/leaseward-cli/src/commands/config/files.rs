@@ -18,7 +18,7 @@ use serde_json::json;
 use similar::TextDiff;
 
 use super::contents::{self, file, key_of};
-use super::secrets::{fits, seal_change, stays_whole};
+use super::secrets::{check_policy_key, check_single_key, seal_change};
 use super::{version_columns, wait};
 use crate::api::route::Route;
 use crate::args::PutArguments;
@@ -30,10 +30,10 @@ use crate::output::escape;
 use crate::output::printer::{self, Output, column, field, line, note, wide};
 use crate::session::{Session, person};
 
-/// So often somebody else may be faster before `put` gives up: each time one of those who publish has done so.
+/// The number of races that `put` may lose before it fails. In each race, one publisher succeeds.
 const PUT_TRIES: usize = 50;
 
-/// Bytes of the largest file whose lines `diff` shows: it takes more than three times as much memory.
+/// The size of the largest file that `diff` compares by line. The comparison needs over three times that much memory.
 const COMPARED_BYTES_MAX: u64 = 16 << 20;
 
 pub(super) async fn get(
@@ -47,7 +47,7 @@ pub(super) async fn get(
     session
         .show(|| async {
             let version = newest(session, set, version).await?;
-            // A reader gets a version once, whatever else happens in the cluster.
+            // Each version is printed once, regardless of other cluster events.
             if shown.get() != Some(version) || session.repaints() {
                 show(session, (set, version), path.as_deref(), key.as_ref()).await?;
                 shown.set(Some(version));
@@ -57,7 +57,7 @@ pub(super) async fn get(
         .await
 }
 
-/// Prints a file of a version, or which ones it has.
+/// Prints one file of a version, or lists its files.
 async fn show(
     session: &Session,
     (set, version): (&str, u64),
@@ -85,7 +85,7 @@ async fn show(
     }
 }
 
-/// Says that a version is committed, and waits until it is live.
+/// Reports a committed version, and waits until it is live.
 pub(super) async fn published(session: &Session, set: &str, version: &ConfigVersion) -> Result<(), Diagnostic> {
     note!("✓ {set} v{}", version.version);
     printer::object(&session.output, version, &version_columns())?;
@@ -120,28 +120,28 @@ pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<()
     };
     let key = key_of(key)?;
     if let Some(key) = key.clone() {
-        fits(&set, &policy(session, &set).await?, Some(&key))?;
+        check_policy_key(&set, &policy(session, &set).await?, Some(&key))?;
         let is_replaced = |change: &&FileChange| {
             change.remove
                 || change.blob.is_some()
                 || [&change.content, &change.base64, &change.target].iter().any(|said| said.is_some())
         };
         let replaced: Vec<_> = changes.iter().filter(is_replaced).map(|change| change.path.as_str()).collect();
-        stays_whole(session, &set, &key, &replaced).await?;
+        check_single_key(session, &set, &key, &replaced).await?;
         for change in &mut changes {
             seal_change(&key, change)?;
         }
     }
     if let Some(found) = absent(session.api.get::<ConfigSet>(Route::set(&set)?).await)? {
-        say_if_halted(&found);
+        warn_if_halted(&found);
         super::checks::file_changes(session, &found, &changes, key).await?;
     }
     let ask = ChangeFiles { parent: if_version, changes, author: person(), message };
-    small_enough(&ask)?;
+    check_request_size(&ask)?;
     let mut tries = PUT_TRIES;
     let version: ConfigVersion = loop {
         match session.api.call(Method::POST, Route::set(&set)?.then("changes"), Some(&ask)).await {
-            // Somebody else was faster with other files. Whoever names no version changes the newest one, whichever that is.
+            // Another client published first. Without an expected version, the change applies to the newest one.
             Err(error) if error.code == Code::VersionConflict && if_version.is_none() && tries > 0 => tries -= 1,
             done => break done?,
         }
@@ -168,15 +168,15 @@ async fn new_file_mode(session: &Session, set: &str, path: &str, from: &Path) ->
     Ok(Some(format!("{:03o}", source.mode() & 0o777)))
 }
 
-/// Says that a change of single files takes along what somebody, or a refusal, has stopped.
-pub(super) fn say_if_halted(set: &ConfigSet) {
+/// Warns that a change of single files builds on a version whose rollout was halted by an operator or a rejection.
+pub(super) fn warn_if_halted(set: &ConfigSet) {
     if let Some(RolloutView { version, halted: Some(why), .. }) = &set.rollout {
         note!("{}: rollout of v{version} is halted ({why}); this version rolls out its changes again", set.name);
     }
 }
 
-/// Refuses what no node would read to its end: who stops reading cannot say why.
-pub(super) fn small_enough(ask: &ChangeFiles) -> Result<(), Diagnostic> {
+/// Refuses an oversized request. A node would stop reading it, and could then not report the reason.
+pub(super) fn check_request_size(ask: &ChangeFiles) -> Result<(), Diagnostic> {
     let bytes = serde_json::to_vec(ask).map_or(0, |text| text.len());
     if bytes <= BLOB_BYTES_MAX {
         return Ok(());
@@ -274,13 +274,13 @@ pub(super) async fn diff(
     Ok(u8::from(!diff.files.is_empty()))
 }
 
-/// Returns whether a file or a directory is for its owner alone: then nobody sees it by the way.
+/// Returns whether a file or directory is owner-only. Such content is shown only on request.
 pub(super) fn is_private(entry: &FileEntry) -> bool {
     let mode = entry.mode.as_deref().and_then(|mode| u32::from_str_radix(mode, 8).ok());
     mode.is_some_and(|mode| mode & 0o077 == 0)
 }
 
-/// Returns how two texts differ; of secrets and other bytes only that they do.
+/// Returns the diff of two texts. For secrets and binary files, it says only that they differ.
 pub(super) fn text_diff(path: &str, old: &[u8], new: &[u8]) -> String {
     let path = escape::line(path);
     if is_sealed(old) || is_sealed(new) {
@@ -299,16 +299,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_no_node_would_read_is_not_sent() {
+    fn oversized_request_is_not_sent() {
         let ask = |bytes: Vec<u8>| ChangeFiles {
             parent: None,
             changes: vec![change_of("a".into(), Some(bytes), None, false)],
             author: String::new(),
             message: String::new(),
         };
-        assert!(small_enough(&ask(vec![b'x'; BLOB_BYTES_MAX - 1_000])).is_ok());
-        // As base64 it is larger than the bound.
-        let refused = small_enough(&ask(vec![0xff; BLOB_BYTES_MAX - 1_000])).unwrap_err().to_string();
+        assert!(check_request_size(&ask(vec![b'x'; BLOB_BYTES_MAX - 1_000])).is_ok());
+        // The content exceeds the limit once it is encoded as base64.
+        let refused = check_request_size(&ask(vec![0xff; BLOB_BYTES_MAX - 1_000])).unwrap_err().to_string();
         assert!(refused.contains("LW0110") && refused.contains(&BLOB_BYTES_MAX.to_string()), "{refused}");
         assert!(refused.contains("leaseward config publish"), "{refused}");
     }

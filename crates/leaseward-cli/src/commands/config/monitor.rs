@@ -21,9 +21,9 @@ pub(super) async fn run(session: &Session, set: &str) -> Result<(), Diagnostic> 
     session
         .show_moving(|| async {
             let mut members: MemberSyncList = session.api.list(Route::set(set)?.then("members")).await?;
-            let moves = members.items.iter().any(goes_on);
+            let moves = members.items.iter().any(is_in_progress);
             if session.output == Output::JsonLines {
-                members.items.retain(|member| said.borrow_mut().is_news(member));
+                members.items.retain(|member| said.borrow_mut().has_changed(member));
             }
             show(session, set, &members)?;
             Ok(if moves { RefreshMode::ByItself } else { RefreshMode::WithEvents })
@@ -46,8 +46,8 @@ fn show(session: &Session, set: &str, members: &MemberSyncList) -> Result<(), Di
     Ok(())
 }
 
-/// Returns whether a member does something that goes on without an event.
-fn goes_on(member: &MemberSync) -> bool {
+/// Returns whether a member's status can change without an event.
+fn is_in_progress(member: &MemberSync) -> bool {
     member.phase == SyncPhase::Fetching || member.running.is_some()
 }
 
@@ -56,8 +56,8 @@ fn goes_on(member: &MemberSync) -> bool {
 struct PrintedStatuses(BTreeMap<String, MemberSync>);
 
 impl PrintedStatuses {
-    /// Returns whether anything is new about a member but how late it is.
-    fn is_news(&mut self, member: &MemberSync) -> bool {
+    /// Returns whether a member's status changed, ignoring its timing.
+    fn has_changed(&mut self, member: &MemberSync) -> bool {
         let mut now = MemberSync { eta: None, ..member.clone() };
         if let Some(running) = &mut now.running {
             running.lasting = Duration::from_millis(0);
@@ -94,9 +94,9 @@ fn program_columns() -> Vec<Column> {
     ]
 }
 
-/// What a member says, what runs there, or how far its fetch is; and where an operator keeps it.
+/// Returns a member's reason, running hook or fetch progress, and its pin.
 fn why(member: &Value) -> String {
-    let says = says(member);
+    let says = status_text(member);
     let Some(pin) = member["pin"].as_object() else { return says };
     let at = pin.get("version").and_then(Value::as_u64).map_or_else(|| "as is".to_owned(), |at| format!("at v{at}"));
     let word = |key: &str| pin.get(key).and_then(Value::as_str).filter(|word| !word.is_empty());
@@ -106,7 +106,7 @@ fn why(member: &Value) -> String {
     format!("pinned {at}{by}{why}{says}")
 }
 
-fn says(member: &Value) -> String {
+fn status_text(member: &Value) -> String {
     if let Some(running) = member["running"].as_object() {
         let word = |key: &str| running.get(key).and_then(Value::as_str).unwrap_or_default();
         let (what, lasting, timeout) = (word("what"), word("lasting"), word("timeout"));
@@ -172,17 +172,17 @@ mod tests {
     }
 
     #[test]
-    fn a_fetch_is_told_in_figures_for_people() {
-        let fetches = |eta: Value| says(&json!({ "done": 2 << 20, "total": 16 << 20, "eta": eta }));
+    fn fetch_progress_is_human_readable() {
+        let fetches = |eta: Value| status_text(&json!({ "done": 2 << 20, "total": 16 << 20, "eta": eta }));
         assert_eq!(fetches("22407ms".into()), "2.0 of 16.0 MiB (12 %), 23 s left");
         assert_eq!(fetches(Value::Null), "2.0 of 16.0 MiB (12 %)");
     }
 
     #[test]
-    fn what_is_new_is_said_once() {
+    fn each_status_change_is_printed_once() {
         let mut said = PrintedStatuses::default();
         let fetches = |done, eta| member(json!({ "phase": "fetching", "done": done, "total": 9, "eta": eta }));
-        for (member, is_news) in [
+        for (member, has_changed) in [
             (member(json!({})), true),
             (member(json!({})), false),
             (member(json!({ "machine": "m2" })), true),
@@ -193,8 +193,10 @@ mod tests {
             (runs("2s"), false),
             (member(json!({})), true),
         ] {
-            assert_eq!(said.is_news(&member), is_news, "{member:?}");
+            assert_eq!(said.has_changed(&member), has_changed, "{member:?}");
         }
-        assert!(goes_on(&runs("1s")) && goes_on(&fetches(1, "8s")) && !goes_on(&member(json!({}))));
+        assert!(
+            is_in_progress(&runs("1s")) && is_in_progress(&fetches(1, "8s")) && !is_in_progress(&member(json!({})))
+        );
     }
 }

@@ -112,7 +112,7 @@ async fn commit(
     for prepared in &*ready {
         prepared.send(&session.api).await?;
     }
-    // A node that is gone may have committed it before the next one said that it lacks the content.
+    // A failed node may have committed the request before the next node reported missing content.
     let key = Key::new();
     let mut tries = 1;
     loop {
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_set_stands_with_its_directory_and_the_version_that_it_must_have() {
+    fn part_has_a_set_a_directory_and_an_expected_version() {
         let read = |text: &str| part(text).ok().map(|part| (part.set, part.from, part.if_version));
         assert_eq!(read("db=./etc/db"), Some(("db".into(), "./etc/db".into(), None)));
         assert_eq!(read("db@0=a=b@2"), Some(("db".into(), "a=b@2".into(), Some(0))));

@@ -20,10 +20,11 @@ use crate::output::escape::shell_word;
 use crate::output::printer::note;
 use crate::session::Session;
 
-/// Paths that are named; the others are counted.
+/// The number of paths that are listed. The others are counted.
 const NAMED_MAX: usize = 20;
 
-/// Shows what publishing this tree changes and how members get it, and asks whether to go on; a dry run only shows it.
+/// Shows the changes and the rollout that publishing this tree causes, and asks for confirmation unless this is a dry
+/// run.
 pub(super) async fn confirm(
     session: &Session,
     set: &str,
@@ -40,7 +41,7 @@ pub(super) async fn confirm(
         Err(error) => return Err(error),
     };
     let now = if version == 0 { Vec::new() } else { listing(session, set, version).await?.entries };
-    let mut told = told(set, version, &changes(&now, next), policy);
+    let mut told = plan_lines(set, version, &changes(&now, next), policy);
     if let Some(members) = absent(session.api.list::<MemberSyncList>(Route::set(set)?.then("members")).await)? {
         told.extend(edits_lost(&members.items));
     }
@@ -54,7 +55,7 @@ pub(super) async fn confirm(
     session.confirm(&last)
 }
 
-/// Returns a line that names the members whose changes by hand the version replaces, if there are any.
+/// Returns a line that names the members whose drifted files the version overwrites, if any.
 fn edits_lost(members: &[MemberSync]) -> Option<String> {
     let drifted = members.iter().filter(|member| member.phase == SyncPhase::Drifted && !member.pinned);
     let names: Vec<&str> = drifted.map(|member| member.machine.as_str()).collect();
@@ -63,7 +64,7 @@ fn edits_lost(members: &[MemberSync]) -> Option<String> {
     (!names.is_empty()).then(|| format!("This overwrites local changes on {named}{more}"))
 }
 
-/// Returns the paths that differ, ascending, each with A, M or D as in `config diff`. Both lists ascend.
+/// Returns the differing paths in order, each with A, M or D as in `config diff`. Both inputs must be sorted.
 fn changes<'a>(now: &'a [FileEntry], next: &'a Manifest) -> Vec<(char, &'a str)> {
     let (mut old, mut new) = (now.iter().peekable(), next.entries.iter().peekable());
     let mut found = Vec::new();
@@ -98,7 +99,7 @@ fn is_same(before: &FileEntry, after: &ManifestEntry) -> bool {
     }
 }
 
-fn told(set: &str, version: u64, changes: &[(char, &str)], policy: &SetPolicy) -> Vec<String> {
+fn plan_lines(set: &str, version: u64, changes: &[(char, &str)], policy: &SetPolicy) -> Vec<String> {
     let count = |kind: char| changes.iter().filter(|(found, _)| *found == kind).count();
     let summary = match version {
         0 => format!("first version of {set}: {}", counted(changes.len(), "path")),
@@ -155,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_person_sees_what_changes_and_how_members_get_it() {
+    fn plan_shows_changes_hooks_and_rollout() {
         let now = [
             entry("a", FileKind::File, "644", Some(1)),
             entry("b", FileKind::File, "600", Some(2)),
@@ -180,7 +181,8 @@ mod tests {
               A f
             Check command on each member: nginx -t
             Rollout: canaries first: 1; stops at failure 1"#]]
-        .assert_eq(&told("app", 42, &changes(&now, &next), &policy).join("\n"));
-        expect!["first version of new: 0 paths"].assert_eq(&told("new", 0, &[], &SetPolicy::default()).join("\n"));
+        .assert_eq(&plan_lines("app", 42, &changes(&now, &next), &policy).join("\n"));
+        expect!["first version of new: 0 paths"]
+            .assert_eq(&plan_lines("new", 0, &[], &SetPolicy::default()).join("\n"));
     }
 }

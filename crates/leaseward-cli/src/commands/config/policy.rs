@@ -22,7 +22,7 @@ fn refused(what: impl Into<String>) -> Diagnostic {
     Diagnostic::new(Code::BadValue, what).hint("leaseward config policy SET      list the keys")
 }
 
-fn told(problem: Box<Problem>) -> Diagnostic {
+fn diagnostic(problem: Box<Problem>) -> Diagnostic {
     let diagnostic = Diagnostic::new(&problem.code, problem.detail);
     if problem.hint.is_empty() { diagnostic } else { diagnostic.hint(problem.hint) }
 }
@@ -40,7 +40,7 @@ pub(super) async fn policy(
                 let policy: SetPolicy = session.api.get(&route).await?;
                 match session.output {
                     Output::Table | Output::Wide => {
-                        printer::toml(&policy.to_toml().map_err(told)?);
+                        printer::toml(&policy.to_toml().map_err(diagnostic)?);
                         Ok(())
                     }
                     _ => printer::object(&session.output, &policy, &[column("DRIFT", |policy| field(policy, "drift"))]),
@@ -60,7 +60,7 @@ pub(super) async fn policy(
             .map_err(|error| Diagnostic::new(Code::BadValue, format!("{}: {error}", file.display())))?,
         None => {
             let policy = known.map(|set| set.policy).unwrap_or_default();
-            let text = policy.to_toml().map_err(told)?;
+            let text = policy.to_toml().map_err(diagnostic)?;
             let mut table: toml::Table = text.parse().map_err(|error: toml::de::Error| refused(error.to_string()))?;
             for pair in values {
                 assign(&mut table, pair)?;
@@ -68,7 +68,7 @@ pub(super) async fn policy(
             toml::to_string(&table).map_err(|error| refused(error.to_string()))?
         }
     };
-    let policy = SetPolicy::from_toml(&text).map_err(told)?;
+    let policy = SetPolicy::from_toml(&text).map_err(diagnostic)?;
     if let Some(file) = file
         && text.parse::<toml::Table>().is_ok_and(|table| table.is_empty())
     {
@@ -83,7 +83,7 @@ pub(super) async fn policy(
             "This can change the files of {set}. Policy changes have no rollout: all members apply them \
              immediately, without canaries or automatic rollback."
         );
-        // Scripts are not asked.
+        // Scripts get no prompt.
         if stdin().is_terminal() && !session.global.yes { session.confirm(&what)? } else { note!("{what}") }
     }
     if policy.reload.is_some() {
@@ -98,20 +98,20 @@ pub(super) async fn policy(
     Ok(())
 }
 
-/// Returns whether members make other files of the same version from now on, in a set whose versions go round in steps.
+/// Returns whether the change alters the rendered files of a set that otherwise rolls out in steps.
 fn skips_rollout(before: &SetPolicy, next: &SetPolicy) -> bool {
     let is_alike = (before.overlays, before.templates, &before.owner) == (next.overlays, next.templates, &next.owner);
     !is_alike && (next.rollout.canaries > 0 || next.rollout.max_unavailable > 0)
 }
 
-/// Sets `a.b=value`; the value is TOML, or else a word.
+/// Sets `a.b=value`. A value that is not valid TOML is a string.
 fn assign(table: &mut toml::Table, pair: &str) -> Result<(), Diagnostic> {
     let (key, text) = pair.split_once('=').ok_or_else(|| refused(format!("`{pair}` is not KEY=VALUE")))?;
     let value = format!("v = {text}")
         .parse::<toml::Table>()
         .ok()
         .and_then(|mut table| table.remove("v"))
-        // A user's number is a word like his name.
+        // A numeric user ID is a string, like a user name.
         .filter(|value| !matches!(key, "owner" | "check.user" | "reload.user") || !value.is_integer())
         .unwrap_or_else(|| Value::String(text.to_owned()));
     let mut at = table;
@@ -252,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_set_where_it_belongs_and_an_empty_value_takes_it_away() {
+    fn assignment_sets_a_nested_key_and_an_empty_value_removes_it() {
         let mut table = toml::Table::new();
         for pair in
             ["drift=repair", "rollout.canaries=1", "check.command=[\"nginx\", \"-t\"]", "scan_each=5s", "key=x", "key="]

@@ -15,7 +15,7 @@ use crate::api::route::Route;
 use crate::commands::config::contents::key_of;
 use crate::commands::config::local_files::refused;
 use crate::commands::config::query::{listing, policy};
-use crate::commands::config::secrets::fits;
+use crate::commands::config::secrets::check_policy_key;
 use crate::commands::config::{checks, plan};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{note, progress};
@@ -53,10 +53,10 @@ pub(super) async fn prepared(
     let key = key_of(options.key.clone())?;
     let (tree, sealed, policy) = match &key {
         None => {
-            // Few sets have other rules, so reading need not wait for the answer.
+            // Most sets use the default rules, so the scan starts before the policy arrives.
             let (policy, tree) = tokio::join!(asked, Tree::of(from, ScanRules::default(), excludes.clone()));
             let policy = policy?;
-            fits(set, &policy, None)?;
+            check_policy_key(set, &policy, None)?;
             let rules = ScanRules::new(policy.xattrs, &policy.ignore);
             let tree = if rules != ScanRules::default() { Tree::of(from, rules, excludes).await? } else { tree? };
             (tree, None, policy)
@@ -64,7 +64,7 @@ pub(super) async fn prepared(
         Some(key) => {
             let temp = TempPath::temporary()?;
             let policy = asked.await?;
-            fits(set, &policy, Some(key))?;
+            check_policy_key(set, &policy, Some(key))?;
             let to = temp.path().join("tree");
             TreeEncryptor::new(key, policy.xattrs, policy.overlays).excluding(excludes).directory(from, &to, "")?;
             (
@@ -92,7 +92,7 @@ pub(super) async fn prepared(
     }
     if sealed.is_none() {
         refuse_sealed(set, from, prepared.tree())?;
-        say_if_laid_open(session, set, from, prepared.tree()).await?;
+        warn_if_exposed(session, set, from, prepared.tree()).await?;
     }
     progress!("{set}: {}", prepared.summary());
     if !options.is_unpacked {
@@ -117,9 +117,9 @@ pub(super) fn files(tree: &Manifest) -> impl Iterator<Item = &str> {
     files.map(|entry| entry.path.as_str())
 }
 
-/// Says of a first version that its directory kept others from files which members will not keep them from: its own mode is no part of
-/// a version.
-async fn say_if_laid_open(session: &Session, set: &str, from: &Path, tree: &Manifest) -> Result<(), Diagnostic> {
+/// Warns, for a first version, if only the source directory's mode keeps its files private. A version does not store
+/// that mode, so members will expose the files.
+async fn warn_if_exposed(session: &Session, set: &str, from: &Path, tree: &Manifest) -> Result<(), Diagnostic> {
     let Some(mode) = from.metadata().ok().map(|found| found.mode() & 0o777).filter(|mode| mode & 0o001 == 0) else {
         return Ok(());
     };
@@ -135,7 +135,7 @@ async fn say_if_laid_open(session: &Session, set: &str, from: &Path, tree: &Mani
     Ok(())
 }
 
-/// Returns the version that the next one takes the place of.
+/// Returns the version that the next one replaces.
 pub(super) async fn replaced(session: &Session, set: &str) -> Result<Option<ConfigVersion>, Diagnostic> {
     match session.api.get::<ConfigSet>(Route::set(set)?).await {
         Err(error) if error.code == Code::NotFound => Ok(None),
@@ -143,7 +143,7 @@ pub(super) async fn replaced(session: &Session, set: &str) -> Result<Option<Conf
     }
 }
 
-/// As [`confirm_empty`], where a program has written its own files into that directory since.
+/// As [`confirm_empty`], for a directory that holds only ignored files, such as those that a program wrote.
 async fn confirm_only_ignored(session: &Session, set: &str, ignore: &Patterns) -> Result<(), Diagnostic> {
     let Some(ConfigVersion { version, .. }) = replaced(session, set).await? else { return Ok(()) };
     let entries = listing(session, set, version).await?.entries;
@@ -156,7 +156,7 @@ async fn confirm_only_ignored(session: &Session, set: &str, ignore: &Patterns) -
     }
 }
 
-/// Asks whether nothing is to take the place of something: a directory that was not mounted looks so.
+/// Asks before an empty tree replaces existing files, because an unmounted directory also looks empty.
 pub(super) async fn confirm_empty(session: &Session, set: &str) -> Result<(), Diagnostic> {
     match replaced(session, set).await?.filter(|newest| newest.files > 0) {
         Some(newest) => session.confirm(&format!(

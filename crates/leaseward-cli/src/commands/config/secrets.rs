@@ -22,14 +22,19 @@ impl From<Rejection> for Diagnostic {
     }
 }
 
-/// Refuses what would stand readable on every voter, or what no member could open, before anything is sent.
-pub(super) fn fits(set: &str, policy: &SetPolicy, key: Option<&Key>) -> Result<(), Diagnostic> {
+/// Checks the key before any upload, so that voters get no plaintext and members can decrypt the version.
+pub(super) fn check_policy_key(set: &str, policy: &SetPolicy, key: Option<&Key>) -> Result<(), Diagnostic> {
     Ok(check_key(set, policy.key.as_deref(), key)?)
 }
 
-/// Refuses changes beside which files of an earlier key would stay: nobody could pull such a version, and the new key would seem
-/// to be all that members need. One file tells, for all of a version have the same key.
-pub(super) async fn stays_whole(session: &Session, set: &str, key: &Key, changed: &[&str]) -> Result<(), Diagnostic> {
+/// Refuses changes that would leave files encrypted with an earlier key. No client could pull such a version, and
+/// members would appear to need only the new key. Checking one file is enough, because a version has one key.
+pub(super) async fn check_single_key(
+    session: &Session,
+    set: &str,
+    key: &Key,
+    changed: &[&str],
+) -> Result<(), Diagnostic> {
     let found = absent(session.api.get::<ConfigSet>(Route::set(set)?).await)?;
     let Some(version) = found.map(|found| found.version).filter(|version| *version > 0) else { return Ok(()) };
     let changed: BTreeSet<&Path> = changed.iter().map(Path::new).collect();
@@ -47,8 +52,8 @@ pub(super) async fn stays_whole(session: &Session, set: &str, key: &Key, changed
         .hint(format!("leaseward config publish {set} --from DIR --key NEW")))
 }
 
-/// Refuses a key with which the version of these entries is not encrypted, whichever one the set names by now.
-pub(super) async fn opens(
+/// Refuses a key that does not decrypt these entries, regardless of the set's current key.
+pub(super) async fn check_version_key(
     session: &Session,
     (set, version): (&str, u64),
     entries: &[FileEntry],
@@ -66,7 +71,7 @@ pub(super) async fn opens(
     key.open(&entry.path, bytes).map(drop).map_err(other)
 }
 
-/// Encrypts what a file says from now on.
+/// Encrypts the new content in a change.
 pub(super) fn seal_change(key: &Key, change: &mut FileChange) -> Result<(), Diagnostic> {
     use base64::Engine as _;
     let base64 = base64::prelude::BASE64_STANDARD;

@@ -110,7 +110,7 @@ impl Member<'_> {
 
     async fn plan(&self, takeover: &Takeover, dir: &Path) -> Result<TakeoverPlan, Diagnostic> {
         let mut patience = self.session.global.timeout;
-        // A resync also repairs the drift of a live version, which nobody has agreed to yet.
+        // A resync also repairs the drift of a live version, which the operator has not approved yet.
         if self.session.api.is_dry_run() || self.status().await?.applied > 0 {
             progress!("waiting for the next attempt of {}", self.machine);
             patience = patience.saturating_add(leaseward_sync::limits::RETRY_LONGEST);

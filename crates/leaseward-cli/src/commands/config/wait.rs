@@ -17,48 +17,48 @@ use crate::api::route::Route;
 use crate::commands::config::monitor::rollout_line;
 use crate::commands::config::query::policy;
 use crate::commands::specs::Specs;
-use crate::commands::wait::{absent, was_taken_back};
+use crate::commands::wait::{absent, find_rollback};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{note, progress};
 use crate::session::Session;
 
-/// So many members are told of one by one; of more, only how many are where.
+/// Up to this many members are reported individually. Larger sets get counts by phase.
 const NAMED_MAX: usize = 20;
 
-/// That a member fetches less than this is not told.
-const FETCHES_TOLD_BYTES: u64 = 1 << 20;
+/// Smaller fetches are not reported.
+const REPORTED_FETCH_BYTES_MIN: u64 = 1 << 20;
 
 /// Bytes that a slow disk writes in a second. A member has nothing to report while it waits for its sync.
 const SLOW_DISK_BYTES: u64 = 10 << 20;
 
-/// Members that refused a version are named up to here.
+/// The number of rejecting members that an error names.
 const REFUSALS_NAMED: usize = 5;
 
-/// Members are looked at no more often than this, each of them: thousands report at once, and each look reads them all.
-const LOOKED_AT_EACH: Duration = Duration::from_micros(500);
+/// The poll interval per member. Thousands of members may report at once, and each poll reads them all.
+const POLL_INTERVAL_PER_MEMBER: Duration = Duration::from_micros(500);
 
-/// The bounds of that, however few or many there are.
-const LOOKS_EACH: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
+/// The bounds of the total poll interval.
+const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
 /// How far a published version has rolled out.
 #[derive(Debug, PartialEq, Eq)]
 enum RolloutState {
     /// Some members do not have it yet.
     GoesOn,
-    /// Whoever can be waited for has it.
+    /// Every awaited member has the version.
     Live { members: usize, others: usize },
-    /// It was taken back.
+    /// The version was rolled back.
     TakenBack(String),
-    /// Its rollout stands still.
+    /// The rollout is halted.
     Halted { why: String, can_go_back: bool },
-    /// Whoever can be waited for has it or refused it. Who and why, each.
+    /// Every awaited member has the version or rejected it. Lists each rejection with its member and reason.
     Refused(Vec<(String, String)>),
 }
 
-/// Waits until everybody has a version, unless asked not to.
+/// Waits until every member has a version, unless `--no-wait` is set.
 ///
 /// # Errors
-/// LW0816 and LW0817 if it will not be live everywhere; LW0504 if nothing moves for as long as `--timeout` says.
+/// LW0816 or LW0817 if the version cannot become live everywhere. LW0504 if there is no progress within `--timeout`.
 pub(super) async fn everywhere(session: &Session, set: &str, version: u64) -> Result<(), Diagnostic> {
     if session.global.no_wait {
         return Ok(());
@@ -72,10 +72,10 @@ pub(super) async fn everywhere(session: &Session, set: &str, version: u64) -> Re
     let next = Cell::new(Instant::now());
     let look = async || {
         sleep_until(next.get()).await;
-        let now = spread_of(session, set, version, |members, newest| {
-            let pause = LOOKED_AT_EACH * u32::try_from(members.len()).unwrap_or(u32::MAX);
-            next.set(Instant::now() + pause.clamp(LOOKS_EACH.0, LOOKS_EACH.1));
-            if told.borrow_mut().tell(members, version, newest) {
+        let now = fetch_rollout_state(session, set, version, |members, newest| {
+            let pause = POLL_INTERVAL_PER_MEMBER * u32::try_from(members.len()).unwrap_or(u32::MAX);
+            next.set(Instant::now() + pause.clamp(POLL_INTERVAL.0, POLL_INTERVAL.1));
+            if told.borrow_mut().report(members, version, newest) {
                 moved.set(Instant::now());
             }
             patience.set(session.global.timeout.saturating_add(time_to_sync(members)));
@@ -110,32 +110,32 @@ pub(super) async fn everywhere(session: &Session, set: &str, version: u64) -> Re
     end(set, version, spread.into_inner())
 }
 
-/// Returns how long a slow disk takes for the most that any member has just put on his.
+/// Returns how long a slow disk needs to sync the largest amount that a member has just written.
 fn time_to_sync(members: &[MemberSync]) -> Duration {
     let whole = members.iter().filter(|member| is_awaited(member) && member.done == member.total);
     Duration::from_secs(whole.filter_map(|member| member.total).max().unwrap_or(0) / SLOW_DISK_BYTES)
 }
 
-async fn spread_of(
+async fn fetch_rollout_state(
     session: &Session,
     set: &str,
     version: u64,
     tell: impl FnOnce(&[MemberSync], u64),
 ) -> Result<RolloutState, Diagnostic> {
-    // First the members: what they are said to have is looked at with what became of it since.
+    // The members are read first, so that a rollback after their reports is noticed.
     let members = absent(session.api.list::<MemberSyncList>(Route::set(set)?.then("members")).await)?;
     let found = absent(session.api.get::<ConfigSet>(Route::set(set)?).await)?;
     let (Some(members), Some(found)) = (members, found) else {
         return Ok(RolloutState::TakenBack("the set was deleted".into()));
     };
-    if let Some((_, why)) = was_taken_back(session, &found, Some(version)).await? {
+    if let Some((_, why)) = find_rollback(session, &found, Some(version)).await? {
         return Ok(RolloutState::TakenBack(why));
     }
-    tell(&members.items, found.version);
-    Ok(spread(&members, &found, version))
+    report(&members.items, found.version);
+    Ok(rollout_state(&members, &found, version))
 }
 
-fn spread(members: &MemberSyncList, set: &ConfigSet, version: u64) -> RolloutState {
+fn rollout_state(members: &MemberSyncList, set: &ConfigSet, version: u64) -> RolloutState {
     let rollout = members.rollout.as_ref().filter(|rollout| rollout.version == version);
     if let Some(RolloutView { halted: Some(why), base, .. }) = rollout {
         return RolloutState::Halted { why: why.clone(), can_go_back: *base != 0 };
@@ -154,26 +154,26 @@ fn spread(members: &MemberSyncList, set: &ConfigSet, version: u64) -> RolloutSta
             late += 1;
         }
     }
-    // A rollout decides itself what becomes of those that refused.
+    // A rollout handles rejections by its own policy.
     if late > 0 || (!refused.is_empty() && rollout.is_some()) {
         return RolloutState::GoesOn;
     }
     if refused.is_empty() { RolloutState::Live { members: live, others } } else { RolloutState::Refused(refused) }
 }
 
-/// Whether a member has a version, or one that came after it. A set that was forgotten and made anew may begin its numbers anew (below
-/// feature level 15): what a member still has of the old one may have a greater number than the newest.
+/// Returns whether a member has this version or a later one. Below feature level 15, a recreated set may restart its
+/// numbering, so a member's version of the deleted set may exceed the newest.
 fn has(member: &MemberSync, version: u64, newest: u64) -> bool {
-    // Of a first version whose reload failed the files stand there, and no program has loaded them.
+    // If the reload of a first version failed, its files stay on disk although no program loaded them.
     let is_refused = member.phase == SyncPhase::Rejected && member.version == Some(member.applied);
     !is_refused && (version..=newest.max(version)).contains(&member.applied)
 }
 
-/// Returns how far a member is with a version, or one that came after it.
+/// Returns a member's progress towards this version or a later one.
 fn phase(member: &MemberSync, version: u64, newest: u64) -> SyncPhase {
     match member.phase {
         _ if has(member, version, newest) => SyncPhase::Applied,
-        // What it says is about an older one.
+        // The member's report concerns an older version.
         SyncPhase::Applied => SyncPhase::Behind,
         SyncPhase::Rejected if member.version.is_some_and(|refused| refused < version) => SyncPhase::Behind,
         phase => phase,
@@ -236,20 +236,20 @@ fn end(set: &str, version: u64, spread: RolloutState) -> Result<(), Diagnostic> 
 struct ProgressReporter {
     phases: BTreeMap<String, &'static str>,
     counts: String,
-    /// Whatever says that members are at work.
-    /// `None` before the first look, at which nothing has moved yet.
+    /// The values whose change shows that members make progress.
+    /// `None` before the first poll, which does not count as progress.
     moves: Option<Vec<(u64, Option<u64>)>>,
 }
 
 impl ProgressReporter {
-    /// Tells what is new, and returns whether anything moved.
-    fn tell(&mut self, members: &[MemberSync], version: u64, newest: u64) -> bool {
+    /// Prints the changes, and returns whether there was progress.
+    fn report(&mut self, members: &[MemberSync], version: u64, newest: u64) -> bool {
         let awaited: Vec<&MemberSync> = members.iter().filter(|member| is_awaited(member)).collect();
         let phase = |member: &MemberSync| phase(member, version, newest).as_str();
         if members.len() <= NAMED_MAX {
             for member in &awaited {
                 let now = phase(member);
-                if self.phases.insert(member.machine.clone(), now) != Some(now) && is_told(member, now) {
+                if self.phases.insert(member.machine.clone(), now) != Some(now) && is_reported(member, now) {
                     let why = match now {
                         "rejected" => member.why.as_deref(),
                         "drifted" => Some("this version overwrites its local changes"),
@@ -270,17 +270,17 @@ impl ProgressReporter {
             }
         }
         let moves: Vec<_> = awaited.iter().map(|member| (member.applied, member.done)).collect();
-        // Their sessions end one by one, which nobody reports.
+        // Draining members do not report each session that ends.
         let leaves = awaited.iter().any(|member| member.phase == SyncPhase::Draining);
         self.moves.replace(moves).is_some_and(|before| leaves || Some(before) != self.moves)
     }
 }
 
-/// Returns whether it is worth a line: not what is over at the next look.
-fn is_told(member: &MemberSync, phase: &str) -> bool {
+/// Returns whether to print a status. Those that end before the next poll are skipped.
+fn is_reported(member: &MemberSync, phase: &str) -> bool {
     match phase {
         "behind" | "on_disk" => false,
-        "fetching" => member.total.is_some_and(|total| total >= FETCHES_TOLD_BYTES),
+        "fetching" => member.total.is_some_and(|total| total >= REPORTED_FETCH_BYTES_MIN),
         _ => true,
     }
 }
@@ -307,11 +307,11 @@ mod tests {
             "policy_version": 0, "taken_back": [], "created": "1", "modified": "7",
         });
         all.as_object_mut().unwrap().extend(set.as_object().unwrap().clone());
-        spread(&serde_json::from_value(list).unwrap(), &serde_json::from_value(all).unwrap(), 2)
+        rollout_state(&serde_json::from_value(list).unwrap(), &serde_json::from_value(all).unwrap(), 2)
     }
 
     #[test]
-    fn it_is_live_once_whoever_can_be_waited_for_has_it() {
+    fn version_is_live_once_every_awaited_member_has_it() {
         let has = json!({ "applied": 2, "phase": "applied" });
         let late = json!({});
         let live = |members, others| RolloutState::Live { members, others };
@@ -320,16 +320,16 @@ mod tests {
         for other in [json!({ "connected": false }), json!({ "pinned": true }), json!({ "phase": "disabled" })] {
             assert_eq!(of(&[has.clone(), other], json!({}), None), live(1, 1));
         }
-        // Changed by hand since, or published again since.
+        // The files have drifted since, or a later version was published.
         let drifted = json!({ "applied": 2, "phase": "drifted" });
         let newer = json!({ "applied": 3, "phase": "fetching" });
         assert_eq!(of(&[drifted, newer.clone()], json!({ "version": 3 }), None), live(2, 0));
-        // What it has is of a set that was forgotten.
+        // The member's version belongs to a deleted set.
         assert_eq!(of(&[has, newer], json!({}), None), RolloutState::GoesOn);
     }
 
     #[test]
-    fn what_a_member_says_of_an_older_version_is_not_told_of_this_one() {
+    fn report_about_an_older_version_is_ignored() {
         let of = |applied: u64, said: &str, about: u64| {
             let member = json!({ "machine": "m1", "connected": true, "applied": applied, "phase": said, "version": about, "at": null });
             phase(&serde_json::from_value(member).unwrap(), 2, 2)
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn what_will_not_be_live_is_not_waited_for() {
+    fn wait_ends_when_the_version_cannot_become_live() {
         let has = json!({ "applied": 2, "phase": "applied" });
         let refused = json!({ "phase": "rejected", "version": 2, "why": "check exited 1" });
         let first = json!({ "applied": 2, "phase": "rejected", "version": 2, "why": "its reload failed" });
@@ -351,7 +351,7 @@ mod tests {
         let why = || RolloutState::Refused(vec![("m1".into(), "check exited 1".into())]);
         assert_eq!(of(&[has.clone(), refused.clone()], json!({}), None), why());
         assert_eq!(of(&[has.clone(), refused.clone(), json!({})], json!({}), None), RolloutState::GoesOn);
-        // It refused what was before.
+        // The member rejected the previous version.
         let before = json!({ "phase": "rejected", "version": 1, "why": "check exited 1" });
         assert_eq!(of(&[has.clone(), before], json!({}), None), RolloutState::GoesOn);
         let rollout = |version: u64, halted: Option<&str>| {

@@ -8,7 +8,7 @@ use leaseward_http::model::{self, ExecCommand, ExecResult, Server};
 use leaseward_state::Code;
 use reqwest::Method;
 
-use super::{NOTHING, to};
+use super::{NO_BODY, action_route};
 use crate::api::Api;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, note};
@@ -26,7 +26,7 @@ fn limited(session: &Session) -> (model::Duration, Api) {
 pub(super) async fn exec(session: &Session, name: &str, command: Vec<String>) -> Result<(), Diagnostic> {
     let (limit, api) = limited(session);
     let request = ExecCommand { command, timeout: Some(limit) };
-    let result: ExecResult = api.call(Method::POST, to(name, "exec")?, Some(&request)).await?;
+    let result: ExecResult = api.call(Method::POST, action_route(name, "exec")?, Some(&request)).await?;
     match session.output {
         Output::Table | Output::Wide => print_streams(&result)?,
         _ => printer::object(&session.output, &result, &[])?,
@@ -54,7 +54,7 @@ fn print_streams(result: &ExecResult) -> Result<(), Diagnostic> {
 
 pub(super) async fn reload(session: &Session, name: &str) -> Result<(), Diagnostic> {
     let (limit, api) = limited(session);
-    let _: Server = api.call(Method::POST, to(name, "reload")?.with("timeout", limit), NOTHING).await?;
+    let _: Server = api.call(Method::POST, action_route(name, "reload")?.with("timeout", limit), NO_BODY).await?;
     note!("✓ {name} reloaded");
     Ok(())
 }

@@ -8,7 +8,7 @@ use super::begin;
 use crate::model::{Explanation, MemberSync, SyncPhase, Time};
 use crate::view;
 
-/// Explains a config set: who has its newest version, and why others do not.
+/// Explains a config set: which members have its newest version, and why the others do not.
 pub(crate) fn config(state: &State, name: &SetName) -> Option<Explanation> {
     let set = state.set(name)?;
     let members: Vec<MemberSync> =
@@ -21,41 +21,47 @@ pub(crate) fn config(state: &State, name: &SetName) -> Option<Explanation> {
         (applied, all) if applied == all => format!("{name} v{} is live on all {all} members.", set.head),
         (applied, all) => format!("{name} v{} is live on {applied} of {all} members.", set.head),
     };
-    let mut says = begin(state, "config", name.as_str(), sentence);
+    let mut explanation = begin(state, "config", name.as_str(), sentence);
     if let Some(newest) = set.newest() {
         let message = if newest.message.is_empty() { String::new() } else { format!(" (\"{}\")", newest.message) };
-        says.because(format!("{} published v{} at {}{message}", newest.author, newest.number, Time::from(newest.at)));
+        explanation.because(format!(
+            "{} published v{} at {}{message}",
+            newest.author,
+            newest.number,
+            Time::from(newest.at)
+        ));
     }
     if let Some(rollout) = &set.rollout {
         let is_member = |machine: &&MachineName| members.iter().any(|member| member.machine == machine.as_str());
         let (turn, all) = (rollout.released.iter().filter(is_member).count(), members.len());
-        says.because(format!("v{} is rolling out: released to {turn} of {all} members so far", rollout.version));
-        let abort = |says: &mut Explanation| {
+        explanation.because(format!("v{} is rolling out: released to {turn} of {all} members so far", rollout.version));
+        let abort = |explanation: &mut Explanation| {
             if rollout.base != 0 {
-                says.hint(format!("leaseward config rollout {name} abort"), "roll back all members");
+                explanation.hint(format!("leaseward config rollout {name} abort"), "roll back all members");
             }
         };
         if members.is_empty() {
-            says.hint(
+            explanation.hint(
                 format!("leaseward config rollout {name} finish"),
                 "release the version to programs, if the set needs no members",
             );
         }
         if let Some(why) = &rollout.halted {
-            says.because(format!("the rollout is halted: {why}"));
-            says.hint(format!("leaseward config rollout {name} resume"), "continue, skipping the members that failed");
-            abort(&mut says);
+            explanation.because(format!("the rollout is halted: {why}"));
+            explanation
+                .hint(format!("leaseward config rollout {name} resume"), "continue, skipping the members that failed");
+            abort(&mut explanation);
         } else {
             for machine in waits_for(state, name, set, rollout) {
                 if state.machine(&machine).is_some_and(|machine| machine.session.is_some()) {
-                    says.because(format!("the rollout is waiting for {machine}"));
+                    explanation.because(format!("the rollout is waiting for {machine}"));
                 } else {
-                    says.because(format!(
+                    explanation.because(format!(
                         "the rollout is blocked: {machine} was among the first to get the version and was then lost"
                     ));
                     let aside = format!("leaseward config pin {name} --machine {machine} --as-is -m \"lost\"");
-                    says.hint(aside, "continue the stepwise rollout without that member");
-                    abort(&mut says);
+                    explanation.hint(aside, "continue the stepwise rollout without that member");
+                    abort(&mut explanation);
                 }
             }
         }
@@ -64,29 +70,30 @@ pub(crate) fn config(state: &State, name: &SetName) -> Option<Explanation> {
         let who = machine.as_ref().map_or("every member".to_owned(), ToString::to_string);
         let place = pin.version.map_or("its current files".to_owned(), |version| format!("v{version}"));
         let why = if pin.why.is_empty() { String::new() } else { format!(": {}", pin.why) };
-        says.because(format!("{} pinned {who} to {place}{why}", pin.by));
+        explanation.because(format!("{} pinned {who} to {place}{why}", pin.by));
     }
     for member in members.iter().filter(|member| member.phase != SyncPhase::Applied) {
-        says.fact(&member.machine, member_text(member));
+        explanation.fact(&member.machine, member_text(member));
     }
     for (session, sync) in state.programs_of(name) {
         let program = view::program(state, set, session, sync);
         if let (Some(version), Some(why)) = (program.version, &program.why) {
-            says.fact(&program.name, format!("program using v{}; rejected v{version}: {why}", program.applied));
+            explanation.fact(&program.name, format!("program using v{}; rejected v{version}: {why}", program.applied));
         }
     }
     if members.iter().any(|member| member.phase == SyncPhase::Rejected && member.connected) {
-        says.hint(format!("leaseward config sync {name}"), "retry after fixing the cause; discards edits made by hand");
+        explanation
+            .hint(format!("leaseward config sync {name}"), "retry after fixing the cause; discards edits made by hand");
     }
     if let Some(good) = accepted_before(set, &members) {
-        says.hint(format!("leaseward config rollback {name} --to {good}"), "roll back to the last accepted version");
+        explanation
+            .hint(format!("leaseward config rollback {name} --to {good}"), "roll back to the last accepted version");
     }
-    says.hint(format!("leaseward config monitor {name}"), "show every member");
-    Some(says)
+    explanation.hint(format!("leaseward config monitor {name}"), "show every member");
+    Some(explanation)
 }
 
-/// Returns the newest version that members who refuse one have live instead, if it can be brought back: none in between
-/// was accepted by them.
+/// Returns the newest version that is live on the rejecting members, if it can be restored. They accepted no later one.
 fn accepted_before(set: &ConfigSet, members: &[MemberSync]) -> Option<u64> {
     let refusing = members.iter().filter(|member| member.phase == SyncPhase::Rejected);
     let is_good =

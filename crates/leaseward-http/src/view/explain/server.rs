@@ -15,10 +15,10 @@ use crate::view::describe::proof;
 pub(crate) fn server(state: &State, name: &ServerName, server: &Server, leader: Option<&str>) -> Explanation {
     let ranking = rank(state, &Load::of(state), name, server);
     let (choice, wait) = (&ranking.choice, waits(state).remove(name));
-    let mut says = begin(state, "server", name.as_str(), sentence(name, server, choice));
+    let mut explanation = begin(state, "server", name.as_str(), sentence(name, server, choice));
     match &server.placement {
         Placement::Assigned(assignment) => {
-            says.because(match assignment.cause {
+            explanation.because(match assignment.cause {
                 Cause::Started => "the server was started by an operator, or for the first time",
                 Cause::MachineLost => "the session of its previous machine expired",
                 Cause::MachineRestarted => "the agent on its machine restarted",
@@ -33,46 +33,48 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server, leader: 
                 Cause::Dependency => "a server that it starts after was interrupted",
             });
             match &assignment.status {
-                ServerStatus::Unhealthy { why, .. } => says.because(format!("health check failed: {why}")),
-                ServerStatus::Restarting { why } => says.because(format!("the process ended: {why}")),
-                ServerStatus::Stuck { why, .. } => says.because(why.as_str()),
+                ServerStatus::Unhealthy { why, .. } => explanation.because(format!("health check failed: {why}")),
+                ServerStatus::Restarting { why } => explanation.because(format!("the process ended: {why}")),
+                ServerStatus::Stuck { why, .. } => explanation.because(why.as_str()),
                 _ => {}
             }
             let cordon = state.machine(&assignment.machine).and_then(|machine| machine.cordoned.as_ref());
             if let Some((machine, link)) = view::link_outage(state, server) {
-                says.because(format!("clients may not reach it on {machine}: {link}"));
+                explanation.because(format!("clients may not reach it on {machine}: {link}"));
             }
             match wait {
                 Some(why) if server.is_staying() && cordon.is_some_and(|cordon| cordon.drains) => {
-                    says.because(format!("{} is draining, but the server cannot move: {why}", assignment.machine));
+                    explanation
+                        .because(format!("{} is draining, but the server cannot move: {why}", assignment.machine));
                 }
-                Some(why) => says.because(why),
+                Some(why) => explanation.because(why),
                 None => {}
             }
             if assignment.restarts > 0 {
-                says.because(format!("in-place restarts under this token: {}", assignment.restarts));
+                explanation.because(format!("in-place restarts under this token: {}", assignment.restarts));
             }
         }
         Placement::Unplaced { .. } if server.wanted == Wanted::Stopped => {
-            says.because("an operator stopped the server");
+            explanation.because("an operator stopped the server");
         }
         Placement::Unplaced { .. } => match wait {
             // A pause and the unfit machines are listed below.
             Some(why) if leader.is_some() && state.pause_of(server).is_none() && !choice.fit.is_empty() => {
-                says.because(why);
+                explanation.because(why);
             }
-            _ => unplaced(&mut says, choice, leader),
+            _ => unplaced(&mut explanation, choice, leader),
         },
-        Placement::Expired(expired) => ended(&mut says, server, expired, leader),
-        Placement::Failed { why } => says.because(why.as_str()),
+        Placement::Expired(expired) => ended(&mut explanation, server, expired, leader),
+        Placement::Failed { why } => explanation.because(why.as_str()),
     }
-    suspicion(&mut says, state, server);
+    suspicion(&mut explanation, state, server);
     if let Some(pause) = state.pause_of(server) {
         let until = pause.until.map_or_else(String::new, |until| format!(" until {}", Time::from(until)));
-        says.because(format!("the server is paused{until}, so it is not started, restarted or moved: {}", pause.why));
+        explanation
+            .because(format!("the server is paused{until}, so it is not started, restarted or moved: {}", pause.why));
         match server.paused {
-            Some(_) => says.hint(format!("leaseward server resume {name}"), "resume the server"),
-            None => says.hint("leaseward maintenance off", "end cluster-wide maintenance"),
+            Some(_) => explanation.hint(format!("leaseward server resume {name}"), "resume the server"),
+            None => explanation.hint("leaseward maintenance off", "end cluster-wide maintenance"),
         }
     }
     for failure in server.failures.iter().rev().take(EXPLAINED_EVENTS).rev() {
@@ -84,12 +86,12 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server, leader: 
             failure.attempt,
             failure.why
         );
-        says.fact(&failure.machine, text);
+        explanation.fact(&failure.machine, text);
     }
-    relations(&mut says, state, name, server);
-    places(&mut says, server, &ranking);
-    server_hints(&mut says, state, name, server, choice);
-    says
+    relations(&mut explanation, state, name, server);
+    places(&mut explanation, server, &ranking);
+    server_hints(&mut explanation, state, name, server, choice);
+    explanation
 }
 
 fn sentence(name: &ServerName, server: &Server, choice: &Choice) -> String {
@@ -152,34 +154,34 @@ fn sentence(name: &ServerName, server: &Server, choice: &Choice) -> String {
     }
 }
 
-fn unplaced(says: &mut Explanation, choice: &Choice, leader: Option<&str>) {
+fn unplaced(explanation: &mut Explanation, choice: &Choice, leader: Option<&str>) {
     match (choice.fit.first(), leader) {
-        (_, None) => says.because("the responding node knows of no leader, and only the leader places servers"),
+        (_, None) => explanation.because("the responding node knows of no leader, and only the leader places servers"),
         (Some(first), Some(leader)) => {
-            says.because(format!("leader {leader} will place the server; {first} is the first choice"));
+            explanation.because(format!("leader {leader} will place the server; {first} is the first choice"));
         }
-        (None, Some(_)) if choice.unfit.is_empty() => says.because("no machines are available"),
+        (None, Some(_)) if choice.unfit.is_empty() => explanation.because("no machines are available"),
         (None, Some(_)) => {}
     }
 }
 
-fn ended(says: &mut Explanation, server: &Server, expired: &Expired, leader: Option<&str>) {
-    says.because(match expired.cause {
+fn ended(explanation: &mut Explanation, server: &Server, expired: &Expired, leader: Option<&str>) {
+    explanation.because(match expired.cause {
         Cause::MachineRestarted => format!("the agent on {} restarted", expired.machine),
         _ => format!("the session of {} ended at revision {}", expired.machine, expired.since),
     });
     if leader.is_none() {
-        says.because("the responding node knows of no leader, and only the leader places servers");
+        explanation.because("the responding node knows of no leader, and only the leader places servers");
     }
     if let Some(how) = &expired.fence {
-        return says.because(format!("proof that the instance is dead: {}", proof(how)));
+        return explanation.because(format!("proof that the instance is dead: {}", proof(how)));
     }
     match server.spec.effective_grace_ms(expired.earned) {
-        Some(grace) => says.because(format!(
+        Some(grace) => explanation.because(format!(
             "without proof, the leader considers the instance dead {} after it saw the session end",
             Duration::from_millis(expired.wait_ms + grace)
         )),
-        None => says.because(format!(
+        None => explanation.because(format!(
             "{} has fence level {}, which gives this server no default grace period, and `grace` is not set: its \
              agent must reconnect and prove that the instance is dead",
             expired.machine, expired.earned.level
@@ -187,26 +189,26 @@ fn ended(says: &mut Explanation, server: &Server, expired: &Expired, leader: Opt
     }
 }
 
-/// Its machine is not heard: since when, and who makes ready.
-fn suspicion(says: &mut Explanation, state: &State, server: &Server) {
+/// Adds since when the server's machine is unreachable, and which failover target is preparing.
+fn suspicion(explanation: &mut Explanation, state: &State, server: &Server) {
     let Some(at) = server.assignment() else { return };
     if let Some(since) = state.machine(&at.machine).and_then(|machine| machine.suspected) {
-        says.because(format!(
+        explanation.because(format!(
             "{} had missed two renewals by {}; it keeps the lease until its session expires",
             at.machine,
             Time::from(since)
         ));
     }
     match server.heir().map(|heir| (&heir.machine, &heir.readiness)) {
-        Some((heir, Readiness::Preparing)) => says.because(format!("{heir} is preparing to take over")),
-        Some((heir, Readiness::Ready)) => says.because(format!("{heir} is ready to take over")),
-        Some((heir, Readiness::Lacking(what))) => says.because(format!("{heir} cannot take over: {what}")),
+        Some((heir, Readiness::Preparing)) => explanation.because(format!("{heir} is preparing to take over")),
+        Some((heir, Readiness::Ready)) => explanation.because(format!("{heir} is ready to take over")),
+        Some((heir, Readiness::Lacking(what))) => explanation.because(format!("{heir} cannot take over: {what}")),
         None => {}
     }
 }
 
 /// Lists the related servers, and the network alerts of the server's machine.
-fn relations(says: &mut Explanation, state: &State, name: &ServerName, server: &Server) {
+fn relations(explanation: &mut Explanation, state: &State, name: &ServerName, server: &Server) {
     let related = [
         ("shares its machine", state.group(name)),
         ("starts before it", state.prerequisites(name)),
@@ -215,20 +217,20 @@ fn relations(says: &mut Explanation, state: &State, name: &ServerName, server: &
     for (relation, others) in related {
         for (other, found) in others.into_iter().filter(|(other, _)| *other != name) {
             let place = found.assignment().map_or_else(String::new, |at| format!(" on {}", at.machine));
-            says.fact(other, format!("{relation}; {}{place}", view::phase(found).as_str()));
+            explanation.fact(other, format!("{relation}; {}{place}", view::phase(found).as_str()));
         }
     }
     if let Some(other) = state.start_blocker(name).filter(|_| server.assignment().is_none()) {
-        says.hint(format!("leaseward explain server/{other}"), "see why this prerequisite is not running");
+        explanation.hint(format!("leaseward explain server/{other}"), "see why this prerequisite is not running");
     }
     let at = server.assignment().map(|at| &at.machine).filter(|_| !server.spec.addresses.is_empty());
     if let Some((machine, report)) = state.network_reports().find(|(machine, _)| Some(*machine) == at) {
-        report.alerts.iter().for_each(|alert| says.fact(machine, alert));
+        report.alerts.iter().for_each(|alert| explanation.fact(machine, alert));
     }
 }
 
-/// What each machine is to the server.
-fn places(says: &mut Explanation, server: &Server, ranking: &Ranking) {
+/// Adds each machine's eligibility for the server.
+fn places(explanation: &mut Explanation, server: &Server, ranking: &Ranking) {
     let choice = &ranking.choice;
     let runs_at = match &server.placement {
         Placement::Assigned(assignment) => Some(&assignment.machine),
@@ -236,36 +238,38 @@ fn places(says: &mut Explanation, server: &Server, ranking: &Ranking) {
     };
     for machine in choice.fit.iter().filter(|machine| Some(*machine) != runs_at) {
         if !choice.unfit.contains_key(machine) {
-            says.fact(machine, "eligible");
+            explanation.fact(machine, "eligible");
         }
     }
     for (machine, why) in ranking.reasons().filter(|(machine, _)| Some(*machine) != runs_at) {
-        says.fact(machine, format!("not eligible: {why}"));
+        explanation.fact(machine, format!("not eligible: {why}"));
     }
 }
 
-fn server_hints(says: &mut Explanation, state: &State, name: &ServerName, server: &Server, choice: &Choice) {
+fn server_hints(explanation: &mut Explanation, state: &State, name: &ServerName, server: &Server, choice: &Choice) {
     match &server.placement {
         Placement::Failed { .. } => {
-            says.hint(format!("leaseward server start {name}"), "clear its failures and retry");
+            explanation.hint(format!("leaseward server start {name}"), "clear its failures and retry");
         }
         Placement::Unplaced { .. } if server.wanted == Wanted::Stopped => {
-            says.hint(format!("leaseward server start {name}"), "start the server");
+            explanation.hint(format!("leaseward server start {name}"), "start the server");
         }
         Placement::Unplaced { .. } => {
             for (machine, why) in &choice.unfit {
                 if matches!(why, leaseward_failover::placement::Unfit::Cordoned(_))
                     && state.machine(machine).is_some_and(|machine| machine.cordoned.is_some())
                 {
-                    says.hint(format!("leaseward machine resume {machine}"), "allow servers on the machine again");
+                    explanation
+                        .hint(format!("leaseward machine resume {machine}"), "allow servers on the machine again");
                 }
             }
-            says.hint("leaseward machine ls -o wide", "list the machines");
+            explanation.hint("leaseward machine ls -o wide", "list the machines");
         }
         Placement::Expired(expired) => {
-            says.hint(format!("leaseward machine get {}", expired.machine), "check whether its agent reconnected");
+            explanation
+                .hint(format!("leaseward machine get {}", expired.machine), "check whether its agent reconnected");
         }
         Placement::Assigned(_) => {}
     }
-    says.hint(format!("leaseward events --for server/{name}"), "show the server's events");
+    explanation.hint(format!("leaseward events --for server/{name}"), "show the server's events");
 }

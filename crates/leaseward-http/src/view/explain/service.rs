@@ -24,24 +24,24 @@ pub(crate) fn service(state: &State, name: &ServiceName) -> Option<Explanation> 
         (ServicePhase::Activating, _) => "is being activated".to_owned(),
         _ => "is waiting to be activated".to_owned(),
     };
-    let mut says = begin(state, "service", name.as_str(), format!("{name} {status}."));
+    let mut explanation = begin(state, "service", name.as_str(), format!("{name} {status}."));
     if shown.phase != ServicePhase::Active {
-        says.because(shown.status);
+        explanation.because(shown.status);
     }
     if service.removing {
-        says.because("an operator removed the service; it is deleted once it is inactive");
+        explanation.because("an operator removed the service; it is deleted once it is inactive");
     }
     if let Some(why) = last_end(state, name, service) {
-        says.because(why);
+        explanation.because(why);
     }
-    says.because(match service.spec.policy {
+    explanation.because(match service.spec.policy {
         MigrationPolicy::ExactlyOnce => "its policy is exactly-once: it moves whenever its host stops or fails",
         MigrationPolicy::FailureRecovery => "its policy is failure-recovery: it moves only after a failure",
         MigrationPolicy::Manual => "its policy is manual: only an operator moves it",
     });
-    candidates(&mut says, state, name, service, shown.phase);
-    says.hint(format!("leaseward service history {name}"), "show the service's activations");
-    Some(says)
+    candidates(&mut explanation, state, name, service, shown.phase);
+    explanation.hint(format!("leaseward service history {name}"), "show the service's activations");
+    Some(explanation)
 }
 
 /// Returns why the previous activation ended, if the event history still has it.
@@ -53,12 +53,18 @@ fn last_end(state: &State, name: &ServiceName, service: &Service) -> Option<Stri
     })
 }
 
-fn candidates(says: &mut Explanation, state: &State, name: &ServiceName, service: &Service, phase: ServicePhase) {
+fn candidates(
+    explanation: &mut Explanation,
+    state: &State,
+    name: &ServiceName,
+    service: &Service,
+    phase: ServicePhase,
+) {
     let host = service.activation.as_ref().map(|at| &at.server);
     for candidate in &service.spec.candidates {
         let subject = format!("server/{candidate}");
         let Some(server) = state.server(candidate) else {
-            says.fact(subject, "not eligible: no such server is defined");
+            explanation.fact(subject, "not eligible: no such server is defined");
             continue;
         };
         let (failure, is_ready) = (service.failures.get(candidate), state.ready_host(candidate).is_some());
@@ -74,16 +80,16 @@ fn candidates(says: &mut Explanation, state: &State, name: &ServiceName, service
         };
         let place = server.assignment().map_or_else(String::new, |at| format!(" on {}", at.machine));
         let paused = if state.is_paused(candidate) { ", paused" } else { "" };
-        says.fact(&subject, format!("{role}: {}{place}{paused}", view::phase(server).as_str()));
+        explanation.fact(&subject, format!("{role}: {}{place}{paused}", view::phase(server).as_str()));
         if let Some(failure) = failure {
-            says.fact(&subject, format!("recent failures: {}; the last: {}", failure.count, failure.why));
+            explanation.fact(&subject, format!("recent failures: {}; the last: {}", failure.count, failure.why));
         }
         if !is_ready && phase != ServicePhase::Active {
-            says.hint(format!("leaseward explain {subject}"), "see why this candidate is not running");
+            explanation.hint(format!("leaseward explain {subject}"), "see why this candidate is not running");
         } else if is_ready && (phase == ServicePhase::Inactive || is_blocked && host != Some(candidate)) {
             let why =
                 if is_blocked { "try this candidate again, after you fixed `deactivate`" } else { "activate it there" };
-            says.hint(format!("leaseward service move {name} --to {candidate}"), why);
+            explanation.hint(format!("leaseward service move {name} --to {candidate}"), why);
         }
     }
 }

@@ -21,33 +21,34 @@ pub(crate) fn timer(state: &State, name: &TimerName) -> Option<Explanation> {
         None if timer.failing => "is scheduled, but its last run FAILED".to_owned(),
         None => "is scheduled".to_owned(),
     };
-    let mut says = begin(state, "timer", name.as_str(), format!("{name} {status}."));
+    let mut explanation = begin(state, "timer", name.as_str(), format!("{name} {status}."));
     if timer.paused {
-        says.because("an operator paused the timer, so no scheduled run starts");
-        says.hint(format!("leaseward timer resume {name}"), "resume the schedule");
+        explanation.because("an operator paused the timer, so no scheduled run starts");
+        explanation.hint(format!("leaseward timer resume {name}"), "resume the schedule");
     }
     if let Some(what) = &shown.waiting_for {
-        says.because(format!("the timer is waiting for {what}"));
+        explanation.because(format!("the timer is waiting for {what}"));
         if state.lease(&name.lease()).is_some() {
-            says.hint(format!("leaseward explain lease/{}", name.lease()), "see what blocks the timer's lease");
+            explanation.hint(format!("leaseward explain lease/{}", name.lease()), "see what blocks the timer's lease");
         }
     }
-    says.because(shown.last.as_ref().map_or_else(|| "its history has no finished attempt".to_owned(), last_attempt));
+    explanation
+        .because(shown.last.as_ref().map_or_else(|| "its history has no finished attempt".to_owned(), last_attempt));
     if let Some(run) = &shown.requested {
-        says.because(format!("an operator requested run {run}, which has not started yet"));
+        explanation.because(format!("an operator requested run {run}, which has not started yet"));
     }
     let schedule = match &timer.spec.schedule {
         Schedule::Cron { expression, time_zone } => format!("`{expression}` in {time_zone}"),
         Schedule::Every(interval) => format!("every {}", Duration::from_millis(*interval)),
     };
     let next = shown.next_runs.first().map_or_else(String::new, |due| format!("; next due at {due}"));
-    says.fact("schedule", format!("{schedule}{next}"));
-    workers(&mut says, state, name, &timer.spec);
-    says.hint(format!("leaseward timer history {name} -o wide"), "show its attempts and their output");
+    explanation.fact("schedule", format!("{schedule}{next}"));
+    workers(&mut explanation, state, name, &timer.spec);
+    explanation.hint(format!("leaseward timer history {name} -o wide"), "show its attempts and their output");
     if timer.run.is_none() && !timer.paused && shown.waiting_for.is_none() {
-        says.hint(format!("leaseward timer run {name}"), "start a run now");
+        explanation.hint(format!("leaseward timer run {name}"), "start a run now");
     }
-    Some(says)
+    Some(explanation)
 }
 
 fn last_attempt(last: &TimerAttempt) -> String {
@@ -60,10 +61,10 @@ fn last_attempt(last: &TimerAttempt) -> String {
     format!("last attempt, of run {} on {worker}: {}{exit}", last.run_id, last.result)
 }
 
-fn workers(says: &mut Explanation, state: &State, name: &TimerName, spec: &TimerSpec) {
+fn workers(explanation: &mut Explanation, state: &State, name: &TimerName, spec: &TimerSpec) {
     if spec.command.is_empty() {
         for session in state.workers_for(name, spec).filter_map(|id| state.session(id)) {
-            says.fact("programs", format!("{} has a handler", session.owner.name()));
+            explanation.fact("programs", format!("{} has a handler", session.owner.name()));
         }
         return;
     }
@@ -78,10 +79,10 @@ fn workers(says: &mut Explanation, state: &State, name: &TimerName, spec: &Timer
             Some(machine) => format!("not eligible: {}", obstacle(machine, spec)),
             None => "not eligible: unknown machine".to_owned(),
         };
-        says.fact(format!("machine/{candidate}"), text);
+        explanation.fact(format!("machine/{candidate}"), text);
     }
     if eligible.is_empty() {
-        says.hint("leaseward machine ls -o wide", "list the machines with their labels and fence levels");
+        explanation.hint("leaseward machine ls -o wide", "list the machines with their labels and fence levels");
     }
 }
 
