@@ -19,8 +19,9 @@ use std::time::Duration;
 
 use axum::body::Bytes;
 use leaseward::client::Client;
+use leaseward_http::internal::ProblemBody;
 use leaseward_http::limits::PAGE_MAX;
-use leaseward_http::model::{EventList, Node, NodeList, Prediction, Problem};
+use leaseward_http::model::{EventList, Node, NodeList, Prediction};
 use leaseward_state::Code;
 use reqwest::{Method, StatusCode};
 use serde::Serialize;
@@ -386,9 +387,10 @@ fn foreign(address: &str) -> Diagnostic {
 }
 
 fn problem(status: StatusCode, bytes: &[u8]) -> Diagnostic {
-    match serde_json::from_slice::<Problem>(bytes) {
-        Ok(problem) => {
-            let mut diagnostic = Diagnostic::new(&problem.code, problem.detail);
+    match serde_json::from_slice::<ProblemBody>(bytes) {
+        Ok(ProblemBody { problem, reason, .. }) => {
+            let mut diagnostic = Diagnostic::new(&problem.code, &problem.detail);
+            diagnostic.reason = reason.or_else(|| crate::legacy::reason(&problem));
             // Whoever led, and hears no majority any more, is nobody to turn to.
             if let Some(leader) = problem.leader.filter(|_| problem.retryable && problem.code != Code::Unavailable) {
                 diagnostic = diagnostic.why(format!("the leader is {leader}"));
@@ -399,5 +401,37 @@ fn problem(status: StatusCode, bytes: &[u8]) -> Diagnostic {
             diagnostic
         }
         Err(_) => Diagnostic::new(Code::MalformedMessage, format!("{status}: {}", String::from_utf8_lossy(bytes))),
+    }
+}
+
+/// Turns a "not found" error into `None`.
+pub(crate) fn absent<T>(response: Result<T, Diagnostic>) -> Result<Option<T>, Diagnostic> {
+    match response {
+        Ok(found) => Ok(Some(found)),
+        Err(error) if error.code == Code::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use leaseward_http::internal::Reason;
+    use leaseward_http::model::AdoptFiles;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn reason_comes_from_its_key_or_from_the_text_of_an_older_node() {
+        for (detail, key, expected) in [
+            ("reworded", Some("empty_tree"), Some(Reason::EmptyTree)),
+            (AdoptFiles::UNLESS_MEANT, None, Some(Reason::EmptyTree)),
+            ("other", Some("later"), Some(Reason::Unknown)),
+            ("other", None, None),
+        ] {
+            let mut body = json!(leaseward_http::problem::of(Code::Invalid, detail));
+            (body["reason"], body["waited"], body["current_token"]) = (json!(key), json!("1s"), json!("7"));
+            assert_eq!(problem(StatusCode::BAD_REQUEST, body.to_string().as_bytes()).reason, expected);
+        }
     }
 }

@@ -1,4 +1,6 @@
 //! Command-line syntax. The doc comments here are the help text, and every command's help ends with examples.
+//!
+//! Tests compile this module without the rest of the binary, so it includes the `args.rs` of each capability by path.
 
 #[path = "args/agent.rs"]
 mod agent;
@@ -6,7 +8,7 @@ mod agent;
 mod backup;
 #[path = "args/cert.rs"]
 mod cert;
-#[path = "args/config.rs"]
+#[path = "config/args.rs"]
 mod config;
 #[path = "args/leasing.rs"]
 mod leasing;
@@ -18,13 +20,13 @@ mod machine;
 mod output;
 #[path = "args/remote.rs"]
 mod remote;
-#[path = "args/server.rs"]
+#[path = "server/args.rs"]
 mod server;
-#[path = "args/service.rs"]
+#[path = "service/args.rs"]
 mod service;
 #[path = "args/setup.rs"]
 mod setup;
-#[path = "args/timer.rs"]
+#[path = "timer/args.rs"]
 mod timer;
 #[path = "args/token.rs"]
 mod token;

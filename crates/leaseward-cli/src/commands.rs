@@ -1,9 +1,8 @@
-//! Command implementations, one module per command.
+//! The commands that belong to no capability, one module per command.
 
 pub(crate) mod agent;
 pub(crate) mod backup;
 pub(crate) mod cert;
-pub(crate) mod config;
 pub(crate) mod context;
 pub(crate) mod dev;
 pub(crate) mod doctor;
@@ -14,17 +13,11 @@ pub(crate) mod leasing;
 pub(crate) mod machine;
 pub(crate) mod manual;
 pub(crate) mod node;
-pub(crate) mod operation;
 pub(crate) mod policy;
 pub(crate) mod remote;
 pub(crate) mod run;
-pub(crate) mod server;
-pub(crate) mod service;
 pub(crate) mod setup;
-mod spec_file;
-mod specs;
 pub(crate) mod status;
-pub(crate) mod timer;
 pub(crate) mod token;
 pub(crate) mod version;
 pub(crate) mod wait;

@@ -2,6 +2,9 @@
 //!
 //! This crate parses arguments and settings, starts the daemon, calls the HTTP API and prints the results. Cluster
 //! logic and state live in the library crates.
+//!
+//! Timers, services, servers and config each have a folder with `args.rs`, `commands.rs` and `output.rs`. A new one
+//! adds a variant to `args::Command`; the compiler then requires its arms in this file and in `dry_run.rs`.
 
 // A reader that has gone away would make a panic of them, and a terminal obeys whatever they print.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
@@ -9,13 +12,18 @@
 mod api;
 mod args;
 mod commands;
+mod config;
 mod demo_server;
 mod dry_run;
+mod legacy;
 mod output;
-mod publish;
+mod server;
+mod service;
 mod session;
 mod settings;
+mod spec_file;
 mod telemetry;
+mod timer;
 mod timestamp;
 mod unfinished;
 mod value;
@@ -54,7 +62,7 @@ fn main() -> ExitCode {
         _ => {}
     }
     let arguments = arguments();
-    output::style::init(arguments.global.output_flags);
+    output::init(arguments.global.output_flags);
     let mut runtime = match arguments.command {
         // Children die with the thread that started them, so that thread must be the main one.
         Command::Dev(_) => tokio::runtime::Builder::new_current_thread(),
@@ -162,10 +170,10 @@ async fn client(session: &Session, command: Command) -> Result<ExitCode, Diagnos
         Command::Status => commands::status::run(session).await.map(ExitCode::from),
         Command::Events(events) => commands::events::run(session, events).await.map(ok),
         Command::Wait { condition } => commands::wait::run(session, &condition).await.map(ok),
-        Command::Timer(timer) => commands::timer::run(session, timer).await.map(ok),
+        Command::Timer(timer) => timer::commands::run(session, timer).await.map(ok),
         Command::Lease(lease) => commands::lease::run(session, lease).await.map(ok),
-        Command::Server(server) => commands::server::run(session, server).await.map(ok),
-        Command::Service(service) => commands::service::run(session, service).await.map(ok),
+        Command::Server(server) => server::commands::run(session, server).await.map(ok),
+        Command::Service(service) => service::commands::run(session, service).await.map(ok),
         Command::Machine(machine) => commands::machine::run(session, machine).await.map(ok),
         Command::Maintenance(maintenance) => commands::policy::maintenance(session, maintenance).await.map(ok),
         Command::Policy(policy) => commands::policy::run(session, policy).await.map(ok),
@@ -176,7 +184,7 @@ async fn client(session: &Session, command: Command) -> Result<ExitCode, Diagnos
         Command::Cert(cert) => commands::cert::run(session, cert).await.map(ok),
         Command::Token(token) => commands::token::run(session, token).await.map(ok),
         Command::Node(node) => commands::node::run(session, node).await.map(ok),
-        Command::Config(config) => commands::config::run(session, config).await.map(ExitCode::from),
+        Command::Config(config) => config::commands::run(session, config).await.map(ExitCode::from),
         Command::Api { method, path, body } => call(session, &method, &path, body.as_deref()).await.map(ok),
         Command::Explain { what } => commands::explain::object(session, &what).await.map(ok),
         Command::Version { .. } => commands::version::run(session).await.map(ExitCode::from),

@@ -7,3 +7,19 @@ pub(crate) mod prediction;
 pub(crate) mod printer;
 pub(crate) mod style;
 mod yaml;
+
+use std::sync::OnceLock;
+
+use crate::args::OutputFlags;
+
+static FLAGS: OnceLock<OutputFlags> = OnceLock::new();
+
+/// Applies the flags to everything that is printed from now on.
+pub(crate) fn init(flags: OutputFlags) {
+    FLAGS.set(flags).ok();
+}
+
+/// Returns the flags, which are all off before [`init`].
+pub(crate) fn flags() -> OutputFlags {
+    FLAGS.get().copied().unwrap_or_default()
+}

@@ -5,8 +5,10 @@
 //! - `Settings::default()` is a working configuration.
 //! - All validation goes through [`Settings::parse`], whose errors name the key and the fix.
 
+pub(crate) mod agent;
 pub(crate) mod file;
 pub(crate) mod leasing;
+mod log;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -21,6 +23,7 @@ pub(crate) use leaseward_state::value::with_port;
 use leaseward_state::{Code, value};
 use serde::Deserialize;
 
+pub(crate) use self::log::{Format, Log};
 use crate::output::diagnostic::Diagnostic;
 
 /// The settings of a node.
@@ -46,6 +49,9 @@ const CONTENT_KEPT_MIN: Duration = Duration::from_secs(30);
 
 /// Default data directory. Only one agent per machine can use it.
 const DATA: &str = "/var/lib/leaseward";
+
+/// The socket on which the local agent serves root and its own user.
+pub(crate) const SOCKET: &str = "/run/leaseward/agent.sock";
 
 /// The settings file of the packaged unit.
 pub(crate) const UNIT_CONFIG: &str = "/etc/leaseward/leaseward.toml";
@@ -237,23 +243,6 @@ pub(crate) struct Access {
     pub(crate) trust_local_users: Option<bool>,
 }
 
-/// Logging.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub(crate) struct Log {
-    /// `auto`, `text` or `json`.
-    pub(crate) format: Format,
-    /// `error`, `warn`, `info`, `debug`, or a filter such as `info,leaseward_raft=debug`.
-    #[serde(deserialize_with = "crate::value::log_level")]
-    pub(crate) level: String,
-}
-
-impl Default for Log {
-    fn default() -> Self {
-        Self { format: Format::Auto, level: "info".into() }
-    }
-}
-
 /// What a voter keeps on its disk.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -276,18 +265,6 @@ impl Default for Storage {
             content_kept: DurationSetting(leaseward::limits::PROMISED_FOR),
         }
     }
-}
-
-/// The form of log lines.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Format {
-    /// Text on a terminal, JSON otherwise.
-    Auto,
-    /// Text.
-    Text,
-    /// One JSON object per line.
-    Json,
 }
 
 /// A duration that deserializes from a string such as `3s`.
@@ -477,7 +454,7 @@ impl Settings {
             // Other agents of this machine, such as those of a test, leave the well-known place alone.
             None => {
                 let is_the_one = rustix::process::geteuid().is_root() && self.node.data == Path::new(DATA);
-                is_the_one.then(|| PathBuf::from(crate::api::target::SOCKET))
+                is_the_one.then(|| PathBuf::from(SOCKET))
             }
         }
     }

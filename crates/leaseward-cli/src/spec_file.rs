@@ -1,4 +1,4 @@
-//! Reads the spec files of `service apply` and `timer apply`.
+//! Reads the spec files of the `apply` commands.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use leaseward_state::Code;
 use crate::output::diagnostic::Diagnostic;
 
 /// Returns the file's name without its extension, and its parsed content.
-pub(super) fn read<T>(path: &Path, parse: fn(&str) -> Result<T, Box<Problem>>) -> Result<(String, T), Diagnostic> {
+pub(crate) fn read<T>(path: &Path, parse: fn(&str) -> Result<T, Box<Problem>>) -> Result<(String, T), Diagnostic> {
     let text = std::fs::read_to_string(path)
         .map_err(|error| Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", path.display())))?;
     let spec = parse(&text).map_err(|problem| crate::settings::file::error(path.display(), *problem))?;

@@ -8,7 +8,6 @@
 //! - A cluster that requires TLS is never open: without tokens, it serves only root and the agent's user, locally.
 
 pub(crate) mod caller;
-mod hook_output;
 mod host;
 pub(crate) mod reader;
 mod revocation;
@@ -31,6 +30,7 @@ use crate::access::caller::Caller;
 use crate::access::revocation::while_allowed;
 use crate::access::source::Source;
 use crate::api::Api;
+use crate::legacy::hook_output;
 use crate::limits::HEAR_WITHIN;
 use crate::problem;
 use crate::response::Fault;

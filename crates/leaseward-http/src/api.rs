@@ -20,10 +20,9 @@ use crate::extract::{AsOf, Consistency, Freshness, Write, is_here};
 use crate::limits::LEADER_SILENT_MAX;
 use crate::metrics::Metrics;
 use crate::page::cache::PageCache;
-use crate::problem;
 use crate::response::Fault;
 use crate::view::prediction::prediction;
-use crate::view::service;
+use crate::{problem, service};
 
 /// Everything that the routes need. Clones share it.
 #[derive(Clone)]
@@ -195,7 +194,7 @@ impl Api {
                     command => command.name(),
                 };
                 let servers = prediction(&state, name.to_owned(), &foreseen);
-                Fault::Foreseen(Box::new(service::predict(servers, &state, &command)))
+                Fault::Foreseen(Box::new(service::view::predict(servers, &state, &command)))
             }
         }
     }

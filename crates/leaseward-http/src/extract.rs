@@ -12,6 +12,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use leaseward_state::access::Credential;
 use leaseward_state::command::Condition;
+use leaseward_state::config::Digest;
 use leaseward_state::{Code, FencingToken, LeaseName, RequestKey, Revision, State as ClusterState};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -469,6 +470,12 @@ pub(crate) fn is_here(state: &ClusterState, committed: Revision, what: &str) -> 
 /// Returns the fault for an object that does not exist.
 pub(crate) fn not_found(kind: &str, name: impl std::fmt::Display) -> Fault {
     problem::of(Code::NotFound, format!("{kind}/{name} does not exist")).into()
+}
+
+/// Parses a digest.
+pub(crate) fn digest(text: &str) -> Result<Digest, Fault> {
+    Digest::parse(text)
+        .ok_or_else(|| problem::of(Code::Invalid, "a digest must be a blake3 hash of 64 hexadecimal digits").into())
 }
 
 #[cfg(test)]

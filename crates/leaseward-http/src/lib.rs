@@ -3,6 +3,9 @@
 //! [`serve`] and [`serve_local`] run an [`Api`] on a TCP port and on a UNIX socket. [`model`] has the request and
 //! response types, and [`document`] returns the OpenAPI document.
 //!
+//! Timers, services, servers and config each have a folder; `capabilities.rs` describes its layout. `model`, `view` and
+//! `routes` hold what belongs to the cluster itself, such as leases, machines and nodes.
+//!
 //! Invariants:
 //! - Every voter serves every route. A follower forwards to the leader in one hop.
 //! - Reads are linearizable unless the caller requests weaker consistency.
@@ -15,11 +18,15 @@
 pub mod access;
 mod advice;
 mod api;
+mod capabilities;
+mod config;
 mod console;
 mod content;
 mod extract;
 mod leasing;
+mod legacy;
 pub mod limits;
+mod listener;
 mod metrics;
 pub mod model;
 mod node_stats;
@@ -29,7 +36,9 @@ pub mod problem;
 mod response;
 mod routes;
 mod server;
+mod service;
 pub mod suggest;
+mod timer;
 mod view;
 
 pub use advice::delegation::delegation_warning;
@@ -37,9 +46,23 @@ pub use advice::{fence_hook_warning, open_access_warning, reload_warning};
 pub use api::Api;
 pub use content::{Backup, Base, Content, ContentError, Ready};
 pub use extract::can_be_tried;
+pub use legacy::server::server;
+pub use listener::embedded::{HttpServer, serve_embedded};
+pub use listener::local::serve_local;
+pub use listener::{router, serve};
 pub use openapi::document;
-pub use server::embedded::{HttpServer, serve_embedded};
-pub use server::local::serve_local;
-pub use server::{router, serve};
+pub use server::view::phase;
 pub use view::describe::describe;
-pub use view::{Remaining, lease, machine, phase, server, session};
+pub use view::{Remaining, lease, machine, session};
+
+/// Unstable types for the CLI. Unlike the released types of the same names in [`model`], these can gain fields.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::config::model::{ConfigSet, ConfigSetList};
+    pub use crate::config::spec::{SetHookFile, SetPolicy};
+    pub use crate::model::problem::{ProblemBody, Reason};
+    pub use crate::server::model::{Server, ServerList};
+    pub use crate::server::spec::ServerFile;
+    pub use crate::service::model::{Service, ServiceList};
+    pub use crate::service::spec::ServiceFile;
+}

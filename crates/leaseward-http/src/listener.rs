@@ -131,11 +131,11 @@ pub fn router(api: Api) -> Router {
     let document = Arc::new(crate::openapi::finish(document));
     router
         .merge(crate::console::routes())
-        .fallback(crate::server::middleware::no_route)
-        .method_not_allowed_fallback(crate::server::middleware::no_method)
+        .fallback(middleware::no_route)
+        .method_not_allowed_fallback(middleware::no_method)
         .layer(axum::extract::DefaultBodyLimit::max(crate::limits::BODY_BYTES_MAX))
         .layer(axum::Extension(document))
         .layer(axum::middleware::from_fn_with_state(api.clone(), crate::access::check))
-        .layer(axum::middleware::from_fn_with_state(api.clone(), crate::server::middleware::finish))
+        .layer(axum::middleware::from_fn_with_state(api.clone(), middleware::finish))
         .with_state(api)
 }

@@ -17,7 +17,7 @@ use crate::access::need;
 use crate::api::Api;
 use crate::extract::accepts_dry_run;
 use crate::model::Problem;
-use crate::routes;
+use crate::{capabilities, routes};
 
 #[derive(OpenApi)]
 #[openapi(
@@ -36,24 +36,14 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::with_openapi(Document::openapi())
         .merge(routes::leases::routes())
         .merge(routes::sessions::routes())
-        .merge(routes::timers::routes())
-        .merge(routes::servers::routes())
-        .merge(routes::services::routes())
+        .merge(capabilities::routes())
         .merge(routes::machines::routes())
         .merge(routes::nodes::routes())
         .merge(routes::operations::routes())
         .merge(routes::policy::routes())
         .merge(routes::whatif::routes())
-        .merge(routes::incidents::routes())
         .merge(routes::whoami::routes())
         .merge(routes::cluster::routes())
-        .merge(routes::configs::routes())
-        .merge(routes::publish::routes())
-        .merge(routes::adopt::routes())
-        .merge(routes::changes::routes())
-        .merge(routes::config_policy::routes())
-        .merge(routes::blobs::routes())
-        .merge(routes::patches::routes())
         .merge(routes::backup::routes())
         .merge(routes::events::routes())
         .merge(routes::explain::routes())
@@ -93,6 +83,10 @@ pub(crate) fn finish(document: utoipa::openapi::OpenApi) -> Value {
     });
     components["headers"]["Revision"] =
         json!({ "description": "The revision that the response reflects", "schema": bodies::schema("Wide") });
+    components["schemas"]["Problem"]["properties"]["reason"] = json!({
+        "type": "string",
+        "description": "Distinguishes errors that share a code. `empty_tree`: the request needs `may_be_empty`",
+    });
     if let Some(schemas) = components["schemas"].as_object_mut() {
         bodies::name_variants(schemas);
     }

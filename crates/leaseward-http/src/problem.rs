@@ -20,6 +20,11 @@ pub fn of(code: impl Into<leaseward_state::Code>, detail: impl Into<String>) -> 
     with_code(code.into().as_str(), detail)
 }
 
+/// Returns the problem for an invalid value in a spec.
+pub(crate) fn invalid(detail: impl Into<String>) -> Box<Problem> {
+    Box::new(of(leaseward_state::Code::Invalid, detail))
+}
+
 /// Returns the problem for a code from a lower layer.
 #[must_use]
 pub fn with_code(code: &str, detail: impl Into<String>) -> Problem {

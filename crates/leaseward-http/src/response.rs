@@ -1,19 +1,24 @@
 //! What route handlers return: an object with its revision, or a fault.
 
-use axum::Json;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use leaseward_state::Revision;
 use serde::Serialize;
 
+use crate::content::ContentError;
+use crate::model::problem::Reason;
 use crate::model::{Prediction, Problem};
+use crate::problem;
 
 /// The reason that a handler returns early.
 #[derive(Debug, Clone)]
 pub(crate) enum Fault {
     /// A problem on its way out. [`finish`] writes it.
     Problem(Box<Problem>),
-    /// It was only asked what would come of it.
+    /// A problem that clients must distinguish from others with its code.
+    Specific(Box<Problem>, Reason),
+    /// The result of a dry run.
     Foreseen(Box<Prediction>),
 }
 
@@ -29,6 +34,12 @@ impl From<Box<Problem>> for Fault {
     }
 }
 
+impl From<ContentError> for Fault {
+    fn from(error: ContentError) -> Self {
+        problem::with_code(&error.code, error.why).into()
+    }
+}
+
 impl IntoResponse for Fault {
     fn into_response(self) -> Response {
         match self {
@@ -38,6 +49,7 @@ impl IntoResponse for Fault {
                 response.extensions_mut().insert(PendingProblem(problem));
                 response
             }
+            Self::Specific(problem, reason) => (Extension(reason), Self::Problem(problem)).into_response(),
             Self::Foreseen(prediction) => At(prediction.revision.into(), Json(prediction)).into_response(),
         }
     }

@@ -23,7 +23,6 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 use crate::output::printer::note;
-use crate::output::style;
 
 const CONNECT_WITHIN: Duration = Duration::from_millis(800);
 
@@ -68,7 +67,7 @@ impl Link {
 
     pub(super) async fn execute(&self, request: reqwest::Result<Request>) -> Result<Response, Failure> {
         let request = request.map_err(|_| Failure::Unreachable)?;
-        if !style::flags().verbose {
+        if !crate::output::flags().verbose {
             return self.send(request).await;
         }
         // Headers and bodies are left out, because they can hold secrets.

@@ -92,7 +92,8 @@ impl Route {
         Ok(Self(path.to_owned()))
     }
 
-    fn named<T: FromStr<Err = BadName>>(above: &'static str, name: &str) -> Result<Self, Diagnostic> {
+    /// Returns the path of an object in a collection, after validating its name as a `T`.
+    pub(crate) fn named<T: FromStr<Err = BadName>>(above: &'static str, name: &str) -> Result<Self, Diagnostic> {
         name.parse::<T>().map_err(|bad| refused(&bad))?;
         Ok(name.split('/').fold(Self::from(above), Self::then))
     }

@@ -18,13 +18,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::args::Global;
 use crate::output::diagnostic::Diagnostic;
-use crate::settings::{Settings, UNIT_CONFIG};
+use crate::settings::{SOCKET, Settings, UNIT_CONFIG};
 
 /// The API of a node on this machine.
 const DEFAULT_API: &str = "127.0.0.1:7420";
-
-/// Where the agent of this machine serves root and its own user.
-pub(crate) const SOCKET: &str = "/run/leaseward/agent.sock";
 
 /// Which cluster is meant.
 #[derive(Debug, Clone, Default)]

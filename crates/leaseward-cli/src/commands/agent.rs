@@ -1,7 +1,6 @@
 //! `leaseward agent`: the daemon. Runs a voter, a machine agent or both, depending on the settings.
 
 mod address_book;
-mod control;
 pub(crate) mod credentials;
 mod notify;
 mod service;
@@ -12,19 +11,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward::agent::readiness::Readiness;
 use leaseward::agent::{Agent, AgentConfig};
 use leaseward::client::balance::{self, Balancer};
 use leaseward::client::{Client, enrolment};
 use leaseward::voter::Voter;
-use leaseward::{MachineName, SetName};
 use leaseward_http::Api;
 use leaseward_raft::StartOptions;
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::tls::Tls;
 use leaseward_state::Code;
-use leaseward_sync::format::secret::{Key, Keys};
-use leaseward_sync::member::template::Filler;
+use leaseward_sync::format::secret::Key;
 use rustix::fs::Mode;
 use rustix::process::umask;
 use tokio::net::UnixListener;
@@ -35,10 +31,11 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use self::address_book::AddressBook;
-use self::service::Service;
+use self::service::{Service, control};
 use crate::args::AgentArguments;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer;
+use crate::settings::agent::agent_config;
 use crate::settings::{Role, Settings};
 use crate::telemetry;
 
@@ -234,39 +231,6 @@ fn bind(path: &Path) -> std::io::Result<Option<UnixListener>> {
     let listener = UnixListener::bind(path)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
     Ok(Some(listener))
-}
-
-pub(crate) fn agent_config(settings: &Settings) -> Result<AgentConfig, Diagnostic> {
-    let name = MachineName::new(settings.node.name.clone())
-        .map_err(|error| Diagnostic::new(Code::Invalid, format!("node.name: {error}")))?;
-    let shim = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("leaseward"));
-    let mut config = AgentConfig::new(name, settings.node.data.join("agent"), shim);
-    config.filler = Some(Filler::this_program());
-    if let Some(dir) = &settings.machine.run_dir {
-        config.run_dir.clone_from(dir);
-    }
-    if let Some(dir) = &settings.machine.config_dir {
-        config.config_dir.clone_from(dir);
-    }
-    for (set, path) in &settings.machine.targets {
-        let set = SetName::new(set.clone()).map_err(|error| Diagnostic::new(Code::Invalid, error.to_string()))?;
-        config.targets.insert(set, path.clone());
-    }
-    let keys = settings.machine.keys.iter().map(|path| Key::read(path)).collect::<Result<Vec<_>, _>>();
-    config.keys = Keys::new(keys.map_err(|error| Diagnostic::new(error.code(), error.to_string()))?);
-    let asked = settings.machine.readiness.is_some();
-    config.readiness = Readiness::new(settings.machine.session_ports.clone(), asked, &config.data);
-    config.real_time = settings.machine.real_time;
-    config.ttl = settings.timing.lease_ttl.0;
-    config.labels.clone_from(&settings.machine.labels);
-    config.interfaces.clone_from(&settings.machine.interfaces);
-    config.network_fence = settings.machine.network_fence;
-    let timeout = settings.machine.watchdog_timeout.0;
-    config.watchdog = settings.machine.watchdog.clone().map(|device| (device, timeout));
-    config.capacity = settings.machine.capacity;
-    config.start_slots = settings.machine.start_slots.unwrap_or(config.start_slots);
-    config.address = settings.node.advertise.clone().unwrap_or_else(|| settings.node.listen.ip().to_string());
-    Ok(config)
 }
 
 /// Tells load balancers whether this machine should get requests, where the settings ask for it.

@@ -8,9 +8,10 @@ use serde_json::Value;
 
 use crate::api::route::Route;
 use crate::args::{CordonArguments, MachineCommand};
-use crate::commands::{doctor, operation};
+use crate::commands::doctor;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Column, column, field, note, wide};
+use crate::server::operation;
 use crate::session::Session;
 
 fn columns() -> Vec<Column> {
@@ -72,7 +73,7 @@ pub(crate) async fn run(session: &Session, command: MachineCommand) -> Result<()
         MachineCommand::Drain(CordonArguments { name, message, lasting }) => {
             let ask = Cordon { reason: message, lasting: lasting.map(Into::into), quarantine: false };
             let what = format!("This moves every server off {name}, one at a time. Each move interrupts service.");
-            operation::ask_first(session, Route::machine(&name)?.then("drain"), Some(&ask), &what).await
+            operation::confirm_and_start(session, Route::machine(&name)?.then("drain"), Some(&ask), &what).await
         }
         MachineCommand::Resume { name } => {
             let _: Value = api.call(Method::POST, Route::machine(&name)?.then("resume"), None::<&()>).await?;

@@ -6,6 +6,7 @@
 
 use std::ffi::OsString;
 use std::future::poll_fn;
+use std::io::ErrorKind;
 use std::pin::pin;
 use std::process::ExitCode;
 use std::task::Poll;
@@ -23,6 +24,7 @@ use crate::api::Api;
 use crate::api::target::Target;
 use crate::args::RunArguments;
 use crate::commands::doctor::hangup_is_ignored;
+use crate::legacy;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{note, progress};
 
@@ -137,16 +139,13 @@ async fn run_term(
     let guarded = match spawned {
         Ok(guarded) => guarded,
         Err(error) => {
-            let text = error.to_string();
             lease.release().await.ok();
-            let exit = if text.contains("No such file") || text.contains("ENOENT") {
-                127
-            } else if text.contains("Permission denied") || text.contains("EACCES") {
-                126
-            } else {
-                OWN_ERROR
+            let exit = match legacy::launch_error_kind(&error) {
+                ErrorKind::NotFound => 127,
+                ErrorKind::PermissionDenied => 126,
+                _ => OWN_ERROR,
             };
-            return Err(Diagnostic::new(error.code(), text).exit(exit));
+            return Err(Diagnostic::new(error.code(), error.to_string()).exit(exit));
         }
     };
     let outcome = guard(&lease, &guarded, budget, signals).await;

@@ -3,17 +3,15 @@
 //! Invariants: a wait never succeeds for a version that was rolled back, and a condition that can no longer be met
 //! fails immediately.
 
-use std::collections::BTreeSet;
-
-use leaseward_http::model::{
-    ClusterStatus, ConfigDiff, ConfigSet, ConfigVersion, ConfigVersionList, Health, Lease, LeaseState, MemberSyncList,
-    Server, ServerPhase, Service, ServicePhase, SyncPhase, Timer,
-};
+use leaseward_http::internal::{Server, Service};
+use leaseward_http::model::{ClusterStatus, Health, Lease, LeaseState, ServerPhase, ServicePhase, Timer};
 use leaseward_state::Code;
 
+use crate::api::absent;
 use crate::api::route::Route;
-use crate::commands::operation;
+use crate::config::synced;
 use crate::output::diagnostic::Diagnostic;
+use crate::server::operation;
 use crate::session::Session;
 
 pub(crate) async fn run(session: &Session, condition: &str) -> Result<(), Diagnostic> {
@@ -33,9 +31,9 @@ pub(crate) async fn run(session: &Session, condition: &str) -> Result<(), Diagno
     let (object, state) = condition.split_once('=').ok_or_else(bad)?;
     let (kind, name) = object.split_once('/').unwrap_or((object, ""));
     if kind == "config" {
-        let version = parse_condition(state).ok_or_else(bad)?;
-        return match session.until(condition, || is_synced(session, name, version)).await {
-            Err(late) if late.code == Code::TimedOut => Err(with_reason(session, name, late).await),
+        let version = synced::parse_condition(state).ok_or_else(bad)?;
+        return match session.until(condition, || synced::is_synced(session, name, version)).await {
+            Err(late) if late.code == Code::TimedOut => Err(synced::with_reason(session, name, late).await),
             done => done,
         };
     }
@@ -90,190 +88,5 @@ async fn holds(session: &Session, route: &Route, kind: &str, state: &str) -> Res
             })
         }
         _ => Ok(api.get::<ClusterStatus>(route).await?.health == Health::Ok),
-    }
-}
-
-/// Parses `synced[@VERSION]`. `Some(None)` means the newest version, and `None` an invalid condition.
-fn parse_condition(state: &str) -> Option<Option<u64>> {
-    match state.strip_prefix("synced")? {
-        "" => Some(None),
-        version => {
-            let version = version.strip_prefix('@')?;
-            crate::value::version(version).ok().map(Some)
-        }
-    }
-}
-
-async fn is_synced(session: &Session, name: &str, asked: Option<u64>) -> Result<bool, Diagnostic> {
-    let api = &session.api;
-    // The members are read first, so that a rollback after their reports is noticed.
-    let members = absent(api.list::<MemberSyncList>(Route::set(name)?.then("members")).await)?;
-    let (Some(members), Some(set)) = (members, absent(api.get::<ConfigSet>(Route::set(name)?).await)?) else {
-        return Ok(false);
-    };
-    if let Some((version, why)) = find_rollback(session, &set, asked).await? {
-        let newest = set.version;
-        return Err(Diagnostic::new(Code::RolledBack, format!("{name} v{version} was rolled back"))
-            .why(why)
-            .hint(format!("leaseward config history {name}            show the current version and its reason"))
-            .hint(format!("leaseward wait config/{name}=synced@{newest}      wait for the restored content")));
-    }
-    Ok(is_live(&members, asked))
-}
-
-/// Adds the set's status to a timeout error.
-async fn with_reason(session: &Session, name: &str, late: Diagnostic) -> Diagnostic {
-    let asked = async { absent(session.api.get::<ConfigSet>(Route::set(name)?).await) };
-    let why = match asked.await {
-        Ok(Some(set)) if set.members == 0 => "the set has no members".to_owned(),
-        Ok(Some(set)) if set.pins.iter().any(|pin| pin.machine.is_none()) => {
-            format!("every member is pinned; to unpin them: leaseward config unpin {name}")
-        }
-        Ok(Some(set)) => format!("{} of its {} members are in sync with v{}", set.in_sync, set.members, set.version),
-        Ok(None) => return late.why("the set does not exist"),
-        Err(_) => return late,
-    };
-    late.why(why).hint(format!("leaseward explain config/{name}      show which members are behind, and why"))
-}
-
-/// Returns the awaited version and the reason, if it was rolled back.
-pub(crate) async fn find_rollback(
-    session: &Session,
-    set: &ConfigSet,
-    asked: Option<u64>,
-) -> Result<Option<(u64, String)>, Diagnostic> {
-    let versions = match asked.is_some_and(|asked| asked < set.version) {
-        true => session.api.list::<ConfigVersionList>(Route::set(&set.name)?.then("versions")).await?.items,
-        false => Vec::new(),
-    };
-    let Some((version, why)) = taken_back(set, &versions, asked) else { return Ok(None) };
-    let is_bad = set.taken_back.iter().any(|bad| bad.version == version);
-    // An unrelated change, such as toggling a flag, may reproduce an earlier tree by chance.
-    if let Some(known) = versions.iter().find(|known| known.version == version && !is_bad)
-        && let Ok(own) = changed(session, set, known.parent, version).await
-        && !own.is_empty()
-        && own.is_disjoint(&changed(session, set, version, set.version).await?)
-    {
-        return Ok(None);
-    }
-    Ok(Some((version, why)))
-}
-
-/// Returns the paths that two versions differ in.
-async fn changed(session: &Session, set: &ConfigSet, from: u64, to: u64) -> Result<BTreeSet<String>, Diagnostic> {
-    let route = Route::set(&set.name)?.then("diff").with("from", from).with("to", to);
-    Ok(session.api.get::<ConfigDiff>(route).await?.files.into_iter().map(|file| file.path).collect())
-}
-
-fn taken_back(set: &ConfigSet, versions: &[ConfigVersion], asked: Option<u64>) -> Option<(u64, String)> {
-    let version = match asked {
-        Some(version) => version,
-        // If the newest version is an automatic rollback, its parent is the version that was published.
-        None => set.newest.as_ref()?.parent,
-    };
-    if let Some(bad) = set.taken_back.iter().find(|bad| bad.version == version) {
-        return Some((version, bad.why.clone()));
-    }
-    // An operator's rollback is the desired content, unless the wait names another version.
-    asked?;
-    if let Some(over) = versions.iter().find(|known| known.parent < version && version < known.version) {
-        let what = if over.parent == 0 { "the set was recreated" } else { "the cluster was restored from a backup" };
-        return Some((version, format!("{what}, and v{} is not based on this version", over.version)));
-    }
-    let content = &versions.iter().find(|known| known.version == version)?.manifest;
-    let older = |later: &&ConfigVersion| {
-        let is_same = |known: &ConfigVersion| known.version < version && known.manifest == later.manifest;
-        later.version > version && later.manifest != *content && versions.iter().any(is_same)
-    };
-    let back = versions.iter().find(older)?;
-    Some((
-        version,
-        format!("{} published v{}, which restores earlier content: {}", back.author, back.version, back.message),
-    ))
-}
-
-/// Returns whether every connected, unpinned member has the version. The others catch up when they reconnect or are
-/// unpinned.
-fn is_live(members: &MemberSyncList, asked: Option<u64>) -> bool {
-    let mut live = members.items.iter().filter(|member| member.connected && !member.pinned).peekable();
-    live.peek().is_some()
-        && live.all(|member| {
-            member.phase == SyncPhase::Applied
-                && asked.map_or(member.applied == members.version, |asked| member.applied >= asked)
-        })
-}
-
-pub(crate) fn absent<T>(answer: Result<T, Diagnostic>) -> Result<Option<T>, Diagnostic> {
-    match answer {
-        Ok(found) => Ok(Some(found)),
-        Err(error) if error.code == Code::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::{Value, json};
-
-    use super::*;
-
-    /// Returns a set whose versions have these contents, starting at v1. The `bad` versions were rolled back.
-    fn set(contents: &[&str], bad: &[u64]) -> (ConfigSet, Vec<ConfigVersion>) {
-        let version = |(i, content): (usize, &&str)| {
-            json!({
-                "set": "app", "version": i + 1, "parent": i, "manifest": content, "files": 1, "bytes": 1,
-                "author": "ann", "message": "m", "at": "2026-01-01T00:00:00Z", "revision": "7",
-            })
-        };
-        let versions: Vec<Value> = contents.iter().enumerate().map(version).rev().collect();
-        let bad: Vec<Value> = bad.iter().map(|bad| json!({ "version": bad, "why": "m1 refused it" })).collect();
-        let set = json!({
-            "name": "app", "version": contents.len(), "newest": versions.first(), "versions_kept": contents.len(),
-            "in_sync": 0, "members": 0, "policy": {}, "policy_version": 0, "taken_back": bad, "created": "1",
-            "modified": "7",
-        });
-        (serde_json::from_value(set).unwrap(), serde_json::from_value(versions.into()).unwrap())
-    }
-
-    fn back(contents: &[&str], bad: &[u64], asked: Option<u64>) -> Option<u64> {
-        let (set, versions) = set(contents, bad);
-        taken_back(&set, &versions, asked).map(|(version, _)| version)
-    }
-
-    #[test]
-    fn wait_fails_for_a_rolled_back_version() {
-        // v3 is the rollback of v2.
-        for (asked, failed) in [(None, Some(2)), (Some(2), Some(2)), (Some(3), None), (Some(1), None), (Some(4), None)]
-        {
-            assert_eq!(back(&["a", "b", "a"], &[2], asked), failed, "{asked:?}");
-        }
-        // Another version was published after the rollback.
-        assert_eq!(back(&["a", "b", "a", "c"], &[2], None), None);
-        // An operator restored earlier content, which is now the desired content.
-        assert_eq!(back(&["a", "b", "a"], &[], None), None);
-        assert_eq!(back(&["a", "b", "a"], &[], Some(2)), Some(2));
-        // The later version builds on the awaited one, or repeats it.
-        assert_eq!(back(&["a", "b", "c"], &[], Some(2)), None);
-        assert_eq!(back(&["a", "b", "b"], &[], Some(2)), None);
-        assert_eq!(back(&["a", "b", "a", "a"], &[], Some(3)), None);
-        assert_eq!(back(&[], &[], None), None);
-    }
-
-    #[test]
-    fn wait_fails_for_a_version_lost_in_a_restore() {
-        let (mut set, mut versions) = set(&["a", "b", "b"], &[]);
-        (set.version, versions[0].version) = (1_000_002, 1_000_002);
-        for (asked, is_lost) in [(1, false), (2, false), (3, true), (777, true), (1_000_002, false)] {
-            assert_eq!(taken_back(&set, &versions, Some(asked)).is_some(), is_lost, "v{asked}");
-        }
-    }
-
-    #[test]
-    fn a_version_is_named_with_or_without_v() {
-        assert_eq!(parse_condition("synced"), Some(None));
-        assert_eq!([parse_condition("synced@7"), parse_condition("synced@v7")], [Some(Some(7)); 2]);
-        for bad in ["live", "synced@", "synced7", "synced@x", "synced@-1"] {
-            assert_eq!(parse_condition(bad), None, "{bad}");
-        }
     }
 }

@@ -3,16 +3,17 @@
 use std::collections::BTreeMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use leaseward_http::model::{ConfigSet, FileChange, MachineList, SetPolicy};
+use leaseward_http::internal::{ConfigSet, SetPolicy};
+use leaseward_http::model::{FileChange, MachineList};
 use leaseward_sync::format::secret::{Key, MORE_BYTES};
 use leaseward_sync::member::template::{Filler, Source, check_syntax, is_template};
 use leaseward_sync::patterns::{IGNORE_FILE, Patterns};
 
 use super::query::listing;
-use crate::commands::wait::absent;
+use super::upload::blocking;
+use crate::api::absent;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::note;
-use crate::publish::blocking;
 use crate::session::Session;
 
 /// Paths that a warning names; the others are counted.

@@ -1,59 +1,17 @@
 //! `leaseward config`: dispatches the subcommands for config sets.
 
-mod archive;
-mod checks;
-mod contents;
-mod edit;
-mod export;
-mod files;
-mod local_files;
-mod monitor;
-mod multi_publish;
-mod plan;
-mod policy;
-mod prepare;
-mod publish;
-mod query;
-mod render;
-mod secrets;
-mod takeover;
-mod wait;
-
-use leaseward_http::model::{ConfigSetList, ConfigVersion, ConfigVersionList, Rollback};
+use leaseward_http::internal::ConfigSetList;
+use leaseward_http::model::{ConfigVersion, ConfigVersionList, Rollback};
 use reqwest::Method;
 use serde_json::Value;
 
+use super::output::{set_columns, version_columns};
+use super::{edit, export, files, monitor, policy, publish, query, render, takeover, wait};
 use crate::api::route::Route;
 use crate::args::ConfigCommand;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{self, Column, column, field, note, wide};
+use crate::output::printer::{self, note};
 use crate::session::{Session, person};
-
-fn set_columns() -> Vec<Column> {
-    vec![
-        column("SET", |set| field(set, "name")),
-        column("VERSION", |set| field(set, "version")),
-        column("FILES", |set| field(set, "newest.files")),
-        column("BYTES", |set| field(set, "newest.bytes")),
-        column("IN SYNC", |set| format!("{}/{}", field(set, "in_sync"), field(set, "members"))),
-        column("AUTHOR", |set| field(set, "newest.author")),
-        column("AT", |set| field(set, "newest.at")),
-        wide("MESSAGE", |set| field(set, "newest.message")),
-    ]
-}
-
-pub(crate) fn version_columns() -> Vec<Column> {
-    vec![
-        column("VERSION", |version| field(version, "version")),
-        column("PARENT", |version| field(version, "parent")),
-        column("FILES", |version| field(version, "files")),
-        column("BYTES", |version| field(version, "bytes")),
-        column("AUTHOR", |version| field(version, "author")),
-        column("AT", |version| field(version, "at")),
-        column("MESSAGE", |version| field(version, "message")),
-        wide("MANIFEST", |version| field(version, "manifest")),
-    ]
-}
 
 /// Returns the exit code.
 pub(crate) async fn run(session: &Session, command: ConfigCommand) -> Result<u8, Diagnostic> {

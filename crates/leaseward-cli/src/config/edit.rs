@@ -7,7 +7,8 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use leaseward_http::model::{ChangeFiles, ConfigSet, ConfigVersion, FileKind};
+use leaseward_http::internal::ConfigSet;
+use leaseward_http::model::{ChangeFiles, ConfigVersion, FileKind};
 use leaseward_state::Code;
 use leaseward_sync::format::secret::{Key, is_sealed};
 use reqwest::Method;
@@ -139,7 +140,7 @@ async fn edit_held(
     if is_sealed(&before.bytes) {
         let none =
             || Diagnostic::new(Code::UnusableEntry, format!("{path} is encrypted, but the policy of {set} has no key"));
-        before.bytes = contents::opened(Some(key.ok_or_else(none)?), path, before.bytes)?;
+        before.bytes = contents::decrypted(Some(key.ok_or_else(none)?), path, before.bytes)?;
     }
     // The draft must survive a closed terminal, because it is the only copy of the edit.
     let dir = private_dir()?;

@@ -22,10 +22,9 @@ use serde_json::json;
 
 use super::archive;
 use super::contents::{Contents, key_of};
-use super::local_files::failed;
+use super::local_files::{create_new, failed, refused, set_mode};
 use super::query::{listing, newest, policy};
 use super::secrets::check_version_key;
-use crate::commands::config::local_files::{create_new, refused, set_mode};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, line, note};
 use crate::session::Session;
@@ -54,7 +53,7 @@ pub(super) async fn pull(
     let listing = listing(session, set, version).await?;
     if let Err(refusal) = check_listing(&listing, Links::Inside) {
         let policy = policy(session, set).await.map_err(|_| refusal)?;
-        check_listing(&listing, Links::of(&policy.ignore))?;
+        check_listing(&listing, policy.links())?;
     }
     let contents = Contents::of(session, (set, version), &listing, key.as_ref());
     match (to, tar) {
@@ -240,13 +239,12 @@ pub(super) async fn verify(
     if let Some(key) = &key {
         check_version_key(session, (set, version), &listing.entries, key).await?;
     }
-    let (place, ignored) = (dir.to_owned(), Patterns::new(&policy.ignore).map_err(refused)?);
+    let (place, ignored) = (dir.to_owned(), Patterns::new(&policy.stored_ignore()).map_err(refused)?);
     let xattrs = listing.entries.iter().any(|entry| entry.xattrs.is_some());
     listing.entries.retain(|entry| !ignored.ignores(&entry.path));
     let excludes = Excludes::of_directory(dir, exclude).map_err(refused)?;
     listing.entries.retain(|entry| !excludes.matches(&entry.path, entry.kind == FileKind::Directory));
-    let (root, rules, ignore) =
-        (place.clone(), ScanRules::new(xattrs, &policy.ignore), Links::patterns_in(&policy.ignore));
+    let (root, rules, ignore) = (place.clone(), ScanRules::new(xattrs, &policy.stored_ignore()), policy.ignore.clone());
     let is_part = move |path: &str| !ignored.ignores(path) && excludes.keeps(&root, path);
     let scanned = tokio::task::spawn_blocking(move || rules.scan(&place, None, &is_part))
         .await

@@ -5,9 +5,10 @@ use std::io::{Read, stdin};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use leaseward_http::internal::ConfigSet;
 use leaseward_http::limits::BLOB_BYTES_MAX;
 use leaseward_http::model::{
-    ChangeFiles, ConfigDiff, ConfigSet, ConfigVersion, FileChange, FileDiffKind, FileEntry, FileKind, RolloutView,
+    ChangeFiles, ConfigDiff, ConfigVersion, FileChange, FileDiffKind, FileEntry, FileKind, RolloutView,
 };
 use leaseward_state::Code;
 use leaseward_state::text::counted;
@@ -18,13 +19,14 @@ use serde_json::json;
 use similar::TextDiff;
 
 use super::contents::{self, file, key_of};
+use super::local_files::failed;
+use super::output::version_columns;
+use super::query::{listing, newest, policy};
 use super::secrets::{check_policy_key, check_single_key, seal_change};
-use super::{version_columns, wait};
+use super::wait;
+use crate::api::absent;
 use crate::api::route::Route;
 use crate::args::PutArguments;
-use crate::commands::config::local_files::failed;
-use crate::commands::config::query::{listing, newest, policy};
-use crate::commands::wait::absent;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::escape;
 use crate::output::printer::{self, Output, column, field, line, note, wide};

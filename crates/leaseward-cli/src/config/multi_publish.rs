@@ -10,11 +10,11 @@ use reqwest::Method;
 use serde_json::json;
 
 use super::prepare::{Options, Prepared, prepared};
+use super::upload::{PreparedPublish, TRIES};
 use super::wait;
 use crate::api::Key;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, column, field, note};
-use crate::publish::{PreparedPublish, TRIES};
 use crate::session::{Session, person};
 
 /// A directory that becomes the next version of a set.

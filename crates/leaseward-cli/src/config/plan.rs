@@ -5,16 +5,15 @@
 use std::cmp::Ordering;
 use std::io::{IsTerminal as _, stdin};
 
-use leaseward_http::model::{
-    ConfigSet, FileEntry, FileKind, MemberSync, MemberSyncList, SetHookFile, SetPolicy, SyncPhase,
-};
+use leaseward_http::internal::{ConfigSet, SetHookFile, SetPolicy};
+use leaseward_http::model::{FileEntry, FileKind, MemberSync, MemberSyncList, SyncPhase};
 use leaseward_state::Code;
 use leaseward_state::config::{Manifest, ManifestEntry, ManifestNode};
 use leaseward_state::text::counted;
 
 use super::query::listing;
+use crate::api::absent;
 use crate::api::route::Route;
-use crate::commands::wait::absent;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::escape::shell_word;
 use crate::output::printer::note;
@@ -118,7 +117,11 @@ fn plan_lines(set: &str, version: u64, changes: &[(char, &str)], policy: &SetPol
     if changes.len() > NAMED_MAX {
         lines.push(format!("  and {} more", changes.len() - NAMED_MAX));
     }
-    let runs = |hook: &SetHookFile| hook.command.iter().map(shell_word).collect::<Vec<_>>().join(" ");
+    let runs = |hook: &SetHookFile| {
+        let mut action = hook.action();
+        action.argv = hook.command.iter().map(shell_word).collect();
+        action.user.as_ref().map_or_else(|| action.to_string(), |user| format!("{action} (as {user})"))
+    };
     if let Some(check) = &policy.check {
         lines.push(format!("Check command on each member: {}", runs(check)));
     }
@@ -167,12 +170,8 @@ mod tests {
         let directory = ManifestEntry { path: "d".into(), node: ManifestNode::Directory { mode: 0o755 } };
         let entries = vec![file("a", 1), file("b", 2), file("c", 9), directory, file("f", 6)];
         let next = Manifest { entries, ..Manifest::default() };
-        let mut policy = SetPolicy::default();
-        policy.rollout.canaries = 1;
-        policy.check = Some(SetHookFile {
-            command: vec!["nginx".into(), "-t".into()],
-            timeout: leaseward_http::model::Duration::from_millis(1),
-        });
+        let text = "rollout.canaries = 1\ncheck.command = ['nginx', '-t']\nreload = { server = 'web', restart = true }";
+        let policy = SetPolicy::from_toml(text).unwrap();
         expect![[r#"
             app v42 → v43: 2 changed, 1 added, 1 removed
               M b
@@ -180,6 +179,7 @@ mod tests {
               D e
               A f
             Check command on each member: nginx -t
+            Reload command on each member: restart of server web
             Rollout: canaries first: 1; stops at failure 1"#]]
         .assert_eq(&plan_lines("app", 42, &changes(&now, &next), &policy).join("\n"));
         expect!["first version of new: 0 paths"]

@@ -3,7 +3,8 @@
 use std::io::{IsTerminal as _, stdin};
 use std::path::{Path, PathBuf};
 
-use leaseward_http::model::{ConfigSet, PinView, Problem, Resync, SetPolicy, SteerRollout, SteerWord, Unpin};
+use leaseward_http::internal::{ConfigSet, SetPolicy};
+use leaseward_http::model::{PinView, Problem, Resync, SteerRollout, SteerWord, Unpin};
 use leaseward_state::Code;
 use leaseward_sync::format::secret::Key;
 use reqwest::Method;
@@ -11,11 +12,12 @@ use toml::Value;
 
 use super::checks;
 use super::monitor::rollout_line;
+use crate::api::absent;
 use crate::api::route::Route;
 use crate::args::RolloutAction;
-use crate::commands::specs::Specs;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field, line, note};
+use crate::server::specs::Specs;
 use crate::session::{Session, person};
 
 fn refused(what: impl Into<String>) -> Diagnostic {
@@ -48,11 +50,7 @@ pub(super) async fn policy(
             })
             .await;
     }
-    let known: Option<ConfigSet> = match session.api.get(Route::set(set)?).await {
-        Ok(found) => Some(found),
-        Err(error) if error.code == Code::NotFound => None,
-        Err(error) => return Err(error),
-    };
+    let known: Option<ConfigSet> = absent(session.api.get(Route::set(set)?).await)?;
     let version = known.as_ref().map_or(0, |set| set.policy_version);
     let live = known.as_ref().filter(|set| set.version > 0).map(|set| set.policy.clone());
     let text = match &file {

@@ -3,7 +3,8 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use leaseward_http::model::{ConfigSet, ConfigVersion, FileKind};
+use leaseward_http::internal::ConfigSet;
+use leaseward_http::model::{ConfigVersion, FileKind};
 use leaseward_state::Code;
 use leaseward_state::config::{Manifest, ManifestNode};
 use leaseward_state::text::counted;
@@ -11,15 +12,15 @@ use leaseward_sync::ScanRules;
 use leaseward_sync::patterns::{Excludes, Patterns};
 use leaseward_sync::publication::encrypt::{TreeEncryptor, refuse_sealed};
 
+use super::contents::key_of;
+use super::local_files::refused;
+use super::query::{listing, policy};
+use super::secrets::check_policy_key;
+use super::upload::{PreparedPublish, Tree};
+use super::{checks, plan};
 use crate::api::route::Route;
-use crate::commands::config::contents::key_of;
-use crate::commands::config::local_files::refused;
-use crate::commands::config::query::{listing, policy};
-use crate::commands::config::secrets::check_policy_key;
-use crate::commands::config::{checks, plan};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{note, progress};
-use crate::publish::{PreparedPublish, Tree};
 use crate::session::Session;
 use crate::unfinished::TempPath;
 
@@ -57,7 +58,7 @@ pub(super) async fn prepared(
             let (policy, tree) = tokio::join!(asked, Tree::of(from, ScanRules::default(), excludes.clone()));
             let policy = policy?;
             check_policy_key(set, &policy, None)?;
-            let rules = ScanRules::new(policy.xattrs, &policy.ignore);
+            let rules = ScanRules::new(policy.xattrs, &policy.stored_ignore());
             let tree = if rules != ScanRules::default() { Tree::of(from, rules, excludes).await? } else { tree? };
             (tree, None, policy)
         }
@@ -68,7 +69,7 @@ pub(super) async fn prepared(
             let to = temp.path().join("tree");
             TreeEncryptor::new(key, policy.xattrs, policy.overlays).excluding(excludes).directory(from, &to, "")?;
             (
-                Tree::of(&to, ScanRules::new(policy.xattrs, &policy.ignore), Excludes::default()).await?,
+                Tree::of(&to, ScanRules::new(policy.xattrs, &policy.stored_ignore()), Excludes::default()).await?,
                 Some(temp),
                 policy,
             )
@@ -98,7 +99,7 @@ pub(super) async fn prepared(
     if !options.is_unpacked {
         prepared.warn_about_owners(sealed.as_ref().map(|_| from), policy.owner.as_deref());
     }
-    let ignore = Patterns::new(&policy.ignore).unwrap_or_default();
+    let ignore = Patterns::new(&policy.stored_ignore()).unwrap_or_default();
     checks::warn_about_paths(set, files(prepared.tree()), &ignore);
     if files(prepared.tree()).next().is_none() {
         confirm_empty(session, set).await?;

@@ -2,18 +2,20 @@
 
 use std::path::Path;
 
+use leaseward_http::internal::Reason;
 use leaseward_http::model::{AdoptFiles, ConfigVersion};
 use leaseward_state::Code;
 use leaseward_sync::patterns::Patterns;
 use reqwest::Method;
 
+use super::files::published;
+use super::multi_publish::{self, Part};
+use super::output::version_columns;
+use super::prepare::{Options, Prepared, confirm_empty, prepared, replaced};
+use super::query::{listing, policy};
+use super::{archive, checks, wait};
 use crate::api::route::Route;
 use crate::args::PublishArguments;
-use crate::commands::config::files::published;
-use crate::commands::config::multi_publish::{self, Part};
-use crate::commands::config::prepare::{Options, Prepared, confirm_empty, prepared, replaced};
-use crate::commands::config::query::{listing, policy};
-use crate::commands::config::{archive, checks, version_columns, wait};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, note};
 use crate::session::{Session, person};
@@ -60,7 +62,7 @@ async fn adopt(session: &Session, set: &str, mut ask: AdoptFiles, options: &Opti
         before = replaced(session, set).await?;
     }
     let mut adopted = session.api.call(Method::POST, &route, Some(&ask)).await;
-    if adopted.as_ref().is_err_and(|error| error.to_string().contains(AdoptFiles::UNLESS_MEANT)) {
+    if adopted.as_ref().is_err_and(|error| error.reason == Some(Reason::EmptyTree)) {
         confirm_empty(session, set).await?;
         ask.may_be_empty = true;
         adopted = session.api.call(Method::POST, &route, Some(&ask)).await;

@@ -1,6 +1,7 @@
 //! Reads a set's newest version, file listing and policy from the API.
 
-use leaseward_http::model::{ConfigSet, ManifestListing, SetPolicy};
+use leaseward_http::internal::{ConfigSet, SetPolicy};
+use leaseward_http::model::ManifestListing;
 use leaseward_state::Code;
 
 use crate::api::route::Route;

@@ -4,7 +4,8 @@
 
 use std::path::PathBuf;
 
-use leaseward_http::model::{Machine, SetPolicy};
+use leaseward_http::internal::SetPolicy;
+use leaseward_http::model::Machine;
 use leaseward_state::Code;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_sync::format::manifest;
@@ -17,10 +18,10 @@ use serde_json::json;
 use super::contents::key_of;
 use super::local_files::refused;
 use super::query::{listing, newest};
+use super::upload::{Tree, blocking};
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, line, note};
-use crate::publish::{Tree, blocking};
 use crate::session::Session;
 
 /// What to render.

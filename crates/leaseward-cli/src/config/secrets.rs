@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use leaseward_http::model::{ConfigSet, FileChange, FileEntry, FileKind, SetPolicy};
+use leaseward_http::internal::{ConfigSet, SetPolicy};
+use leaseward_http::model::{FileChange, FileEntry, FileKind};
 use leaseward_state::Code;
 use leaseward_sync::format::secret::{Key, is_sealed};
 use leaseward_sync::publication::Rejection;
@@ -11,8 +12,8 @@ use leaseward_sync::publication::encrypt::{check_key, has_other_key, sealed_once
 
 use super::contents::file;
 use super::query::listing;
+use crate::api::absent;
 use crate::api::route::Route;
-use crate::commands::wait::absent;
 use crate::output::diagnostic::Diagnostic;
 use crate::session::Session;
 

@@ -8,13 +8,13 @@ use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use leaseward_http::model::{ConfigSet, ConfigVersion, MissingBlobs, Publish, PublishSize};
+use leaseward_http::internal::ConfigSet;
+use leaseward_http::model::{ConfigVersion, MissingBlobs, Publish, PublishSize};
 use leaseward_state::Code;
 use leaseward_state::config::{Chunk, Digest, Manifest};
 use leaseward_state::text::counted;
-use leaseward_sync::format::frame;
 use leaseward_sync::format::patch::Part;
-use leaseward_sync::format::secret;
+use leaseward_sync::format::{frame, secret};
 use leaseward_sync::limits::FRAMES_BYTES_MAX;
 use leaseward_sync::member::template::{Filler, Source, check_syntax};
 use leaseward_sync::patterns::Excludes;

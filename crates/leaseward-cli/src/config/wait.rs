@@ -9,17 +9,19 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leaseward_http::model::{ConfigSet, MemberSync, MemberSyncList, RolloutView, SyncPhase};
+use leaseward_http::internal::ConfigSet;
+use leaseward_http::model::{MemberSync, MemberSyncList, RolloutView, SyncPhase};
 use leaseward_state::Code;
 use tokio::time::{Instant, sleep_until};
 
+use super::monitor::rollout_line;
+use super::query::policy;
+use super::synced::find_rollback;
+use crate::api::absent;
 use crate::api::route::Route;
-use crate::commands::config::monitor::rollout_line;
-use crate::commands::config::query::policy;
-use crate::commands::specs::Specs;
-use crate::commands::wait::{absent, find_rollback};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{note, progress};
+use crate::server::specs::Specs;
 use crate::session::Session;
 
 /// Up to this many members are reported individually. Larger sets get counts by phase.
@@ -67,7 +69,7 @@ pub(super) async fn everywhere(session: &Session, set: &str, version: u64) -> Re
     let specs = if policy.reload.is_some() { Specs::fetch(session).await } else { Specs::default() };
     specs.warn_about_reload(set, &policy);
     let session = &session.extended(async { specs.rollout_step_time(&policy) }).await;
-    let (told, spread) = (RefCell::new(ProgressReporter::default()), RefCell::new(RolloutState::GoesOn));
+    let (reporter, spread) = (RefCell::new(ProgressReporter::default()), RefCell::new(RolloutState::GoesOn));
     let (moved, patience) = (Cell::new(Instant::now()), Cell::new(session.global.timeout));
     let next = Cell::new(Instant::now());
     let look = async || {
@@ -75,7 +77,7 @@ pub(super) async fn everywhere(session: &Session, set: &str, version: u64) -> Re
         let now = fetch_rollout_state(session, set, version, |members, newest| {
             let pause = POLL_INTERVAL_PER_MEMBER * u32::try_from(members.len()).unwrap_or(u32::MAX);
             next.set(Instant::now() + pause.clamp(POLL_INTERVAL.0, POLL_INTERVAL.1));
-            if told.borrow_mut().report(members, version, newest) {
+            if reporter.borrow_mut().report(members, version, newest) {
                 moved.set(Instant::now());
             }
             patience.set(session.global.timeout.saturating_add(time_to_sync(members)));
@@ -120,7 +122,7 @@ async fn fetch_rollout_state(
     session: &Session,
     set: &str,
     version: u64,
-    tell: impl FnOnce(&[MemberSync], u64),
+    report: impl FnOnce(&[MemberSync], u64),
 ) -> Result<RolloutState, Diagnostic> {
     // The members are read first, so that a rollback after their reports is noticed.
     let members = absent(session.api.list::<MemberSyncList>(Route::set(set)?.then("members")).await)?;

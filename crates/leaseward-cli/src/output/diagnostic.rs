@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use leaseward_http::internal::Reason;
 use leaseward_state::Code;
 
 use crate::output::escape::line;
@@ -11,6 +12,8 @@ use crate::output::escape::line;
 pub(crate) struct Diagnostic {
     /// The stable code of its page.
     pub(crate) code: String,
+    /// The API's specific cause, if it gave one.
+    pub(crate) reason: Option<Reason>,
     pub(crate) what: String,
     why: Vec<String>,
     hints: Vec<String>,
@@ -26,7 +29,7 @@ impl Diagnostic {
             what = rest;
         }
         let exit = exit_code(&code);
-        Self { code, what, why: Vec::new(), hints: Vec::new(), exit }
+        Self { code, reason: None, what, why: Vec::new(), hints: Vec::new(), exit }
     }
 
     /// Rewrites the main message, keeping the code, cause and hints.

@@ -10,7 +10,7 @@ use leaseward_state::text::{escape_json, needs_escape};
 use toml_edit::visit_mut::{self, VisitMut};
 use toml_edit::{DocumentMut, Key, TableLike, Value};
 
-use crate::output::style::flags;
+use crate::output::flags;
 
 fn is_escaped(c: char) -> bool {
     needs_escape(c) || (!c.is_ascii() && flags().ascii)

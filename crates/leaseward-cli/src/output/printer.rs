@@ -32,7 +32,7 @@ pub(crate) use note;
 /// As [`note`], for a progress message, which `--quiet` omits.
 macro_rules! progress {
     ($($text:tt)*) => {
-        if !$crate::output::style::flags().quiet {
+        if !$crate::output::flags().quiet {
             $crate::output::printer::say(format_args!($($text)*))
         }
     };
@@ -295,7 +295,7 @@ fn written(done: io::Result<()>) {
 /// Implements [`note`].
 pub(crate) fn say(text: fmt::Arguments<'_>) {
     let text = text.to_string();
-    if !(style::flags().quiet && text.starts_with("✓ ")) {
+    if !(crate::output::flags().quiet && text.starts_with("✓ ")) {
         writeln!(stderr(), "{}", style::render(&text, &stderr())).ok();
     }
 }

@@ -1,28 +1,14 @@
-//! Holds the output flags of this process, and decides where colour is used.
+//! Decides where colour is used.
 
 use std::borrow::Cow;
 use std::env;
 use std::io::IsTerminal;
-use std::sync::OnceLock;
 
 use clap::ColorChoice;
 use clap::builder::styling::AnsiColor;
 use clap::builder::{FalseyValueParser, TypedValueParser as _};
 
-use crate::args::OutputFlags;
-use crate::output::escape;
-
-static FLAGS: OnceLock<OutputFlags> = OnceLock::new();
-
-/// Applies the flags to everything that is printed from now on.
-pub(crate) fn init(flags: OutputFlags) {
-    FLAGS.set(flags).ok();
-}
-
-/// Returns the flags, which are all off before [`init`].
-pub(crate) fn flags() -> OutputFlags {
-    FLAGS.get().copied().unwrap_or_default()
-}
+use crate::output::{escape, flags};
 
 /// Returns whether output to this stream is coloured.
 pub(crate) fn has_color(stream: &impl IsTerminal) -> bool {

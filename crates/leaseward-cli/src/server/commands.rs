@@ -7,61 +7,26 @@ use std::io::{IsTerminal, stdin};
 use std::path::Path;
 
 use leaseward::ServerName;
-use leaseward_http::model::toml_file;
-use leaseward_http::model::{
-    BeginPause, History, Server, ServerFile, ServerList, ServerOutput, ServerPhase, SetPolicy,
-};
+use leaseward_http::internal::{Server, ServerFile, ServerList, SetPolicy};
+use leaseward_http::model::{BeginPause, History, ServerOutput, ServerPhase, toml_file};
 use leaseward_state::Code;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::server::ServerSpec;
 use reqwest::Method;
 use serde_json::Value;
 
+use super::operation;
+use super::output::{columns, history_lines};
+use super::specs::{Specs, stop_time};
+use crate::api::absent;
 use crate::api::route::Route;
 use crate::args::ServerCommand;
-use crate::commands::agent::agent_config;
-use crate::commands::operation;
-use crate::commands::specs::{Specs, stop_time};
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{self, Column, Output, column, content_line, field, line, note, wide};
+use crate::output::printer::{self, Output, column, content_line, field, line, note};
 use crate::session::Session;
 use crate::settings::Settings;
-
-fn columns() -> Vec<Column> {
-    vec![
-        column("SERVER", |server| field(server, "name")),
-        column("STATE", |server| format!("{} {}", sign(&field(server, "phase")), field(server, "phase"))),
-        column("MACHINE", |server| field(server, "machine")),
-        column("TOKEN", |server| field(server, "token")),
-        column("SINCE", |server| field(server, "since")),
-        column("RESTARTS", |server| field(server, "restarts")),
-        wide("WANTED", |server| field(server, "wanted")),
-        wide("PAUSED", |server| field(server, "paused.reason")),
-        wide("STATUS", |server| field(server, "status")),
-        wide("CANDIDATES", |server| field(server, "spec.candidates")),
-        wide("WORST CASE", |server| field(server, "worst_case")),
-        wide("TYPE", |server| kind(&server["spec"])),
-        wide("AFTER", |server| field(server, "spec.after")),
-        wide("WITH", |server| field(server, "spec.with")),
-    ]
-}
-
-fn kind(spec: &Value) -> String {
-    match spec["ocf"]["agent"].as_str() {
-        Some(agent) => format!("ocf:{agent}"),
-        None if spec["command"].is_null() => "resources".to_owned(),
-        None => spec["type"].as_str().unwrap_or("simple").to_owned(),
-    }
-}
-
-fn sign(phase: &str) -> &'static str {
-    match phase {
-        "running" => "●",
-        "failed" | "unhealthy" => "✖",
-        "stopped" => "○",
-        _ => "◐",
-    }
-}
+use crate::settings::agent::agent_config;
+use crate::spec_file;
 
 pub(crate) async fn run(session: &Session, command: ServerCommand) -> Result<(), Diagnostic> {
     let api = &session.api;
@@ -95,14 +60,14 @@ pub(crate) async fn run(session: &Session, command: ServerCommand) -> Result<(),
         ServerCommand::Logs { name, lines, machine, .. } => logs(session, &name, lines, machine.as_deref()).await,
         ServerCommand::Diff { file } => diff(session, &file).await,
         ServerCommand::History { name } => history(session, &name).await,
-        ServerCommand::Start { name } => operation::ask(session, action_route(&name, "start")?, NO_BODY).await,
+        ServerCommand::Start { name } => operation::start(session, action_route(&name, "start")?, NO_BODY).await,
         ServerCommand::Stop { name } => {
             let what = format!("This stops {name} until you start it again.");
-            operation::ask_first(session, action_route(&name, "stop")?, NO_BODY, &what).await
+            operation::confirm_and_start(session, action_route(&name, "stop")?, NO_BODY, &what).await
         }
         ServerCommand::Kill { name } => {
             let what = format!("This kills {name} without a clean shutdown. It stays stopped until you start it.");
-            operation::ask_first(session, action_route(&name, "kill")?, NO_BODY, &what).await
+            operation::confirm_and_start(session, action_route(&name, "kill")?, NO_BODY, &what).await
         }
         ServerCommand::Exec { name, command } => actions::exec(session, &name, command).await,
         ServerCommand::Reload { name } => actions::reload(session, &name).await,
@@ -116,16 +81,16 @@ pub(crate) async fn run(session: &Session, command: ServerCommand) -> Result<(),
         }
         ServerCommand::Restart { name } => {
             let what = format!("This restarts {name} and interrupts its service.");
-            operation::ask_first(session, action_route(&name, "restart")?, NO_BODY, &what).await
+            operation::confirm_and_start(session, action_route(&name, "restart")?, NO_BODY, &what).await
         }
         ServerCommand::Move { name, to: machine, no_rollback } => {
             let route = action_route(&name, "move")?.with("to", &machine).with("rollback", !no_rollback);
             let what = format!("This moves {name} to {machine} and interrupts its service.");
-            operation::ask_first(session, route, NO_BODY, &what).await
+            operation::confirm_and_start(session, route, NO_BODY, &what).await
         }
         ServerCommand::Failback { name } => {
             let what = format!("This moves {name} to its first candidate machine and interrupts its service.");
-            operation::ask_first(session, action_route(&name, "failback")?, NO_BODY, &what).await
+            operation::confirm_and_start(session, action_route(&name, "failback")?, NO_BODY, &what).await
         }
         ServerCommand::Pause { name, message, lasting } => {
             let ask = BeginPause { reason: message, lasting: lasting.map(Into::into) };
@@ -185,11 +150,8 @@ async fn diff(session: &Session, file: &Path) -> Result<(), Diagnostic> {
     let (name, spec) = open(file)?;
     let wanted = spec.to_spec().map_err(|problem| Diagnostic::new(&problem.code, problem.detail))?;
     let new = serde_json::to_value(ServerFile::from_spec(&name, &wanted)).unwrap_or_default();
-    let old = match get(session, &name).await {
-        Ok(server) => serde_json::to_value(server.spec).unwrap_or_default(),
-        Err(error) if error.code == Code::NotFound => Value::Null,
-        Err(error) => return Err(error),
-    };
+    let old = absent(get(session, &name).await)?;
+    let old = serde_json::to_value(old.map(|server| server.spec)).unwrap_or_default();
     let keys: BTreeSet<_> =
         [&old, &new].iter().filter_map(|spec| spec.as_object()).flat_map(|spec| spec.keys()).collect();
     let changed = keys.into_iter().filter(|key| old.get(key) != new.get(key));
@@ -223,21 +185,6 @@ async fn history(session: &Session, name: &str) -> Result<(), Diagnostic> {
         .await
 }
 
-/// Formats a server's incidents.
-fn history_lines(history: &History) -> Vec<String> {
-    let mut lines = Vec::new();
-    if history.items.is_empty() {
-        lines.push(format!("{} has no outages in the retained event history", history.server));
-    }
-    for incident in &history.items {
-        lines.push(format!("{}  {}", incident.began, incident.sentence));
-        for phase in &incident.phases {
-            lines.push(format!("  +{:<9} {:<13} {}", phase.after.to_string(), phase.name, phase.text));
-        }
-    }
-    lines
-}
-
 async fn get(session: &Session, name: &str) -> Result<Server, Diagnostic> {
     session.api.get(Route::server(name)?).await
 }
@@ -268,11 +215,7 @@ async fn wait_until_running(session: &Session, name: &str, is_new: impl Fn(&Serv
 
 async fn apply(session: &Session, file: &Path, force: bool) -> Result<(), Diagnostic> {
     let (name, spec) = open(file)?;
-    let before = match get(session, &name).await {
-        Ok(server) => Some(server).filter(|server| is_restarted(server, &spec)),
-        Err(error) if error.code == Code::NotFound => None,
-        Err(error) => return Err(error),
-    };
+    let before = absent(get(session, &name).await)?.filter(|server| is_restarted(server, &spec));
     if let Ok(spec) = spec.to_spec() {
         warn_about(session, &name, &spec).await;
     }
@@ -321,23 +264,17 @@ fn is_restarted(server: &Server, new: &ServerFile) -> bool {
 }
 
 /// Reads a spec file, and returns the server's name with it.
-pub(super) fn open(file: &Path) -> Result<(String, ServerFile), Diagnostic> {
-    let text = std::fs::read_to_string(file)
-        .map_err(|error| Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", file.display())))?;
-    let stem = file.file_stem().map(|stem| stem.to_string_lossy().into_owned()).unwrap_or_default();
-    read(&text, &stem, &file.display().to_string())
-}
-
-/// Parses a spec. The server's name defaults to the file's stem.
-fn read(text: &str, stem: &str, origin: &str) -> Result<(String, ServerFile), Diagnostic> {
+pub(crate) fn open(file: &Path) -> Result<(String, ServerFile), Diagnostic> {
     #[derive(serde::Deserialize)]
     struct Named {
         name: Option<String>,
     }
 
-    let in_file = |problem: Box<_>| crate::settings::file::error(origin, *problem);
-    let Named { name } = toml_file::read(text, Code::BadValue).map_err(in_file)?;
-    let spec: ServerFile = toml_file::read_except(text, Code::Invalid, &["name"]).map_err(in_file)?;
-    spec.to_spec().map_err(|problem| in_file(toml_file::locate(text, problem)))?;
-    Ok((name.unwrap_or_else(|| stem.to_owned()), spec))
+    let (stem, (name, spec)) = spec_file::read(file, |text| {
+        let Named { name } = toml_file::read(text, Code::BadValue)?;
+        let spec: ServerFile = toml_file::read_except(text, Code::Invalid, &["name"])?;
+        spec.to_spec().map_err(|problem| toml_file::locate(text, problem))?;
+        Ok((name, spec))
+    })?;
+    Ok((name.unwrap_or(stem), spec))
 }

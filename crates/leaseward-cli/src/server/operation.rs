@@ -7,8 +7,8 @@ use leaseward_state::Code;
 use reqwest::Method;
 use serde::Serialize;
 
+use super::specs::Specs;
 use crate::api::route::Route;
-use crate::commands::specs::Specs;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Column, column, field, note, progress, wide};
 use crate::session::Session;
@@ -23,8 +23,8 @@ fn columns() -> Vec<Column> {
     ]
 }
 
-/// As [`ask`], of what clients will notice: says what would come of it, and asks first.
-pub(crate) async fn ask_first(
+/// As [`start`], for an operation that interrupts clients: shows the prediction and asks for confirmation first.
+pub(crate) async fn confirm_and_start(
     session: &Session,
     route: impl Into<Route>,
     body: Option<&(impl Serialize + Sync)>,
@@ -36,11 +36,11 @@ pub(crate) async fn ask_first(
         crate::output::prediction::text(&prediction).iter().for_each(|line| note!("{line}"));
     }
     session.confirm(what)?;
-    ask(session, route, body).await
+    start(session, route, body).await
 }
 
-/// Asks for an operation and waits for its end. With `--no-wait` prints it instead.
-pub(crate) async fn ask(
+/// Starts an operation and waits for its end. With `--no-wait` prints it instead.
+pub(crate) async fn start(
     session: &Session,
     route: impl Into<Route>,
     body: Option<&(impl Serialize + Sync)>,
@@ -59,7 +59,7 @@ pub(crate) async fn follow(session: &Session, id: u64) -> Result<(), Diagnostic>
     let ended = session
         .until(&format!("operation {id}"), async || {
             let operation: Operation = match session.api.get(Route::from("/v1/operations").then(id)).await {
-                // The ledger is everybody's, and goes no further back: that says nothing of what became of it.
+                // Other events pushed the operation out of the history, so its outcome is unknown.
                 Err(error) if error.code == Code::NotFound && last.is_some() => {
                     let why = "no longer in the event history, so its outcome is unknown; it was not cancelled";
                     return Err(Diagnostic::new(Code::Compacted, format!("op/{id}: {why}"))
@@ -82,7 +82,7 @@ pub(crate) async fn follow(session: &Session, id: u64) -> Result<(), Diagnostic>
             Ok(ended)
         })
         .await;
-    // It goes on. Whoever asked for it again would have it done twice.
+    // The operation continues, so repeating the request would run it twice.
     ended.map_err(|error| match Code::parse(&error.code) {
         Some(Code::TimedOut) => {
             let hint = format!("leaseward wait op/{id} --timeout 10m      keep waiting; do not repeat the request");

@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use leaseward::limits::DRAINED_WITHIN;
-use leaseward_http::model::{Operation, ServerList, SetPolicy};
+use leaseward_http::internal::{ServerList, SetPolicy};
+use leaseward_http::model::Operation;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::server::{HookStep, ServerSpec};
 
@@ -15,10 +16,10 @@ use crate::session::Session;
 
 /// The spec and the machine of each server, by name.
 #[derive(Default)]
-pub(super) struct Specs(BTreeMap<String, (ServerSpec, Option<String>)>);
+pub(crate) struct Specs(BTreeMap<String, (ServerSpec, Option<String>)>);
 
 impl Specs {
-    pub(super) async fn fetch(session: &Session) -> Self {
+    pub(crate) async fn fetch(session: &Session) -> Self {
         let servers = session.api.list::<ServerList>("/v1/servers").await.into_iter().flat_map(|list| list.items);
         Self(
             servers
@@ -28,7 +29,7 @@ impl Specs {
     }
 
     /// Returns how long an operation may take within the specs' timeouts.
-    pub(super) fn operation_time(&self, operation: &Operation) -> Duration {
+    pub(crate) fn operation_time(&self, operation: &Operation) -> Duration {
         let name = operation.subject.split_once('/').map_or("", |(_, name)| name);
         match operation.verb.as_str() {
             "stop" => self.total([name], stop_time),
@@ -44,12 +45,12 @@ impl Specs {
     }
 
     /// Returns how long it may take to stop and start a server and those linked to it.
-    pub(super) fn restart_time(&self, name: &str) -> Duration {
+    pub(crate) fn restart_time(&self, name: &str) -> Duration {
         self.total([name], cycle_time)
     }
 
     /// Returns how long a rollout may show no progress. A failed reload runs again for the previous version.
-    pub(super) fn rollout_step_time(&self, policy: &SetPolicy) -> Duration {
+    pub(crate) fn rollout_step_time(&self, policy: &SetPolicy) -> Duration {
         let set = SetSpec::from(policy);
         let hooks = [&set.check, &set.reload, &set.reload].into_iter().flatten().map(|hook| {
             let server = hook.action().server.and_then(|name| self.0.get(name.as_str()));
@@ -59,7 +60,7 @@ impl Specs {
     }
 
     /// Warns if a set's reload cannot reach its server.
-    pub(super) fn warn_about_reload(&self, set: &str, policy: &SetPolicy) {
+    pub(crate) fn warn_about_reload(&self, set: &str, policy: &SetPolicy) {
         let servers = self.0.iter().map(|(name, (spec, _))| (name.as_str(), spec));
         if let Some(warning) = leaseward_http::reload_warning(set, &policy.into(), servers) {
             note!("warning: {warning}");
@@ -83,7 +84,7 @@ impl Specs {
 }
 
 /// Returns how long a graceful stop may take.
-pub(super) fn stop_time(spec: &ServerSpec) -> Duration {
+pub(crate) fn stop_time(spec: &ServerSpec) -> Duration {
     Duration::from_millis(spec.stop_grace_ms) + hook_time(spec, true)
 }
 
@@ -108,7 +109,7 @@ fn hook_time(spec: &ServerSpec, stop_side: bool) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use leaseward_http::model::ServerFile;
+    use leaseward_http::internal::ServerFile;
 
     use super::*;
 

@@ -4,30 +4,19 @@ use std::io::{IsTerminal, stdin};
 use std::path::Path;
 use std::time::Duration;
 
-use leaseward_http::model::{EventList, Service, ServiceFile, ServiceList, ServicePhase};
+use leaseward_http::internal::{Service, ServiceFile, ServiceList};
+use leaseward_http::model::{EventList, ServicePhase};
 use leaseward_state::Code;
 use reqwest::Method;
 use serde_json::Value;
 
+use super::output::columns;
+use crate::api::absent;
 use crate::api::route::Route;
 use crate::args::ServiceCommand;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{self, Column, column, field, note, wide};
+use crate::output::printer::{self, column, field, note, wide};
 use crate::session::Session;
-
-fn columns() -> Vec<Column> {
-    vec![
-        column("SERVICE", |service| field(service, "name")),
-        column("STATE", |service| field(service, "phase")),
-        column("SERVER", |service| field(service, "server")),
-        column("MACHINE", |service| field(service, "machine")),
-        column("TOKEN", |service| field(service, "token")),
-        column("POLICY", |service| field(service, "spec.policy")),
-        wide("SINCE", |service| field(service, "since")),
-        wide("CANDIDATES", |service| field(service, "spec.candidates")),
-        column("STATUS", |service| field(service, "status")),
-    ]
-}
 
 pub(crate) async fn run(session: &Session, command: ServiceCommand) -> Result<(), Diagnostic> {
     let Session { api, output, .. } = session;
@@ -72,21 +61,14 @@ async fn get(session: &Session, name: &str) -> Result<Service, Diagnostic> {
     session.api.get(Route::service(name)?).await
 }
 
-async fn find(session: &Session, name: &str) -> Result<Option<Service>, Diagnostic> {
-    match get(session, name).await {
-        Err(error) if error.code == Code::NotFound => Ok(None),
-        found => found.map(Some),
-    }
-}
-
 /// Reads a spec file, and returns the service's name with it.
 fn open(file: &Path) -> Result<(String, ServiceFile), Diagnostic> {
-    let (stem, spec) = super::spec_file::read(file, ServiceFile::from_toml)?;
+    let (stem, spec) = crate::spec_file::read(file, ServiceFile::from_toml)?;
     Ok((spec.name.clone().unwrap_or(stem), spec))
 }
 
 async fn apply(session: &Session, name: &str, spec: &ServiceFile) -> Result<(), Diagnostic> {
-    let before = find(session, name).await?;
+    let before = absent(get(session, name).await)?;
     if let Some(Service { server: Some(host), spec: old, .. }) = &before
         && let (Ok(old), Ok(new)) = (old.to_spec(), spec.to_spec())
         && !(old.activates_alike(&new) && spec.candidates.contains(host))
@@ -105,7 +87,7 @@ async fn remove(session: &Session, name: &str) -> Result<(), Diagnostic> {
     let _: Value = session.api.call(Method::DELETE, Route::service(name)?, None::<&()>).await?;
     if !session.global.no_wait {
         let session = &session.extended(async { cycle_time(&service) }).await;
-        let is_gone = async || Ok(find(session, name).await?.is_none_or(|service| !service.removing));
+        let is_gone = async || Ok(absent(get(session, name).await)?.is_none_or(|service| !service.removing));
         session.until(&format!("the removal of {name}"), is_gone).await.map_err(|error| with_history(error, name))?;
         note!("✓ {name} deleted");
     }

@@ -10,51 +10,18 @@ use leaseward_state::{Code, Refusal, UnixMillis};
 use reqwest::Method;
 use serde_json::Value;
 
+use super::output::{columns, history_columns, is_table, show, show_next};
 use crate::api::route::Route;
 use crate::args::TimerCommand;
-use crate::commands::spec_file;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{self, Column, Output, column, field, line, note, progress, wide};
+use crate::output::printer::{self, Output, line, note, progress};
 use crate::session::{RefreshMode, Session};
+use crate::spec_file;
 
 /// How long `apply` waits for an agent to start its first worker before it warns.
 const WORKER_WITHIN: Duration = Duration::from_secs(2);
 
 const NO_BODY: Option<&()> = None;
-
-fn columns() -> Vec<Column> {
-    vec![
-        column("TIMER", |timer| field(timer, "name")),
-        column("SCHEDULE", |timer| match timer["spec"]["every"].as_str() {
-            Some(interval) => format!("every {interval}"),
-            None => format!("{} ({})", field(timer, "spec.cron"), field(timer, "spec.time_zone")),
-        }),
-        column("STATE", |timer| field(timer, "state")),
-        column("NEXT", |timer| timer["next_runs"][0].as_str().unwrap_or("-").to_owned()),
-        column("LAST RESULT", |timer| field(timer, "last.result")),
-        wide("RUNNING ON", |timer| field(timer, "running.worker")),
-        wide("WORKERS", |timer| field(timer, "workers")),
-        wide("WAITING FOR", |timer| field(timer, "waiting_for")),
-    ]
-}
-
-fn history_columns() -> Vec<Column> {
-    vec![
-        column("RUN", |entry| field(entry, "run_id")),
-        column("ATTEMPT", |entry| field(entry, "attempt")),
-        column("WORKER", |entry| field(entry, "worker")),
-        wide("TOKEN", |entry| field(entry, "token")),
-        wide("STARTED", |entry| field(entry, "started")),
-        column("RESULT", |entry| field(entry, "result")),
-        column("EXIT", |entry| entry["signal"].as_i64().map_or(field(entry, "exit_code"), |it| format!("signal {it}"))),
-        column("DURATION", |entry| field(entry, "duration")),
-        column("OUTPUT", |entry| match (entry["skipped_until"].as_str(), entry["skipped"].as_u64()) {
-            (Some(last), None) => format!("all runs up to {last}"),
-            (Some(last), Some(count @ 2..)) => format!("{count} runs up to {last}"),
-            _ => field(entry, "output").trim_end().lines().last().unwrap_or("-").chars().take(100).collect(),
-        }),
-    ]
-}
 
 pub(crate) async fn run(session: &Session, command: TimerCommand) -> Result<(), Diagnostic> {
     let api = &session.api;
@@ -92,28 +59,6 @@ async fn watch(session: &Session, once: impl AsyncFn() -> Result<(), Diagnostic>
 
 async fn get(session: &Session, name: &str) -> Result<Timer, Diagnostic> {
     session.api.get(Route::timer(name)?).await
-}
-
-fn is_table(session: &Session) -> bool {
-    matches!(session.output, Output::Table | Output::Wide)
-}
-
-fn show(session: &Session, timer: &Timer) -> Result<(), Diagnostic> {
-    printer::object(&session.output, timer, &columns())?;
-    if is_table(session) {
-        show_next(&timer.next_runs);
-    }
-    if let Some(what) = &timer.waiting_for {
-        note!("warning: {} waits for {what}", timer.name);
-    }
-    Ok(())
-}
-
-fn show_next(times: &[String]) {
-    if !times.is_empty() {
-        line("Next runs:");
-        times.iter().for_each(|time| line(&format!("  {time}")));
-    }
 }
 
 async fn history(session: &Session, name: &str) -> Result<(), Diagnostic> {

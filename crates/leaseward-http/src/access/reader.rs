@@ -3,18 +3,19 @@
 //! Invariant: any role can fetch a blob by its digest, so a restricted reader never learns the digest of a private file
 //! or of a manifest. It gets a substitute that is equal for equal content.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use leaseward_state::access::{Permission, Role};
 use leaseward_state::config::Manifest;
-use leaseward_state::server::ServerKind;
 use leaseward_state::{Code, SetName};
 
 use crate::access::caller::Caller;
 use crate::api::Api;
-use crate::model::{ConfigSet, ConfigVersion, FileEntry, Server, Service, Timer};
+use crate::config::model::ConfigSet;
+use crate::model::{ConfigVersion, FileEntry};
 use crate::problem;
 use crate::response::Fault;
 
@@ -40,33 +41,15 @@ impl Reader {
         self.0.as_ref().map_or(Ok(()), |(caller, _)| caller.may(&Permission::Operate))
     }
 
-    pub(crate) fn timer(&self, mut timer: Timer) -> Timer {
-        if self.0.is_some() {
-            timer.spec.env.values_mut().for_each(|value| "(hidden)".clone_into(value));
-        }
-        timer
+    pub(crate) fn is_restricted(&self) -> bool {
+        self.0.is_some()
     }
 
-    pub(crate) fn server(&self, mut server: Server) -> Server {
-        if self.0.is_some() {
-            // `machine check` would search the placeholder for commands.
-            server.spec.env.remove("PATH");
-            let mut options = server.spec.options();
-            let hide = |value: &mut String| "(hidden)".clone_into(value);
-            if let ServerKind::Ocf(resource) = &mut options.kind {
-                resource.params.values_mut().for_each(hide);
-            }
-            server.spec.env.values_mut().for_each(hide);
-            options.write(&mut server.spec.env);
+    /// Replaces the values with a placeholder, if the reader is restricted.
+    pub(crate) fn hide_values<V: From<&'static str>>(&self, map: &mut BTreeMap<String, V>) {
+        if self.is_restricted() {
+            map.values_mut().for_each(|value| *value = "(hidden)".into());
         }
-        server
-    }
-
-    pub(crate) fn service(&self, mut service: Service) -> Service {
-        if self.0.is_some() {
-            service.spec.env.values_mut().for_each(|value| "(hidden)".clone_into(value));
-        }
-        service
     }
 
     /// A set's publisher could change the modes of its files, so nothing in it is hidden from that role.

@@ -4,12 +4,13 @@ use leaseward_state::state::ConfigSet;
 use leaseward_state::{MachineName, SetName, State};
 use leaseward_sync::rollout::waits_for;
 
-use super::begin;
-use crate::model::{Explanation, MemberSync, SyncPhase, Time};
-use crate::view;
+use super::model::{MemberSync, SyncPhase};
+use super::view;
+use crate::model::{Explanation, Time};
+use crate::view::explain::begin;
 
 /// Explains a config set: which members have its newest version, and why the others do not.
-pub(crate) fn config(state: &State, name: &SetName) -> Option<Explanation> {
+pub(crate) fn explain(name: &SetName, state: &State) -> Option<Explanation> {
     let set = state.set(name)?;
     let members: Vec<MemberSync> =
         state.members_of(name, set).map(|(at, machine)| view::member(state, name, set, at, machine)).collect();
@@ -101,7 +102,7 @@ fn accepted_before(set: &ConfigSet, members: &[MemberSync]) -> Option<u64> {
     refusing.map(|member| member.applied).filter(is_good).max()
 }
 
-pub(super) fn member_text(member: &MemberSync) -> String {
+pub(crate) fn member_text(member: &MemberSync) -> String {
     let version = member.version.map_or_else(String::new, |version| format!(" v{version}"));
     let gone = if member.connected { "" } else { "; its agent is not connected" };
     let applied = match member.applied {

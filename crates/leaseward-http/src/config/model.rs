@@ -1,5 +1,7 @@
 //! Types for config sets, their versions and their members.
 
+pub(crate) mod rollout;
+
 use std::collections::BTreeMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -7,10 +9,13 @@ use leaseward_state::config::{Manifest, ManifestEntry, ManifestNode};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Duration, PinView, RolloutView, SetPolicy, Time, Wide};
+use self::rollout::{PinView, RolloutView};
+use super::spec::SetPolicy;
+use crate::model::{Duration, Time, Wide};
 
 /// A config set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct ConfigSet {
     /// The set's name.
     #[schema(example = "app")]
@@ -56,6 +61,7 @@ pub struct TakenBack {
 
 /// A page of config sets, sorted by name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct ConfigSetList {
     /// The revision to watch from.
     pub revision: Wide,
@@ -184,7 +190,7 @@ pub struct PublishSize {
 #[serde(deny_unknown_fields)]
 pub struct Rollback {
     /// The version to roll back to.
-    #[serde(deserialize_with = "super::number::version")]
+    #[serde(deserialize_with = "crate::model::number::version")]
     pub to: u64,
     /// The author of the change.
     #[serde(default)]
@@ -464,7 +470,7 @@ pub struct AdoptFiles {
 }
 
 impl AdoptFiles {
-    /// The suffix of the error for an empty tree. Clients match this text, so it must not change.
+    /// The suffix of the error for an empty tree. Older clients match this text, so it must not change.
     pub const UNLESS_MEANT: &'static str = "; say `may_be_empty` if that is meant";
 }
 

@@ -1,5 +1,12 @@
 //! Reads config sets, their versions, files and member status, and removes sets.
 
+mod adopt;
+mod blobs;
+mod changes;
+mod patches;
+mod policy;
+pub(crate) mod publish;
+
 use std::io;
 use std::sync::Arc;
 
@@ -10,22 +17,23 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, stream};
 use leaseward_state::command::Condition;
-use leaseward_state::config::{Chunk, ManifestNode, Version, check_path};
+use leaseward_state::config::{Chunk, Digest, ManifestNode, Version, check_path};
 use leaseward_state::{Code, Command, SetName, State as ClusterState};
+use leaseward_sync::EncodedManifest;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::model::{ConfigSet, ConfigSetList, ConfigVersionList, ManifestListing, MemberSyncList, entries};
+use super::view;
 use crate::access::reader::Reader;
 use crate::api::Api;
 use crate::extract::{Freshness, NoParams, Params, Write, name, not_found};
-use crate::model::{ConfigSet, ConfigSetList, ConfigVersionList, ManifestListing, MemberSyncList, entries};
 use crate::page::{Page, number_key};
+use crate::problem;
 use crate::response::{At, Fault, tagged};
 use crate::routes::ListParams;
-use crate::routes::publish::manifest;
-use crate::{problem, view};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
@@ -35,6 +43,12 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .routes(routes!(version))
         .routes(routes!(file))
         .routes(routes!(members))
+        .merge(publish::routes())
+        .merge(adopt::routes())
+        .merge(changes::routes())
+        .merge(policy::routes())
+        .merge(blobs::routes())
+        .merge(patches::routes())
 }
 
 /// Filters and pagination for the list of config sets.
@@ -127,7 +141,7 @@ async fn versions(
 }
 
 /// Returns a retained version.
-pub(crate) fn find<'a>(state: &'a ClusterState, set: &SetName, number: u64) -> Result<&'a Version, Fault> {
+fn find<'a>(state: &'a ClusterState, set: &SetName, number: u64) -> Result<&'a Version, Fault> {
     let found = state.set(set).ok_or_else(|| not_found("config", set))?;
     found.versions.get(&number).map(|version| &**version).ok_or_else(|| not_found("config", format!("{set} v{number}")))
 }
@@ -236,4 +250,10 @@ async fn members(
         page.revision,
         Json(MemberSyncList { revision: page.revision.into(), version: head, rollout, items, programs, next_page }),
     ))
+}
+
+/// Returns a manifest.
+async fn manifest(api: &Api, digest: Digest) -> Result<Arc<EncodedManifest>, Fault> {
+    let found = api.content.manifest(digest).await?;
+    found.ok_or_else(|| problem::of(Code::ContentMissing, format!("manifest {digest} is missing")).into())
 }

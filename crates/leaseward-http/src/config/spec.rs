@@ -1,4 +1,4 @@
-//! Types for a config set's policy, rollouts and pins.
+//! A config set's policy as operators write it, and its conversion to and from the stored form.
 //!
 //! Invariants: an omitted policy key takes its default. Every default is explicit when a policy is shown.
 
@@ -9,16 +9,17 @@ use leaseward_state::config::hook::HookAction;
 use leaseward_state::config::links::Links;
 use leaseward_state::config::spec::{DrainRule, DriftRule, Layout, RolloutRule, SetHook, SetSpec};
 use leaseward_state::server::SignalName;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
 use utoipa::ToSchema;
 
-use super::added_keys::with_added_keys;
-use super::{Duration, Problem, Time};
+use crate::model::toml_file::read_spec;
+use crate::model::{Duration, Problem};
+use crate::problem::invalid;
 
-with_added_keys! {
 /// A config set's policy: how versions are distributed and applied.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "SetPolicyKeys", into = "SetPolicyKeys")]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
 pub struct SetPolicy {
     /// The labels that a machine must all have to be a member. Empty: every machine.
     pub members: BTreeMap<String, String>,
@@ -60,56 +61,29 @@ pub struct SetPolicy {
     /// The rollout strategy for new versions.
     pub rollout: RolloutFile,
     /// Maximum size of one version, in bytes.
-    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "super::number::optional_size")]
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "crate::model::number::optional_size")]
     pub quota: Option<u64>,
     /// Number of versions to retain.
     pub keep_versions: u32,
-}
-
-#[serde(deny_unknown_fields, default)]
-struct SetPolicyKeys adds LinkKeys {
     /// Where symbolic links may lead. Default: `inside`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    links: Option<LinksWord>,
-}
+    #[serde(skip_serializing_if = "is_inside")]
+    pub(crate) links: Option<LinksWord>,
 }
 
 /// Where a set's symbolic links may lead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum LinksWord {
+pub(crate) enum LinksWord {
     /// Links are relative, and stay in the set.
     Inside,
     /// Links may be absolute, and may leave the set.
     Any,
 }
 
-impl Default for SetPolicyKeys {
-    fn default() -> Self {
-        SetPolicy::default().into()
-    }
-}
-
-impl From<SetPolicyKeys> for SetPolicy {
-    fn from(keys: SetPolicyKeys) -> Self {
-        let (mut policy, LinkKeys { links }) = keys.split();
-        policy.ignore = Links::patterns_in(&policy.ignore);
-        policy.ignore.extend((links == Some(LinksWord::Any)).then(|| Links::STORED_ANY.to_owned()));
-        policy
-    }
-}
-
-impl From<SetPolicy> for SetPolicyKeys {
-    fn from(policy: SetPolicy) -> Self {
-        let links = (Links::of(&policy.ignore) == Links::Any).then_some(LinksWord::Any);
-        Self::join(SetPolicy { ignore: Links::patterns_in(&policy.ignore), ..policy }, LinkKeys { links })
-    }
-}
-
-with_added_keys! {
 /// A hook that members run for a config set.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "SetHookKeys", into = "SetHookKeys")]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields, expecting = "a program as { command = [\"nginx\", \"-t\"], timeout = \"10s\" }")]
+#[non_exhaustive]
 pub struct SetHookFile {
     /// The program and its arguments. No shell.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -118,48 +92,60 @@ pub struct SetHookFile {
     #[serde(default = "hook_timeout")]
     #[schema(value_type = String, example = "30s")]
     pub timeout: Duration,
-}
-
-#[serde(deny_unknown_fields, expecting = "a program as { command = [\"nginx\", \"-t\"], timeout = \"10s\" }")]
-struct SetHookKeys adds ActionKeys {
     /// The user who runs `command`. Default: the user of `server`, or else of the agent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    user: Option<String>,
+    pub(crate) user: Option<String>,
     /// For `reload`: reload this server, in its context and only where it runs. Without `command`, `signal` or
     /// `restart`, the server's spec says how.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    server: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "server_name")]
+    #[schema(value_type = Option<String>)]
+    pub(crate) server: Option<ServerName>,
     /// With `server`: send it this signal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
-    signal: Option<SignalName>,
+    pub(crate) signal: Option<SignalName>,
     /// With `server`: restart it in place.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    restart: Option<bool>,
-}
+    #[serde(default, skip_serializing_if = "is_off")]
+    pub(crate) restart: Option<bool>,
 }
 
-impl TryFrom<SetHookKeys> for SetHookFile {
-    type Error = String;
-
-    fn try_from(keys: SetHookKeys) -> Result<Self, String> {
-        let ((file, keys), mut action) = (keys.split(), HookAction::default());
-        action.server = keys.server.map(ServerName::new).transpose().map_err(|error| format!("`server`: {error}"))?;
-        (action.argv, action.user) = (file.command, keys.user);
-        (action.signal, action.restart) = (keys.signal, keys.restart == Some(true));
-        Ok(Self { command: action.stored(), timeout: file.timeout })
+impl SetHookFile {
+    /// Returns what the hook does.
+    #[must_use]
+    pub fn action(&self) -> HookAction {
+        let mut action = HookAction::default();
+        (action.argv, action.user, action.server) = (self.command.clone(), self.user.clone(), self.server.clone());
+        (action.signal, action.restart) = (self.signal.clone(), !is_off(&self.restart));
+        action
     }
 }
 
-impl From<SetHookFile> for SetHookKeys {
-    fn from(file: SetHookFile) -> Self {
-        let HookAction { argv, user, server, signal, restart, .. } = HookAction::read(&file.command);
-        let server = server.map(|name| name.to_string());
-        Self::join(
-            SetHookFile { command: argv, ..file },
-            ActionKeys { user, server, signal, restart: restart.then_some(true) },
-        )
+impl From<&SetHookFile> for SetHook {
+    fn from(file: &SetHookFile) -> Self {
+        Self { command: file.action().stored(), timeout_ms: file.timeout.millis() }
     }
+}
+
+impl From<&SetHook> for SetHookFile {
+    fn from(hook: &SetHook) -> Self {
+        let HookAction { argv, user, server, signal, restart, .. } = hook.action();
+        let timeout = Duration::from_millis(hook.timeout_ms);
+        Self { command: argv, timeout, user, server, signal, restart: restart.then_some(true) }
+    }
+}
+
+fn server_name<'de, D: Deserializer<'de>>(from: D) -> Result<Option<ServerName>, D::Error> {
+    let name = Option::<String>::deserialize(from)?.map(ServerName::new);
+    name.transpose().map_err(|error| de::Error::custom(format!("`server`: {error}")))
+}
+
+// These defaults are not written, because older nodes refuse the keys.
+fn is_inside(links: &Option<LinksWord>) -> bool {
+    *links != Some(LinksWord::Any)
+}
+
+fn is_off(flag: &Option<bool>) -> bool {
+    *flag != Some(true)
 }
 
 fn hook_timeout() -> Duration {
@@ -252,25 +238,22 @@ impl Default for SetPolicy {
 
 impl From<&SetSpec> for SetPolicy {
     fn from(spec: &SetSpec) -> Self {
-        let hook = |hook: &SetHook| SetHookFile {
-            command: hook.command.clone(),
-            timeout: Duration::from_millis(hook.timeout_ms),
-        };
         Self {
             members: spec.members.clone(),
             layout: match spec.layout {
                 Layout::Tree => LayoutWord::Tree,
                 Layout::Files => LayoutWord::Files,
             },
-            check: spec.check.as_ref().map(hook),
-            reload: spec.reload.as_ref().map(hook),
+            check: spec.check.as_ref().map(Into::into),
+            reload: spec.reload.as_ref().map(Into::into),
             drift: match spec.drift {
                 DriftRule::Report => DriftWord::Report,
                 DriftRule::Repair => DriftWord::Repair,
                 DriftRule::Adopt => DriftWord::Adopt,
             },
             scan_each: Duration::from_millis(spec.scan_each_ms),
-            ignore: spec.ignore.clone(),
+            ignore: Links::patterns_in(&spec.ignore),
+            links: (Links::of(&spec.ignore) == Links::Any).then_some(LinksWord::Any),
             overlays: spec.overlays,
             templates: spec.templates,
             key: spec.key.clone(),
@@ -291,22 +274,21 @@ impl From<&SetSpec> for SetPolicy {
 
 impl From<&SetPolicy> for SetSpec {
     fn from(file: &SetPolicy) -> Self {
-        let hook = |hook: &SetHookFile| SetHook { command: hook.command.clone(), timeout_ms: hook.timeout.millis() };
         Self {
             members: file.members.clone(),
             layout: match file.layout {
                 LayoutWord::Tree => Layout::Tree,
                 LayoutWord::Files => Layout::Files,
             },
-            check: file.check.as_ref().map(hook),
-            reload: file.reload.as_ref().map(hook),
+            check: file.check.as_ref().map(Into::into),
+            reload: file.reload.as_ref().map(Into::into),
             drift: match file.drift {
                 DriftWord::Report => DriftRule::Report,
                 DriftWord::Repair => DriftRule::Repair,
                 DriftWord::Adopt => DriftRule::Adopt,
             },
             scan_each_ms: file.scan_each.millis(),
-            ignore: file.ignore.clone(),
+            ignore: file.stored_ignore(),
             overlays: file.overlays,
             templates: file.templates,
             key: file.key.clone(),
@@ -334,20 +316,29 @@ impl From<&SetPolicy> for SetSpec {
 }
 
 impl SetPolicy {
+    /// Returns where the set's symbolic links may lead.
+    #[must_use]
+    pub fn links(&self) -> Links {
+        if is_inside(&self.links) { Links::Inside } else { Links::Any }
+    }
+
+    /// Returns the `ignore` list in the form that the state and the scanner take.
+    #[must_use]
+    pub fn stored_ignore(&self) -> Vec<String> {
+        crate::legacy::stored_ignore(&self.ignore, self.links())
+    }
+
     /// Reads the TOML form.
     ///
     /// # Errors
     /// A [`Problem`]: LW0103 with a suggestion for an unknown key, LW0101 for a wrong value. The detail names the line.
     pub fn from_toml(text: &str) -> Result<Self, Box<Problem>> {
-        let policy: Self = super::server_spec::read_toml(text)?;
-        for (name, hook) in [("check", &policy.check), ("reload", &policy.reload)] {
-            if let Some(hook) = hook {
-                HookAction::read(&hook.command)
-                    .validate(name)
-                    .map_err(|why| super::toml_file::locate(text, super::server_spec::invalid(why)))?;
-            }
-        }
-        Ok(policy)
+        read_spec(text, Self::validate)
+    }
+
+    pub(crate) fn validate(&self) -> Result<(), Box<Problem>> {
+        let validate = |name, hook: &Option<SetHookFile>| hook.iter().try_for_each(|it| it.action().validate(name));
+        validate("check", &self.check).and_then(|()| validate("reload", &self.reload)).map_err(invalid)
     }
 
     /// Writes the TOML form. An unset key appears as a comment with an example.
@@ -355,7 +346,7 @@ impl SetPolicy {
     /// # Errors
     /// A [`Problem`] for a value that TOML cannot represent.
     pub fn to_toml(&self) -> Result<String, Box<Problem>> {
-        let text = toml::to_string_pretty(self).map_err(|error| super::server_spec::invalid(error.to_string()))?;
+        let text = toml::to_string_pretty(self).map_err(|error| invalid(error.to_string()))?;
         let examples = [
             (self.check.is_none(), r#"check = { command = ["nginx", "-t"], timeout = "30s" }"#),
             (self.reload.is_none(), r#"reload = { server = "web", command = ["nginx", "-s", "reload"] }"#),
@@ -366,92 +357,6 @@ impl SetPolicy {
         let unset = examples.into_iter().filter(|(is_unset, _)| *is_unset);
         Ok(unset.map(|(_, example)| format!("# not set: {example}\n")).chain([text]).collect())
     }
-}
-
-/// A rollout in progress.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct RolloutView {
-    /// The version being rolled out.
-    pub version: u64,
-    /// The version that members keep until the rollout reaches them.
-    pub base: u64,
-    /// Members that the version was released to, sorted by name.
-    pub released: Vec<String>,
-    /// Members that rejected the version, sorted by name. Excludes skipped members.
-    pub failed: Vec<String>,
-    /// Total number of members.
-    pub members: u64,
-    /// The reason, if the rollout is halted.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub halted: Option<String>,
-    /// Members that were among the first to get the version and were then lost. They block the rollout until they
-    /// reconnect or an operator intervenes.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub lost: Vec<String>,
-    /// Time of the last rollout step.
-    pub stepped: Time,
-}
-
-/// An action on a rollout.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum SteerWord {
-    /// Halt the rollout.
-    Halt,
-    /// Resume the rollout, skipping the members that have failed so far.
-    Resume,
-    /// Roll all members back by publishing the previous content as a new version.
-    Abort,
-    /// Release the version to all members immediately.
-    Finish,
-}
-
-/// A request to control a rollout.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct SteerRollout {
-    /// The action.
-    pub action: SteerWord,
-    /// The operator who makes the request.
-    #[serde(default)]
-    pub by: String,
-}
-
-/// A pin, which holds one member of a set, or all members, at a version.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct PinView {
-    /// The member. Default: all members.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub machine: Option<String>,
-    /// The version. Default: keep the current files untouched.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(deserialize_with = "super::number::optional_version")]
-    pub version: Option<u64>,
-    /// The operator who set the pin.
-    #[serde(default)]
-    pub by: String,
-    /// The reason for the pin.
-    #[serde(default)]
-    pub why: String,
-}
-
-/// A request to remove a pin.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Unpin {
-    /// The member. Default: remove the pin that applies to all members.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub machine: Option<String>,
-}
-
-/// A request to resync members of a set.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Resync {
-    /// The members. Empty: all members.
-    #[serde(default)]
-    pub machines: Vec<String>,
 }
 
 #[cfg(test)]

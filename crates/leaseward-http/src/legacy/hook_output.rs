@@ -1,5 +1,7 @@
 //! Hides the output of failed hooks from restricted readers, because it can quote a server's log or a private file.
 //!
+//! A stored failure reason is one string, in which only a marker separates the output from the rest.
+//!
 //! Failure reasons appear in many objects and events, so this filters whole responses. A JSON document and a streamed
 //! event each arrive here in one piece.
 
@@ -9,7 +11,7 @@ use axum::response::Response;
 use futures_util::TryStreamExt;
 use leaseward_state::access::OUTPUT_FOLLOWS;
 
-pub(super) fn hide(response: Response) -> Response {
+pub(crate) fn hide(response: Response) -> Response {
     let kind = response.headers().get(header::CONTENT_TYPE).map_or(&[][..], |kind| kind.as_bytes());
     if !kind.starts_with(b"application/json") && !kind.starts_with(b"text/event-stream") {
         return response;

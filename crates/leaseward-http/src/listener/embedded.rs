@@ -9,7 +9,7 @@ use tokio::net::TcpListener;
 use tracing::info;
 
 use crate::api::Api;
-use crate::server::serve_until;
+use crate::listener::serve_until;
 
 /// Serves the HTTP API and the console of an embedded node in the background, with the node's certificate and the same
 /// access rules as the daemon. Port 0 picks a free port.

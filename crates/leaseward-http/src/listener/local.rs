@@ -13,7 +13,7 @@ use tracing::{debug, warn};
 
 use crate::access::source::Source;
 use crate::api::Api;
-use crate::server::router;
+use crate::listener::router;
 
 /// Serves the API to root and to the user `own` until the future is dropped.
 ///

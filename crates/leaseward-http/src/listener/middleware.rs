@@ -16,6 +16,7 @@ use crate::api::Api;
 use crate::extract::{AsOf, AsOfSlot};
 use crate::limits::{REFUSAL_BYTES_MAX, REQUEST_WITHIN};
 use crate::model::Problem;
+use crate::model::problem::ProblemBody;
 use crate::problem;
 use crate::response::{Fault, PendingProblem, ResponseRevision};
 
@@ -119,7 +120,8 @@ fn text(value: &str) -> HeaderValue {
 }
 
 fn write_problem(response: &mut Response, problem: &Problem) {
-    let body = serde_json::to_vec(problem).expect("a problem always serializes to JSON");
+    let body = ProblemBody { problem: problem.clone(), reason: response.extensions_mut().remove() };
+    let body = serde_json::to_vec(&body).expect("a problem always serializes to JSON");
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
     headers.remove(header::CONTENT_LENGTH);

@@ -13,7 +13,7 @@ use leaseward_state::{Code, MachineName, SetName, State as ClusterState};
 use super::Peers;
 use super::page::Page;
 use crate::model::{Leasing, NodeRole, ServicePhase};
-use crate::view;
+use crate::{config, server, service};
 
 const SERVER_PHASES: &[&str] = &[
     "stopped",
@@ -109,15 +109,15 @@ pub(super) fn cluster(page: &mut Page, state: &ClusterState) {
 }
 
 fn servers(page: &mut Page, state: &ClusterState) {
-    let phases = state.servers().map(|(_, server)| view::phase(server).as_str());
+    let phases = state.servers().map(|(_, server)| server::view::phase(server).as_str());
     page.gauges("servers", "Servers by phase", ["phase"], count(SERVER_PHASES, phases));
     let servers = state.servers().flat_map(|(name, server)| {
-        let current = view::phase(server).as_str();
+        let current = server::view::phase(server).as_str();
         SERVER_PHASES.iter().map(move |phase| ([name.as_str(), *phase], f64::from(*phase == current)))
     });
     page.gauges("server_state", "Whether the server is in this phase", ["server", "state"], servers);
     let services = state.services().flat_map(|(name, service)| {
-        let (current, _) = view::service::status(state, name, service);
+        let (current, _) = service::view::status(state, name, service);
         SERVICE_PHASES.map(|(phase, label)| ([name.as_str(), label], f64::from(phase == current)))
     });
     page.gauges("service_state", "Whether the service is in this phase", ["service", "state"], services);
@@ -151,7 +151,7 @@ fn config(page: &mut Page, state: &ClusterState) {
     page.gauges("config_version", "Newest version of each config set", ["set"], versions);
     let members = state.sets().flat_map(|(name, set)| {
         let states = state.members_of(name, set).map(|(at, machine)| {
-            let member = view::member(state, name, set, at, machine);
+            let member = config::view::member(state, name, set, at, machine);
             if member.connected { member.phase.as_str() } else { "lost" }
         });
         count(MEMBER_STATES, states).into_iter().map(move |([state], count)| ([name.as_str(), state], count))

@@ -13,7 +13,7 @@ use prometheus::{Counter, CounterVec, HistogramOpts, HistogramVec, IntCounterVec
 use tokio::time::Instant;
 
 use super::page::{counter, options};
-use crate::view::describe::cause_word;
+use crate::server::events::cause_word;
 
 const REASONS: [Cause; 4] = [Cause::MachineLost, Cause::MachineRestarted, Cause::Crashed, Cause::NetworkLost];
 const PHASES: [&str; 3] = ["detect", "grace", "start"];

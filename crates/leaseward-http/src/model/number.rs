@@ -25,7 +25,7 @@ pub fn optional_size<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, 
 }
 
 /// Reads MiB from a number, or from a size, which is rounded up.
-pub(super) fn mebibytes<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+pub(crate) fn mebibytes<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
     let parse = |text: String| text.trim().parse().or_else(|_| value::size(&text).map(|bytes| bytes.div_ceil(1 << 20)));
     Option::deserialize(from)?.map(written).map(parse).transpose().map_err(Error::custom)
 }

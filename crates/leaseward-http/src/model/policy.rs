@@ -1,5 +1,6 @@
 //! Types for the cluster policy and for pauses.
 
+use leaseward_state::policy;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -69,9 +70,37 @@ pub struct Policy {
     pub maintenance: Option<Pause>,
 }
 
+impl From<&policy::Pause> for Pause {
+    fn from(pause: &policy::Pause) -> Self {
+        Self { reason: pause.why.clone(), until: pause.until.map(Into::into) }
+    }
+}
+
+impl From<&policy::Policy> for Policy {
+    fn from(policy: &policy::Policy) -> Self {
+        Self {
+            version: policy.version,
+            candidates: policy.candidates.iter().map(ToString::to_string).collect(),
+            concurrent_starts: policy.concurrent_starts,
+            brake_percent: policy.brake_percent,
+            brake: Duration::from_millis(policy.brake_ms),
+            quarantine_losses: policy.quarantine_losses,
+            quarantine_window: Duration::from_millis(policy.quarantine_window_ms),
+            quarantine: Duration::from_millis(policy.quarantine_ms),
+            poison_after: policy.poison_after,
+            poison_within: Duration::from_millis(policy.poison_within_ms),
+            voters_max: policy.voters_max,
+            voters_min: policy.voters_min,
+            voter_silence: Duration::from_millis(policy.voter_silence_ms),
+            config_bytes_max: policy.config_bytes_max,
+            maintenance: policy.maintenance.as_ref().map(Into::into),
+        }
+    }
+}
+
 impl Default for Policy {
     fn default() -> Self {
-        crate::view::policy(&leaseward_state::policy::Policy::default())
+        Self::from(&policy::Policy::default())
     }
 }
 

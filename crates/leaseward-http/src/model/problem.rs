@@ -61,3 +61,27 @@ impl fmt::Display for Problem {
 }
 
 impl std::error::Error for Problem {}
+
+/// The body of an error response: a [`Problem`], and the keys that were added after that struct was released.
+#[derive(Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ProblemBody {
+    /// The released keys.
+    #[serde(flatten)]
+    pub problem: Problem,
+    /// Set where clients must distinguish errors that share a code.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Reason>,
+}
+
+/// The specific cause of an error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Reason {
+    /// The tree to adopt has no files, and the request does not set `may_be_empty`.
+    EmptyTree,
+    /// A reason from a later release.
+    #[serde(other)]
+    Unknown,
+}

@@ -108,3 +108,13 @@ pub fn read_except<T: DeserializeOwned>(text: &str, code: Code, skipped: &[&str]
         problem
     })
 }
+
+/// Parses a spec file, and adds the line to an error from `validate`.
+pub(crate) fn read_spec<T: DeserializeOwned, S>(
+    text: &str,
+    validate: impl FnOnce(&T) -> Result<S, Box<Problem>>,
+) -> Result<T, Box<Problem>> {
+    let file = read(text, Code::Invalid)?;
+    validate(&file).map_err(|problem| locate(text, problem))?;
+    Ok(file)
+}

@@ -7,17 +7,18 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Duration, ServerFile, Wanted, Wide};
+use super::{Duration, Wanted, Wide};
+use crate::server::spec::ServerFile;
 
 /// Operations that are applied atomically, if every condition holds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Transaction {
+pub(crate) struct Transaction {
     /// The preconditions.
     #[serde(default)]
-    pub conditions: Vec<Condition>,
+    pub(crate) conditions: Vec<Condition>,
     /// The operations, applied in order.
-    pub operations: Vec<Change>,
+    pub(crate) operations: Vec<Change>,
 }
 
 /// A precondition of a transaction.
@@ -55,7 +56,7 @@ pub enum Condition {
 /// An operation in a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "do", rename_all = "snake_case", deny_unknown_fields)]
-pub enum Change {
+pub(crate) enum Change {
     /// Defines a server, or replaces its specification.
     PutServer {
         /// The server.

@@ -14,7 +14,6 @@ use utoipa_axum::routes;
 use crate::api::Api;
 use crate::extract::{Consistency, Freshness, NoParams, Params};
 use crate::response::{At, Fault};
-use crate::routes::publish::content;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(create))
@@ -39,7 +38,7 @@ async fn create(
     } else {
         api.content.backup()
     };
-    let backup = backup.await.map_err(content)?;
+    let backup = backup.await?;
     let pieces = unfold(backup.pieces, async |mut pieces| Some((pieces.recv().await?, pieces)));
     let headers = [(header::CONTENT_TYPE, "application/octet-stream"), (header::CACHE_CONTROL, "no-store")];
     Ok(At(backup.revision, (headers, Body::from_stream(pieces)).into_response()))

@@ -22,8 +22,9 @@ use crate::model::{
 };
 use crate::node_stats::Samples;
 use crate::response::{At, Fault};
+use crate::routes::check_not_quarantined;
 use crate::routes::nodes::nodes;
-use crate::{leasing, problem, view};
+use crate::{capabilities, config, leasing, server};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(status)).routes(routes!(openapi))
@@ -78,14 +79,6 @@ async fn status(
     Ok(At(state.revision(), Json(StatusReport { status: said, leasing: Some(leasing), node_stats, restore_wait })))
 }
 
-/// Refuses to speak of a cluster that this node knows as it was, unless that is asked for: others know better.
-pub(crate) fn check_not_quarantined(api: &Api, stale: bool) -> Result<(), Fault> {
-    match api.replica.status().quarantined {
-        Some(why) if !stale => Err(problem::of(Code::Quarantined, why).into()),
-        _ => Ok(()),
-    }
-}
-
 /// Returns the whole picture: pure.
 pub(crate) fn summary(
     cluster: String,
@@ -105,13 +98,12 @@ pub(crate) fn summary(
         let fix = "publish the same files again, or lower keep_versions to drop old versions (LW0801)";
         format!("the content of config {} {} is lost: {fix}", versions[0].0, numbers.join(", "))
     }));
-    warnings.extend(view::service::warnings(state));
-    warnings.extend(view::timer::warning(state));
+    warnings.extend(capabilities::warnings(state));
     let (health, sentence) = health(&voters, leader.as_deref(), &warnings, leasing);
     let mut in_sync = Count::default();
     for (name, set, machine, _) in synced(state) {
         in_sync.all += 1;
-        in_sync.of += u64::from(view::is_in_sync(state, name, set, machine));
+        in_sync.of += u64::from(config::view::is_in_sync(state, name, set, machine));
     }
     ClusterStatus {
         cluster,
@@ -129,7 +121,7 @@ pub(crate) fn summary(
         })),
         leases: count(state.leases().map(|(_, lease)| if lease.grant().is_some() { "held" } else { "delayed" })),
         sessions: state.sessions().count() as u64,
-        servers: count(state.servers().map(|(_, server)| view::phase(server).as_str())),
+        servers: count(state.servers().map(|(_, server)| server::view::phase(server).as_str())),
         sets: state.sets().count() as u64,
         in_sync,
         warnings,
@@ -243,7 +235,7 @@ fn warnings(state: &ClusterState, voters: &[Node], others: &[Node], leasing: &Le
         warnings.push(format!("machine {name} is quarantined: {why}"));
     }
     for (name, server) in state.servers() {
-        if let Some((machine, link)) = view::link_outage(state, server) {
+        if let Some((machine, link)) = server::view::link_outage(state, server) {
             warnings.push(format!("server {name} may be unreachable on {machine}: {link}"));
         }
     }
@@ -258,13 +250,13 @@ fn warnings(state: &ClusterState, voters: &[Node], others: &[Node], leasing: &Le
                 at.machine
             ));
         }
-        match view::phase(server) {
+        match server::view::phase(server) {
             ServerPhase::Stuck => {
-                let status = view::server(state, name, server).status;
+                let status = server::view::server(state, name, server).status;
                 warnings.push(format!("server {name}: {status}"));
             }
             ServerPhase::Failed => {
-                warnings.push(format!("server {name} failed: {}", view::server(state, name, server).status));
+                warnings.push(format!("server {name} failed: {}", server::view::server(state, name, server).status));
             }
             ServerPhase::Unhealthy => warnings.push(format!("server {name} is failing its health checks")),
             ServerPhase::Fencing => {

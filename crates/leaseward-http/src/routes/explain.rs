@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::{Path, State};
-use leaseward_state::{LeaseName, MachineName, ServerName, ServiceName, SetName, TimerName};
+use leaseward_state::{LeaseName, MachineName};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -12,13 +12,11 @@ use crate::model::{Explanation, Leasing};
 use crate::response::{At, Fault};
 use crate::routes::nodes::nodes;
 use crate::view::explain;
-use crate::{leasing, suggest};
+use crate::{capabilities, leasing};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(object))
 }
-
-const KINDS: [&str; 7] = ["server", "service", "timer", "machine", "lease", "node", "config"];
 
 /// Explains the status of a server, service, timer, machine, lease, node or config set.
 ///
@@ -40,12 +38,6 @@ async fn object(
 ) -> Result<At<Json<Explanation>>, Fault> {
     let leader = api.leader_name();
     let explained = match kind.as_str() {
-        "server" => {
-            let server: ServerName = name(&what)?;
-            let state = api.read(&fresh).await?;
-            let found = state.server(&server).ok_or_else(|| not_found("server", &server))?;
-            explain::server(&state, &server, found, leader.as_deref())
-        }
         "lease" => {
             let lease: LeaseName = name(&what)?;
             let state = api.read(&fresh).await?;
@@ -55,18 +47,6 @@ async fn object(
             let machine: MachineName = name(&what)?;
             explain::machine(&*api.read(&fresh).await?, &machine).ok_or_else(|| not_found("machine", &machine))?
         }
-        "service" => {
-            let service: ServiceName = name(&what)?;
-            explain::service(&*api.read(&fresh).await?, &service).ok_or_else(|| not_found("service", &service))?
-        }
-        "timer" => {
-            let timer: TimerName = name(&what)?;
-            explain::timer(&*api.read(&fresh).await?, &timer).ok_or_else(|| not_found("timer", &timer))?
-        }
-        "config" => {
-            let set: SetName = name(&what)?;
-            explain::config(&*api.read(&fresh).await?, &set).ok_or_else(|| not_found("config", &set))?
-        }
         "node" => {
             let state = api.read_here(&fresh.here())?;
             let (all, node_problems) = tokio::join!(nodes(&api), leasing::node_problems(&api.replica));
@@ -75,7 +55,7 @@ async fn object(
             let found = found.ok_or_else(|| not_found("node", &what))?;
             explain::node(&state, &all, found, &api.shared.name, leader.as_deref(), &leasing)
         }
-        other => return Err(suggest::unknown_word("object kind", other, &KINDS).into()),
+        other => capabilities::explain(&api, &fresh, other, &what, leader.as_deref()).await?,
     };
     let revision = explained.revision.into();
     Ok(At(revision, Json(explained)))

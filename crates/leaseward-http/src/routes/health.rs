@@ -19,10 +19,11 @@ use crate::limits::{READY_FOR, STATUS_READ_WITHIN};
 use crate::metrics::Peers;
 use crate::model::{self, ServerHealth, ServerPhase};
 use crate::node_stats::Samples;
+use crate::problem;
 use crate::response::{At, Fault};
-use crate::routes::cluster::check_not_quarantined;
+use crate::routes::check_not_quarantined;
 use crate::routes::nodes::nodes;
-use crate::{problem, view};
+use crate::server::view;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(livez)).routes(routes!(readyz)).routes(routes!(server)).routes(routes!(metrics))

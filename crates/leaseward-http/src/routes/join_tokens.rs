@@ -10,13 +10,12 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::api::Api;
-use crate::extract::{Body, Freshness, NoParams, Params, Write, name};
+use crate::extract::{Body, Freshness, NoParams, Params, Write, digest, name};
 use crate::limits::JOIN_TOKEN_TTL;
 use crate::model::{CreateJoinToken, JoinToken, JoinTokenList};
 use crate::page::Page;
 use crate::response::{At, Fault};
 use crate::routes::ListParams;
-use crate::routes::publish::digest;
 use crate::routes::tls::commit;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {

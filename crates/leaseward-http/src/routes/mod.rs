@@ -1,38 +1,30 @@
-//! The route handlers, grouped by resource.
+//! The routes that belong to no capability, grouped by resource.
 
-pub(crate) mod adopt;
 pub(crate) mod backup;
-pub(crate) mod blobs;
-pub(crate) mod changes;
 pub(crate) mod cluster;
-pub(crate) mod config_policy;
-pub(crate) mod configs;
 pub(crate) mod events;
 pub(crate) mod explain;
 pub(crate) mod health;
-pub(crate) mod incidents;
 pub(crate) mod join_tokens;
 pub(crate) mod leases;
-mod logs;
 pub(crate) mod machines;
 pub(crate) mod nodes;
 pub(crate) mod operations;
-pub(crate) mod patches;
 pub(crate) mod policy;
-pub(crate) mod publish;
-mod server_actions;
-pub(crate) mod servers;
-pub(crate) mod services;
 pub(crate) mod sessions;
-pub(crate) mod timers;
 pub(crate) mod tls;
 pub(crate) mod tokens;
 pub(crate) mod transaction;
 pub(crate) mod whatif;
 pub(crate) mod whoami;
 
+use leaseward_state::Code;
 use serde::Deserialize;
 use utoipa::IntoParams;
+
+use crate::api::Api;
+use crate::problem;
+use crate::response::Fault;
 
 /// The prefix filter and pagination of a list.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -41,11 +33,19 @@ use utoipa::IntoParams;
 pub(crate) struct ListParams {
     /// Return only names with this prefix.
     #[serde(default)]
-    prefix: String,
+    pub(crate) prefix: String,
     /// Items per page. Default: 200. Maximum: 1000.
     #[serde(default)]
-    limit: Option<u32>,
+    pub(crate) limit: Option<u32>,
     /// The `next_page` value of the previous page.
     #[serde(default)]
-    page: Option<String>,
+    pub(crate) page: Option<String>,
+}
+
+/// Refuses a read on a quarantined node, whose state is out of date, unless the caller accepts a stale one.
+pub(crate) fn check_not_quarantined(api: &Api, stale: bool) -> Result<(), Fault> {
+    match api.replica.status().quarantined {
+        Some(why) if !stale => Err(problem::of(Code::Quarantined, why).into()),
+        _ => Ok(()),
+    }
 }

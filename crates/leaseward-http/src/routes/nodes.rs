@@ -23,8 +23,7 @@ use crate::model::{Duration, Node, NodeList, NodeRole, ReplaceNode, Transfer};
 use crate::page::{Page, number_key};
 use crate::problem;
 use crate::response::{At, Fault};
-use crate::routes::ListParams;
-use crate::routes::cluster::check_not_quarantined;
+use crate::routes::{ListParams, check_not_quarantined};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()

@@ -12,8 +12,8 @@ use utoipa_axum::routes;
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name};
 use crate::model::{BeginPause, Duration, LeasePolicy, Policy};
+use crate::problem;
 use crate::response::{At, Fault, tagged};
-use crate::{problem, view};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(get, put)).routes(routes!(get_leases, put_leases)).routes(routes!(begin, end))
@@ -31,7 +31,7 @@ async fn get(
 }
 
 fn shown(state: &leaseward_state::State) -> At<Response> {
-    At(state.revision(), tagged(StatusCode::OK, state.policy().version, view::policy(state.policy())))
+    At(state.revision(), tagged(StatusCode::OK, state.policy().version, Policy::from(state.policy())))
 }
 
 /// Replaces the policy of the cluster.

@@ -10,13 +10,12 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::api::Api;
-use crate::extract::{Body, Freshness, NoParams, OptionalBody, Params, Write, name};
+use crate::extract::{Body, Freshness, NoParams, OptionalBody, Params, Write, digest, name};
 use crate::model::{CreateToken, RevokeToken, Token, TokenList};
 use crate::page::Page;
 use crate::problem;
 use crate::response::{At, Fault};
 use crate::routes::ListParams;
-use crate::routes::publish::digest;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(list)).routes(routes!(create, revoke))

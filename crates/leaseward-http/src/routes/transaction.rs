@@ -8,12 +8,13 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::api::Api;
+use crate::config::routes::publish::prepare;
 use crate::content::Base;
-use crate::extract::{Body, NoParams, Params, Write, name};
-use crate::model::{Change, Condition, Duration, Outcome, Transaction, TransactionResult, Wanted};
+use crate::extract::{Body, NoParams, Params, Write, digest, name};
+use crate::model::transaction::{Change, Transaction};
+use crate::model::{Condition, Duration, Outcome, TransactionResult, Wanted};
 use crate::problem;
 use crate::response::{At, Fault};
-use crate::routes::publish::{digest, prepare};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(transaction))

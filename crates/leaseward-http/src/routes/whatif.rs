@@ -13,8 +13,8 @@ use crate::api::Api;
 use crate::extract::{Freshness, Params, name, not_found};
 use crate::model::Prediction;
 use crate::response::{At, Fault};
+use crate::service;
 use crate::view::prediction::prediction;
-use crate::view::service;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(deaths))
@@ -47,5 +47,5 @@ async fn deaths(
     let names: Vec<_> = machines.iter().map(ToString::to_string).collect();
     let event = format!("{} down", names.join(", "));
     let servers = prediction(&state, event, &foresee_deaths(&state, &machines));
-    Ok(At(state.revision(), Json(service::predict(servers, &state, &loss_of(&state, &machines)))))
+    Ok(At(state.revision(), Json(service::view::predict(servers, &state, &loss_of(&state, &machines)))))
 }

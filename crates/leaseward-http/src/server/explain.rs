@@ -5,14 +5,15 @@ use leaseward_failover::plan::waits;
 use leaseward_state::server::{Cause, Expired, Placement, Readiness, Server, ServerStatus, Wanted};
 use leaseward_state::{ServerName, State};
 
-use super::begin;
+use super::events::proof;
+use super::view;
 use crate::limits::EXPLAINED_EVENTS;
 use crate::model::{Duration, Explanation, Time};
-use crate::view;
-use crate::view::describe::proof;
+use crate::view::explain::begin;
 
 /// Explains a server: why it is where it is, or why it does not run.
-pub(crate) fn server(state: &State, name: &ServerName, server: &Server, leader: Option<&str>) -> Explanation {
+pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) -> Option<Explanation> {
+    let server = state.server(name)?;
     let ranking = rank(state, &Load::of(state), name, server);
     let (choice, wait) = (&ranking.choice, waits(state).remove(name));
     let mut explanation = begin(state, "server", name.as_str(), sentence(name, server, choice));
@@ -91,7 +92,7 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server, leader: 
     relations(&mut explanation, state, name, server);
     places(&mut explanation, server, &ranking);
     server_hints(&mut explanation, state, name, server, choice);
-    explanation
+    Some(explanation)
 }
 
 fn sentence(name: &ServerName, server: &Server, choice: &Choice) -> String {

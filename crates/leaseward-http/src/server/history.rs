@@ -9,9 +9,10 @@ use leaseward_state::event::RecordedEvent;
 use leaseward_state::server::{Cause, FenceProof, ServerStatus, Wanted};
 use leaseward_state::{Event, MachineName, ServerName, State, UnixMillis};
 
+use super::events::{cause_word, proof};
+use super::view;
 use crate::model::{Duration, History, Incident, IncidentOutcome, Phase, Timeline};
-use crate::view;
-use crate::view::describe::{cause_word, describe, proof};
+use crate::view::describe::describe;
 use crate::view::position::Position;
 
 /// Returns a server's incidents in the event history, oldest first.

@@ -1,5 +1,9 @@
 //! Routes to define, start, stop, move, pause and remove servers.
 
+mod actions;
+mod incidents;
+mod logs;
+
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -15,17 +19,19 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::model::{Server, ServerList};
+use super::spec::ServerFile;
+use super::{history, view};
 use crate::access::reader::Reader;
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
-use crate::model::{BeginPause, History, Operation, Server, ServerFile, ServerList};
+use crate::model::{BeginPause, History, Operation};
 use crate::page::Page;
 use crate::problem;
 use crate::response::{At, Fault, tagged};
 use crate::routes::ListParams;
 use crate::routes::operations::accepted;
 use crate::routes::policy::from_now;
-use crate::view::{self, history};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
@@ -39,8 +45,9 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .routes(routes!(pause))
         .routes(routes!(resume))
         .routes(routes!(incidents))
-        .merge(super::logs::routes())
-        .merge(super::server_actions::routes())
+        .merge(logs::routes())
+        .merge(incidents::routes())
+        .merge(actions::routes())
 }
 
 /// Options for defining a server.
@@ -65,7 +72,7 @@ async fn list(
     let all = page.state.servers().filter(|(name, _)| name.as_str().starts_with(&params.prefix));
     let (servers, next_page) = page.take(&api, all, |(name, _)| name.to_string());
     let items =
-        servers.into_iter().map(|(name, server)| reader.server(view::server(&page.state, name, server))).collect();
+        servers.into_iter().map(|(name, server)| redact(&reader, view::server(&page.state, name, server))).collect();
     Ok(At(page.revision, Json(ServerList { revision: page.revision.into(), items, next_page })))
 }
 
@@ -83,16 +90,11 @@ async fn get(
     let server: ServerName = name(&server)?;
     let state = api.read(&fresh).await?;
     let found = state.server(&server).ok_or_else(|| not_found("server", &server))?;
-    let object = reader.server(view::server(&state, &server, found));
+    let object = redact(&reader, view::server(&state, &server, found));
     Ok(At(state.revision(), tagged(StatusCode::OK, found.version, object)))
 }
 
-pub(super) fn shown(
-    api: &Api,
-    server: &ServerName,
-    committed: Revision,
-    status: StatusCode,
-) -> Result<At<Response>, Fault> {
+fn shown(api: &Api, server: &ServerName, committed: Revision, status: StatusCode) -> Result<At<Response>, Fault> {
     let state = api.after(committed, "the change")?;
     let found = state.server(server).ok_or_else(|| not_found("server", server))?;
     Ok(At(state.revision(), tagged(status, found.version, view::server(&state, server, found))))
@@ -321,7 +323,7 @@ async fn set_pause(api: &Api, server: &str, write: &Write, pause: Option<Pause>)
     let server: ServerName = name(server)?;
     let command = Command::Pause { server: server.clone(), pause };
     let (revision, _) = api.commit(write, 0, Vec::new(), command).await?;
-    super::server_actions::thaw(api, write, &server, revision).await?;
+    actions::thaw(api, write, &server, revision).await?;
     shown(api, &server, revision, StatusCode::OK)
 }
 
@@ -339,4 +341,17 @@ async fn incidents(
     let state = api.read(&fresh).await?;
     state.server(&server).ok_or_else(|| not_found("server", &server))?;
     Ok(At(state.revision(), Json(history::of(&state, &server))))
+}
+
+/// Hides the values that may be secrets from a restricted reader.
+fn redact(reader: &Reader, mut server: Server) -> Server {
+    if reader.is_restricted() {
+        // `machine check` would search the placeholder for commands.
+        server.spec.env.remove("PATH");
+    }
+    if let Some(ocf) = &mut server.spec.ocf {
+        reader.hide_values(&mut ocf.params);
+    }
+    reader.hide_values(&mut server.spec.env);
+    server
 }

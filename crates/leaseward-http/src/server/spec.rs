@@ -4,21 +4,27 @@
 //!
 //! The types for a server's resources, and the conversion to the stored form, are defined separately.
 
+pub(crate) mod convert;
+pub(crate) mod options;
+pub(crate) mod resources;
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeMap;
 
-use leaseward_state::server::{FenceLevel, SignalName};
+use leaseward_state::server::SignalName;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::Duration;
-use super::added_keys::with_added_keys;
-use super::resources::{HookFile, LimitsFile, MountFile, VipFile};
-use super::server_options::{ContextFile, OcfFile, ProcessType};
+use self::options::{ContextFile, OcfFile, ProcessType};
+use self::resources::{HookFile, LimitsFile, MountFile, VipFile};
+use crate::model::{Duration, Fence};
 
-with_added_keys! {
 /// A server spec.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "ServerKeys", into = "ServerKeys")]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[serde(remote = "Self")]
+#[non_exhaustive]
 pub struct ServerFile {
     /// The server's name. If present in a request, it must match the name in the URL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -104,63 +110,42 @@ pub struct ServerFile {
     /// script over SSH, which cannot guarantee to stop the server in time. Default: `agent`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manager: Option<ManagerFile>,
-}
-
-#[serde(deny_unknown_fields)]
-struct ServerKeys adds OptionKeys {
     /// Whether `command` stays in the foreground or starts a daemon. Default: `simple`.
     #[serde(rename = "type", default, skip_serializing_if = "Option::is_none")]
-    kind: Option<ProcessType>,
+    pub(crate) kind: Option<ProcessType>,
     /// For `type = "forking"`: the file in which the daemon writes its process ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pid_file: Option<String>,
+    pub(crate) pid_file: Option<String>,
     /// An OCF resource agent to run instead of `command`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    ocf: Option<OcfFile>,
+    pub(crate) ocf: Option<OcfFile>,
     /// The signal that stops the server. Default: `SIGTERM`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
-    stop_signal: Option<SignalName>,
+    pub(crate) stop_signal: Option<SignalName>,
     /// A file of `NAME=value` lines on the server's machine. With a leading `-`, the file may be missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    env_file: Option<String>,
+    pub(crate) env_file: Option<String>,
     /// A command that reloads the server, run in the server's context.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    reload: Vec<String>,
+    pub(crate) reload: Vec<String>,
     /// A signal that reloads the server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
-    reload_signal: Option<SignalName>,
+    pub(crate) reload_signal: Option<SignalName>,
     /// Servers that start before this one and stop after it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    after: Vec<String>,
+    pub(crate) after: Vec<String>,
     /// A server with which this one shares a machine and moves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    with: Option<String>,
-}
-}
-
-/// A fence level: how reliably a machine can stop a server whose lease has expired.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
-pub enum Fence {
-    /// A guard in user space only.
-    F0,
-    /// An unprivileged user and PID namespace with a kernel timer.
-    F1,
-    /// A PID namespace as root, real-time priority, locked memory.
-    F2,
-    /// F2 and a network fence.
-    F3,
-    /// F3 and a hardware watchdog.
-    F4,
-    /// F4 and a storage reservation or a power hook.
-    F5,
+    pub(crate) with: Option<String>,
 }
 
-with_added_keys! {
 /// A periodic health check.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "CheckKeys", into = "CheckKeys")]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields, expecting = "a check as { type = \"tcp\", address = \"127.0.0.1:80\" }")]
+#[serde(remote = "Self")]
+#[non_exhaustive]
 pub struct CheckFile {
     /// The type of check.
     #[serde(rename = "type")]
@@ -183,21 +168,17 @@ pub struct CheckFile {
     /// Number of consecutive failures after which the server counts as hung. Default: 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub misses: Option<u32>,
-}
-
-#[serde(deny_unknown_fields, expecting = "a check as { type = \"tcp\", address = \"127.0.0.1:80\" }")]
-struct CheckKeys adds CheckOptionKeys {
     /// For `command`: where the command runs. Default: in the server's context, unless it passes only on the host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    context: Option<ContextFile>,
-}
+    pub(crate) context: Option<ContextFile>,
 }
 
 /// The type of a health check.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum CheckKind {
     /// The process is alive.
+    #[default]
     Process,
     /// A TCP connection opens.
     Tcp,
@@ -238,21 +219,3 @@ pub enum ManagerFile {
     /// Also a control script, through the system's ssh.
     Ssh,
 }
-
-macro_rules! levels {
-    ($($level:ident),*) => {
-        impl From<FenceLevel> for Fence {
-            fn from(level: FenceLevel) -> Self {
-                match level { $(FenceLevel::$level => Self::$level,)* }
-            }
-        }
-
-        impl From<Fence> for FenceLevel {
-            fn from(level: Fence) -> Self {
-                match level { $(Fence::$level => Self::$level,)* }
-            }
-        }
-    };
-}
-
-levels!(F0, F1, F2, F3, F4, F5);

@@ -3,13 +3,14 @@
 use leaseward_state::service::{MigrationPolicy, Service, ServiceChange};
 use leaseward_state::{Event, ServiceName, State};
 
-use super::begin;
-use crate::model::{Explanation, ServicePhase, Time};
-use crate::view;
+use super::model::ServicePhase;
+use super::view;
+use crate::model::{Explanation, Time};
+use crate::view::explain::begin;
 
-pub(crate) fn service(state: &State, name: &ServiceName) -> Option<Explanation> {
+pub(crate) fn explain(name: &ServiceName, state: &State) -> Option<Explanation> {
     let service = state.service(name)?;
-    let shown = view::service::service(state, name, service);
+    let shown = view::service(state, name, service);
     let status = match (shown.phase, &service.activation) {
         (ServicePhase::Active, Some(at)) => {
             let since = Time::from(at.at);
@@ -80,7 +81,7 @@ fn candidates(
         };
         let place = server.assignment().map_or_else(String::new, |at| format!(" on {}", at.machine));
         let paused = if state.is_paused(candidate) { ", paused" } else { "" };
-        explanation.fact(&subject, format!("{role}: {}{place}{paused}", view::phase(server).as_str()));
+        explanation.fact(&subject, format!("{role}: {}{place}{paused}", crate::server::view::phase(server).as_str()));
         if let Some(failure) = failure {
             explanation.fact(&subject, format!("recent failures: {}; the last: {}", failure.count, failure.why));
         }

@@ -1,67 +1,10 @@
-//! Types for services, and the conversion between the written and the stored form of their specs.
+//! Types for the status of services.
 
-use std::collections::BTreeMap;
-
-use leaseward_state::ServerName;
-use leaseward_state::service::{MigrationPolicy, ServiceCheck, ServiceSpec};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::server_spec::{CHECK_INTERVAL, CHECK_MISSES, CHECK_TIMEOUT, START_TIMEOUT, STOP_GRACE, invalid, read_toml};
-use super::{Duration, Problem, Time, Wide};
-
-/// A service's spec, as written in TOML or JSON.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct ServiceFile {
-    /// The service's name. Default: the name of the file, or the name in the URL.
-    pub name: Option<String>,
-    /// The servers that may host the service, in order of preference.
-    pub candidates: Vec<String>,
-    /// When the service moves by itself. Default: `exactly-once`.
-    #[serde(default)]
-    pub policy: ServicePolicy,
-    /// The command that starts the service in its host server, and then exits.
-    pub activate: Vec<String>,
-    /// The time limit of `activate`. Default: 1m.
-    pub activate_timeout: Option<Duration>,
-    /// The command that stops the service. If it fails, the host server is killed.
-    pub deactivate: Vec<String>,
-    /// The time limit of `deactivate`. Default: 30s.
-    pub deactivate_timeout: Option<Duration>,
-    /// Variables that are added to the host server's.
-    #[serde(default)]
-    pub env: BTreeMap<String, String>,
-    /// The health check.
-    pub check: Option<ServiceCheckFile>,
-}
-
-/// When a service moves by itself.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "kebab-case")]
-pub enum ServicePolicy {
-    /// Whenever its host stops or fails.
-    #[default]
-    ExactlyOnce,
-    /// Only after a failure.
-    FailureRecovery,
-    /// Never.
-    Manual,
-}
-
-/// A service's health check.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct ServiceCheckFile {
-    /// A command that exits with 0 if the service is healthy.
-    pub command: Vec<String>,
-    /// The time before each check. Default: 2s.
-    pub interval: Option<Duration>,
-    /// The time limit of a check. Default: 1s.
-    pub timeout: Option<Duration>,
-    /// Consecutive failures after which the service has failed. Default: 3.
-    pub misses: Option<u32>,
-}
+use super::spec::ServiceFile;
+use crate::model::{Time, Wide};
 
 /// The state of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -83,6 +26,7 @@ pub enum ServicePhase {
 
 /// A service: work that is active in one running server at a time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct Service {
     /// The service's name.
     pub name: String,
@@ -125,6 +69,7 @@ pub struct ServiceFailure {
 
 /// Services, sorted by name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct ServiceList {
     /// The revision to watch from.
     pub revision: Wide,
@@ -132,70 +77,4 @@ pub struct ServiceList {
     pub items: Vec<Service>,
     /// The `page` value for the next page, if there is one.
     pub next_page: Option<String>,
-}
-
-impl ServiceFile {
-    /// Reads and validates the TOML form.
-    ///
-    /// # Errors
-    /// LW0103 for an unknown key, or LW0101 for a wrong value.
-    pub fn from_toml(text: &str) -> Result<Self, Box<Problem>> {
-        let file: Self = read_toml(text)?;
-        file.to_spec().map_err(|problem| super::toml_file::locate(text, problem))?;
-        Ok(file)
-    }
-
-    /// Returns the stored form, with every default filled in.
-    ///
-    /// # Errors
-    /// LW0101, with the key.
-    pub fn to_spec(&self) -> Result<ServiceSpec, Box<Problem>> {
-        let candidates = self.candidates.iter().map(ServerName::new).collect::<Result<_, _>>();
-        let spec = ServiceSpec {
-            candidates: candidates.map_err(|error| invalid(format!("`candidates`: {error}")))?,
-            policy: match self.policy {
-                ServicePolicy::ExactlyOnce => MigrationPolicy::ExactlyOnce,
-                ServicePolicy::FailureRecovery => MigrationPolicy::FailureRecovery,
-                ServicePolicy::Manual => MigrationPolicy::Manual,
-            },
-            activate: self.activate.clone(),
-            activate_timeout_ms: self.activate_timeout.unwrap_or(START_TIMEOUT).millis(),
-            deactivate: self.deactivate.clone(),
-            deactivate_timeout_ms: self.deactivate_timeout.unwrap_or(STOP_GRACE).millis(),
-            environment: self.env.clone(),
-            check: self.check.as_ref().map(|check| ServiceCheck {
-                command: check.command.clone(),
-                interval_ms: check.interval.unwrap_or(CHECK_INTERVAL).millis(),
-                timeout_ms: check.timeout.unwrap_or(CHECK_TIMEOUT).millis(),
-                misses: check.misses.unwrap_or(CHECK_MISSES),
-            }),
-        };
-        spec.validate().map_err(invalid)?;
-        Ok(spec)
-    }
-
-    /// Returns the written form of a stored spec.
-    #[must_use]
-    pub fn from_spec(name: &str, spec: &ServiceSpec) -> Self {
-        Self {
-            name: Some(name.to_owned()),
-            candidates: spec.candidates.iter().map(ToString::to_string).collect(),
-            policy: match spec.policy {
-                MigrationPolicy::ExactlyOnce => ServicePolicy::ExactlyOnce,
-                MigrationPolicy::FailureRecovery => ServicePolicy::FailureRecovery,
-                MigrationPolicy::Manual => ServicePolicy::Manual,
-            },
-            activate: spec.activate.clone(),
-            activate_timeout: Some(Duration::from_millis(spec.activate_timeout_ms)),
-            deactivate: spec.deactivate.clone(),
-            deactivate_timeout: Some(Duration::from_millis(spec.deactivate_timeout_ms)),
-            env: spec.environment.clone(),
-            check: spec.check.as_ref().map(|check| ServiceCheckFile {
-                command: check.command.clone(),
-                interval: Some(Duration::from_millis(check.interval_ms)),
-                timeout: Some(Duration::from_millis(check.timeout_ms)),
-                misses: Some(check.misses),
-            }),
-        }
-    }
 }

@@ -11,16 +11,18 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::model::{Service, ServiceList};
+use super::spec::ServiceFile;
+use super::view;
 use crate::access::reader::Reader;
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
-use crate::model::{EventList, Service, ServiceFile, ServiceList};
+use crate::model::EventList;
 use crate::page::Page;
 use crate::problem;
 use crate::response::{At, Fault, tagged};
 use crate::routes::ListParams;
 use crate::view::describe::describe_in;
-use crate::view::service as view;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
@@ -41,7 +43,7 @@ async fn list(
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
     let all = page.state.services().filter(|(name, _)| name.as_str().starts_with(&params.prefix));
     let (services, next_page) = page.take(&api, all, |(name, _)| name.to_string());
-    let items = services.into_iter().map(|(name, it)| reader.service(view::service(&page.state, name, it))).collect();
+    let items = services.into_iter().map(|(name, it)| redact(&reader, view::service(&page.state, name, it))).collect();
     Ok(At(page.revision, Json(ServiceList { revision: page.revision.into(), items, next_page })))
 }
 
@@ -59,7 +61,7 @@ async fn get(
     let service: ServiceName = name(&service)?;
     let state = api.read(&fresh).await?;
     let found = state.service(&service).ok_or_else(|| not_found("service", &service))?;
-    let object = reader.service(view::service(&state, &service, found));
+    let object = redact(&reader, view::service(&state, &service, found));
     Ok(At(state.revision(), tagged(StatusCode::OK, found.version, object)))
 }
 
@@ -154,4 +156,10 @@ async fn history(
     }
     let events = EventList { revision: state.revision().into(), compacted: state.compacted().into(), items };
     Ok(At(state.revision(), Json(events)))
+}
+
+/// Hides the values that may be secrets from a restricted reader.
+fn redact(reader: &Reader, mut service: Service) -> Service {
+    reader.hide_values(&mut service.spec.env);
+    service
 }

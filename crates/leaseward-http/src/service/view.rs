@@ -1,4 +1,4 @@
-//! Renders services, their events and their predicted moves.
+//! Renders services and their predicted moves.
 //!
 //! Invariant: a reason comes last in its string, because a restricted reader's copy ends where program output begins.
 
@@ -6,11 +6,12 @@ use std::collections::BTreeSet;
 
 use leaseward_failover::plan::service::next_host;
 use leaseward_failover::predict::settled_state;
-use leaseward_state::service::{Service, ServiceChange, ServiceEvent};
+use leaseward_state::service::Service;
 use leaseward_state::{Command, ServiceName, State};
-use serde_json::{Value, json};
 
-use crate::model::{self, Prediction, ServiceFailure, ServiceFile, ServicePhase};
+use super::model::{self, ServiceFailure, ServicePhase};
+use super::spec::ServiceFile;
+use crate::model::Prediction;
 
 pub(crate) fn service(state: &State, name: &ServiceName, service: &Service) -> model::Service {
     let (at, (phase, status)) = (service.activation.as_ref(), status(state, name, service));
@@ -66,33 +67,6 @@ pub(crate) fn status(state: &State, name: &ServiceName, service: &Service) -> (S
         None if at.active_since.is_none() => (ServicePhase::Activating, format!("activating on {server}")),
         None => (ServicePhase::Active, format!("active on {server}")),
     }
-}
-
-pub(super) fn describe(event: &ServiceEvent) -> (String, Value) {
-    let (server, token) = event.host.as_ref().map(|(server, token)| (server.as_str(), token.to_string())).unzip();
-    let mut data = json!({ "server": server, "token": token });
-    let (host, token) = (server.unwrap_or_default(), token.unwrap_or_default());
-    let (kind, text) = match &event.change {
-        ServiceChange::Defined(version) => {
-            data["version"] = json!(version);
-            ("defined", format!("defined as v{version}"))
-        }
-        ServiceChange::Moving(to) => {
-            data["to"] = json!(to.as_str());
-            ("moving", format!("move to {to} requested"))
-        }
-        ServiceChange::Removing => ("removing", "removal requested".to_owned()),
-        ServiceChange::Removed => ("removed", "removed".to_owned()),
-        ServiceChange::Granted => ("granted", format!("granted to {host} with token {token}")),
-        ServiceChange::Activating => ("activating", format!("activating on {host}")),
-        ServiceChange::Activated => ("activated", format!("active on {host}")),
-        ServiceChange::HostExited => ("host_exited", format!("its host {host} exited")),
-        ServiceChange::Deactivating(why) => ("deactivating", format!("deactivating on {host}: {why}")),
-        ServiceChange::Fencing(why) => ("fencing", format!("killing {host}: {why}")),
-        ServiceChange::Inactive(why) => ("inactive", format!("inactive on {host}: {why}")),
-    };
-    data["event"] = json!(kind);
-    (format!("{}: {text}", event.service), data)
 }
 
 /// Adds a command's effects on services to the summary of its prediction.

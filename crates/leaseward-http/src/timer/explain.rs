@@ -6,13 +6,15 @@ use leaseward_state::machine::Machine;
 use leaseward_state::timer::{Schedule, TimerSpec};
 use leaseward_state::{MachineName, State, TimerName};
 
-use super::begin;
-use crate::model::{Duration, Explanation, TimerAttempt};
-use crate::view;
+use super::model::TimerAttempt;
+use super::view;
+use crate::model::{Duration, Explanation};
+use crate::view::explain::begin;
+use crate::view::label;
 
-pub(crate) fn timer(state: &State, name: &TimerName) -> Option<Explanation> {
+pub(crate) fn explain(name: &TimerName, state: &State) -> Option<Explanation> {
     let timer = state.timer(name)?;
-    let shown = view::timer::timer(state, name, timer);
+    let shown = view::timer(state, name, timer);
     let status = match timer.running().map(|run| &run.attempt) {
         Some(at) => format!("is running on {}: attempt {}, token {}", at.worker, at.number, at.token),
         None if timer.paused => "is PAUSED".to_owned(),
@@ -89,7 +91,7 @@ fn workers(explanation: &mut Explanation, state: &State, name: &TimerName, spec:
 /// Returns why a candidate is not among [`State::workers_for`].
 fn obstacle(machine: &Machine, spec: &TimerSpec) -> String {
     let profile = &machine.profile;
-    match (view::label::missing(&profile.labels, &spec.labels), &machine.cordoned) {
+    match (label::missing(&profile.labels, &spec.labels), &machine.cordoned) {
         (Some(label), _) => format!("it lacks the label {label}"),
         _ if machine.session.is_none() => "its agent is not connected".to_owned(),
         _ if machine.suspected.is_some() => "its agent missed two renewals".to_owned(),

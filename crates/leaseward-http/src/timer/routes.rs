@@ -10,15 +10,16 @@ use leaseward_state::{Code, Reply, Revision, TimerName};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::model::{RequestedRun, Timer, TimerHistory, TimerList};
+use super::spec::TimerFile;
+use super::view;
 use crate::access::reader::Reader;
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
-use crate::model::{RequestedRun, Timer, TimerFile, TimerHistory, TimerList};
 use crate::page::Page;
 use crate::problem;
 use crate::response::{At, Fault, tagged};
 use crate::routes::ListParams;
-use crate::view::timer as view;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
@@ -41,7 +42,8 @@ async fn list(
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
     let all = page.state.timers().filter(|(name, _)| name.as_str().starts_with(&params.prefix));
     let (timers, next_page) = page.take(&api, all, |(name, _)| name.to_string());
-    let items = timers.into_iter().map(|(name, timer)| reader.timer(view::timer(&page.state, name, timer))).collect();
+    let items =
+        timers.into_iter().map(|(name, timer)| redact(&reader, view::timer(&page.state, name, timer))).collect();
     Ok(At(page.revision, Json(TimerList { revision: page.revision.into(), items, next_page })))
 }
 
@@ -61,7 +63,7 @@ async fn get(
 ) -> Result<At<Response>, Fault> {
     let (timer, state) = (name(&timer)?, api.read(&fresh).await?);
     let found = state.timer(&timer).ok_or_else(|| not_found("timer", &timer))?;
-    Ok(At(state.revision(), tagged(StatusCode::OK, found.version, reader.timer(view::timer(&state, &timer, found)))))
+    Ok(At(state.revision(), tagged(StatusCode::OK, found.version, redact(&reader, view::timer(&state, &timer, found)))))
 }
 
 /// Returns a timer's latest attempts and skipped runs.
@@ -184,4 +186,10 @@ async fn change(
     let found = state.timer(&timer).ok_or_else(|| not_found("timer", &timer))?;
     let status = if found.created == revision { StatusCode::CREATED } else { StatusCode::OK };
     Ok(At(state.revision(), tagged(status, found.version, view::timer(&state, &timer, found))))
+}
+
+/// Hides the values that may be secrets from a restricted reader.
+fn redact(reader: &Reader, mut timer: Timer) -> Timer {
+    reader.hide_values(&mut timer.spec.env);
+    timer
 }

@@ -1,13 +1,13 @@
-//! Builds the API's timers, attempts and timer events from the state.
+//! Builds the API's timers and attempts from the state.
 
 use leaseward_core::timer::{Calendar, run_id};
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::server::Exit;
-use leaseward_state::timer::{Attempt, HistoryEntry, Occurrence, Timer, TimerEvent};
+use leaseward_state::timer::{Attempt, HistoryEntry, Occurrence, Timer};
 use leaseward_state::{State, TimerName, UnixMillis};
-use serde_json::{Value, json};
 
-use crate::model::{self, Duration, TimerAttempt};
+use super::model::{self, TimerAttempt};
+use crate::model::Duration;
 
 /// A run that is this many milliseconds late for no other reason points to the leader's clock.
 const OVERDUE_MS: u64 = 10_000;
@@ -100,17 +100,4 @@ pub(crate) fn entry(name: &TimerName, entry: &HistoryEntry, shows_output: bool) 
             ..running(name, attempt)
         },
     }
-}
-
-pub(super) fn event(name: &TimerName, event: TimerEvent) -> (String, Value) {
-    let (word, detail) = match event {
-        TimerEvent::Defined(version) => ("defined", format!(" (v{version})")),
-        TimerEvent::Removed => ("removed", String::new()),
-        TimerEvent::Paused => ("paused", String::new()),
-        TimerEvent::Resumed => ("resumed", String::new()),
-        TimerEvent::Triggered => ("triggered", String::new()),
-        TimerEvent::Failing(outcome) => ("failing", format!(" (last attempt: {})", outcome.as_str())),
-        TimerEvent::Recovered => ("recovered", String::new()),
-    };
-    (format!("timer {name} {word}{detail}"), json!({ "event": word }))
 }

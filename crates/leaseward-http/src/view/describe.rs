@@ -1,22 +1,20 @@
 //! Renders events as human-readable text and machine-readable data.
 
-use leaseward_state::config::{SetStep, SyncState};
-use leaseward_state::event::{RecordedEvent, RolloutChange};
+use leaseward_state::event::RecordedEvent;
 use leaseward_state::lease::GrantEnd;
-use leaseward_state::server::{Cause, FenceProof, Readiness};
 use leaseward_state::session::{Owner, SessionEnd};
 use leaseward_state::{Event, State};
 use serde_json::{Value, json};
 
 use crate::model::{EventRecord, Time};
-use crate::view;
+use crate::{config, server, service, timer, view};
 
 /// Returns an event as the API shows it.
 #[must_use]
 pub fn describe(recorded: &RecordedEvent) -> EventRecord {
     let (text, data) = match &recorded.event {
         Event::SessionOpened { .. } | Event::SessionEnded { .. } => of_session(&recorded.event),
-        Event::Timer(name, event) => super::timer::event(name, *event),
+        Event::Timer(name, event) => timer::events::describe(name, *event),
         Event::LeaseGranted { .. } | Event::LeaseEnded { .. } | Event::LeaseQueued { .. } => of_lease(&recorded.event),
         Event::SetPublished { .. }
         | Event::SetRemoved { .. }
@@ -24,7 +22,7 @@ pub fn describe(recorded: &RecordedEvent) -> EventRecord {
         | Event::SetDefined { .. }
         | Event::SetPinned { .. }
         | Event::RolloutChanged { .. }
-        | Event::ProgramReported { .. } => of_set(&recorded.event),
+        | Event::ProgramReported { .. } => config::events::describe(&recorded.event),
         Event::MachineCordoned { .. }
         | Event::MachineRemoved { .. }
         | Event::MachineConfirmedDead { .. }
@@ -66,8 +64,8 @@ pub fn describe(recorded: &RecordedEvent) -> EventRecord {
             json!({ "event": "requested", "action": request.action, "object": request.object }),
         ),
         Event::MachineLabelled { machine, change } => view::label::event(machine, change),
-        Event::Service(event) => view::service::describe(event),
-        other => of_server(other),
+        Event::Service(event) => service::events::describe(event),
+        other => server::events::describe(other),
     };
     EventRecord {
         revision: recorded.revision.into(),
@@ -135,24 +133,6 @@ fn of_machine(event: &Event) -> (String, Value) {
     }
 }
 
-/// Returns why a server was placed or is moved, as one word.
-pub(crate) fn cause_word(cause: Cause) -> &'static str {
-    match cause {
-        Cause::Started => "started",
-        Cause::MachineLost => "machine_lost",
-        Cause::MachineRestarted => "machine_restarted",
-        Cause::Crashed => "crashed",
-        Cause::Moved => "moved",
-        Cause::Restarted => "restarted",
-        Cause::Drained => "drained",
-        Cause::FailedBack => "failed_back",
-        Cause::RolledBack => "rolled_back",
-        Cause::NetworkLost => "network_lost",
-        Cause::Grouped => "grouped",
-        Cause::Dependency => "dependency",
-    }
-}
-
 fn of_session(event: &Event) -> (String, Value) {
     match event {
         Event::SessionOpened { session, owner: whose } => (
@@ -195,179 +175,5 @@ fn of_lease(event: &Event) -> (String, Value) {
             (format!("{holder} queued for {lease}"), json!({ "event": "queued", "holder": holder }))
         }
         _ => Default::default(),
-    }
-}
-
-fn of_set(event: &Event) -> (String, Value) {
-    match event {
-        Event::SetPublished { set, version, author, message } => (
-            format!("{set} v{version} published by {author}: {message}"),
-            json!({ "event": "published", "version": version, "author": author, "message": message }),
-        ),
-        Event::SetRemoved { set } => (format!("{set} removed"), json!({ "event": "removed" })),
-        Event::SyncReported { machine, set, applied, state } => {
-            let (word, more) = match state {
-                SyncState::Behind => ("behind", String::new()),
-                SyncState::Fetching { version, .. } => ("fetching", format!(" v{version}")),
-                SyncState::OnDisk { version } => ("on_disk", format!(" v{version}")),
-                SyncState::Applied => ("applied", String::new()),
-                SyncState::Rejected { version, why } => ("rejected", format!(" v{version}: {why}")),
-                SyncState::Drifted { paths, all } => ("drifted", format!(": {}", view::drifted(paths, *all))),
-                SyncState::Draining => ("draining", String::new()),
-                SyncState::Disabled => ("disabled", String::new()),
-                SyncState::Running { version, step, command, .. } => match step {
-                    SetStep::Check => ("checking", format!(" v{version}: {command}")),
-                    SetStep::Reload => ("reloading", format!(" v{version}: {command}")),
-                },
-            };
-            let text = format!("{set} on {machine}: v{applied} is live, {}{more}", word.replace('_', " "));
-            let machine = machine.as_str();
-            (text, json!({ "event": "synced", "machine": machine, "applied": applied, "phase": word }))
-        }
-        Event::ProgramReported { session, name, report } => {
-            let (set, file, applied) = (&report.set, &report.file, report.applied);
-            let (word, more) = match &report.rejected {
-                None => ("applied", String::new()),
-                Some(rejected) => ("rejected", format!(", rejected v{}: {}", rejected.version, rejected.why)),
-            };
-            (
-                format!("{set}: program {name} uses v{applied} of {file}{more}"),
-                json!({
-                    "event": "program", "program": name, "session": session.to_string(), "file": file,
-                    "applied": applied, "phase": word,
-                }),
-            )
-        }
-        Event::SetDefined { set, version } => {
-            (format!("{set} policy updated to v{version}"), json!({ "event": "defined", "version": version }))
-        }
-        Event::SetPinned { set, machine, pin } => {
-            let who = machine.as_ref().map_or("every member".to_owned(), ToString::to_string);
-            let machine = machine.as_ref().map(ToString::to_string);
-            match pin {
-                None => (format!("{set} unpinned for {who}"), json!({ "event": "unpinned", "machine": machine })),
-                Some(pin) => {
-                    let place = pin.version.map_or("its current files".to_owned(), |version| format!("v{version}"));
-                    (
-                        format!("{set}: {} pinned {who} to {place}: {}", pin.by, pin.why),
-                        json!({ "event": "pinned", "machine": machine, "version": pin.version, "by": pin.by, "why": pin.why }),
-                    )
-                }
-            }
-        }
-        Event::RolloutChanged { set, version, change } => {
-            let (word, text, more) = match change {
-                RolloutChange::Begun => ("begun", "rollout started".to_owned(), json!(null)),
-                RolloutChange::Released(machines) => {
-                    let names: Vec<String> = machines.iter().map(ToString::to_string).collect();
-                    ("released", format!("released to {}", names.join(", ")), json!(names))
-                }
-                RolloutChange::Halted(why) => ("halted", format!("rollout halted: {why}"), json!(why)),
-                RolloutChange::Resumed(by) => ("resumed", format!("rollout resumed by {by}"), json!(by)),
-                RolloutChange::RolledBack(why) => ("rolled_back", format!("rolled back: {why}"), json!(why)),
-                RolloutChange::Finished => ("finished", "rollout finished".to_owned(), json!(null)),
-            };
-            (
-                format!("{set} v{version} {text}"),
-                json!({ "event": "rollout", "version": version, "change": word, "more": more }),
-            )
-        }
-        _ => Default::default(),
-    }
-}
-
-fn of_server(event: &Event) -> (String, Value) {
-    match event {
-        Event::ServerDefined { server, version } => {
-            (format!("{server} v{version} defined"), json!({ "event": "defined", "version": version }))
-        }
-        Event::ServerRemoved { server } => (format!("{server} removed"), json!({ "event": "removed" })),
-        Event::ServerWanted { server, wanted } => {
-            let wanted = format!("{wanted:?}").to_lowercase();
-            (format!("{server} desired state set to {wanted}"), json!({ "event": "wanted", "wanted": wanted }))
-        }
-        Event::ServerAssigned { server, machine, token, cause, fence } => {
-            let cause = cause_word(*cause);
-            (
-                format!("{server} assigned to {machine}, token {token} ({})", cause.replace('_', " ")),
-                json!({
-                    "event": "assigned", "machine": machine.as_str(), "token": token.to_string(), "cause": cause,
-                    "fence": fence.as_ref().map(proof),
-                }),
-            )
-        }
-        Event::ServerReported { server, machine, token, status } => {
-            let (words, pid) = view::status(status);
-            (
-                format!("{server} on {machine}: {words}"),
-                json!({
-                    "event": "reported", "machine": machine.as_str(), "token": token.to_string(), "status": words,
-                    "pid": pid,
-                }),
-            )
-        }
-        Event::ServerExpired { server, machine, token, silent_ms } => (
-            format!("{server}: lease expired on {machine}, token {token}"),
-            json!({
-                "event": "expired", "machine": machine.as_str(), "token": token.to_string(), "silent_ms": silent_ms,
-            }),
-        ),
-        Event::ServerFenced { server, token, proof: how } => (
-            format!("{server}: instance with token {token} fenced: {}", proof(how)),
-            json!({ "event": "fenced", "token": token.to_string(), "proof": proof(how) }),
-        ),
-        Event::ServerStopped { server, machine, token, why } => (
-            format!("{server} stopped on {machine}: {why}"),
-            json!({ "event": "stopped", "machine": machine.as_str(), "token": token.to_string(), "why": why }),
-        ),
-        Event::ServerMoving { server, to, cause } => {
-            let text = match cause {
-                Cause::Restarted => format!("{server} is being restarted on {to}"),
-                Cause::Drained => format!("{server} is moving to {to} because its machine is draining"),
-                Cause::NetworkLost => format!("{server} is moving to {to} because its machine lost a service network"),
-                Cause::Grouped => format!("{server} is moving to {to} with its group"),
-                Cause::Dependency => format!("{server} is stopping until the servers in its `after` run again"),
-                Cause::FailedBack => format!("{server} is failing back to {to}"),
-                _ => format!("{server} is moving to {to}"),
-            };
-            (text, json!({ "event": "moving", "to": to.as_str(), "cause": cause_word(*cause) }))
-        }
-        Event::ServerPaused { server, pause: None } => {
-            (format!("{server} resumed"), json!({ "event": "paused", "reason": null }))
-        }
-        Event::ServerPaused { server, pause: Some(pause) } => {
-            let until = pause.until.map(Time::from);
-            let end = until.map_or_else(String::new, |until| format!(", until {until}"));
-            (
-                format!("{server} paused: {}{end}", pause.why),
-                json!({ "event": "paused", "reason": pause.why, "until": until }),
-            )
-        }
-        Event::ServerPrepared { server, machine, readiness } => {
-            let text = match readiness {
-                Readiness::Preparing => format!("{machine} is preparing as failover target for {server}"),
-                Readiness::Ready => format!("{machine} is ready to take over {server}"),
-                Readiness::Lacking(what) => format!("{machine} cannot take over {server}: {what}"),
-            };
-            let (word, lacking) = view::readiness(readiness);
-            let machine = machine.as_str();
-            (text, json!({ "event": "prepared", "machine": machine, "readiness": word, "lacking": lacking }))
-        }
-        Event::ServerFailed { server, why } => {
-            (format!("{server} failed and will not be retried: {why}"), json!({ "event": "failed", "why": why }))
-        }
-        _ => Default::default(),
-    }
-}
-
-/// Describes the proof that an instance is dead.
-pub(crate) fn proof(proof: &FenceProof) -> String {
-    match proof {
-        FenceProof::Certificate(certificate) => format!("certificate: {}", certificate.exit),
-        FenceProof::Rebooted => "its machine rebooted".into(),
-        FenceProof::Swept => "the agent on its machine found no leftover process".into(),
-        FenceProof::Grace(ms) => format!("grace period of {ms} ms elapsed"),
-        FenceProof::Hook(node) => format!("its fence hook on {node} succeeded"),
-        FenceProof::Operator(who) => format!("confirmed dead by {who}"),
     }
 }

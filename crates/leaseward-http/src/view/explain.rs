@@ -7,29 +7,22 @@
 //! - Any reader may ask, so an explanation contains no environment variable and no timer output. A hook's output keeps
 //!   its marker, at which a restricted reader's copy is cut.
 
-mod config;
 mod lease;
 mod machine;
 mod node;
-mod server;
-mod service;
-mod timer;
 
 use leaseward_state::session::Owner;
 use leaseward_state::{Event, State};
 
-pub(crate) use self::config::config;
 pub(crate) use self::lease::lease;
 pub(crate) use self::machine::machine;
 pub(crate) use self::node::node;
-pub(crate) use self::server::server;
-pub(crate) use self::service::service;
-pub(crate) use self::timer::timer;
 use crate::limits::EXPLAINED_EVENTS;
-use crate::model::{Explanation, Fact, Hint};
+use crate::model::Explanation;
 use crate::view::describe::describe;
 
-fn begin(state: &State, kind: &str, name: &str, sentence: String) -> Explanation {
+/// Starts an explanation with its summary and the recent events of the object.
+pub(crate) fn begin(state: &State, kind: &str, name: &str, sentence: String) -> Explanation {
     let concerns = |event: &Event| match event {
         Event::SessionOpened { owner: Owner::Machine(machine), .. }
         | Event::SessionEnded { owner: Owner::Machine(machine), .. } => kind == "machine" && machine.as_str() == name,
@@ -52,19 +45,5 @@ fn begin(state: &State, kind: &str, name: &str, sentence: String) -> Explanation
         facts: Vec::new(),
         hints: Vec::new(),
         events,
-    }
-}
-
-impl Explanation {
-    fn because(&mut self, why: impl Into<String>) {
-        self.because.push(why.into());
-    }
-
-    fn fact(&mut self, subject: impl ToString, text: impl Into<String>) {
-        self.facts.push(Fact { subject: subject.to_string(), text: text.into() });
-    }
-
-    fn hint(&mut self, command: impl Into<String>, why: &str) {
-        self.hints.push(Hint { command: command.into(), why: why.to_owned() });
     }
 }

@@ -24,7 +24,7 @@ pub(crate) fn labels(state: &State, name: &MachineName, effects: Vec<String>) ->
 }
 
 /// Returns the first required label that is absent or different, as `key=value`.
-pub(super) fn missing(labels: &Labels, required: &Labels) -> Option<String> {
+pub(crate) fn missing(labels: &Labels, required: &Labels) -> Option<String> {
     required.iter().find(|(key, value)| labels.get(*key) != Some(*value)).map(|(key, value)| format!("{key}={value}"))
 }
 
@@ -66,7 +66,7 @@ pub(crate) fn effects(state: &State, name: &MachineName, change: &LabelChange) -
     effects
 }
 
-pub(super) fn event(name: &MachineName, change: &LabelChange) -> (String, Value) {
+pub(crate) fn event(name: &MachineName, change: &LabelChange) -> (String, Value) {
     let data = json!({ "event": "labelled", "set": change.set, "remove": change.remove, "reset": change.reset });
     (format!("labels of {name} changed: {change}"), data)
 }

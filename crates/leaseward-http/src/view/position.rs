@@ -6,21 +6,21 @@ use leaseward_state::{Event, MachineName, Revision, ServerName, State};
 
 /// Where a server was at some point of the history.
 #[derive(Default)]
-pub(super) struct Position<'a> {
+pub(crate) struct Position<'a> {
     /// The machine of its instance, if it had one.
-    pub(super) machine: Option<&'a MachineName>,
+    pub(crate) machine: Option<&'a MachineName>,
     is_running: bool,
     is_leaving: bool,
 }
 
 impl<'a> Position<'a> {
     /// Returns the position before the oldest kept event, which may be later than the server's assignment.
-    pub(super) fn initial(state: &'a State, name: &ServerName) -> Self {
+    pub(crate) fn initial(state: &'a State, name: &ServerName) -> Self {
         Self::before(state, name, state.ledger())
     }
 
     /// Does the same with a part of the history that has all of the server's events.
-    pub(super) fn before(
+    pub(crate) fn before(
         state: &'a State,
         name: &ServerName,
         mut events: impl Iterator<Item = &'a RecordedEvent>,
@@ -48,7 +48,7 @@ impl<'a> Position<'a> {
     }
 
     /// Returns the position directly after an entry.
-    pub(super) fn after(state: &'a State, name: &ServerName, revision: Revision) -> Self {
+    pub(crate) fn after(state: &'a State, name: &ServerName, revision: Revision) -> Self {
         let mut position = Self::initial(state, name);
         for recorded in state.ledger().take_while(|recorded| recorded.revision <= revision) {
             position.advance(name, &recorded.event);
@@ -56,7 +56,7 @@ impl<'a> Position<'a> {
         position
     }
 
-    pub(super) fn advance(&mut self, name: &ServerName, event: &'a Event) {
+    pub(crate) fn advance(&mut self, name: &ServerName, event: &'a Event) {
         match event {
             Event::ServerAssigned { server, machine, .. } if server == name => {
                 *self = Self { machine: Some(machine), ..Self::default() }
@@ -78,12 +78,12 @@ impl<'a> Position<'a> {
     }
 
     /// Returns whether the event is a move that stops no instance.
-    pub(super) fn is_idle_move(&self, event: &Event) -> bool {
+    pub(crate) fn is_idle_move(&self, event: &Event) -> bool {
         matches!(event, Event::ServerMoving { to, cause: Cause::Moved, .. } if self.machine.is_none_or(|at| at == to))
     }
 
     /// Returns whether the server was running, with no stop ahead.
-    pub(super) fn is_settled(&self) -> bool {
+    pub(crate) fn is_settled(&self) -> bool {
         self.is_running && !self.is_leaving
     }
 }

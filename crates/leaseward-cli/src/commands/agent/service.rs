@@ -2,6 +2,8 @@
 //!
 //! Invariant: waiting for peers or for a quorum neither blocks the boot nor stops the pings.
 
+pub(super) mod control;
+
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,7 +14,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use super::{control, notify};
+use super::notify;
 use crate::output::diagnostic::Diagnostic;
 
 /// A node that is still waiting for its cluster reports readiness after this.
@@ -22,7 +24,7 @@ const READY_WITHIN: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub(super) struct Parts {
     replica: Option<Replica>,
-    pub(super) agent: Option<AgentHandle>,
+    agent: Option<AgentHandle>,
 }
 
 /// The service's background tasks, which end when it is dropped.
@@ -60,7 +62,7 @@ impl Service {
 }
 
 /// Waits until the daemon has started; `None` if it stops first.
-pub(super) async fn started(mut parts: watch::Receiver<Option<Parts>>) -> Option<Parts> {
+async fn started(mut parts: watch::Receiver<Option<Parts>>) -> Option<Parts> {
     parts.wait_for(Option::is_some).await.ok()?.clone()
 }
 

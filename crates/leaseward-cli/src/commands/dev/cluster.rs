@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use leaseward_http::model::{ClusterStatus, MachineList, NodeList, ServerList};
+use leaseward_http::internal::ServerList;
+use leaseward_http::model::{ClusterStatus, MachineList, NodeList};
 use leaseward_state::Code;
 use leaseward_state::policy::Policy;
 use reqwest::Method;

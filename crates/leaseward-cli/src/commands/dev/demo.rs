@@ -4,7 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use leaseward_http::model::{MemberSyncList, Server, ServerFile, ServerPhase, SyncPhase};
+use leaseward_http::internal::{Server, ServerFile};
+use leaseward_http::model::{MemberSyncList, ServerPhase, SyncPhase};
 use leaseward_state::Code;
 use reqwest::Method;
 use tokio::time::{Instant, sleep};
@@ -12,8 +13,8 @@ use tokio::time::{Instant, sleep};
 use super::cluster::DevCluster;
 use super::program;
 use crate::api::Api;
+use crate::config::upload::{PreparedPublish, Tree};
 use crate::output::diagnostic::Diagnostic;
-use crate::publish::{PreparedPublish, Tree};
 
 /// Each step of the story must come true within this.
 const STEP_WITHIN: Duration = Duration::from_secs(30);
@@ -177,7 +178,7 @@ async fn phases(api: &Api, after: u64, killed_at: u64, new_home: &str) -> Result
         let at = u64::try_from(event.at.unix_millis()).unwrap_or(0).saturating_sub(killed_at);
         if mine {
             let who = match event.kind.as_str() {
-                "server" if event.text.contains("tarting") || event.text.contains("unning") => new_home,
+                "server" if event.data["pid"].is_number() => new_home,
                 _ => "leader",
             };
             say(Duration::from_millis(at), who, &event.text);

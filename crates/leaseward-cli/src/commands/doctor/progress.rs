@@ -7,7 +7,6 @@ use leaseward_state::text::counted;
 use tokio::time::Instant;
 
 use crate::output::printer::{self, note};
-use crate::output::style;
 
 /// What one trial takes on an idle machine with two processors; refined as soon as there are some.
 const TRIAL: Duration = Duration::from_millis(190);
@@ -73,7 +72,7 @@ impl Progress {
     }
 
     fn is_told(&self) -> bool {
-        !style::flags().quiet && (self.is_terminal || self.planned >= MANY)
+        !crate::output::flags().quiet && (self.is_terminal || self.planned >= MANY)
     }
 }
 

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use leaseward_http::model::{ConfigSetList, LabelReport, LayoutWord, Policy, Problem, ServerList, SetPolicy};
+use leaseward_http::internal::{ConfigSetList, ServerList, SetHookFile, SetPolicy};
+use leaseward_http::model::{LabelReport, LayoutWord, Policy, Problem};
 use leaseward_node::doctor::checkup::{Finding, State, bad, ok};
 use leaseward_node::doctor::{directory, host, program, server};
 use leaseward_state::Code;
-use leaseward_state::config::hook::HookAction;
 use leaseward_state::server::{FenceLevel, HookStep, ServerSpec};
 use leaseward_sync::Owners;
 use rustix::thread::CapabilitySet;
@@ -50,7 +50,7 @@ impl Workload {
             Diagnostic::new(Code::BadValue, format!("two files define `{name}`")).hint("check them in separate runs")
         };
         for path in specs {
-            let (name, file) = crate::commands::server::open(path)?;
+            let (name, file) = crate::server::commands::open(path)?;
             let spec = file.to_spec().map_err(|problem| invalid(path.display(), &problem))?;
             if workload.servers.insert(name.clone(), (spec, Source::File)).is_some() {
                 return Err(duplicate(&name));
@@ -190,7 +190,7 @@ fn check_set(policy: &SetPolicy, target: Option<PathBuf>) -> Vec<Finding> {
     };
     for (step, hook) in [("check", &policy.check), ("reload", &policy.reload)] {
         // A server's reload runs only where that server does, with its PATH and mounts.
-        let action = hook.as_ref().map(|hook| HookAction::read(&hook.command));
+        let action = hook.as_ref().map(SetHookFile::action);
         let Some(action) = action.filter(|action| action.server.is_none()) else { continue };
         if !action.argv.first().is_some_and(is_in_set) {
             found.push(program::check("hook", &action.argv).about(step));

@@ -8,8 +8,8 @@ use leaseward_http::model::{EventList, EventRecord, Lease, LeaseState, Time};
 use serde::Serialize;
 use serde_json::json;
 
+use crate::api::absent;
 use crate::api::route::Route;
-use crate::commands::wait::absent;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, column, field, note, wide};
 use crate::session::Session;

@@ -16,9 +16,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use crate::args::RemoteAgent;
-use crate::commands::agent::{agent_config, joined, stopped};
+use crate::commands::agent::{joined, stopped};
 use crate::output::diagnostic::Diagnostic;
 use crate::settings::Settings;
+use crate::settings::agent::agent_config;
 use crate::telemetry;
 
 /// How long an orderly end may take.

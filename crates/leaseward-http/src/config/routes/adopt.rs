@@ -17,12 +17,15 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::manifest;
+use super::publish::{commit, replayed};
 use crate::api::Api;
+use crate::config::model::{AdoptFiles, ConfigVersion};
+use crate::config::view;
 use crate::extract::{Body, Params, Write, name};
-use crate::model::{AdoptFiles, ConfigVersion};
+use crate::model::problem::Reason;
+use crate::problem;
 use crate::response::{At, Fault, tagged};
-use crate::routes::publish::{commit, content, manifest, replayed};
-use crate::{problem, view};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(adopt))
@@ -76,7 +79,7 @@ async fn adopt(
     }
     // A version that is published during the scan is a conflict.
     let head = state.set(&set).map_or(0, |found| found.head);
-    let named = api.content.adopt(set.clone(), machine.clone()).await.map_err(content)?;
+    let named = api.content.adopt(set.clone(), machine.clone()).await?;
     let named = without_excluded(&api, named, &params.exclude).await?;
     if params.if_changed
         && let Some(newest) = state.set(&set).and_then(|found| found.newest())
@@ -87,7 +90,7 @@ async fn adopt(
     let ignore = state.set(&set).and_then(|found| Patterns::new(&found.spec.ignore).ok()).unwrap_or_default();
     if !body.may_be_empty && ignore.other_files(&*manifest(&api, named).await?).next().is_none() {
         let detail = format!("config/{set} has no files left on {machine}{}", AdoptFiles::UNLESS_MEANT);
-        return Err(problem::of(Code::Invalid, detail).into());
+        return Err(Fault::Specific(problem::invalid(detail), Reason::EmptyTree));
     }
     let message = if body.message.is_empty() { format!("adopted from {machine}") } else { body.message };
     // The parent check keeps a concurrent publish from being overwritten.
@@ -103,7 +106,7 @@ async fn without_excluded(api: &Api, digest: Digest, patterns: &str) -> Result<D
         None => {}
         Some(ManifestNode::File { chunks, .. }) if chunks.len() <= 1 => {
             if let Some(chunk) = chunks.first() {
-                let found = api.content.get(chunk.digest).await.map_err(content)?;
+                let found = api.content.get(chunk.digest).await?;
                 file = found.ok_or_else(|| problem::of(Code::ContentMissing, format!("{IGNORE_FILE} is missing")))?;
             }
         }
@@ -115,6 +118,6 @@ async fn without_excluded(api: &Api, digest: Digest, patterns: &str) -> Result<D
     let patterns: Vec<String> = patterns.lines().map(str::to_owned).collect();
     let kept = EncodedManifest::new(Excludes::new(&file, &patterns).map_err(refused)?.filter(&tree));
     let frame = frame::pack_later(kept.text()).map_err(refused)?;
-    api.content.keep(vec![(kept.name(), frame.into())]).await.map_err(content)?;
+    api.content.keep(vec![(kept.name(), frame.into())]).await?;
     Ok(kept.name())
 }

@@ -14,12 +14,11 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::api::Api;
-use crate::extract::{Body, NoParams, Params, Write, bytes, not_found};
+use crate::config::model::MissingBlobs;
+use crate::extract::{Body, NoParams, Params, Write, bytes, digest, not_found};
 use crate::limits::{BLOB_BYTES_MAX, FRAMES_BYTES_MAX, NAMES_BYTES_MAX};
-use crate::model::MissingBlobs;
 use crate::problem;
 use crate::response::Fault;
-use crate::routes::publish::{content, digest};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     let names = OpenApiRouter::new().routes(routes!(missing)).layer(DefaultBodyLimit::max(NAMES_BYTES_MAX));
@@ -42,7 +41,7 @@ async fn missing(
 ) -> Result<Json<MissingBlobs>, Fault> {
     write.without_condition()?;
     let digests = body.digests.iter().map(|text| digest(text)).collect::<Result<_, _>>()?;
-    let missing = api.content.lacking(digests).await.map_err(content)?;
+    let missing = api.content.lacking(digests).await?;
     Ok(Json(MissingBlobs { digests: missing.iter().map(ToString::to_string).collect() }))
 }
 
@@ -68,7 +67,7 @@ async fn put(
         return Err(problem::of(Code::DigestMismatch, detail).into());
     }
     let frame = frame::pack(&plain).map_err(|error| problem::with_code(error.code(), error.to_string()))?;
-    api.content.keep(vec![(digest, frame.into())]).await.map_err(content)?;
+    api.content.keep(vec![(digest, frame.into())]).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -94,7 +93,7 @@ async fn put_many(
         .ok_or_else(|| problem::of(Code::BadValue, "malformed body: expected a sequence of digest, length and blob"))?;
     let digests: Vec<_> = frames.iter().map(|(digest, _)| *digest).collect();
     let frames = frames.into_iter().map(|(digest, frame)| (digest, joined.slice_ref(frame))).collect();
-    api.content.keep(frames).await.map_err(content)?;
+    api.content.keep(frames).await?;
     // Only the manifest shows whether the blobs are encrypted, and refused plaintext must not reach another disk.
     let has_key = |set: &SetName| api.here().set(set).is_some_and(|set| set.spec.key.is_some());
     if forwarded_for(&headers).is_some_and(|set| !has_key(&set)) {
@@ -121,7 +120,7 @@ async fn get(
     Params(NoParams {}): Params<NoParams>,
 ) -> Result<Response, Fault> {
     let digest = digest(&name)?;
-    let plain = api.content.get(digest).await.map_err(content)?.ok_or_else(|| not_found("blob", digest))?;
+    let plain = api.content.get(digest).await?.ok_or_else(|| not_found("blob", digest))?;
     let headers = [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
         (header::ETAG, format!("\"{digest}\"")),

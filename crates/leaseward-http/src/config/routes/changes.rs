@@ -21,15 +21,15 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::publish::{commit, replayed};
+use super::{find, manifest};
 use crate::access::reader::Reader;
 use crate::api::Api;
-use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
+use crate::config::model::{ChangeFiles, ConfigDiff, ConfigVersion, FileChange, FileDiff, FileDiffKind, entry};
+use crate::extract::{Body, Freshness, NoParams, Params, Write, digest, name, not_found};
 use crate::limits::BLOB_BYTES_MAX;
-use crate::model::{ChangeFiles, ConfigDiff, ConfigVersion, FileChange, FileDiff, FileDiffKind, entry};
 use crate::problem;
 use crate::response::{At, Fault};
-use crate::routes::configs::find;
-use crate::routes::publish::{commit, content, digest, manifest, replayed};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     let change = OpenApiRouter::new().routes(routes!(change)).layer(DefaultBodyLimit::max(BLOB_BYTES_MAX));
@@ -81,7 +81,7 @@ async fn change(
     for change in body.changes {
         let path = &change.path;
         if let Some(blob) = &change.blob
-            && let Some(bytes) = api.content.get(digest(&blob.digest)?).await.map_err(content)?
+            && let Some(bytes) = api.content.get(digest(&blob.digest)?).await?
             && bytes.len() as u64 != u64::from(blob.size)
         {
             let detail = format!("the `blob` of {path} has {} bytes, not {}", bytes.len(), blob.size);
@@ -102,7 +102,7 @@ async fn change(
         .chain([frame::pack_later(&encoded).map(|frame| (named, frame.into()))])
         .collect::<Result<Vec<_>, leaseward_sync::Error>>()
         .map_err(|error| problem::with_code(error.code(), error.to_string()))?;
-    api.content.keep(frames).await.map_err(content)?;
+    api.content.keep(frames).await?;
     // The parent is the version that was changed, so a concurrent publish is a conflict.
     commit(&api, &write, &set, Some(base), named, body.author, body.message).await
 }

@@ -20,11 +20,10 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::api::Api;
-use crate::extract::{NoParams, Params, Write, bytes};
+use crate::extract::{NoParams, Params, Write, bytes, digest};
 use crate::limits::{BLOB_BYTES_MAX, FRAMES_BYTES_MAX, PATCHED_PLAIN_BYTES_MAX};
 use crate::problem;
 use crate::response::Fault;
-use crate::routes::publish::{content, digest};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     let patches = OpenApiRouter::new().routes(routes!(put_patch)).layer(DefaultBodyLimit::max(FRAMES_BYTES_MAX));
@@ -62,7 +61,7 @@ async fn parts(State(api): State<Api>, Params(asked): Params<Manifests>, write: 
     let ((next, base), turn) = turn.work(read).await?;
     // The cluster has every blob of the base, even if this node is behind.
     let fresh = only_in(&next, &base).iter().map(|chunk| chunk.digest).collect();
-    let lacking = api.content.lacking(fresh).await.map_err(content)?;
+    let lacking = api.content.lacking(fresh).await?;
     let find = move || Ok(Part::join(&patch::parts(&base, &next, lacking.into_iter().collect())));
     Ok(turn.work(find).await?.0)
 }
@@ -113,7 +112,7 @@ async fn put_patch(
         outline.blobs(&new).map(|blob| Ok((digest_of(blob), pack(blob)?.into()))).collect()
     };
     let (frames, _turn) = turn.work(make).await?;
-    api.content.keep(frames).await.map_err(content)?;
+    api.content.keep(frames).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -138,7 +137,7 @@ impl PatchPermit {
 }
 
 async fn blob(api: &Api, digest: Digest) -> Result<Vec<u8>, Fault> {
-    let found = api.content.get(digest).await.map_err(content)?;
+    let found = api.content.get(digest).await?;
     found.ok_or_else(|| problem::of(Code::ContentMissing, format!("blob {digest} is missing")).into())
 }
 

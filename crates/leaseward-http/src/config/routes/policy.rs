@@ -12,14 +12,17 @@ use leaseward_state::{Code, Command, MachineName, Revision, SetName};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::publish::is_encrypted;
 use crate::api::Api;
+use crate::config::model::{ConfigSet, MemberSync, SyncPhase};
+use crate::config::spec::SetPolicy;
+use crate::config::view;
 use crate::extract::{Body, Consistency, Freshness, NoParams, Params, Write, name, not_found};
 use crate::limits::PUBLISH_TRIES;
-use crate::model::{ConfigSet, MemberSync, PinView, Resync, SetPolicy, SteerRollout, SteerWord, SyncPhase, Unpin};
+use crate::model::{PinView, Resync, SteerRollout, SteerWord, Unpin};
+use crate::problem;
 use crate::response::{At, Fault, tagged};
-use crate::routes::cluster::check_not_quarantined;
-use crate::routes::publish::{content, is_encrypted};
-use crate::{problem, view};
+use crate::routes::check_not_quarantined;
 
 /// The number of digits in a key's fingerprint.
 const FINGERPRINT: usize = 16;
@@ -116,7 +119,7 @@ async fn commit_policy(api: &Api, write: &Write, set: &SetName, spec: SetSpec) -
             conditions.push(Condition::Set(set.clone(), found.head));
         }
         if found.is_some_and(|found| spec.keep_versions < found.spec.keep_versions) && !write.dry_run {
-            let newest = api.content.may_keep(set.clone(), spec.keep_versions).await.map_err(content)?;
+            let newest = api.content.may_keep(set.clone(), spec.keep_versions).await?;
             conditions.push(Condition::Set(set.clone(), newest));
         }
         // The checks above hold only for the policy that was read.

@@ -7,28 +7,26 @@
 //! - A rollback creates a new version.
 //! - No plaintext file is committed to an encrypted set.
 
-use std::sync::Arc;
-
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use leaseward_state::command::PublishSet;
 use leaseward_state::config::{Digest, ManifestNode, Version};
 use leaseward_state::{Code, Command, Reply, Revision, SetName, State as ClusterState};
-use leaseward_sync::EncodedManifest;
 use leaseward_sync::format::secret::is_sealed;
 use leaseward_sync::publication::check_encrypted;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::{find, manifest};
 use crate::api::Api;
+use crate::config::model::{ConfigVersion, Publish, PublishSize, Rollback};
+use crate::config::view;
 use crate::content::{Base, ContentError, Ready};
-use crate::extract::{Body, NoParams, Params, Write, is_here, name};
+use crate::extract::{Body, NoParams, Params, Write, digest, is_here, name};
 use crate::limits::{DELTAS_KEPT_BYTES_MAX, PUBLISH_TRIES};
-use crate::model::{ConfigVersion, Publish, PublishSize, Rollback};
+use crate::problem;
 use crate::response::{At, Fault, tagged};
-use crate::routes::configs::find;
-use crate::{problem, view};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(publish)).routes(routes!(rollback))
@@ -211,7 +209,7 @@ pub(crate) async fn prepare(
     // The voter validates every proposal. These checks keep a plain file from spreading to the other voters first, and
     // cover a `Content` that is not a voter's.
     check_encryption(api, &set, manifest).await?;
-    let Ready { files, bytes, delta } = api.content.ready(base, manifest).await.map_err(content)?;
+    let Ready { files, bytes, delta } = api.content.ready(base, manifest).await?;
     check_encryption(api, &set, manifest).await?;
     Ok(PublishSet { set, parent, manifest, files, bytes, delta })
 }
@@ -220,7 +218,7 @@ async fn check_encryption(api: &Api, set: &SetName, digest: Digest) -> Result<()
     let state = api.here();
     let Some(known) = state.set(set).filter(|known| known.spec.key.is_some()) else { return Ok(()) };
     let (version, blob) = (manifest(api, digest).await?, |digest| api.content.get(digest));
-    check_encrypted(set, &known.spec, &version, blob, |code, why| ContentError { code, why }).await.map_err(content)
+    check_encrypted(set, &known.spec, &version, blob, |code, why| ContentError { code, why }).await.map_err(Fault::from)
 }
 
 /// Refuses a version that members could not use: an encrypted one if the set has no key, or a plain one if it has.
@@ -255,30 +253,13 @@ pub(crate) async fn is_encrypted(api: &Api, digest: Digest) -> Result<Option<boo
     });
     let mut found = None;
     for first in begin {
-        match api.content.get(first.digest).await.map_err(content)? {
+        match api.content.get(first.digest).await? {
             Some(bytes) if !is_sealed(&bytes) => return Ok(Some(false)),
             Some(_) => found = Some(true),
             None => {}
         }
     }
     Ok(found)
-}
-
-/// Returns a manifest.
-pub(crate) async fn manifest(api: &Api, digest: Digest) -> Result<Arc<EncodedManifest>, Fault> {
-    let found = api.content.manifest(digest).await.map_err(content)?;
-    found.ok_or_else(|| problem::of(Code::ContentMissing, format!("manifest {digest} is missing")).into())
-}
-
-/// Converts an error of the content store.
-pub(crate) fn content(error: ContentError) -> Fault {
-    problem::with_code(&error.code, error.why).into()
-}
-
-/// Parses a digest.
-pub(crate) fn digest(text: &str) -> Result<Digest, Fault> {
-    Digest::parse(text)
-        .ok_or_else(|| problem::of(Code::Invalid, "a digest must be a blake3 hash of 64 hexadecimal digits").into())
 }
 
 #[cfg(test)]

@@ -20,15 +20,16 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use self::instance::{Instance, Ticket};
+use super::shown;
 use crate::api::Api;
 use crate::extract::{Body, NoParams, Params, Write, name};
 use crate::limits::{ACTION_TIMEOUT, WAIT_MAX};
-use crate::model::{BeginPause, Duration, ExecCommand, ExecResult, Operation, Server};
+use crate::model::{BeginPause, Duration, Operation};
 use crate::problem;
 use crate::response::{At, Fault};
 use crate::routes::operations::accepted;
 use crate::routes::policy::from_now;
-use crate::routes::servers::shown;
+use crate::server::model::{ExecCommand, ExecResult, Server};
 
 pub(super) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(exec)).routes(routes!(reload)).routes(routes!(kill)).routes(routes!(suspend))

@@ -13,7 +13,7 @@ use crate::extract::{Freshness, Params, name};
 use crate::model::{Timeline, TimelineList, Wide};
 use crate::page::Page;
 use crate::response::{At, Fault};
-use crate::view::history;
+use crate::server::history;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(list))

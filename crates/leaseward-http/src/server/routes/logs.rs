@@ -14,9 +14,9 @@ use crate::access::reader::Reader;
 use crate::api::Api;
 use crate::extract::{Freshness, Params, name, not_found};
 use crate::limits::LINES_USUAL;
-use crate::model::ServerOutput;
 use crate::problem;
 use crate::response::{At, Fault};
+use crate::server::model::ServerOutput;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(printed))

@@ -4,30 +4,22 @@
 
 use leaseward_state::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
 use leaseward_state::server::{
-    Failback, FenceLevel, HealthCheck, ManagerKind, Probe, RestartPolicy, ServerKind, ServerSpec,
+    CheckContext, Failback, FenceLevel, HealthCheck, ManagerKind, Probe, RestartPolicy, ServerKind, ServerSpec,
 };
-use leaseward_state::{Code, MachineName, ServerName};
+use leaseward_state::{MachineName, ServerName};
 
 use super::{
-    CheckFile, CheckKind, Duration, Fence, LimitsFile, ManagerFile, MountFile, Problem, RestartFile, ServerFile,
-    VipFile, resources,
+    CheckFile, CheckKind, ContextFile, LimitsFile, ManagerFile, MountFile, RestartFile, ServerFile, VipFile, resources,
 };
-use crate::problem;
+use crate::model::toml_file::read_spec;
+use crate::model::{Duration, Fence, Problem};
+use crate::problem::invalid;
 
-pub(super) const START_TIMEOUT: Duration = Duration::from_millis(START_TIMEOUT_MS);
-pub(super) const STOP_GRACE: Duration = Duration::from_millis(STOP_GRACE_MS);
-pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(2_000);
-pub(super) const CHECK_TIMEOUT: Duration = Duration::from_millis(1_000);
-pub(super) const CHECK_MISSES: u32 = 3;
-
-pub(super) fn invalid(detail: impl Into<String>) -> Box<Problem> {
-    Box::new(problem::of(Code::Invalid, detail))
-}
-
-/// Parses a spec file. An error names the line, and suggests a key for an unknown one.
-pub(super) fn read_toml<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, Box<Problem>> {
-    super::toml_file::read(text, Code::Invalid)
-}
+pub(crate) const START_TIMEOUT: Duration = Duration::from_millis(START_TIMEOUT_MS);
+pub(crate) const STOP_GRACE: Duration = Duration::from_millis(STOP_GRACE_MS);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(2_000);
+pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_millis(1_000);
+pub(crate) const CHECK_MISSES: u32 = 3;
 
 impl ServerFile {
     /// Reads the TOML form, and checks it as a request would be checked.
@@ -36,26 +28,23 @@ impl ServerFile {
     /// A [`Problem`]: LW0103 with a suggestion for an unknown key, LW0101 for a wrong value, LW0107 for a key that
     /// this version does not support yet. The detail names the line.
     pub fn from_toml(text: &str) -> Result<Self, Box<Problem>> {
-        let file: Self = read_toml(text)?;
-        file.to_spec().map_err(|problem| super::toml_file::locate(text, problem))?;
-        Ok(file)
+        read_spec(text, Self::to_spec)
     }
 
     /// Writes the TOML form.
     ///
     /// # Errors
-    /// A [`Problem`] for values that TOML cannot hold; none of ours is one.
+    /// A [`Problem`] for a value that TOML cannot represent.
     pub fn to_toml(&self) -> Result<String, Box<Problem>> {
         toml::to_string_pretty(self).map_err(|error| invalid(error.to_string()))
     }
 
-    /// Returns what the state keeps, with every default filled in.
+    /// Returns the stored form, with every default filled in.
     ///
     /// # Errors
     /// A [`Problem`] that names the key: LW0101, or LW0107 for what is not supported yet.
     pub fn to_spec(&self) -> Result<ServerSpec, Box<Problem>> {
-        let (options, mut environment) = (self.options(), self.env.clone());
-        options.write(&mut environment);
+        let options = self.options();
         if options.kind.has_command() && self.command.first().is_none_or(String::is_empty) {
             return Err(invalid(
                 "`command` needs a program, such as [\"/usr/bin/pay\", \"--port\", \"80\"]; only a spec with `vips`, \
@@ -92,10 +81,10 @@ impl ServerFile {
         for set in &self.config {
             leaseward_state::SetName::new(set.as_str()).map_err(|error| invalid(format!("`config`: {error}")))?;
         }
-        Ok(ServerSpec {
+        let spec = ServerSpec {
             command: self.command.clone(),
             stop_command: self.stop.clone(),
-            environment,
+            environment: self.env.clone(),
             directory: self.cwd.clone(),
             user: self.user.clone(),
             candidates: candidates.collect::<Result<_, _>>()?,
@@ -125,17 +114,18 @@ impl ServerFile {
                 ManagerFile::Ssh => ManagerKind::Ssh,
             },
             needs_sets: self.config.clone(),
-        })
+        };
+        Ok(spec.with_options(|stored| *stored = options))
     }
 
-    /// Returns the form of what the state keeps: every default is written out.
+    /// Returns the form of the stored form: every default is written out.
     #[must_use]
     pub fn from_spec(name: &str, spec: &ServerSpec) -> Self {
         Self {
             name: Some(name.to_owned()),
             command: spec.command.clone(),
             stop: spec.stop_command.clone(),
-            env: spec.environment.clone(),
+            env: spec.variables(),
             cwd: spec.directory.clone(),
             user: spec.user.clone(),
             candidates: spec.candidates.iter().map(ToString::to_string).collect(),
@@ -161,6 +151,7 @@ impl ServerFile {
             limits: LimitsFile::from_limits(spec.limits),
             state_file: spec.state_file.clone(),
             manager: (spec.manager == ManagerKind::Ssh).then_some(ManagerFile::Ssh),
+            ..Self::from_options(spec.options())
         }
     }
 }
@@ -192,10 +183,10 @@ impl CheckFile {
                 return Err(invalid(format!("`check.{key}` is missing for this type of check")));
             }
         }
-        let probe = match (&self.address, &self.url, &self.command) {
+        let probe = match (&self.address, &self.url, self.stored_command()) {
             (Some(address), ..) => Probe::Tcp(address.clone()),
             (_, Some(url), _) => Probe::Http(url.clone()),
-            (.., Some(command)) => Probe::Command(command.clone()),
+            (.., Some(command)) => Probe::Command(command),
             _ => Probe::Process,
         };
         match &probe {
@@ -222,21 +213,39 @@ impl CheckFile {
         })
     }
 
+    pub(crate) fn stored_command(&self) -> Option<Vec<String>> {
+        self.command.as_ref().map(|command| match self.context {
+            Some(ContextFile::Server) => CheckContext::Server.prefix(command),
+            Some(ContextFile::Host) => CheckContext::Host.prefix(command),
+            None => command.clone(),
+        })
+    }
+
+    /// Returns a check in which only `command` and `context` are set.
+    pub(crate) fn from_stored_command(command: Option<&[String]>) -> Self {
+        let (context, argv) = command.map(CheckContext::split).unzip();
+        let context = context.flatten().map(|context| match context {
+            CheckContext::Server => ContextFile::Server,
+            CheckContext::Host => ContextFile::Host,
+        });
+        Self { command: argv.map(<[String]>::to_vec), context, ..Self::default() }
+    }
+
     fn from_check(check: &HealthCheck) -> Self {
         let (kind, address, url, command) = match &check.probe {
             Probe::Process => (CheckKind::Process, None, None, None),
             Probe::Tcp(address) => (CheckKind::Tcp, Some(address.clone()), None, None),
             Probe::Http(url) => (CheckKind::Http, None, Some(url.clone()), None),
-            Probe::Command(command) => (CheckKind::Command, None, None, Some(command.clone())),
+            Probe::Command(command) => (CheckKind::Command, None, None, Some(command.as_slice())),
         };
         Self {
             kind,
             address,
             url,
-            command,
             interval: Some(Duration::from_millis(check.interval_ms)),
             timeout: Some(Duration::from_millis(check.timeout_ms)),
             misses: Some(check.misses),
+            ..Self::from_stored_command(command)
         }
     }
 }
@@ -272,7 +281,3 @@ impl RestartFile {
         }
     }
 }
-
-#[cfg(test)]
-#[path = "server_spec_tests.rs"]
-mod tests;

@@ -7,11 +7,10 @@ use std::net::IpAddr;
 
 use leaseward_state::server::{Announce, FloatingAddress, Hook, HookStep, Mount, ResourceLimits};
 use serde::{Deserialize, Serialize};
-use utoipa::openapi::{RefOr, Schema};
-use utoipa::{PartialSchema, ToSchema};
+use utoipa::ToSchema;
 
-use super::server_spec::invalid;
-use super::{Duration, Problem};
+use crate::model::{Duration, Problem};
+use crate::problem::invalid;
 use crate::suggest;
 
 const MIB: u64 = 1 << 20;
@@ -69,65 +68,23 @@ pub struct MountFile {
 }
 
 /// A server lifecycle hook.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "HookKeys", into = "HookKeys")]
-pub struct HookFile {
-    /// The program and its arguments. Includes `success_codes` and `user`, as [`Hook::command`] does.
-    pub command: Vec<String>,
-    /// Time after which the hook's process tree is killed.
-    pub timeout: Option<Duration>,
-}
-
-/// A server lifecycle hook.
-#[derive(Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, expecting = "a program as { command = [\"/usr/bin/mount-data\"], timeout = \"10s\" }")]
-struct HookKeys {
+#[non_exhaustive]
+pub struct HookFile {
     /// The program and its arguments.
-    command: Vec<String>,
+    pub(crate) command: Vec<String>,
     /// Time after which the hook's process tree is killed. Default: 30s; 5s for address hooks; 60s for `fence`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    timeout: Option<Duration>,
+    pub(crate) timeout: Option<Duration>,
     /// The exit codes that mean success, from 0 to 125. Default: `[0, 4]`. `[0]` is recommended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<u32>>)]
-    success_codes: Option<Vec<u8>>,
+    pub(crate) success_codes: Option<Vec<u8>>,
     /// The user to run as. Default: the agent's user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    user: Option<String>,
+    pub(crate) user: Option<String>,
 }
-
-impl From<HookKeys> for HookFile {
-    fn from(keys: HookKeys) -> Self {
-        let mut hook = Hook { command: keys.command, timeout_ms: 0 };
-        if let Some(codes) = keys.success_codes {
-            hook = hook.with_success_codes(&codes);
-        }
-        if let Some(user) = keys.user {
-            hook = hook.with_user(&user);
-        }
-        Self { command: hook.command, timeout: keys.timeout }
-    }
-}
-
-impl From<HookFile> for HookKeys {
-    fn from(file: HookFile) -> Self {
-        let hook = Hook { command: file.command, timeout_ms: 0 };
-        Self {
-            command: hook.argv().to_vec(),
-            timeout: file.timeout,
-            success_codes: hook.success_codes(),
-            user: hook.user().map(str::to_owned),
-        }
-    }
-}
-
-impl PartialSchema for HookFile {
-    fn schema() -> RefOr<Schema> {
-        HookKeys::schema()
-    }
-}
-
-impl ToSchema for HookFile {}
 
 /// A server's resource limits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -135,7 +92,7 @@ impl ToSchema for HookFile {}
 pub struct LimitsFile {
     /// Memory, in MiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(deserialize_with = "super::number::mebibytes")]
+    #[serde(deserialize_with = "crate::model::number::mebibytes")]
     pub memory_mib: Option<u64>,
     /// CPU time, as a percentage of one CPU: 150 is one and a half CPUs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -240,12 +197,12 @@ pub(super) fn to_hooks(
         let Some(step) = HookStep::ALL.into_iter().find(|step| step.name() == name) else {
             return Err(Box::new(suggest::unknown_word("hook", name, &names)));
         };
-        let keys = HookKeys::from(file.clone());
+        let hook = file.to_hook();
         // A shell exits with 126 or more when the program could not run, or was killed.
-        if keys.success_codes.is_some_and(|codes| codes.is_empty() || codes.iter().any(|code| *code > 125)) {
+        if hook.success_codes().is_some_and(|codes| codes.is_empty() || codes.iter().any(|code| *code > 125)) {
             return Err(invalid(format!("`hooks.{name}.success_codes` needs exit codes from 0 to 125, such as [0]")));
         }
-        if keys.command.first().is_none_or(|program| !program.starts_with('/')) {
+        if hook.argv().first().is_none_or(|program| !program.starts_with('/')) {
             return Err(invalid(format!("`hooks.{name}.command` must start with the absolute path of a program")));
         }
         let (budget, key) = match step {
@@ -263,13 +220,29 @@ pub(super) fn to_hooks(
         if timeout_ms == 0 {
             return Err(invalid(format!("`hooks.{name}.timeout` must be longer than 0s")));
         }
-        hooks.insert(step, Hook { command: file.command.clone(), timeout_ms });
+        hooks.insert(step, Hook { timeout_ms, ..hook });
     }
     Ok(hooks)
 }
 
+impl HookFile {
+    /// Returns the stored form without its timeout, whose default depends on the step.
+    pub(crate) fn to_hook(&self) -> Hook {
+        let hook = Hook { command: self.command.clone(), timeout_ms: 0 };
+        let hook = self.success_codes.as_deref().into_iter().fold(hook, Hook::with_success_codes);
+        self.user.as_deref().into_iter().fold(hook, Hook::with_user)
+    }
+
+    pub(crate) fn from_hook(hook: &Hook) -> Self {
+        Self {
+            command: hook.argv().to_vec(),
+            timeout: Some(Duration::from_millis(hook.timeout_ms)),
+            success_codes: hook.success_codes(),
+            user: hook.user().map(str::to_owned),
+        }
+    }
+}
+
 pub(super) fn from_hooks(hooks: &BTreeMap<HookStep, Hook>) -> BTreeMap<String, HookFile> {
-    let file =
-        |hook: &Hook| HookFile { command: hook.command.clone(), timeout: Some(Duration::from_millis(hook.timeout_ms)) };
-    hooks.iter().map(|(step, hook)| (step.name().to_owned(), file(hook))).collect()
+    hooks.iter().map(|(step, hook)| (step.name().to_owned(), HookFile::from_hook(hook))).collect()
 }

@@ -1,7 +1,6 @@
 //! Tests the parsing of server specs and its error messages.
 
 use expect_test::{Expect, expect};
-
 use leaseward_state::server::HookStep;
 
 use super::*;
@@ -154,7 +153,7 @@ fn invalid_resources_are_refused_with_the_key() {
 
 #[test]
 fn the_reference_lists_every_key() {
-    let (reference, document) = (include_str!("../../../../docs/reference/server-spec.md"), crate::document());
+    let (reference, document) = (include_str!("../../../../../docs/reference/server-spec.md"), crate::document());
     for schema in ["ServerFile", "CheckFile", "OcfFile"] {
         for key in document["components"]["schemas"][schema]["properties"].as_object().expect("keys").keys() {
             assert!(reference.contains(&format!("| `{key}` |")) || reference.contains(&format!("[{key}]")), "{key}");

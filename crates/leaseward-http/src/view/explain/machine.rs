@@ -6,9 +6,9 @@ use leaseward_state::session::{Owner, SessionEnd};
 use leaseward_state::{Event, MachineName, State};
 
 use super::begin;
-use super::config::member_text;
+use crate::config::explain::member_text;
 use crate::model::{Duration, Explanation, ServerPhase, SyncPhase, Time};
-use crate::view;
+use crate::{config, server, service, view};
 
 pub(crate) fn machine(state: &State, name: &MachineName) -> Option<Explanation> {
     let machine = state.machine(name)?;
@@ -90,18 +90,18 @@ fn servers(says: &mut Explanation, state: &State, name: &MachineName, machine: &
         match &found.placement {
             Placement::Assigned(at) if at.machine == *name => {
                 weight += u64::from(found.spec.weight);
-                says.fact(&subject, format!("token {}, {}", at.token, view::status(&at.status).0));
+                says.fact(&subject, format!("token {}, {}", at.token, server::view::status(&at.status).0));
                 if let Some(label) = view::label::missing(&machine.profile.labels, &found.spec.labels) {
                     says.fact(&subject, format!("cannot be placed here again without the label {label}"));
                 }
             }
             Placement::Expired(at) if at.machine == *name => {
                 is_unfenced |= at.fence.is_none();
-                says.fact(&subject, view::server(state, server, found).status);
+                says.fact(&subject, server::view::server(state, server, found).status);
             }
             _ => continue,
         }
-        if drains || view::phase(found) != ServerPhase::Running {
+        if drains || server::view::phase(found) != ServerPhase::Running {
             says.hint(format!("leaseward explain {subject}"), "see what the server waits for");
         }
     }
@@ -121,7 +121,7 @@ fn servers(says: &mut Explanation, state: &State, name: &MachineName, machine: &
 fn other_work(says: &mut Explanation, state: &State, name: &MachineName, machine: &Machine) {
     for (service, found) in state.services() {
         if found.activation.as_ref().is_some_and(|at| at.machine == *name) {
-            says.fact(format!("service/{service}"), view::service::service(state, service, found).status);
+            says.fact(format!("service/{service}"), service::view::service(state, service, found).status);
         }
     }
     for (timer, _) in state.timers() {
@@ -132,7 +132,7 @@ fn other_work(says: &mut Explanation, state: &State, name: &MachineName, machine
     }
     for (set, found) in state.sets() {
         if state.members_of(set, found).any(|(member, _)| member == name) {
-            let member = view::member(state, set, found, name, machine);
+            let member = config::view::member(state, set, found, name, machine);
             says.fact(format!("config/{set}"), member_text(&member));
             if matches!(member.phase, SyncPhase::Rejected | SyncPhase::Drifted) {
                 says.hint(format!("leaseward explain config/{set}"), "see how to bring the set back in sync");

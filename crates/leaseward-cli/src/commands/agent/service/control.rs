@@ -16,8 +16,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, error, info};
 
-use super::notify;
-use super::service::{Parts, started};
+use super::{Parts, started};
+use crate::commands::agent::{bind, notify};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer;
 
@@ -30,7 +30,7 @@ const OK: &str = "ok";
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Has the running daemon hand over its servers, and waits for the result.
-pub(super) async fn request_hand_over(socket: Option<&Path>) -> Result<(), Diagnostic> {
+pub(crate) async fn request_hand_over(socket: Option<&Path>) -> Result<(), Diagnostic> {
     let socket = socket.unwrap_or(Path::new(DEFAULT_SOCKET));
     let failed = |why: &str| Diagnostic::new(Code::HandOverFailed, "cannot hand over this machine's servers").why(why);
     let mut response = String::new();
@@ -52,7 +52,7 @@ pub(super) async fn request_hand_over(socket: Option<&Path>) -> Result<(), Diagn
 }
 
 pub(super) fn listen(path: &Path) -> Result<UnixListener, Diagnostic> {
-    super::bind(path).and_then(|listener| listener.ok_or_else(|| io::ErrorKind::AddrInUse.into())).map_err(|error| {
+    bind(path).and_then(|listener| listener.ok_or_else(|| io::ErrorKind::AddrInUse.into())).map_err(|error| {
         Diagnostic::new(Code::Io, format!("cannot listen on {}: {error}", path.display()))
             .hint("another agent may be running; stop it, or change --control-socket")
     })

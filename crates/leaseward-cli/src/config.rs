@@ -1,0 +1,32 @@
+//! `leaseward config`.
+//!
+//! `config publish` passes through these files:
+//! 1. `args.rs` defines the arguments and the help, and `commands.rs` dispatches the subcommand.
+//! 2. `publish.rs` selects the source: a directory, a tar file (`archive.rs`) or a member.
+//! 3. `prepare.rs` scans, encrypts and checks the tree.
+//! 4. `plan.rs` shows the changes and asks for confirmation.
+//! 5. `upload.rs` sends the content that the cluster lacks, and commits the version.
+//! 6. `output.rs` formats the version, and `wait.rs` follows its rollout.
+
+mod archive;
+mod checks;
+pub(crate) mod commands;
+mod contents;
+mod edit;
+mod export;
+mod files;
+mod local_files;
+mod monitor;
+mod multi_publish;
+mod output;
+mod plan;
+mod policy;
+mod prepare;
+mod publish;
+mod query;
+mod render;
+mod secrets;
+pub(crate) mod synced;
+mod takeover;
+pub(crate) mod upload;
+mod wait;

@@ -1,0 +1,122 @@
+//! Describes the events of servers.
+
+use leaseward_state::Event;
+use leaseward_state::server::{Cause, FenceProof, Readiness};
+use serde_json::{Value, json};
+
+use super::view;
+use crate::model::Time;
+
+pub(crate) fn describe(event: &Event) -> (String, Value) {
+    match event {
+        Event::ServerDefined { server, version } => {
+            (format!("{server} v{version} defined"), json!({ "event": "defined", "version": version }))
+        }
+        Event::ServerRemoved { server } => (format!("{server} removed"), json!({ "event": "removed" })),
+        Event::ServerWanted { server, wanted } => {
+            let wanted = format!("{wanted:?}").to_lowercase();
+            (format!("{server} desired state set to {wanted}"), json!({ "event": "wanted", "wanted": wanted }))
+        }
+        Event::ServerAssigned { server, machine, token, cause, fence } => {
+            let cause = cause_word(*cause);
+            (
+                format!("{server} assigned to {machine}, token {token} ({})", cause.replace('_', " ")),
+                json!({
+                    "event": "assigned", "machine": machine.as_str(), "token": token.to_string(), "cause": cause,
+                    "fence": fence.as_ref().map(proof),
+                }),
+            )
+        }
+        Event::ServerReported { server, machine, token, status } => {
+            let (words, pid) = view::status(status);
+            (
+                format!("{server} on {machine}: {words}"),
+                json!({
+                    "event": "reported", "machine": machine.as_str(), "token": token.to_string(), "status": words,
+                    "pid": pid,
+                }),
+            )
+        }
+        Event::ServerExpired { server, machine, token, silent_ms } => (
+            format!("{server}: lease expired on {machine}, token {token}"),
+            json!({
+                "event": "expired", "machine": machine.as_str(), "token": token.to_string(), "silent_ms": silent_ms,
+            }),
+        ),
+        Event::ServerFenced { server, token, proof: how } => (
+            format!("{server}: instance with token {token} fenced: {}", proof(how)),
+            json!({ "event": "fenced", "token": token.to_string(), "proof": proof(how) }),
+        ),
+        Event::ServerStopped { server, machine, token, why } => (
+            format!("{server} stopped on {machine}: {why}"),
+            json!({ "event": "stopped", "machine": machine.as_str(), "token": token.to_string(), "why": why }),
+        ),
+        Event::ServerMoving { server, to, cause } => {
+            let text = match cause {
+                Cause::Restarted => format!("{server} is being restarted on {to}"),
+                Cause::Drained => format!("{server} is moving to {to} because its machine is draining"),
+                Cause::NetworkLost => format!("{server} is moving to {to} because its machine lost a service network"),
+                Cause::Grouped => format!("{server} is moving to {to} with its group"),
+                Cause::Dependency => format!("{server} is stopping until the servers in its `after` run again"),
+                Cause::FailedBack => format!("{server} is failing back to {to}"),
+                _ => format!("{server} is moving to {to}"),
+            };
+            (text, json!({ "event": "moving", "to": to.as_str(), "cause": cause_word(*cause) }))
+        }
+        Event::ServerPaused { server, pause: None } => {
+            (format!("{server} resumed"), json!({ "event": "paused", "reason": null }))
+        }
+        Event::ServerPaused { server, pause: Some(pause) } => {
+            let until = pause.until.map(Time::from);
+            let end = until.map_or_else(String::new, |until| format!(", until {until}"));
+            (
+                format!("{server} paused: {}{end}", pause.why),
+                json!({ "event": "paused", "reason": pause.why, "until": until }),
+            )
+        }
+        Event::ServerPrepared { server, machine, readiness } => {
+            let text = match readiness {
+                Readiness::Preparing => format!("{machine} is preparing as failover target for {server}"),
+                Readiness::Ready => format!("{machine} is ready to take over {server}"),
+                Readiness::Lacking(what) => format!("{machine} cannot take over {server}: {what}"),
+            };
+            let (word, lacking) = view::readiness(readiness);
+            let machine = machine.as_str();
+            (text, json!({ "event": "prepared", "machine": machine, "readiness": word, "lacking": lacking }))
+        }
+        Event::ServerFailed { server, why } => {
+            (format!("{server} failed and will not be retried: {why}"), json!({ "event": "failed", "why": why }))
+        }
+        _ => Default::default(),
+    }
+}
+
+/// Returns why a server was placed or is moved, as one word.
+pub(crate) fn cause_word(cause: Cause) -> &'static str {
+    match cause {
+        Cause::Started => "started",
+        Cause::MachineLost => "machine_lost",
+        Cause::MachineRestarted => "machine_restarted",
+        Cause::Crashed => "crashed",
+        Cause::Moved => "moved",
+        Cause::Restarted => "restarted",
+        Cause::Drained => "drained",
+        Cause::FailedBack => "failed_back",
+        Cause::RolledBack => "rolled_back",
+        Cause::NetworkLost => "network_lost",
+        Cause::Grouped => "grouped",
+        Cause::Dependency => "dependency",
+    }
+}
+
+/// Describes the proof that an instance is dead.
+pub(crate) fn proof(proof: &FenceProof) -> String {
+    match proof {
+        FenceProof::Certificate(certificate) => format!("certificate: {}", certificate.exit),
+        FenceProof::Rebooted => "its machine rebooted".into(),
+        FenceProof::Swept => "the agent on its machine found no leftover process".into(),
+        FenceProof::Grace(ms) => format!("grace period of {ms} ms elapsed"),
+        FenceProof::Hook(node) => format!("its fence hook on {node} succeeded"),
+        FenceProof::Operator(who) => format!("confirmed dead by {who}"),
+    }
+}

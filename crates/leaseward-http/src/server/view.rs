@@ -1,0 +1,154 @@
+//! Builds the API's servers from the state.
+
+use leaseward_state::network::{FaultyLink, Severity};
+use leaseward_state::server::{
+    FailoverTarget, FenceEarned, HookStep, Placement, Readiness, Server, ServerStatus, Wanted,
+};
+use leaseward_state::{MachineName, ServerName, State};
+
+use super::model::{self, ServerPhase};
+use super::spec::ServerFile;
+use crate::model::Duration;
+
+/// Returns a server's lifecycle phase.
+#[must_use]
+pub fn phase(server: &Server) -> ServerPhase {
+    match &server.placement {
+        Placement::Failed { .. } => ServerPhase::Failed,
+        Placement::Unplaced { .. } if server.wanted == Wanted::Stopped => ServerPhase::Stopped,
+        Placement::Unplaced { .. } => ServerPhase::Unplaced,
+        Placement::Expired(expired) if expired.fence.is_some() => ServerPhase::Fenced,
+        Placement::Expired(_) => ServerPhase::Fencing,
+        // A stuck cleanup blocks every desired state.
+        Placement::Assigned(assignment) if is_stuck(&assignment.status) => ServerPhase::Stuck,
+        Placement::Assigned(_) if server.wanted == Wanted::Stopped => ServerPhase::Stopping,
+        Placement::Assigned(assignment) if assignment.moving.is_some() => ServerPhase::Moving,
+        Placement::Assigned(assignment) => match assignment.status {
+            ServerStatus::Ordered => ServerPhase::Ordered,
+            ServerStatus::Starting { .. } => ServerPhase::Starting,
+            ServerStatus::Running { .. } => ServerPhase::Running,
+            ServerStatus::Unhealthy { .. } => ServerPhase::Unhealthy,
+            ServerStatus::Restarting { .. } => ServerPhase::Restarting,
+            ServerStatus::Stopping => ServerPhase::Stopping,
+            ServerStatus::Preparing { .. } => ServerPhase::Preparing,
+            ServerStatus::Stuck { .. } => ServerPhase::Stopping,
+        },
+    }
+}
+
+/// Returns whether a server's cleanup is blocked. The `pre_stop` hook is tried once and blocks nothing.
+pub(crate) fn is_stuck(status: &ServerStatus) -> bool {
+    matches!(status, ServerStatus::Stuck { step, .. } if step != HookStep::PreStop.name())
+}
+
+/// Returns a reported status as text, with the process ID.
+pub(crate) fn status(status: &ServerStatus) -> (String, Option<u32>) {
+    match status {
+        ServerStatus::Ordered => ("assigned, no report yet".into(), None),
+        ServerStatus::Starting { pid } => ("starting".into(), Some(*pid)),
+        ServerStatus::Running { pid } => ("running".into(), Some(*pid)),
+        ServerStatus::Unhealthy { pid, why } => (format!("health check failed: {why}"), Some(*pid)),
+        ServerStatus::Restarting { why } => (format!("restarted in place: {why}"), None),
+        ServerStatus::Stopping => ("stopping".into(), None),
+        ServerStatus::Preparing { step } => (format!("preparing: {step}"), None),
+        ServerStatus::Stuck { step, why } if is_stuck(status) => {
+            (format!("exited; cleanup is stuck at {step}: {why}"), None)
+        }
+        ServerStatus::Stuck { step, why } => (format!("stopping, though {step} failed: {why}"), None),
+    }
+}
+
+/// Returns the machine and the fault, if a server runs on a link that it should leave.
+pub(crate) fn link_outage<'a>(state: &'a State, server: &'a Server) -> Option<(&'a MachineName, FaultyLink<'a>)> {
+    let machine = &server.assignment()?.machine;
+    Some((machine, state.link_fault(machine, &server.spec).filter(|link| link.fault.severity() > Severity::Unproven)?))
+}
+
+/// Returns a server as the API shows it.
+#[must_use]
+pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model::Server {
+    let assignment = server.assignment();
+    let expired = match &server.placement {
+        Placement::Expired(expired) => Some(expired),
+        _ => None,
+    };
+    let (words, pid) = match &server.placement {
+        Placement::Assigned(assignment) => status(&assignment.status),
+        Placement::Unplaced { next: Some(next) } => (format!("to be placed on {}", next.machine), None),
+        Placement::Unplaced { next: None } => ("not running".into(), None),
+        Placement::Expired(expired) if expired.fence.is_some() => {
+            (format!("instance on {} is fenced", expired.machine), None)
+        }
+        Placement::Expired(expired) => (format!("instance on {} is not proven dead yet", expired.machine), None),
+        Placement::Failed { why } => (why.clone(), None),
+    };
+    let words = match (link_outage(state, server), state.start_blocker(name)) {
+        (Some((_, link)), _) => format!("{words}, but {link}"),
+        (_, Some(other)) if phase(server) == ServerPhase::Unplaced => format!("waiting for {other} to run first"),
+        _ => words,
+    };
+    let target = match &server.placement {
+        Placement::Unplaced { next } => next.as_ref(),
+        _ => assignment.and_then(|assignment| assignment.moving.as_ref()),
+    };
+    let machine = assignment.map(|assignment| &assignment.machine).or(expired.map(|expired| &expired.machine));
+    let token = assignment.map(|assignment| assignment.token).or(expired.map(|expired| expired.token));
+    model::Server {
+        name: name.to_string(),
+        version: server.version,
+        wanted: match server.wanted {
+            Wanted::Running => model::Wanted::Running,
+            Wanted::Stopped => model::Wanted::Stopped,
+        },
+        phase: phase(server),
+        paused: state.pause_of(server).map(Into::into),
+        machine: machine.map(ToString::to_string),
+        token: token.map(Into::into),
+        moving_to: target.map(|next| next.machine.to_string()),
+        status: words,
+        pid,
+        since: assignment.map(|assignment| assignment.at.into()),
+        restarts: assignment.map_or(0, |assignment| assignment.restarts),
+        heir: server.heir().map(heir),
+        failures: server.failures.iter().map(failure).collect(),
+        last_machine: server.last_machine.as_ref().map(ToString::to_string),
+        worst_case: assignment.and_then(|assignment| worst_case(state, server, &assignment.machine)),
+        spec: ServerFile::from_spec(name.as_str(), &server.spec),
+        created: server.created.into(),
+        modified: server.modified.into(),
+    }
+}
+
+/// Returns a failover target's readiness, and its unmet requirement.
+pub(crate) fn readiness(readiness: &Readiness) -> (&'static str, Option<String>) {
+    match readiness {
+        Readiness::Preparing => ("preparing", None),
+        Readiness::Ready => ("ready", None),
+        Readiness::Lacking(what) => ("lacking", Some(what.clone())),
+    }
+}
+
+fn heir(heir: &FailoverTarget) -> model::Heir {
+    let (word, lacking) = readiness(&heir.readiness);
+    model::Heir { machine: heir.machine.to_string(), readiness: word.to_owned(), lacking }
+}
+
+fn failure(failure: &leaseward_state::server::Failure) -> model::ServerFailure {
+    model::ServerFailure {
+        at: failure.at.into(),
+        machine: failure.machine.to_string(),
+        token: failure.token.into(),
+        attempt: failure.attempt,
+        why: failure.why.clone(),
+        machine_lost: failure.machine_lost,
+    }
+}
+
+/// Returns the session's TTL, plus 0.1% clock drift on each side, plus the fence's grace period.
+fn worst_case(state: &State, server: &Server, machine: &MachineName) -> Option<Duration> {
+    let machine = state.machine(machine)?;
+    let ttl = state.session(machine.session?)?.ttl_ms;
+    let earned = FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
+    let grace = server.spec.effective_grace_ms(earned)?;
+    Some(Duration::from_millis((ttl + ttl.div_ceil(500)).saturating_add(grace)))
+}

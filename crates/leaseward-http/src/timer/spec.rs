@@ -1,0 +1,155 @@
+//! The timer spec as operators write it, and its conversion to and from the stored form.
+
+use std::collections::BTreeMap;
+
+use leaseward_core::timer::Calendar;
+use leaseward_state::timer::{Misfire, Schedule, TimerSpec};
+use leaseward_state::{MachineName, Refusal};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::model::toml_file::read_spec;
+use crate::model::{Duration, Fence, Problem};
+use crate::problem::invalid;
+
+/// A timer spec.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+#[serde(deny_unknown_fields)]
+pub struct TimerFile {
+    /// The timer's name. If present in a request, it must match the name in the URL.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// A cron expression: `minute hour day month weekday`, optionally preceded by seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cron: Option<String>,
+    /// The IANA time zone of `cron`. Default: UTC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_zone: Option<String>,
+    /// An interval, instead of `cron`. The timer is due at its multiples since the Unix epoch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub every: Option<Duration>,
+    /// The program and its arguments. Without it, programs that use the library run the timer.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub command: Vec<String>,
+    /// Variables added to a clean environment.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub env: BTreeMap<String, String>,
+    /// The working directory. Default: `/`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cwd: Option<String>,
+    /// The user to run as. Default: the agent's user.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+    /// The machines that may run it. Default: all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub candidates: Vec<String>,
+    /// Labels that a machine must have.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// The policy for missed runs. Default: `run-once`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub misfire: Option<MisfirePolicy>,
+    /// The time limit of an attempt. Default: 1h.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout: Option<Duration>,
+    /// The time from SIGTERM to SIGKILL. Default: 10s.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop_grace: Option<Duration>,
+    /// Further attempts after a failure or a timeout. Default: 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retries: Option<u32>,
+    /// The wait before each of those attempts. Default: 1s.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retry_delay: Option<Duration>,
+    /// The minimum fence level of a machine, up to F2. Default: F1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requires_fence: Option<Fence>,
+    /// Overrides the grace period of the machine's fence level. Required for F0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grace: Option<Duration>,
+}
+
+/// What happens to runs that could not start on time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum MisfirePolicy {
+    /// Skip them.
+    Skip,
+    /// Start the latest one.
+    RunOnce,
+    /// Start the latest 100 in order.
+    RunAll,
+}
+
+impl TimerFile {
+    /// Parses the TOML form.
+    ///
+    /// # Errors
+    /// A [`Problem`] that names the line.
+    pub fn from_toml(text: &str) -> Result<Self, Box<Problem>> {
+        read_spec(text, |file: &Self| match file.clone().into_spec() {
+            Err(Refusal::Invalid(why)) => Err(invalid(why)),
+            _ => Ok(()),
+        })
+    }
+
+    /// Returns the spec, with every default filled in.
+    ///
+    /// # Errors
+    /// [`Refusal::Invalid`] with the rule that the file breaks.
+    pub fn into_spec(self) -> Result<TimerSpec, Refusal> {
+        let mut spec =
+            TimerSpec::new(Schedule::from_keys(self.cron, self.time_zone, self.every.map(Duration::millis))?);
+        let candidates: Result<_, _> = self.candidates.into_iter().map(MachineName::new).collect();
+        spec.candidates = candidates.map_err(|bad| Refusal::Invalid(format!("`candidates`: {bad}")))?;
+        (spec.command, spec.environment, spec.labels) = (self.command, self.env, self.labels);
+        (spec.directory, spec.user) = (self.cwd, self.user);
+        spec.misfire = match self.misfire {
+            Some(MisfirePolicy::Skip) => Misfire::Skip,
+            Some(MisfirePolicy::RunOnce) | None => Misfire::RunOnce,
+            Some(MisfirePolicy::RunAll) => Misfire::RunAll,
+        };
+        spec.timeout_ms = self.timeout.map_or(spec.timeout_ms, Duration::millis);
+        spec.stop_grace_ms = self.stop_grace.map_or(spec.stop_grace_ms, Duration::millis);
+        spec.retries = self.retries.unwrap_or(spec.retries);
+        spec.retry_delay_ms = self.retry_delay.map_or(spec.retry_delay_ms, Duration::millis);
+        spec.requires_fence = self.requires_fence.map_or(spec.requires_fence, Into::into);
+        spec.grace_ms = self.grace.map(Duration::millis);
+        spec.check().map_err(Refusal::Invalid)?;
+        Calendar::new(&spec.schedule)?;
+        Ok(spec)
+    }
+}
+
+impl From<TimerSpec> for TimerFile {
+    fn from(spec: TimerSpec) -> Self {
+        let (cron, time_zone, every) = match spec.schedule {
+            Schedule::Cron { expression, time_zone } => (Some(expression), Some(time_zone), None),
+            Schedule::Every(interval) => (None, None, Some(Duration::from_millis(interval))),
+        };
+        Self {
+            name: None,
+            cron,
+            time_zone,
+            every,
+            command: spec.command,
+            env: spec.environment,
+            cwd: spec.directory,
+            user: spec.user,
+            candidates: spec.candidates.iter().map(ToString::to_string).collect(),
+            labels: spec.labels,
+            misfire: Some(match spec.misfire {
+                Misfire::Skip => MisfirePolicy::Skip,
+                Misfire::RunOnce => MisfirePolicy::RunOnce,
+                Misfire::RunAll => MisfirePolicy::RunAll,
+            }),
+            timeout: Some(Duration::from_millis(spec.timeout_ms)),
+            stop_grace: Some(Duration::from_millis(spec.stop_grace_ms)),
+            retries: Some(spec.retries),
+            retry_delay: Some(Duration::from_millis(spec.retry_delay_ms)),
+            requires_fence: Some(spec.requires_fence.into()),
+            grace: spec.grace_ms.map(Duration::from_millis),
+        }
+    }
+}
