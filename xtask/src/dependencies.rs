@@ -51,7 +51,7 @@ const FLOORS: &[(&str, &[&str])] = &[
 
 /// What the state machine may import: nothing that reads a clock, a disk or randomness. `serde_json` encodes the options
 /// of a server spec.
-const PURE: &[&str] = &["imbl", "serde", "serde_json", "thiserror"];
+const PURE: &[&str] = &["ciborium", "imbl", "serde", "serde_json", "thiserror"];
 
 /// Packages that must not be in the build, and why.
 const BANNED: &[(&str, &str)] = &[

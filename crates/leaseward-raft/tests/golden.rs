@@ -130,7 +130,7 @@ fn commands() {
         NoteVoters { .. }, Suspect { .. }, Prepare { .. }, ReportPrepared { .. }, PutSet { .. }, PinSet { .. }, Resync { .. },
         SteerRollout { .. }, StepRollout { .. }, ReportProgram { .. }, ChangeToken { .. }, ReportSyncUnder { .. },
         As { .. }, Tls(_), Note(_), ReportNetwork { .. }, Service(_), Timer(_), LabelMachine { .. },
-        Authorized { .. }, SetMaxTtl { .. }, EndRestoreWait);
+        Authorized { .. }, Named(_), Extended { .. });
     check("request", &samples::requests());
 }
 
@@ -230,7 +230,7 @@ fn records_and_their_names() {
         RecordKey::Policy, RecordKey::Program(_), RecordKey::Access, RecordKey::Forgotten(_), RecordKey::InitialLevel,
         RecordKey::Tls, RecordKey::Enrolment(_), RecordKey::Audit(_), RecordKey::Network(_), RecordKey::Service(_),
         RecordKey::Timer(_), RecordKey::TimerEntry(..), RecordKey::TimerWorker(_), RecordKey::Labels(_),
-        RecordKey::LeaseBounds, RecordKey::ServiceGuard(_));
+        RecordKey::Doc(..));
     check_enum!("record", samples::tls::all_records(), Record:
         Record::Meta(_), Record::Machine(_), Record::Session(_), Record::Lease(_), Record::Server(_), Record::Set(_),
         Record::Version(_), Record::Sync(_), Record::Answer(_), Record::Ledger(_), Record::Policy(_),
@@ -238,7 +238,7 @@ fn records_and_their_names() {
         Record::Tls(_), Record::Enrolment(_), Record::Audit(_), Record::SessionOf(..), Record::Network(..),
         Record::Service(_),
         Record::Timer(_), Record::TimerEntry(_), Record::TimerWorker(_), Record::Labels(_),
-        Record::LeaseBounds(_), Record::ServiceGuard(_));
+        Record::Doc(_));
     check_enum!("placement", samples::placements(), Placement:
         Placement::Unplaced { .. }, Placement::Assigned(_), Placement::Expired(_), Placement::Failed { .. });
     check_enum!("lease_state", samples::lease_states(), LeaseState: LeaseState::Held(_), LeaseState::Delayed { .. });

@@ -8,6 +8,8 @@
 //!
 //! The receiving node checks a request when it arrives. The state machine checks each command again when it applies it.
 
+pub(crate) mod apply;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
@@ -18,6 +20,7 @@ use crate::config::Digest;
 use crate::limits::{ACCESS_TOKENS_MAX, ROLES_MAX, TEXT_BYTES_MAX};
 use crate::name::{LeaseName, SetName, TokenName, check};
 use crate::refusal::Refusal;
+use crate::table::Single;
 use crate::token::UnixMillis;
 
 #[doc(hidden)]
@@ -244,6 +247,12 @@ impl Access {
             }
         }
     }
+}
+
+/// The access tokens' part of the state.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct AccessTokens {
+    current: Single<Access>,
 }
 
 #[cfg(test)]

@@ -2,247 +2,217 @@
 //!
 //! Invariant: a command either takes full effect, or is refused and changes nothing.
 
-mod access;
-mod audit;
-mod config;
-mod failover_target;
 pub mod feature;
-mod label;
-mod lease;
-mod lost_content;
-mod machine;
-mod network;
-mod policy;
-mod program;
-mod restore;
-mod restore_wait;
-mod rollout;
-mod server;
-mod service;
-mod session;
-mod timer;
-mod tls;
 
 use std::collections::BTreeSet;
 
-use crate::command::{Command, Condition, Entry, Reply};
+use crate::access::Permission;
+use crate::access::apply::change_token;
+use crate::audit::Principal;
+use crate::audit::apply::record_audit;
+use crate::command::info::{CommandInfo, Proposer};
+use crate::command::named::NamedCommand;
+use crate::command::{Command, Condition, Entry, Outcome, Reply};
+use crate::config::apply::program::report_program;
+use crate::config::apply::rollout::{pin_set, put_set, resync, steer_rollout, step_rollout};
+use crate::config::apply::{publish_sets, remove_set, report_sync};
 use crate::event::Event;
-use crate::limits::ATOMIC_COMMANDS_MAX;
+use crate::extension::Extension;
+use crate::lease::apply::restore_wait::{is_withheld, withheld};
+use crate::lease::apply::{acquire_lease, apply_lease, end_delay, release, revoke, unavailable, withdraw};
+use crate::limits::{ATOMIC_COMMANDS_MAX, MACHINES_MAX, SESSIONS_MAX};
+use crate::machine::apply::label::label_machine;
+use crate::machine::apply::network::report_network;
+use crate::machine::apply::{confirm_dead, open_machine, quarantine, remove_machine, set_cordon, suspect};
+use crate::policy::apply::{end_pauses, put_policy, raise_feature_level};
 use crate::refusal::Refusal;
 use crate::rules::forgets_tokens;
-use crate::state::State;
+use crate::server::apply::failover_target::{prepare, report_prepared};
+use crate::server::apply::fence::{prove_dead, settle};
+use crate::server::apply::reports::report_server;
+use crate::server::apply::{
+    assign_server, give_up, move_server, pause_server, put_server, relocate, remove_server, restart_server, set_wanted,
+};
+use crate::service::ServiceAction;
+use crate::service::apply::apply_service;
+use crate::session::apply::{acquire_opening, close_sessions, end_session, open_session};
+use crate::state::{CAPABILITIES, State};
+use crate::timer::TimerCommand;
+use crate::timer::apply::apply_timer;
+use crate::tls::apply::change_tls;
 use crate::token::{Revision, SessionId, Term};
 
-/// What a command leads to: a reply, or a refusal after which nothing has changed.
-type Outcome = Result<Reply, Refusal>;
+pub(crate) fn execute(state: &mut State, entry: &Entry, events: &mut Vec<Event>) -> Reply {
+    let command = &entry.request.command;
+    let outcome = match command {
+        // The entry's own time: the state's stays ahead after one fast clock, and would expire tokens for good.
+        Command::Authorized { principal, credential, command: inner } => check_feature_level(state, command)
+            .and_then(|()| state.check_caller(principal, credential, inner, entry.at))
+            .and_then(|()| apply_as(state, principal, inner, entry.term, events)),
+        _ => dispatch(state, command, entry.term, events),
+    };
+    let reply = outcome.unwrap_or_else(Reply::Refused);
+    for capability in CAPABILITIES {
+        (capability.applied)(state, events);
+    }
+    debug_assert!(
+        command.opens_session() || state.session(SessionId(state.revision().0)).is_none(),
+        "{} opened a session, but `Command::opens_session` is false for it",
+        command.name()
+    );
+    reply
+}
 
-impl State {
-    pub(crate) fn execute(&mut self, entry: &Entry, events: &mut Vec<Event>) -> Reply {
-        let command = &entry.request.command;
-        let outcome = match command {
-            // The entry's own time: the state's stays ahead after one fast clock, and would expire tokens for good.
-            Command::Authorized { principal, credential, command: inner } => self
-                .check_feature_level(command)
-                .and_then(|()| self.check_caller(principal, credential, inner, entry.at))
-                .and_then(|()| self.apply_as(principal, inner, entry.term, events)),
-            _ => self.dispatch(command, entry.term, events),
+fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<Event>) -> Outcome {
+    check_feature_level(state, command)?;
+    // Rule R5: a leader's decision counts only in its own term.
+    if let Proposer::Leader(decided) = command.info().proposer
+        && decided != term
+    {
+        let why = format!("the command was decided in term {decided}, but appended in term {term}");
+        return Err(Refusal::Outdated(why));
+    }
+    match command {
+        Command::OpenSession { name, ttl_ms } => open_session(state, name, *ttl_ms, events),
+        Command::OpenMachine(open) => open_machine(state, open, events),
+        Command::EndSession { session } => end_session(state, *session, events),
+        Command::CloseSessions { sessions, .. } => Ok(close_sessions(state, sessions, events)),
+        Command::Acquire(acquire) => acquire_lease(state, acquire, events),
+        Command::Withdraw { lease, session, holder } => Ok(withdraw(state, lease, *session, holder)),
+        Command::Release { lease, token } => release(state, lease, *token, events),
+        Command::Revoke { lease, token } => revoke(state, lease, *token, events),
+        Command::EndDelay { lease, token, .. } => end_delay(state, lease, *token, events),
+        Command::Cordon { machine, cordon } => set_cordon(state, machine, cordon.as_ref(), events),
+        Command::LabelMachine { machine, change } => label_machine(state, machine, change, events),
+        Command::RemoveMachine { machine } => remove_machine(state, machine, events),
+        Command::PutServer { server, spec, if_version } => put_server(state, server, spec, None, *if_version, events),
+        Command::RemoveServer { server, if_version } => remove_server(state, server, *if_version, events),
+        Command::SetWanted { server, wanted } => set_wanted(state, server, *wanted, events),
+        Command::Move { server, to, rollback } => move_server(state, server, to, *rollback, events),
+        Command::Assign(assign) => assign_server(state, assign, events),
+        Command::GiveUp { server, why, .. } => give_up(state, server, why, events),
+        Command::ReportServer { server, token, report } => report_server(state, server, *token, report, events),
+        Command::Publish { sets, author, message } => publish_sets(state, sets, author, message, events),
+        Command::RemoveSet { set } => remove_set(state, set, events),
+        Command::ReportSync { machine, sets } => report_sync(state, machine, sets, None, events),
+        Command::ReportSyncUnder { machine, set, applied, state: status, terms } => {
+            report_sync(state, machine, &[(set.clone(), *applied, status.clone())], Some(terms), events)
+        }
+        Command::Atomic { conditions, commands } => atomic(state, conditions, commands, term, events),
+        Command::AcquireOpening { name, ttl_ms, acquire } => acquire_opening(state, name, *ttl_ms, acquire, events),
+        Command::Settle { server, token, fence, .. } => settle(state, server, *token, fence.as_ref(), events),
+        Command::RaiseFeatureLevel { to, .. } => raise_feature_level(state, *to, events),
+        Command::Restart { server } => restart_server(state, server, events),
+        Command::Pause { server, pause } => pause_server(state, server, pause.as_ref(), events),
+        Command::ConfirmDead { machine, by } => confirm_dead(state, machine, by, events),
+        Command::PutPolicy { policy, if_version } => put_policy(state, policy, *if_version, events),
+        Command::Relocate { server, token, to, .. } => relocate(state, server, *token, to, events),
+        Command::Quarantine { machine, cordon, .. } => quarantine(state, machine, cordon, events),
+        Command::ProveDead { server, token, proof, .. } => prove_dead(state, server, *token, proof, events),
+        Command::EndPauses { .. } => end_pauses(state, events),
+        Command::Suspect { machine, session, suspected, .. } => suspect(state, machine, *session, *suspected, events),
+        Command::Prepare { server, token, machine, .. } => prepare(state, server, *token, machine, events),
+        Command::ReportPrepared { machine, server, token, lacking } => {
+            report_prepared(state, machine, server, *token, lacking.as_deref(), events)
+        }
+        Command::PutSet { set, spec, if_version } => put_set(state, set, spec, None, *if_version, events),
+        Command::PinSet { set, machine, pin } => pin_set(state, set, machine.as_ref(), pin.as_ref(), events),
+        Command::Resync { set, machines } => resync(state, set, machines),
+        Command::SteerRollout { set, version, steer, by } => steer_rollout(state, set, *version, *steer, by, events),
+        Command::StepRollout { set, version, step, .. } => step_rollout(state, set, *version, step, events),
+        Command::ReportProgram { session, step, report } => report_program(state, *session, *step, report, events),
+        Command::ChangeToken { name, token, by } => change_token(state, name, token.as_deref(), by, events),
+        Command::As { principal, command } => apply_as(state, principal, command, term, events),
+        Command::Authorized { .. } => Err(Refusal::Denied("a command has one principal".into())),
+        Command::Named(command) => match command.get()? {
+            NamedCommand::Lease(command) => apply_lease(state, command, events),
+        },
+        Command::Extended { put, extension } => put_extended(state, put, extension.get()?, events),
+        Command::ReportNetwork { machine, session, sequence, report } => {
+            report_network(state, machine, *session, *sequence, report, events)
+        }
+        Command::Service(command) => apply_service(state, command, None, events),
+        Command::Timer(command) => apply_timer(state, command, None, events),
+        Command::Tls(change) => change_tls(state, change, events),
+        Command::Note(action) => {
+            events.push(Event::Requested(action.clone()));
+            Ok(Reply::Done)
+        }
+        Command::NoteVoters { voters, why, .. } => {
+            events.push(Event::VotersChanged { voters: voters.clone(), why: why.clone() });
+            Ok(Reply::Done)
+        }
+    }
+}
+
+fn put_extended(state: &mut State, put: &Command, extension: &Extension, events: &mut Vec<Event>) -> Outcome {
+    match (put, extension) {
+        (Command::PutServer { server, spec, if_version }, Extension::Server(added)) => {
+            put_server(state, server, spec, Some(added), *if_version, events)
+        }
+        (Command::PutSet { set, spec, if_version }, Extension::Set(added)) => {
+            put_set(state, set, spec, Some(added), *if_version, events)
+        }
+        (Command::Service(put), Extension::Service(added)) if matches!(put.action, ServiceAction::Put { .. }) => {
+            apply_service(state, put, Some(added), events)
+        }
+        (Command::Timer(put), Extension::Timer(added)) if matches!(**put, TimerCommand::Put(..)) => {
+            apply_timer(state, put, Some(added), events)
+        }
+        _ => Err(Refusal::Invalid(format!("{} does not take these settings", put.name()))),
+    }
+}
+
+fn atomic(
+    state: &mut State,
+    conditions: &[Condition],
+    commands: &[Command],
+    term: Term,
+    events: &mut Vec<Event>,
+) -> Outcome {
+    if commands.len() > ATOMIC_COMMANDS_MAX {
+        return Err(Refusal::Invalid(format!("a transaction takes at most {ATOMIC_COMMANDS_MAX} commands")));
+    }
+    check_parts(commands)?;
+    conditions.iter().try_for_each(|condition| check_condition(state, condition))?;
+
+    state.all_or_nothing(events, |state, events| {
+        let apply = |(part, command)| {
+            dispatch(state, command, term, events).map_err(|refusal| Refusal::Part { part, refusal: Box::new(refusal) })
         };
-        let reply = outcome.unwrap_or_else(Reply::Refused);
-        self.follow_hosts(events);
-        debug_assert!(
-            command.opens_session() || !self.sessions.contains_key(&SessionId(self.revision.0)),
-            "{} opened a session, but `Command::opens_session` is false for it",
-            command.name()
-        );
-        reply
-    }
+        (0..).zip(commands).map(apply).collect::<Result<_, _>>().map(Reply::Atomic)
+    })
+}
 
-    fn dispatch(&mut self, command: &Command, term: Term, events: &mut Vec<Event>) -> Outcome {
-        self.check_feature_level(command)?;
-        match command {
-            Command::OpenSession { name, ttl_ms } => self.open_session(name, *ttl_ms, events),
-            Command::OpenMachine(open) => self.open_machine(open, events),
-            Command::EndSession { session } => self.end_session(*session, events),
-            Command::CloseSessions { sessions, term: judged } => {
-                own_term(*judged, term)?;
-                Ok(self.close_sessions(sessions, events))
-            }
-            Command::Acquire(acquire) => self.acquire(acquire, events),
-            Command::Withdraw { lease, session, holder } => Ok(self.withdraw(lease, *session, holder)),
-            Command::Release { lease, token } => self.release(lease, *token, events),
-            Command::Revoke { lease, token } => self.revoke(lease, *token, events),
-            Command::EndDelay { lease, token, term: judged } => {
-                own_term(*judged, term)?;
-                self.end_delay(lease, *token, events)
-            }
-            Command::Cordon { machine, cordon } => self.cordon(machine, cordon.as_ref(), events),
-            Command::LabelMachine { machine, change } => self.label_machine(machine, change, events),
-            Command::RemoveMachine { machine } => self.remove_machine(machine, events),
-            Command::PutServer { server, spec, if_version } => self.put_server(server, spec, *if_version, events),
-            Command::RemoveServer { server, if_version } => self.remove_server(server, *if_version, events),
-            Command::SetWanted { server, wanted } => self.set_wanted(server, *wanted, events),
-            Command::Move { server, to, rollback } => self.move_server(server, to, *rollback, events),
-            Command::Assign(assign) => {
-                own_term(assign.term, term)?;
-                self.assign(assign, events)
-            }
-            Command::GiveUp { server, why, term: judged } => {
-                own_term(*judged, term)?;
-                self.give_up(server, why, events)
-            }
-            Command::ReportServer { server, token, report } => self.report_server(server, *token, report, events),
-            Command::Publish { sets, author, message } => self.publish(sets, author, message, events),
-            Command::RemoveSet { set } => self.remove_set(set, events),
-            Command::ReportSync { machine, sets } => self.report_sync(machine, sets, None, events),
-            Command::ReportSyncUnder { machine, set, applied, state, terms } => {
-                self.report_sync(machine, &[(set.clone(), *applied, state.clone())], Some(terms), events)
-            }
-            Command::Atomic { conditions, commands } => self.atomic(conditions, commands, term, events),
-            Command::AcquireOpening { name, ttl_ms, acquire } => self.acquire_opening(name, *ttl_ms, acquire, events),
-            Command::Settle { server, token, fence, term: judged } => {
-                own_term(*judged, term)?;
-                self.settle(server, *token, fence.as_ref(), events)
-            }
-            Command::RaiseFeatureLevel { to, term: judged } => {
-                own_term(*judged, term)?;
-                self.raise_feature_level(*to, events)
-            }
-            Command::Restart { server } => self.restart_server(server, events),
-            Command::Pause { server, pause } => self.pause_server(server, pause.as_ref(), events),
-            Command::ConfirmDead { machine, by } => self.confirm_dead(machine, by, events),
-            Command::PutPolicy { policy, if_version } => self.put_policy(policy, *if_version, events),
-            Command::Relocate { server, token, to, term: judged } => {
-                own_term(*judged, term)?;
-                self.relocate(server, *token, to, events)
-            }
-            Command::Quarantine { machine, cordon, term: judged } => {
-                own_term(*judged, term)?;
-                self.quarantine(machine, cordon, events)
-            }
-            Command::ProveDead { server, token, proof, term: judged } => {
-                own_term(*judged, term)?;
-                self.prove_dead(server, *token, proof, events)
-            }
-            Command::EndPauses { term: judged } => {
-                own_term(*judged, term)?;
-                self.end_pauses(events)
-            }
-            Command::Suspect { machine, session, suspected, term: judged } => {
-                own_term(*judged, term)?;
-                self.suspect(machine, *session, *suspected, events)
-            }
-            Command::Prepare { server, token, machine, term: judged } => {
-                own_term(*judged, term)?;
-                self.prepare(server, *token, machine, events)
-            }
-            Command::ReportPrepared { machine, server, token, lacking } => {
-                self.report_prepared(machine, server, *token, lacking.as_deref(), events)
-            }
-            Command::PutSet { set, spec, if_version } => self.put_set(set, spec, *if_version, events),
-            Command::PinSet { set, machine, pin } => self.pin_set(set, machine.as_ref(), pin.as_ref(), events),
-            Command::Resync { set, machines } => self.resync(set, machines),
-            Command::SteerRollout { set, version, steer, by } => self.steer_rollout(set, *version, *steer, by, events),
-            Command::StepRollout { set, version, step, term: judged } => {
-                own_term(*judged, term)?;
-                self.step_rollout(set, *version, step, events)
-            }
-            Command::ReportProgram { session, step, report } => self.report_program(*session, *step, report, events),
-            Command::ChangeToken { name, token, by } => self.change_token(name, token.as_deref(), by, events),
-            Command::As { principal, command } => self.apply_as(principal, command, term, events),
-            Command::Authorized { .. } => Err(Refusal::Denied("a command has one principal".into())),
-            Command::SetMaxTtl { ttl_ms } => self.set_max_ttl(*ttl_ms, events),
-            Command::EndRestoreWait => Ok(self.end_restore_wait(events)),
-            Command::ReportNetwork { machine, session, sequence, report } => {
-                self.report_network(machine, *session, *sequence, report, events)
-            }
-            Command::Service(command) => self.change_service(command, term, events),
-            Command::Timer(command) => self.apply_timer(command, term, events),
-            Command::Tls(change) => self.change_tls(change, events),
-            Command::Note(action) => {
-                events.push(Event::Requested(action.clone()));
-                Ok(Reply::Done)
-            }
-            Command::NoteVoters { voters, why, term: judged } => {
-                own_term(*judged, term)?;
-                events.push(Event::VotersChanged { voters: voters.clone(), why: why.clone() });
-                Ok(Reply::Done)
-            }
+fn check_condition(state: &State, condition: &Condition) -> Result<(), Refusal> {
+    let version = |kind: &str, name: &str, expected: u64, current: u64| {
+        if expected == current {
+            return Ok(());
         }
-    }
-
-    fn atomic(
-        &mut self,
-        conditions: &[Condition],
-        commands: &[Command],
-        term: Term,
-        events: &mut Vec<Event>,
-    ) -> Outcome {
-        if commands.len() > ATOMIC_COMMANDS_MAX {
-            return Err(Refusal::Invalid(format!("a transaction takes at most {ATOMIC_COMMANDS_MAX} commands")));
-        }
-        check_parts(commands)?;
-        conditions.iter().try_for_each(|condition| self.check_condition(condition))?;
-
-        self.all_or_nothing(events, |state, events| {
-            let apply = |(part, command)| {
-                state
-                    .dispatch(command, term, events)
-                    .map_err(|refusal| Refusal::Part { part, refusal: Box::new(refusal) })
-            };
-            (0..).zip(commands).map(apply).collect::<Result<_, _>>().map(Reply::Atomic)
-        })
-    }
-
-    /// Makes a change, and rolls it back if it is refused halfway.
-    fn all_or_nothing(
-        &mut self,
-        events: &mut Vec<Event>,
-        change: impl FnOnce(&mut Self, &mut Vec<Event>) -> Outcome,
-    ) -> Outcome {
-        // A clone shares everything but this set, which grows through a batch.
-        let mut touched = self.take_touched();
-        let (before, mut happened) = (self.clone(), Vec::new());
-        let outcome = change(self, &mut happened);
-        if outcome.is_ok() {
-            touched.extend(self.take_touched());
-            events.append(&mut happened);
-        } else {
-            *self = before;
-        }
-        self.touched = touched;
-        outcome
-    }
-
-    fn check_condition(&self, condition: &Condition) -> Result<(), Refusal> {
-        let version = |kind: &str, name: &str, expected: u64, current: u64| {
-            if expected == current {
+        Err(Refusal::Version { kind: kind.into(), name: name.into(), expected, current })
+    };
+    match condition {
+        Condition::Fence { lease, token } => {
+            let current = state.token(lease);
+            if current == Some(*token) || forgets_tokens() {
                 return Ok(());
             }
-            Err(Refusal::Version { kind: kind.into(), name: name.into(), expected, current })
-        };
-        match condition {
-            Condition::Fence { lease, token } => {
-                let current = self.token(lease);
-                if current == Some(*token) || forgets_tokens() {
-                    return Ok(());
-                }
-                Err(Refusal::StaleToken { lease: lease.to_string(), given: *token, current })
-            }
-            Condition::LeaseFree(lease) => match self.lease(lease) {
-                None if self.is_withheld(lease) => Err(restore_wait::withheld(lease)),
-                None => Ok(()),
-                Some(found) => Err(self.taken(lease, found)),
-            },
-            Condition::Server(name, expected) => {
-                version("server", name.as_str(), *expected, self.server(name).map_or(0, |server| server.version))
-            }
-            Condition::Set(name, expected) => {
-                version("config", name.as_str(), *expected, self.set(name).map_or(0, |set| set.head))
-            }
-            Condition::Machine(name, expected) => {
-                let current = self.machine(name).map_or(Revision(0), |machine| machine.modified);
-                version("machine", name.as_str(), expected.0, current.0)
-            }
+            Err(Refusal::StaleToken { lease: lease.to_string(), given: *token, current })
+        }
+        Condition::LeaseFree(lease) => match state.lease(lease) {
+            None if is_withheld(state, lease) => Err(withheld(lease)),
+            None => Ok(()),
+            Some(found) => Err(unavailable(state, lease, found)),
+        },
+        Condition::Server(name, expected) => {
+            version("server", name.as_str(), *expected, state.server(name).map_or(0, |server| server.version))
+        }
+        Condition::Set(name, expected) => {
+            version("config", name.as_str(), *expected, state.set(name).map_or(0, |set| set.head))
+        }
+        Condition::Machine(name, expected) => {
+            let current = state.machine(name).map_or(Revision(0), |machine| machine.modified);
+            version("machine", name.as_str(), expected.0, current.0)
         }
     }
 }
@@ -255,24 +225,7 @@ fn check_parts(commands: &[Command]) -> Result<(), Refusal> {
         let lease = match command {
             Command::Acquire(acquire) => Some(&acquire.lease),
             Command::Release { lease, .. } => Some(lease),
-            Command::Timer(command) if command.operates_on().is_some() => None,
-            Command::PutServer { .. }
-            | Command::RemoveServer { .. }
-            | Command::SetWanted { .. }
-            | Command::Move { .. }
-            | Command::Restart { .. }
-            | Command::Pause { .. }
-            | Command::ConfirmDead { .. }
-            | Command::PutPolicy { .. }
-            | Command::Cordon { .. }
-            | Command::LabelMachine { .. }
-            | Command::Publish { .. }
-            | Command::PutSet { .. }
-            | Command::PinSet { .. }
-            | Command::Resync { .. }
-            | Command::SteerRollout { .. }
-            | Command::RemoveSet { .. } => None,
-            Command::Service(command) if !command.is_internal() && !command.is_report() => None,
+            other if other.info().is_transactional => None,
             other => return Err(Refusal::Invalid(format!("{} cannot be part of a transaction", other.name()))),
         };
         if lease.is_some_and(|lease| !leases.insert(lease)) {
@@ -282,10 +235,42 @@ fn check_parts(commands: &[Command]) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Rule R5: what a leader decided counts only in the term in which it decided.
-fn own_term(judged: Term, appended: Term) -> Result<(), Refusal> {
-    if judged == appended {
+/// Applies a command for a principal: authorizes it, and records its sessions and administrative writes.
+fn apply_as(
+    state: &mut State,
+    principal: &Principal,
+    command: &Command,
+    term: Term,
+    events: &mut Vec<Event>,
+) -> Outcome {
+    state.authorize(principal, command)?;
+    let opens_session = matches!(command.info(), CommandInfo { proposer: Proposer::Client(_), ttl_ms: Some(_), .. });
+    if opens_session && matches!(principal, Principal::Member(_) | Principal::Program(_)) {
+        // Holders leave sessions for machines, and everyone else leaves some for holders.
+        let max = SESSIONS_MAX - MACHINES_MAX * if state.grants(principal, &Permission::HoldSome) { 1 } else { 2 };
+        if state.sessions.len() >= max {
+            return Err(Refusal::TooMany { what: "open sessions".into(), max: max as u64 });
+        }
+    }
+    let reply = dispatch(state, command, term, events)?;
+    match command {
+        _ if opens_session
+            && matches!(principal, Principal::Member(_) | Principal::Program(_) | Principal::Token(_)) =>
+        {
+            state.sessions.set_opener(SessionId(state.revision().0), principal.clone());
+        }
+        // It has no event of its own in which the principal could be shown.
+        Command::Resync { .. } => events.extend(command.actions().into_iter().map(Event::Requested)),
+        _ => {}
+    }
+    record_audit(state, principal, command.actions());
+    Ok(reply)
+}
+
+fn check_feature_level(state: &State, command: &Command) -> Result<(), Refusal> {
+    let needs = command.feature_level();
+    if needs <= state.feature_level() {
         return Ok(());
     }
-    Err(Refusal::Outdated(format!("the command was decided in term {judged}, but appended in term {appended}")))
+    Err(Refusal::FeatureLevel { needs, level: state.feature_level() })
 }

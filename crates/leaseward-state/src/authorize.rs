@@ -9,12 +9,12 @@
 use crate::access::{Credential, Permission};
 use crate::audit::Principal;
 use crate::command::Command;
+use crate::command::info::Proposer;
 use crate::lease::Lease;
 use crate::name::{LeaseName, MachineName, ServerName};
 use crate::refusal::Refusal;
 use crate::server::Placement;
 use crate::state::State;
-use crate::timer::TimerCommand;
 use crate::token::{FencingToken, SessionId, UnixMillis};
 
 impl State {
@@ -29,14 +29,14 @@ impl State {
     ) -> Result<(), Refusal> {
         let denied = |why: &str| Err(Refusal::Denied(format!("{principal} may not request {}: {why}", command.name())));
         let hash = match credential {
-            Credential::Absent if self.access.is_on() => return denied("the cluster now requires an access token"),
+            Credential::Absent if self.access().is_on() => return denied("the cluster now requires an access token"),
             Credential::Key(key) if self.enrolment(key).is_some_and(|known| known.revoked) => {
                 return denied("its certificate was revoked");
             }
             Credential::Absent | Credential::Key(_) => return Ok(()),
             Credential::Token(hash) => hash,
         };
-        match principal.token().and_then(|name| self.access.tokens.get(name)).filter(|token| token.hash == *hash) {
+        match principal.token().and_then(|name| self.access().tokens.get(name)).filter(|token| token.hash == *hash) {
             None => denied("the token was revoked"),
             Some(token) if token.is_over(now) => denied("the token has expired"),
             Some(_) if matches!(principal, Principal::Program(_)) => Ok(()),
@@ -64,7 +64,7 @@ impl State {
             None => matches!(owner, Principal::Member(_)),
             Some(name) => {
                 owner.token() == Some(name)
-                    || self.access.tokens.get(name).is_some_and(|it| it.may(&Permission::Operate))
+                    || self.access().tokens.get(name).is_some_and(|it| it.may(&Permission::Operate))
             }
         };
         if is_allowed {
@@ -77,7 +77,8 @@ impl State {
     #[doc(hidden)]
     #[must_use]
     pub fn disturbs_agents(&self, command: &Command) -> bool {
-        let leases_of = |id| self.session(id).map(|session| &session.leases).into_iter().chain(self.waits.get(&id));
+        let leases_of =
+            |id| self.session(id).map(|session| &session.leases).into_iter().chain(self.leases.awaited_by(id));
         match command {
             Command::Atomic { commands, .. } => commands.iter().any(|part| self.disturbs_agents(part)),
             Command::Acquire(acquire) | Command::AcquireOpening { acquire, .. }
@@ -106,22 +107,15 @@ impl State {
     /// Returns the existing session on which a client's command acts.
     fn session_of(&self, command: &Command) -> Option<SessionId> {
         match command {
-            Command::Acquire(acquire) => Some(acquire.session),
-            Command::EndSession { session }
-            | Command::Withdraw { session, .. }
-            | Command::ReportProgram { session, .. } => Some(*session),
             Command::Release { lease, token } => self
                 .lease(lease)
                 .and_then(Lease::grant)
                 .filter(|grant| grant.token == *token)
                 .map(|grant| grant.session),
-            Command::Timer(command) => match **command {
-                TimerCommand::Offer { session, .. }
-                | TimerCommand::Withdraw(session)
-                | TimerCommand::Finish(session, _) => Some(session),
+            _ => match command.info().proposer {
+                Proposer::Client(session) => session,
                 _ => None,
             },
-            _ => None,
         }
     }
 
@@ -167,78 +161,38 @@ impl State {
             }
 
             Command::Timer(command) => command.is_allowed(self, who),
-            Command::OpenMachine(open) => is(&open.machine),
-            Command::ReportSync { machine, .. }
-            | Command::ReportSyncUnder { machine, .. }
-            | Command::ReportNetwork { machine, .. }
-            | Command::ReportPrepared { machine, .. } => is(machine),
             Command::ReportServer { server, token, .. } => {
                 matches!(who, Principal::Member(_)) && self.machine_of(server, *token).is_none_or(is)
             }
             Command::Service(report) if report.is_report() => {
                 matches!(who, Principal::Member(_)) && self.activation(&report.service).is_none_or(|at| is(&at.machine))
             }
-            Command::Service(command) => !command.is_internal() && self.grants(who, &Permission::Operate),
 
-            Command::Revoke { .. }
-            | Command::Cordon { .. }
-            | Command::LabelMachine { .. }
-            | Command::RemoveMachine { .. }
-            | Command::PutServer { .. }
-            | Command::RemoveServer { .. }
-            | Command::SetWanted { .. }
-            | Command::Move { .. }
-            | Command::Restart { .. }
-            | Command::Pause { .. }
-            | Command::ConfirmDead { .. }
-            | Command::PutPolicy { .. }
-            | Command::SetMaxTtl { .. }
-            | Command::EndRestoreWait
-            | Command::Publish { .. }
-            | Command::RemoveSet { .. }
-            | Command::PutSet { .. }
-            | Command::PinSet { .. }
-            | Command::Resync { .. }
-            | Command::SteerRollout { .. }
-            | Command::ChangeToken { .. } => {
-                self.grants(who, &Permission::Look) && self.needs(command).iter().all(|need| self.grants(who, need))
-            }
-
-            Command::CloseSessions { .. }
-            | Command::EndDelay { .. }
-            | Command::Assign(_)
-            | Command::GiveUp { .. }
-            | Command::Settle { .. }
-            | Command::RaiseFeatureLevel { .. }
-            | Command::Relocate { .. }
-            | Command::Quarantine { .. }
-            | Command::ProveDead { .. }
-            | Command::EndPauses { .. }
-            | Command::NoteVoters { .. }
-            | Command::Suspect { .. }
-            | Command::Prepare { .. }
-            | Command::StepRollout { .. }
-            | Command::As { .. }
-            | Command::Authorized { .. }
-            | Command::Tls(_)
-            | Command::Note(_) => false,
+            _ => match command.info().proposer {
+                Proposer::Leader(_) | Proposer::Node => false,
+                Proposer::Agent(machine) => machine.is_some_and(is),
+                Proposer::Client(Some(session)) if !self.may_use(who, session) => false,
+                Proposer::Client(_) | Proposer::Operator => {
+                    self.grants(who, &Permission::Look) && self.needs(command).iter().all(|need| self.grants(who, need))
+                }
+            },
         }
     }
 
     /// Returns whether the principal is a program whose token has this permission.
     #[must_use]
     pub fn grants(&self, who: &Principal, need: &Permission) -> bool {
-        matches!(who, Principal::Program(name) if self.access.tokens.get(name).is_some_and(|token| token.may(need)))
+        matches!(who, Principal::Program(name) if self.access().tokens.get(name).is_some_and(|token| token.may(need)))
     }
 
     /// Returns whether a member or a program may renew, end or add to a session. A session that is not open needs no
     /// protection.
     #[must_use]
     pub fn may_use(&self, who: &Principal, id: SessionId) -> bool {
-        match (self.session(id).map(|_| self.session_machine(id)), self.session_principals.get(&id)) {
+        match (self.session(id).map(|_| self.session_machine(id)), self.opener(id)) {
             (None, _) => matches!(who, Principal::Member(_)) || self.grants(who, &Permission::Look),
             (Some(Some(machine)), _) => matches!(who, Principal::Member(own) if own == machine),
-            (Some(_), Some(opener)) => match &**opener {
+            (Some(_), Some(opener)) => match opener {
                 Principal::Token(name) if who.token() == Some(name) => true,
                 Principal::Token(_) | Principal::RevokedToken(_) => self.grants(who, &Permission::Operate),
                 opener => opener == who,
@@ -296,7 +250,7 @@ impl State {
         let leases = match self.session(id) {
             Some(_) if self.session_machine(id).is_some() => return vec![Permission::Operate],
             Some(session) if !session.leases.is_empty() => Some(&session.leases),
-            _ => self.waits.get(&id).filter(|awaited| !awaited.is_empty()),
+            _ => self.leases.awaited_by(id).filter(|awaited| !awaited.is_empty()),
         };
         leases.map_or(vec![Permission::HoldSome], |leases| leases.iter().cloned().map(Permission::Hold).collect())
     }

@@ -1,16 +1,19 @@
 //! The commands of the state machine, and their replies.
 //!
 //! Invariants:
-//! - Variants are stored by position, so enums grow only at the end.
+//! - Variants are stored by position, so enums grow only at the end. New commands go in `command/named.rs`.
 //! - Every committed command has exactly one reply.
 //! - A command with a `term` is internal to the leader. It is never forwarded, and takes effect only if it was
 //!   appended in that term (rule R5).
 
+pub(crate) mod info;
 mod kind;
+pub(crate) mod named;
 mod parts;
 
 use serde::{Deserialize, Serialize};
 
+use self::named::NamedCommand;
 use crate::access::{AccessToken, Credential};
 use crate::audit::{Action, Principal};
 use crate::config::SyncState;
@@ -18,20 +21,28 @@ use crate::config::program::ProgramReport;
 use crate::config::render_inputs::RenderInputs;
 use crate::config::rollout::{Pin, RolloutAction, RolloutStep};
 use crate::config::spec::SetSpec;
+use crate::doc::Doc;
+use crate::extension::Extension;
 use crate::label::LabelChange;
 use crate::lease::Grant;
 use crate::machine::Cordon;
-use crate::name::{LeaseName, MachineName, ServerName, SetName, TokenName};
+use crate::name::{LeaseName, MachineName, ServerName, ServiceName, SetName, TokenName};
 use crate::network::NetworkReport;
 use crate::policy::{Pause, Policy};
 use crate::refusal::Refusal;
 use crate::server::{Destination, FenceProof, ServerSpec, Wanted};
-use crate::service::ServiceCommand;
+use crate::service::{ServiceAction, ServiceCommand};
 use crate::timer::TimerCommand;
 use crate::tls::TlsChange;
 use crate::token::{ClusterMillis, FencingToken, RequestKey, Revision, SessionId, Term, UnixMillis};
 
-pub use self::parts::{Acquire, Assign, Condition, OpenMachine, PublishSet, ServerReport};
+pub use self::parts::{Condition, OpenMachine};
+pub use crate::config::command::PublishSet;
+pub use crate::lease::command::Acquire;
+pub use crate::server::command::{Assign, ServerReport};
+
+/// What a command leads to: a reply, or a refusal after which nothing has changed.
+pub(crate) type Outcome = Result<Reply, Refusal>;
 
 /// One committed entry as the state sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -475,13 +486,18 @@ pub enum Command {
         #[serde(deserialize_with = "crate::nested::bounded")]
         command: Box<Self>,
     },
-    /// Limits the TTL and the lock delay of clients' leases, which shortens the wait after a restore.
-    SetMaxTtl {
-        /// The limit, in milliseconds.
-        ttl_ms: u64,
+    /// A command that is stored by name, so that it can gain fields, and a node that lacks it can refuse it.
+    #[doc(hidden)]
+    Named(Doc<NamedCommand>),
+    /// Puts a spec together with its added settings.
+    #[doc(hidden)]
+    Extended {
+        /// The command that puts the spec.
+        #[serde(deserialize_with = "crate::nested::bounded")]
+        put: Box<Self>,
+        /// The added settings.
+        extension: Doc<Extension>,
     },
-    /// Ends the wait after a restore, on an operator's word that every earlier lease holder has stopped.
-    EndRestoreWait,
 }
 
 /// The result of applying a command.
@@ -511,4 +527,33 @@ pub enum Reply {
     Atomic(#[serde(deserialize_with = "crate::nested::bounded")] Vec<Self>),
     /// Nothing was done.
     Refused(Refusal),
+}
+
+impl Command {
+    /// Returns the command as proposed on behalf of `principal`.
+    #[must_use]
+    pub fn by(self, principal: Principal) -> Self {
+        Self::As { principal, command: Box::new(self) }
+    }
+
+    /// Returns the command as proposed by `principal`, to be applied only if `credential` then permits it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn authorized(self, principal: Principal, credential: Credential) -> Self {
+        Self::Authorized { principal, credential, command: Box::new(self) }
+    }
+}
+
+impl ServiceAction {
+    /// Returns the command that applies this action to a service.
+    #[must_use]
+    pub fn on(self, service: &ServiceName) -> Command {
+        Command::Service(Box::new(ServiceCommand { service: service.clone(), action: self }))
+    }
+}
+
+impl From<TimerCommand> for Command {
+    fn from(command: TimerCommand) -> Self {
+        Self::Timer(Box::new(command))
+    }
 }

@@ -7,21 +7,33 @@
 //!
 //! The content itself and the members' disks are handled by `leaseward-sync`.
 
+pub(crate) mod apply;
+pub(crate) mod command;
 pub mod delta;
+pub(crate) mod extension;
 pub mod hook;
 pub mod links;
 pub mod program;
+mod query;
+mod records;
 pub mod render_inputs;
 pub mod rollout;
+pub(crate) mod set;
 pub mod spec;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use self::extension::SetExtension;
+use self::program::ProgramSync;
+use self::set::{ConfigSet, ForgottenSet, MemberReport};
 use crate::limits::{PATH_BYTES_MAX, PATH_PART_BYTES_MAX};
-use crate::token::{Revision, UnixMillis};
+use crate::name::{MachineName, SetName};
+use crate::table::Table;
+use crate::token::{Revision, SessionId, UnixMillis};
 
 /// The blake3 hash of some bytes: their name in the content store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -515,6 +527,35 @@ impl SyncState {
 // Released paths of modules that live elsewhere.
 #[doc(hidden)]
 pub use render_inputs as terms;
+
+/// The config sets, and the reports of their members and watchers.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Config {
+    sets: Sets,
+    extensions: Table<SetName, Arc<SetExtension>>,
+    removed: Table<SetName, ForgottenSet>,
+    syncs: Table<(SetName, MachineName), MemberReport>,
+    programs: Table<SessionId, Arc<ProgramSync>>,
+    /// The bytes of all retained versions, each counted whole. Not stored.
+    bytes: u64,
+}
+
+/// A set contains its versions, but each version has a record of its own.
+#[derive(Debug, Clone, Default)]
+struct Sets {
+    all: Table<SetName, ConfigSet>,
+    changed_versions: Vec<(SetName, u64)>,
+}
+
+impl Config {
+    pub(crate) fn is_watcher(&self, session: SessionId) -> bool {
+        self.programs.contains_key(&session)
+    }
+
+    fn count_bytes(&mut self) {
+        self.bytes = self.sets.all.values().map(ConfigSet::bytes).sum();
+    }
+}
 
 #[cfg(test)]
 mod tests {

@@ -5,7 +5,6 @@ use imbl::ordmap::DiffItem;
 
 use crate::lease::{Lease, LeaseState};
 use crate::name::LeaseName;
-use crate::session::Session;
 use crate::state::State;
 use crate::token::{FencingToken, SessionId};
 
@@ -57,12 +56,6 @@ impl State {
             }
         }
         timed
-    }
-
-    /// Returns the leases whose sessions are `session`'s, with their tokens, ascending.
-    #[must_use]
-    pub fn held(&self, session: &Session) -> Vec<(LeaseName, FencingToken)> {
-        session.leases.iter().filter_map(|name| Some((name.clone(), self.token(name)?))).collect()
     }
 }
 

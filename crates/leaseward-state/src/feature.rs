@@ -139,3 +139,6 @@ pub const LABEL_OVERRIDES: u32 = 21;
 /// restored cluster waits for earlier lease holders, and a service that kills its hosts is halted.
 #[doc(hidden)]
 pub const SAFEGUARDS: u32 = 22;
+
+/// From this level on, commands, records and queries may be documents.
+pub(crate) const DOCUMENTS: u32 = 22;

@@ -4,17 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-
-use crate::config::spec::SetSpec;
-use crate::name::MachineName;
-use crate::state::State;
-
-/// Marks the `members` of an order as the machine's effective labels. Agents have no other use for that field, and the
-/// wire format of an order cannot grow.
-const ORDER_MARKER: &str = "leaseward=labels";
 
 /// Where a machine's labels come from.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,36 +58,5 @@ impl LabelSources {
         self.overrides.extend(hidden.map(|key| (key.clone(), None)));
         self.overrides.extend(change.set.iter().map(|(key, value)| (key.clone(), Some(value.clone()))));
         self
-    }
-}
-
-impl SetSpec {
-    /// Returns the labels to render with, if [`State::spec_for_member`] added them.
-    #[must_use]
-    pub fn ordered_labels(&self) -> Option<BTreeMap<String, String>> {
-        let mut labels = self.members.clone();
-        labels.remove(ORDER_MARKER).map(|_| labels)
-    }
-}
-
-impl State {
-    /// Returns the sources of a machine's labels, or `None` for an unknown machine.
-    #[must_use]
-    pub fn label_sources(&self, name: &MachineName) -> Option<LabelSources> {
-        Some(match self.labels.get(name) {
-            Some(sources) => LabelSources::clone(sources),
-            None => LabelSources { declared: self.machine(name)?.profile.labels.clone(), overrides: BTreeMap::new() },
-        })
-    }
-
-    /// Returns a set's policy as it is sent to a member: with the effective labels, if it needs them to render files.
-    #[must_use]
-    pub fn spec_for_member(&self, name: &MachineName, spec: &Arc<SetSpec>) -> Arc<SetSpec> {
-        let Some(sources) = self.labels.get(name).filter(|_| spec.overlays || spec.templates) else {
-            return Arc::clone(spec);
-        };
-        let mut members = sources.effective();
-        members.insert(ORDER_MARKER.to_owned(), String::new());
-        Arc::new(SetSpec { members, ..SetSpec::clone(spec) })
     }
 }

@@ -5,10 +5,21 @@
 //! - Waiters are served by priority, then in order of arrival.
 //! - A lease exists only while it is held, delayed or waited for.
 
-use std::collections::BTreeMap;
+pub(crate) mod apply;
+pub(crate) mod command;
+mod query;
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use imbl::ordmap::DiffItem;
+use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
+use crate::doc::document;
+use crate::feature::SAFEGUARDS;
+use crate::name::LeaseName;
+use crate::table::{Single, Table};
 use crate::token::{ClusterMillis, FencingToken, Revision, SessionId, UnixMillis};
 
 /// A lease that is held, delayed or waited for.
@@ -73,16 +84,6 @@ pub struct Waiter {
     pub lock_delay_ms: u64,
 }
 
-/// What bounds the grants that a restore may have lost. See `apply/restore_wait.rs`.
-#[doc(hidden)]
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LeaseBounds {
-    /// The operator's limit on TTLs and lock delays, in milliseconds.
-    pub(crate) max_ttl_ms: Option<u64>,
-    /// When the wait after a restore ends.
-    pub(crate) wait_until: Option<ClusterMillis>,
-}
-
 /// Why a grant is over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GrantEnd {
@@ -106,3 +107,50 @@ impl Lease {
         }
     }
 }
+
+/// The leases that are held, delayed or awaited.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Leases {
+    all: Table<LeaseName, Arc<Lease>>,
+    bounds: Single<LeaseBounds>,
+    /// What each session waits for. Not stored: it follows from the waiters.
+    waits: OrdMap<SessionId, OrdSet<LeaseName>>,
+}
+
+impl Leases {
+    pub(crate) fn awaited_by(&self, session: SessionId) -> Option<&OrdSet<LeaseName>> {
+        self.waits.get(&session)
+    }
+
+    pub(crate) fn diff<'a>(&'a self, newer: &'a Self) -> impl Iterator<Item = DiffItem<'a, 'a, LeaseName, Arc<Lease>>> {
+        self.all.diff(&newer.all)
+    }
+
+    /// Frees the lease of a server or a service, which has no waiters. The caller has proof that its holder stopped.
+    pub(crate) fn free(&mut self, name: &LeaseName) {
+        self.all.remove(name);
+    }
+
+    fn index_waiters(&self) -> OrdMap<SessionId, OrdSet<LeaseName>> {
+        let mut waits: OrdMap<SessionId, OrdSet<LeaseName>> = OrdMap::new();
+        for (name, lease) in self.all.iter() {
+            for waiter in &lease.waiters {
+                waits.entry(waiter.session).or_default().insert(name.clone());
+            }
+        }
+        waits
+    }
+}
+
+document! {
+    /// What bounds the grants that a restore may have lost. See `lease/apply/restore_wait.rs`.
+    struct LeaseBounds {
+        /// The operator's limit on TTLs and lock delays, in milliseconds.
+        max_ttl_ms: Option<u64> = since SAFEGUARDS,
+        /// When the wait after a restore ends.
+        wait_until: Option<ClusterMillis> = since SAFEGUARDS,
+    }
+}
+
+/// The state of a lease that has waiters during the wait after a restore. No timer runs for it.
+const WITHHELD: LeaseState = LeaseState::Delayed { token: FencingToken::UNKNOWN, delay_ms: 0 };

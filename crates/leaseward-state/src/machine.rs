@@ -2,12 +2,20 @@
 //!
 //! Invariant: a machine has at most one open session, and nothing is assigned to a machine without one.
 
+pub(crate) mod apply;
+mod query;
+
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::label::LabelSources;
+use crate::name::MachineName;
+use crate::network::NetworkReport;
 use crate::server::FenceLevel;
 use crate::session::Incarnation;
+use crate::table::Table;
 use crate::token::{Revision, SessionId, UnixMillis};
 
 /// The label of machines that are reached by ssh, and its value there.
@@ -79,5 +87,24 @@ impl MachineProfile {
     pub fn may_have_control_script(&self) -> bool {
         let by_ssh = self.labels.get(MANAGER_LABEL.0).is_some_and(|value| value == MANAGER_LABEL.1);
         by_ssh && self.fence == FenceLevel::F0
+    }
+}
+
+/// The known machines.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Machines {
+    all: Table<MachineName, Arc<Machine>>,
+    /// Only for machines with overrides.
+    labels: Table<MachineName, Arc<LabelSources>>,
+    /// The latest report of each machine's session, with its sequence number.
+    networks: Table<MachineName, (u64, Arc<NetworkReport>)>,
+}
+
+impl Machines {
+    /// Wakes a machine's agent, whose orders have changed at this revision.
+    pub(crate) fn orders_changed(&mut self, name: &MachineName, revision: Revision) {
+        if let Some(machine) = self.all.get_mut(name) {
+            Arc::make_mut(machine).orders_revision = revision;
+        }
     }
 }

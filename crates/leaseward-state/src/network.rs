@@ -10,9 +10,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::name::MachineName;
 use crate::server::{FloatingAddress, HookStep, ServerSpec};
-use crate::state::State;
 
 /// What is wrong with an interface. Stored by position, so it grows only at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,39 +130,5 @@ impl NetworkReport {
         let lost = lost.map(|route| FaultyLink { interface: &route.interface, fault: LinkFault::NoSubnet });
         let link = self.faults.get_key_value(name).map(|(interface, fault)| FaultyLink { interface, fault: *fault });
         link.into_iter().chain(lost).max_by_key(|link| link.fault.severity())
-    }
-}
-
-impl State {
-    /// Returns the latest report of each connected machine that has made one.
-    pub fn network_reports(&self) -> impl Iterator<Item = (&MachineName, &NetworkReport)> {
-        self.networks.iter().map(|(machine, (_, report))| (machine, &**report))
-    }
-
-    /// Returns the worst fault that affects a server's addresses on a machine.
-    #[must_use]
-    pub fn link_fault(&self, machine: &MachineName, spec: &ServerSpec) -> Option<FaultyLink<'_>> {
-        self.networks.get(machine)?.1.faults_of(spec).max_by_key(|link| link.fault.severity())
-    }
-
-    /// Returns, by interface, the faults in a machine's report that affect a server which may run there.
-    #[must_use]
-    pub fn service_faults<'a>(
-        &self,
-        machine: &MachineName,
-        report: &'a NetworkReport,
-    ) -> BTreeMap<&'a str, FaultyLink<'a>> {
-        if report.faults.is_empty() && report.routes.is_empty() {
-            return BTreeMap::new();
-        }
-        let label = |key| self.machine(machine).and_then(|machine| machine.profile.labels.get(key));
-        let servers = self.servers().map(|(_, server)| server).filter(|server| {
-            let spec = &server.spec;
-            let listed = if spec.candidates.is_empty() { &self.policy.candidates } else { &spec.candidates };
-            let is_candidate = (listed.is_empty() || listed.contains(machine))
-                && spec.labels.iter().all(|(key, value)| label(key) == Some(value));
-            is_candidate || server.assignment().is_some_and(|at| at.machine == *machine)
-        });
-        servers.flat_map(|server| report.faults_of(&server.spec)).map(|link| (link.interface, link)).collect()
     }
 }

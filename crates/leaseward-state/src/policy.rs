@@ -2,9 +2,12 @@
 //!
 //! Invariant: a policy only restrains the leader and bounds what is stored. It never weakens a lease or a fence.
 
+pub(crate) mod apply;
+
 use serde::{Deserialize, Serialize};
 
 use crate::name::MachineName;
+use crate::table::{Single, Table};
 use crate::token::UnixMillis;
 
 /// [`Policy::voters_min`] of a new cluster. [`Policy::default`] has 1: the value of older clusters that never stored a policy.
@@ -78,4 +81,12 @@ impl Default for Policy {
             maintenance: None,
         }
     }
+}
+
+/// The cluster's policy and the origin of its defaults.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ClusterPolicy {
+    current: Single<Policy>,
+    /// The feature level at which the cluster was created. Not recorded below level 16.
+    initial_level: Table<(), u32>,
 }

@@ -200,3 +200,22 @@ impl Refusal {
         }
     }
 }
+
+pub(crate) fn not_found(kind: &str, name: impl ToString) -> Refusal {
+    Refusal::NotFound { kind: kind.into(), name: name.to_string() }
+}
+
+/// Checks the condition of a write. Version 0 stands for an object that does not exist.
+pub(crate) fn check_version(
+    kind: &str,
+    name: &str,
+    current: Option<u64>,
+    expected: Option<u64>,
+) -> Result<(), Refusal> {
+    let current = current.unwrap_or(0);
+    match expected.filter(|expected| *expected != current) {
+        None => Ok(()),
+        Some(0) => Err(Refusal::Exists { kind: kind.into(), name: name.into() }),
+        Some(expected) => Err(Refusal::Version { kind: kind.into(), name: name.into(), expected, current }),
+    }
+}

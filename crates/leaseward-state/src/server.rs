@@ -8,22 +8,28 @@
 //!
 //! `leaseward-node` runs servers, and `leaseward-failover` places them.
 
+pub(crate) mod apply;
+pub(crate) mod command;
 mod options;
-mod prefixes;
+mod query;
+mod relations;
 mod signal;
-mod spec;
+pub(crate) mod spec;
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::name::MachineName;
+use self::relations::Relations;
+use self::spec::ServerExtension;
+use crate::name::{MachineName, ServerName};
 use crate::policy::Pause;
+use crate::table::Table;
 use crate::token::{FencingToken, Revision, SessionId, UnixMillis};
 
-pub use options::{OcfResource, Reload, ServerKind, ServerOptions};
-pub use prefixes::CheckContext;
+pub use options::{CheckContext, OcfResource, Reload, ServerKind, ServerOptions};
 pub use signal::SignalName;
 pub use spec::{
     Announce, Failback, FloatingAddress, HealthCheck, Hook, HookStep, ManagerKind, Mount, Probe, ResourceLimits,
@@ -163,6 +169,14 @@ impl Server {
             Placement::Assigned(assignment) => Some(assignment),
             _ => None,
         }
+    }
+
+    /// Returns whether the server is assigned, and is neither stopping nor due to stop.
+    #[must_use]
+    pub fn is_staying(&self) -> bool {
+        let is_ending = |status: &_| matches!(status, ServerStatus::Stopping | ServerStatus::Stuck { .. });
+        self.wanted == Wanted::Running
+            && self.assignment().is_some_and(|at| at.moving.is_none() && !is_ending(&at.status))
     }
 
     /// Returns who makes ready for the loss of its present copy, if anybody does.
@@ -415,4 +429,13 @@ pub struct Failure {
     pub why: String,
     /// Whether the whole machine was lost, soon after the server was placed on it.
     pub machine_lost: bool,
+}
+
+/// The defined servers.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Servers {
+    all: Table<ServerName, Arc<Server>>,
+    extensions: Table<ServerName, Arc<ServerExtension>>,
+    /// Not stored: it follows from the specs.
+    relations: Relations,
 }

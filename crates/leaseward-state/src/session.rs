@@ -3,10 +3,21 @@
 //! Invariant: only a log entry ends a session, and the state has no deadlines. The leader decides when to propose
 //! that entry (rules R3 to R6, in `leaseward-raft`).
 
-use imbl::OrdSet;
+pub(crate) mod apply;
+mod query;
+mod records;
+
+use std::sync::Arc;
+
+use imbl::ordmap::DiffItem;
+use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
+use crate::audit::Principal;
+use crate::limits::{TTL_MS_MAX, TTL_MS_MIN};
 use crate::name::{LeaseName, MachineName};
+use crate::refusal::Refusal;
+use crate::table::Table;
 use crate::token::{Revision, SessionId, UnixMillis};
 
 /// An open session.
@@ -70,13 +81,6 @@ pub struct Incarnation {
 }
 
 impl Incarnation {
-    /// The prefix of the `boot_id` of a machine whose boot ID could not be read.
-    pub const UNKNOWN_BOOT: &str = "unknown:";
-
-    pub(crate) fn knows_boot(&self) -> bool {
-        !self.boot_id.is_empty() && !self.boot_id.starts_with(Self::UNKNOWN_BOOT)
-    }
-
     /// Returns whether this run comes after another one in the same boot and remembers it: it knows where to look for what that
     /// one left. Two agents that have the same machine's name by mistake remember nothing of each other.
     #[must_use]
@@ -84,4 +88,52 @@ impl Incarnation {
         let agent = |incarnation: &Self| incarnation.instance >> 64;
         self.boot_id == earlier.boot_id && agent(self) == agent(earlier) && self.instance > earlier.instance
     }
+}
+
+/// The open sessions.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Sessions {
+    all: Table<SessionId, Arc<Session>>,
+    /// The members and tokens that opened client sessions. They are stored in the sessions' records.
+    openers: OrdMap<SessionId, Arc<Principal>>,
+}
+
+impl Sessions {
+    pub(crate) fn len(&self) -> usize {
+        self.all.len()
+    }
+
+    pub(crate) fn diff<'a>(
+        &'a self,
+        newer: &'a Self,
+    ) -> impl Iterator<Item = DiffItem<'a, 'a, SessionId, Arc<Session>>> {
+        self.all.diff(&newer.all)
+    }
+
+    pub(crate) fn set_opener(&mut self, id: SessionId, opener: Principal) {
+        if self.all.get_mut(&id).is_some() {
+            self.openers.insert(id, Arc::new(opener));
+        }
+    }
+
+    pub(crate) fn add_lease(&mut self, lease: &LeaseName, id: SessionId, revision: Revision) {
+        let session = Arc::make_mut(self.all.get_mut(&id).expect("grants go to open sessions only"));
+        session.leases.insert(lease.clone());
+        session.leases_revision = revision;
+    }
+
+    pub(crate) fn remove_lease(&mut self, lease: &LeaseName, id: SessionId, revision: Revision) {
+        if let Some(session) = self.all.get_mut(&id).map(Arc::make_mut) {
+            session.leases.remove(lease);
+            session.leases_revision = revision;
+        }
+    }
+}
+
+/// Returns whether a session may have this time to live.
+pub(crate) fn check_ttl(ttl_ms: u64) -> Result<(), Refusal> {
+    if (TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
+        return Ok(());
+    }
+    Err(Refusal::Ttl { ttl_ms, min_ms: TTL_MS_MIN, max_ms: TTL_MS_MAX })
 }

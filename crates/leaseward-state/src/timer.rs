@@ -9,22 +9,25 @@
 //! - One entry advances the schedule and creates the run, so a leader change neither loses nor repeats a run.
 //! - The state compares numbers. Only the leader evaluates cron expressions and time zones.
 
+pub(crate) mod apply;
 mod command;
-mod spec;
+mod query;
+pub(crate) mod spec;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use imbl::{OrdMap, OrdSet};
+use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
+
+use self::spec::TimerExtension;
+use crate::name::{MachineName, TimerName};
+use crate::server::Exit;
+use crate::table::Table;
+use crate::token::{FencingToken, Revision, SessionId, UnixMillis};
 
 pub use self::command::{AttemptReport, Start, Step, TimerCommand, TimerEvent};
 pub use self::spec::{Misfire, Schedule, TimerSpec};
-use crate::name::{LeaseName, MachineName, TimerName};
-use crate::server::{Exit, FenceLevel};
-use crate::session::{Owner, Session};
-use crate::state::State;
-use crate::token::{FencingToken, Revision, SessionId, UnixMillis};
 
 /// A timer's definition and progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -205,15 +208,20 @@ pub enum WorkerKind {
 /// The timers' part of the state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Timers {
-    pub(crate) all: OrdMap<TimerName, Arc<Timer>>,
+    all: Table<TimerName, Arc<Timer>>,
+    extensions: Table<TimerName, Arc<TimerExtension>>,
     /// The timers with a command. Not stored: it follows from the specs.
-    pub(crate) commands: OrdSet<TimerName>,
-    pub(crate) history: OrdMap<(TimerName, u64), Arc<HistoryEntry>>,
-    pub(crate) workers: OrdMap<SessionId, Arc<Worker>>,
+    commands: OrdSet<TimerName>,
+    history: Table<(TimerName, u64), Arc<HistoryEntry>>,
+    workers: Table<SessionId, Arc<Worker>>,
 }
 
 impl Timers {
-    pub(crate) fn insert(&mut self, name: TimerName, timer: Arc<Timer>) {
+    pub(crate) fn is_worker(&self, session: SessionId) -> bool {
+        self.workers.contains_key(&session)
+    }
+
+    fn insert(&mut self, name: TimerName, timer: Arc<Timer>) {
         if timer.spec.command.is_empty() {
             self.commands.remove(&name);
         } else {
@@ -228,96 +236,5 @@ impl Timer {
     #[must_use]
     pub fn running(&self) -> Option<&Run> {
         self.run.as_ref().filter(|run| run.ended.is_none())
-    }
-}
-
-impl State {
-    /// Returns the timers by ascending names.
-    pub fn timers(&self) -> impl Iterator<Item = (&TimerName, &Timer)> {
-        self.timers.all.iter().map(|(name, timer)| (name, &**timer))
-    }
-
-    /// Returns a timer.
-    #[must_use]
-    pub fn timer(&self, name: &TimerName) -> Option<&Timer> {
-        self.timers.all.get(name).map(Arc::as_ref)
-    }
-
-    /// Returns the timer that uses a lease.
-    #[must_use]
-    pub fn timer_of(&self, lease: &LeaseName) -> Option<(&TimerName, &Timer)> {
-        self.timers.all.get_key_value(&TimerName::of_lease(lease)?).map(|(name, timer)| (name, &**timer))
-    }
-
-    /// Returns the kept history of a timer, oldest first.
-    pub fn timer_history(&self, name: &TimerName) -> impl DoubleEndedIterator<Item = &HistoryEntry> {
-        self.timers.history.range((name.clone(), 0)..(name.clone(), u64::MAX)).map(|(_, entry)| &**entry)
-    }
-
-    /// Returns whether any timer's command may run on a machine.
-    #[must_use]
-    pub fn has_timers_for(&self, machine: &MachineName) -> bool {
-        let mut timers = self.timers.commands.iter().filter_map(|name| self.timer(name));
-        timers.any(|timer| timer.spec.is_candidate(machine.as_str()))
-    }
-
-    /// Returns the workers that may run a timer now.
-    pub fn workers_for(&self, name: &TimerName, spec: &TimerSpec) -> impl Iterator<Item = SessionId> {
-        self.timers.workers.keys().copied().filter(|worker| self.worker_grace_ms(*worker, name, spec).is_some())
-    }
-
-    /// Returns how long a timer's lease is delayed after this worker expires, or `None` if it may not run the timer.
-    pub(crate) fn worker_grace_ms(&self, id: SessionId, name: &TimerName, spec: &TimerSpec) -> Option<u64> {
-        match &self.timers.workers.get(&id).filter(|worker| !worker.withdrawn)?.kind {
-            WorkerKind::Program { timers, .. } => {
-                let accepts = spec.command.is_empty() && timers.contains(name) && self.restore_wait().is_none();
-                (accepts && spec.is_candidate(self.session(id)?.owner.name())).then(|| spec.grace_ms.unwrap_or(0))
-            }
-            WorkerKind::Agent { machine, parent } => {
-                let host = self.machine(machine).filter(|host| host.session == Some(*parent))?;
-                let fits = !spec.command.is_empty()
-                    && spec.is_candidate(machine.as_str())
-                    && spec.labels.iter().all(|(key, value)| host.profile.labels.get(key) == Some(value))
-                    && host.profile.fence >= spec.requires_fence;
-                let is_open = host.cordoned.is_none() && host.suspected.is_none() && host.profile.capacity != Some(0);
-                spec.grace_ms.or(host.profile.fence.min(FenceLevel::F2).grace_ms()).filter(|_| fits && is_open)
-            }
-        }
-    }
-
-    /// Returns the machine whose agent owns a session: the machine's own, or that of its timer worker.
-    #[must_use]
-    pub fn session_machine(&self, id: SessionId) -> Option<&MachineName> {
-        match (&self.session(id)?.owner, self.timers.workers.get(&id).map(|worker| &worker.kind)) {
-            (Owner::Machine(machine), _) | (_, Some(WorkerKind::Agent { machine, .. })) => Some(machine),
-            _ => None,
-        }
-    }
-
-    /// Returns the sessions of all workers.
-    pub fn timer_workers(&self) -> impl Iterator<Item = &Session> {
-        self.timers.workers.keys().filter_map(|id| self.session(*id))
-    }
-
-    /// Returns whether a timer's command is running on a machine.
-    #[must_use]
-    pub fn runs_timers(&self, machine: &MachineName) -> bool {
-        self.timer_workers().any(|worker| !worker.leases.is_empty() && self.session_machine(worker.id) == Some(machine))
-    }
-
-    /// Returns the name of a worker's machine or program.
-    #[must_use]
-    pub fn worker_name(&self, id: SessionId) -> Option<&str> {
-        Some(self.session_machine(id).map_or(self.session(id)?.owner.name(), MachineName::as_str))
-    }
-
-    pub(crate) fn check_timers(&self) -> Result<(), String> {
-        for (name, timer) in self.timers() {
-            if timer.running().is_some_and(|run| self.token(&name.lease()) != Some(run.attempt.token)) {
-                return Err(format!("timer/{name} runs without its lease"));
-            }
-        }
-        let ended = self.timers.workers.keys().find(|id| self.session(**id).is_none());
-        ended.map_or(Ok(()), |id| Err(format!("session {id} is a timer worker, but has ended")))
     }
 }

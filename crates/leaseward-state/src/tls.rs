@@ -7,6 +7,8 @@
 //! - A new CA issues certificates only after every machine trusts it, and the old one is dropped only after every
 //!   machine has a certificate from the new one.
 
+pub(crate) mod apply;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
@@ -17,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::Digest;
 use crate::name::{MachineName, TokenName};
 use crate::refusal::Refusal;
+use crate::table::{Single, Table};
 use crate::token::{Revision, UnixMillis};
 
 /// How far the cluster has moved from plaintext to TLS.
@@ -247,4 +250,12 @@ impl fmt::Display for TlsMode {
             Self::Require => "require",
         })
     }
+}
+
+/// The TLS part of the state.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Certificates {
+    current: Single<TlsState>,
+    /// By the hash of the public key.
+    enrolments: Table<Digest, Arc<Enrolment>>,
 }

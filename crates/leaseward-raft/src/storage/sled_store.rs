@@ -312,8 +312,10 @@ fn key_bytes(key: &RecordKey) -> Vec<u8> {
             out.extend_from_slice(&number.to_be_bytes());
         }
         RecordKey::Labels(name) => text(24, &[name.as_str()]),
-        RecordKey::LeaseBounds => text(25, &[]),
-        RecordKey::ServiceGuard(name) => text(26, &[name.as_str()]),
+        RecordKey::Doc(table, key) => {
+            text(25, &[table]);
+            out.extend_from_slice(key);
+        }
         RecordKey::TimerWorker(id) => {
             text(23, &[]);
             out.extend_from_slice(&id.0.to_be_bytes());

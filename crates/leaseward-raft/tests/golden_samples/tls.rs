@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use leaseward_raft::codec;
 use leaseward_raft::net::wire::{EnrolRequest, Issued, LeaseView, RpcRequest, RpcResponse};
 use leaseward_raft::tls::tokens::Secret;
+use leaseward_state::internal::{Doc, Extension, LeaseCommand, TimerExtension};
 use leaseward_state::access::Credential;
 use leaseward_state::audit::{Action, AuditRecord, Principal};
 use leaseward_state::config::Digest;
@@ -118,9 +118,10 @@ pub(crate) fn all_commands() -> Vec<Command> {
         timers::commands().into_iter().map(Into::into).collect(),
         vec![Command::LabelMachine { machine: machine(), change: label_change() }],
         [Credential::Absent, Credential::Token(Digest([1; 32])), Credential::Key(Digest([2; 32]))]
-            .map(|credential| Command::EndRestoreWait.authorized(Principal::Token(token_name()), credential))
+            .map(|credential| Command::from(LeaseCommand::EndRestoreWait).authorized(Principal::Token(token_name()), credential))
             .into(),
-        vec![Command::SetMaxTtl { ttl_ms: 5 }, Command::EndRestoreWait],
+        vec![LeaseCommand::SetMaxTtl { ttl_ms: 5 }.into(), LeaseCommand::EndRestoreWait.into()],
+vec![Command::Extended { put: Box::new(timers::commands().remove(0).into()), extension: Doc::new(&Extension::Timer(TimerExtension::default())) }],
     ]
     .concat()
 }
@@ -144,8 +145,7 @@ pub(crate) fn all_record_keys() -> Vec<RecordKey> {
             RecordKey::TimerEntry(timers::name(), 2),
             RecordKey::TimerWorker(SessionId(1)),
             RecordKey::Labels(machine()),
-            RecordKey::LeaseBounds,
-            RecordKey::ServiceGuard(services::name()),
+            RecordKey::Doc("table".into(), [1, 2].into()),
         ],
     ]
     .concat()
@@ -178,11 +178,9 @@ pub(crate) fn all_records() -> Vec<Record> {
         declared: [("b".into(), "2".into())].into(),
         overrides: [("a".into(), Some("1".into())), ("b".into(), None)].into(),
     })));
-    // Their fields are private.
-    let bounds = codec::encode(&(Some(1_u64), Some(2_u64)));
-    all.push(Record::LeaseBounds(codec::decode("sample", &bounds).expect("lease bounds")));
-    let guard = codec::encode(&(true, vec!["a"], false));
-    all.push(Record::ServiceGuard(codec::decode("sample", &guard).expect("a service guard")));
+    let mut restored = leaseward_state::State::default();
+    restored.begin_restore_wait();
+    all.extend(restored.records().map(|(_, record)| record).filter(|record| matches!(record, Record::Doc(_))));
     all
 }
 

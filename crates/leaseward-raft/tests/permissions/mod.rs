@@ -55,7 +55,7 @@ fn allowed(name: &str) -> String {
         | "Move" | "Restart" | "Pause" | "ConfirmDead" | "PutPolicy" | "RemoveSet" | "PutSet" | "PinSet" => {
             "n1 n2 operator admin"
         }
-        "put_service" | "remove_service" | "move_service" | "SetMaxTtl" | "EndRestoreWait" => "n1 n2 operator admin",
+        "put_service" | "remove_service" | "move_service" | "Named" | "Extended" => "n1 n2 operator admin",
         "report_service" => "n1 n2 m1 m2",
         "grant_service" | "time_out_service" | "advance_timers" => "",
         "put_timer" | "remove_timer" | "pause_timer" | "run_timer" | "declare_timer" | "offer_timers" => {

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{FenceEarned, FenceLevel};
+use crate::doc::document;
 use crate::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
 use crate::name::{MachineName, ServerName};
 
@@ -335,5 +336,13 @@ impl Default for RestartPolicy {
             cluster: 6,
             cluster_per_ms: 60 * 60_000,
         }
+    }
+}
+
+document! {
+    /// The settings that [`ServerSpec`] cannot gain, because its layout is released. Add new ones here.
+    pub struct ServerExtension {
+        #[cfg(test)]
+        pub(crate) example: bool = since crate::feature::FEATURE_LEVEL,
     }
 }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::ServiceSpec;
-use crate::command::Command;
+use crate::command::info::{CommandInfo, Proposer};
 use crate::name::{ServerName, ServiceName};
 use crate::token::{FencingToken, Revision, Term};
 
@@ -85,28 +85,17 @@ pub enum ServiceReport {
     HostExited,
 }
 
-impl ServiceAction {
-    /// Returns the command that applies this action to a service.
-    #[must_use]
-    pub fn on(self, service: &ServiceName) -> Command {
-        Command::Service(Box::new(ServiceCommand { service: service.clone(), action: self }))
-    }
-}
-
 impl ServiceCommand {
-    pub(crate) fn name(&self) -> &'static str {
+    pub(crate) fn info(&self) -> CommandInfo<'_> {
+        let operator = |name| Proposer::Operator.command(name).on("service", self.service.as_str()).in_transactions();
         match self.action {
-            ServiceAction::Put { .. } => "put_service",
-            ServiceAction::Remove { .. } => "remove_service",
-            ServiceAction::Move { .. } => "move_service",
-            ServiceAction::Grant { .. } => "grant_service",
-            ServiceAction::TimeOut { .. } => "time_out_service",
-            ServiceAction::Report { .. } => "report_service",
+            ServiceAction::Put { .. } => operator("put_service"),
+            ServiceAction::Remove { .. } => operator("remove_service"),
+            ServiceAction::Move { .. } => operator("move_service"),
+            ServiceAction::Grant { term, .. } => Proposer::Leader(term).command("grant_service"),
+            ServiceAction::TimeOut { term, .. } => Proposer::Leader(term).command("time_out_service"),
+            ServiceAction::Report { .. } => Proposer::Agent(None).command("report_service"),
         }
-    }
-
-    pub(crate) fn is_internal(&self) -> bool {
-        matches!(self.action, ServiceAction::Grant { .. } | ServiceAction::TimeOut { .. })
     }
 
     /// Returns whether it is an agent's report.

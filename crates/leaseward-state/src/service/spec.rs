@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::doc::document;
 use crate::limits::{HOOK_MS_MAX, SERVICE_CANDIDATES_MAX, SERVICE_TIME_MS_MIN, SPEC_BYTES_MAX};
 use crate::name::ServerName;
 
@@ -102,5 +103,13 @@ impl ServiceSpec {
             return Err(format!("commands and `env` must be at most {SPEC_BYTES_MAX} bytes in total"));
         }
         Ok(())
+    }
+}
+
+document! {
+    /// The settings that [`ServiceSpec`] cannot gain, because its layout is released. Add new ones here.
+    pub struct ServiceExtension {
+        #[cfg(test)]
+        pub(crate) example: bool = since crate::feature::FEATURE_LEVEL,
     }
 }

@@ -1,15 +1,12 @@
-//! The commands and events of timers, and who may propose each command.
+//! The commands and events of timers.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
 use super::{AttemptResult, Occurrence, Outcome, Skipped, TimerSpec};
-use crate::access::Permission;
-use crate::audit::Principal;
-use crate::command::Command;
+use crate::command::info::{CommandInfo, Proposer};
 use crate::name::{MachineName, TimerName};
-use crate::state::State;
 use crate::token::{FencingToken, Revision, SessionId, Term, UnixMillis};
 
 /// A change to timers. Stored by position, so new variants go at the end.
@@ -110,60 +107,26 @@ pub enum TimerEvent {
     Recovered,
 }
 
-impl From<TimerCommand> for Command {
-    fn from(command: TimerCommand) -> Self {
-        Self::Timer(Box::new(command))
-    }
-}
-
 impl TimerCommand {
-    pub(crate) fn name(&self) -> &'static str {
+    pub(crate) fn info<'a>(&'a self) -> CommandInfo<'a> {
+        let operator =
+            |name, timer: &'a TimerName| Proposer::Operator.command(name).on("timer", timer.as_str()).in_transactions();
+        let worker = |name, session: &SessionId| Proposer::Client(Some(*session)).command(name);
         match self {
-            Self::Put(..) => "put_timer",
-            Self::Remove(..) => "remove_timer",
-            Self::SetPaused(_, true) => "pause_timer",
-            Self::SetPaused(_, false) => "resume_timer",
-            Self::Trigger(_) => "run_timer",
-            Self::Declare(..) => "declare_timer",
-            Self::OpenWorker { .. } => "open_timer_worker",
-            Self::Offer { .. } => "offer_timers",
-            Self::Withdraw(_) => "withdraw_timer_worker",
-            Self::Finish(..) => "finish_timer_runs",
-            Self::Advance { .. } => "advance_timers",
-        }
-    }
-
-    /// Returns the timer, if this is an operator's command.
-    pub(crate) fn operates_on(&self) -> Option<&TimerName> {
-        match self {
-            Self::Put(name, ..) | Self::Remove(name, _) | Self::SetPaused(name, _) | Self::Trigger(name) => Some(name),
-            _ => None,
-        }
-    }
-
-    /// Returns whether it concerns only library workers, and so cannot affect a command.
-    #[must_use]
-    pub fn is_of_library(&self, state: &State) -> bool {
-        match self {
-            Self::Declare(..) => true,
-            Self::Offer { session, .. } | Self::Withdraw(session) | Self::Finish(session, _) => {
-                state.session_machine(*session).is_none()
-            }
-            _ => false,
-        }
-    }
-
-    pub(crate) fn is_allowed(&self, state: &State, who: &Principal) -> bool {
-        let holds = |name: &TimerName| state.grants(who, &Permission::Hold(name.lease()));
-        match self {
-            Self::Put(..) | Self::Remove(..) | Self::SetPaused(..) | Self::Trigger(_) => {
-                state.grants(who, &Permission::Operate)
-            }
-            Self::Declare(name, _) => holds(name),
-            Self::OpenWorker { machine, .. } => matches!(who, Principal::Member(own) if own == machine),
-            Self::Offer { session, timers, .. } => state.may_use(who, *session) && timers.iter().all(holds),
-            Self::Withdraw(session) | Self::Finish(session, _) => state.may_use(who, *session),
-            Self::Advance { .. } => false,
+            Self::Put(timer, spec, _) => operator("put_timer", timer).delays("a grace period", spec.grace_ms),
+            Self::Remove(timer, _) => operator("remove_timer", timer),
+            Self::SetPaused(timer, true) => operator("pause_timer", timer),
+            Self::SetPaused(timer, false) => operator("resume_timer", timer),
+            Self::Trigger(timer) => operator("run_timer", timer),
+            Self::Declare(_, spec) => Proposer::Client(None)
+                .command("declare_timer")
+                .delays("a grace period", spec.as_ref().and_then(|spec| spec.grace_ms)),
+            // A worker's session has the TTL of its parent, which was checked.
+            Self::OpenWorker { machine, .. } => Proposer::Agent(Some(machine)).command("open_timer_worker").opens(0),
+            Self::Offer { session, .. } => worker("offer_timers", session),
+            Self::Withdraw(session) => worker("withdraw_timer_worker", session),
+            Self::Finish(session, _) => worker("finish_timer_runs", session),
+            Self::Advance { term, .. } => Proposer::Leader(*term).command("advance_timers"),
         }
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::doc::document;
 use crate::limits::{LOCK_DELAY_MS_MAX, SPEC_BYTES_MAX, TIMER_DURATION_MS_MAX, TIMER_INTERVAL_MS_MIN};
 use crate::name::MachineName;
 use crate::refusal::Refusal;
@@ -157,5 +158,13 @@ impl TimerSpec {
             ),
         ];
         rules.into_iter().find(|(is_broken, _)| *is_broken).map_or(Ok(()), |(_, rule)| Err(rule.to_owned()))
+    }
+}
+
+document! {
+    /// The settings that [`TimerSpec`] cannot gain, because its layout is released. Add new ones here.
+    pub struct TimerExtension {
+        #[cfg(test)]
+        pub(crate) example: bool = since crate::feature::FEATURE_LEVEL,
     }
 }

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use leaseward_state::command::Condition;
+use leaseward_state::internal::LeaseCommand;
 use leaseward_state::limits::{LOCK_DELAY_MS_MAX, TTL_MS_MAX};
 use leaseward_state::{Command, Refusal, Reply, Term, UnixMillis};
 
@@ -17,7 +18,7 @@ fn restored(mut old: Driver) -> Driver {
 
 fn limited_to(ttl_ms: u64) -> Driver {
     let mut old = Driver::new();
-    assert_eq!(old.apply(Command::SetMaxTtl { ttl_ms }), Reply::Done);
+    assert_eq!(old.apply(LeaseCommand::SetMaxTtl { ttl_ms }.into()), Reply::Done);
     old
 }
 
@@ -44,12 +45,12 @@ fn only_an_operator_ends_the_wait_early() {
     assert_eq!(new.state.restore_wait(), Some(Duration::from_millis(TTL_MS_MAX + LOCK_DELAY_MS_MAX)));
     let session = new.opened(open(1_000));
     new.apply(acquire("job", session, true));
-    new.apply(Command::SetMaxTtl { ttl_ms: 1_000 });
+    new.apply(LeaseCommand::SetMaxTtl { ttl_ms: 1_000 }.into());
     new.apply(Command::Revoke { lease: "job".parse().unwrap(), token: None });
     new.now_ms = 3_600_000;
     new.apply(Command::EndPauses { term: Term(1) });
     assert_eq!(new.holder("job"), None);
-    new.apply(Command::EndRestoreWait);
+    new.apply(LeaseCommand::EndRestoreWait.into());
     assert_eq!(new.holder("job"), Some(session));
 }
 
@@ -57,7 +58,7 @@ fn only_an_operator_ends_the_wait_early() {
 fn session_that_is_older_than_the_limit_extends_the_wait() {
     let mut old = Driver::new();
     let long = old.opened(open(600_000));
-    old.apply(Command::SetMaxTtl { ttl_ms: 10_000 });
+    old.apply(LeaseCommand::SetMaxTtl { ttl_ms: 10_000 }.into());
     assert!(matches!(old.apply(acquire("job", long, false)), Reply::Refused(Refusal::Ttl { max_ms: 10_000, .. })));
     assert_eq!(restored(old).state.restore_wait(), Some(Duration::from_millis(600_000 + LOCK_DELAY_MS_MAX)));
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use leaseward_state::feature::FEATURE_LEVEL;
+use leaseward_state::internal::LeaseCommand;
 use leaseward_state::record::{Record, RecordKey};
 use leaseward_state::{
     Applied, ClusterMillis, Command, Entry, Event, FencingToken, LeaseName, Reply, Request, RequestKey, ServerName,
@@ -78,9 +79,10 @@ fn walk(seed: u64) {
         clock += dice.below(3_000);
         if seed % 4 == 3 && step == STEPS / 2 {
             // Without `anew`, so that the observer and the store can go on.
-            for command in
-                [Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term }, Command::SetMaxTtl { ttl_ms: 20_000 }]
-            {
+            for command in [
+                Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term },
+                LeaseCommand::SetMaxTtl { ttl_ms: 20_000 }.into(),
+            ] {
                 state.apply(&entry(&state, term, clock, command.into()));
             }
             state.begin_restore_wait();

@@ -7,6 +7,7 @@ use leaseward_state::access::{AccessToken, Role};
 use leaseward_state::command::{Acquire, Assign, Condition, OpenMachine, PublishSet, ServerReport};
 use leaseward_state::config::program::{ProgramReport, RejectedVersion};
 use leaseward_state::config::{Digest, SyncState};
+use leaseward_state::internal::LeaseCommand;
 use leaseward_state::machine::{Cordon, MachineProfile};
 use leaseward_state::policy::{Pause, Policy};
 use leaseward_state::server::{
@@ -95,8 +96,8 @@ pub(crate) fn command(dice: &mut Dice, state: &State, present: Term) -> Command 
         }
         14 if dice.chance(70) => Command::RemoveMachine { machine: dice.machine() },
         14 if dice.chance(80) => change_token(dice),
-        14 if dice.chance(50) => Command::SetMaxTtl { ttl_ms: 4_000 + dice.below(2_000) },
-        14 => Command::EndRestoreWait,
+        14 if dice.chance(50) => LeaseCommand::SetMaxTtl { ttl_ms: 4_000 + dice.below(2_000) }.into(),
+        14 => LeaseCommand::EndRestoreWait.into(),
         15 => Command::PutServer {
             server: dice.server(),
             spec: Box::new(spec(dice)),

@@ -1,0 +1,40 @@
+//! The commands that are stored as documents. Each capability has one line here, and one in `apply.rs`.
+
+use serde::{Deserialize, Serialize};
+
+use super::Command;
+use crate::command::info::CommandInfo;
+use crate::doc::{Doc, Document};
+
+macro_rules! named_commands {
+    ($($name:ident($type:ty),)*) => {
+        /// A capability's command. The names of the variants are stored.
+        #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+        #[non_exhaustive]
+        pub enum NamedCommand {
+            $(#[allow(missing_docs)] $name($type),)*
+        }
+
+        impl Document for NamedCommand {
+            fn level(&self) -> u32 {
+                match self { $(Self::$name(command) => command.level(),)* }
+            }
+        }
+
+        impl NamedCommand {
+            pub(super) fn info(&self) -> CommandInfo<'_> {
+                match self { $(Self::$name(command) => command.info(),)* }
+            }
+        }
+
+        $(impl From<$type> for Command {
+            fn from(command: $type) -> Self {
+                Self::Named(Doc::new(&NamedCommand::$name(command)))
+            }
+        })*
+    };
+}
+
+named_commands! {
+    Lease(crate::lease::command::LeaseCommand),
+}

@@ -1,0 +1,85 @@
+//! Gives each config set of a restored cluster a version above any that its members may have.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::prune_versions;
+use crate::config::Version;
+use crate::config::rollout::Rollout;
+use crate::config::set::ConfigSet;
+use crate::event::Event;
+use crate::limits::ANEW_VERSIONS;
+use crate::state::State;
+use crate::table::Table;
+use crate::token::{Revision, UnixMillis};
+
+/// Who made the versions with which a restored cluster begins.
+const AUTHOR: &str = "leaseward backup restore";
+
+pub(super) fn restore_sets(state: &mut State, backup: &State, events: &mut Vec<Event>) {
+    let (revision, lives) = (state.revision(), u64::from(state.generation().0 - backup.generation().0));
+    // The members' reports describe the previous generation.
+    state.config.syncs = Table::default();
+    let sets: Vec<_> = state.sets().map(|(name, set)| (name.clone(), set.clone())).collect();
+    for (name, mut set) in sets {
+        // A rollout that was under way is given up: its version may have turned out to be bad after the backup.
+        let common = backup.had_instead_of(&name, &set, set.settled()).unwrap_or_else(|| set.settled());
+        if let Some(number) = add_restored_version(&mut set, common, lives, backup.revision(), revision, state.now()) {
+            prune_versions(state, &name, &mut set);
+            let message = set.newest().map(|newest| newest.message.clone()).unwrap_or_default();
+            events.push(Event::SetPublished { set: name.clone(), version: number, author: AUTHOR.to_owned(), message });
+        }
+        set.modified = revision;
+        state.config.sets.all.insert(name, set);
+    }
+    state.config.count_bytes();
+}
+
+/// Gives a set a new version with what its members had in `common`, or else the newest, numbered above everything that they may have had.
+/// Returns its number; `None` if the set has no version.
+fn add_restored_version(
+    set: &mut ConfigSet,
+    common: u64,
+    lives: u64,
+    from: Revision,
+    revision: Revision,
+    now: UnixMillis,
+) -> Option<u64> {
+    let version = set.versions.get(&common).or_else(|| set.versions.get(&set.head))?;
+    let number = set.head + lives * ANEW_VERSIONS;
+    let next = Version {
+        number,
+        parent: version.number,
+        author: AUTHOR.to_owned(),
+        message: format!("v{} restored from the backup of revision {from}", version.number),
+        at: now,
+        revision,
+        delta: None,
+        ..Version::clone(version)
+    };
+    // Where nobody had had any version yet, an operator looks first.
+    set.rollout = set.rollout.take().filter(|rollout| rollout.base == 0).map(|_| {
+        Arc::new(Rollout {
+            version: number,
+            base: 0,
+            kept: BTreeMap::new(),
+            released: BTreeSet::new(),
+            forgiven: BTreeSet::new(),
+            halted: Some("the cluster was restored from a backup during the rollout".to_owned()),
+            stepped_at: now,
+            stepped: revision,
+        })
+    });
+    // What they were made of is in the backup whole.
+    let whole = set.versions.iter().map(|(number, version)| {
+        let version = match version.delta {
+            None => Arc::clone(version),
+            Some(_) => Arc::new(Version { delta: None, ..Version::clone(version) }),
+        };
+        (*number, version)
+    });
+    set.versions = whole.collect();
+    set.versions.insert(number, Arc::new(next));
+    set.head = number;
+    Some(number)
+}

@@ -1,0 +1,365 @@
+//! Applies config policies, pins and rollout steps.
+//!
+//! Invariants:
+//! - A step applies only to the rollout that it was decided for.
+//! - A rollback adds a version and marks the failed one. Version numbers never decrease.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::{keep_version, prune_versions};
+use crate::command::{Outcome, Reply};
+use crate::config::Version;
+use crate::config::extension::SetExtension;
+use crate::config::rollout::{Pin, Rollout, RolloutAction, RolloutStep};
+use crate::config::set::ConfigSet;
+use crate::config::spec::SetSpec;
+use crate::event::{Event, RolloutChange};
+use crate::extension::resolve_extension;
+use crate::feature::{
+    DRAINS_IN_TURN, FIRST_GOES_ROUND, LIVE_IS_GOOD, PINS_OF_THE_GONE, PINS_PROVE_NOTHING, REFUSED_IS_NO_WAY_BACK,
+};
+use crate::limits::{NAMES_MAX, SETS_MAX, TEXT_BYTES_MAX};
+use crate::name::{MachineName, SetName};
+use crate::refusal::{Refusal, not_found};
+use crate::state::State;
+
+/// Says how a set is kept. A set that does not exist is made, without a version.
+pub(crate) fn put_set(
+    state: &mut State,
+    name: &SetName,
+    spec: &SetSpec,
+    extension: Option<&SetExtension>,
+    if_version: Option<u64>,
+    events: &mut Vec<Event>,
+) -> Outcome {
+    spec.check()?;
+    if state.set(name).is_none() && state.config.sets.all.len() >= SETS_MAX {
+        return Err(Refusal::TooMany { what: "config sets".into(), max: SETS_MAX as u64 });
+    }
+    let mut set = state.set(name).cloned().unwrap_or_else(|| ConfigSet::new(state.revision()));
+    if let Some(expected) = if_version
+        && expected != set.spec_version
+    {
+        let kind = "config policy".to_owned();
+        return Err(Refusal::Version { kind, name: name.to_string(), expected, current: set.spec_version });
+    }
+    let (extension, _) = resolve_extension("config", name.as_str(), state.set_extension(name), extension)?;
+    state.config.extensions.set(name, extension);
+    set.spec = Arc::new(spec.clone());
+    set.spec_version += 1;
+    let version = set.spec_version;
+    // What a smaller `keep_versions` lets go makes room at once, not with the next version.
+    prune_versions(state, name, &mut set);
+    store_set(state, name, set);
+    events.push(Event::SetDefined { set: name.clone(), version });
+    Ok(Reply::Version(version))
+}
+
+/// Keeps a member, or all of them, at a version, or lets them go on.
+pub(crate) fn pin_set(
+    state: &mut State,
+    name: &SetName,
+    machine: Option<&MachineName>,
+    pin: Option<&Pin>,
+    events: &mut Vec<Event>,
+) -> Outcome {
+    let mut set = state.set(name).cloned().ok_or_else(|| not_found("config", name))?;
+    let lifts = pin.is_none() && state.feature_level() >= PINS_OF_THE_GONE;
+    if let Some(machine) = machine
+        && state.machine(machine).is_none()
+        && !(lifts && set.pins.contains_key(&Some(machine.clone())))
+    {
+        return Err(not_found("machine", machine));
+    }
+    if let Some(pin) = pin {
+        if pin.by.len() + pin.why.len() > TEXT_BYTES_MAX {
+            return Err(Refusal::Invalid(format!(
+                "a pin's author and reason must total at most {TEXT_BYTES_MAX} bytes"
+            )));
+        }
+        if let Some(number) = pin.version
+            && !set.versions.contains_key(&number)
+        {
+            return Err(Refusal::NotFound { kind: "config".into(), name: format!("{name} v{number}") });
+        }
+        if set.pins.len() >= NAMES_MAX {
+            return Err(Refusal::TooMany { what: "pins per config set".into(), max: NAMES_MAX as u64 });
+        }
+    }
+    let before = match pin {
+        Some(pin) => set.pins.insert(machine.cloned(), pin.clone()),
+        None => set.pins.remove(&machine.cloned()),
+    };
+    if before.is_some() && pin.is_none() {
+        keep_until_their_turn(state, name, &mut set, machine);
+    }
+    if before.as_ref() != pin {
+        store_set(state, name, set);
+        events.push(Event::SetPinned { set: name.clone(), machine: machine.cloned(), pin: pin.cloned() });
+    }
+    Ok(Reply::Done)
+}
+
+/// Has those who are let go during a rollout keep what they have: what it began from may be what they were kept from. Not its own
+/// version, nor one that was taken back: only the pin gave them that.
+fn keep_until_their_turn(state: &State, name: &SetName, set: &mut ConfigSet, of: Option<&MachineName>) {
+    let Some(rollout) = set.rollout.as_ref().filter(|_| state.feature_level() >= PINS_PROVE_NOTHING) else { return };
+    let mut rollout = Rollout::clone(rollout);
+    for (machine, _) in state.members_of(name, set) {
+        let is_let_go = of.is_none_or(|of| of == machine) && set.pin_of(machine).is_none();
+        let may_stay =
+            |has: &u64| *has != rollout.version && set.versions.contains_key(has) && !set.bad.contains_key(has);
+        let has = state.sync(name, machine).map(|sync| sync.applied).filter(may_stay);
+        match has.filter(|_| is_let_go && !rollout.released.contains(machine)) {
+            Some(has) if has == rollout.base => drop(rollout.kept.remove(machine)),
+            Some(has) => drop(rollout.kept.insert(machine.clone(), has)),
+            None => {}
+        }
+    }
+    set.rollout = Some(Arc::new(rollout));
+}
+
+/// Asks members to begin anew with a set: to look at every file, and to try again what they refused.
+pub(crate) fn resync(state: &mut State, name: &SetName, machines: &[MachineName]) -> Outcome {
+    let mut set = state.set(name).cloned().ok_or_else(|| not_found("config", name))?;
+    if let Some(unknown) = machines.iter().find(|machine| state.machine(machine).is_none()) {
+        return Err(not_found("machine", unknown));
+    }
+    let all: Vec<MachineName> = match machines {
+        [] => state.members_of(name, &set).map(|(name, _)| name.clone()).collect(),
+        some => some.to_vec(),
+    };
+    set.resync.retain(|machine, _| state.machine(machine).is_some());
+    for machine in all {
+        *set.resync.entry(machine).or_insert(0) += 1;
+    }
+    store_set(state, name, set);
+    Ok(Reply::Done)
+}
+
+/// Begins to bring the newest version to the members, if the set asks for an order.
+///
+/// What it begins from is what everybody goes back to if it fails: the version before it. If that one was under way
+/// itself, it is taken for good where it is live everywhere it was wanted ([`State::is_live_everywhere`]), whether or
+/// not it had the time to prove itself: nobody refused it, so a fault of this one takes it from nobody. Otherwise the base
+/// stays what the one before began from. Where everybody refuses the version before, it is what they have instead. A first version
+/// begins from 0: there is no way back from it.
+pub(super) fn begin_rollout(state: &State, set: &mut ConfigSet, base: u64, events: &mut Vec<Event>, name: &SetName) {
+    let running = set.rollout.take();
+    if base == 0 && state.feature_level() < FIRST_GOES_ROUND {
+        return;
+    }
+    let is_good =
+        |running: &Rollout| state.feature_level() >= LIVE_IS_GOOD && state.is_live_everywhere(name, set, running);
+    let (base, kept) = match &running {
+        Some(running) if is_good(running) => (running.version, BTreeMap::new()),
+        // Who has the version that never reached everybody keeps it until it is his turn again.
+        Some(running) => {
+            let mut kept = running.kept.clone();
+            kept.extend(running.released.iter().map(|machine| (machine.clone(), running.version)));
+            (running.base, kept)
+        }
+        None => match state.had_instead_of(name, set, base).filter(|_| state.feature_level() >= REFUSED_IS_NO_WAY_BACK)
+        {
+            // They go on being told of it: one may be taking it in this moment, and must not go back in numbers.
+            Some(had) => {
+                let refusing =
+                    state.members_of(name, set).filter(|(machine, _)| state.has_refused(name, machine, base));
+                (had, refusing.map(|(machine, _)| (machine.clone(), base)).collect())
+            }
+            None => (base, BTreeMap::new()),
+        },
+    };
+    if set.spec.rollout.is_at_once() && !drains_in_turn(state, set, base) {
+        return;
+    }
+    set.rollout = Some(Arc::new(new_rollout(state, set.head, base, kept)));
+    events.push(Event::RolloutChanged { set: name.clone(), version: set.head, change: RolloutChange::Begun });
+}
+
+/// Returns a rollout that begins now: nobody had his turn.
+fn new_rollout(state: &State, version: u64, base: u64, kept: BTreeMap<MachineName, u64>) -> Rollout {
+    Rollout {
+        version,
+        base,
+        kept,
+        released: BTreeSet::new(),
+        forgiven: BTreeSet::new(),
+        halted: None,
+        stepped_at: state.now(),
+        stepped: state.revision(),
+    }
+}
+
+/// Takes a step that the leader decided.
+pub(crate) fn step_rollout(
+    state: &mut State,
+    name: &SetName,
+    version: u64,
+    step: &RolloutStep,
+    events: &mut Vec<Event>,
+) -> Outcome {
+    let (set, mut rollout) = rollout_of(state, name, version)?;
+    let change = match step {
+        RolloutStep::Release(machines) => {
+            if rollout.halted.is_some() {
+                return Err(Refusal::Outdated(format!("the rollout of config/{name} v{version} is halted")));
+            }
+            let new: Vec<MachineName> =
+                machines.iter().filter(|machine| rollout.released.insert((*machine).clone())).cloned().collect();
+            RolloutChange::Released(new)
+        }
+        RolloutStep::Halt(why) => {
+            rollout.halted = Some(cut(why));
+            RolloutChange::Halted(cut(why))
+        }
+        RolloutStep::RollBack(why) => {
+            return roll_back(state, name, set, &rollout, &cut(why), "leaseward", events);
+        }
+        RolloutStep::Finish => RolloutChange::Finished,
+    };
+    Ok(store_rollout(state, name, set, rollout, change, events))
+}
+
+/// Does what an operator asks of a rollout.
+pub(crate) fn steer_rollout(
+    state: &mut State,
+    name: &SetName,
+    version: u64,
+    steer: RolloutAction,
+    by: &str,
+    events: &mut Vec<Event>,
+) -> Outcome {
+    if by.len() > TEXT_BYTES_MAX {
+        return Err(Refusal::Invalid(format!("`by` must be at most {TEXT_BYTES_MAX} bytes")));
+    }
+    let (set, mut rollout) = rollout_of(state, name, version)?;
+    let change = match steer {
+        RolloutAction::Halt => {
+            let why = format!("halted by {by}");
+            rollout.halted = Some(why.clone());
+            RolloutChange::Halted(why)
+        }
+        RolloutAction::Resume => {
+            rollout.halted = None;
+            let failed = state.failed_members(name, &rollout);
+            rollout.forgiven.extend(failed);
+            RolloutChange::Resumed(by.to_owned())
+        }
+        RolloutAction::Abort if state.feature_level() >= DRAINS_IN_TURN && set.is_way_back(rollout.version) => {
+            let why = "cannot abort this rollout: it is already a rollback";
+            return Err(Refusal::Invalid(why.to_owned()));
+        }
+        RolloutAction::Abort if state.feature_level() >= FIRST_GOES_ROUND && rollout.base == 0 => {
+            let why = format!(
+                "config/{name} has no version to roll back to: halt the rollout, or publish a corrected \
+                     version"
+            );
+            return Err(Refusal::Invalid(why));
+        }
+        RolloutAction::Abort => return roll_back(state, name, set, &rollout, "aborted", by, events),
+        RolloutAction::Finish => RolloutChange::Finished,
+    };
+    Ok(store_rollout(state, name, set, rollout, change, events))
+}
+
+/// Keeps what became of a rollout, or forgets one that is over.
+fn store_rollout(
+    state: &mut State,
+    name: &SetName,
+    mut set: ConfigSet,
+    rollout: Rollout,
+    change: RolloutChange,
+    events: &mut Vec<Event>,
+) -> Reply {
+    let version = rollout.version;
+    let goes_on = Rollout { stepped: state.revision(), stepped_at: state.now(), ..rollout };
+    set.rollout = (change != RolloutChange::Finished).then(|| Arc::new(goes_on));
+    store_set(state, name, set);
+    events.push(Event::RolloutChanged { set: name.clone(), version, change });
+    Reply::Done
+}
+
+fn rollout_of(state: &State, name: &SetName, version: u64) -> Result<(ConfigSet, Rollout), Refusal> {
+    let set = state.set(name).cloned().ok_or_else(|| not_found("config", name))?;
+    match &set.rollout {
+        Some(rollout) if rollout.version == version => {
+            let rollout = Rollout::clone(rollout);
+            Ok((set, rollout))
+        }
+        _ => Err(Refusal::Outdated(format!("no rollout of config/{name} v{version} is in progress"))),
+    }
+}
+
+/// Returns whether one machine after another leaves its load balancer for a version of this set that follows `base`.
+fn drains_in_turn(state: &State, set: &ConfigSet, base: u64) -> bool {
+    set.spec.drain.applies_after(base) && state.feature_level() >= DRAINS_IN_TURN
+}
+
+/// Returns the members that have something to take back, with the version that each has until it is his turn.
+fn members_to_roll_back(state: &State, name: &SetName, rollout: &Rollout) -> BTreeMap<MachineName, u64> {
+    let machines: BTreeSet<&MachineName> = rollout.released.iter().chain(rollout.kept.keys()).collect();
+    let has = |machine: &MachineName| {
+        let applied = state.sync(name, machine)?.applied;
+        let is_newest = applied == rollout.version && rollout.released.contains(machine);
+        (is_newest || rollout.kept.get(machine) == Some(&applied)).then(|| (machine.clone(), applied))
+    };
+    machines.into_iter().filter_map(has).collect()
+}
+
+/// Everybody gets the content that the rollout began from, under a new number: at once, or in turn where machines leave their load
+/// balancers for it.
+fn roll_back(
+    state: &mut State,
+    name: &SetName,
+    mut set: ConfigSet,
+    rollout: &Rollout,
+    why: &str,
+    by: &str,
+    events: &mut Vec<Event>,
+) -> Outcome {
+    let Some(base) = set.versions.get(&rollout.base).cloned() else {
+        return Err(Refusal::NotFound { kind: "config".into(), name: format!("{name} v{}", rollout.base) });
+    };
+    set.bad.insert(rollout.version, why.to_owned());
+    set.head += 1;
+    let message = format!("back to v{}: v{} {why}", rollout.base, rollout.version);
+    let version = Version {
+        number: set.head,
+        parent: rollout.version,
+        author: by.to_owned(),
+        message: message.clone(),
+        at: state.now(),
+        revision: state.revision(),
+        ..Version::clone(&base)
+    };
+    let number = set.head;
+    // Also beyond the cluster's quota: going back must not wait for room.
+    keep_version(state, name, &mut set, version);
+    let kept = if drains_in_turn(state, &set, rollout.base) {
+        members_to_roll_back(state, name, rollout)
+    } else {
+        BTreeMap::new()
+    };
+    set.rollout = (!kept.is_empty()).then(|| Arc::new(new_rollout(state, number, rollout.base, kept)));
+    prune_versions(state, name, &mut set);
+    store_set(state, name, set);
+    let (set, author) = (name.clone(), by.to_owned());
+    events.push(Event::RolloutChanged {
+        set: set.clone(),
+        version: rollout.version,
+        change: RolloutChange::RolledBack(why.to_owned()),
+    });
+    events.push(Event::SetPublished { set, version: number, author, message });
+    Ok(Reply::Versions(vec![(name.clone(), number)]))
+}
+
+pub(super) fn store_set(state: &mut State, name: &SetName, mut set: ConfigSet) {
+    set.modified = state.revision();
+    state.config.sets.all.insert(name.clone(), set);
+}
+
+fn cut(text: &str) -> String {
+    text.chars().take(1024).collect()
+}

@@ -1,0 +1,203 @@
+//! Read-only queries about config sets: which version each member should have, and what members and programs reported.
+//!
+//! Invariants:
+//! - Only [`State::wanted_version`] decides which version a member should have.
+//! - A member that a rollout has not reached keeps its version.
+//! - Version numbers only grow, so a rollback is a new version with old content.
+//! - While a rollout is halted, a member that rejected the version keeps receiving the order, and so keeps
+//!   reporting why.
+//!
+//! The leader schedules the steps of a rollout, with the rules in `leaseward-sync`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::{MemberSync, SyncState};
+use crate::config::extension::SetExtension;
+use crate::config::program::ProgramSync;
+use crate::config::render_inputs::{RenderInputs, StaleReason};
+use crate::config::rollout::{Rollout, WantedSet};
+use crate::config::set::ConfigSet;
+use crate::feature::{PINS_PROVE_NOTHING, SCRIPTS_KEEP_NO_SETS};
+use crate::machine::Machine;
+use crate::name::{MachineName, SetName};
+use crate::state::State;
+use crate::token::SessionId;
+
+impl State {
+    /// Returns the config sets by ascending names.
+    pub fn sets(&self) -> impl Iterator<Item = (&SetName, &ConfigSet)> {
+        self.config.sets.all.iter()
+    }
+
+    /// Returns a config set.
+    #[must_use]
+    pub fn set(&self, name: &SetName) -> Option<&ConfigSet> {
+        self.config.sets.all.get(name)
+    }
+
+    /// Returns the added settings of a set, unless all have their defaults.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn set_extension(&self, name: &SetName) -> Option<&SetExtension> {
+        self.config.extensions.get(name).map(Arc::as_ref)
+    }
+
+    /// Returns the bytes of all kept versions of all config sets together, each version counted whole.
+    #[must_use]
+    pub fn config_bytes(&self) -> u64 {
+        self.config.bytes
+    }
+
+    /// Returns how far each member is with each set, by ascending names.
+    pub fn syncs(&self) -> impl Iterator<Item = (&(SetName, MachineName), &MemberSync)> {
+        self.config.syncs.iter().map(|(name, found)| (name, &*found.sync))
+    }
+
+    /// Returns how far a member is with a set, if it ever said so.
+    #[must_use]
+    pub fn sync(&self, set: &SetName, machine: &MachineName) -> Option<&MemberSync> {
+        self.config.syncs.get(&(set.clone(), machine.clone())).map(|found| &*found.sync)
+    }
+
+    /// Returns the members that refused the version of a rollout, without those that were passed over.
+    #[must_use]
+    pub fn failed_members(&self, name: &SetName, rollout: &Rollout) -> BTreeSet<MachineName> {
+        let refused = |machine: &MachineName| self.has_refused(name, machine, rollout.version);
+        let all = self.machines().map(|(machine, _)| machine);
+        all.filter(|machine| !rollout.forgiven.contains(*machine) && refused(machine)).cloned().collect()
+    }
+
+    /// Returns what a member should have of a set; `None` if the set is not for it, or has no version for it.
+    #[must_use]
+    pub fn wanted_version<'a>(
+        &'a self,
+        set_name: &SetName,
+        set: &'a ConfigSet,
+        name: &MachineName,
+        machine: &Machine,
+    ) -> Option<WantedSet<'a>> {
+        if !set.spec.is_for(&machine.profile.labels) {
+            return None;
+        }
+        let attempt = set.attempt_of(name);
+        let wanted = |live, staged| Some(WantedSet { live, staged, attempt, spec: &set.spec });
+        let version = |number: u64| set.versions.get(&number).map(|version| &**version);
+        if let Some(pin) = set.pin_of(name) {
+            return match pin.version {
+                None => wanted(None, None),
+                Some(number) => wanted(Some(version(number)?), None),
+            };
+        }
+        let Some(rollout) = &set.rollout else { return wanted(Some(version(set.head)?), None) };
+        if rollout.released.contains(name) {
+            return wanted(Some(version(rollout.version)?), None);
+        }
+        // Who refused it goes on saying why: without the order he would be as if nothing had happened.
+        let is_ordered = || rollout.halted.is_none() || self.has_refused(set_name, name, rollout.version);
+        let kept = rollout.kept.get(name).copied().unwrap_or(rollout.base);
+        // Who has nothing yet must know that something is coming: his load balancer and his servers wait for it.
+        let staged = version(rollout.version).filter(|_| kept == 0 || set.spec.rollout.staged && is_ordered());
+        match (version(kept), staged) {
+            (None, None) => None,
+            (live, staged) => wanted(live, staged),
+        }
+    }
+
+    /// Returns whether the last word of a machine is that it refuses this version of a set.
+    pub(crate) fn has_refused(&self, set: &SetName, machine: &MachineName, number: u64) -> bool {
+        let refused = |state: &SyncState| matches!(state, SyncState::Rejected { version, .. } if *version == number);
+        self.sync(set, machine).is_some_and(|sync| refused(&sync.state))
+    }
+
+    /// Returns the version that most members have in the place of one that is live nowhere, and that each program refuses, and each member who is
+    /// connected and not pinned. `None` if that is not so, or if what they have is forgotten or was taken back.
+    pub(crate) fn had_instead_of(&self, name: &SetName, set: &ConfigSet, number: u64) -> Option<u64> {
+        let mut had = BTreeMap::<u64, usize>::new();
+        for (machine_name, machine) in self.members_of(name, set) {
+            let applied = self.sync(name, machine_name).map_or(0, |sync| sync.applied);
+            let counts = machine.session.is_some() && set.pin_of(machine_name).is_none();
+            if applied == number || counts && !self.has_refused(name, machine_name, number) {
+                return None;
+            }
+            if counts && applied < number && set.versions.contains_key(&applied) && !set.bad.contains_key(&applied) {
+                *had.entry(applied).or_default() += 1;
+            }
+        }
+        let refuses = |program: &ProgramSync| program.report.rejected.as_ref().is_some_and(|it| it.version == number);
+        let is_in_use = self.programs_of(name).any(|(_, program)| !refuses(program));
+        had.into_iter().max_by_key(|(_, members)| *members).map(|(version, _)| version).filter(|_| !is_in_use)
+    }
+
+    /// Returns whether a rollout has nothing left to do but to wait until its version has proven itself: nobody refused it,
+    /// nobody halted it, and it is live on every member that is not pinned, but for those that were away when it was their turn. Those that are
+    /// pinned are the fewer, and none of them had its turn; without any members it is live nowhere.
+    pub(crate) fn is_live_everywhere(&self, name: &SetName, set: &ConfigSet, rollout: &Rollout) -> bool {
+        let is_there = |(machine_name, machine): (&MachineName, &Machine)| {
+            if !rollout.released.contains(machine_name) {
+                return machine.session.is_none();
+            }
+            self.sync(name, machine_name).is_some_and(|sync| {
+                sync.applied == rollout.version && matches!(sync.state, SyncState::Applied | SyncState::Drifted { .. })
+            })
+        };
+        let (pinned, free): (Vec<_>, Vec<_>) =
+            self.members_of(name, set).partition(|(machine, _)| set.pin_of(machine).is_some());
+        let is_held_back =
+            pinned.len() >= free.len() || pinned.iter().any(|(machine, _)| rollout.released.contains(*machine));
+        rollout.halted.is_none()
+            && !(is_held_back && self.feature_level() >= PINS_PROVE_NOTHING)
+            && rollout.forgiven.is_empty()
+            && !rollout.released.is_empty()
+            && self.failed_members(name, rollout).is_empty()
+            && free.into_iter().all(is_there)
+    }
+
+    /// Returns the members of a set: machines that it is for, and that can keep one.
+    pub fn members_of<'a>(
+        &'a self,
+        name: &'a SetName,
+        set: &'a ConfigSet,
+    ) -> impl Iterator<Item = (&'a MachineName, &'a Machine)> {
+        let keeps_sets = move |machine_name: &MachineName, machine: &Machine| {
+            self.feature_level() < SCRIPTS_KEEP_NO_SETS
+                || !machine.profile.may_have_control_script()
+                // An agent of ours, without any privileges.
+                || self.sync(name, machine_name).is_some()
+        };
+        self.machines()
+            .filter(move |(name, machine)| set.spec.is_for(&machine.profile.labels) && keeps_sets(name, machine))
+    }
+
+    /// Returns what a machine should have, by set.
+    pub fn wanted_sets<'a>(&'a self, name: &'a MachineName) -> impl Iterator<Item = (&'a SetName, WantedSet<'a>)> {
+        let machine = self.machine(name);
+        self.sets()
+            .filter_map(move |(set_name, set)| Some((set_name, self.wanted_version(set_name, set, name, machine?)?)))
+    }
+
+    /// Returns the programs that say how far they are, by ascending sessions.
+    pub fn programs(&self) -> impl Iterator<Item = (SessionId, &ProgramSync)> {
+        self.config.programs.iter().map(|(session, found)| (*session, &**found))
+    }
+
+    /// Returns the programs that follow a file of a set, by ascending sessions.
+    pub fn programs_of<'a>(&'a self, set: &'a SetName) -> impl Iterator<Item = (SessionId, &'a ProgramSync)> {
+        self.programs().filter(move |(_, sync)| sync.report.set == *set)
+    }
+
+    /// Returns why what a member said last of a set is out of date; `None` if it is not, or if nobody can tell.
+    #[must_use]
+    pub fn stale(&self, set_name: &SetName, set: &ConfigSet, name: &MachineName) -> Option<StaleReason> {
+        let machine = self.machine(name)?;
+        let said = self.config.syncs.get(&(set_name.clone(), name.clone()))?.under.as_ref()?;
+        let now = RenderInputs::of(set.attempt_of(name), &set.spec, &machine.profile.labels);
+        if said.terms.attempt != now.attempt {
+            Some(StaleReason::Resync)
+        } else if said.terms != now {
+            Some(StaleReason::Terms)
+        } else {
+            (machine.session.is_some() && said.session != machine.session).then_some(StaleReason::Session)
+        }
+    }
+}

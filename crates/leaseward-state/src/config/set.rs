@@ -1,0 +1,184 @@
+//! A config set with its versions, pins and rollout.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use serde::{Deserialize, Serialize};
+
+use super::{MemberSync, Version};
+use crate::config::render_inputs::ReportContext;
+use crate::config::rollout::{Pin, Rollout};
+use crate::config::spec::SetSpec;
+use crate::name::MachineName;
+use crate::token::Revision;
+
+/// A member's latest report on a config set.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct MemberReport {
+    pub(crate) sync: Arc<MemberSync>,
+    /// `None` if it named no terms.
+    pub(crate) under: Option<Arc<ReportContext>>,
+}
+
+/// A config set.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConfigSet {
+    /// The entry that made it.
+    pub created: Revision,
+    /// The entry that changed it last.
+    pub modified: Revision,
+    /// The number of its newest version; 0 while it has none.
+    pub head: u64,
+    /// Its versions that are kept, by number.
+    pub versions: OrdMap<u64, Arc<Version>>,
+    /// How it is kept on its members.
+    pub spec: Arc<SetSpec>,
+    /// Counts the specifications, from 1; 0 while nobody gave one.
+    pub spec_version: u64,
+    /// The newest version on its way to the members, if it goes in steps.
+    pub rollout: Option<Arc<Rollout>>,
+    /// Members that an operator keeps at a version; `None`: all of them.
+    pub pins: BTreeMap<Option<MachineName>, Pin>,
+    /// How often an operator asked members to begin anew.
+    pub resync: BTreeMap<MachineName, u64>,
+    /// Versions that failed on their way, and why.
+    pub bad: BTreeMap<u64, String>,
+}
+
+impl ConfigSet {
+    /// Returns a set without a version, made by this entry.
+    #[must_use]
+    pub(crate) fn new(created: Revision) -> Self {
+        Self {
+            created,
+            modified: created,
+            head: 0,
+            versions: OrdMap::new(),
+            spec: Arc::default(),
+            spec_version: 0,
+            rollout: None,
+            pins: BTreeMap::new(),
+            resync: BTreeMap::new(),
+            bad: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the version that members have when nothing is pinned and the rollout, if there is one, has not come to
+    /// them.
+    #[must_use]
+    pub fn settled(&self) -> u64 {
+        self.rollout.as_ref().map_or(self.head, |rollout| rollout.base)
+    }
+
+    /// Returns the version that programs should have, which are no members: what all members are kept at if an operator
+    /// says so, else what everybody has when no rollout is under way. Neither a pin of one machine nor one that leaves
+    /// disks as they are concerns them. `None` while no version is for everybody.
+    #[must_use]
+    pub fn for_programs(&self) -> Option<&Version> {
+        let pinned = self.pins.get(&None).and_then(|pin| pin.version);
+        self.versions.get(&pinned.unwrap_or_else(|| self.settled())).map(|version| &**version)
+    }
+
+    /// Returns whether machines leave their load balancers for the version that goes round.
+    #[must_use]
+    pub fn drains(&self) -> bool {
+        self.spec.drain.applies_after(self.settled())
+    }
+
+    /// Returns the pin of a member: its own, or the one of all.
+    #[must_use]
+    pub fn pin_of(&self, machine: &MachineName) -> Option<&Pin> {
+        self.pins.get(&Some(machine.clone())).or_else(|| self.pins.get(&None))
+    }
+
+    /// Returns [`super::rollout::WantedSet::attempt`] of a member.
+    #[must_use]
+    pub fn attempt_of(&self, machine: &MachineName) -> u64 {
+        // A set that was forgotten and made anew is another one, whatever its numbers are. Between the two there is more
+        // than an entry for each time that somebody asked.
+        self.created.0.wrapping_add(self.resync.get(machine).copied().unwrap_or(0))
+    }
+
+    /// Returns whether some member or rollout needs this version, however old it is.
+    #[must_use]
+    pub fn is_needed(&self, number: u64) -> bool {
+        number == self.head
+            || self.pins.values().any(|pin| pin.version == Some(number))
+            || self.rollout.as_ref().is_some_and(|rollout| {
+                rollout.base == number || rollout.kept.values().any(|version| *version == number)
+            })
+    }
+
+    /// Returns the bytes of its kept versions together.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.versions.values().map(|version| version.bytes).sum()
+    }
+
+    /// Returns whether a version brings back what was there before one that failed.
+    #[must_use]
+    pub fn is_way_back(&self, number: u64) -> bool {
+        self.versions.get(&number).is_some_and(|version| self.bad.contains_key(&version.parent))
+    }
+
+    /// Returns the newest version, if it has one.
+    #[must_use]
+    pub fn newest(&self) -> Option<&Version> {
+        self.versions.get(&self.head).map(|version| &**version)
+    }
+
+    /// Returns the revision from which on the log is enough: whoever holds all content up to it makes what is newer of that and of the
+    /// deltas that are kept with the versions.
+    #[must_use]
+    pub fn content_beyond_log(&self) -> Revision {
+        let is_made = |version: &&Arc<Version>| {
+            let base = version.delta.as_ref().map(|delta| delta.base);
+            base.is_some_and(|base| base == 0 || self.versions.contains_key(&base))
+        };
+        self.versions.values().rev().find(|version| !is_made(version)).map_or(Revision(0), |version| version.revision)
+    }
+}
+
+/// What stays of a config set that was removed, until the next one of its name has a version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForgottenSet {
+    /// The number of its last version.
+    pub head: u64,
+    /// The entry that removed it.
+    pub removed: Revision,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Digest;
+    use crate::config::delta::InlineDelta;
+    use crate::token::UnixMillis;
+
+    #[test]
+    fn the_log_is_enough_for_what_builds_on_a_version_that_is_kept() {
+        // `None`: whole, and not in the log.
+        let needed = |kept: &[(u64, Option<u64>)]| {
+            let version = |(number, base): &(u64, Option<u64>)| Version {
+                number: *number,
+                parent: number - 1,
+                manifest: Digest([0; 32]),
+                files: 1,
+                bytes: 1,
+                author: String::new(),
+                message: String::new(),
+                at: UnixMillis(0),
+                revision: Revision(number * 10),
+                delta: base.map(|base| InlineDelta { base, bytes: Vec::new().into() }),
+            };
+            let versions = kept.iter().map(|kept| (kept.0, Arc::new(version(kept)))).collect();
+            ConfigSet { versions, ..ConfigSet::new(Revision(1)) }.content_beyond_log().0
+        };
+        assert_eq!(needed(&[]), 0);
+        assert_eq!(needed(&[(1, Some(0)), (2, Some(1)), (3, Some(2))]), 0, "the log has all of it");
+        assert_eq!(needed(&[(2, Some(1)), (3, Some(2)), (4, Some(3))]), 20, "the first one is forgotten");
+        assert_eq!(needed(&[(1, Some(0)), (2, None), (3, Some(2))]), 20, "the second one never was in the log");
+        assert_eq!(needed(&[(1, Some(0)), (7, Some(6)), (8, Some(7))]), 70, "one that is pinned is nobody's base");
+    }
+}

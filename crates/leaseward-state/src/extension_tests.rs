@@ -1,0 +1,78 @@
+//! Puts each kind of spec with an added setting, which exists only in tests.
+
+use crate::doc::Doc;
+use crate::feature::FEATURE_LEVEL;
+use crate::internal::{Extension, ServerExtension, ServiceExtension, SetExtension, TimerExtension};
+use crate::record::RecordKey;
+use crate::server::ServerSpec;
+use crate::service::{MigrationPolicy, ServiceAction, ServiceSpec};
+use crate::timer::{Schedule, TimerCommand, TimerSpec};
+use crate::{Command, Entry, Refusal, Reply, State, Term};
+
+/// Applies a command, and reloads the state from its records.
+fn apply(state: &mut State, command: Command) -> Reply {
+    let (revision, at, elapsed) = (state.revision().next(), state.now(), state.elapsed());
+    let reply = state.apply(&Entry { revision, term: Term(1), at, elapsed, request: command.into() }).reply;
+    *state = State::restore(state.records().collect::<Vec<_>>()).unwrap();
+    reply
+}
+
+fn cluster(level: u32) -> State {
+    let mut state = State::default();
+    apply(&mut state, Command::RaiseFeatureLevel { to: level, term: Term(1) });
+    state
+}
+
+fn puts(example: bool) -> [(Command, Extension); 4] {
+    let (command, if_version) = (vec!["true".to_owned()], None);
+    let service = ServiceSpec {
+        candidates: vec!["a".parse().unwrap()],
+        policy: MigrationPolicy::Manual,
+        activate: command.clone(),
+        activate_timeout_ms: 1_000,
+        deactivate: command.clone(),
+        deactivate_timeout_ms: 1_000,
+        environment: [].into(),
+        check: None,
+    };
+    let server = Command::PutServer { server: "a".parse().unwrap(), spec: ServerSpec::new(command).into(), if_version };
+    let service = ServiceAction::Put { spec: service, if_version }.on(&"a".parse().unwrap());
+    let timer = TimerCommand::Put("a".parse().unwrap(), TimerSpec::new(Schedule::Every(1_000)).into(), if_version);
+    let set = Command::PutSet { set: "a".parse().unwrap(), spec: Box::default(), if_version };
+    [
+        (server, Extension::Server(ServerExtension { example })),
+        (service, Extension::Service(ServiceExtension { example })),
+        (timer.into(), Extension::Timer(TimerExtension { example })),
+        (set, Extension::Set(SetExtension { example })),
+    ]
+}
+
+fn extended(put: &Command, extension: &Extension) -> Command {
+    Command::Extended { put: put.clone().into(), extension: Doc::new(extension) }
+}
+
+fn stored(state: &State) -> usize {
+    state.keys().filter(|key| matches!(key, RecordKey::Doc(table, _) if table.ends_with("_extensions"))).count()
+}
+
+#[test]
+fn added_setting_is_versioned_and_an_old_client_cannot_drop_it() {
+    let state = &mut cluster(FEATURE_LEVEL);
+    for ((put, added), (_, cleared)) in puts(true).into_iter().zip(puts(false)) {
+        assert_eq!((apply(state, put.clone()), stored(state)), (Reply::Version(1), 0));
+        assert_eq!((apply(state, extended(&put, &added)), stored(state)), (Reply::Version(2), 1));
+        assert!(matches!((apply(state, put.clone()), stored(state)), (Reply::Refused(Refusal::InUse { .. }), 1)));
+        assert_eq!((apply(state, extended(&put, &cleared)), stored(state)), (Reply::Version(3), 0));
+    }
+}
+
+#[test]
+fn added_setting_needs_its_feature_level_and_its_own_kind_of_put() {
+    let (needs, level) = (FEATURE_LEVEL, FEATURE_LEVEL - 1);
+    for (put, added) in puts(true) {
+        let too_old = Reply::Refused(Refusal::FeatureLevel { needs, level });
+        assert_eq!(apply(&mut cluster(level), extended(&put, &added)), too_old);
+        let other = extended(&Command::EndPauses { term: Term(1) }, &added);
+        assert!(matches!(apply(&mut cluster(needs), other), Reply::Refused(Refusal::Invalid(_))));
+    }
+}

@@ -1,0 +1,60 @@
+//! The commands of leases.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::command::info::{CommandInfo, Proposer};
+use crate::doc::Document;
+use crate::feature::SAFEGUARDS;
+use crate::name::LeaseName;
+use crate::token::SessionId;
+
+/// Takes a lease, or queues for it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Acquire {
+    /// The lease.
+    pub lease: LeaseName,
+    /// The session it will live and die with.
+    pub session: SessionId,
+    /// Who in that session.
+    pub holder: String,
+    /// Whether to queue if somebody else holds it.
+    pub wait: bool,
+    /// Higher goes first in the queue.
+    pub priority: i32,
+    /// After an expiry nobody gets it for so long, in milliseconds.
+    pub lock_delay_ms: u64,
+    /// The holder's own notes.
+    pub meta: BTreeMap<String, String>,
+}
+
+/// An operator's command that concerns all clients' leases.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum LeaseCommand {
+    /// Limits the TTL and the lock delay, which shortens the wait after a restore.
+    SetMaxTtl {
+        /// The limit, in milliseconds.
+        ttl_ms: u64,
+    },
+    /// Ends the wait after a restore. The operator confirms that every earlier lease holder has stopped.
+    EndRestoreWait,
+}
+
+impl Document for LeaseCommand {
+    fn level(&self) -> u32 {
+        match self {
+            Self::SetMaxTtl { .. } | Self::EndRestoreWait => SAFEGUARDS,
+        }
+    }
+}
+
+impl LeaseCommand {
+    pub(crate) fn info(&self) -> CommandInfo<'_> {
+        match self {
+            Self::SetMaxTtl { .. } => Proposer::Operator.command("set_max_ttl"),
+            Self::EndRestoreWait => Proposer::Operator.command("end_restore_wait"),
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! The released encodings that carry one setting inside another field. Stored data and old peers still use them.
+//!
+//! Invariant: the list is closed. A new setting goes in its spec's extension (`extension.rs`).
+
+mod config_hook;
+mod markers;
+mod server_hook;
+mod server_options;

@@ -1,0 +1,64 @@
+//! Settings that are stored as a special value of another field.
+//!
+//! - `links = "any"` is an `ignore` pattern that matches no path. A member of an earlier release rejects a version with
+//!   such links.
+//! - A machine's effective labels reach its agent in the `members` of a config policy.
+//! - An unreadable boot ID is a prefix of the boot ID.
+
+use std::collections::BTreeMap;
+
+use crate::config::links::Links;
+use crate::config::spec::SetSpec;
+use crate::name::MachineName;
+use crate::session::Incarnation;
+
+/// Marks the `members` of an order as the machine's effective labels. Agents have no other use for that field, and the
+/// wire format of an order cannot grow.
+const ORDER_MARKER: &str = "leaseward=labels";
+
+impl Links {
+    /// The entry of `ignore` that stands for [`Links::Any`].
+    pub const STORED_ANY: &str = "links//any";
+
+    /// Reads the rule from a policy's stored `ignore` list.
+    #[must_use]
+    pub fn of(ignore: &[String]) -> Self {
+        if ignore.iter().any(|pattern| pattern == Self::STORED_ANY) { Self::Any } else { Self::Inside }
+    }
+
+    /// Returns the patterns of a stored `ignore` list, without this rule.
+    #[must_use]
+    pub fn patterns_in(ignore: &[String]) -> Vec<String> {
+        ignore.iter().filter(|pattern| *pattern != Self::STORED_ANY).cloned().collect()
+    }
+}
+
+impl SetSpec {
+    /// Returns the labels to render with, if [`crate::State::spec_for_member`] added them.
+    #[must_use]
+    pub fn ordered_labels(&self) -> Option<BTreeMap<String, String>> {
+        let mut labels = self.members.clone();
+        labels.remove(ORDER_MARKER).map(|_| labels)
+    }
+
+    pub(crate) fn with_ordered_labels(&self, mut members: BTreeMap<String, String>) -> Self {
+        members.insert(ORDER_MARKER.to_owned(), String::new());
+        Self { members, ..self.clone() }
+    }
+}
+
+impl Incarnation {
+    /// The prefix of the `boot_id` of a machine whose boot ID could not be read.
+    pub const UNKNOWN_BOOT: &str = "unknown:";
+
+    /// Returns the `boot_id` of a machine whose boot ID could not be read.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unknown_boot(machine: &MachineName) -> String {
+        format!("{}{machine}", Self::UNKNOWN_BOOT)
+    }
+
+    pub(crate) fn knows_boot(&self) -> bool {
+        !self.boot_id.is_empty() && !self.boot_id.starts_with(Self::UNKNOWN_BOOT)
+    }
+}

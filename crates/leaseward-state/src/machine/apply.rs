@@ -1,0 +1,305 @@
+//! Registers, suspects, cordons and removes machines.
+
+pub(crate) mod label;
+pub(crate) mod network;
+
+use std::sync::Arc;
+
+use self::label::declare_profile;
+use super::{Cordon, Machine, Machines};
+use crate::command::{OpenMachine, Outcome, Reply};
+use crate::event::Event;
+use crate::feature::{INCARNATIONS_COUNTED, PROFILES_FOLLOW, REBOOTS_NEED_BOOT_IDS, SAFEGUARDS};
+use crate::limits::{LOSSES_KEPT_MAX, MACHINES_MAX, META_BYTES_MAX, SESSIONS_MAX, TEXT_BYTES_MAX};
+use crate::name::MachineName;
+use crate::record::stored::stored;
+use crate::refusal::{Refusal, not_found};
+use crate::server::apply::failover_target::clear_failover_targets;
+use crate::server::apply::fence::prove_dead_on;
+use crate::server::apply::set_placement;
+use crate::server::{FenceEarned, FenceProof, Placement, Server};
+use crate::session::apply::{finish_sessions, new_session};
+use crate::session::{Owner, Session, SessionEnd, check_ttl};
+use crate::state::capability::{Capability, Hooks};
+use crate::state::{CAPABILITIES, State};
+use crate::token::SessionId;
+
+stored!(Machines: all, labels, networks);
+
+impl Capability for Machines {
+    const HOOKS: Hooks = Hooks {
+        check_invariants: check_machines,
+        session_ended: machine_lost_session,
+        restored: |state, _, _| restore_machines(state),
+        ..Hooks::NONE
+    };
+}
+
+pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut Vec<Event>) -> Outcome {
+    let labels: usize = open.profile.labels.iter().map(|(key, value)| key.len() + value.len()).sum();
+    if labels > META_BYTES_MAX {
+        return Err(Refusal::Invalid(format!("a machine's labels must total at most {META_BYTES_MAX} bytes")));
+    }
+    // Before the old session ends: a refusal changes nothing.
+    check_ttl(open.ttl_ms)?;
+    let known = state.machines.all.get(&open.machine).cloned();
+    if known.is_none() && state.machines.all.len() >= MACHINES_MAX {
+        return Err(Refusal::TooMany { what: "machines".into(), max: MACHINES_MAX as u64 });
+    }
+    // The same run asks again: its first answer was lost, or the next agent goes on in its session.
+    if let Some(machine) = &known
+        && machine.incarnation == open.incarnation
+        && let Some(session) = machine.session
+        && state.session(session).is_some_and(|session| session.ttl_ms == open.ttl_ms)
+    {
+        let profile = declare_profile(state, &open.machine, &open.profile);
+        if state.feature_level() >= PROFILES_FOLLOW && machine.profile != profile {
+            update_profile(state, &open.machine, Machine { profile, ..Machine::clone(machine) });
+        }
+        return Ok(Reply::Session(session));
+    }
+    let old = known.as_ref().and_then(|machine| machine.session);
+    if old.is_none() && state.sessions.len() >= SESSIONS_MAX {
+        return Err(Refusal::TooMany { what: "open sessions".into(), max: SESSIONS_MAX as u64 });
+    }
+    // A machine that boots again is not told apart from a second one of the same name. While the first one renews its
+    // session, the other stays out; after a real reboot nobody does, and it runs out of time.
+    let rebooted = known.as_ref().is_some_and(|machine| machine.incarnation.boot_id != open.incarnation.boot_id);
+    let are_boot_ids_known =
+        open.incarnation.knows_boot() && known.as_ref().is_some_and(|machine| machine.incarnation.knows_boot());
+    // An agent knows nothing of the servers that a control script started.
+    let is_first_agent = rebooted && open.incarnation.knows_boot() && !are_boot_ids_known;
+    if rebooted && old.is_some() {
+        return Err(Refusal::InUse {
+            kind: "machine".into(),
+            name: open.machine.to_string(),
+            why: "the machine has an open session from another boot; after a reboot, that session expires \
+                 within its TTL"
+                .into(),
+        });
+    }
+    // In the same boot only a run that remembers the last one knows what that one left here.
+    let follows = known.as_ref().is_none_or(|machine| open.incarnation.follows(&machine.incarnation))
+        || state.feature_level() < INCARNATIONS_COUNTED;
+    if !follows && old.is_some() {
+        return Err(Refusal::InUse {
+            kind: "machine".into(),
+            name: open.machine.to_string(),
+            why: "another agent holds the machine's session, or this agent lost its saved state; the session \
+                 expires within its TTL unless it is renewed"
+                .into(),
+        });
+    }
+    if let Some(old) = old {
+        finish_sessions(state, &[old], SessionEnd::Superseded, events);
+    }
+    let id = new_session(state, Owner::Machine(open.machine.clone()), open.ttl_ms, events)?;
+    let machine = Machine {
+        created: known.as_ref().map_or(state.revision(), |machine| machine.created),
+        modified: state.revision(),
+        profile: declare_profile(state, &open.machine, &open.profile),
+        incarnation: open.incarnation.clone(),
+        session: Some(id),
+        since: state.now(),
+        cordoned: known.as_ref().and_then(|machine| machine.cordoned.clone()),
+        losses: known.map(|machine| machine.losses.clone()).unwrap_or_default(),
+        suspected: None,
+        confirmed_dead: false,
+        orders_revision: state.revision(),
+    };
+    state.machines.all.insert(open.machine.clone(), Arc::new(machine));
+    if rebooted && (are_boot_ids_known || state.feature_level() < REBOOTS_NEED_BOOT_IDS) {
+        // An OCF resource can survive a reboot. The agent has checked, and says whether it found none.
+        let covers_ocf = open.swept || state.feature_level() < SAFEGUARDS;
+        prove_dead_on(state, &open.machine, &FenceProof::Rebooted, covers_ocf, events);
+    } else if open.swept && follows && !(is_first_agent && state.feature_level() >= SAFEGUARDS) {
+        prove_dead_on(state, &open.machine, &FenceProof::Swept, true, events);
+    }
+    Ok(Reply::Session(id))
+}
+
+/// A machine is another one than it was when its session began. What runs there has no better fence than either agent had: the one
+/// that goes keeps nothing up, and what the next one adds does not surround what runs.
+fn update_profile(state: &mut State, name: &MachineName, machine: Machine) {
+    let now = FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
+    let there = |server: &Server| server.assignment().is_some_and(|assignment| assignment.machine == *name);
+    let servers: Vec<_> = state.servers().filter(|(_, server)| there(server)).map(|(name, _)| name.clone()).collect();
+    for server_name in servers {
+        let Some(Placement::Assigned(mut assignment)) =
+            state.server(&server_name).map(|server| server.placement.clone())
+        else {
+            continue;
+        };
+        let fence = assignment.fence.under(now);
+        if fence != assignment.fence {
+            assignment.fence = fence;
+            set_placement(state, &server_name, Placement::Assigned(assignment));
+        }
+    }
+    state.machines.all.insert(name.clone(), Arc::new(Machine { modified: state.revision(), ..machine }));
+    // Its labels say which config sets are for it.
+    state.machines.orders_changed(name, state.revision());
+}
+
+fn machine_lost_session(state: &mut State, session: &Session, why: SessionEnd) {
+    let Owner::Machine(name) = &session.owner else { return };
+    if state.machine(name).is_none_or(|machine| machine.session != Some(session.id)) {
+        return;
+    }
+    let now = state.now();
+    let machine = edit_machine(state, name);
+    machine.session = None;
+    machine.suspected = None;
+    machine.since = now;
+    if why == SessionEnd::Expired {
+        machine.losses.push(now);
+        let surplus = machine.losses.len().saturating_sub(LOSSES_KEPT_MAX);
+        machine.losses.drain(..surplus);
+    }
+    state.machines.networks.remove(name);
+}
+
+/// The leader has not heard a machine's agent for two renewals, or hears it again. Nothing of its rights changes:
+/// others make ready for the worst.
+pub(crate) fn suspect(
+    state: &mut State,
+    name: &MachineName,
+    session: SessionId,
+    suspected: bool,
+    events: &mut Vec<Event>,
+) -> Outcome {
+    let now = state.now();
+    let machine = state.machine(name).ok_or_else(|| not_found("machine", name))?;
+    if machine.session != Some(session) || machine.suspected.is_some() == suspected {
+        return Err(Refusal::Outdated(format!(
+            "machine/{name}: the session has changed, or this status is already recorded"
+        )));
+    }
+    let machine = edit_machine(state, name);
+    machine.suspected = suspected.then_some(now);
+    events.push(Event::MachineSuspected { machine: name.clone(), suspected });
+    if !suspected {
+        clear_failover_targets(state, name);
+    }
+    Ok(Reply::Done)
+}
+
+pub(crate) fn set_cordon(
+    state: &mut State,
+    name: &MachineName,
+    cordon: Option<&Cordon>,
+    events: &mut Vec<Event>,
+) -> Outcome {
+    if cordon.is_some_and(|cordon| cordon.why.len() > TEXT_BYTES_MAX) {
+        return Err(Refusal::Invalid(format!("the reason must be at most {TEXT_BYTES_MAX} bytes")));
+    }
+    let machine = state.machine(name).ok_or_else(|| not_found("machine", name))?;
+    let is_drain = cordon.is_some_and(|cordon| cordon.drains);
+    let is_distrusted = cordon.is_none() && !machine.losses.is_empty();
+    if machine.cordoned.as_ref() != cordon || is_distrusted {
+        let machine = edit_machine(state, name);
+        machine.cordoned = cordon.cloned();
+        if cordon.is_none() {
+            // Whoever lets it go trusts it again.
+            machine.losses.clear();
+        }
+        events.push(Event::MachineCordoned { machine: name.clone(), cordon: cordon.cloned() });
+    } else if is_drain {
+        // An operation: it is in the ledger also if it was so already.
+        events.push(Event::MachineCordoned { machine: name.clone(), cordon: cordon.cloned() });
+    }
+    Ok(Reply::Done)
+}
+
+/// The master's own cordon; an operator's is left as it is.
+pub(crate) fn quarantine(state: &mut State, name: &MachineName, cordon: &Cordon, events: &mut Vec<Event>) -> Outcome {
+    let machine = state.machine(name).ok_or_else(|| not_found("machine", name))?;
+    if machine.cordoned.is_some() {
+        return Err(Refusal::Outdated(format!("machine/{name} is already cordoned")));
+    }
+    set_cordon(state, name, Some(cordon), events)
+}
+
+/// An operator vouches for the death of every copy on a machine that is not connected.
+pub(crate) fn confirm_dead(state: &mut State, name: &MachineName, by: &str, events: &mut Vec<Event>) -> Outcome {
+    let machine = state.machine(name).ok_or_else(|| not_found("machine", name))?;
+    if machine.session.is_some() {
+        return Err(Refusal::InUse {
+            kind: "machine".into(),
+            name: name.to_string(),
+            why: "its agent is connected, so the machine is not dead: stop or drain it".into(),
+        });
+    }
+    if by.is_empty() || by.len() > TEXT_BYTES_MAX / 4 {
+        return Err(Refusal::Invalid(
+            "`by` is empty or too long: it must name the person who confirms that the machine is dead".into(),
+        ));
+    }
+    if !machine.confirmed_dead {
+        edit_machine(state, name).confirmed_dead = true;
+    }
+    events.push(Event::MachineConfirmedDead { machine: name.clone(), by: by.to_owned() });
+    prove_dead_on(state, name, &FenceProof::Operator(by.to_owned()), true, events);
+    Ok(Reply::Done)
+}
+
+pub(crate) fn remove_machine(state: &mut State, name: &MachineName, events: &mut Vec<Event>) -> Outcome {
+    let machine = state.machine(name).ok_or_else(|| not_found("machine", name))?;
+    let in_use = |why: String| Refusal::InUse { kind: "machine".into(), name: name.to_string(), why };
+    if machine.session.is_some() {
+        return Err(in_use("its agent is connected: stop it first".into()));
+    }
+    let unfenced = state.servers().find(|(_, server)| match &server.placement {
+        Placement::Expired(expired) => expired.machine == *name && expired.fence.is_none(),
+        _ => false,
+    });
+    if let Some((server, _)) = unfenced {
+        return Err(in_use(format!("server/{server} is not fenced and may still be running on it")));
+    }
+    for capability in CAPABILITIES {
+        (capability.machine_removed)(state, name, events);
+    }
+    state.machines.all.remove(name);
+    state.machines.labels.remove(name);
+    events.push(Event::MachineRemoved { machine: name.clone() });
+    Ok(Reply::Done)
+}
+
+/// Returns an existing machine, marked as modified by this entry.
+fn edit_machine<'a>(state: &'a mut State, name: &MachineName) -> &'a mut Machine {
+    let revision = state.revision();
+    let machine = Arc::make_mut(state.machines.all.get_mut(name).expect("the caller has found the machine"));
+    machine.modified = revision;
+    machine
+}
+
+fn restore_machines(state: &mut State) {
+    for name in state.machines.all.clone().keys() {
+        let machine = edit_machine(state, name);
+        (machine.suspected, machine.confirmed_dead) = (None, false);
+        state.machines.orders_changed(name, state.revision());
+    }
+}
+
+pub(crate) fn all_orders_changed(state: &mut State) {
+    let machines: Vec<_> = state.machines.all.keys().cloned().collect();
+    for machine in machines {
+        state.machines.orders_changed(&machine, state.revision());
+    }
+}
+
+fn check_machines(state: &State) -> Result<(), String> {
+    for (name, sources) in state.machines.labels.iter() {
+        if state.machine(name).is_none_or(|machine| machine.profile.labels != sources.effective()) {
+            return Err(format!("the labels of machine {name} do not match their sources"));
+        }
+    }
+    for (name, machine) in state.machines() {
+        let Some(session) = machine.session else { continue };
+        let owner = state.session(session).map(|session| &session.owner);
+        if owner != Some(&Owner::Machine(name.clone())) {
+            return Err(format!("machine/{name} has session {session}, which is not its own"));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,75 @@
+//! Read-only queries about machines, their labels and their networks.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::Machine;
+use crate::config::spec::SetSpec;
+use crate::label::LabelSources;
+use crate::name::MachineName;
+use crate::network::{FaultyLink, NetworkReport};
+use crate::server::ServerSpec;
+use crate::state::State;
+
+impl State {
+    /// Returns the machines by ascending names.
+    pub fn machines(&self) -> impl Iterator<Item = (&MachineName, &Machine)> {
+        self.machines.all.iter().map(|(name, found)| (name, &**found))
+    }
+
+    /// Returns a machine.
+    #[must_use]
+    pub fn machine(&self, name: &MachineName) -> Option<&Machine> {
+        self.machines.all.get(name).map(|found| &**found)
+    }
+
+    /// Returns the sources of a machine's labels, or `None` for an unknown machine.
+    #[must_use]
+    pub fn label_sources(&self, name: &MachineName) -> Option<LabelSources> {
+        Some(match self.machines.labels.get(name) {
+            Some(sources) => LabelSources::clone(sources),
+            None => LabelSources { declared: self.machine(name)?.profile.labels.clone(), overrides: BTreeMap::new() },
+        })
+    }
+
+    /// Returns a set's policy as it is sent to a member: with the effective labels, if it needs them to render files.
+    #[must_use]
+    pub fn spec_for_member(&self, name: &MachineName, spec: &Arc<SetSpec>) -> Arc<SetSpec> {
+        let Some(sources) = self.machines.labels.get(name).filter(|_| spec.overlays || spec.templates) else {
+            return Arc::clone(spec);
+        };
+        Arc::new(spec.with_ordered_labels(sources.effective()))
+    }
+
+    /// Returns the latest report of each connected machine that has made one.
+    pub fn network_reports(&self) -> impl Iterator<Item = (&MachineName, &NetworkReport)> {
+        self.machines.networks.iter().map(|(machine, (_, report))| (machine, &**report))
+    }
+
+    /// Returns the worst fault that affects a server's addresses on a machine.
+    #[must_use]
+    pub fn link_fault(&self, machine: &MachineName, spec: &ServerSpec) -> Option<FaultyLink<'_>> {
+        self.machines.networks.get(machine)?.1.faults_of(spec).max_by_key(|link| link.fault.severity())
+    }
+
+    /// Returns, by interface, the faults in a machine's report that affect a server which may run there.
+    #[must_use]
+    pub fn service_faults<'a>(
+        &self,
+        machine: &MachineName,
+        report: &'a NetworkReport,
+    ) -> BTreeMap<&'a str, FaultyLink<'a>> {
+        if report.faults.is_empty() && report.routes.is_empty() {
+            return BTreeMap::new();
+        }
+        let label = |key| self.machine(machine).and_then(|machine| machine.profile.labels.get(key));
+        let servers = self.servers().map(|(_, server)| server).filter(|server| {
+            let spec = &server.spec;
+            let listed = if spec.candidates.is_empty() { &self.policy().candidates } else { &spec.candidates };
+            let is_candidate = (listed.is_empty() || listed.contains(machine))
+                && spec.labels.iter().all(|(key, value)| label(key) == Some(value));
+            is_candidate || server.assignment().is_some_and(|at| at.machine == *machine)
+        });
+        servers.flat_map(|server| report.faults_of(&server.spec)).map(|link| (link.interface, link)).collect()
+    }
+}

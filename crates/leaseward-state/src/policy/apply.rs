@@ -1,0 +1,120 @@
+//! Changes the cluster policy and the feature level, and ends expired pauses and cordons.
+
+use super::{ClusterPolicy, Policy, VOTERS_MIN_DEFAULT};
+use crate::command::{Outcome, Reply};
+use crate::event::Event;
+use crate::feature::SAFE_DEFAULTS;
+use crate::lease::apply::restore_wait::follow_restore_wait;
+use crate::limits::{NAMES_MAX, VOTER_SILENCE_MS_MIN, VOTERS_MAX};
+use crate::machine::apply::{all_orders_changed, set_cordon};
+use crate::record::stored::stored;
+use crate::refusal::Refusal;
+use crate::server::apply::{check_pause, pause_server};
+use crate::state::State;
+use crate::state::capability::{Capability, Hooks};
+use crate::token::{Revision, UnixMillis};
+
+stored!(ClusterPolicy: current, initial_level);
+
+impl Capability for ClusterPolicy {
+    const HOOKS: Hooks = Hooks::NONE;
+}
+
+impl State {
+    /// Returns the policy of the cluster.
+    #[must_use]
+    pub fn policy(&self) -> &Policy {
+        &self.policy.current
+    }
+
+    /// Returns whether the cluster was created at [`crate::feature::SAFE_DEFAULTS`] or above.
+    #[must_use]
+    pub fn has_safe_defaults(&self) -> bool {
+        !self.policy.initial_level.is_empty()
+    }
+}
+
+pub(crate) fn put_policy(
+    state: &mut State,
+    policy: &Policy,
+    if_version: Option<u64>,
+    events: &mut Vec<Event>,
+) -> Outcome {
+    let current = state.policy().version;
+    if let Some(expected) = if_version.filter(|expected| *expected != current) {
+        return Err(Refusal::Version { kind: "policy".into(), name: "cluster".into(), expected, current });
+    }
+    if policy.candidates.len() > NAMES_MAX {
+        return Err(Refusal::Invalid(format!("a policy may list at most {NAMES_MAX} candidates")));
+    }
+    let mut policy = policy.clone();
+    if state.has_safe_defaults() && policy.voters_min == state.policy().voters_min {
+        // `voters_max=1` alone is a valid request, although the default minimum is above it.
+        policy.voters_min = policy.voters_min.min(policy.voters_max);
+    }
+    let odd = |voters: u32| voters % 2 == 1 && voters <= VOTERS_MAX;
+    if !odd(policy.voters_max) || !odd(policy.voters_min) || policy.voters_min > policy.voters_max {
+        return Err(Refusal::Invalid(format!(
+            "voters_min and voters_max must be odd and at most {VOTERS_MAX}, with voters_min <= voters_max"
+        )));
+    }
+    if policy.voter_silence_ms < VOTER_SILENCE_MS_MIN {
+        return Err(Refusal::Invalid(format!("voter_silence must be at least {VOTER_SILENCE_MS_MIN} ms")));
+    }
+    check_pause(policy.maintenance.as_ref())?;
+    let same = Policy { version: current, ..policy.clone() };
+    if current > 0 && same == *state.policy() {
+        return Ok(Reply::Version(current));
+    }
+    let paused_before = state.policy().maintenance.is_some();
+    *state.policy.current.edit() = Policy { version: current + 1, ..policy };
+    events.push(Event::PolicyChanged { version: current + 1 });
+    if paused_before != state.policy().maintenance.is_some() {
+        all_orders_changed(state);
+    }
+    Ok(Reply::Version(current + 1))
+}
+
+/// Ends what was to end by itself. Which time it is says the wall clock of the leader, as of this entry.
+pub(crate) fn end_pauses(state: &mut State, events: &mut Vec<Event>) -> Outcome {
+    let now = state.now();
+    let over = |until: Option<UnixMillis>| until.is_some_and(|until| until <= now);
+    let machines: Vec<_> = state
+        .machines()
+        .filter(|(_, machine)| machine.cordoned.as_ref().is_some_and(|cordon| over(cordon.until)))
+        .map(|(name, _)| name.clone())
+        .collect();
+    for machine in machines {
+        set_cordon(state, &machine, None, events)?;
+    }
+    let servers: Vec<_> = state
+        .servers()
+        .filter(|(_, server)| server.paused.as_ref().is_some_and(|pause| over(pause.until)))
+        .map(|(name, _)| name.clone())
+        .collect();
+    for server in servers {
+        pause_server(state, &server, None, events)?;
+    }
+    if state.policy().maintenance.as_ref().is_some_and(|pause| over(pause.until)) {
+        let policy = Policy { maintenance: None, ..state.policy().clone() };
+        put_policy(state, &policy, None, events)?;
+    }
+    follow_restore_wait(state, events);
+    Ok(Reply::Done)
+}
+
+pub(crate) fn raise_feature_level(state: &mut State, to: u32, events: &mut Vec<Event>) -> Outcome {
+    if to < state.feature_level() {
+        return Err(Refusal::Outdated(format!("the feature level is already {}", state.feature_level())));
+    }
+    // The first entry of a cluster sets its level.
+    if state.revision() == Revision(1) && to >= SAFE_DEFAULTS {
+        state.policy.initial_level.insert((), to);
+        state.policy.current.edit().voters_min = VOTERS_MIN_DEFAULT;
+    }
+    if to > state.feature_level() {
+        state.raise_level(to);
+        events.push(Event::FeatureLevelRaised { level: to });
+    }
+    Ok(Reply::Done)
+}

@@ -1,0 +1,453 @@
+//! Defines, starts, stops, assigns and moves servers.
+
+pub(crate) mod failover_target;
+pub(crate) mod fence;
+mod group;
+pub(crate) mod reports;
+mod validate;
+
+use std::sync::Arc;
+
+use self::failover_target::wake_failover_target;
+use self::fence::{expire_server, free_fenced};
+use self::group::{check_unreferenced, move_group, relations_with, restart_dependents, wake_prerequisites};
+use self::validate::{check_addresses, check_spec};
+use super::{
+    Assignment, Cause, Destination, FenceEarned, Placement, Server, ServerOptions, ServerSpec, ServerStatus, Servers,
+    Wanted,
+};
+use crate::command::{Assign, Outcome, Reply};
+use crate::event::Event;
+use crate::extension::resolve_extension;
+use crate::feature::{PROVEN_DEAD_MOVES, STARTED_AFRESH};
+use crate::lease::apply::grant_lease;
+use crate::lease::{LeaseState, Waiter};
+use crate::limits::{SERVERS_MAX, TEXT_BYTES_MAX};
+use crate::name::{MachineName, ServerName};
+use crate::policy::Pause;
+use crate::record::stored::{DocRow, stored};
+use crate::refusal::{Refusal, check_version, not_found};
+use crate::server::spec::ServerExtension;
+use crate::state::State;
+use crate::state::capability::{Capability, Hooks};
+use crate::token::FencingToken;
+
+stored!(Servers: all, extensions; relations);
+
+impl Capability for Servers {
+    const HOOKS: Hooks = Hooks {
+        loaded: index_relations,
+        check_invariants: check_servers,
+        lease_orphaned: |state, orphan, events| {
+            orphan.lease.server().inspect(|name| expire_server(state, name, orphan, events)).is_some()
+        },
+        ..Hooks::NONE
+    };
+}
+
+impl DocRow for ServerExtension {
+    const TABLE: &str = "server_extensions";
+    type Key = ServerName;
+}
+
+pub(crate) fn put_server(
+    state: &mut State,
+    name: &ServerName,
+    spec: &ServerSpec,
+    extension: Option<&ServerExtension>,
+    if_version: Option<u64>,
+    events: &mut Vec<Event>,
+) -> Outcome {
+    check_spec(spec)?;
+    let known = state.server(name);
+    check_version("server", name.as_str(), known.map(|known| known.version), if_version)?;
+    let (extension, is_same) = resolve_extension("server", name.as_str(), state.server_extension(name), extension)?;
+    check_addresses(state, name, spec)?;
+    let version = known.map_or(1, |server| server.version + 1);
+    if is_same && known.is_some_and(|server| server.spec == *spec) {
+        return Ok(Reply::Version(version - 1));
+    }
+    if known.is_none() && state.servers.all.len() >= SERVERS_MAX {
+        return Err(Refusal::TooMany { what: "servers".into(), max: SERVERS_MAX as u64 });
+    }
+    let relations = relations_with(state, name, spec)?;
+    let server = match known {
+        Some(server) => Server { spec: spec.clone(), version, modified: state.revision(), ..Server::clone(server) },
+        None => Server {
+            spec: spec.clone(),
+            version,
+            created: state.revision(),
+            modified: state.revision(),
+            wanted: Wanted::Running,
+            paused: None,
+            placement: Placement::Unplaced { next: None },
+            failures: Vec::new(),
+            clients: Vec::new(),
+            heir: None,
+            last_token: None,
+            last_machine: None,
+        },
+    };
+    let machine = server.assignment().map(|assignment| assignment.machine.clone());
+    // A stop may be waiting because of the old relations, or have to wait because of the new ones.
+    wake_prerequisites(state, name);
+    state.servers.relations = relations;
+    wake_prerequisites(state, name);
+    state.servers.extensions.set(name, extension);
+    state.servers.all.insert(name.clone(), Arc::new(server));
+    if let Some(machine) = machine {
+        state.machines.orders_changed(&machine, state.revision());
+    }
+    events.push(Event::ServerDefined { server: name.clone(), version });
+    Ok(Reply::Version(version))
+}
+
+pub(crate) fn remove_server(
+    state: &mut State,
+    name: &ServerName,
+    if_version: Option<u64>,
+    events: &mut Vec<Event>,
+) -> Outcome {
+    let server = known_server(state, name)?;
+    check_version("server", name.as_str(), Some(server.version), if_version)?;
+    check_unreferenced(state, name)?;
+    check_not_a_candidate(state, name)?;
+    if let Placement::Assigned(_) | Placement::Expired(_) = server.placement {
+        return Err(Refusal::InUse {
+            kind: "server".into(),
+            name: name.to_string(),
+            why: "the server is running or not yet fenced: stop it first".into(),
+        });
+    }
+    state.servers.all.remove(name);
+    state.servers.extensions.remove(name);
+    state.servers.relations.set(name, &ServerOptions::default());
+    events.push(Event::ServerRemoved { server: name.clone() });
+    Ok(Reply::Done)
+}
+
+pub(crate) fn set_wanted(state: &mut State, name: &ServerName, wanted: Wanted, events: &mut Vec<Event>) -> Outcome {
+    let server = known_server(state, name)?;
+    let failed = matches!(server.placement, Placement::Failed { .. });
+    // What an operator asked for is in the ledger also if it was so already: it is an operation.
+    events.push(Event::ServerWanted { server: name.clone(), wanted });
+    if server.wanted == wanted && !failed {
+        return Ok(Reply::Version(server.version));
+    }
+    let started_again = wanted == Wanted::Running && state.feature_level() >= STARTED_AFRESH;
+    let mut server = server.clone();
+    server.wanted = wanted;
+    if failed {
+        server.placement = Placement::Unplaced { next: None };
+    }
+    if failed || started_again {
+        server.failures.clear();
+    }
+    if let Placement::Assigned(assignment) = &mut server.placement
+        && wanted == Wanted::Stopped
+    {
+        assignment.moving = None;
+    }
+    let version = server.version;
+    let machine = server.assignment().map(|assignment| assignment.machine.clone());
+    wake_failover_target(state, &server);
+    store_server(state, name, server);
+    if let Some(machine) = machine {
+        state.machines.orders_changed(&machine, state.revision());
+    }
+    Ok(Reply::Version(version))
+}
+
+pub(crate) fn move_server(
+    state: &mut State,
+    name: &ServerName,
+    to: &MachineName,
+    rollback: bool,
+    events: &mut Vec<Event>,
+) -> Outcome {
+    let server = known_server(state, name)?;
+    let in_use = |why: &str| in_use(name, why);
+    let target = state.machine(to).ok_or_else(|| not_found("machine", to))?;
+    if target.session.is_none() {
+        return Err(in_use("the target machine is not connected"));
+    }
+    if !server.spec.candidates.is_empty() && !server.spec.candidates.contains(to) {
+        return Err(in_use("the target machine is not one of its candidates"));
+    }
+    let group = state.group(name);
+    for (member, Server { spec, wanted, .. }) in &group {
+        if *wanted == Wanted::Running && !spec.candidates.is_empty() && !spec.candidates.contains(to) {
+            return Err(in_use(&format!("the target machine is not a candidate of {member}, which moves with it")));
+        }
+    }
+    let origin = group.iter().find_map(|(_, member)| Some(member.assignment()?.machine.clone()));
+    let back_to = origin.filter(|origin| rollback && origin != to);
+    let mut server = server.clone();
+    let mut next = Destination { machine: to.clone(), cause: Cause::Moved, back_to: None };
+    match &mut server.placement {
+        Placement::Assigned(assignment) if assignment.machine == *to && assignment.moving.is_none() => {}
+        Placement::Assigned(assignment) => {
+            let from = assignment.machine.clone();
+            next.back_to = (rollback && from != *to).then(|| from.clone());
+            assignment.moving = Some(next);
+            store_server(state, name, server);
+            state.machines.orders_changed(&from, state.revision());
+        }
+        Placement::Unplaced { next: known } => {
+            *known = Some(next);
+            store_server(state, name, server);
+        }
+        Placement::Expired(expired) if expired.fence.is_some() && state.feature_level() >= PROVEN_DEAD_MOVES => {
+            let expired = expired.clone();
+            free_fenced(state, name, &expired, Some(next));
+        }
+        Placement::Expired(_) => return Err(in_use("the previous instance is not fenced yet")),
+        Placement::Failed { .. } => return Err(in_use("the server failed too often: start it again first")),
+    }
+    events.push(Event::ServerMoving { server: name.clone(), to: to.clone(), cause: Cause::Moved });
+    move_group(state, name, &Destination { machine: to.clone(), cause: Cause::Grouped, back_to }, events);
+    Ok(Reply::Done)
+}
+
+/// A restart is a move to where it is: the copy is proven dead, and the next one has a new token.
+pub(crate) fn restart_server(state: &mut State, name: &ServerName, events: &mut Vec<Event>) -> Outcome {
+    let mut server = known_server(state, name)?.clone();
+    let Placement::Assigned(assignment) = &mut server.placement else {
+        return Err(in_use(name, "the server is not running: start it instead"));
+    };
+    if server.wanted != Wanted::Running || assignment.moving.is_some() {
+        return Err(in_use(name, "the server is being stopped or moved"));
+    }
+    let machine = assignment.machine.clone();
+    assignment.moving = Some(Destination { machine: machine.clone(), cause: Cause::Restarted, back_to: None });
+    store_server(state, name, server);
+    state.machines.orders_changed(&machine, state.revision());
+    events.push(Event::ServerMoving { server: name.clone(), to: machine, cause: Cause::Restarted });
+    Ok(Reply::Done)
+}
+
+/// The master moves a server that it saw running under `token`.
+pub(crate) fn relocate(
+    state: &mut State,
+    name: &ServerName,
+    token: FencingToken,
+    to: &Destination,
+    events: &mut Vec<Event>,
+) -> Outcome {
+    let outdated = |why: &str| Refusal::Outdated(format!("server/{name}: {why}"));
+    let mut server = known_server(state, name)?.clone();
+    if server.wanted != Wanted::Running || state.pause_of(&server).is_some() {
+        return Err(outdated("the server is stopped or paused"));
+    }
+    let is_paused = |(_, member): &(_, &Server)| member.wanted == Wanted::Running && member.paused.is_some();
+    if to.cause != Cause::Dependency && state.group(name).iter().any(is_paused) {
+        return Err(outdated("a member of its group is paused"));
+    }
+    let is_there = state.machine(&to.machine).is_some_and(|machine| machine.session.is_some());
+    match &mut server.placement {
+        Placement::Assigned(assignment) if assignment.token == token && assignment.moving.is_none() && is_there => {
+            let from = assignment.machine.clone();
+            assignment.moving = Some(to.clone());
+            store_server(state, name, server);
+            state.machines.orders_changed(&from, state.revision());
+            let (machine, cause) = (to.machine.clone(), to.cause);
+            events.push(Event::ServerMoving { server: name.clone(), to: machine, cause });
+            if from != to.machine {
+                move_group(state, name, to, events);
+            }
+            Ok(Reply::Done)
+        }
+        _ => Err(outdated("the assignment has changed, or the target machine is not connected")),
+    }
+}
+
+/// Gives a server to a machine. Only checks what the master saw: whether and where is the master's business.
+pub(crate) fn assign_server(state: &mut State, assign: &Assign, events: &mut Vec<Event>) -> Outcome {
+    let outdated = |why: &str| Refusal::Outdated(format!("server/{}: {why}", assign.server));
+    let server = known_server(state, &assign.server)?;
+    if server.wanted != Wanted::Running {
+        return Err(outdated("the server has been stopped"));
+    }
+    if server.last_token != assign.after {
+        return Err(outdated("the server's assignment has changed"));
+    }
+    let machine = state.machine(&assign.machine).ok_or_else(|| not_found("machine", &assign.machine))?;
+    if machine.session != Some(assign.session) {
+        return Err(outdated("the machine's session has changed"));
+    }
+    if let Some(other) =
+        state.start_blocker(&assign.server).or_else(|| state.group_blocker(&assign.server, &assign.machine))
+    {
+        return Err(outdated(&format!("the server must wait for {other}")));
+    }
+    let earned = FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
+    let fence = match &server.placement {
+        Placement::Unplaced { .. } => None,
+        Placement::Expired(expired) => Some(
+            expired
+                .fence
+                .clone()
+                .or_else(|| assign.fence.clone())
+                .ok_or_else(|| outdated("the previous instance is not fenced yet"))?,
+        ),
+        Placement::Assigned(_) => return Err(outdated("the server is already assigned")),
+        Placement::Failed { .. } => return Err(outdated("the server failed too often")),
+    };
+    let lease = assign.server.lease();
+    let to = Waiter {
+        session: assign.session,
+        holder: assign.machine.to_string(),
+        priority: 0,
+        queued: state.revision(),
+        meta: std::collections::BTreeMap::new(),
+        lock_delay_ms: 0,
+    };
+    let back_to = match &server.placement {
+        Placement::Unplaced { next: Some(next) } if next.machine == assign.machine => next.back_to.clone(),
+        _ => None,
+    };
+    let mut server = server.clone();
+    let reply = grant_lease(state, &lease, to, Vec::new(), events);
+    let token = FencingToken::new(state.generation(), state.revision());
+    server.placement = Placement::Assigned(Assignment {
+        machine: assign.machine.clone(),
+        session: assign.session,
+        token,
+        fence: earned,
+        at: state.now(),
+        cause: assign.cause,
+        status: ServerStatus::Ordered,
+        restarts: 0,
+        ready: false,
+        moving: None,
+        back_to,
+    });
+    wake_failover_target(state, &server);
+    server.heir = None;
+    server.last_token = Some(token);
+    server.last_machine = Some(assign.machine.clone());
+    store_server(state, &assign.server, server);
+    state.machines.orders_changed(&assign.machine, state.revision());
+    events.push(Event::ServerAssigned {
+        server: assign.server.clone(),
+        machine: assign.machine.clone(),
+        token,
+        cause: assign.cause,
+        fence,
+    });
+    restart_dependents(state, &assign.server, events);
+    Ok(reply)
+}
+
+pub(crate) fn give_up(state: &mut State, name: &ServerName, why: &str, events: &mut Vec<Event>) -> Outcome {
+    let server = known_server(state, name)?;
+    if !matches!(server.placement, Placement::Unplaced { .. }) {
+        return Err(Refusal::Outdated(format!("server/{name} is no longer waiting for placement")));
+    }
+    set_placement(state, name, Placement::Failed { why: why.to_owned() });
+    events.push(Event::ServerFailed { server: name.clone(), why: why.to_owned() });
+    Ok(Reply::Done)
+}
+
+pub(crate) fn set_placement(state: &mut State, name: &ServerName, placement: Placement) {
+    if let Some(mut server) = state.server(name).cloned() {
+        server.placement = placement;
+        store_server(state, name, server);
+    }
+}
+
+fn store_server(state: &mut State, name: &ServerName, mut server: Server) {
+    server.modified = state.revision();
+    wake_prerequisites(state, name);
+    // Whether its own stop waits depends on its status.
+    if let Some(at) = server.assignment().filter(|_| !server.is_staying() && !state.dependents(name).is_empty()) {
+        state.machines.orders_changed(&at.machine, state.revision());
+    }
+    state.servers.all.insert(name.clone(), Arc::new(server));
+}
+
+pub(crate) fn known_server<'a>(state: &'a State, name: &ServerName) -> Result<&'a Server, Refusal> {
+    state.server(name).ok_or_else(|| not_found("server", name))
+}
+
+fn in_use(name: &ServerName, why: &str) -> Refusal {
+    Refusal::InUse { kind: "server".into(), name: name.to_string(), why: why.into() }
+}
+
+pub(crate) fn cut(text: &str) -> String {
+    let mut end = text.len().min(TEXT_BYTES_MAX / 4);
+    while !text.is_char_boundary(end) {
+        end -= 1;
+    }
+    text[..end].to_owned()
+}
+
+pub(crate) fn pause_server(
+    state: &mut State,
+    name: &ServerName,
+    pause: Option<&Pause>,
+    events: &mut Vec<Event>,
+) -> Outcome {
+    check_pause(pause)?;
+    let server = known_server(state, name)?;
+    if server.paused.as_ref() != pause {
+        let mut server = server.clone();
+        server.paused = pause.cloned();
+        let machine = server.assignment().map(|assignment| assignment.machine.clone());
+        store_server(state, name, server);
+        if let Some(machine) = machine {
+            state.machines.orders_changed(&machine, state.revision());
+        }
+        events.push(Event::ServerPaused { server: name.clone(), pause: pause.cloned() });
+    }
+    Ok(Reply::Done)
+}
+
+fn check_not_a_candidate(state: &State, server: &ServerName) -> Result<(), Refusal> {
+    let user = state.services().find(|(_, service)| service.spec.candidates.contains(server));
+    let Some((service, _)) = user else { return Ok(()) };
+    let why = format!("service/{service} names it in `candidates`: change or remove the service first");
+    Err(Refusal::InUse { kind: "server".into(), name: server.to_string(), why })
+}
+
+fn index_relations(state: &mut State) {
+    for (name, server) in state.servers.all.iter() {
+        state.servers.relations.set(name, &server.spec.options());
+    }
+}
+
+fn check_servers(state: &State) -> Result<(), String> {
+    for (name, server) in state.servers() {
+        let lease = state.lease(&name.lease()).map(|lease| &lease.state);
+        let ok = match (&server.placement, lease) {
+            (Placement::Assigned(assignment), Some(LeaseState::Held(grant))) => {
+                grant.token == assignment.token
+                    && grant.session == assignment.session
+                    && state.machine(&assignment.machine).and_then(|machine| machine.session)
+                        == Some(assignment.session)
+                    && server.last_token == Some(assignment.token)
+            }
+            (Placement::Expired(expired), Some(LeaseState::Delayed { token, .. })) => *token == expired.token,
+            (Placement::Unplaced { .. } | Placement::Failed { .. }, None) => true,
+            _ => false,
+        };
+        if !ok {
+            return Err(format!("server/{name} and its lease contradict each other: {:?}", server.placement));
+        }
+    }
+    for (name, _) in state.leases() {
+        if let Some(server) = name.server()
+            && state.server(&server).is_none()
+        {
+            return Err(format!("lease/{name} belongs to no server"));
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn check_pause(pause: Option<&Pause>) -> Result<(), Refusal> {
+    if pause.is_some_and(|pause| pause.why.len() > TEXT_BYTES_MAX) {
+        return Err(Refusal::Invalid(format!("the reason must be at most {TEXT_BYTES_MAX} bytes")));
+    }
+    Ok(())
+}

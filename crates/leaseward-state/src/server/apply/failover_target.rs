@@ -1,0 +1,94 @@
+//! Failover targets: a machine prepares to run a server whose machine is suspected, and is told when that is no
+//! longer needed.
+
+use super::{cut, known_server, store_server};
+use crate::command::{Outcome, Reply};
+use crate::event::Event;
+use crate::feature::HEIRS_ARE_TOLD;
+use crate::name::{MachineName, ServerName};
+use crate::refusal::{Refusal, not_found};
+use crate::server::{FailoverTarget, Placement, Readiness, Server};
+use crate::state::State;
+use crate::token::FencingToken;
+
+pub(crate) fn prepare(
+    state: &mut State,
+    name: &ServerName,
+    token: FencingToken,
+    to: &MachineName,
+    events: &mut Vec<Event>,
+) -> Outcome {
+    let outdated = |why: &str| Refusal::Outdated(format!("server/{name}: {why}"));
+    let server = known_server(state, name)?;
+    let Placement::Assigned(assignment) = &server.placement else {
+        return Err(outdated("the server is not assigned to a machine"));
+    };
+    if assignment.token != token || assignment.machine == *to {
+        return Err(outdated("the server's assignment has changed"));
+    }
+    let is_suspected = |name: &MachineName| state.machine(name).is_some_and(|machine| machine.suspected.is_some());
+    if !is_suspected(&assignment.machine) {
+        return Err(outdated("its machine is reachable again"));
+    }
+    if state.machine(to).ok_or_else(|| not_found("machine", to))?.session.is_none() {
+        return Err(outdated("the failover target is not connected"));
+    }
+    let before = server.heir.clone();
+    let mut server = server.clone();
+    let readiness = Readiness::Preparing;
+    server.heir = Some(FailoverTarget { machine: to.clone(), token, readiness: readiness.clone() });
+    store_server(state, name, server);
+    for machine in before.iter().map(|heir| &heir.machine).chain([to]) {
+        state.machines.orders_changed(machine, state.revision());
+    }
+    events.push(Event::ServerPrepared { server: name.clone(), machine: to.clone(), readiness });
+    Ok(Reply::Done)
+}
+
+pub(crate) fn report_prepared(
+    state: &mut State,
+    machine: &MachineName,
+    name: &ServerName,
+    token: FencingToken,
+    lacking: Option<&str>,
+    events: &mut Vec<Event>,
+) -> Outcome {
+    let server = known_server(state, name)?;
+    let outdated = || Refusal::Outdated(format!("server/{name}: machine/{machine} is not its failover target"));
+    let heir = server.heir().filter(|heir| heir.machine == *machine && heir.token == token).ok_or_else(outdated)?;
+    let readiness = lacking.map_or(Readiness::Ready, |what| Readiness::Lacking(cut(what)));
+    if heir.readiness == readiness {
+        return Ok(Reply::Done);
+    }
+    let heir = FailoverTarget { readiness: readiness.clone(), ..heir.clone() };
+    let server = Server { heir: Some(heir), ..server.clone() };
+    store_server(state, name, server);
+    events.push(Event::ServerPrepared { server: name.clone(), machine: machine.clone(), readiness });
+    Ok(Reply::Done)
+}
+
+/// Whoever made ready for this server hears that it need not any more.
+pub(super) fn wake_failover_target(state: &mut State, server: &Server) {
+    if state.feature_level() >= HEIRS_ARE_TOLD
+        && let Some(heir) = &server.heir
+    {
+        state.machines.orders_changed(&heir.machine, state.revision());
+    }
+}
+
+/// The machine is heard again: nobody need make ready for the loss of what it runs.
+pub(crate) fn clear_failover_targets(state: &mut State, machine: &MachineName) {
+    let runs_there = |server: &Server| {
+        server.heir.is_some() && server.assignment().is_some_and(|assignment| assignment.machine == *machine)
+    };
+    let names: Vec<_> =
+        state.servers().filter(|(_, server)| runs_there(server)).map(|(name, _)| name.clone()).collect();
+    for name in names {
+        let Some(mut server) = state.server(&name).cloned() else { continue };
+        let heir = server.heir.take();
+        store_server(state, &name, server);
+        if let Some(heir) = heir {
+            state.machines.orders_changed(&heir.machine, state.revision());
+        }
+    }
+}

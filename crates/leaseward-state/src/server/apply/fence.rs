@@ -1,0 +1,169 @@
+//! Expires the assignments of lost machines, and records the proofs that their instances are dead.
+
+use super::{known_server, set_placement, store_server};
+use crate::command::{Outcome, Reply};
+use crate::event::Event;
+use crate::lease::apply::put_lease;
+use crate::lease::{GrantEnd, LeaseState};
+use crate::machine::Machine;
+use crate::name::{MachineName, ServerName};
+use crate::policy::Pause;
+use crate::refusal::Refusal;
+use crate::server::apply::reports::count_failure;
+use crate::server::{Cause, Destination, Expired, FenceEarned, FenceProof, Placement, Server, ServerKind};
+use crate::state::State;
+use crate::state::capability::Orphan;
+use crate::token::FencingToken;
+
+impl State {
+    /// Pauses the servers that only a proof of death can fence, and returns their names. Call it before
+    /// [`State::anew_as`] if commits may be lost: a proof for the machine known here says nothing of a later one.
+    pub fn pause_servers_without_grace(&mut self) -> Vec<ServerName> {
+        let mut paused = Vec::new();
+        for (name, server) in self.servers.all.clone().iter() {
+            let lacks_grace = |machine: &Machine| {
+                let level = machine.profile.fence;
+                let earned = FenceEarned { level, watchdog_ms: machine.profile.watchdog_ms };
+                (level >= server.spec.requires_fence).then(|| server.spec.effective_grace_ms(earned).is_none())
+            };
+            // Without a known machine that fits, assume the weakest one that does.
+            let weakest = FenceEarned { level: server.spec.requires_fence, watchdog_ms: None };
+            let known = self.machines().filter_map(|(_, machine)| lacks_grace(machine)).max();
+            if known.unwrap_or_else(|| server.spec.effective_grace_ms(weakest).is_none()) {
+                let mut server = Server::clone(server);
+                let why = "lost commits may have moved it: check that it runs on no machine, then resume it".into();
+                server.paused = Some(Pause { why, until: None });
+                // A pending move would override the pause.
+                if let Placement::Unplaced { next } = &mut server.placement {
+                    *next = None;
+                }
+                store_server(self, name, server);
+                paused.push(name.clone());
+            }
+        }
+        paused
+    }
+}
+
+/// The machine's session is over, so its right to run the server is; the copy may live on for a while.
+///
+/// A session that did not run out of time may have been renewed a moment ago, so the copy's deadline may lie a whole
+/// time to live ahead.
+pub(super) fn expire_server(
+    state: &mut State,
+    name: &ServerName,
+    &Orphan { why, ttl_ms, .. }: &Orphan<'_>,
+    events: &mut Vec<Event>,
+) {
+    let Some(server) = state.server(name) else { return };
+    let Placement::Assigned(assignment) = server.placement.clone() else { return };
+    let expired = Expired {
+        machine: assignment.machine.clone(),
+        token: assignment.token,
+        earned: assignment.fence,
+        wait_ms: if why == GrantEnd::Expired { 0 } else { ttl_ms },
+        since: state.revision(),
+        cause: if why == GrantEnd::Superseded { Cause::MachineRestarted } else { Cause::MachineLost },
+        fence: None,
+    };
+    let mut server = Server::clone(server);
+    let stood_ms = state.now().0.saturating_sub(assignment.at.0);
+    if why == GrantEnd::Expired && stood_ms < state.policy().poison_within_ms {
+        let why = format!("the machine was lost {stood_ms} ms after the server was placed on it");
+        count_failure(state, &mut server, &assignment, assignment.restarts, &why, true);
+    }
+    server.placement = Placement::Expired(expired);
+    store_server(state, name, server);
+    let lease = name.lease();
+    if let Some(mut found) = state.lease(&lease).cloned() {
+        found.state = LeaseState::Delayed { token: assignment.token, delay_ms: 0 };
+        put_lease(state, &lease, found);
+    }
+    state.sessions.remove_lease(&lease, assignment.session, state.revision());
+    events.push(Event::LeaseEnded { lease, token: assignment.token, why });
+    events.push(Event::ServerExpired {
+        server: name.clone(),
+        machine: assignment.machine,
+        token: assignment.token,
+        silent_ms: if why == GrantEnd::Expired { ttl_ms } else { 0 },
+    });
+}
+
+/// The last copy of an expired server is dead and nobody wants another one.
+pub(crate) fn settle(
+    state: &mut State,
+    name: &ServerName,
+    token: FencingToken,
+    fence: Option<&FenceProof>,
+    events: &mut Vec<Event>,
+) -> Outcome {
+    let outdated = |why: &str| Refusal::Outdated(format!("server/{name}: {why}"));
+    let Placement::Expired(expired) = known_server(state, name)?.placement.clone() else {
+        return Err(outdated("the server has no expired assignment"));
+    };
+    if expired.token != token {
+        return Err(outdated("the server's assignment has changed"));
+    }
+    let Some(proof) = expired.fence.as_ref().or(fence) else {
+        return Err(outdated("the previous instance is not fenced yet"));
+    };
+    if expired.fence.is_none() {
+        events.push(Event::ServerFenced { server: name.clone(), token, proof: proof.clone() });
+    }
+    free_fenced(state, name, &expired, None);
+    Ok(Reply::Done)
+}
+
+/// Ends the lease of a copy that is proven dead.
+pub(super) fn free_fenced(state: &mut State, name: &ServerName, expired: &Expired, next: Option<Destination>) {
+    set_placement(state, name, Placement::Unplaced { next });
+    state.leases.free(&name.lease());
+    state.machines.orders_changed(&expired.machine, state.revision());
+}
+
+/// The leader's proof counts for the copy that it names, if nobody proved its death before.
+pub(crate) fn prove_dead(
+    state: &mut State,
+    name: &ServerName,
+    token: FencingToken,
+    proof: &FenceProof,
+    events: &mut Vec<Event>,
+) -> Outcome {
+    match &known_server(state, name)?.placement {
+        Placement::Expired(expired) if expired.token == token && expired.fence.is_none() => {
+            let expired = Expired { fence: Some(proof.clone()), ..expired.clone() };
+            let machine = expired.machine.clone();
+            set_placement(state, name, Placement::Expired(expired));
+            state.machines.orders_changed(&machine, state.revision());
+            events.push(Event::ServerFenced { server: name.clone(), token, proof: proof.clone() });
+            Ok(Reply::Done)
+        }
+        _ => Err(Refusal::Outdated(format!("server/{name}: no unfenced instance has this token"))),
+    }
+}
+
+/// Records that no copy of any expired server of this machine is alive.
+pub(crate) fn prove_dead_on(
+    state: &mut State,
+    machine: &MachineName,
+    proof: &FenceProof,
+    covers_ocf: bool,
+    events: &mut Vec<Event>,
+) {
+    let expired: Vec<_> = state
+        .servers()
+        .filter(|(_, server)| covers_ocf || !matches!(server.spec.options().kind, ServerKind::Ocf(_)))
+        .filter_map(|(name, server)| match &server.placement {
+            Placement::Expired(expired) if expired.machine == *machine && expired.fence.is_none() => {
+                Some((name.clone(), expired.clone()))
+            }
+            _ => None,
+        })
+        .collect();
+    for (name, mut expired) in expired {
+        let token = expired.token;
+        expired.fence = Some(proof.clone());
+        set_placement(state, &name, Placement::Expired(expired));
+        events.push(Event::ServerFenced { server: name, token, proof: proof.clone() });
+    }
+}

@@ -1,0 +1,204 @@
+//! Applies agents' reports on server instances: status, failure and termination.
+//!
+//! Invariants:
+//! - A report applies only to the instance that its fencing token identifies.
+//! - A failure is counted once, however often it is reported.
+
+use std::collections::BTreeSet;
+
+use super::{cut, known_server, set_placement, store_server};
+use crate::command::{Outcome, Reply, ServerReport};
+use crate::event::Event;
+use crate::lease::GrantEnd;
+use crate::limits::{CLIENTS_KEPT_MAX, FAILURES_KEPT_MAX, STABLE_AFTER_MS};
+use crate::name::ServerName;
+use crate::refusal::Refusal;
+use crate::server::apply::group::restart_dependents;
+use crate::server::{
+    Assignment, Cause, Certificate, Destination, Failure, FenceProof, Placement, Server, ServerStatus,
+};
+use crate::state::State;
+use crate::token::FencingToken;
+
+pub(crate) fn report_server(
+    state: &mut State,
+    name: &ServerName,
+    token: FencingToken,
+    report: &ServerReport,
+    events: &mut Vec<Event>,
+) -> Outcome {
+    let server = known_server(state, name)?;
+    // A certificate proves the death of the copy that it names, of no other.
+    let given = match report {
+        ServerReport::Dead { certificate, .. } if certificate.token != token => certificate.token,
+        _ => token,
+    };
+    let stale = || Refusal::StaleToken { lease: name.lease().to_string(), given, current: state.token(&name.lease()) };
+    if given != token {
+        return Err(stale());
+    }
+    match &server.placement {
+        Placement::Assigned(assignment) if assignment.token == token => {
+            let (server, assignment) = (server.clone(), assignment.clone());
+            report_assigned(state, name, server, assignment, report, events);
+            Ok(Reply::Done)
+        }
+        Placement::Expired(expired) if expired.token == token => {
+            let proof = match report {
+                ServerReport::Dead { certificate, .. } if certificate.token == token => {
+                    FenceProof::Certificate(certificate.clone())
+                }
+                ServerReport::Absent => FenceProof::Swept,
+                _ => return Err(stale()),
+            };
+            if expired.fence.is_none() {
+                let mut expired = expired.clone();
+                expired.fence = Some(proof.clone());
+                let machine = expired.machine.clone();
+                set_placement(state, name, Placement::Expired(expired));
+                state.machines.orders_changed(&machine, state.revision());
+                events.push(Event::ServerFenced { server: name.clone(), token, proof });
+            }
+            Ok(Reply::Done)
+        }
+        _ => Err(stale()),
+    }
+}
+
+fn report_assigned(
+    state: &mut State,
+    name: &ServerName,
+    mut server: Server,
+    mut assignment: Assignment,
+    report: &ServerReport,
+    events: &mut Vec<Event>,
+) {
+    let machine = assignment.machine.clone();
+    let reported = |status: &ServerStatus| Event::ServerReported {
+        server: name.clone(),
+        machine: machine.clone(),
+        token: assignment.token,
+        status: status.clone(),
+    };
+    match report {
+        ServerReport::Status { status, restarts } => {
+            if assignment.status == *status && assignment.restarts == *restarts {
+                return;
+            }
+            events.push(reported(status));
+            // An agent that adopts a running server reports it as starting too, but with the same count.
+            if matches!(status, ServerStatus::Starting { .. }) && *restarts > assignment.restarts {
+                restart_dependents(state, name, events);
+            }
+            assignment.status = status.clone();
+            assignment.restarts = *restarts;
+            if matches!(status, ServerStatus::Running { .. }) {
+                assignment.ready = true;
+                assignment.back_to = None;
+            }
+            server.placement = Placement::Assigned(assignment);
+        }
+        ServerReport::Crashed { restarts, why } => {
+            let status = ServerStatus::Restarting { why: cut(why) };
+            if assignment.status == status && assignment.restarts == *restarts {
+                return;
+            }
+            events.push(reported(&status));
+            restart_dependents(state, name, events);
+            count_failure(state, &mut server, &assignment, restarts.saturating_sub(1), why, false);
+            assignment.status = status;
+            assignment.restarts = *restarts;
+            server.placement = Placement::Assigned(assignment);
+        }
+        ServerReport::Dead { certificate, failure } => {
+            if let Some(why) = failure {
+                count_failure(state, &mut server, &assignment, assignment.restarts, why, false);
+            }
+            record_stop(state, name, server, assignment, failure.as_deref(), Some(certificate), events);
+            return;
+        }
+        ServerReport::Clients(clients) => {
+            let mut clients = clients.clone();
+            clients.truncate(CLIENTS_KEPT_MAX);
+            if server.clients == clients {
+                return;
+            }
+            server.clients = clients;
+        }
+        ServerReport::Absent => {
+            record_stop(state, name, server, assignment, None, None, events);
+            return;
+        }
+        ServerReport::NotStarted { why } => {
+            count_failure(state, &mut server, &assignment, assignment.restarts, why, false);
+            record_stop(state, name, server, assignment, Some(why), None, events);
+            return;
+        }
+    }
+    store_server(state, name, server);
+}
+
+/// The copy is dead and its lease is free.
+fn record_stop(
+    state: &mut State,
+    name: &ServerName,
+    mut server: Server,
+    assignment: Assignment,
+    why: Option<&str>,
+    certificate: Option<&Certificate>,
+    events: &mut Vec<Event>,
+) {
+    // What cannot be started where it was moved to goes back to where it worked.
+    let back = assignment.back_to.clone().filter(|_| why.is_some());
+    let back = back.map(|machine| Destination { machine, cause: Cause::RolledBack, back_to: None });
+    server.placement = Placement::Unplaced { next: assignment.moving.clone().or(back) };
+    store_server(state, name, server);
+    state.sessions.remove_lease(&name.lease(), assignment.session, state.revision());
+    state.leases.free(&name.lease());
+    state.machines.orders_changed(&assignment.machine, state.revision());
+    events.push(Event::LeaseEnded { lease: name.lease(), token: assignment.token, why: GrantEnd::Released });
+    let exit = certificate.map_or_else(
+        || "no instance was running on the machine".to_owned(),
+        |certificate| certificate.exit.to_string(),
+    );
+    events.push(Event::ServerStopped {
+        server: name.clone(),
+        machine: assignment.machine,
+        token: assignment.token,
+        why: cut(why.unwrap_or(&exit)),
+    });
+}
+
+/// Counts a failure once per token and restart, however often it is reported.
+pub(super) fn count_failure(
+    state: &State,
+    server: &mut Server,
+    assignment: &Assignment,
+    attempt: u32,
+    why: &str,
+    machine_lost: bool,
+) {
+    let counted = |failure: &Failure| failure.token == assignment.token && failure.attempt == attempt;
+    if server.failures.iter().any(counted) {
+        return;
+    }
+    server.failures.push(Failure {
+        token: assignment.token,
+        attempt,
+        machine: assignment.machine.clone(),
+        at: state.now(),
+        why: cut(why),
+        machine_lost,
+    });
+    let was_stable = assignment.ready && state.now().0.saturating_sub(assignment.at.0) >= STABLE_AFTER_MS;
+    let policy = &server.spec.restart;
+    if was_stable && policy.cluster == 0 && policy.in_place == 0 && server.spec.has_options() {
+        // Only repeated failures on a machine cause a backoff. The latest of each keeps the machines' turns.
+        let mut seen = BTreeSet::new();
+        server.failures.reverse();
+        server.failures.retain(|failure| failure.machine_lost || seen.insert(failure.machine.clone()));
+        server.failures.reverse();
+    }
+    let surplus = server.failures.len().saturating_sub(FAILURES_KEPT_MAX);
+    server.failures.drain(..surplus);
+}

@@ -1,0 +1,42 @@
+//! Validates a server definition: refuses invalid specs, version conflicts and addresses that are in use.
+
+use crate::limits::SPEC_BYTES_MAX;
+use crate::name::ServerName;
+use crate::refusal::Refusal;
+use crate::server::{ServerOptions, ServerSpec};
+use crate::state::State;
+
+/// An address follows one server.
+pub(super) fn check_addresses(state: &State, name: &ServerName, spec: &ServerSpec) -> Result<(), Refusal> {
+    for (i, address) in spec.addresses.iter().enumerate() {
+        let has = |spec: &ServerSpec| spec.addresses.iter().any(|other| other.ip == address.ip);
+        if spec.addresses[..i].iter().any(|other| other.ip == address.ip) {
+            return Err(Refusal::Invalid(format!("address {} is listed twice", address.ip)));
+        }
+        let mut others = state.servers().filter(|(other, _)| *other != name);
+        if let Some((other, _)) = others.find(|(_, other)| has(&other.spec)) {
+            return Err(Refusal::InUse {
+                kind: "address".into(),
+                name: address.ip.clone(),
+                why: format!("server/{other} already uses it: give one of the servers another address"),
+            });
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn check_spec(spec: &ServerSpec) -> Result<(), Refusal> {
+    let options = ServerOptions::read(&spec.environment).map_err(Refusal::Invalid)?;
+    if options.kind.has_command() && spec.command.first().is_none_or(String::is_empty) {
+        return Err(Refusal::Invalid("a server needs a command".into()));
+    }
+    let texts = spec.command.iter().chain(&spec.stop_command).map(String::len).sum::<usize>()
+        + spec.environment.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>()
+        + spec.hooks.values().flat_map(|hook| &hook.command).map(String::len).sum::<usize>()
+        + spec.mounts.iter().flat_map(|mount| &mount.options).map(String::len).sum::<usize>()
+        + spec.labels.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
+    if texts > SPEC_BYTES_MAX {
+        return Err(Refusal::Invalid(format!("a server spec may contain at most {SPEC_BYTES_MAX} bytes of text")));
+    }
+    Ok(())
+}

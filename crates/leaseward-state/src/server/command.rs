@@ -1,0 +1,61 @@
+//! The arguments of the commands of servers. The commands themselves are released variants of [`crate::Command`].
+
+use serde::{Deserialize, Serialize};
+
+use super::{Cause, Certificate, Connection, FenceProof, ServerStatus};
+use crate::name::{MachineName, ServerName};
+use crate::token::{FencingToken, SessionId, Term};
+
+/// Gives a server to a machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Assign {
+    /// The server.
+    pub server: ServerName,
+    /// The machine.
+    pub machine: MachineName,
+    /// The machine's session, as the master saw it.
+    pub session: SessionId,
+    /// The last token of the server, as the master saw it.
+    pub after: Option<FencingToken>,
+    /// How the master knows that the former copy is dead, if there was one.
+    pub fence: Option<FenceProof>,
+    /// Why.
+    pub cause: Cause,
+    /// The term of the leader that decided it.
+    pub term: Term,
+}
+
+/// What became of a server on its machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ServerReport {
+    /// It lives.
+    Status {
+        /// How.
+        status: ServerStatus,
+        /// Restarts in place so far.
+        restarts: u32,
+    },
+    /// It crashed and is restarted in place.
+    Crashed {
+        /// Which restart follows, from 1.
+        restarts: u32,
+        /// How it ended.
+        why: String,
+    },
+    /// It is dead, with the kernel's word for it.
+    Dead {
+        /// The proof.
+        certificate: Certificate,
+        /// Set if this is a failure: it crashed too often here, could not be started, or hung.
+        failure: Option<String>,
+    },
+    /// The machine cannot start it and no process of it lives.
+    NotStarted {
+        /// Why.
+        why: String,
+    },
+    /// No process of it lives on the machine, and nothing failed.
+    Absent,
+    /// It lives, and these clients are connected to its floating addresses.
+    Clients(Vec<Connection>),
+}

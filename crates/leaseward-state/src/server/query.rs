@@ -1,0 +1,109 @@
+//! Read-only queries about servers and their relations.
+
+use std::sync::Arc;
+
+use super::{Cause, Placement, Server, ServerStatus};
+use crate::name::{MachineName, ServerName};
+use crate::policy::Pause;
+use crate::server::spec::ServerExtension;
+use crate::state::State;
+use crate::token::Revision;
+
+impl State {
+    /// Returns the servers by ascending names.
+    pub fn servers(&self) -> impl Iterator<Item = (&ServerName, &Server)> {
+        self.servers.all.iter().map(|(name, found)| (name, &**found))
+    }
+
+    /// Returns a server.
+    #[must_use]
+    pub fn server(&self, name: &ServerName) -> Option<&Server> {
+        self.servers.all.get(name).map(|found| &**found)
+    }
+
+    /// Returns the added settings of a server, unless all have their defaults.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn server_extension(&self, name: &ServerName) -> Option<&ServerExtension> {
+        self.servers.extensions.get(name).map(Arc::as_ref)
+    }
+
+    /// Returns why a server is neither restarted nor moved now, if so: it is paused, or the whole cluster is.
+    #[must_use]
+    pub fn pause_of<'a>(&'a self, server: &'a Server) -> Option<&'a Pause> {
+        server.paused.as_ref().or(self.policy().maintenance.as_ref())
+    }
+
+    /// Returns the revision that expired a server's last assignment, if its fence is still open.
+    #[must_use]
+    pub fn unfenced_since(&self, name: &ServerName) -> Option<Revision> {
+        match &self.server(name)?.placement {
+            Placement::Expired(expired) if expired.fence.is_none() => Some(expired.since),
+            _ => None,
+        }
+    }
+
+    fn resolve<'a>(&'a self, names: Vec<&'a ServerName>) -> Vec<(&'a ServerName, &'a Server)> {
+        names.into_iter().filter_map(|name| Some((name, self.server(name)?))).collect()
+    }
+
+    /// Returns the members of a server's group, beginning with the one that has no `with`. Empty if it is in no group.
+    #[must_use]
+    pub fn group(&self, name: &ServerName) -> Vec<(&ServerName, &Server)> {
+        if self.servers.relations.with.names.0.is_empty() {
+            return Vec::new();
+        }
+        self.resolve(self.servers.relations.group(name))
+    }
+
+    /// Returns the servers that start before this one, directly or not, nearest first.
+    #[must_use]
+    pub fn prerequisites(&self, name: &ServerName) -> Vec<(&ServerName, &Server)> {
+        if self.servers.relations.after.names.0.is_empty() {
+            return Vec::new();
+        }
+        self.resolve(self.servers.relations.after.names.reachable(name))
+    }
+
+    /// Returns the servers that start after this one, directly or not, nearest first.
+    #[must_use]
+    pub fn dependents(&self, name: &ServerName) -> Vec<(&ServerName, &Server)> {
+        self.resolve(self.servers.relations.after.named_by.reachable(name))
+    }
+
+    /// Returns a prerequisite that must be running before this server can start.
+    #[must_use]
+    pub fn start_blocker(&self, name: &ServerName) -> Option<&ServerName> {
+        let is_up = |server: &Server| {
+            server.is_staying()
+                && server.assignment().is_some_and(|at| matches!(at.status, ServerStatus::Running { .. }))
+        };
+        self.prerequisites(name).into_iter().rev().find(|(_, server)| !is_up(server)).map(|(name, _)| name)
+    }
+
+    /// Returns a dependent that must stop first, if this server is due to stop.
+    #[must_use]
+    pub fn stop_blocker(&self, name: &ServerName) -> Option<&ServerName> {
+        let at = self.server(name).filter(|server| !server.is_staying())?.assignment()?;
+        if !matches!(at.status, ServerStatus::Running { .. } | ServerStatus::Unhealthy { .. }) {
+            return None;
+        }
+        // Without its network the server is already out of service, and other machines must not prolong that.
+        let is_cut_off = at.moving.as_ref().is_some_and(|to| to.cause == Cause::NetworkLost);
+        let blocks = |server: &Server| {
+            // A paused dependent is not stopped, so the wait for it would not end.
+            let is_paused = server.is_staying() && self.pause_of(server).is_some();
+            !is_paused && server.assignment().is_some_and(|other| !is_cut_off || other.machine == at.machine)
+        };
+        self.dependents(name).into_iter().find(|(_, server)| blocks(server)).map(|(name, _)| name)
+    }
+
+    /// Returns a member of the server's group that must stop before the server can start on `machine`.
+    #[must_use]
+    pub fn group_blocker(&self, name: &ServerName, machine: &MachineName) -> Option<&ServerName> {
+        self.group(name).into_iter().find_map(|(member, server)| {
+            let at = server.assignment()?;
+            (at.machine != *machine || at.moving.as_ref().is_some_and(|to| to.machine != *machine)).then_some(member)
+        })
+    }
+}

@@ -1,0 +1,73 @@
+//! Relations between servers: `after` orders them, and `with` joins them into a group that shares a machine.
+//!
+//! Invariants: neither relation has a cycle, and both name only servers that exist.
+
+use std::collections::BTreeSet;
+
+use imbl::{OrdMap, OrdSet};
+
+use super::ServerOptions;
+use crate::name::ServerName;
+
+/// Directed edges between servers.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Edges(pub(super) OrdMap<ServerName, OrdSet<ServerName>>);
+
+impl Edges {
+    pub(super) fn of<'a>(&'a self, name: &ServerName) -> impl Iterator<Item = &'a ServerName> + use<'a> {
+        self.0.get(name).into_iter().flatten()
+    }
+
+    /// Returns the servers that can be reached from `name`, nearest first.
+    pub(super) fn reachable(&self, name: &ServerName) -> Vec<&ServerName> {
+        let mut found: Vec<_> = self.of(name).collect();
+        let (mut seen, mut next): (BTreeSet<_>, _) = (found.iter().copied().collect(), 0);
+        while let Some(name) = found.get(next).copied() {
+            found.extend(self.of(name).filter(|other| seen.insert(*other)));
+            next += 1;
+        }
+        found
+    }
+}
+
+/// One relation, indexed in both directions.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Relation {
+    pub(super) names: Edges,
+    pub(super) named_by: Edges,
+}
+
+impl Relation {
+    fn set(&mut self, name: &ServerName, targets: &[ServerName]) {
+        for old in self.names.0.remove(name).into_iter().flatten() {
+            let rest = self.named_by.0.remove(&old).unwrap_or_default().without(name);
+            if !rest.is_empty() {
+                self.named_by.0.insert(old, rest);
+            }
+        }
+        for target in targets {
+            self.names.0.entry(name.clone()).or_default().insert(target.clone());
+            self.named_by.0.entry(target.clone()).or_default().insert(name.clone());
+        }
+    }
+}
+
+/// An index of the specs, so that planning parses no options.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Relations {
+    pub(super) after: Relation,
+    pub(super) with: Relation,
+}
+
+impl Relations {
+    pub(super) fn set(&mut self, name: &ServerName, options: &ServerOptions) {
+        self.after.set(name, &options.after);
+        self.with.set(name, options.with.as_slice());
+    }
+
+    pub(super) fn group(&self, name: &ServerName) -> Vec<&ServerName> {
+        let own = || self.with.named_by.0.get_key_value(name).map(|(name, _)| name);
+        let Some(root) = self.with.names.reachable(name).pop().or_else(own) else { return Vec::new() };
+        [vec![root], self.with.named_by.reachable(root)].concat()
+    }
+}

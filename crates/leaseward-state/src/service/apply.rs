@@ -1,0 +1,321 @@
+//! Defines, moves, grants and removes services, and keeps ordinary lease commands away from their leases.
+
+mod activation;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use self::activation::Edit;
+use super::{Activation, Service, ServiceAction, ServiceChange, ServiceCommand, ServiceReport, ServiceSpec, Services};
+use crate::command::{Outcome, Reply};
+use crate::event::Event;
+use crate::extension::resolve_extension;
+use crate::feature::SAFEGUARDS;
+use crate::lease::apply::{check_token, end_grant, grant_lease, put_lease};
+use crate::lease::{GrantEnd, LeaseState, Waiter};
+use crate::limits::SERVICES_MAX;
+use crate::name::{LeaseName, ServerName, ServiceName};
+use crate::record::stored::{DocRow, stored};
+use crate::refusal::{Refusal, check_version, not_found};
+use crate::server::apply::{known_server, restart_server};
+use crate::server::{Cause, Placement, Wanted};
+use crate::service::guard::ServiceGuard;
+use crate::service::spec::ServiceExtension;
+use crate::state::State;
+use crate::state::capability::{Capability, Hooks, Orphan};
+use crate::token::{FencingToken, Revision};
+
+stored!(Services: all, extensions, guards);
+
+impl Capability for Services {
+    const HOOKS: Hooks = Hooks {
+        check_invariants: check_services,
+        applied: follow_hosts,
+        lease_orphaned: |state, &Orphan { lease, why, .. }, events| {
+            state.service_of(lease).inspect(|_| expire_service_lease(state, lease, why, events)).is_some()
+        },
+        ..Hooks::NONE
+    };
+}
+
+impl DocRow for ServiceExtension {
+    const TABLE: &str = "service_extensions";
+    type Key = ServiceName;
+}
+
+impl DocRow for ServiceGuard {
+    const TABLE: &str = "service_guards";
+    type Key = ServiceName;
+}
+
+pub(crate) fn apply_service(
+    state: &mut State,
+    command: &ServiceCommand,
+    extension: Option<&ServiceExtension>,
+    events: &mut Vec<Event>,
+) -> Outcome {
+    let name = &command.service;
+    let edit = match &command.action {
+        ServiceAction::Put { spec, if_version } => put_service(state, name, spec, extension, *if_version)?,
+        ServiceAction::Remove { if_version } => {
+            let mut edit = edit_service(state, name)?;
+            check_version("service", name.as_str(), Some(edit.service.version), *if_version)?;
+            edit.service.removing = true;
+            edit.emit(ServiceChange::Removing);
+            edit.deactivate("the service is being removed");
+            edit
+        }
+        ServiceAction::Move { to } => move_service(state, name, to)?,
+        ServiceAction::Grant { to, seen, .. } => grant_service(state, edit_unchanged(state, name, *seen)?, to, events)?,
+        ServiceAction::TimeOut { seen, .. } => {
+            let mut edit = edit_unchanged(state, name, *seen)?;
+            edit.time_out(state.activation(name).is_some_and(|at| state.ready_host(&at.server).is_some()))?;
+            edit
+        }
+        ServiceAction::Report { token, attempt, report } => {
+            let mut edit = edit_service(state, name)?;
+            check_token(state, &name.lease(), *token)?;
+            let is_paused = state.activation(name).is_some_and(|at| state.is_paused(&at.server));
+            let is_active = state.activation(name).is_some_and(|at| at.active_since.is_some());
+            let is_of_check = matches!(report, ServiceReport::Unhealthy(_))
+                || is_active
+                    && state.feature_level() >= SAFEGUARDS
+                    && matches!(report, ServiceReport::ActivateFailed(_));
+            if is_paused && is_of_check {
+                return Err(edit.outdated());
+            }
+            edit.report(*attempt, report)?;
+            edit
+        }
+    };
+    let version = edit.service.version;
+    store_service(state, edit, events);
+    Ok(Reply::Version(version))
+}
+
+fn edit_service(state: &State, name: &ServiceName) -> Result<Edit, Refusal> {
+    let missing = || not_found("service", name);
+    let guard = state.services.guards.get(name).map(|guard| ServiceGuard::clone(guard)).unwrap_or_default();
+    Ok(Edit::new(name, state.service(name).ok_or_else(missing)?.clone(), guard, state.elapsed()))
+}
+
+fn edit_unchanged(state: &State, name: &ServiceName, seen: Revision) -> Result<Edit, Refusal> {
+    let edit = edit_service(state, name)?;
+    if edit.service.modified == seen { Ok(edit) } else { Err(edit.outdated()) }
+}
+
+fn edit_staying(state: &State, name: &ServiceName) -> Result<Edit, Refusal> {
+    let edit = edit_service(state, name)?;
+    if edit.service.removing {
+        return Err(in_use(name, "the service is being removed: wait until it is gone".into()));
+    }
+    Ok(edit)
+}
+
+fn put_service(
+    state: &mut State,
+    name: &ServiceName,
+    spec: &ServiceSpec,
+    extension: Option<&ServiceExtension>,
+    if_version: Option<u64>,
+) -> Result<Edit, Refusal> {
+    spec.validate().map_err(Refusal::Invalid)?;
+    check_version("service", name.as_str(), state.service(name).map(|service| service.version), if_version)?;
+    let (extension, is_same) = resolve_extension("service", name.as_str(), state.service_extension(name), extension)?;
+    spec.candidates.iter().try_for_each(|server| known_server(state, server).map(drop))?;
+    if state.service(name).is_some() {
+        let mut edit = edit_staying(state, name)?;
+        edit.redefine(spec, is_same);
+        state.services.extensions.set(name, extension);
+        return Ok(edit);
+    }
+    // Decoding does not validate a name, and the protection of the lease depends on a valid one.
+    ServiceName::new(name.as_str()).map_err(|error| Refusal::Invalid(error.to_string()))?;
+    if state.services.all.len() >= SERVICES_MAX {
+        return Err(Refusal::TooMany { what: "services".into(), max: SERVICES_MAX as u64 });
+    }
+    if state.lease(&name.lease()).is_some() {
+        return Err(in_use(name, format!("the lease service/{name} is in use: release it, or choose another name")));
+    }
+    let service = Service {
+        spec: Arc::new(spec.clone()),
+        version: 1,
+        created: state.revision(),
+        modified: state.revision(),
+        home: spec.candidates[0].clone(),
+        recovering: false,
+        removing: false,
+        activation: None,
+        failures: BTreeMap::new(),
+    };
+    let mut edit = Edit::new(name, service, ServiceGuard::of_new_spec(), state.elapsed());
+    edit.emit(ServiceChange::Defined(1));
+    state.services.extensions.set(name, extension);
+    Ok(edit)
+}
+
+fn move_service(state: &State, name: &ServiceName, to: &ServerName) -> Result<Edit, Refusal> {
+    let mut edit = edit_staying(state, name)?;
+    if !edit.service.spec.candidates.contains(to) {
+        return Err(in_use(name, format!("{to} is not a candidate: add the server to `candidates` first")));
+    }
+    if state.ready_host(to).is_none() {
+        return Err(in_use(name, format!("server/{to} is not running and healthy: start it first")));
+    }
+    (edit.service.home, edit.service.recovering) = (to.clone(), false);
+    edit.service.failures.remove(to);
+    edit.guard.resume();
+    edit.emit(ServiceChange::Moving(to.clone()));
+    if state.activation(name).is_some_and(|at| at.server != *to) {
+        edit.deactivate(&format!("moving to {to}"));
+    }
+    Ok(edit)
+}
+
+fn grant_service(state: &mut State, mut edit: Edit, to: &ServerName, events: &mut Vec<Event>) -> Result<Edit, Refusal> {
+    let is_inactive = edit.service.activation.is_none() && state.unfenced_hosts(&edit.service).next().is_none();
+    let host = state
+        .ready_host(to)
+        .filter(|_| is_inactive && !edit.guard.is_halted && edit.service.spec.candidates.contains(to));
+    let host = host.ok_or_else(|| edit.outdated())?.clone();
+    let holder = Waiter {
+        session: host.session,
+        holder: to.to_string(),
+        priority: 0,
+        queued: state.revision(),
+        meta: BTreeMap::new(),
+        lock_delay_ms: 0,
+    };
+    grant_lease(state, &edit.name.lease(), holder, Vec::new(), events);
+    (edit.service.home, edit.service.recovering) = (to.clone(), false);
+    edit.service.activation = Some(Activation {
+        server: to.clone(),
+        machine: host.machine,
+        server_token: host.token,
+        token: FencingToken::new(state.generation(), state.revision()),
+        spec: Arc::clone(&edit.service.spec),
+        at: state.now(),
+        claim: None,
+        active_since: None,
+        ending: None,
+        fencing: false,
+    });
+    edit.emit(ServiceChange::Granted);
+    Ok(edit)
+}
+
+/// Stores an edit, and brings the lease, the host and its machine's orders in line with it.
+fn store_service(state: &mut State, mut edit: Edit, events: &mut Vec<Event>) {
+    if edit.events.is_empty() {
+        return;
+    }
+    if state.feature_level() < SAFEGUARDS {
+        edit.guard = ServiceGuard::default();
+    }
+    if edit.guard.is_halted {
+        edit.service.recovering = true;
+        edit.deactivate("it is halted, because its hosts crash");
+    }
+    let is_removed = edit.service.removing && edit.service.activation.is_none();
+    if is_removed {
+        edit.emit(ServiceChange::Removed);
+    }
+    events.append(&mut edit.events);
+    let Edit { name, service, guard, .. } = edit;
+    if let Some(machine) = service.activation.as_ref().or(state.activation(&name)).map(|at| at.machine.clone()) {
+        state.machines.orders_changed(&machine, state.revision());
+    }
+    match &service.activation {
+        // The restart keeps the killed host on its machine. It is refused if the host is leaving anyway.
+        Some(at) if at.fencing => drop(restart_server(state, &at.server, events)),
+        Some(_) => {}
+        None => {
+            end_grant(state, &name.lease(), GrantEnd::Released, 0, events);
+            state.leases.free(&name.lease());
+        }
+    }
+    if is_removed {
+        state.services.all.remove(&name);
+        state.services.extensions.remove(&name);
+        state.services.guards.remove(&name);
+    } else {
+        state.services.guards.set(&name, guard);
+        state.services.all.insert(name, Arc::new(Service { modified: state.revision(), ..service }));
+    }
+}
+
+/// Ends the activations whose hosts are fenced, and deactivates those whose hosts are due to stop.
+fn follow_hosts(state: &mut State, events: &mut Vec<Event>) {
+    if state.services.all.is_empty() || !events.iter().any(|event| event.kind() == "server") {
+        return;
+    }
+    let edits: Vec<_> = state.activations().filter_map(|(name, at)| follow_host(state, name, at)).collect();
+    for edit in edits {
+        store_service(state, edit, events);
+    }
+}
+
+fn follow_host(state: &State, name: &ServiceName, at: &Activation) -> Option<Edit> {
+    let host = state.server(&at.server)?;
+    match &host.placement {
+        Placement::Assigned(now) if now.token == at.server_token => {
+            let cause = now.moving.as_ref().map(|to| to.cause);
+            if at.ending.is_some() || host.wanted == Wanted::Running && cause.is_none() {
+                return None;
+            }
+            let mut edit = edit_service(state, name).ok()?;
+            edit.service.recovering = matches!(cause, Some(Cause::NetworkLost | Cause::Dependency));
+            edit.deactivate("its host is stopping");
+            Some(edit)
+        }
+        Placement::Expired(lost) if lost.token == at.server_token && lost.fence.is_none() => None,
+        // A server leaves the two placements above only with a proof of death.
+        _ => {
+            let mut edit = edit_service(state, name).ok()?;
+            edit.service.recovering |= at.ending.is_none();
+            // The report of the host's failure can overtake that of the service.
+            let has_crashed = host.failures.last().is_some_and(|last| {
+                (last.token, Some(last.attempt)) == (at.server_token, at.claim) && !last.machine_lost
+            });
+            if has_crashed && at.ending.is_none() {
+                edit.host_crashed();
+            }
+            edit.finish("its host is fenced");
+            Some(edit)
+        }
+    }
+}
+
+/// Closes a service's lease whose session has ended. No timer reopens it, only the end of the activation.
+fn expire_service_lease(state: &mut State, name: &LeaseName, why: GrantEnd, events: &mut Vec<Event>) {
+    let (Some(mut lease), Some(token)) = (state.lease(name).cloned(), state.token(name)) else { return };
+    lease.state = LeaseState::Delayed { token, delay_ms: 0 };
+    put_lease(state, name, lease);
+    events.push(Event::LeaseEnded { lease: name.clone(), token, why });
+}
+
+fn in_use(name: &ServiceName, why: String) -> Refusal {
+    Refusal::InUse { kind: "service".into(), name: name.to_string(), why }
+}
+
+fn check_services(state: &State) -> Result<(), String> {
+    for (name, service) in state.services() {
+        let at = service.activation.as_ref();
+        let host = at.and_then(|at| state.server(&at.server)).map(|host| &host.placement);
+        let ok = match (at, host, state.lease(&name.lease()).map(|lease| &lease.state)) {
+            (Some(at), Some(Placement::Assigned(host)), Some(LeaseState::Held(grant))) => {
+                host.token == at.server_token && grant.token == at.token && grant.session == host.session
+            }
+            (Some(at), Some(Placement::Expired(host)), Some(LeaseState::Delayed { token, delay_ms: 0 })) => {
+                host.token == at.server_token && host.fence.is_none() && *token == at.token
+            }
+            (None, _, None) => !service.removing,
+            _ => false,
+        };
+        if !ok {
+            return Err(format!("service/{name}, its host and its lease contradict each other"));
+        }
+    }
+    let orphan = state.services.guards.keys().find(|name| state.service(name).is_none());
+    orphan.map_or(Ok(()), |name| Err(format!("service/{name} has a guard, but does not exist")))
+}

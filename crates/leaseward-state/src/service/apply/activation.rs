@@ -1,0 +1,178 @@
+//! The transitions of one activation, made on a copy of its service.
+//!
+//! Invariants: every change emits an event. A report applies only to the start attempt that was claimed.
+
+use std::sync::Arc;
+
+use crate::event::Event;
+use crate::limits::{SERVICE_BLOCKED_AFTER, SERVICE_STABLE_MS, STABLE_AFTER_MS};
+use crate::name::ServiceName;
+use crate::refusal::Refusal;
+use crate::server::apply::cut;
+use crate::service::guard::ServiceGuard;
+use crate::service::{Service, ServiceChange, ServiceEvent, ServiceReport, ServiceSpec};
+use crate::token::ClusterMillis;
+
+/// A changed copy of a service, with the events that describe the change.
+pub(super) struct Edit {
+    pub(super) name: ServiceName,
+    pub(super) service: Service,
+    /// Stored only from feature level 22.
+    pub(super) guard: ServiceGuard,
+    pub(super) events: Vec<Event>,
+    /// For how long the current spec had been active before this change, in milliseconds.
+    active_ms: Option<u64>,
+    was_untried: bool,
+    now: ClusterMillis,
+}
+
+impl Edit {
+    pub(super) fn new(name: &ServiceName, mut service: Service, mut guard: ServiceGuard, now: ClusterMillis) -> Self {
+        let healthy = service.activation.as_ref().filter(|at| at.ending.is_none());
+        let active_ms = healthy.and_then(|at| at.active_since).map(|since| now.0.saturating_sub(since.0));
+        if active_ms >= Some(SERVICE_STABLE_MS) {
+            service.failures.retain(|_, failure| failure.blocked);
+            guard.lost.clear();
+        }
+        let was_untried = guard.is_untried;
+        // Unless this change shows otherwise.
+        guard.is_untried &= active_ms.is_none();
+        Self { name: name.clone(), service, guard, events: Vec::new(), active_ms, was_untried, now }
+    }
+
+    pub(super) fn emit(&mut self, change: ServiceChange) {
+        let host = self.service.activation.as_ref().map(|at| (at.server.clone(), at.token));
+        self.events.push(Event::Service(Box::new(ServiceEvent { service: self.name.clone(), host, change })));
+    }
+
+    pub(super) fn outdated(&self) -> Refusal {
+        Refusal::Outdated(format!("service/{} or its host has changed", self.name))
+    }
+
+    pub(super) fn redefine(&mut self, spec: &ServiceSpec, is_same_extension: bool) {
+        if is_same_extension && *self.service.spec == *spec {
+            return;
+        }
+        self.service.spec = Arc::new(spec.clone());
+        self.service.version += 1;
+        self.service.failures.clear();
+        self.guard = ServiceGuard::of_new_spec();
+        if !spec.candidates.contains(&self.service.home) {
+            self.service.home = spec.candidates[0].clone();
+        }
+        self.emit(ServiceChange::Defined(self.service.version));
+        match &mut self.service.activation {
+            Some(at) if !spec.candidates.contains(&at.server) => self.deactivate("its host is no longer a candidate"),
+            Some(at) if is_same_extension && at.spec.activates_alike(spec) => at.spec = Arc::clone(&self.service.spec),
+            _ => self.deactivate("its spec changed"),
+        }
+    }
+
+    pub(super) fn report(&mut self, attempt: u32, report: &ServiceReport) -> Result<(), Refusal> {
+        let outdated = self.outdated();
+        let Some(at) = self.service.activation.as_mut().filter(|at| !at.fencing) else { return Err(outdated) };
+        let (is_activating, is_ending) = (at.active_since.is_none(), at.ending.is_some());
+        match report {
+            ServiceReport::Claim if at.claim.is_none() => {
+                at.claim = Some(attempt);
+                self.emit(ServiceChange::Activating);
+            }
+            _ if at.claim != Some(attempt) => return Err(outdated),
+            // The reply to the first claim was lost.
+            ServiceReport::Claim if is_activating => {}
+            ServiceReport::Activated if is_activating => {
+                at.active_since = Some(self.now);
+                self.emit(ServiceChange::Activated);
+            }
+            ServiceReport::NotStarted(why) if is_activating => {
+                self.service.recovering |= !is_ending;
+                self.count_failure(why);
+                self.finish(why);
+            }
+            ServiceReport::ActivateFailed(why) if !is_ending => {
+                // An agent that has restarted cannot know that the check passed earlier.
+                self.guard.is_untried = self.was_untried && self.active_ms < Some(SERVICE_STABLE_MS);
+                self.fail(why);
+            }
+            ServiceReport::Unhealthy(why) if !is_ending => self.fail(why),
+            ServiceReport::Deactivated if is_ending => self.finish("deactivate succeeded"),
+            ServiceReport::DeactivateFailed(why) if is_ending => self.fence(why),
+            ServiceReport::HostExited if is_ending => self.finish("its host exited"),
+            ServiceReport::HostExited => {
+                (at.claim, at.active_since) = (None, None);
+                self.emit(ServiceChange::HostExited);
+                self.host_crashed();
+            }
+            _ => return Err(outdated),
+        }
+        Ok(())
+    }
+
+    /// Blames the spec for a crash of the host, unless the service had been active for a while.
+    pub(super) fn host_crashed(&mut self) {
+        if let Some(at) = self.service.activation.as_ref().filter(|_| self.active_ms < Some(STABLE_AFTER_MS)) {
+            self.guard.is_untried = self.was_untried;
+            self.guard.host_crashed(&at.server);
+        }
+    }
+
+    pub(super) fn time_out(&mut self, is_host_ready: bool) -> Result<(), Refusal> {
+        match &self.service.activation {
+            Some(at) if at.claim.is_none() && is_host_ready => {
+                let advice = "upgrade it if it is of an earlier release; a control script cannot host services";
+                self.fail(&format!("the agent on {} did not accept the grant: {advice}", at.machine));
+            }
+            Some(at) if at.claim.is_none() => self.fail("its host did not become ready in time"),
+            Some(at) if at.ending.is_some() && !at.fencing => self.fence("the agent did not deactivate it in time"),
+            _ => return Err(self.outdated()),
+        }
+        Ok(())
+    }
+
+    /// Asks the agent to deactivate the service. An unclaimed grant ends at once.
+    pub(super) fn deactivate(&mut self, why: &str) {
+        match &mut self.service.activation {
+            Some(at) if at.claim.is_none() => self.finish(why),
+            Some(at) if at.ending.is_none() => {
+                at.ending = Some(cut(why));
+                self.emit(ServiceChange::Deactivating(cut(why)));
+            }
+            _ => {}
+        }
+    }
+
+    /// Ends the activation. The caller knows that nothing of it runs.
+    pub(super) fn finish(&mut self, why: &str) {
+        self.emit(ServiceChange::Inactive(cut(why)));
+        self.service.activation = None;
+    }
+
+    fn fail(&mut self, why: &str) {
+        self.service.recovering = true;
+        self.count_failure(why);
+        self.deactivate(why);
+    }
+
+    fn fence(&mut self, why: &str) {
+        if let Some(at) = &mut self.service.activation {
+            at.fencing = true;
+            // A move that kills its host is the operator's doing, and does not repeat itself.
+            if self.service.recovering && at.spec == self.service.spec {
+                self.guard.host_killed(&at.server);
+            }
+        }
+        self.count_failure(why);
+        self.emit(ServiceChange::Fencing(cut(why)));
+    }
+
+    /// Counts a failure once per activation. That of a replaced spec says nothing about the new one.
+    fn count_failure(&mut self, why: &str) {
+        let Some(at) = self.service.activation.as_ref().filter(|at| at.spec == self.service.spec) else { return };
+        let failure = self.service.failures.entry(at.server.clone()).or_default();
+        if failure.token.replace(at.token) != Some(at.token) {
+            failure.count = failure.count.saturating_add(1);
+        }
+        failure.why = cut(why);
+        failure.blocked = at.fencing && (at.active_since.is_none() || failure.count >= SERVICE_BLOCKED_AFTER);
+    }
+}

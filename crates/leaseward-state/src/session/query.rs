@@ -1,0 +1,49 @@
+//! Read-only queries about sessions.
+
+use std::sync::Arc;
+
+use super::{Owner, Session};
+use crate::audit::Principal;
+use crate::feature::IDLE_SESSIONS;
+use crate::state::State;
+use crate::token::SessionId;
+
+impl State {
+    /// Returns the open sessions by ascending ids.
+    pub fn sessions(&self) -> impl Iterator<Item = (&SessionId, &Session)> {
+        self.sessions.all.iter().map(|(name, found)| (name, &**found))
+    }
+
+    /// Returns an open session.
+    #[must_use]
+    pub fn session(&self, id: SessionId) -> Option<&Session> {
+        self.sessions.all.get(&id).map(|found| &**found)
+    }
+
+    /// Returns the member or the bearer of a token that opened a session.
+    #[must_use]
+    pub fn opener(&self, session: SessionId) -> Option<&Principal> {
+        self.sessions.openers.get(&session).map(Arc::as_ref)
+    }
+
+    /// Returns whether the token that opened a session was revoked.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_session_revoked(&self, id: SessionId) -> bool {
+        matches!(self.opener(id), Some(Principal::RevokedToken(_)))
+    }
+
+    /// Returns whether a client's session has held a lease, and now has no lease, queue entry or other purpose.
+    /// Letting such a session lapse is not a missed renewal.
+    #[must_use]
+    pub fn is_session_idle(&self, id: SessionId) -> bool {
+        let Some(session) = self.session(id) else { return false };
+        self.feature_level() >= IDLE_SESSIONS
+            && matches!(session.owner, Owner::Client(_))
+            && session.leases.is_empty()
+            && session.leases_revision.0 > id.0
+            && self.leases.awaited_by(id).is_none()
+            && !self.config.is_watcher(id)
+            && !self.timers.is_worker(id)
+    }
+}

@@ -1,0 +1,83 @@
+//! Converts the whole state to and from records.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter::once;
+use std::sync::Arc;
+
+use super::{CAPABILITIES, State};
+use crate::record::stored::Stored;
+use crate::record::{InconsistentState, Meta, Record, RecordKey};
+
+impl State {
+    /// Returns a record, or `None` if its object does not exist.
+    #[must_use]
+    pub fn record(&self, key: &RecordKey) -> Option<Record> {
+        let Self { revision, now, generation, feature_level, compacted, elapsed, .. } = *self;
+        match key {
+            RecordKey::Meta => {
+                Some(Record::Meta(Meta { revision, now, generation, feature_level, compacted, elapsed }))
+            }
+            // State digests cover the policy even if it is not stored.
+            RecordKey::Policy => Some(Record::Policy(Arc::new(self.policy().clone()))),
+            _ => Stored::record(self, key),
+        }
+    }
+
+    /// Returns the keys of all records: the metadata first, then by kind and ascending names.
+    pub fn keys(&self) -> impl Iterator<Item = RecordKey> + '_ {
+        once(RecordKey::Meta).chain(self.keys_of_kinds(|_| true))
+    }
+
+    pub(crate) fn document_keys(&self) -> impl Iterator<Item = RecordKey> + '_ {
+        self.keys_of_kinds(|key| matches!(key, RecordKey::Doc(..)))
+    }
+
+    fn keys_of_kinds(&self, is_wanted: fn(&RecordKey) -> bool) -> impl Iterator<Item = RecordKey> + '_ {
+        let mut kinds = Vec::new();
+        Stored::keys(self, &mut kinds);
+        let kinds = kinds.into_iter().filter_map(|mut keys| Some((keys.next().filter(is_wanted)?, keys)));
+        BTreeMap::from_iter(kinds).into_iter().flat_map(|(first, rest)| once(first).chain(rest))
+    }
+
+    /// Returns all records with their keys, in the order of [`State::keys`].
+    pub fn records(&self) -> impl Iterator<Item = (RecordKey, Record)> + '_ {
+        self.keys().map(|key| {
+            let record = self.record(&key).expect("a key of this state has a record");
+            (key, record)
+        })
+    }
+
+    /// Builds a state from records in any order.
+    ///
+    /// # Errors
+    /// [`InconsistentState`] if a record is unreadable or missing, or if the objects contradict each other.
+    pub fn restore(records: impl IntoIterator<Item = (RecordKey, Record)>) -> Result<Self, InconsistentState> {
+        let (mut state, mut meta, mut deferred) = (Self::default(), None, Vec::new());
+        for (key, record) in records {
+            match (key, record) {
+                (RecordKey::Meta, Record::Meta(found)) => meta = Some(found),
+                // A config version may precede its set.
+                (key, record) => deferred.extend(state.load(&key, &record).is_none().then_some((key, record))),
+            }
+        }
+        if let Some((key, _)) = deferred.iter().find(|(key, record)| state.load(key, record).is_none()) {
+            let why = "holds a record of another kind, of a later release, or of an object that does not exist";
+            return Err(InconsistentState(format!("{key:?} {why}")));
+        }
+        let Meta { revision, now, generation, feature_level, compacted, elapsed } =
+            meta.ok_or_else(|| InconsistentState("the metadata record is missing".into()))?;
+        let mut state = Self { revision, now, generation, feature_level, compacted, elapsed, ..state };
+        for capability in CAPABILITIES {
+            (capability.loaded)(&mut state);
+        }
+        state.check_invariants().map_err(InconsistentState)?;
+        Ok(state)
+    }
+
+    /// Returns the keys of the records that changed since the last call.
+    pub fn take_touched(&mut self) -> BTreeSet<RecordKey> {
+        let mut touched = std::mem::take(&mut self.touched);
+        self.flush(&mut touched);
+        touched
+    }
+}

@@ -1,0 +1,110 @@
+//! Starts and ends the attempts of timers, and keeps their history.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::store_timer;
+use crate::event::Event;
+use crate::lease::apply::{end_grant, grant_lease};
+use crate::lease::{GrantEnd, Lease, Waiter};
+use crate::limits::{TIMER_HISTORY_MAX, TIMER_LOSSES_MAX, TIMER_OUTPUT_BYTES_MAX};
+use crate::name::{LeaseName, TimerName};
+use crate::refusal::Refusal;
+use crate::state::State;
+use crate::timer::{
+    Attempt, AttemptReport, AttemptResult, HistoryEntry, Occurrence, Outcome, Run, Start, Step, Timer, TimerEvent,
+};
+use crate::token::{SessionId, UnixMillis};
+
+/// Takes a step, or changes nothing and returns `None`.
+pub(super) fn advance_timer(state: &mut State, step: &Step, now: UnixMillis) -> Option<()> {
+    let name = &step.timer;
+    let mut timer = state.timer(name).filter(|timer| timer.modified == step.seen)?.clone();
+    if let Some(start) = step.start {
+        let is_pending = match (&timer.run, start.occurrence) {
+            (Some(run), occurrence) => run.attempt.occurrence == occurrence,
+            (None, Occurrence::Scheduled(due)) => timer.next? <= due && due < step.next?,
+            (None, Occurrence::Manual(request)) => timer.requested.take() == Some(request),
+        };
+        is_pending.then_some(())?;
+        timer.run = Some(start_attempt(state, name, &timer, start, now)?);
+    }
+    if let Some(skipped) = step.skipped {
+        record_timer_entry(state, name, &mut timer, HistoryEntry::Skipped(skipped));
+    }
+    if step.next.is_some() {
+        (timer.next, timer.planned_at, timer.rescheduled) = (step.next, now, false);
+    }
+    store_timer(state, name, timer);
+    Some(())
+}
+
+fn start_attempt(state: &mut State, name: &TimerName, timer: &Timer, start: Start, now: UnixMillis) -> Option<Run> {
+    let (Start { occurrence, worker: session }, lease) = (start, name.lease());
+    let lock_delay_ms = state.worker_grace_ms(session, name, &timer.spec).filter(|_| state.lease(&lease).is_none())?;
+    let worker = state.worker_name(session)?.to_owned();
+    let holder = worker.clone();
+    let to = Waiter { session, holder, priority: 0, queued: state.revision(), meta: BTreeMap::new(), lock_delay_ms };
+    grant_lease(state, &lease, to, Vec::new(), &mut Vec::new());
+    let (attempts, failures) = timer.run.as_ref().map_or((0, 0), |run| (run.attempt.number, run.failures));
+    let number = attempts.saturating_add(1);
+    let attempt = Attempt { occurrence, number, worker, token: state.token(&lease)?, started: now };
+    Some(Run { attempt, spec: Arc::clone(&timer.spec), ended: None, failures })
+}
+
+pub(super) fn finish_attempts(
+    state: &mut State,
+    session: SessionId,
+    reports: &[AttemptReport],
+    events: &mut Vec<Event>,
+) -> Result<(), Refusal> {
+    let ttl_ms = state.session(session).ok_or(Refusal::NoSession { session })?.ttl_ms;
+    if reports.iter().any(|report| report.result.output.len() > TIMER_OUTPUT_BYTES_MAX) {
+        return Err(Refusal::Invalid(format!("a run's output must be at most {TIMER_OUTPUT_BYTES_MAX} bytes")));
+    }
+    for AttemptReport { timer, token, result } in reports {
+        let lease = timer.lease();
+        let grant = state.lease(&lease).and_then(Lease::grant);
+        let is_own = grant.is_some_and(|grant| (grant.session, grant.token) == (session, *token));
+        if !is_own || state.timer(timer).and_then(Timer::running).is_none() {
+            continue;
+        }
+        if result.outcome == Outcome::Lost {
+            end_grant(state, &lease, GrantEnd::Revoked, ttl_ms, events);
+        } else {
+            end_attempt(state, &lease, result.clone(), events);
+            end_grant(state, &lease, GrantEnd::Released, 0, &mut Vec::new());
+        }
+    }
+    Ok(())
+}
+
+/// Ends the attempt that holds a lease, and returns whether there was one.
+pub(super) fn end_attempt(
+    state: &mut State,
+    lease: &LeaseName,
+    result: AttemptResult,
+    events: &mut Vec<Event>,
+) -> bool {
+    let Some((name, timer)) = state.timer_of(lease) else { return false };
+    let Some(run) = timer.running().cloned() else { return false };
+    let (name, mut timer, outcome) = (name.clone(), timer.clone(), result.outcome);
+    let failures = run.failures.saturating_add(outcome.is_failure().into());
+    let is_bad = outcome != Outcome::Succeeded;
+    let retried = is_bad && failures <= timer.spec.retries && run.attempt.number - failures < TIMER_LOSSES_MAX;
+    let entry = HistoryEntry::Attempt { attempt: run.attempt.clone(), result, retried };
+    record_timer_entry(state, &name, &mut timer, entry);
+    timer.run = retried.then_some(Run { ended: Some(outcome), failures, ..run });
+    if !retried && std::mem::replace(&mut timer.failing, is_bad) != is_bad {
+        let event = if is_bad { TimerEvent::Failing(outcome) } else { TimerEvent::Recovered };
+        events.push(Event::Timer(name.clone(), event));
+    }
+    store_timer(state, &name, timer);
+    true
+}
+
+fn record_timer_entry(state: &mut State, name: &TimerName, timer: &mut Timer, entry: HistoryEntry) {
+    timer.entries += 1;
+    state.timers.history.insert((name.clone(), timer.entries), Arc::new(entry));
+    state.timers.history.remove(&(name.clone(), timer.entries.saturating_sub(TIMER_HISTORY_MAX)));
+}

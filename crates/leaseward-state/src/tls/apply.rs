@@ -1,0 +1,270 @@
+//! Applies changes to the CA, the enrolments and the join tokens.
+
+use std::sync::Arc;
+
+use super::{
+    Authority, CertificateStatus, Certificates, Enrol, Enrolment, JoinToken, Subject, TlsChange, TlsState, Trust,
+};
+use crate::command::{Outcome, Reply};
+use crate::config::Digest;
+use crate::event::Event;
+use crate::limits::{CERTIFICATE_LIFETIME_MS, JOIN_TOKEN_KEPT_MS, MACHINES_MAX};
+use crate::name::{MachineName, TokenName};
+use crate::record::stored::stored;
+use crate::refusal::{Refusal, not_found};
+use crate::state::State;
+use crate::state::capability::{Capability, Hooks};
+
+fn not_now(why: impl Into<String>) -> Refusal {
+    Refusal::InUse { kind: "cluster".into(), name: "tls".into(), why: why.into() }
+}
+
+stored!(Certificates: current, enrolments);
+
+impl Capability for Certificates {
+    const HOOKS: Hooks = Hooks {
+        // A node keeps its certificate until it leaves the membership.
+        machine_removed: |state, name, _| {
+            revoke_keys(state, |subject| subject.name == *name && !subject.role.is_node())
+        },
+        ..Hooks::NONE
+    };
+}
+
+impl State {
+    /// Returns the TLS policy and the join tokens.
+    #[must_use]
+    pub fn tls(&self) -> &TlsState {
+        &self.tls.current
+    }
+
+    /// Returns the enrolment of the key with this hash.
+    #[must_use]
+    pub fn enrolment(&self, key: &Digest) -> Option<&Enrolment> {
+        self.tls.enrolments.get(key).map(Arc::as_ref)
+    }
+
+    /// Returns all enrolments, revoked ones included.
+    pub fn enrolments(&self) -> impl Iterator<Item = &Enrolment> {
+        self.tls.enrolments.values().map(Arc::as_ref)
+    }
+
+    /// Returns a machine's enrolments that are not revoked.
+    pub fn enrolments_of<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Enrolment> {
+        self.enrolments().filter(move |enrolment| !enrolment.revoked && enrolment.subject.name.as_str() == name)
+    }
+
+    /// Returns the CA that issues certificates.
+    ///
+    /// # Errors
+    /// [`Refusal::InUse`] if the cluster has none.
+    pub fn authority(&self) -> Result<&Authority, Refusal> {
+        let none = "the cluster has no CA: run `leaseward cert init`, unless you issue the certificates yourself";
+        self.tls().trust.current.as_ref().ok_or_else(|| not_now(none))
+    }
+
+    /// Returns the join token, if it permits this enrolment. A retry with the same key is permitted.
+    ///
+    /// # Errors
+    /// Why the token does not permit it.
+    pub fn check_enrol(&self, enrol: &Enrol) -> Result<&JoinToken, Refusal> {
+        let Enrol { token: name, subject, .. } = enrol;
+        let invalid = |why: &str| Err(Refusal::JoinTokenInvalid { token: name.to_string(), why: why.to_owned() });
+        let Some(token) = self.tls().join_tokens.get(name).filter(|token| token.hash == enrol.hash) else {
+            return invalid("is unknown, revoked or replaced");
+        };
+        let known = self.enrolment(&subject.key);
+        let is_retry = token.used_by.as_ref() == Some(subject) && known.is_some_and(|known| !known.revoked);
+        if let Some(user) = token.used_by.as_ref().filter(|_| !is_retry) {
+            return Err(Refusal::JoinTokenUsed { token: name.to_string(), by: user.name.to_string() });
+        }
+        if token.until <= enrol.now {
+            return invalid("has expired");
+        }
+        if subject.role > token.role {
+            return invalid(&format!("is for a {}, not a {}", token.role, subject.role));
+        }
+        if let Some(machine) = token.machine.as_ref().filter(|machine| **machine != subject.name) {
+            return invalid(&format!("is for machine {machine}, not {}", subject.name));
+        }
+        let in_use = |why: String| Err(Refusal::InUse { kind: "machine".into(), name: subject.name.to_string(), why });
+        if known.is_some_and(|known| known.revoked || known.subject != *subject) {
+            return in_use("its key is revoked, or enrolled under another name or role".into());
+        }
+        let conflicts =
+            |other: &Enrolment| other.subject != *subject && (!token.gateway || other.subject.role.is_node());
+        if !token.replace && self.enrolments_of(subject.name.as_str()).any(conflicts) {
+            return in_use(format!(
+                "the name is already enrolled: choose another --name, or use a token from `leaseward token create {} \
+                 --join --replace`",
+                subject.name
+            ));
+        }
+        Ok(token)
+    }
+
+    /// Returns whether a rotation is in progress and its current phase awaits no machine.
+    #[must_use]
+    pub fn can_advance_rotation(&self) -> bool {
+        self.tls().trust.is_rotating() && !self.enrolments().any(|enrolment| self.tls().trust.awaits(enrolment))
+    }
+}
+
+pub(crate) fn change_tls(state: &mut State, change: &TlsChange, events: &mut Vec<Event>) -> Outcome {
+    let text = match change {
+        TlsChange::Init { trust, founder, replace } => init_tls(state, trust, founder, *replace)?,
+        TlsChange::Raise { mode, restrict_reads } => {
+            let trust = trust_mut(state);
+            trust.mode = trust.mode.max(*mode);
+            trust.restricts_reads |= restrict_reads;
+            format!("TLS mode is {}", trust.mode)
+        }
+        TlsChange::JoinToken(name, token) => change_join_token(state, name, token.as_ref())?,
+        TlsChange::Enrol(enrol) => {
+            let used = JoinToken { used_by: Some(enrol.subject.clone()), ..state.check_enrol(enrol)?.clone() };
+            enrol_subject(state, &enrol.subject, used.replace);
+            state.tls.current.edit().join_tokens.insert(enrol.token.clone(), used);
+            format!("{} enrolled as a {} with join token {}", enrol.subject.name, enrol.subject.role, enrol.token)
+        }
+        TlsChange::Report(subject, status) => return report_certificate(state, subject, *status),
+        TlsChange::Renew(name) => {
+            state.authority()?;
+            name.iter().try_for_each(|name| check_enrolled(state, name))?;
+            update_enrolments(state, |it| name.as_ref().is_none_or(|name| it.name == *name), |it| it.renew = true);
+            format!("certificate renewal requested for {}", name.as_ref().map_or("all machines", MachineName::as_str))
+        }
+        TlsChange::Revoke(name) => {
+            check_enrolled(state, name)?;
+            revoke_keys(state, |subject| subject.name == *name);
+            format!("certificate of {name} revoked")
+        }
+        TlsChange::Rotate(next) => {
+            if state.authority()?.id == next.id {
+                return Err(not_now("the new CA has the same key as the current one"));
+            }
+            if state.tls().trust.previous.is_some() {
+                return Err(not_now("the previous CA rotation has not finished"));
+            }
+            trust_mut(state).next = Some(next.clone());
+            "CA rotation started: machines trust both CAs".to_owned()
+        }
+        TlsChange::AdvanceRotation => advance_rotation(state)?.to_owned(),
+    };
+    events.push(Event::TlsChanged { text });
+    Ok(Reply::Done)
+}
+
+fn init_tls(state: &mut State, trust: &Trust, founder: &Subject, replace: bool) -> Result<String, Refusal> {
+    if !replace && (state.tls().trust.current.is_some() || !state.tls.enrolments.is_empty()) {
+        return Err(not_now("TLS is already set up: see `leaseward cert ls`"));
+    }
+    if !CERTIFICATE_LIFETIME_MS.contains(&trust.lifetime_ms) {
+        return Err(Refusal::Invalid("the certificate lifetime must be between 10s and 365d".into()));
+    }
+    let is_same_ca = state.tls().trust.authorities().any(|old| trust.authorities().any(|new| new.id == old.id));
+    // The other nodes of a restored cluster must join again. Its members stay if their certificates do.
+    revoke_keys(state, |subject| subject != founder && (subject.role.is_node() || !is_same_ca));
+    let (revision, mode) = (state.revision(), trust.mode.max(state.tls().trust.mode));
+    *state.tls.current.edit() =
+        TlsState { trust: Arc::new(Trust { revision, mode, ..trust.clone() }), ..TlsState::default() };
+    enrol_subject(state, founder, true);
+    Ok(format!("CA set up on {}; TLS mode is {mode}", founder.name))
+}
+
+fn change_join_token(state: &mut State, name: &TokenName, token: Option<&JoinToken>) -> Result<String, Refusal> {
+    state.authority()?;
+    let mut tokens = state.tls().join_tokens.clone();
+    let text = match token {
+        Some(token) if token.replace && token.machine.is_none() => {
+            return Err(Refusal::Invalid("a join token that replaces a machine must name it".into()));
+        }
+        Some(token) if token.gateway && (token.machine.is_none() || token.role.is_node()) => {
+            return Err(Refusal::Invalid("a join token for a gateway must name a member".into()));
+        }
+        Some(token) => {
+            // The state's clock stays ahead after one fast clock, so the new token's time bounds it.
+            let now = state.now().min(token.until);
+            tokens.retain(|_, old| old.until.0.saturating_add(JOIN_TOKEN_KEPT_MS) > now.0);
+            tokens.insert(name.clone(), token.clone());
+            if tokens.len() > MACHINES_MAX {
+                return Err(Refusal::TooMany { what: "join tokens".into(), max: MACHINES_MAX as u64 });
+            }
+            format!("join token {name} created for a {}", token.role)
+        }
+        None => {
+            tokens.remove(name).ok_or_else(|| not_found("token", name))?;
+            format!("join token {name} revoked")
+        }
+    };
+    state.tls.current.edit().join_tokens = tokens;
+    Ok(text)
+}
+
+fn enrol_subject(state: &mut State, subject: &Subject, replace: bool) {
+    revoke_keys(state, |other| replace && other.name == subject.name && other.key != subject.key);
+    if state.enrolment(&subject.key).is_none() {
+        add_enrolment(state, subject);
+    }
+}
+
+/// Also forgets the machine's keys whose certificates have expired.
+fn add_enrolment(state: &mut State, subject: &Subject) {
+    let has_expired = |old: &Enrolment| old.status.is_some_and(|status| status.expires < state.now());
+    let expired = state.enrolments().filter(|old| old.subject.name == subject.name && has_expired(old));
+    for key in expired.map(|old| old.subject.key).collect::<Vec<_>>() {
+        state.tls.enrolments.remove(&key);
+    }
+    put_enrolment(state, Enrolment { subject: subject.clone(), status: None, renew: false, revoked: false });
+}
+
+fn report_certificate(state: &mut State, subject: &Subject, status: CertificateStatus) -> Outcome {
+    if state.tls().trust.current.is_none() && state.enrolment(&subject.key).is_none() {
+        add_enrolment(state, subject);
+    }
+    let Some(known) = state.enrolment(&subject.key).filter(|known| !known.revoked && known.subject == *subject) else {
+        return Err(Refusal::Denied(format!("the key of {} is not enrolled", subject.name)));
+    };
+    let renew = known.renew && known.status.is_some_and(|old| old.fingerprint == status.fingerprint);
+    put_enrolment(state, Enrolment { status: Some(status), renew, ..known.clone() });
+    Ok(Reply::Done)
+}
+
+fn advance_rotation(state: &mut State) -> Result<&'static str, Refusal> {
+    if !state.can_advance_rotation() {
+        return Err(Refusal::Outdated("no CA rotation is ready for its next phase".into()));
+    }
+    let trust = trust_mut(state);
+    trust.previous = trust.next.take().and_then(|next| trust.current.replace(next));
+    Ok(match trust.previous {
+        Some(_) => "CA rotation: the new CA issues certificates",
+        None => "CA rotation finished: the old CA is no longer trusted",
+    })
+}
+
+fn check_enrolled(state: &State, name: &MachineName) -> Result<(), Refusal> {
+    let missing = || not_found("certificate", name);
+    state.enrolments_of(name.as_str()).next().map(drop).ok_or_else(missing)
+}
+
+fn revoke_keys(state: &mut State, which: impl Fn(&Subject) -> bool) {
+    update_enrolments(state, which, |enrolment| enrolment.revoked = true);
+}
+
+fn update_enrolments(state: &mut State, which: impl Fn(&Subject) -> bool, update: impl Fn(&mut Enrolment)) {
+    let chosen: Vec<_> = state.enrolments().filter(|it| !it.revoked && which(&it.subject)).cloned().collect();
+    for mut enrolment in chosen {
+        update(&mut enrolment);
+        put_enrolment(state, enrolment);
+    }
+}
+
+fn put_enrolment(state: &mut State, enrolment: Enrolment) {
+    state.tls.enrolments.insert(enrolment.subject.key, Arc::new(enrolment));
+}
+
+fn trust_mut(state: &mut State) -> &mut Trust {
+    let revision = state.revision();
+    let trust = Arc::make_mut(&mut state.tls.current.edit().trust);
+    trust.revision = revision;
+    trust
+}
