@@ -9,18 +9,31 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("leaseward-sync", &["fs", "format", "store", "install", "scan", "member"]),
     (
         "leaseward-core",
-        &["client", "timer", "fetch", "content", "voter", "config_watch", "cluster", "agent", "remote", "testing"],
+        &[
+            "client",
+            "fetch",
+            "content",
+            "leader",
+            "machine",
+            "timer",
+            "service",
+            "config",
+            "server",
+            "capabilities",
+            "voter",
+            "cluster",
+            "agent",
+            "remote",
+            "testing",
+        ],
     ),
-    ("leaseward-http", &["view", "api", "routes", "server"]),
-    ("leaseward-cli", &["output", "api", "session", "commands"]),
+    ("leaseward-http", &["view", "api", "routes", "listener"]),
+    ("leaseward-cli", &["output", "api", "session", "timer", "service", "server", "config", "commands"]),
 ];
-
-/// The simulated host replaces parts of every layer.
-const EXEMPT: &str = "crates/leaseward-raft-proto/src/runtime/simulation.rs";
 
 /// Returns the upward imports in `code`, the product code of the file `name`.
 pub(crate) fn problems(name: &str, code: &str) -> Vec<String> {
-    let higher = layers_above(name).filter(|_| name != EXEMPT).unwrap_or_default();
+    let higher = layers_above(name).unwrap_or_default();
     let imports = |layer: &&&str| ["::", ";"].iter().any(|end| code.contains(&format!("crate::{layer}{end}")));
     higher.iter().filter(imports).map(|layer| format!("{name} imports `{layer}`, which is a higher layer")).collect()
 }

@@ -4,6 +4,7 @@ mod bench;
 mod chaos;
 mod claims;
 mod client_only;
+mod cycles;
 mod deb;
 mod dependencies;
 mod fuzz;

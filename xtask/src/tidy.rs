@@ -1,6 +1,6 @@
 //! Source checks that the compiler and clippy do not make.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -11,8 +11,20 @@ const LINES_MAX: usize = 650;
 const PLACES: &[(&str, &str)] = &[
     ("sled", "crates/leaseward-raft/src/storage/sled_store.rs"),
     ("bincode", "crates/leaseward-raft-proto/src/codec.rs"),
+    ("ciborium", "crates/leaseward-state/src/doc.rs"),
     // Both Raft crates.
     ("openraft", "crates/leaseward-raft"),
+];
+
+/// Parts of the released encodings that hide one setting in another field.
+const HIDDEN: &[&str] = &[
+    "\"/dev/null/",
+    "\"leaseward=options",
+    "\"leaseward=labels",
+    "links//any",
+    "LEASEWARD_SUCCESS_CODES=",
+    "LEASEWARD_CHECK_CONTEXT=",
+    "\"unknown:\"",
 ];
 
 /// The one file that spells out error codes.
@@ -22,15 +34,23 @@ const CODES: &str = "crates/leaseward-state/src/code.rs";
 pub(crate) fn problems(root: &Path) -> Vec<String> {
     let mut problems = Vec::new();
     let mut codes = BTreeSet::new();
+    let mut crates = BTreeMap::<String, BTreeMap<String, String>>::new();
     for dir in ["crates", "tests", "benches", "xtask"] {
         for path in files(&root.join(dir), "rs") {
             let text = fs::read_to_string(&path).unwrap_or_default();
             let name = path.strip_prefix(root).unwrap_or(&path).display().to_string();
             problems.extend(of_file(&name, &text));
+            if let Some((package, file)) = name.split_once("/src/") {
+                crates.entry(package.into()).or_default().insert(file.into(), product_code(&name, &text));
+            }
             if name.contains("/src/") && !name.starts_with("xtask") {
                 codes.extend(codes_in(&text));
             }
         }
+    }
+    for (package, files) in crates {
+        problems
+            .extend(crate::cycles::find(&files).iter().map(|cycle| format!("{package} has an import cycle: {cycle}")));
     }
     problems.extend(without_page(root, &codes));
     problems
@@ -81,6 +101,10 @@ fn of_file(name: &str, text: &str) -> Vec<String> {
     }
     let code = product_code(name, text);
     problems.extend(crate::layers::problems(name, &code));
+    if let Some(marker) = HIDDEN.iter().find(|marker| code.contains(**marker) && !name.contains("/legacy")) {
+        problems
+            .push(format!("{name} spells `{marker}`, which belongs to `legacy`: give a setting a field of its own"));
+    }
     if name != CODES && codes_in(&code).iter().any(|found| found != "LW0000" && code.contains(&format!("\"{found}"))) {
         problems.push(format!("{name} writes an error code as a string: use `leaseward_state::Code`"));
     }
@@ -147,6 +171,8 @@ mod tests {
     fn each_rule_finds_its_breach() {
         let good = "//! What it is for.\n";
         assert_eq!(count("crates/x/src/a.rs", good), 0);
+        let hidden = format!("{good}const C: &str = \"/dev/null/group\";\n");
+        assert_eq!((count("crates/x/src/a.rs", &hidden), count("crates/x/src/legacy/a.rs", &hidden)), (1, 0));
         let literal = format!("{good}const C: &str = \"LW0404\";\n");
         assert_eq!((count("crates/x/src/a.rs", &literal), count("crates/x/tests/a.rs", &literal)), (1, 0));
         assert_eq!(count("crates/x/src/a.rs", "fn f() {}\n"), 1, "no opening");
