@@ -14,6 +14,8 @@
 //! - An API route cannot be served unless it is in the OpenAPI document.
 //!
 //! An enrolled node accepts TLS on the TCP port, and refuses plaintext once its cluster requires that.
+//!
+//! This crate is part of the implementation of `leaseward`. Programs should depend on that crate instead.
 
 pub mod access;
 mod advice;

@@ -7,6 +7,8 @@
 //!   lost client leaves no transaction open.
 //! - A write that returns `Ok` is durable, also on the synchronous standbys. After an error its outcome is unknown.
 //! - No statement reads the database's clock.
+//!
+//! This crate is part of the implementation of `leaseward`. Programs should depend on that crate instead.
 
 mod blobs;
 mod database;

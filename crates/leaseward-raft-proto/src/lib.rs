@@ -4,6 +4,8 @@
 //! the listener, machine certificates, the CA and the conversions to openraft's types.
 //!
 //! Log filters match by prefix, so `leaseward_raft=debug` covers this crate.
+//!
+//! This crate is part of the implementation of `leaseward`. Programs should depend on that crate instead.
 
 #![cfg_attr(not(feature = "server"), allow(dead_code, reason = "the full build finds what no feature uses"))]
 

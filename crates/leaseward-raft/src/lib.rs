@@ -9,6 +9,8 @@
 //!
 //! The modules that clients need too are re-exported from `leaseward-raft-proto`. Only these two crates use openraft,
 //! sled and bincode. They neither run servers nor manage config files on members.
+//!
+//! This crate is part of the implementation of `leaseward`. Programs should depend on that crate instead.
 
 pub mod consensus;
 mod database;

@@ -13,6 +13,7 @@ use axum::response::{IntoResponse, Response};
 use leaseward_raft::net::wire::Renewal;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::command::Acquire;
+use leaseward_state::internal::LeaseCommand;
 use leaseward_state::propose::{NotCommitted, Propose};
 use leaseward_state::{Code, Command, LeaseName, Refusal, Reply, Revision, SessionId};
 use serde::Deserialize;
@@ -459,6 +460,6 @@ async fn resume(
     write: Write,
 ) -> Result<At<StatusCode>, Fault> {
     write.without_condition()?;
-    let (revision, _) = api.commit(&write, 0, Vec::new(), Command::EndRestoreWait).await?;
+    let (revision, _) = api.commit(&write, 0, Vec::new(), LeaseCommand::EndRestoreWait.into()).await?;
     Ok(At(revision, StatusCode::NO_CONTENT))
 }

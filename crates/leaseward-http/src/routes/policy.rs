@@ -4,6 +4,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
+use leaseward_state::internal::LeaseCommand;
 use leaseward_state::policy::{self, Pause};
 use leaseward_state::{Code, Command, MachineName, UnixMillis};
 use utoipa_axum::router::OpenApiRouter;
@@ -107,7 +108,8 @@ async fn put_leases(
     Body(body): Body<LeasePolicy>,
 ) -> Result<At<Json<LeasePolicy>>, Fault> {
     write.without_condition()?;
-    let (revision, _) = api.commit(&write, 0, Vec::new(), Command::SetMaxTtl { ttl_ms: body.max_ttl.millis() }).await?;
+    let (revision, _) =
+        api.commit(&write, 0, Vec::new(), LeaseCommand::SetMaxTtl { ttl_ms: body.max_ttl.millis() }.into()).await?;
     Ok(At(revision, Json(body)))
 }
 

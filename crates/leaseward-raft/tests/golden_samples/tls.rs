@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use leaseward_raft::net::wire::{EnrolRequest, Issued, LeaseView, RpcRequest, RpcResponse};
 use leaseward_raft::tls::tokens::Secret;
-use leaseward_state::internal::{Doc, Extension, LeaseCommand, TimerExtension};
 use leaseward_state::access::Credential;
 use leaseward_state::audit::{Action, AuditRecord, Principal};
 use leaseward_state::config::Digest;
+use leaseward_state::internal::{Doc, Extension, LeaseCommand, TimerExtension};
 use leaseward_state::label::{LabelChange, LabelSources};
 use leaseward_state::network::{LinkFault, NetworkReport, Route};
 use leaseward_state::record::{Record, RecordKey};
@@ -118,10 +118,15 @@ pub(crate) fn all_commands() -> Vec<Command> {
         timers::commands().into_iter().map(Into::into).collect(),
         vec![Command::LabelMachine { machine: machine(), change: label_change() }],
         [Credential::Absent, Credential::Token(Digest([1; 32])), Credential::Key(Digest([2; 32]))]
-            .map(|credential| Command::from(LeaseCommand::EndRestoreWait).authorized(Principal::Token(token_name()), credential))
+            .map(|credential| {
+                Command::from(LeaseCommand::EndRestoreWait).authorized(Principal::Token(token_name()), credential)
+            })
             .into(),
         vec![LeaseCommand::SetMaxTtl { ttl_ms: 5 }.into(), LeaseCommand::EndRestoreWait.into()],
-vec![Command::Extended { put: Box::new(timers::commands().remove(0).into()), extension: Doc::new(&Extension::Timer(TimerExtension::default())) }],
+        vec![Command::Extended {
+            put: Box::new(timers::commands().remove(0).into()),
+            extension: Doc::new(&Extension::Timer(TimerExtension::default())),
+        }],
     ]
     .concat()
 }

@@ -25,7 +25,7 @@ impl Capability for Certificates {
     const HOOKS: Hooks = Hooks {
         // A node keeps its certificate until it leaves the membership.
         machine_removed: |state, name, _| {
-            revoke_keys(state, |subject| subject.name == *name && !subject.role.is_node())
+            revoke_keys(state, |subject| subject.name == *name && !subject.role.is_node());
         },
         ..Hooks::NONE
     };

@@ -157,8 +157,7 @@ impl Manager {
 
     async fn session(&self, boot_id: String) -> Keeper {
         // Without a boot to tell apart, nothing may be concluded from another one.
-        let boot_id =
-            if boot_id == "-" { format!("{}{}", Incarnation::UNKNOWN_BOOT, self.config.machine) } else { boot_id };
+        let boot_id = if boot_id == "-" { Incarnation::unknown_boot(&self.config.machine) } else { boot_id };
         let path = self.config.data.join("session.json");
         let ttl_ms = u64::try_from(self.config.ttl.as_millis()).unwrap_or(u64::MAX);
         let memory = SavedSession::load(&path, &boot_id);

@@ -59,7 +59,7 @@ pub struct Restored {
 ///
 /// The restored cluster grants clients no lease for the backup's `max_ttl`, which is a day by default, because the old
 /// one may have granted some after the backup. Once their holders have stopped, `leaseward lease resume` or
-/// [`Command::EndRestoreWait`](leaseward_state::Command::EndRestoreWait) ends that wait.
+/// `leaseward lease resume` ends that wait.
 ///
 /// `generation` must be higher than the cluster's latest one. `None` picks the next one after the backup's and after
 /// every restore marker in the backup's directory.
