@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Bytes that many hold and nobody changes: a clone costs a count.
+/// Shared, immutable bytes. A clone only increments a reference count.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SharedBytes(Arc<Vec<u8>>);
 
@@ -26,7 +26,7 @@ impl AsRef<[u8]> for SharedBytes {
 
 impl From<Vec<u8>> for SharedBytes {
     fn from(mut bytes: Vec<u8>) -> Self {
-        // Not copied. They may be kept for long, and nobody adds to them.
+        // The bytes are not copied. They may be kept for long, and never grow.
         bytes.shrink_to_fit();
         Self(Arc::new(bytes))
     }
@@ -38,7 +38,7 @@ impl fmt::Debug for SharedBytes {
     }
 }
 
-// By hand, because the derived form goes byte by byte.
+// Implemented manually, because the derived form works byte by byte.
 impl Serialize for SharedBytes {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(&self.0)

@@ -6,6 +6,14 @@
 //!   publisher ensures this before it proposes, because the state machine cannot check it.
 //!
 //! The content itself and the members' disks are handled by `leaseward-sync`.
+//!
+//! The main path through `config/`:
+//! 1. `spec.rs` defines the policy by which members install a set.
+//! 2. `command.rs` describes a version to publish.
+//! 3. `apply.rs` checks the version and adds it to the set (`set.rs`).
+//! 4. `apply/rollout.rs` starts, advances or rolls back its rollout.
+//! 5. `query.rs` decides which version each member should have.
+//! 6. `apply.rs` records the members' reports, and `apply/program.rs` those of programs.
 
 pub(crate) mod apply;
 pub(crate) mod command;
@@ -76,8 +84,8 @@ impl fmt::Display for Digest {
 /// In [`HALVES`]: no hexadecimal digit.
 const NO_HALF: u8 = 16;
 
-/// What each byte stands for as a hexadecimal digit, in either case. A manifest has a digest for each file and chunk, and is
-/// read by everybody: without a question for each digit.
+/// What each byte stands for as a hexadecimal digit, in either case. A manifest has a digest for each file and chunk,
+/// and is read by everybody: without a question for each digit.
 const HALVES: [u8; 256] = {
     let (mut halves, mut half) = ([NO_HALF; 256], 0);
     while half < 16 {
@@ -415,8 +423,8 @@ pub struct MemberSync {
 pub struct DriftedPath {
     /// Relative to the set's directory.
     pub path: String,
-    /// What is different: `missing`, `extra`, `content`, `mode`, `owner`, `xattr`; and who did it, if he was seen (`content by
-    /// alice as root with vim`).
+    /// What is different: `missing`, `extra`, `content`, `mode`, `owner`, `xattr`; and who did it, if he was seen
+    /// (`content by alice as root with vim`).
     pub what: String,
     /// The user whose file it is now.
     pub owner: Option<u32>,

@@ -8,6 +8,8 @@
 //! - `apply` never fails: a refusal is a [`Reply`].
 //! - Each entry is one revision.
 //! - [`State::check_invariants`] holds after each entry.
+//!
+//! This crate is part of the implementation of `leaseward`. Programs should depend on that crate instead.
 
 pub mod access;
 pub mod apply;

@@ -7,6 +7,16 @@
 //!   passed.
 //!
 //! `leaseward-node` runs servers, and `leaseward-failover` places them.
+//!
+//! The main path through `server/`:
+//! 1. `spec.rs` describes how the server runs.
+//! 2. `command.rs` defines the leader's assignment and the agent's reports.
+//! 3. `apply.rs` stores the spec, which `apply/validate.rs` checks, and assigns the server. `apply/group.rs` extends
+//!    changes to related servers.
+//! 4. `apply/reports.rs` records the instance's status, failures and termination.
+//! 5. `apply/failover_target.rs` has another machine prepare if the host is suspected. `apply/fence.rs` expires a lost
+//!    assignment and records the fencing proof.
+//! 6. `query.rs` returns the servers, and what blocks a start or stop.
 
 pub(crate) mod apply;
 pub(crate) mod command;

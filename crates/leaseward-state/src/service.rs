@@ -6,6 +6,13 @@
 //! - An agent commits a claim before it runs `activate`. A claimed activation ends only if `deactivate` succeeded,
 //!   `activate` could not be executed, or the host's processes are proven dead.
 //! - A service is granted only while it has no activation.
+//!
+//! The main path through `service/`:
+//! 1. `spec.rs` defines and validates the service.
+//! 2. `command.rs` carries the spec, the leader's grant and the agent's reports.
+//! 3. `apply.rs` stores the service and grants it to a running host.
+//! 4. `apply/activation.rs` follows the activation from claim to end. `guard.rs` halts a service that kills its hosts.
+//! 5. `query.rs` returns the order for the host's agent.
 
 pub(crate) mod apply;
 mod command;

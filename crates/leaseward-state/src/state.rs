@@ -3,8 +3,8 @@
 //! The maps are persistent (`imbl`) and their values are reference-counted, so a clone or a change copies only
 //! pointers. The state holds no deadlines, connections or file contents.
 //!
-//! [`State`] itself has only the clocks and the event history. Each capability keeps its tables in a struct whose fields
-//! are private to its folder. There, `query.rs` has the read-only methods of `State`, and `apply.rs` the rules.
+//! [`State`] itself has only the clocks and the event history. Each capability keeps its tables in a struct whose
+//! fields are private to its folder. There, `query.rs` has the read-only methods of `State`, and `apply.rs` the rules.
 //!
 //! Invariant: only [`State::apply`] changes it.
 
@@ -30,9 +30,9 @@ pub use crate::config::set::{ConfigSet, ForgottenSet};
 /// What an entry did.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied {
-    /// The entry that made the answer: this one, or the one that this one repeats.
+    /// The entry that produced the reply: this one, or the original of a retry.
     pub revision: Revision,
-    /// The answer to its proposer.
+    /// The reply to the proposer.
     pub reply: Reply,
     /// What happened, for logs and watchers.
     pub events: Vec<Event>,

@@ -8,6 +8,13 @@
 //! - Only the worker's report frees that lease at once. Any other end delays it until the worker is fenced.
 //! - One entry advances the schedule and creates the run, so a leader change neither loses nor repeats a run.
 //! - The state compares numbers. Only the leader evaluates cron expressions and time zones.
+//!
+//! The main path through `timer/`:
+//! 1. `spec.rs` defines and validates the schedule.
+//! 2. `command.rs` carries the spec, the leader's steps and the workers' reports.
+//! 3. `apply.rs` stores the timer and registers its workers.
+//! 4. `apply/runs.rs` advances the schedule, starts an attempt and records its result.
+//! 5. `query.rs` returns the eligible workers and the history.
 
 pub(crate) mod apply;
 mod command;

@@ -22,7 +22,7 @@ impl Capability for AccessTokens {
 }
 
 impl State {
-    /// Returns who may ask what.
+    /// Returns the access control state.
     #[must_use]
     pub fn access(&self) -> &Access {
         &self.access.current

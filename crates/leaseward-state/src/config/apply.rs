@@ -74,8 +74,8 @@ pub(crate) fn publish_sets(
     })
 }
 
-/// Refuses what adds to more bytes than the policy allows. Where there is more already, because the bound came later,
-/// whatever adds nothing still goes through. Versions that went to make room are not counted any more.
+/// Refuses growth beyond the policy's byte quota. If usage already exceeds a quota that was set later, a change that
+/// adds nothing is still accepted. Pruned versions do not count.
 fn check_config_bytes(state: &State, has: u64) -> Result<(), Refusal> {
     let (would, max) = (state.config_bytes(), state.policy().config_bytes_max);
     if max > 0 && would > max && would > has {
@@ -111,7 +111,7 @@ fn check_publish(state: &State, publish: &PublishSet) -> Result<(), Refusal> {
         let why = format!("the delta of config/{} has {size} bytes; the limit is {DELTA_BYTES_MAX}", publish.set);
         return Err(Refusal::Invalid(why));
     }
-    // Upon another version than the newest one, nobody can make anything of a delta.
+    // A delta is usable only if its base is the newest version.
     let mut bases = publish.parent.into_iter().chain(publish.delta.iter().map(|delta| delta.base));
     match bases.find(|base| *base != current) {
         Some(expected) => {
@@ -151,15 +151,15 @@ fn add_version(state: &mut State, publish: &PublishSet, author: &str, message: &
     number
 }
 
-/// Returns the number of a set's first version: above those of a forgotten one of its name, and of one that members may have from after
-/// the backup of which this cluster was restored.
+/// Returns a set's first version number. It exceeds those of a removed set of the same name, and any that members may
+/// have received after the backup from which this cluster was restored.
 fn first_version_number(state: &mut State, name: &SetName) -> u64 {
     let restores = if state.feature_level() >= NEW_SETS_GO_ON { u64::from(state.generation().0) } else { 0 };
     let forgotten = state.config.removed.remove(name).map_or(0, |set| set.head);
     (restores * ANEW_VERSIONS).max(forgotten) + 1
 }
 
-/// Remembers how far the numbers of a set had come.
+/// Records the last version number of a removed set.
 fn record_removed_set(state: &mut State, name: &SetName, head: u64) {
     state.config.removed.insert(name.clone(), ForgottenSet { head, removed: state.revision() });
     if state.config.removed.len() > FORGOTTEN_SETS_MAX
@@ -177,7 +177,7 @@ fn keep_version(state: &mut State, name: &SetName, set: &mut ConfigSet, version:
     set.versions.insert(version.number, Arc::new(version));
 }
 
-/// Forgets versions beyond those that the set keeps, the oldest first, and none that a member is to have.
+/// Deletes versions beyond the retention limit, oldest first, except those that a member needs.
 fn prune_versions(state: &mut State, name: &SetName, set: &mut ConfigSet) {
     let surplus = set.versions.len().saturating_sub(set.spec.keep_versions as usize);
     let old: Vec<u64> = set.versions.keys().copied().take(surplus).filter(|number| !set.is_needed(*number)).collect();
@@ -230,11 +230,11 @@ pub(crate) fn report_sync(
         if same.is_some_and(|same| same.under == under) {
             continue;
         }
-        // How many bytes came is for who looks now, not for history.
+        // The received byte count is current status, not history.
         let news = known.is_none_or(|known| {
             known.sync.applied != *applied || !known.sync.state.is_like(status) || known.under != under
         });
-        // What is only said again is as old as it was: a change by hand is not adopted twice for it.
+        // A repeated report keeps its age, so that the same drift is not adopted twice.
         let sync = same.map_or_else(
             || {
                 Arc::new(MemberSync {

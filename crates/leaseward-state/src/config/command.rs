@@ -19,6 +19,6 @@ pub struct PublishSet {
     pub files: u64,
     /// Bytes of the regular files.
     pub bytes: u64,
-    /// What makes it out of the newest version, if that is small. Without it, a quorum of voters holds every blob.
+    /// The delta from the newest version, if small. Without it, a quorum of voters holds every blob.
     pub delta: Option<InlineDelta>,
 }

@@ -49,12 +49,12 @@ impl State {
         self.config.bytes
     }
 
-    /// Returns how far each member is with each set, by ascending names.
+    /// Returns each member's sync status for each set, by ascending names.
     pub fn syncs(&self) -> impl Iterator<Item = (&(SetName, MachineName), &MemberSync)> {
         self.config.syncs.iter().map(|(name, found)| (name, &*found.sync))
     }
 
-    /// Returns how far a member is with a set, if it ever said so.
+    /// Returns a member's sync status for a set, if it has reported one.
     #[must_use]
     pub fn sync(&self, set: &SetName, machine: &MachineName) -> Option<&MemberSync> {
         self.config.syncs.get(&(set.clone(), machine.clone())).map(|found| &*found.sync)
@@ -93,10 +93,10 @@ impl State {
         if rollout.released.contains(name) {
             return wanted(Some(version(rollout.version)?), None);
         }
-        // Who refused it goes on saying why: without the order he would be as if nothing had happened.
+        // A member that rejected the version needs the order to keep reporting why.
         let is_ordered = || rollout.halted.is_none() || self.has_refused(set_name, name, rollout.version);
         let kept = rollout.kept.get(name).copied().unwrap_or(rollout.base);
-        // Who has nothing yet must know that something is coming: his load balancer and his servers wait for it.
+        // A member without a version must know that one is pending: its load balancer and servers wait for it.
         let staged = version(rollout.version).filter(|_| kept == 0 || set.spec.rollout.staged && is_ordered());
         match (version(kept), staged) {
             (None, None) => None,
@@ -104,14 +104,15 @@ impl State {
         }
     }
 
-    /// Returns whether the last word of a machine is that it refuses this version of a set.
+    /// Returns whether a machine's latest report rejects this version of a set.
     pub(crate) fn has_refused(&self, set: &SetName, machine: &MachineName, number: u64) -> bool {
         let refused = |state: &SyncState| matches!(state, SyncState::Rejected { version, .. } if *version == number);
         self.sync(set, machine).is_some_and(|sync| refused(&sync.state))
     }
 
-    /// Returns the version that most members have in the place of one that is live nowhere, and that each program refuses, and each member who is
-    /// connected and not pinned. `None` if that is not so, or if what they have is forgotten or was taken back.
+    /// Returns the version that most members have instead of a rejected one: one that is live nowhere, and that every
+    /// program and every connected, unpinned member rejects. `None` otherwise, or if their version was deleted or
+    /// rolled back.
     pub(crate) fn had_instead_of(&self, name: &SetName, set: &ConfigSet, number: u64) -> Option<u64> {
         let mut had = BTreeMap::<u64, usize>::new();
         for (machine_name, machine) in self.members_of(name, set) {
@@ -129,9 +130,9 @@ impl State {
         had.into_iter().max_by_key(|(_, members)| *members).map(|(version, _)| version).filter(|_| !is_in_use)
     }
 
-    /// Returns whether a rollout has nothing left to do but to wait until its version has proven itself: nobody refused it,
-    /// nobody halted it, and it is live on every member that is not pinned, but for those that were away when it was their turn. Those that are
-    /// pinned are the fewer, and none of them had its turn; without any members it is live nowhere.
+    /// Returns whether a rollout only awaits the end of its observation period: it is neither rejected nor halted, and
+    /// is live on every unpinned member except those disconnected at their step. Pinned members must be a minority that
+    /// the rollout has not reached. False without members.
     pub(crate) fn is_live_everywhere(&self, name: &SetName, set: &ConfigSet, rollout: &Rollout) -> bool {
         let is_there = |(machine_name, machine): (&MachineName, &Machine)| {
             if !rollout.released.contains(machine_name) {
@@ -162,7 +163,7 @@ impl State {
         let keeps_sets = move |machine_name: &MachineName, machine: &Machine| {
             self.feature_level() < SCRIPTS_KEEP_NO_SETS
                 || !machine.profile.may_have_control_script()
-                // An agent of ours, without any privileges.
+                // A Leaseward agent without privileges.
                 || self.sync(name, machine_name).is_some()
         };
         self.machines()
@@ -176,7 +177,7 @@ impl State {
             .filter_map(move |(set_name, set)| Some((set_name, self.wanted_version(set_name, set, name, machine?)?)))
     }
 
-    /// Returns the programs that say how far they are, by ascending sessions.
+    /// Returns the programs that report their sync status, by ascending sessions.
     pub fn programs(&self) -> impl Iterator<Item = (SessionId, &ProgramSync)> {
         self.config.programs.iter().map(|(session, found)| (*session, &**found))
     }
@@ -186,7 +187,7 @@ impl State {
         self.programs().filter(move |(_, sync)| sync.report.set == *set)
     }
 
-    /// Returns why what a member said last of a set is out of date; `None` if it is not, or if nobody can tell.
+    /// Returns why a member's latest report on a set is stale; `None` if it is current or that is unknown.
     #[must_use]
     pub fn stale(&self, set_name: &SetName, set: &ConfigSet, name: &MachineName) -> Option<StaleReason> {
         let machine = self.machine(name)?;

@@ -17,7 +17,7 @@ use crate::token::Revision;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct MemberReport {
     pub(crate) sync: Arc<MemberSync>,
-    /// `None` if it named no terms.
+    /// `None` if the report named no render inputs.
     pub(crate) under: Option<Arc<ReportContext>>,
 }
 
@@ -32,17 +32,17 @@ pub struct ConfigSet {
     pub head: u64,
     /// Its versions that are kept, by number.
     pub versions: OrdMap<u64, Arc<Version>>,
-    /// How it is kept on its members.
+    /// The config policy.
     pub spec: Arc<SetSpec>,
-    /// Counts the specifications, from 1; 0 while nobody gave one.
+    /// The policy's version, from 1; 0 until a policy is set.
     pub spec_version: u64,
-    /// The newest version on its way to the members, if it goes in steps.
+    /// The rollout of the newest version, if it proceeds in steps.
     pub rollout: Option<Arc<Rollout>>,
     /// Members that an operator keeps at a version; `None`: all of them.
     pub pins: BTreeMap<Option<MachineName>, Pin>,
-    /// How often an operator asked members to begin anew.
+    /// How often an operator requested a resync.
     pub resync: BTreeMap<MachineName, u64>,
-    /// Versions that failed on their way, and why.
+    /// Versions whose rollout failed, with the reasons.
     pub bad: BTreeMap<u64, String>,
 }
 
@@ -71,16 +71,15 @@ impl ConfigSet {
         self.rollout.as_ref().map_or(self.head, |rollout| rollout.base)
     }
 
-    /// Returns the version that programs should have, which are no members: what all members are kept at if an operator
-    /// says so, else what everybody has when no rollout is under way. Neither a pin of one machine nor one that leaves
-    /// disks as they are concerns them. `None` while no version is for everybody.
+    /// Returns the version for programs, which are not members: the version pinned for all members, or else the settled
+    /// one. Pins of one machine and pins without a version do not apply. `None` until a version applies to all members.
     #[must_use]
     pub fn for_programs(&self) -> Option<&Version> {
         let pinned = self.pins.get(&None).and_then(|pin| pin.version);
         self.versions.get(&pinned.unwrap_or_else(|| self.settled())).map(|version| &**version)
     }
 
-    /// Returns whether machines leave their load balancers for the version that goes round.
+    /// Returns whether machines drain from their load balancers for the current rollout.
     #[must_use]
     pub fn drains(&self) -> bool {
         self.spec.drain.applies_after(self.settled())
@@ -95,8 +94,8 @@ impl ConfigSet {
     /// Returns [`super::rollout::WantedSet::attempt`] of a member.
     #[must_use]
     pub fn attempt_of(&self, machine: &MachineName) -> u64 {
-        // A set that was forgotten and made anew is another one, whatever its numbers are. Between the two there is more
-        // than an entry for each time that somebody asked.
+        // A removed and recreated set is a different set, whatever its numbers. More entries separate the two creations
+        // than there were resync requests.
         self.created.0.wrapping_add(self.resync.get(machine).copied().unwrap_or(0))
     }
 
@@ -128,8 +127,8 @@ impl ConfigSet {
         self.versions.get(&self.head).map(|version| &**version)
     }
 
-    /// Returns the revision from which on the log is enough: whoever holds all content up to it makes what is newer of that and of the
-    /// deltas that are kept with the versions.
+    /// Returns the revision after which the log suffices: a node with all content up to it can derive newer content
+    /// from the deltas stored with the versions.
     #[must_use]
     pub fn content_beyond_log(&self) -> Revision {
         let is_made = |version: &&Arc<Version>| {

@@ -58,7 +58,7 @@ pub(crate) fn acquire_lease(state: &mut State, acquire: &Acquire, events: &mut V
         }
         None => return Ok(grant_lease(state, &acquire.lease, waiter(acquire, state.revision()), Vec::new(), events)),
     };
-    // The same holder asks again: its first answer was lost. It has what it asks for.
+    // The holder is retrying after a lost reply, and already has the lease.
     if let Some(grant) = lease.grant()
         && grant.session == acquire.session
         && grant.holder == acquire.holder
@@ -75,7 +75,7 @@ pub(crate) fn acquire_lease(state: &mut State, acquire: &Acquire, events: &mut V
         return Err(Refusal::TooMany { what: format!("waiters for {}", acquire.lease), max: WAITERS_MAX as u64 });
     }
     let mut lease = Lease::clone(lease);
-    // Behind everybody of the same or a higher priority.
+    // Queue behind all waiters of the same or a higher priority.
     let place = lease.waiters.partition_point(|other| other.priority >= acquire.priority);
     lease.waiters.insert(place, waiter(acquire, state.revision()));
     state.leases.waits.entry(acquire.session).or_default().insert(acquire.lease.clone());
@@ -110,8 +110,8 @@ pub(crate) fn release(state: &mut State, name: &LeaseName, token: FencingToken, 
     Ok(Reply::Done)
 }
 
-/// The holder may believe until its validity ends, so the lease is delayed for as long as its session lives:
-/// the leader ends the delay after the session's whole time to live.
+/// The holder may consider the lease valid until its deadline, so the leader ends the delay only after the session's
+/// full TTL.
 pub(crate) fn revoke(
     state: &mut State,
     name: &LeaseName,
@@ -143,7 +143,7 @@ pub(crate) fn end_delay(state: &mut State, name: &LeaseName, token: FencingToken
 
 /// Ends a grant that is not a server's, and passes the lease on or delays it.
 ///
-/// Whoever was revoked or superseded may believe in its lease for as long as its session's time to live.
+/// A revoked or superseded holder may consider its lease valid for its session's TTL.
 pub(crate) fn end_grant(state: &mut State, name: &LeaseName, why: GrantEnd, ttl_ms: u64, events: &mut Vec<Event>) {
     let Some(grant) = state.lease(name).and_then(|lease| lease.grant()).cloned() else { return };
     state.sessions.remove_lease(name, grant.session, state.revision());
@@ -170,7 +170,7 @@ fn holder_ttl_ms(state: &State, name: &LeaseName) -> u64 {
     session.map_or(0, |session| session.ttl_ms)
 }
 
-/// Gives a lease that nobody holds to its next waiter, or forgets it.
+/// Grants a free lease to its next waiter, or deletes it.
 fn pass_on(state: &mut State, name: &LeaseName, events: &mut Vec<Event>) {
     let Some(lease) = state.lease(name) else { return };
     let mut waiters = lease.waiters.clone();

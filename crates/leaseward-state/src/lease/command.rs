@@ -15,15 +15,15 @@ use crate::token::SessionId;
 pub struct Acquire {
     /// The lease.
     pub lease: LeaseName,
-    /// The session it will live and die with.
+    /// The session that owns the grant.
     pub session: SessionId,
-    /// Who in that session.
+    /// The holder within that session.
     pub holder: String,
-    /// Whether to queue if somebody else holds it.
+    /// Whether to queue if the lease has another holder.
     pub wait: bool,
     /// Higher goes first in the queue.
     pub priority: i32,
-    /// After an expiry nobody gets it for so long, in milliseconds.
+    /// How long the lease is withheld after an expiry, in milliseconds.
     pub lock_delay_ms: u64,
     /// The holder's own notes.
     pub meta: BTreeMap<String, String>,

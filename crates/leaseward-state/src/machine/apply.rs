@@ -46,7 +46,7 @@ pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut V
     if known.is_none() && state.machines.all.len() >= MACHINES_MAX {
         return Err(Refusal::TooMany { what: "machines".into(), max: MACHINES_MAX as u64 });
     }
-    // The same run asks again: its first answer was lost, or the next agent goes on in its session.
+    // The same run registers again: the reply was lost, or the next agent resumes its session.
     if let Some(machine) = &known
         && machine.incarnation == open.incarnation
         && let Some(session) = machine.session
@@ -62,8 +62,8 @@ pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut V
     if old.is_none() && state.sessions.len() >= SESSIONS_MAX {
         return Err(Refusal::TooMany { what: "open sessions".into(), max: SESSIONS_MAX as u64 });
     }
-    // A machine that boots again is not told apart from a second one of the same name. While the first one renews its
-    // session, the other stays out; after a real reboot nobody does, and it runs out of time.
+    // A rebooted machine is indistinguishable from a second one of the same name. The newcomer is refused while the
+    // first renews its session. After a real reboot, that session expires.
     let rebooted = known.as_ref().is_some_and(|machine| machine.incarnation.boot_id != open.incarnation.boot_id);
     let are_boot_ids_known =
         open.incarnation.knows_boot() && known.as_ref().is_some_and(|machine| machine.incarnation.knows_boot());
@@ -118,8 +118,8 @@ pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut V
     Ok(Reply::Session(id))
 }
 
-/// A machine is another one than it was when its session began. What runs there has no better fence than either agent had: the one
-/// that goes keeps nothing up, and what the next one adds does not surround what runs.
+/// Handles a machine whose profile changed during its session. Running servers get the weaker fencing of the two
+/// agents: the old agent's protection ends, and the new agent's does not cover them.
 fn update_profile(state: &mut State, name: &MachineName, machine: Machine) {
     let now = FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
     let there = |server: &Server| server.assignment().is_some_and(|assignment| assignment.machine == *name);
@@ -159,8 +159,8 @@ fn machine_lost_session(state: &mut State, session: &Session, why: SessionEnd) {
     state.machines.networks.remove(name);
 }
 
-/// The leader has not heard a machine's agent for two renewals, or hears it again. Nothing of its rights changes:
-/// others make ready for the worst.
+/// Records that an agent has missed two renewals, or is reachable again. Its leases do not change, but other machines
+/// prepare for failover.
 pub(crate) fn suspect(
     state: &mut State,
     name: &MachineName,
@@ -200,18 +200,18 @@ pub(crate) fn set_cordon(
         let machine = edit_machine(state, name);
         machine.cordoned = cordon.cloned();
         if cordon.is_none() {
-            // Whoever lets it go trusts it again.
+            // An operator who uncordons a machine trusts it again.
             machine.losses.clear();
         }
         events.push(Event::MachineCordoned { machine: name.clone(), cordon: cordon.cloned() });
     } else if is_drain {
-        // An operation: it is in the ledger also if it was so already.
+        // An operation appears in the event history even if it changes nothing.
         events.push(Event::MachineCordoned { machine: name.clone(), cordon: cordon.cloned() });
     }
     Ok(Reply::Done)
 }
 
-/// The master's own cordon; an operator's is left as it is.
+/// Changes the leader's own cordon. An operator's cordon is unaffected.
 pub(crate) fn quarantine(state: &mut State, name: &MachineName, cordon: &Cordon, events: &mut Vec<Event>) -> Outcome {
     let machine = state.machine(name).ok_or_else(|| not_found("machine", name))?;
     if machine.cordoned.is_some() {
@@ -220,7 +220,7 @@ pub(crate) fn quarantine(state: &mut State, name: &MachineName, cordon: &Cordon,
     set_cordon(state, name, Some(cordon), events)
 }
 
-/// An operator vouches for the death of every copy on a machine that is not connected.
+/// An operator confirms that every instance on a disconnected machine is dead.
 pub(crate) fn confirm_dead(state: &mut State, name: &MachineName, by: &str, events: &mut Vec<Event>) -> Outcome {
     let machine = state.machine(name).ok_or_else(|| not_found("machine", name))?;
     if machine.session.is_some() {

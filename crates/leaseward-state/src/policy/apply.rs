@@ -75,7 +75,7 @@ pub(crate) fn put_policy(
     Ok(Reply::Version(current + 1))
 }
 
-/// Ends what was to end by itself. Which time it is says the wall clock of the leader, as of this entry.
+/// Ends expired pauses and cordons, by the leader's wall clock as of this entry.
 pub(crate) fn end_pauses(state: &mut State, events: &mut Vec<Event>) -> Outcome {
     let now = state.now();
     let over = |until: Option<UnixMillis>| until.is_some_and(|until| until <= now);

@@ -129,7 +129,7 @@ pub(crate) fn remove_server(
 pub(crate) fn set_wanted(state: &mut State, name: &ServerName, wanted: Wanted, events: &mut Vec<Event>) -> Outcome {
     let server = known_server(state, name)?;
     let failed = matches!(server.placement, Placement::Failed { .. });
-    // What an operator asked for is in the ledger also if it was so already: it is an operation.
+    // An operator's request is an operation, so it appears in the event history even if it changes nothing.
     events.push(Event::ServerWanted { server: name.clone(), wanted });
     if server.wanted == wanted && !failed {
         return Ok(Reply::Version(server.version));
@@ -209,7 +209,7 @@ pub(crate) fn move_server(
     Ok(Reply::Done)
 }
 
-/// A restart is a move to where it is: the copy is proven dead, and the next one has a new token.
+/// A restart is a move to the same machine: the instance is proven dead, and the next one has a new token.
 pub(crate) fn restart_server(state: &mut State, name: &ServerName, events: &mut Vec<Event>) -> Outcome {
     let mut server = known_server(state, name)?.clone();
     let Placement::Assigned(assignment) = &mut server.placement else {
@@ -226,7 +226,7 @@ pub(crate) fn restart_server(state: &mut State, name: &ServerName, events: &mut 
     Ok(Reply::Done)
 }
 
-/// The master moves a server that it saw running under `token`.
+/// The leader moves a server that it saw running under `token`.
 pub(crate) fn relocate(
     state: &mut State,
     name: &ServerName,
@@ -261,7 +261,7 @@ pub(crate) fn relocate(
     }
 }
 
-/// Gives a server to a machine. Only checks what the master saw: whether and where is the master's business.
+/// Assigns a server to a machine. Checks only that the leader's view is current: the leader decides placement.
 pub(crate) fn assign_server(state: &mut State, assign: &Assign, events: &mut Vec<Event>) -> Outcome {
     let outdated = |why: &str| Refusal::Outdated(format!("server/{}: {why}", assign.server));
     let server = known_server(state, &assign.server)?;

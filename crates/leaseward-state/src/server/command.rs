@@ -13,13 +13,13 @@ pub struct Assign {
     pub server: ServerName,
     /// The machine.
     pub machine: MachineName,
-    /// The machine's session, as the master saw it.
+    /// The machine's session, as the leader saw it.
     pub session: SessionId,
-    /// The last token of the server, as the master saw it.
+    /// The last token of the server, as the leader saw it.
     pub after: Option<FencingToken>,
-    /// How the master knows that the former copy is dead, if there was one.
+    /// How the leader knows that the former instance is dead, if there was one.
     pub fence: Option<FenceProof>,
-    /// Why.
+    /// The reason for the assignment.
     pub cause: Cause,
     /// The term of the leader that decided it.
     pub term: Term,
@@ -28,9 +28,9 @@ pub struct Assign {
 /// What became of a server on its machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServerReport {
-    /// It lives.
+    /// The instance is running.
     Status {
-        /// How.
+        /// Its status.
         status: ServerStatus,
         /// Restarts in place so far.
         restarts: u32,
@@ -42,7 +42,7 @@ pub enum ServerReport {
         /// How it ended.
         why: String,
     },
-    /// It is dead, with the kernel's word for it.
+    /// The kernel has confirmed that the instance is dead.
     Dead {
         /// The proof.
         certificate: Certificate,
@@ -51,11 +51,11 @@ pub enum ServerReport {
     },
     /// The machine cannot start it and no process of it lives.
     NotStarted {
-        /// Why.
+        /// The reason.
         why: String,
     },
     /// No process of it lives on the machine, and nothing failed.
     Absent,
-    /// It lives, and these clients are connected to its floating addresses.
+    /// The instance is running, and these clients are connected to its floating addresses.
     Clients(Vec<Connection>),
 }

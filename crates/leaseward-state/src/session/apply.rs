@@ -58,7 +58,7 @@ pub(crate) fn end_session(state: &mut State, session: SessionId, events: &mut Ve
     Ok(Reply::Done)
 }
 
-/// Ends the sessions that are still open; the others were ended by somebody else meanwhile.
+/// Ends the sessions that are still open. Other commands have already ended the rest.
 pub(crate) fn close_sessions(state: &mut State, sessions: &[SessionId], events: &mut Vec<Event>) -> Reply {
     let open: Vec<_> = sessions.iter().copied().filter(|id| state.sessions.all.contains_key(id)).collect();
     finish_sessions(state, &open, SessionEnd::Expired, events);

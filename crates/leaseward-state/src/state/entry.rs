@@ -52,7 +52,7 @@ impl State {
         }
     }
 
-    /// Returns how many entries of the ledger are kept.
+    /// Returns the number of entries in the event history.
     #[must_use]
     pub fn events_kept(&self) -> usize {
         self.events.len()

@@ -75,13 +75,13 @@ impl Capability for Replies {
 }
 
 impl State {
-    /// Returns what a request was answered, if that is still kept for retries that arrive late.
+    /// Returns the reply to a request, if it is still kept for late retries.
     #[must_use]
     pub fn answer(&self, key: RequestKey) -> Option<&StoredReply> {
         self.replies.all.get(&key).map(Arc::as_ref)
     }
 
-    /// Returns how many answers are kept for retries that arrive late.
+    /// Returns how many replies are kept for late retries.
     #[must_use]
     pub fn answers_kept(&self) -> usize {
         self.replies.all.len()

@@ -18,15 +18,15 @@ use crate::session::apply::finish_sessions;
 use crate::token::{Generation, REVISION_BITS, Revision, SessionId, UnixMillis};
 
 impl State {
-    /// Returns the state with which a cluster goes on that is restored from this one at `at`, by a wall clock; `None` if
-    /// it was restored too often for tokens to grow on.
+    /// Returns the initial state of a cluster restored from this one at wall-clock time `at`; `None` if too many
+    /// restores have exhausted the token range.
     #[must_use]
     pub fn anew(&self, at: UnixMillis) -> Option<Self> {
         self.anew_as(Generation(self.generation.0.checked_add(1)?), at)
     }
 
-    /// As [`State::anew`], with numbers above those of all lives before this generation, whichever backups they began with. `None`, too,
-    /// if it is no later one than this.
+    /// As [`State::anew`], with numbers above those of all earlier generations, whichever backups they began with. Also
+    /// `None` if the given generation is not later than this state's.
     #[must_use]
     pub fn anew_as(&self, generation: Generation, at: UnixMillis) -> Option<Self> {
         let lives = u64::from(generation.0.checked_sub(self.generation.0).filter(|lives| *lives > 0)?);
@@ -37,14 +37,14 @@ impl State {
         state.now = self.now.max(at);
         let mut events = vec![Event::Restored { from: self.revision, generation: state.generation }];
 
-        // As if new runs had taken their place: what they held stays closed for a whole time to live.
+        // Sessions end as if superseded: their leases are withheld for a full TTL.
         let sessions: Vec<SessionId> = state.sessions().map(|(id, _)| *id).collect();
         finish_sessions(&mut state, &sessions, SessionEnd::Superseded, &mut events);
         for capability in CAPABILITIES {
             (capability.restored)(&mut state, self, &mut events);
         }
         state.record_events(&events);
-        // Whoever watched the old life must list again: what came after the backup never happened.
+        // Watchers of the previous generation must list again, because changes after the backup are lost.
         state.compacted = state.revision;
         state.take_touched();
         Some(state)

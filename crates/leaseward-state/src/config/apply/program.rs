@@ -39,7 +39,7 @@ pub(crate) fn report_program(
     let set = state.set(&report.set).ok_or_else(|| not_found("config", &report.set))?;
     let newest = report.rejected.as_ref().map_or(0, |rejected| rejected.version).max(report.applied);
     if newest > set.head {
-        // The set was forgotten and made anew meanwhile.
+        // The set was removed and recreated in the meantime.
         return Err(Refusal::Outdated(format!("config/{} has no v{newest}", report.set)));
     }
     let is_new = known.is_none_or(|known| known.report.set != report.set);

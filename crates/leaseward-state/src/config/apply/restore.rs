@@ -13,7 +13,7 @@ use crate::state::State;
 use crate::table::Table;
 use crate::token::{Revision, UnixMillis};
 
-/// Who made the versions with which a restored cluster begins.
+/// The author of a restored cluster's initial versions.
 const AUTHOR: &str = "leaseward backup restore";
 
 pub(super) fn restore_sets(state: &mut State, backup: &State, events: &mut Vec<Event>) {
@@ -35,8 +35,8 @@ pub(super) fn restore_sets(state: &mut State, backup: &State, events: &mut Vec<E
     state.config.count_bytes();
 }
 
-/// Gives a set a new version with what its members had in `common`, or else the newest, numbered above everything that they may have had.
-/// Returns its number; `None` if the set has no version.
+/// Adds a version with the content of `common`, or else of the newest version, numbered above any that members may
+/// have. Returns its number, or `None` if the set has no version.
 fn add_restored_version(
     set: &mut ConfigSet,
     common: u64,
@@ -57,7 +57,7 @@ fn add_restored_version(
         delta: None,
         ..Version::clone(version)
     };
-    // Where nobody had had any version yet, an operator looks first.
+    // If no member had a version yet, an operator must review the rollout first.
     set.rollout = set.rollout.take().filter(|rollout| rollout.base == 0).map(|_| {
         Arc::new(Rollout {
             version: number,
@@ -70,7 +70,7 @@ fn add_restored_version(
             stepped: revision,
         })
     });
-    // What they were made of is in the backup whole.
+    // The backup holds the full content of these versions.
     let whole = set.versions.iter().map(|(number, version)| {
         let version = match version.delta {
             None => Arc::clone(version),

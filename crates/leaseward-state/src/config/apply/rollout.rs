@@ -24,7 +24,7 @@ use crate::name::{MachineName, SetName};
 use crate::refusal::{Refusal, not_found};
 use crate::state::State;
 
-/// Says how a set is kept. A set that does not exist is made, without a version.
+/// Stores a set's policy. Creates a missing set, without a version.
 pub(crate) fn put_set(
     state: &mut State,
     name: &SetName,
@@ -49,14 +49,14 @@ pub(crate) fn put_set(
     set.spec = Arc::new(spec.clone());
     set.spec_version += 1;
     let version = set.spec_version;
-    // What a smaller `keep_versions` lets go makes room at once, not with the next version.
+    // A smaller `keep_versions` frees space at once, not with the next version.
     prune_versions(state, name, &mut set);
     store_set(state, name, set);
     events.push(Event::SetDefined { set: name.clone(), version });
     Ok(Reply::Version(version))
 }
 
-/// Keeps a member, or all of them, at a version, or lets them go on.
+/// Pins or unpins one member, or all members.
 pub(crate) fn pin_set(
     state: &mut State,
     name: &SetName,
@@ -101,8 +101,8 @@ pub(crate) fn pin_set(
     Ok(Reply::Done)
 }
 
-/// Has those who are let go during a rollout keep what they have: what it began from may be what they were kept from. Not its own
-/// version, nor one that was taken back: only the pin gave them that.
+/// Lets members unpinned during a rollout keep their version, because the pin may have protected them from its base.
+/// Excludes the rollout's own version and rolled-back versions, which they had only through the pin.
 fn keep_until_their_turn(state: &State, name: &SetName, set: &mut ConfigSet, of: Option<&MachineName>) {
     let Some(rollout) = set.rollout.as_ref().filter(|_| state.feature_level() >= PINS_PROVE_NOTHING) else { return };
     let mut rollout = Rollout::clone(rollout);
@@ -120,7 +120,7 @@ fn keep_until_their_turn(state: &State, name: &SetName, set: &mut ConfigSet, of:
     set.rollout = Some(Arc::new(rollout));
 }
 
-/// Asks members to begin anew with a set: to look at every file, and to try again what they refused.
+/// Requests a resync: members scan every file and retry rejected versions.
 pub(crate) fn resync(state: &mut State, name: &SetName, machines: &[MachineName]) -> Outcome {
     let mut set = state.set(name).cloned().ok_or_else(|| not_found("config", name))?;
     if let Some(unknown) = machines.iter().find(|machine| state.machine(machine).is_none()) {
@@ -138,13 +138,13 @@ pub(crate) fn resync(state: &mut State, name: &SetName, machines: &[MachineName]
     Ok(Reply::Done)
 }
 
-/// Begins to bring the newest version to the members, if the set asks for an order.
+/// Starts a rollout of the newest version, if the policy requires steps.
 ///
-/// What it begins from is what everybody goes back to if it fails: the version before it. If that one was under way
-/// itself, it is taken for good where it is live everywhere it was wanted ([`State::is_live_everywhere`]), whether or
-/// not it had the time to prove itself: nobody refused it, so a fault of this one takes it from nobody. Otherwise the base
-/// stays what the one before began from. Where everybody refuses the version before, it is what they have instead. A first version
-/// begins from 0: there is no way back from it.
+/// The base is the rollback target, normally the previous version. If that version was still rolling out, it counts as
+/// good when it is live wherever it was wanted ([`State::is_live_everywhere`]), even before its observation period
+/// ends: no member rejected it, so a fault in the new version must not revert it. Otherwise the previous base remains.
+/// If all members reject the previous version, the base is the version that they have instead. A first version has base
+/// 0 and cannot be rolled back.
 pub(super) fn begin_rollout(state: &State, set: &mut ConfigSet, base: u64, events: &mut Vec<Event>, name: &SetName) {
     let running = set.rollout.take();
     if base == 0 && state.feature_level() < FIRST_GOES_ROUND {
@@ -154,7 +154,7 @@ pub(super) fn begin_rollout(state: &State, set: &mut ConfigSet, base: u64, event
         |running: &Rollout| state.feature_level() >= LIVE_IS_GOOD && state.is_live_everywhere(name, set, running);
     let (base, kept) = match &running {
         Some(running) if is_good(running) => (running.version, BTreeMap::new()),
-        // Who has the version that never reached everybody keeps it until it is his turn again.
+        // A member with the partly rolled-out version keeps it until the new rollout reaches that member.
         Some(running) => {
             let mut kept = running.kept.clone();
             kept.extend(running.released.iter().map(|machine| (machine.clone(), running.version)));
@@ -162,7 +162,7 @@ pub(super) fn begin_rollout(state: &State, set: &mut ConfigSet, base: u64, event
         }
         None => match state.had_instead_of(name, set, base).filter(|_| state.feature_level() >= REFUSED_IS_NO_WAY_BACK)
         {
-            // They go on being told of it: one may be taking it in this moment, and must not go back in numbers.
+            // These members keep their order: one may be installing it now, and its version number must not decrease.
             Some(had) => {
                 let refusing =
                     state.members_of(name, set).filter(|(machine, _)| state.has_refused(name, machine, base));
@@ -178,7 +178,7 @@ pub(super) fn begin_rollout(state: &State, set: &mut ConfigSet, base: u64, event
     events.push(Event::RolloutChanged { set: name.clone(), version: set.head, change: RolloutChange::Begun });
 }
 
-/// Returns a rollout that begins now: nobody had his turn.
+/// Returns a new rollout that has reached no member yet.
 fn new_rollout(state: &State, version: u64, base: u64, kept: BTreeMap<MachineName, u64>) -> Rollout {
     Rollout {
         version,
@@ -222,7 +222,7 @@ pub(crate) fn step_rollout(
     Ok(store_rollout(state, name, set, rollout, change, events))
 }
 
-/// Does what an operator asks of a rollout.
+/// Applies an operator's action to a rollout.
 pub(crate) fn steer_rollout(
     state: &mut State,
     name: &SetName,
@@ -264,7 +264,7 @@ pub(crate) fn steer_rollout(
     Ok(store_rollout(state, name, set, rollout, change, events))
 }
 
-/// Keeps what became of a rollout, or forgets one that is over.
+/// Stores an updated rollout, or deletes a finished one.
 fn store_rollout(
     state: &mut State,
     name: &SetName,
@@ -297,7 +297,7 @@ fn drains_in_turn(state: &State, set: &ConfigSet, base: u64) -> bool {
     set.spec.drain.applies_after(base) && state.feature_level() >= DRAINS_IN_TURN
 }
 
-/// Returns the members that have something to take back, with the version that each has until it is his turn.
+/// Returns the members to roll back, with the version that each keeps until its step.
 fn members_to_roll_back(state: &State, name: &SetName, rollout: &Rollout) -> BTreeMap<MachineName, u64> {
     let machines: BTreeSet<&MachineName> = rollout.released.iter().chain(rollout.kept.keys()).collect();
     let has = |machine: &MachineName| {
@@ -308,8 +308,8 @@ fn members_to_roll_back(state: &State, name: &SetName, rollout: &Rollout) -> BTr
     machines.into_iter().filter_map(has).collect()
 }
 
-/// Everybody gets the content that the rollout began from, under a new number: at once, or in turn where machines leave their load
-/// balancers for it.
+/// Gives all members the base's content under a new number: at once, or in steps if machines must drain from their load
+/// balancers.
 fn roll_back(
     state: &mut State,
     name: &SetName,
@@ -335,7 +335,7 @@ fn roll_back(
         ..Version::clone(&base)
     };
     let number = set.head;
-    // Also beyond the cluster's quota: going back must not wait for room.
+    // A rollback may exceed the cluster's quota, because it must not wait for free space.
     keep_version(state, name, &mut set, version);
     let kept = if drains_in_turn(state, &set, rollout.base) {
         members_to_roll_back(state, name, rollout)

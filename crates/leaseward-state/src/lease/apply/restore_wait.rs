@@ -85,7 +85,7 @@ pub(super) fn end_restore_wait(state: &mut State, events: &mut Vec<Event>) -> Re
     Reply::Done
 }
 
-/// An operator's word also covers the grants that the backup knew, whose delays have timers of their own.
+/// The operator's confirmation also covers the grants in the backup, whose delays have their own timers.
 fn resume_leases(state: &mut State, by_operator: bool, events: &mut Vec<Event>) {
     let is_of_clients = |name: &LeaseName| {
         let runs_command = state.timer_of(name).is_some_and(|(_, timer)| !timer.spec.command.is_empty());

@@ -67,7 +67,7 @@ pub(crate) fn report_prepared(
     Ok(Reply::Done)
 }
 
-/// Whoever made ready for this server hears that it need not any more.
+/// Notifies the server's failover target that it is no longer needed.
 pub(super) fn wake_failover_target(state: &mut State, server: &Server) {
     if state.feature_level() >= HEIRS_ARE_TOLD
         && let Some(heir) = &server.heir
@@ -76,7 +76,7 @@ pub(super) fn wake_failover_target(state: &mut State, server: &Server) {
     }
 }
 
-/// The machine is heard again: nobody need make ready for the loss of what it runs.
+/// Clears the failover targets of a machine's servers, because the machine is reachable again.
 pub(crate) fn clear_failover_targets(state: &mut State, machine: &MachineName) {
     let runs_there = |server: &Server| {
         server.heir.is_some() && server.assignment().is_some_and(|assignment| assignment.machine == *machine)

@@ -45,10 +45,9 @@ impl State {
     }
 }
 
-/// The machine's session is over, so its right to run the server is; the copy may live on for a while.
+/// Expires an assignment whose machine's session has ended. The instance may still be running.
 ///
-/// A session that did not run out of time may have been renewed a moment ago, so the copy's deadline may lie a whole
-/// time to live ahead.
+/// A session that ended without expiring may just have been renewed, so the instance's deadline may be a full TTL away.
 pub(super) fn expire_server(
     state: &mut State,
     name: &ServerName,
@@ -89,7 +88,7 @@ pub(super) fn expire_server(
     });
 }
 
-/// The last copy of an expired server is dead and nobody wants another one.
+/// Settles an expired server whose last instance is dead and needs no replacement.
 pub(crate) fn settle(
     state: &mut State,
     name: &ServerName,
@@ -114,14 +113,14 @@ pub(crate) fn settle(
     Ok(Reply::Done)
 }
 
-/// Ends the lease of a copy that is proven dead.
+/// Ends the lease of an instance that is proven dead.
 pub(super) fn free_fenced(state: &mut State, name: &ServerName, expired: &Expired, next: Option<Destination>) {
     set_placement(state, name, Placement::Unplaced { next });
     state.leases.free(&name.lease());
     state.machines.orders_changed(&expired.machine, state.revision());
 }
 
-/// The leader's proof counts for the copy that it names, if nobody proved its death before.
+/// Applies the leader's proof to the instance that it names, unless that instance is already proven dead.
 pub(crate) fn prove_dead(
     state: &mut State,
     name: &ServerName,
@@ -142,7 +141,7 @@ pub(crate) fn prove_dead(
     }
 }
 
-/// Records that no copy of any expired server of this machine is alive.
+/// Records that no instance of any expired server of this machine is alive.
 pub(crate) fn prove_dead_on(
     state: &mut State,
     machine: &MachineName,

@@ -28,7 +28,7 @@ pub(crate) fn report_server(
     events: &mut Vec<Event>,
 ) -> Outcome {
     let server = known_server(state, name)?;
-    // A certificate proves the death of the copy that it names, of no other.
+    // A certificate proves the death of the instance that it names, of no other.
     let given = match report {
         ServerReport::Dead { certificate, .. } if certificate.token != token => certificate.token,
         _ => token,
@@ -138,7 +138,7 @@ fn report_assigned(
     store_server(state, name, server);
 }
 
-/// The copy is dead and its lease is free.
+/// The instance is dead and its lease is free.
 fn record_stop(
     state: &mut State,
     name: &ServerName,
@@ -148,7 +148,7 @@ fn record_stop(
     certificate: Option<&Certificate>,
     events: &mut Vec<Event>,
 ) {
-    // What cannot be started where it was moved to goes back to where it worked.
+    // A server that cannot start after a move returns to the machine where it worked.
     let back = assignment.back_to.clone().filter(|_| why.is_some());
     let back = back.map(|machine| Destination { machine, cause: Cause::RolledBack, back_to: None });
     server.placement = Placement::Unplaced { next: assignment.moving.clone().or(back) };
@@ -193,7 +193,7 @@ pub(super) fn count_failure(
     let was_stable = assignment.ready && state.now().0.saturating_sub(assignment.at.0) >= STABLE_AFTER_MS;
     let policy = &server.spec.restart;
     if was_stable && policy.cluster == 0 && policy.in_place == 0 && server.spec.has_options() {
-        // Only repeated failures on a machine cause a backoff. The latest of each keeps the machines' turns.
+        // Only repeated failures on a machine cause a backoff. Each machine's latest failure preserves the retry order.
         let mut seen = BTreeSet::new();
         server.failures.reverse();
         server.failures.retain(|failure| failure.machine_lost || seen.insert(failure.machine.clone()));
