@@ -235,7 +235,7 @@ fn a_program_follows_a_set_under_an_open_session() {
 fn records_are_of_their_kind_and_complete() {
     noticed("lacks its newest version", |records| drop(records.remove(&RecordKey::Version(set("app"), 1))));
     noticed("lacks its newest version", |records| record!(records, RecordKey::Set(set("app")), Set).head = 2);
-    noticed("has no set", |records| drop(records.remove(&RecordKey::Set(set("app")))));
+    noticed("an object that does not exist", |records| drop(records.remove(&RecordKey::Set(set("app")))));
     noticed("the metadata record is missing", |records| drop(records.remove(&RecordKey::Meta)));
     noticed("holds a record of another kind", |records| {
         let meta = records[&RecordKey::Meta].clone();
