@@ -134,7 +134,9 @@ async fn a_first_version_that_fails_takes_out_no_machine_that_served_and_lets_no
     assert!(why.contains("is halted"), "{why}");
     let second = async |lab: &Lab| Some(members(lab, "app").await?["m2"].clone());
     lab.until("the second one knows what it lacks", second, ("on_disk".into(), 0)).await;
-    assert_eq!([checked(checks[0]).await, checked(checks[1]).await], ["ready up\n", "drain\n"]);
+    // The canary reports its failure before it returns to service.
+    eventually("the first one serves again", async || checked(checks[0]).await == "ready up\n").await;
+    assert_eq!(checked(checks[1]).await, "drain\n");
 }
 
 #[tokio::test]
