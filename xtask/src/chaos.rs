@@ -4,8 +4,8 @@ use std::process::Command;
 
 use crate::{build_binaries, previous, root};
 
-/// Builds, and passes the words on. `--debug` among them builds without optimisation, `--from-commit COMMIT` builds that commit
-/// too, for agents to begin with. Returns whether all was well.
+/// Builds the harness and runs it with these arguments. `--debug` skips optimisation. `--from-commit COMMIT` also
+/// builds that commit, as the agents' initial version. Returns whether the run passed.
 pub(crate) fn chaos(words: &[String]) -> bool {
     let mut passed = Vec::new();
     let (mut profile, mut from) = ("release", None);

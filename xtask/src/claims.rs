@@ -7,7 +7,8 @@ use std::path::Path;
 /// The documents whose tables must have a test in each row.
 const TABLES: [&str; 2] = ["docs/explanation/faults.md", "docs/explanation/guarantees.md"];
 
-/// Tests of many plays, and where those stand that a row may name behind such a test, in parentheses.
+/// Tests with several scenarios, and the files that define them. A row may list scenarios in parentheses after the
+/// test.
 const PLAYS: [(&str, &str); 4] = [
     ("these_seeds_hold_and_a_few_new_ones", "tests/sim/src/scenario/aimed.rs"),
     ("each_broken_rule_is_noticed", "tests/sim/src/mutant.rs"),
@@ -15,7 +16,7 @@ const PLAYS: [(&str, &str); 4] = [
     ("an_ordinary_user_breaks_what_needs_no_devices", "tests/src/chaos/nemesis.rs"),
 ];
 
-/// Returns what is wrong, in words.
+/// Returns a description of each problem.
 pub(crate) fn problems(root: &Path) -> Vec<String> {
     let mut problems = Vec::new();
     for name in TABLES {
@@ -70,7 +71,7 @@ fn has_test(source: &str, name: &str) -> bool {
 struct Claim<'a> {
     test: &'a str,
     path: &'a str,
-    /// What it is to play, where that is said.
+    /// The scenarios that the document lists for the test, if any.
     plays: Vec<&'a str>,
 }
 
@@ -84,7 +85,7 @@ fn tests_in(line: &str) -> Vec<Claim<'_>> {
         let Some((path, behind)) = target.split_once(')') else { continue };
         let plays = behind.strip_prefix(" (`").and_then(|names| names.split_once("`)"));
         let plays = plays.map_or_else(Vec::new, |(names, _)| names.split("`, `").collect());
-        // The next link may be what was split at.
+        // The split may have matched the next link.
         if !test.contains('`') && path.ends_with(".rs") {
             found.push(Claim { test, path, plays });
         }
@@ -114,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_test_is_what_is_run_as_one() {
+    fn only_functions_that_run_as_tests_count() {
         let source = "#[test]\nfn a() {}\n\n/// Why.\n#[tokio::test(start_paused = true)]\n#[cfg(unix)]\nasync fn b() {}\n\
                       fn c() {}\n    #[test]\n    fn d() {}\n// as fn e() does\npub fn f() {}";
         let found = ["a", "b", "c", "d", "e", "f"].map(|name| has_test(source, name));
@@ -122,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_play_that_nobody_knows_is_found() {
+    fn unknown_scenario_is_reported() {
         let read = |path: &str| match path {
             "tests/sim.rs" => Some("#[test]\nfn each_broken_rule_is_noticed() {}".to_owned()),
             "tests/sim/src/mutant.rs" => Some("(\"R1\", One), (\"R2\", Two)".to_owned()),

@@ -83,7 +83,7 @@ const LICENCES: &[&str] = &[
     "MIT-0",
 ];
 
-/// Returns what is wrong, in words.
+/// Returns a description of each problem.
 pub(crate) fn problems(root: &Path) -> Vec<String> {
     let output = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".into()))
         .args(["metadata", "--format-version", "1", "--locked", "--filter-platform", "x86_64-unknown-linux-gnu"])
@@ -95,7 +95,7 @@ pub(crate) fn problems(root: &Path) -> Vec<String> {
         .and_then(|output| serde_json::from_slice(&output.stdout).ok());
     match metadata {
         Some(metadata) => {
-            // For people: each costs time and bytes, none is wrong.
+            // Informational only: duplicates cost build time and size, but are not errors.
             println!("packages that stand twice: {}", twice(&metadata).join(", "));
             judge(&metadata)
         }
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn an_arrow_to_a_sibling_or_upwards_is_found() {
+    fn dependency_on_a_sibling_or_higher_layer_is_reported() {
         assert_eq!(judge(&package("leaseward-raft", &["leaseward-state", "tokio"])), Vec::<String>::new());
         assert_eq!(judge(&package("leaseward-raft", &["leaseward-sync"])).len(), 1);
         assert_eq!(judge(&package("leaseward-state", &["leaseward"])).len(), 2);
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_banned_package_and_a_strange_licence_are_found() {
+    fn banned_package_and_unlisted_licence_are_reported() {
         let metadata = |name: &str, licence: &str| json!({ "packages": [{ "name": name, "source": CRATES_IO, "license": licence, "dependencies": [] }] });
         assert_eq!(judge(&metadata("openssl-sys", "MIT")).len(), 1);
         assert_eq!(judge(&metadata("x", "GPL-3.0")).len(), 1);
@@ -195,14 +195,14 @@ mod tests {
     }
 
     #[test]
-    fn a_package_from_elsewhere_is_found() {
+    fn package_from_another_source_is_reported() {
         let source = "git+https://example.org/x";
         let package = json!({ "name": "x", "source": source, "license": "MIT", "dependencies": [] });
         assert_eq!(judge(&json!({ "packages": [package] })).len(), 1);
     }
 
     #[test]
-    fn packages_that_stand_twice_are_named() {
+    fn duplicate_packages_are_listed() {
         let of = |name: &str, version: &str| json!({ "name": name, "version": version });
         let metadata = json!({ "packages": [of("a", "1.0.0"), of("b", "1.0.0"), of("a", "2.0.0")] });
         assert_eq!(twice(&metadata), ["a 1.0.0 and 2.0.0"]);

@@ -7,13 +7,13 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-/// For each target, if nothing else is said.
+/// The default duration for each target.
 const SECONDS: &str = "60";
 
-/// Whoever needs more for a few kilobytes of input is wrong.
+/// Using more memory than this for a few kilobytes of input is a bug.
 const MEMORY_MAX: &str = "-rss_limit_mb=1024";
 
-/// Runs the targets one after the other; returns whether none of them fell.
+/// Runs the targets in sequence, and returns whether all passed.
 pub(crate) fn run(root: &Path, arguments: impl Iterator<Item = String>) -> bool {
     let dir = root.join("tests/fuzzing");
     let (mut seconds, mut wanted) = (SECONDS.to_owned(), Vec::new());

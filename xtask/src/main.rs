@@ -62,7 +62,7 @@ fn main() -> ExitCode {
 }
 
 fn root() -> PathBuf {
-    // As it is now: what was built may have been built elsewhere, by a checkout that shared its target directory.
+    // Prefer the run-time value: another checkout that shares the target directory may have built this binary.
     let mine = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
     Path::new(&mine).parent().expect("xtask lies in the workspace").to_owned()
 }
@@ -71,7 +71,7 @@ fn target() -> PathBuf {
     std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), Into::into)
 }
 
-/// Everything that must hold. Quick and cheap steps first.
+/// Runs all checks, the cheapest first.
 fn check() -> bool {
     step("format", || cargo(&["fmt", "--all", "--check"], &[]))
         && step("tidy", is_tidy)
@@ -89,7 +89,7 @@ fn check() -> bool {
         })
 }
 
-/// Known holes in what we depend on. Licences, bans and sources are looked at by `dependencies.rs` in any case.
+/// Checks the dependencies for known vulnerabilities. `dependencies.rs` always checks licences, bans and sources.
 fn advisories() -> bool {
     let installed = Command::new("cargo-deny").arg("--version").output().is_ok_and(|output| output.status.success());
     if !installed {
@@ -166,7 +166,7 @@ fn tests() -> bool {
 fn cargo_command(arguments: &[&str], environment: &[(&str, &str)]) -> Command {
     let mut command = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".into()));
     command.args(arguments).current_dir(root()).envs(environment.iter().copied());
-    // A gate that rewrites what it compares with finds nothing.
+    // Tests that rewrite their expected output could not fail.
     command.env_remove("UPDATE_GOLDENFILES").env_remove("UPDATE_EXPECT");
     // `cargo run` sets these for xtask. ring's build script watches them, so a plain `cargo build` and a task would each
     // rebuild what the other has built.

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Builds a commit of this repository, if that is not done yet. Returns its binary, and what went wrong in words.
+/// Builds a commit of this repository unless it is cached. Returns the binary's path, or an error message.
 pub(crate) fn binary(root: &Path, target: &Path, commit: &str, profile: &str) -> Result<PathBuf, String> {
     let hash = git(root, &["rev-parse", "--verify", "--quiet", "--end-of-options", &format!("{commit}^{{commit}}")])
         .map_err(|_| format!("there is no commit `{commit}` here; of a shallow clone: `git fetch --unshallow`"))?;
@@ -29,7 +29,7 @@ pub(crate) fn binary(root: &Path, target: &Path, commit: &str, profile: &str) ->
     if !cargo.status().is_ok_and(|status| status.success()) {
         return Err(format!("{hash} could not be built"));
     }
-    // Under another name first: who finds it under its own finds all of it.
+    // Use a temporary name first, so that a binary under the final name is always complete.
     let half = home.join("leaseward-half");
     fs::copy(out.join(profile).join("leaseward"), &half)
         .and_then(|_| fs::rename(&half, &built))
@@ -37,9 +37,9 @@ pub(crate) fn binary(root: &Path, target: &Path, commit: &str, profile: &str) ->
     Ok(built)
 }
 
-/// Brings the tree to a commit. Files that are the same in both stay, with their times, so that cargo builds only what changed.
+/// Checks out a commit. Unchanged files keep their timestamps, so that cargo rebuilds only what changed.
 fn check_out(root: &Path, tree: &Path, hash: &str) -> Result<(), String> {
-    // One that went with `cargo clean`.
+    // `cargo clean` may have deleted the worktree.
     git(root, &["worktree", "prune"])?;
     if tree.join(".git").exists() {
         return git(tree, &["checkout", "--quiet", "--force", "--detach", hash]).map(drop);
@@ -65,11 +65,11 @@ mod tests {
         git(dir, &["add", "file"]).expect("added");
         let me = ["-c", "user.name=a", "-c", "user.email=a@a.example"];
         git(dir, &[&me[..], &["commit", "--quiet", "-m", text]].concat()).expect("a commit");
-        git(dir, &["rev-parse", "HEAD"]).expect("it has a name")
+        git(dir, &["rev-parse", "HEAD"]).expect("a commit hash")
     }
 
     #[test]
-    fn the_tree_is_that_of_the_commit_each_time_and_ours_is_left_alone() {
+    fn checkout_matches_each_commit_and_leaves_the_main_tree_unchanged() {
         let dir = std::env::temp_dir().join(format!("leaseward-previous-{}", std::process::id()));
         fs::create_dir_all(&dir).expect("a directory");
         git(&dir, &["init", "--quiet"]).expect("a repository");
@@ -86,9 +86,9 @@ mod tests {
         check_out(&dir, &tree, &first).expect("checked out");
         assert_eq!(text(&tree), "first");
 
-        let unknown = binary(&dir, &dir.join("target"), "nobody", "debug").expect_err("nobody made it");
+        let unknown = binary(&dir, &dir.join("target"), "nobody", "debug").expect_err("no such commit");
         assert!(unknown.contains("no commit `nobody`"), "{unknown}");
-        // What was built before is not built again: here nothing could be.
+        // A cached binary is reused. A build would fail in this repository.
         let built = dir.join(format!("target/previous/leaseward-debug-{first}"));
         fs::write(&built, "").expect("written");
         assert_eq!(binary(&dir, &dir.join("target"), "HEAD~1", "debug"), Ok(built));

@@ -8,15 +8,15 @@ use crate::{cargo, root};
 /// Features of our crates that no shipped binary has.
 const NOT_SHIPPED: &[&str] = &["simulation", "mutants"];
 
-/// Returns whether everything held.
+/// Returns whether the simulation passed.
 pub(crate) fn run(arguments: &[String]) -> bool {
-    // What CI plays has assertions; a seed that fails on one must fail here, too.
+    // CI runs with assertions, so a seed that fails one there must fail here too.
     let mut all = vec!["run", "--profile", "sim", "--quiet", "--locked", "--package", "leaseward-sim", "--"];
     all.extend(arguments.iter().map(String::as_str));
     cargo(&all, &[])
 }
 
-/// Returns which features for tests alone are in the binary that ships.
+/// Returns the test-only features that are enabled in the shipped binary.
 pub(crate) fn shipped() -> Vec<String> {
     let output = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".into()))
         .args(["tree", "--locked", "--package", "leaseward-cli", "--edges", "normal,features", "--prefix", "none"])

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// A file that tells more than one story.
+/// A longer file probably has more than one job.
 const LINES_MAX: usize = 650;
 
-/// Words that name a library, the folder in which they may stand, and the file in which they may.
+/// Library names, each with the folder or file that may use it.
 const PLACES: &[(&str, &str)] = &[
     ("sled", "crates/leaseward-raft/src/storage/sled_store.rs"),
     ("bincode", "crates/leaseward-raft-proto/src/codec.rs"),
@@ -30,7 +30,7 @@ const HIDDEN: &[&str] = &[
 /// The one file that spells out error codes.
 const CODES: &str = "crates/leaseward-state/src/code.rs";
 
-/// Returns what is wrong, in words.
+/// Returns a description of each problem.
 pub(crate) fn problems(root: &Path) -> Vec<String> {
     let mut problems = Vec::new();
     let mut codes = BTreeSet::new();
@@ -139,7 +139,7 @@ fn names(line: &str, word: &str) -> bool {
 
 /// Returns the codes that have no page.
 fn without_page(root: &Path, codes: &BTreeSet<String>) -> Vec<String> {
-    // No error of a released build: tests of deaths have it.
+    // Only crash tests use this code, so a released build never reports it.
     let codes = codes.iter().filter(|code| *code != "LW0000");
     let missing = codes.filter(|code| !root.join("docs/errors").join(format!("{code}.md")).is_file());
     missing.map(|code| format!("{code} has no page: docs/errors/{code}.md")).collect()
@@ -175,13 +175,17 @@ mod tests {
         assert_eq!((count("crates/x/src/a.rs", &hidden), count("crates/x/src/legacy/a.rs", &hidden)), (1, 0));
         let literal = format!("{good}const C: &str = \"LW0404\";\n");
         assert_eq!((count("crates/x/src/a.rs", &literal), count("crates/x/tests/a.rs", &literal)), (1, 0));
-        assert_eq!(count("crates/x/src/a.rs", "fn f() {}\n"), 1, "no opening");
+        assert_eq!(count("crates/x/src/a.rs", "fn f() {}\n"), 1, "no header");
         assert_eq!(count("crates/x/src/a.rs", &format!("{good}{}", "\n".repeat(LINES_MAX))), 1, "too long");
         assert_eq!(count("crates/x/src/a.rs", &format!("{good}use sled::Db;\n")), 1, "sled elsewhere");
         assert_eq!(count("crates/leaseward-raft/src/storage/sled_store.rs", &format!("{good}use sled::Db;\n")), 0);
         assert_eq!(count("crates/leaseward/src/a.rs", &format!("{good}use openraft::Raft;\n")), 1);
         assert_eq!(count("crates/x/src/a.rs", &format!("{good}    let x = bincode::serialize(&y);\n")), 1);
-        assert_eq!(count("crates/x/src/a.rs", &format!("{good}// as bincode::serialize does\n")), 0, "a comment may");
+        assert_eq!(
+            count("crates/x/src/a.rs", &format!("{good}// as bincode::serialize does\n")),
+            0,
+            "allowed in a comment"
+        );
         assert_eq!(
             count("crates/x/src/a.rs", &format!("{good}use leaseward_raft::storage::sled_store::SledStore;\n")),
             0

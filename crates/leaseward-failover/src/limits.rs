@@ -12,7 +12,7 @@ pub const PLAN_AGAIN: Duration = Duration::from_millis(20);
 /// in its own view.
 pub const PUBLISHED_WITHIN: Duration = Duration::from_secs(1);
 
-/// A machine that has not taken an order for this long is reported; its session says whether it lives.
+/// A machine that has not accepted an order within this time is reported. Only its session decides whether it is alive.
 pub const ORDER_TAKEN_WITHIN: Duration = Duration::from_secs(2);
 
 /// Machines that are lost within this time of one another are lost at once.
@@ -21,7 +21,7 @@ pub const BRAKE_WINDOW: Duration = Duration::from_secs(5);
 /// Interval at which the wall clock is rechecked while a deadline depends on it, because it can be set.
 pub const CLOCK_AGAIN: Duration = Duration::from_secs(10);
 
-/// Machines whose losses are written down within so many milliseconds of one another were lost together.
+/// Machines whose losses are recorded within this many milliseconds of one another were lost together.
 pub const LOST_TOGETHER_MS: u64 = 200;
 
 /// Largest share of the machines in quarantine, in percent, so that the rest can carry the load. With three

@@ -29,11 +29,11 @@ pub trait LeaderClock: Send + 'static {
     /// Returns the time since some fixed moment.
     fn now(&self) -> Duration;
 
-    /// Returns the wall clock: for what people gave a time of day.
+    /// Returns the wall clock, for deadlines that operators set.
     fn wall(&self) -> UnixMillis;
 }
 
-/// Runs the master of this node until the state is no longer published. Cancel safe.
+/// Runs this node's failover loop until the state is no longer published. Cancel safe.
 ///
 /// `states` gives the newest state that this node has applied; `reign` the term in which this node leads and has
 /// applied everything before it.
@@ -51,7 +51,7 @@ pub async fn run(
         let term = *reign.borrow_and_update();
         let state = Arc::clone(&states.borrow_and_update());
         if term != reigned {
-            // A new master counts every grace anew.
+            // A new leader restarts every grace period.
             observed = LeaderObservations::default();
             services = ServicePlanner::default();
             reigned = term;
@@ -89,7 +89,7 @@ async fn carry_out(
     states: &watch::Receiver<Arc<State>>,
     commands: Vec<Command>,
 ) -> bool {
-    // Its own, so that the loop still sees every change.
+    // A separate receiver, so that the loop still sees every change.
     let mut states = states.clone();
     let (mut all_committed, mut lags) = (true, false);
     let mut under_way = JoinSet::new();
@@ -108,7 +108,7 @@ async fn carry_out(
                 }
                 _ if lags => {}
                 _ => {
-                    // What is committed may reach the published state a moment later: the order is in it then.
+                    // The order is read from the published state, which may lag slightly behind the commit.
                     let has_it = states.wait_for(|state| state.revision() >= committed.revision);
                     match timeout(PUBLISHED_WITHIN, has_it).await {
                         Ok(Ok(state)) => invoke(managers, &state, &command),

@@ -27,53 +27,53 @@ pub enum Unfit {
     Unknown,
     /// Its agent has no session.
     NotConnected,
-    /// Its agent was not heard for two renewals.
+    /// The machine's agent missed two renewals.
     Suspected,
-    /// An operator, or the master, keeps new servers away from it.
+    /// An operator or the leader cordoned the machine.
     Cordoned(String),
-    /// It cannot stop the server surely enough.
+    /// The machine's fence level is too low.
     Fence {
-        /// What it has.
+        /// The machine's level.
         has: FenceLevel,
-        /// What the server requires.
+        /// The level that the server requires.
         required: FenceLevel,
     },
     /// It lacks a label.
     Label {
         /// The label.
         key: String,
-        /// What the server requires.
+        /// The value that the server requires.
         required: String,
-        /// What it has.
+        /// The machine's value.
         has: Option<String>,
     },
     /// A server is there that must not be on the same machine.
     Apart(ServerName),
-    /// The server weighs more than what is free.
+    /// The server's weight exceeds the free capacity.
     Full {
-        /// What is free.
+        /// The free capacity.
         free: u32,
-        /// What the server takes.
+        /// The server's weight.
         weight: u32,
     },
-    /// It starts as many servers as it may at the same time.
+    /// All of the machine's start slots are in use.
     Busy(u32),
-    /// The server failed there as often as it may, or once while it could be tried elsewhere.
+    /// The server reached its failure limit there, or failed there once and can be tried elsewhere.
     FailedThere(u32),
-    /// It is run by a control script through ssh, and the server is not content with that.
+    /// The machine is managed by a control script over ssh, which the server's spec does not allow.
     Manager,
-    /// It is run by a control script, which brings up nothing around a server.
+    /// The machine is managed by a control script, which cannot set up the server's resources.
     Surrounded,
-    /// It has no version of a config set that the server needs, and is not to get one, or has refused it.
+    /// The machine has no version of a required config set, and either will not get one or has rejected it.
     Set(SetName),
     /// The server is not allowed there.
     NotCandidate,
-    /// The server does not leave its machine by itself.
+    /// The server does not migrate automatically from this machine.
     Pinned(MachineName),
 }
 
 impl Unfit {
-    /// Returns whether it passes by itself within seconds.
+    /// Returns whether the reason is transient, and clears within seconds.
     #[must_use]
     pub fn is_passing(&self) -> bool {
         matches!(self, Self::Busy(_) | Self::Suspected)
@@ -110,7 +110,7 @@ impl fmt::Display for Unfit {
     }
 }
 
-/// The machines in the order in which they would be taken, and why the others are not.
+/// The fit machines in order of preference, and the reasons that the others are unfit.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Choice {
     /// Best first.
@@ -119,14 +119,15 @@ pub struct Choice {
     pub unfit: BTreeMap<MachineName, Unfit>,
 }
 
-/// What the machines carry, or are about to: by the state, and by what the same plan has given them.
+/// The current and pending load of each machine, from the state and from the current plan's assignments.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Load {
     machines: BTreeMap<MachineName, MachineLoad>,
     starting: BTreeSet<ServerName>,
-    /// Those of them that wait for a config set. They hold up only their like, who would start together with them when it comes.
+    /// The starting servers that wait for a config set. They block only other such servers, which would all start
+    /// together when the set arrives.
     awaiting: BTreeSet<ServerName>,
-    /// How long until the first of those that start is late.
+    /// The time until the first starting server exceeds its start timeout.
     next_late: Option<Duration>,
 }
 
@@ -135,19 +136,19 @@ struct MachineLoad {
     servers: BTreeSet<ServerName>,
     weight: u32,
     starting: BTreeSet<ServerName>,
-    /// Those that were sent here and still stop elsewhere, or wait to be started.
+    /// Servers that are moving here, and are still stopping elsewhere or waiting to start.
     coming: BTreeSet<ServerName>,
 }
 
 impl Load {
-    /// Returns what the machines carry by the state, at the time that it knows of. Who is on its way somewhere has its place there, too.
+    /// Returns the load as of the state's own time. A moving server also counts on its destination.
     #[must_use]
     pub fn of(state: &State) -> Self {
         Self::at(state, state.now())
     }
 
-    /// Returns what the machines carry by the state at this time. Who is not up within its own start timeout holds up nobody else any
-    /// more: it may wait for one of those.
+    /// Returns the load at `now`. A server that has exceeded its start timeout no longer blocks other starts, because
+    /// it may be waiting for one of them.
     #[must_use]
     pub fn at(state: &State, now: UnixMillis) -> Self {
         let mut load = Self::default();
@@ -177,7 +178,8 @@ impl Load {
                 Placement::Unplaced { next } => next.as_ref(),
                 Placement::Expired(_) | Placement::Failed { .. } => None,
             };
-            // They have their place; whoever waited for their starts, and they for his, would wait for ever.
+            // A moving server reserves capacity but no start slot. Otherwise servers could wait for each other and
+            // deadlock.
             if let Some(next) = next.filter(|_| server.wanted == Wanted::Running) {
                 load.add(&next.machine, name, server.spec.weight, false);
                 // Its prerequisite may need the start slot, or never start.
@@ -186,7 +188,7 @@ impl Load {
                 }
             }
         }
-        // Members start one after another, and the later ones must still find room.
+        // Members start one after another, and the later ones must still find capacity.
         for (name, server, home) in joining {
             if check_joining(state, &load, (name, server), home).err().is_none_or(|why| !why.is_lasting()) {
                 load.add(home, name, server.spec.weight, false);
@@ -195,7 +197,7 @@ impl Load {
         load
     }
 
-    /// Adds a server that is given to a machine, or sent there.
+    /// Adds a server that is assigned to a machine, or moving there.
     pub fn give(&mut self, state: &State, machine: &MachineName, name: &ServerName, server: &Server) {
         self.add(machine, name, server.spec.weight, true);
         if awaits_set(state, &server.spec, machine) {
@@ -203,12 +205,12 @@ impl Load {
         }
     }
 
-    /// Returns after how long the next of those that start does not count as one any more.
+    /// Returns the time until the next starting server exceeds its start timeout and stops counting as starting.
     pub(crate) fn until_next_is_late(&self) -> Option<Duration> {
         self.next_late
     }
 
-    /// Returns how many servers besides this one are on their way up, and in its way. `awaits`: it would wait for a config set.
+    /// Returns how many other starting servers compete with this one. `awaits`: this one would wait for a config set.
     pub(crate) fn starting_besides(&self, name: &ServerName, awaits: bool) -> u32 {
         self.in_the_way(&self.starting, name, awaits)
     }
@@ -229,14 +231,14 @@ impl Load {
         }
     }
 
-    /// Keeps room on a machine for the members of a server's group.
+    /// Reserves capacity on a machine for the members of a server's group.
     pub(crate) fn reserve_group(&mut self, state: &State, machine: &MachineName, name: &ServerName) {
         for (name, server) in state.group(name).into_iter().filter(|(_, server)| should_run(server)) {
             self.add(machine, name, server.spec.weight, false);
         }
     }
 
-    /// Frees the room that is kept for a server.
+    /// Frees the capacity that is reserved for a server.
     fn release(&mut self, (name, server): Member<'_>) {
         for carried in self.machines.values_mut() {
             if carried.servers.remove(name) {
@@ -308,13 +310,13 @@ pub fn choose(state: &State, load: &Load, name: &ServerName, server: &Server) ->
     rank(state, load, name, server).choice
 }
 
-/// Returns whether a server could not start on a machine at once, for want of a config set.
+/// Returns whether a server would have to wait for a config set on a machine.
 pub(crate) fn awaits_set(state: &State, spec: &ServerSpec, machine: &MachineName) -> bool {
     lacked_sets(state, spec, machine).next().is_some()
 }
 
-/// Returns the config sets that a server would wait for on a machine: no version of them is there, and no operator answers for what is. What
-/// a set left there that is for others now does not count, as its agent sees it.
+/// Returns the config sets that a server would wait for on a machine: no version is installed, and no operator has
+/// disabled the member. As in the agent, files do not count if the machine is no longer a member of their set.
 fn lacked_sets<'a>(
     state: &'a State,
     spec: &'a ServerSpec,
@@ -330,7 +332,7 @@ fn lacked_sets<'a>(
     })
 }
 
-/// Returns whether a machine is to get a config set, and has neither refused it nor lost its directory.
+/// Returns whether a machine should get a config set, and has neither rejected it nor lost its directory.
 fn comes(state: &State, set: &SetName, machine: &MachineName) -> bool {
     let is_stuck = |sync: &MemberSync| matches!(sync.state, SyncState::Rejected { .. }) || sync.state.is_gone();
     !state.sync(set, machine).is_some_and(is_stuck) && state.wanted_sets(machine).any(|(wanted, _)| wanted == set)
@@ -343,10 +345,10 @@ pub fn candidates<'a>(state: &'a State, server: &'a Server) -> Option<&'a [Machi
     lists.into_iter().find(|list| !list.is_empty()).map(Vec::as_slice)
 }
 
-/// Returns why a machine could never run a server, whatever else runs there, if it could not.
+/// Checks whether a machine could ever run a server, regardless of its load.
 ///
 /// # Errors
-/// What it lacks.
+/// The requirement that the machine does not meet.
 pub fn able(spec: &ServerSpec, profile: &MachineProfile) -> Result<(), Unfit> {
     if profile.may_have_control_script() {
         if spec.manager != ManagerKind::Ssh {
@@ -358,7 +360,7 @@ pub fn able(spec: &ServerSpec, profile: &MachineProfile) -> Result<(), Unfit> {
             return Err(Unfit::Surrounded);
         }
     }
-    // A fence hook is what F5 adds to F4, and it is the server's.
+    // F5 is F4 plus a fence hook, which the server's spec provides.
     let has = match profile.fence {
         FenceLevel::F4 if spec.hooks.contains_key(&HookStep::Fence) => FenceLevel::F5,
         level => level,

@@ -27,17 +27,17 @@ pub use LeaderObservations as Observed;
 /// What the leader has observed in its current term, timed by its own clock.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LeaderObservations {
-    /// When it first saw that an assignment was over.
+    /// When the leader first saw each expired assignment.
     pub expired: BTreeMap<(ServerName, FencingToken), Duration>,
     /// Since when a server could return to the first of its candidates. An entry with the server's own machine says
     /// since when it could leave a faulty link.
     pub could_return: BTreeMap<ServerName, (MachineName, Duration)>,
-    /// Its wall clock: for what people gave a time of day.
+    /// The leader's wall clock, for deadlines that operators set.
     pub wall: UnixMillis,
 }
 
 impl LeaderObservations {
-    /// Notes what is new in the state, and forgets what is over.
+    /// Records new observations from the state, and drops those that no longer apply.
     pub fn look(&mut self, state: &State, now: Duration, wall: UnixMillis) {
         // The state's own time may be ahead, if the leader before had a faster wall clock.
         self.wall = wall.max(state.now());
@@ -56,12 +56,12 @@ impl LeaderObservations {
     }
 }
 
-/// What to do.
+/// The planner's result.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
     /// In this order: the most important servers first.
     pub commands: Vec<Command>,
-    /// Look again after this, even if nothing changes.
+    /// The time after which to plan again, even if nothing changes.
     pub again: Option<Duration>,
     /// Why servers that should run are not placed, or not moved, by name.
     pub waiting: BTreeMap<ServerName, String>,
@@ -72,7 +72,7 @@ impl Plan {
         self.again = Some(self.again.map_or(after, |again| again.min(after)));
     }
 
-    /// Looks again when one of those that start has had its time: nothing in the state says when.
+    /// Schedules another round for the next start timeout, which no state change announces.
     fn look_when_one_is_late(&mut self, load: &Load) {
         if let Some(left) = load.until_next_is_late() {
             self.look_again(left);
@@ -105,18 +105,18 @@ pub fn plan(state: &State, observed: &LeaderObservations, now: Duration, term: T
     round.plan
 }
 
-/// Returns why servers that should run somewhere, or leave the machine where they are, cannot do so now, by name. Those that wait for the
-/// end of an older copy are left out: how long they wait, only the master's clock knows.
+/// Returns, by name, why servers that should start or move cannot do so now. Servers that wait for a previous instance
+/// to be fenced are omitted, because only the leader's clock measures that wait.
 #[must_use]
 pub fn waits(state: &State) -> BTreeMap<ServerName, String> {
-    // Whatever takes its time is not asked for.
+    // Empty observations leave out the actions that depend on elapsed time.
     let observed = LeaderObservations { wall: state.now(), ..LeaderObservations::default() };
     let mut waits = plan(state, &observed, Duration::ZERO, Term(0)).waiting;
     waits.retain(|name, _| state.server(name).is_some_and(|server| !matches!(server.placement, Placement::Expired(_))));
     waits
 }
 
-/// Says why none of these machines takes a server.
+/// Explains why none of these machines can run a server.
 fn nowhere<'a>(unfit: impl Iterator<Item = (&'a MachineName, String)>) -> String {
     let reasons: Vec<_> = unfit.map(|(machine, why)| format!("{machine}: {why}")).collect();
     if reasons.is_empty() { "no machine is available".to_owned() } else { reasons.join("; ") }
@@ -141,15 +141,15 @@ fn fenced(
     let Some(grace_ms) = server.spec.effective_grace_ms(expired.earned) else {
         return Fenced::Never;
     };
-    // First the copy's own deadline, then the grace for the fence to have worked.
+    // First the instance's own deadline, then the grace period in which the fence takes effect.
     let wait = Duration::from_millis(expired.wait_ms + grace_ms);
     let Some(seen) = observed.expired.get(&(name.clone(), expired.token)) else { return Fenced::In(wait) };
     let due = *seen + wait;
     if now >= due { Fenced::Yes(FenceProof::Grace(grace_ms)) } else { Fenced::In(due - now) }
 }
 
-/// Many machines that are lost at once are more likely a fault of the network than of the machines: what is moved now
-/// may be moved for nothing. So the master waits once for them to come back. Returns why, and for how long, if it does now.
+/// Returns the reason and the remaining time if failover is being delayed. Losing many machines at once suggests a
+/// network fault, and moving their servers may be needless, so the leader waits once for them to return.
 #[must_use]
 pub fn brake(state: &State, observed: &LeaderObservations, now: Duration) -> Option<(String, Duration)> {
     let policy = state.policy();
@@ -178,8 +178,8 @@ pub fn brake(state: &State, observed: &LeaderObservations, now: Duration) -> Opt
     ))
 }
 
-/// Returns whether most machines were lost at this moment: nobody could renew, as when no quorum was there, and that says nothing of any of
-/// them, nor of their servers.
+/// Returns whether most machines were lost at this time. Then none could renew, for example without a quorum, and the
+/// loss is not evidence against any machine or server.
 #[must_use]
 pub fn was_lost_with_most(state: &State, at: UnixMillis) -> bool {
     let lost =
@@ -214,7 +214,7 @@ fn poison(state: &State, server: &Server) -> Option<String> {
     let most = state.policy().poison_after as usize;
     let window = state.now().0.saturating_sub(server.spec.restart.cluster_per_ms);
     let recent = server.failures.iter().rev().take_while(|failure| failure.at.0 >= window);
-    // Nothing is lost twice in a moment: two losses of one server are so close only while a clock that was ahead waits for the time.
+    // Two losses of one server have nearly equal timestamps only while the state's time is frozen after a fast clock.
     let is_repeated = |failure: &Failure| {
         let is_near = |other: &&Failure| other.token != failure.token && are_together(other.at, failure.at);
         server.failures.iter().filter(is_near).any(|other| other.machine_lost)

@@ -29,8 +29,8 @@ pub struct Prediction {
     pub from: Option<MachineName>,
     /// Where it would be.
     pub to: Option<MachineName>,
-    /// From its first moment out of service until the next copy may be started, in milliseconds, at most; `None` if
-    /// only a person could end the wait.
+    /// The longest time from the start of the outage until the next instance may start, in milliseconds; `None` if only
+    /// an operator could end the wait.
     pub wait_ms: Option<u64>,
     /// How long it would take to start, in milliseconds, as it did the last time; `None` if it never did.
     pub start_ms: Option<u64>,
@@ -46,8 +46,7 @@ impl Prediction {
     }
 }
 
-/// Returns what would become of every server that would not stay as it is, if `command` were committed now, or why it
-/// would be refused.
+/// Predicts the effect on each affected server if `command` were committed now.
 ///
 /// # Errors
 /// The refusal, in its reply.
@@ -59,7 +58,7 @@ pub fn foresee(state: &State, command: &Command) -> Result<Vec<Prediction>, Repl
     }
 }
 
-/// Returns what would become of every server that would not stay as it is, if these machines died now without a word.
+/// Predicts the effect on each affected server if these machines failed now without warning.
 #[must_use]
 pub fn foresee_deaths(state: &State, machines: &[MachineName]) -> Vec<Prediction> {
     let mut copy = DryRun::of(state);
@@ -91,7 +90,7 @@ pub(crate) fn state_after(state: &State, command: Command) -> Option<State> {
     (!matches!(copy.apply(command), Reply::Refused(_))).then_some(copy.state)
 }
 
-/// The leader's commands of the copy carry it.
+/// The term of the leader's commands in a dry run.
 const TERM: Term = Term(u64::MAX);
 
 struct DryRun {
@@ -110,11 +109,11 @@ impl DryRun {
         self.state.apply(&Entry { revision, term: TERM, at, elapsed, request: command.into() }).reply
     }
 
-    /// Lets the master and the machines do their work until nothing changes any more.
+    /// Runs the planner and the simulated machines until the state stops changing.
     fn settle(&mut self, before: &State) -> Vec<Prediction> {
         for _ in 0..FORESEEN_ROUNDS_MAX {
             let mut changed = self.services_obey() | self.machines_obey(before);
-            // Every wait is over: how long it was is counted, not waited for.
+            // All waits count as elapsed. Their lengths are computed instead.
             let mut observed = LeaderObservations::default();
             observed.look(&self.state, Duration::ZERO, self.state.now());
             let late = Duration::from_secs(366 * 86_400);
@@ -215,7 +214,7 @@ impl DryRun {
                 changed = !matches!(self.apply(command), Reply::Refused(_)) || changed;
             }
         }
-        // Those whose machine is gone wait for its last breath and the grace.
+        // Servers on a lost machine wait for its session to expire, and then for the grace period.
         let expired: Vec<_> = self
             .state
             .servers()
@@ -261,12 +260,13 @@ impl DryRun {
         let (old, new) = (before.server(name), self.state.server(name));
         let place = |server: Option<&Server>| Some(server?.assignment()?.machine.clone());
         let token = |server: Option<&Server>| Some(server?.assignment()?.token);
-        // Its agent ends it and starts it again, under the same token.
+        // The server should leave its machine, but cannot.
         if let Some(why) = self.why_not.get(name).filter(|_| self.is_kept(before, name)) {
             let (from, to) = (place(old), place(new));
             let why_not = Some(why.clone());
             return Some(Prediction { server: name.clone(), from, to, wait_ms: Some(0), start_ms: None, why_not });
         }
+        // The agent restarts such a server under the same token.
         let is_anew = old.zip(new).is_some_and(|(old, new)| is_up(old) && !old.spec.runs_alike(&new.spec));
         let stays = new.is_some_and(|new| is_up(new) && !is_anew || token(Some(new)).is_none());
         if old.is_some() && token(old) == token(new) && stays {
@@ -297,7 +297,7 @@ impl DryRun {
     }
 }
 
-/// What comes by itself, sooner or later, does not come of what is looked at.
+/// Returns whether time alone would cause the command, so that it is not an effect of the predicted change.
 fn is_brought_by_time(command: &Command) -> bool {
     match command {
         Command::EndPauses { .. } | Command::Quarantine { .. } => true,
@@ -310,7 +310,7 @@ fn is_up(server: &Server) -> bool {
     server.assignment().is_some_and(|at| matches!(at.status, ServerStatus::Running { .. }) && at.moving.is_none())
 }
 
-/// Returns how long the last orderly stop of a server took, if the ledger remembers one.
+/// Returns how long the last orderly stop of a server took, if the event history has one.
 #[must_use]
 pub fn last_stop_ms(state: &State, name: &ServerName) -> Option<u64> {
     let mut began: Option<UnixMillis> = None;
@@ -329,7 +329,7 @@ pub fn last_stop_ms(state: &State, name: &ServerName) -> Option<u64> {
     took
 }
 
-/// Returns how long the last start of a server took, from its grant to its first good check, if the ledger remembers
+/// Returns how long the last start of a server took, from its grant to its first passed check, if the event history has
 /// one.
 #[must_use]
 pub fn last_start_ms(state: &State, name: &ServerName) -> Option<u64> {

@@ -21,13 +21,13 @@ pub use UnsatisfiableSpec as Misfit;
 pub enum UnsatisfiableSpec {
     /// No machine that the cluster knows could ever run it.
     Nowhere(BTreeMap<MachineName, Unfit>),
-    /// With it, the loss of one machine could no longer be carried by the others.
+    /// With this spec, the other machines could no longer absorb the loss of one.
     NoSpare {
         /// The machine whose loss is the worst.
         lost: MachineName,
-        /// What the servers need that can go nowhere else.
+        /// The total weight of the servers that can run nowhere else.
         needed: u64,
-        /// What the others have.
+        /// The capacity of the remaining machines.
         left: u64,
     },
 }
@@ -70,7 +70,7 @@ pub fn misfit(state: &State, name: &ServerName, spec: &ServerSpec) -> Option<Uns
     let others = |server: &ServerName| *server != *name;
     let before = state.server(name).map(|server| &server.spec);
     let known_before = before.is_some_and(|before| without_one(state, &fit, others, Some(before)).is_some());
-    // Without it there is no promise to lose; what it breaks was whole before.
+    // Refuse the spec only if it causes the shortage, and not if spare capacity was already lacking.
     if known_before || without_one(state, &fit, others, None).is_some() {
         return None;
     }
@@ -102,7 +102,7 @@ fn group_misfit(
     pool.iter().map(|machine| Some((machine.clone(), obstacle(machine)?))).collect()
 }
 
-/// Returns the machines that the specification speaks of.
+/// Returns the machines that the spec refers to.
 fn known(state: &State, spec: &ServerSpec) -> impl Iterator<Item = MachineName> {
     let listed = [&spec.candidates, &state.policy().candidates].into_iter().find(|list| !list.is_empty());
     let all: Vec<MachineName> = match listed {
@@ -118,8 +118,8 @@ fn pool(state: &State, spec: &ServerSpec) -> BTreeSet<MachineName> {
     known(state, spec).filter(fits).collect()
 }
 
-/// Returns what would be missing if the largest machine of a pool were lost, counting the servers that can go nowhere
-/// else. A pool of one machine, or with one that has no bound, promises nothing.
+/// Returns the shortage if the largest machine of a pool were lost, counting the servers that can run nowhere else. A
+/// pool is not checked if it has only one machine, or one with unlimited capacity.
 fn without_one(
     state: &State,
     pool: &BTreeSet<MachineName>,

@@ -50,15 +50,15 @@ pub enum Permission {
     Look,
     /// To change what a config set contains.
     Publish(SetName),
-    /// To put content that no version names yet.
+    /// To upload content that no version references yet.
     PublishSome,
-    /// To take or give back a lease.
+    /// To acquire or release a lease.
     Hold(LeaseName),
     /// To open or renew a session.
     HoldSome,
-    /// To change how things are kept and where they run.
+    /// To change policies, specs and placement.
     Operate,
-    /// To decide who is in the cluster, and who may do what.
+    /// To manage cluster membership and access control.
     Administer,
 }
 
@@ -67,11 +67,11 @@ pub enum Permission {
 pub struct AccessToken {
     /// The blake3 hash of its secret.
     pub hash: Digest,
-    /// What its bearer may ask.
+    /// The roles that the token grants.
     pub roles: Vec<Role>,
-    /// When it ends, by wall clock; `None`: when somebody revokes it.
+    /// The expiry time, by wall clock; `None`: valid until revoked.
     pub until: Option<UnixMillis>,
-    /// Who made it.
+    /// The token's creator.
     pub by: String,
     /// When, by the wall clock of the leader.
     pub made: UnixMillis,
@@ -104,7 +104,7 @@ pub const OUTPUT_FOLLOWS: &str = "; output: ";
 pub const EDIT_LEASES: &str = "config-edit/";
 
 impl Role {
-    /// Returns whether it is enough for that.
+    /// Returns whether this role grants the permission.
     #[must_use]
     pub fn may(&self, need: &Permission) -> bool {
         match (self, need) {
@@ -112,7 +112,7 @@ impl Role {
             (Self::Admin, _) | (_, Permission::Look) => true,
             (Self::Operator, need) => *need != Permission::Administer,
             (Self::Publisher(sets), Permission::Publish(set)) => covers(sets, set),
-            // Who edits a set holds a lease meanwhile.
+            // A publisher holds a lease while it edits a set.
             (Self::Publisher(sets), Permission::Hold(lease)) => {
                 let set = lease.as_str().strip_prefix(EDIT_LEASES).and_then(|set| SetName::new(set).ok());
                 set.is_some_and(|set| covers(sets, &set))
@@ -177,13 +177,13 @@ impl FromStr for Role {
 }
 
 impl AccessToken {
-    /// Returns whether one of its roles is enough for that.
+    /// Returns whether one of the token's roles grants the permission.
     #[must_use]
     pub fn may(&self, need: &Permission) -> bool {
         self.roles.iter().any(|role| role.may(need))
     }
 
-    /// Returns whether it is over at `now`.
+    /// Returns whether the token has expired at `now`.
     #[must_use]
     pub fn is_over(&self, now: UnixMillis) -> bool {
         self.until.is_some_and(|until| until <= now)
@@ -205,16 +205,16 @@ impl AccessToken {
 }
 
 impl Access {
-    /// Returns whether anybody has to say who he is.
+    /// Returns whether callers must authenticate.
     #[must_use]
     pub fn is_on(&self) -> bool {
         !self.tokens.is_empty()
     }
 
-    /// Returns the tokens with one more, or with one less.
+    /// Returns a copy with the token added, or removed if `token` is `None`.
     ///
     /// # Errors
-    /// [`Refusal`]: what is not allowed, exists, does not exist, or would leave tokens without an administrator.
+    /// [`Refusal`] if the token is invalid, already exists or is missing, or if tokens would remain without an admin.
     pub fn with(&self, name: &TokenName, token: Option<&AccessToken>) -> Result<Self, Refusal> {
         let (kind, mut next) = (|| "token".to_owned(), self.clone());
         match token {
@@ -232,7 +232,7 @@ impl Access {
                 next.tokens.remove(name).ok_or_else(|| Refusal::NotFound { kind: kind(), name: name.to_string() })?;
             }
         }
-        // One that ends by itself would leave the rest without anybody who may make another one.
+        // An expiring admin token would eventually leave no caller that can create another.
         let ruled = next.tokens.values().any(|token| token.is_admin() && token.until.is_none());
         match (ruled || !next.is_on(), token) {
             (true, _) => Ok(next),
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn each_role_may_do_this_and_nothing_else() {
+    fn each_role_grants_exactly_its_permissions() {
         let may = |role: &str| -> Vec<&str> {
             let role: Role = role.parse().unwrap();
             needs().into_iter().filter(|(_, need)| role.may(need)).map(|(word, _)| word).collect()
@@ -291,7 +291,7 @@ mod tests {
         assert_eq!(may("viewer"), ["look"]);
         assert_eq!(may("publisher:app"), ["look", "publish app", "content", "edit app", "sessions"]);
         assert_eq!(may("publisher:a*"), may("publisher:app"));
-        assert_eq!(may("publisher:ap"), ["look", "content", "sessions"], "a name is not the beginning of names");
+        assert_eq!(may("publisher:ap"), ["look", "content", "sessions"], "a name is not a prefix");
         assert_eq!(may("holder:batch/"), ["look", "hold batch/a", "sessions"]);
         let all: Vec<&str> = needs().into_iter().map(|(word, _)| word).collect();
         assert_eq!(may("operator"), all[..all.len() - 1]);
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn roles_are_read_as_they_are_written() {
+    fn roles_round_trip_through_text() {
         for text in
             ["viewer", "operator", "publisher:app", "publisher:a*", "publisher:*", "holder:batch/", "holder:", "admin"]
         {
@@ -329,11 +329,7 @@ mod tests {
         assert!(matches!(two.with(&name("root"), None), Err(Refusal::InUse { .. })));
         assert!(matches!(two.with(&name("nobody"), None), Err(Refusal::NotFound { .. })));
         assert_eq!(two.with(&name("ci"), None).unwrap(), one);
-        assert_eq!(
-            one.with(&name("root"), None).unwrap(),
-            none,
-            "the last one may go: then everybody may ask everything"
-        );
+        assert_eq!(one.with(&name("root"), None).unwrap(), none, "revoking the last token disables access control");
         assert!(
             !token(&["viewer"], Some(9)).is_over(UnixMillis(8)) && token(&["viewer"], Some(9)).is_over(UnixMillis(9))
         );

@@ -205,7 +205,7 @@ impl State {
         }
     }
 
-    /// A member holds only the leases of its agent: a turn to drain, and the right to manage it by ssh.
+    /// A member holds only the leases of its agent: a drain slot, and the right to manage it by ssh.
     fn may_hold(&self, who: &Principal, lease: &LeaseName) -> bool {
         match (who, lease.as_str().split_once('/')) {
             (Principal::Member(_), Some(("config-drain", slot))) => slot.parse::<u32>().is_ok(),

@@ -81,7 +81,7 @@ impl From<Command> for Request {
 pub enum Command {
     /// Opens a session for a client program.
     OpenSession {
-        /// What the client calls itself.
+        /// The client's self-reported name.
         name: String,
         /// Time to live, in milliseconds.
         ttl_ms: u64,
@@ -97,7 +97,7 @@ pub enum Command {
     CloseSessions {
         /// The sessions.
         sessions: Vec<SessionId>,
-        /// The term of the leader that judged them.
+        /// The term of the leader that expired them.
         term: Term,
     },
     /// Takes a lease, or queues for it.
@@ -167,14 +167,14 @@ pub enum Command {
     SetWanted {
         /// The server.
         server: ServerName,
-        /// What is wanted.
+        /// The desired state.
         wanted: Wanted,
     },
     /// Moves a running server.
     Move {
         /// The server.
         server: ServerName,
-        /// Where to.
+        /// The destination.
         to: MachineName,
         /// Whether it goes back if it cannot be started there.
         rollback: bool,
@@ -185,7 +185,7 @@ pub enum Command {
     GiveUp {
         /// The server.
         server: ServerName,
-        /// Why.
+        /// The reason.
         why: String,
         /// The term of the leader that decided it.
         term: Term,
@@ -203,9 +203,9 @@ pub enum Command {
     Publish {
         /// The sets.
         sets: Vec<PublishSet>,
-        /// Who publishes.
+        /// The author.
         author: String,
-        /// Why.
+        /// The author's description of the change.
         message: String,
     },
     /// Removes a config set. Members keep its files.
@@ -217,7 +217,7 @@ pub enum Command {
     ReportSync {
         /// The member.
         machine: MachineName,
-        /// By set: the version live on its disk, and what it does.
+        /// For each set: the version that is live on the member's disk, and the sync status.
         sets: Vec<(SetName, u64, SyncState)>,
     },
     /// A transaction: if every condition holds, applies all of the commands or none.
@@ -239,14 +239,14 @@ pub enum Command {
         /// The term of the leader that decided it.
         term: Term,
     },
-    /// Opens a client's session and takes a lease with it, or queues for it, in one commit. Answers both; if the lease is
-    /// refused, no session is opened.
+    /// Opens a client's session and acquires or queues for a lease, in one commit. The reply covers both. If the lease
+    /// is refused, no session is opened.
     AcquireOpening {
-        /// What the client calls itself.
+        /// The client's self-reported name.
         name: String,
         /// Time to live of the session, in milliseconds.
         ttl_ms: u64,
-        /// What is taken; its session is the one that is opened.
+        /// The lease request, which uses the new session.
         acquire: Acquire,
     },
     /// Raises the feature level, once every node supports it.
@@ -265,14 +265,14 @@ pub enum Command {
     Pause {
         /// The server.
         server: ServerName,
-        /// Why and how long; `None` ends it.
+        /// The reason and duration. `None` resumes the server.
         pause: Option<Pause>,
     },
     /// Records an operator's confirmation that a lost machine is off. Every instance on it counts as fenced.
     ConfirmDead {
         /// The machine.
         machine: MachineName,
-        /// Who says so.
+        /// The operator.
         by: String,
     },
     /// Replaces the policy of the cluster.
@@ -288,7 +288,7 @@ pub enum Command {
         server: ServerName,
         /// The token of the instance to move.
         token: FencingToken,
-        /// Where to and why.
+        /// The destination and the reason.
         to: Destination,
         /// The term of the leader that decided it.
         term: Term,
@@ -297,7 +297,7 @@ pub enum Command {
     Quarantine {
         /// The machine.
         machine: MachineName,
-        /// Why and how long.
+        /// The reason and duration.
         cordon: Cordon,
         /// The term of the leader that decided it.
         term: Term,
@@ -394,7 +394,7 @@ pub enum Command {
         version: u64,
         /// The operator's action.
         steer: RolloutAction,
-        /// Who says so.
+        /// The operator.
         by: String,
     },
     /// The next step of a rollout.
@@ -421,9 +421,9 @@ pub enum Command {
     ChangeToken {
         /// The token.
         name: TokenName,
-        /// What it is; `None` revokes it.
+        /// The new token, or `None` to revoke it.
         token: Option<Box<AccessToken>>,
-        /// Who says so.
+        /// The caller that makes the change.
         by: String,
     },
     /// As [`Command::ReportSync`] for one set, with the render inputs that the member used.
@@ -503,7 +503,7 @@ pub enum Command {
 /// The result of applying a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// It is done.
+    /// The command succeeded.
     Done,
     /// A session is open.
     Session(SessionId),
@@ -511,7 +511,7 @@ pub enum Reply {
     Granted {
         /// The lease.
         lease: LeaseName,
-        /// The right to it.
+        /// The grant.
         grant: Grant,
     },
     /// The lease is not available, and the caller is queued.

@@ -43,12 +43,12 @@ use crate::name::{MachineName, SetName};
 use crate::table::Table;
 use crate::token::{Revision, SessionId, UnixMillis};
 
-/// The blake3 hash of some bytes: their name in the content store.
+/// The blake3 hash of a blob, which is its key in the content store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Digest(pub [u8; 32]);
 
 impl Digest {
-    /// Returns the digest that `text` writes in hexadecimal, if it is one.
+    /// Parses a hexadecimal digest. Returns `None` if `text` is not one.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let bytes = text.as_bytes();
@@ -64,7 +64,7 @@ impl Digest {
         (seen < NO_HALF).then_some(Self(out))
     }
 
-    /// Returns the lower-case hexadecimal digits, as they are written everywhere.
+    /// Returns the canonical form: lower-case hexadecimal digits.
     #[must_use]
     pub fn hex(self) -> DigestHex {
         let mut text = [0; 64];
@@ -81,11 +81,11 @@ impl fmt::Display for Digest {
     }
 }
 
-/// In [`HALVES`]: no hexadecimal digit.
+/// Marks a byte in [`HALVES`] that is not a hexadecimal digit.
 const NO_HALF: u8 = 16;
 
-/// What each byte stands for as a hexadecimal digit, in either case. A manifest has a digest for each file and chunk,
-/// and is read by everybody: without a question for each digit.
+/// The value of each byte as a hexadecimal digit, in either case. The table avoids a branch per digit, because every
+/// member parses the manifest, which has a digest for each file and chunk.
 const HALVES: [u8; 256] = {
     let (mut halves, mut half) = ([NO_HALF; 256], 0);
     while half < 16 {
@@ -106,8 +106,7 @@ const PAIRS: [[u8; 2]; 256] = {
     pairs
 };
 
-/// The 64 digits of a digest. A manifest has one for each file and chunk, so they are made without the machinery of
-/// formatting.
+/// The 64 digits of a digest. A manifest has one for each file and chunk, so they bypass `std::fmt` for speed.
 #[derive(Debug, Clone, Copy)]
 pub struct DigestHex([u8; 64]);
 
@@ -115,7 +114,7 @@ impl DigestHex {
     /// Returns the digits.
     #[must_use]
     pub fn as_str(&self) -> &str {
-        // Only digits were put there.
+        // The buffer contains only ASCII digits.
         std::str::from_utf8(&self.0).unwrap_or_default()
     }
 
@@ -151,11 +150,11 @@ static NO_XATTRS: Xattrs = Xattrs::new();
 pub struct ManifestEntry {
     /// Relative to the target directory, with `/` between the parts.
     pub path: String,
-    /// What is there.
+    /// The file, directory or link at this path.
     pub node: ManifestNode,
 }
 
-/// What a path of a tree is.
+/// A file, directory or link in a tree.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ManifestNode {
     /// A directory with its permission bits.
@@ -202,7 +201,7 @@ impl ManifestNode {
     }
 }
 
-/// A piece of a file.
+/// A chunk of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Chunk {
     /// The hash of its plain bytes.
@@ -211,11 +210,11 @@ pub struct Chunk {
     pub size: u32,
 }
 
-/// Why a path may not stand in a tree.
+/// The error for a path that is not allowed in a tree.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{path}` cannot be in a config set: {why}")]
 pub struct BadPath {
-    /// What was given.
+    /// The rejected path.
     pub path: String,
     /// The rule it breaks.
     pub why: &'static str,
@@ -242,7 +241,7 @@ pub fn check_path(path: &str) -> Result<(), BadPath> {
     path.split('/').try_for_each(check_part).or_else(refuse)
 }
 
-/// Returns why a part of a path may not stand there.
+/// Validates one path component.
 fn check_part(part: &str) -> Result<(), &'static str> {
     match part {
         "" => Err("a path component is empty"),
@@ -284,7 +283,7 @@ impl Manifest {
         ends.filter_map(|end| self.entry(&path[..end])).any(|entry| entry.node.is_private())
     }
 
-    /// Returns what it has at a path. Its paths must ascend, as [`Manifest::check`] asks.
+    /// Returns the entry at a path. The paths must be sorted, as [`Manifest::check`] requires.
     #[must_use]
     pub fn entry(&self, path: &str) -> Option<&ManifestEntry> {
         let at = self.entries.binary_search_by(|entry| entry.path.as_str().cmp(path)).ok()?;
@@ -306,14 +305,14 @@ impl Manifest {
     pub fn check_with(&self, links: links::Links) -> Result<(), BadPath> {
         let mut directories = std::collections::BTreeSet::new();
         let mut last: Option<&str> = None;
-        // Neighbours lie in the same directory.
+        // Adjacent entries usually share a directory.
         let mut last_above = None;
         for entry in &self.entries {
             let path = entry.path.as_str();
             let above = path.rsplit_once('/');
             let is_in_tree = above.is_none_or(|(above, _)| last_above == Some(above) || directories.contains(above));
             match above {
-                // What is above was looked at when its turn came.
+                // The parent was already checked as an earlier entry.
                 Some((above, part))
                     if is_in_tree
                         && path.len() <= PATH_BYTES_MAX
@@ -359,12 +358,12 @@ impl Manifest {
         self.xattrs.as_ref().map(|all| all.get(path).unwrap_or(&NO_XATTRS))
     }
 
-    /// Returns the pieces of all files, in the order of the paths. Files of equal content name the same ones.
+    /// Returns the chunks of all files, in path order. Files with equal content have the same chunks.
     pub fn chunks(&self) -> impl Iterator<Item = Chunk> + Clone {
         self.entries.iter().flat_map(|entry| entry.node.chunks()).copied()
     }
 
-    /// Returns the names of the pieces of all files, each once.
+    /// Returns the distinct digests of all chunks.
     #[must_use]
     pub fn chunk_names(&self) -> BTreeSet<Digest> {
         self.chunks().map(|chunk| chunk.digest).collect()
@@ -383,7 +382,7 @@ impl Manifest {
 /// One committed version of a set. It never changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
-    /// Counts the versions of the set, from 1.
+    /// The version number within the set, from 1.
     pub number: u64,
     /// The version it was made from; 0 if none.
     pub parent: u64,
@@ -393,24 +392,24 @@ pub struct Version {
     pub files: u64,
     /// Bytes of the regular files.
     pub bytes: u64,
-    /// Who made it.
+    /// The author.
     pub author: String,
-    /// Why.
+    /// The author's description of the change.
     pub message: String,
     /// When, by the proposer's clock.
     pub at: UnixMillis,
     /// The entry that committed it.
     pub revision: Revision,
-    /// What makes it out of an older version, if that is small. It is dropped with the version.
+    /// The delta from an older version, if it is small. It is deleted with this version.
     pub delta: Option<delta::InlineDelta>,
 }
 
-/// How far a member is with a set.
+/// A member's sync progress for a set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberSync {
     /// The newest version that is live on its disk; 0 if none.
     pub applied: u64,
-    /// What it is doing.
+    /// The sync status.
     pub state: SyncState,
     /// The entry that reported it.
     pub reported: Revision,
@@ -418,22 +417,22 @@ pub struct MemberSync {
     pub at: UnixMillis,
 }
 
-/// A file that somebody changed by hand.
+/// A file that was modified outside Leaseward.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DriftedPath {
     /// Relative to the set's directory.
     pub path: String,
-    /// What is different: `missing`, `extra`, `content`, `mode`, `owner`, `xattr`; and who did it, if he was seen
+    /// What is different: `missing`, `extra`, `content`, `mode`, `owner`, `xattr`; and who changed it, if known
     /// (`content by alice as root with vim`).
     pub what: String,
-    /// The user whose file it is now.
+    /// The file's current owner.
     pub owner: Option<u32>,
     /// When it was changed last, by the member's clock.
     pub at: Option<UnixMillis>,
 }
 
 impl DriftedPath {
-    /// How [`Self::what`] begins where nothing stands. Machines of all releases go by this word.
+    /// The prefix of [`Self::what`] for a missing path. Machines of all releases depend on this exact word.
     pub const MISSING: &str = "missing";
 }
 
@@ -448,68 +447,68 @@ impl fmt::Display for DriftedPath {
     }
 }
 
-/// What a member is doing with a set, in the words of the monitor.
+/// A member's sync status for a set, as the monitor shows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SyncState {
-    /// It knows of a newer version than it has.
+    /// The member knows of a newer version than it has.
     Behind,
-    /// It fetches what it lacks; then it writes the files that change, and counts anew.
+    /// The member fetches missing content, then writes the changed files. The counters restart for the second phase.
     Fetching {
         /// The version it fetches.
         version: u64,
-        /// Bytes that came so far.
+        /// Bytes received so far.
         done: u64,
-        /// Bytes that it lacked when it began; 0 while it does not know.
+        /// Bytes that were missing at the start; 0 while unknown.
         total: u64,
-        /// Since it began, in milliseconds.
+        /// The elapsed time, in milliseconds.
         elapsed_ms: u64,
     },
-    /// The version is whole on its disk and not yet live.
+    /// The version is fully staged on the member's disk, and not yet live.
     OnDisk {
         /// The version that is on disk.
         version: u64,
     },
-    /// The version it has is the one it knows of.
+    /// The member has the latest version that it knows of.
     Applied,
-    /// It refused a version and keeps the old one.
+    /// The member rejected a version and keeps the old one.
     Rejected {
-        /// The version it refused.
+        /// The rejected version.
         version: u64,
-        /// Why, for the operator.
+        /// The reason, for the operator.
         why: String,
     },
-    /// Somebody changed its files by hand.
+    /// The member's files were modified outside Leaseward.
     Drifted {
-        /// Which, the first few.
+        /// The first few drifted paths.
         paths: Vec<DriftedPath>,
-        /// How many there are.
+        /// The total number of drifted paths.
         all: u64,
     },
-    /// It leaves the load balancer before it applies.
+    /// The member drains from its load balancer before it applies the version.
     Draining,
-    /// An operator took it out.
+    /// An operator disabled the member.
     Disabled,
-    /// A program of the set runs, and takes its time.
+    /// A slow hook of the set is still running.
     Running {
-        /// The version that it is about.
+        /// The version for which the hook runs.
         version: u64,
-        /// Which of the set's programs.
+        /// The hook.
         step: SetStep,
         /// The program and its arguments.
         command: String,
-        /// Since it was started, in milliseconds.
+        /// The elapsed time, in milliseconds.
         elapsed_ms: u64,
-        /// It is killed after so many milliseconds.
+        /// The time after which the hook is killed, in milliseconds.
         timeout_ms: u64,
     },
 }
 
-/// A program of a set. Grows at the end only: it is stored by position.
+/// A hook of a set. Stored by position, so new variants go at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SetStep {
-    /// It looks at the whole version before that is live.
+    /// Validates the complete version before it goes live.
     Check,
-    /// It has the version loaded once it is live.
+    /// Makes the application load the version once it is live.
     Reload,
 }
 
@@ -522,7 +521,7 @@ impl SyncState {
         matches!(self, Self::Drifted { paths, .. } if paths.iter().any(is_root_missing))
     }
 
-    /// Returns whether `other` differs in nothing but how many bytes came.
+    /// Returns whether `other` differs only in the progress of a fetch.
     #[must_use]
     pub fn is_like(&self, other: &Self) -> bool {
         match (self, other) {
@@ -570,7 +569,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_that_lead_out_are_refused() {
+    fn paths_that_escape_the_tree_are_refused() {
         for bad in ["", "/etc/passwd", "..", "a/../../b", "a//b", "./a", "a/.", "a\0b", &"x/".repeat(3000)] {
             assert!(check_path(bad).is_err(), "{bad:?} was accepted");
         }
@@ -582,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_reads_what_it_writes() {
+    fn digest_round_trips_through_hex() {
         let digest = Digest([0xa5; 32]);
         assert_eq!(Digest::parse(&digest.to_string()), Some(digest));
         assert_eq!(Digest::parse("zz"), None);

@@ -14,9 +14,9 @@ pub use TimerChanges as Timed;
 /// The changes to sessions and lease delays, which have deadlines.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TimerChanges {
-    /// Sessions that are open now, with their time to live in milliseconds, and were not or had another one.
+    /// Sessions that are new or have a new TTL, with the TTL in milliseconds.
     pub opened: Vec<(SessionId, u64)>,
-    /// Sessions that are over.
+    /// Sessions that have ended.
     pub ended: Vec<SessionId>,
     /// Leases that are delayed now and were not under this token, with the delay in milliseconds.
     pub delayed: Vec<(LeaseName, FencingToken, u64)>,
@@ -25,7 +25,7 @@ pub struct TimerChanges {
 }
 
 impl State {
-    /// Returns what is different in `newer` of the things that have a deadline.
+    /// Returns the changes to sessions and lease delays in `newer`.
     #[must_use]
     pub fn timed_changes(&self, newer: &Self) -> TimerChanges {
         let mut timed = TimerChanges::default();
@@ -59,7 +59,7 @@ impl State {
     }
 }
 
-/// Servers' leases have no delay of their own: the master ends it.
+/// Servers' leases have no delay of their own: the failover loop ends it.
 fn delay(name: &LeaseName, lease: &Lease) -> Option<(LeaseName, FencingToken, u64)> {
     match &lease.state {
         LeaseState::Delayed { token, delay_ms } if *delay_ms > 0 => Some((name.clone(), *token, *delay_ms)),

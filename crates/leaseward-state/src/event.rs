@@ -26,7 +26,7 @@ pub use RecordedEvent as Recorded;
 /// An event with its position in the event history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedEvent {
-    /// The entry that made it.
+    /// The entry that produced the event.
     pub revision: Revision,
     /// Its place among that entry's events, from 0.
     pub part: u32,
@@ -43,16 +43,16 @@ pub enum Event {
     SessionOpened {
         /// The session.
         session: SessionId,
-        /// Whose.
+        /// The session's owner.
         owner: Owner,
     },
-    /// A session is over.
+    /// A session ended.
     SessionEnded {
         /// The session.
         session: SessionId,
-        /// Whose.
+        /// The session's owner.
         owner: Owner,
-        /// Why.
+        /// The reason.
         why: SessionEnd,
     },
     /// A lease has a new holder.
@@ -63,33 +63,33 @@ pub enum Event {
         token: FencingToken,
         /// The holder's session.
         session: SessionId,
-        /// Who.
+        /// The holder's name.
         holder: String,
     },
-    /// A grant is over.
+    /// A grant ended.
     LeaseEnded {
         /// The lease.
         lease: LeaseName,
-        /// The token that is over.
+        /// The ended grant's token.
         token: FencingToken,
-        /// Why.
+        /// The reason.
         why: GrantEnd,
     },
-    /// Somebody queued for a lease.
+    /// A client queued for a lease.
     LeaseQueued {
         /// The lease.
         lease: LeaseName,
-        /// Who.
+        /// The waiter's name.
         holder: String,
     },
-    /// A machine was cordoned or let go.
+    /// A machine was cordoned or uncordoned.
     MachineCordoned {
         /// The machine.
         machine: MachineName,
-        /// Why and how long; `None` if let go.
+        /// The reason and duration; `None` if uncordoned.
         cordon: Option<Cordon>,
     },
-    /// A machine was forgotten.
+    /// A machine was removed.
     MachineRemoved {
         /// The machine.
         machine: MachineName,
@@ -101,19 +101,19 @@ pub enum Event {
         /// Its version.
         version: u64,
     },
-    /// A server was forgotten.
+    /// A server was removed.
     ServerRemoved {
         /// The server.
         server: ServerName,
     },
-    /// A server is wanted running or stopped.
+    /// A server's desired state was set.
     ServerWanted {
         /// The server.
         server: ServerName,
-        /// What is wanted.
+        /// The desired state.
         wanted: Wanted,
     },
-    /// A server was given to a machine.
+    /// A server was assigned to a machine.
     ServerAssigned {
         /// The server.
         server: ServerName,
@@ -121,12 +121,12 @@ pub enum Event {
         machine: MachineName,
         /// The fencing token.
         token: FencingToken,
-        /// Why.
+        /// The reason.
         cause: Cause,
-        /// How the death of the copy before was proven, if there was one.
+        /// The proof that the previous instance is dead, if there was one.
         fence: Option<FenceProof>,
     },
-    /// A machine said something new of a server.
+    /// A machine reported a new status for a server.
     ServerReported {
         /// The server.
         server: ServerName,
@@ -134,27 +134,27 @@ pub enum Event {
         machine: MachineName,
         /// The fencing token.
         token: FencingToken,
-        /// What it said.
+        /// The reported status.
         status: ServerStatus,
     },
-    /// The session of a server's machine is over.
+    /// The session of a server's machine ended.
     ServerExpired {
         /// The server.
         server: ServerName,
         /// The machine.
         machine: MachineName,
-        /// The token that is over.
+        /// The expired token.
         token: FencingToken,
-        /// The session was renewed at the latest this long before, in milliseconds.
+        /// The minimum time since the session's last renewal, in milliseconds.
         silent_ms: u64,
     },
-    /// It is proven that a copy of a server is dead.
+    /// An instance of a server was proven dead.
     ServerFenced {
         /// The server.
         server: ServerName,
         /// The token it ran under.
         token: FencingToken,
-        /// How.
+        /// The proof.
         proof: FenceProof,
     },
     /// A server ended on its machine and its lease is free.
@@ -163,7 +163,7 @@ pub enum Event {
         server: ServerName,
         /// The machine.
         machine: MachineName,
-        /// The token that is over.
+        /// The stopped instance's token.
         token: FencingToken,
         /// What happened.
         why: String,
@@ -172,16 +172,16 @@ pub enum Event {
     ServerMoving {
         /// The server.
         server: ServerName,
-        /// Where to.
+        /// The destination.
         to: MachineName,
-        /// Why.
+        /// The reason.
         cause: Cause,
     },
-    /// A server is given up.
+    /// A server was marked as failed.
     ServerFailed {
         /// The server.
         server: ServerName,
-        /// Why.
+        /// The reason.
         why: String,
     },
     /// A set has a new version.
@@ -190,17 +190,17 @@ pub enum Event {
         set: SetName,
         /// The version.
         version: u64,
-        /// Who.
+        /// The author.
         author: String,
-        /// Why.
+        /// The author's description of the change.
         message: String,
     },
-    /// A set was forgotten.
+    /// A set was removed.
     SetRemoved {
         /// The set.
         set: SetName,
     },
-    /// A member said how far it is with a set.
+    /// A member reported its sync status for a set.
     SyncReported {
         /// The member.
         machine: MachineName,
@@ -208,7 +208,7 @@ pub enum Event {
         set: SetName,
         /// The version live on its disk.
         applied: u64,
-        /// What it does.
+        /// The sync status.
         state: SyncState,
     },
     /// Commands of a newer release may be proposed from now on.
@@ -216,18 +216,18 @@ pub enum Event {
         /// The level.
         level: u32,
     },
-    /// A server was paused or goes on.
+    /// A server was paused or resumed.
     ServerPaused {
         /// The server.
         server: ServerName,
-        /// Why and how long; `None` if it goes on.
+        /// The reason and duration; `None` if resumed.
         pause: Option<Pause>,
     },
-    /// An operator has seen that a lost machine is off.
+    /// An operator confirmed that a lost machine is off.
     MachineConfirmedDead {
         /// The machine.
         machine: MachineName,
-        /// Who says so.
+        /// The operator.
         by: String,
     },
     /// The cluster has a new policy.
@@ -235,77 +235,77 @@ pub enum Event {
         /// Its version.
         version: u64,
     },
-    /// Other nodes vote now.
+    /// The set of voters changed.
     VotersChanged {
         /// Their names.
         voters: Vec<String>,
-        /// Why they do.
+        /// The reason for the change.
         why: String,
     },
-    /// A machine's agent was not heard for two renewals, or is heard again.
+    /// A machine's agent missed two renewals, or is reachable again.
     MachineSuspected {
         /// The machine.
         machine: MachineName,
-        /// Whether it is not heard.
+        /// Whether the machine is now suspected.
         suspected: bool,
     },
-    /// A machine makes ready to run a server whose machine is suspected, or says how far it is.
+    /// A failover target began to prepare for a server whose machine is suspected, or reported the result.
     ServerPrepared {
         /// The server.
         server: ServerName,
-        /// The machine that makes ready.
+        /// The failover target.
         machine: MachineName,
-        /// How far it is.
+        /// The status of the preparation.
         readiness: Readiness,
     },
-    /// A set is kept in another way on its members.
+    /// A set has a new config policy.
     SetDefined {
         /// The set.
         set: SetName,
-        /// Counts its specifications.
+        /// The policy's version.
         version: u64,
     },
-    /// A member, or all of them, is kept at a version or goes on.
+    /// One member or all members were pinned or unpinned.
     SetPinned {
         /// The set.
         set: SetName,
         /// The member; `None`: all of them.
         machine: Option<MachineName>,
-        /// Where it is kept; `None` if it goes on.
+        /// The pin; `None` if unpinned.
         pin: Option<Pin>,
     },
-    /// A version is on its way to the members.
+    /// A rollout changed state.
     RolloutChanged {
         /// The set.
         set: SetName,
         /// The version.
         version: u64,
-        /// What became of it.
+        /// The change.
         change: RolloutChange,
     },
-    /// The cluster began a new life with the state of a backup.
+    /// The cluster was restored from a backup, as a new generation.
     Restored {
         /// The last revision in the backup.
         from: Revision,
-        /// How often it was restored by now.
+        /// The number of restores so far.
         generation: Generation,
     },
-    /// A program said how far it is with a file.
+    /// A program reported its status for a watched config file.
     ProgramReported {
         /// Its session.
         session: SessionId,
-        /// What it calls itself.
+        /// The program's self-reported name.
         name: String,
-        /// What it said.
+        /// The report.
         report: ProgramReport,
     },
-    /// Somebody may ask something from now on, or nothing any more.
+    /// An access token was created or revoked.
     TokenChanged {
         /// The token.
         token: TokenName,
-        /// What its bearer may ask; nothing: it is revoked.
+        /// The token's roles; empty if it was revoked.
         roles: Vec<Role>,
-        /// Who says so.
+        /// The caller that made the change.
         by: String,
     },
     /// The CA, an enrolment or a join token changed.
@@ -347,20 +347,20 @@ pub enum Event {
     },
 }
 
-/// What became of a rollout.
+/// A change in the state of a rollout.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RolloutChange {
-    /// It began.
+    /// The rollout started.
     Begun,
-    /// It is these members' turn.
+    /// The version was released to these members.
     Released(Vec<MachineName>),
-    /// It stands still, and why.
+    /// The rollout was halted, for this reason.
     Halted(String),
-    /// It goes on, and who said so.
+    /// The rollout was resumed by this operator.
     Resumed(String),
-    /// Everybody goes back, and why.
+    /// All members are rolled back, for this reason.
     RolledBack(String),
-    /// Everybody had his turn.
+    /// The version was released to all members.
     Finished,
 }
 

@@ -8,91 +8,95 @@
 /// The level that this build can read. A new cluster begins with it.
 pub const FEATURE_LEVEL: u32 = 22;
 
-/// From this level on an agent's session is superseded, and its sweep believed, by those that come after the last one only
-/// ([`crate::session::Incarnation::follows`]). Earlier releases drew their instances by lot.
+/// From this level on, only a successor of the last agent ([`crate::session::Incarnation::follows`]) supersedes its
+/// session and has its sweep trusted. Earlier releases chose instance numbers at random.
 pub(crate) const INCARNATIONS_COUNTED: u32 = 2;
 
-/// From this level on the oldest answers go first when there are too many. Those that would have been kept for the shortest time went
-/// before: each day's `Idempotency-Key`s left no room for what clients repeat by themselves.
+/// From this level on, the oldest stored replies are evicted first when there are too many. Earlier releases evicted
+/// those closest to expiry, so day-long `Idempotency-Key` replies displaced those for clients' automatic retries.
 pub(crate) const OLDEST_ANSWERS_GO: u32 = 2;
 
-/// From this level on a version that is live everywhere is what the next one goes back to, also if it was still to prove itself
-/// ([`State::is_live_everywhere`]). Earlier releases went back to what was before both.
+/// From this level on, a version that is live everywhere is the next version's rollback target, even during its
+/// observation period ([`State::is_live_everywhere`]). Earlier releases rolled back to the version before both.
 pub(crate) const LIVE_IS_GOOD: u32 = 2;
 
-/// From this level on the members of a set that is removed hear of it. Earlier releases left them with it until something else
-/// changed: they went on putting its files right.
+/// From this level on, members are notified when their set is removed. In earlier releases, they kept repairing its
+/// files until the next unrelated change.
 pub(crate) const REMOVALS_ARE_HEARD: u32 = 3;
 
-/// From this level on a machine whose agent is started again within its session is known as that agent says: labels, capacity and fence.
-/// Earlier releases knew it as the first agent of the session had said.
+/// From this level on, an agent that restarts within its session updates the machine's labels, capacity and fence
+/// level. Earlier releases kept the profile from the session's first agent.
 pub(crate) const PROFILES_FOLLOW: u32 = 4;
 
-/// From this level on a machine that made ready for a server hears that it need not any more, also if another one got it. Earlier
-/// releases left it at that until something else changed.
+/// From this level on, a failover target is notified when it is no longer needed, even if another machine got the
+/// server. In earlier releases, it stayed prepared until the next unrelated change.
 pub(crate) const HEIRS_ARE_TOLD: u32 = 4;
 
-/// From this level on a server that an operator stopped and starts again has a clean slate, as one that failed too often always had.
-/// Earlier releases went by what had happened before: a crash long since restarted kept it from the machine it was made for.
+/// From this level on, starting a stopped server clears its failures, as starting a failed server always did. Earlier
+/// releases kept them, so an old crash could keep a server off its preferred machine.
 pub(crate) const STARTED_AFRESH: u32 = 5;
 
-/// From this level on a server whose last copy is proven dead can be told where to go next. Earlier releases refused that for as long
-/// as no machine could take it.
+/// From this level on, a server whose last instance is proven dead can be given its next destination. Earlier releases
+/// refused that while no machine could take the server.
 pub(crate) const PROVEN_DEAD_MOVES: u32 = 5;
 
-/// From this level on the pin of a machine that is gone can be taken off.
+/// From this level on, a machine that no longer exists can be unpinned.
 pub(crate) const PINS_OF_THE_GONE: u32 = 5;
 
-/// From this level on a refusal is kept for as long as a request may be on its way, whoever chose the key. Earlier releases kept it
-/// for a day: who was told to try again later, and did so under the same key, was refused all day.
+/// From this level on, a refusal is stored only for as long as a request may be in flight, even under a caller's own
+/// key. Earlier releases stored it for a day, so a caller that retried later with the same key was refused all day.
 pub(crate) const REFUSALS_PASS: u32 = 5;
 
-/// From this level on machines that leave their load balancers for each version of a set do so in turn, also where the set asks for no order
-/// and when a version is taken back. Earlier releases had all of them out at once.
+/// From this level on, machines that drain from their load balancers for each version do so one after another, even
+/// without a rollout order and during a rollback. Earlier releases drained all of them at once.
 pub(crate) const DRAINS_IN_TURN: u32 = 6;
 
-/// From this level on a machine on which a control script runs servers is no member of a config set: nobody is there who could keep one.
-/// Earlier releases waited for it for ever.
+/// From this level on, a machine that is managed by a control script is not a member of any config set, because it has
+/// no agent to sync one. Earlier releases waited for it forever.
 pub(crate) const SCRIPTS_KEEP_NO_SETS: u32 = 7;
 
-/// From this level on voters give each other a version that is too large for its entry as a delta. Earlier releases cannot read the
-/// request to take one.
+/// From this level on, voters send each other a delta for a version that is too large for its entry. Earlier releases
+/// cannot read the request.
 pub const DELTAS_BETWEEN_VOTERS: u32 = 8;
 
-/// A node that can read this level can be asked whether its disk is full, whatever the level of the cluster. Earlier releases cannot read
-/// the question.
+/// A node that can read this level reports whether its disk is full, whatever the level of the cluster. Earlier
+/// releases cannot read the request.
 pub const NODES_SAY_FULL: u32 = 12;
 
-/// From this level on deltas are made in parts. Earlier releases cannot read those.
+/// From this level on, deltas are encoded in parts. Earlier releases cannot read those.
 pub const DELTAS_IN_PARTS: u32 = 9;
 
-/// From this level on a delta beside the log leaves out what does not fit. Earlier releases would take it for a damaged one.
+/// From this level on, an out-of-band delta omits content that does not fit. Earlier releases would treat it as
+/// corrupt.
 pub const DELTAS_LEAVE_OUT: u32 = 10;
 
-/// From this level on the first version of a set goes round like any other. Earlier releases gave it to all members at once, whatever the
-/// set asked for: all of them left their load balancers together.
+/// From this level on, a set's first version is rolled out like any other. Earlier releases gave it to all members at
+/// once regardless of the policy, so all of them drained from their load balancers together.
 pub(crate) const FIRST_GOES_ROUND: u32 = 11;
 
-/// From this level on a set that a restored cluster makes is numbered above what one of that name may have had after the backup. Earlier
-/// releases began with 1.
+/// From this level on, a set that is created in a restored cluster is numbered above any version that a set of that
+/// name may have reached after the backup. Earlier releases began with 1.
 pub(crate) const NEW_SETS_GO_ON: u32 = 11;
 
-/// From this level on a version that goes round is not taken for good while pins hold it back, and who is let go meanwhile keeps what he has
-/// until his turn. Earlier releases took a version for good once everybody else was pinned, and gave it to them all at once.
+/// From this level on, a version does not count as good while pins hold back its rollout, and a member that is unpinned
+/// meanwhile keeps its version until its step. Earlier releases considered a version good once all remaining members
+/// were pinned, and then gave it to all of them at once.
 pub(crate) const PINS_PROVE_NOTHING: u32 = 13;
 
-/// From this level on a machine that is removed takes its pins along. Earlier releases kept the next one of its name from its config.
+/// From this level on, removing a machine removes its pins. In earlier releases, they withheld config from the next
+/// machine of that name.
 pub(crate) const PINS_GO_WITH_MACHINES: u32 = 13;
 
-/// From this level on members say under which terms they have a version ([`Command::ReportSyncUnder`](crate::Command::ReportSyncUnder)). Earlier releases cannot read that.
+/// From this level on, members report their render inputs
+/// ([`Command::ReportSyncUnder`](crate::Command::ReportSyncUnder)). Earlier releases cannot read that command.
 pub const REPORTS_NAME_TERMS: u32 = 13;
 
-/// From this level on a version that every member refuses is not what the next one goes back to ([`State::had_instead_of`]). Earlier releases
-/// took everybody back to it: they refused it again, and who had the version that failed kept that.
+/// From this level on, a version that every member rejects is not a rollback target ([`State::had_instead_of`]).
+/// Earlier releases rolled back to it: members rejected it again, and those with the failed version kept that one.
 pub(crate) const REFUSED_IS_NO_WAY_BACK: u32 = 14;
 
-/// From this level on a set that is made under the name of a forgotten one is numbered above that. Earlier releases began with 1: whoever
-/// waited for a version, or built upon one, took another one of that number for it.
+/// From this level on, a set that reuses a removed set's name continues above its version numbers. Earlier releases
+/// began with 1, so a client that waited for a version, or built on one, could get another version of that number.
 pub(crate) const NUMBERS_OUTLIVE_SETS: u32 = 15;
 
 /// A cluster that is created at this level or above keeps three voters and does not trust every local user

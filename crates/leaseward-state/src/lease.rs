@@ -29,76 +29,76 @@ pub struct Lease {
     pub created: Revision,
     /// The entry that changed it last.
     pub modified: Revision,
-    /// Whether somebody holds it.
+    /// Whether the lease is held or delayed.
     pub state: LeaseState,
-    /// Who waits, next one first.
+    /// The waiters, next one first.
     pub waiters: Vec<Waiter>,
 }
 
-/// Whether somebody holds a lease.
+/// Whether a lease is held or delayed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseState {
-    /// Somebody holds it.
+    /// The lease has a holder.
     Held(Grant),
-    /// Its holder expired and nobody may have it yet: the lock-delay runs, or a server's fence is not proven.
+    /// The holder expired, and the lease is withheld until the lock delay ends or the server's fence is proven.
     Delayed {
-        /// The token that is over. 0 during the wait after a restore, when the last grant is unknown.
+        /// The ended grant's token. 0 during the wait after a restore, when the last grant is unknown.
         token: FencingToken,
         /// How long the leader waits before it ends the delay, in milliseconds; 0 for a server's lease, which the
-        /// master ends.
+        /// failover loop ends.
         delay_ms: u64,
     },
 }
 
-/// Somebody's right to a lease.
+/// A holder's ownership of a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
-    /// The session it lives and dies with.
+    /// The owning session. The grant ends with it.
     pub session: SessionId,
-    /// Who in that session; two holders of one session exclude each other too.
+    /// The holder's name within the session. Two holders in one session also exclude each other.
     pub holder: String,
     /// The fencing token.
     pub token: FencingToken,
     /// When it was granted, by the proposer's clock.
     pub at: UnixMillis,
-    /// The holder's own notes.
+    /// The holder's metadata.
     pub meta: BTreeMap<String, String>,
-    /// After an expiry nobody gets it for so long, in milliseconds.
+    /// How long the lease is withheld after an expiry, in milliseconds.
     pub lock_delay_ms: u64,
 }
 
-/// Somebody who waits for a lease.
+/// A client that is queued for a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Waiter {
-    /// The session it would live and die with.
+    /// The session that would own the grant.
     pub session: SessionId,
-    /// Who in that session.
+    /// The holder's name within the session.
     pub holder: String,
     /// Higher goes first.
     pub priority: i32,
     /// The entry that queued it.
     pub queued: Revision,
-    /// The holder's own notes.
+    /// The holder's metadata.
     pub meta: BTreeMap<String, String>,
     /// The lock-delay of the grant it will get, in milliseconds.
     pub lock_delay_ms: u64,
 }
 
-/// Why a grant is over.
+/// The reason that a grant ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GrantEnd {
-    /// Its holder gave it back.
+    /// The holder released the lease.
     Released,
     /// Its session was not renewed in time.
     Expired,
-    /// An operator took it away.
+    /// An operator revoked the lease.
     Revoked,
     /// A new incarnation of its machine appeared.
     Superseded,
 }
 
 impl Lease {
-    /// Returns the present grant, if somebody holds it.
+    /// Returns the current grant, if the lease is held.
     #[must_use]
     pub fn grant(&self) -> Option<&Grant> {
         match &self.state {

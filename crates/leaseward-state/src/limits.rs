@@ -88,11 +88,11 @@ pub const CLIENTS_KEPT_MAX: usize = 32;
 /// writes a second, and under three seconds at 50,000.
 pub const ANSWERS_KEPT_MAX: usize = 131_072;
 
-/// How long the answer to a client's retry is kept, in milliseconds of cluster time: longer than any deadline.
+/// How long the reply to a client's retry is kept, in milliseconds of cluster time: longer than any deadline.
 pub const ANSWER_KEPT_MS: u64 = 120_000;
 
-/// How long the answer under a caller's own `Idempotency-Key` is kept, in milliseconds of cluster time: a day. A refusal has
-/// [`ANSWER_KEPT_MS`].
+/// How long the reply under a caller's own `Idempotency-Key` is kept, in milliseconds of cluster time: a day. A refusal
+/// is kept for [`ANSWER_KEPT_MS`].
 pub const NAMED_ANSWER_KEPT_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Commands in one atomic command: a transaction people can still read.
@@ -125,7 +125,7 @@ pub const STOP_GRACE_MS: u64 = 30_000;
 /// Voters at most: each commit waits for a majority of them.
 pub const VOTERS_MAX: u32 = 9;
 
-/// The shortest silence after which a voter may be taken for lost, in milliseconds: longer than any election.
+/// The shortest silence after which a voter may be considered lost, in milliseconds: longer than any election.
 pub const VOTER_SILENCE_MS_MIN: u64 = 1_000;
 
 /// Delta of a version inside the entry that commits it, in bytes: as much as one entry carries. A larger change is

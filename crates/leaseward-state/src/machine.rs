@@ -28,9 +28,9 @@ pub struct Machine {
     pub created: Revision,
     /// The entry that changed it last.
     pub modified: Revision,
-    /// What its agent said when it opened its session.
+    /// The profile that the agent reported when it opened its session.
     pub profile: MachineProfile,
-    /// The run of the agent that was heard last.
+    /// The most recent run of the agent.
     pub incarnation: Incarnation,
     /// Its open session, while it has one.
     pub session: Option<SessionId>,
@@ -38,35 +38,35 @@ pub struct Machine {
     pub since: UnixMillis,
     /// Why nothing new is placed on it, if so.
     pub cordoned: Option<Cordon>,
-    /// When its session ran out of time, newest last, at most [`crate::limits::LOSSES_KEPT_MAX`].
+    /// When its session expired, newest last, at most [`crate::limits::LOSSES_KEPT_MAX`].
     pub losses: Vec<UnixMillis>,
-    /// Since when its agent was not heard for two renewals, while its session lives on.
+    /// When the agent was found to have missed two renewals, while its session is still open.
     pub suspected: Option<UnixMillis>,
-    /// Somebody, or a fence hook, has proven that it is off; until it is heard again.
+    /// Whether an operator has confirmed that the machine is off. Cleared when it reconnects.
     pub confirmed_dead: bool,
-    /// The entry that changed what its agent should do. An agent that knows it knows its orders.
+    /// The entry that last changed the agent's orders. An agent that has seen it has the current orders.
     pub orders_revision: Revision,
 }
 
-/// Nothing new is placed on a machine.
+/// Excludes a machine from new placements.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cordon {
-    /// Why.
+    /// The reason.
     pub why: String,
     /// Whether its servers leave it too.
     pub drains: bool,
-    /// Whether the master did it, because the machine was lost too often.
+    /// Whether the leader set the cordon, because the machine was lost too often.
     pub quarantine: bool,
-    /// When it ends by itself, by wall clock; `None`: when somebody ends it.
+    /// The expiry time, by wall clock; `None`: until an operator ends it.
     pub until: Option<UnixMillis>,
 }
 
-/// What an agent says of its machine.
+/// The properties that an agent reports for its machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineProfile {
     /// Labels for placement and config sets. In the state, they include the overrides of operators.
     pub labels: BTreeMap<String, String>,
-    /// The fence that its privileges earn.
+    /// The fence level that the agent's privileges allow.
     pub fence: FenceLevel,
     /// Where people and other members reach it.
     pub address: String,
@@ -76,13 +76,13 @@ pub struct MachineProfile {
     pub capacity: Option<u32>,
     /// Servers that it can start at the same time; 0: any.
     pub start_slots: u32,
-    /// After so many milliseconds without a sign of life its watchdog resets it (fence level F4).
+    /// The timeout after which the watchdog resets the machine, in milliseconds (fence level F4).
     pub watchdog_ms: Option<u64>,
 }
 
 impl MachineProfile {
-    /// Returns whether a control script may run its servers by ssh. With our agent on its far side, and privileges for that, a machine that is
-    /// reached by ssh is like any other.
+    /// Returns whether a control script may run the machine's servers over ssh. An ssh-managed machine that runs a
+    /// sufficiently privileged Leaseward agent is treated like any other.
     #[must_use]
     pub fn may_have_control_script(&self) -> bool {
         let by_ssh = self.labels.get(MANAGER_LABEL.0).is_some_and(|value| value == MANAGER_LABEL.1);

@@ -18,7 +18,7 @@ use crate::limits::NAME_BYTES_MAX;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{name}` is not a valid name: {why}")]
 pub struct BadName {
-    /// What was given, cut to the longest legal length.
+    /// The rejected name, truncated to the maximum length.
     pub name: String,
     /// The rule it breaks.
     pub why: &'static str,
@@ -165,7 +165,7 @@ impl TimerName {
 }
 
 impl ServerName {
-    /// Returns the lease that a server's one running copy holds: `server/<name>`.
+    /// Returns the lease that a server's one running instance holds: `server/<name>`.
     #[must_use]
     pub fn lease(&self) -> LeaseName {
         LeaseName(format!("server/{self}").into())

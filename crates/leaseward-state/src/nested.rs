@@ -6,7 +6,7 @@ use std::cell::Cell;
 
 use serde::{Deserialize, Deserializer};
 
-/// Lists within lists that are read: what is committed has one, and more is refused where it is applied.
+/// The deepest nesting of lists that is decoded. Valid commands have one level; deeper ones are refused when applied.
 const DEPTH_MAX: u32 = 16;
 
 thread_local! {

@@ -27,28 +27,28 @@ pub struct Order {
 /// What to do with a server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
-    /// Keep it running as this version says.
+    /// Keep the server running with this version of its spec.
     Run {
-        /// Counts the specifications.
+        /// The spec's version.
         version: u64,
-        /// How.
+        /// The spec.
         spec: Box<ServerSpec>,
-        /// Whether it is left as it is when it ends.
+        /// Whether the server is paused, and so is not restarted when it exits.
         paused: bool,
-        /// Clients of the copy before, to be woken.
+        /// Clients of the previous instance, to be woken.
         clients: Vec<Connection>,
     },
-    /// Stop it and prove it.
+    /// Stop the server and prove that it is dead.
     Stop {
         /// It may take this long, in milliseconds.
         grace_ms: u64,
     },
     /// Its lease is over, or one of its services cannot be deactivated: kill it and prove it.
     Kill,
-    /// Another machine runs it and is not heard: make ready, and touch nothing that is its owner's. The token is that
-    /// of the other machine's copy.
+    /// The server's machine is suspected: prepare for failover, without touching the current owner's resources. The
+    /// token is that of the other machine's instance.
     Prepare {
-        /// How it would run.
+        /// The spec with which the server would run.
         spec: Box<ServerSpec>,
     },
 }

@@ -16,7 +16,7 @@ pub const VOTERS_MIN_DEFAULT: u32 = 3;
 /// A period without automatic moves or restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pause {
-    /// Why.
+    /// The reason.
     pub why: String,
     /// When it ends, by wall clock. `None`: when an operator ends it.
     pub until: Option<UnixMillis>,

@@ -10,7 +10,7 @@ use crate::token::{Revision, Term};
 pub struct Committed {
     /// Its position.
     pub revision: Revision,
-    /// What it answered. A refusal is committed too.
+    /// The reply. A refusal is committed too.
     pub reply: Reply,
 }
 
@@ -30,7 +30,7 @@ pub enum NotCommitted {
 }
 
 impl NotCommitted {
-    /// Returns whether sending the same request again, with the same key, is the thing to do.
+    /// Returns whether the caller should retry the request with the same key.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         true
@@ -39,12 +39,12 @@ impl NotCommitted {
 
 /// Proposes commands to the cluster.
 pub trait Propose: Clone + Send + Sync + 'static {
-    /// Returns the answer to `request` once it is committed and applied here. Forwards to the leader (one hop).
+    /// Returns the reply to `request` once it is committed and applied here. Forwards to the leader (one hop).
     ///
     /// Dropping the future leaves the outcome unknown.
     fn propose(&self, request: Request) -> impl Future<Output = Result<Committed, NotCommitted>> + Send;
 
-    /// Returns the answer to a leader's own command; never forwarded (rule R5).
+    /// Returns the reply to a leader's own command; never forwarded (rule R5).
     ///
     /// Dropping the future leaves the outcome unknown.
     fn propose_internal(&self, request: Request) -> impl Future<Output = Result<Committed, NotCommitted>> + Send;

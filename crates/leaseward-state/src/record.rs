@@ -41,7 +41,7 @@ pub use self::{InconsistentState as NotWhole, StoredReply as Answer};
 /// The name of a record. The variants are stored by position, and frozen: new tables use `Doc`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum RecordKey {
-    /// The numbers of the whole state.
+    /// The state's metadata.
     Meta,
     /// A machine.
     Machine(MachineName),
@@ -55,17 +55,17 @@ pub enum RecordKey {
     Set(SetName),
     /// A version of a set.
     Version(SetName, u64),
-    /// How far a member is with a set.
+    /// A member's sync status for a set.
     Sync(SetName, MachineName),
-    /// An answer kept for retries.
+    /// A reply stored for retries.
     Answer(RequestKey),
     /// An event.
     Ledger(Revision, u32),
     /// The policy of the cluster.
     Policy,
-    /// How far a program is with a file.
+    /// A program's status for a watched file.
     Program(SessionId),
-    /// Who may ask what.
+    /// The access tokens.
     Access,
     /// A config set that was removed.
     Forgotten(SetName),
@@ -97,7 +97,7 @@ pub enum RecordKey {
 /// A record. The variants are stored by position, and frozen: new tables use `Doc`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Record {
-    /// The numbers of the whole state.
+    /// The state's metadata.
     Meta(Meta),
     /// A machine.
     Machine(Arc<Machine>),
@@ -111,19 +111,19 @@ pub enum Record {
     Set(SetRecord),
     /// A version of a set.
     Version(Arc<Version>),
-    /// How far a member is with a set.
+    /// A member's sync status for a set.
     Sync(Arc<MemberSync>),
-    /// An answer kept for retries.
+    /// A reply stored for retries.
     Answer(Arc<StoredReply>),
     /// An event.
     Ledger(Arc<RecordedEvent>),
     /// The policy of the cluster.
     Policy(Arc<Policy>),
-    /// How far a program is with a file.
+    /// A program's status for a watched file.
     Program(Arc<ProgramSync>),
-    /// Who may ask what.
+    /// The access tokens.
     Access(Arc<Access>),
-    /// How far a member is with a set, and under which terms.
+    /// A member's sync status for a set, with its render inputs.
     SyncUnder(Arc<MemberSync>, Arc<ReportContext>),
     /// A config set that was removed.
     Forgotten(ForgottenSet),
@@ -154,7 +154,7 @@ pub enum Record {
     Doc(RawDoc),
 }
 
-/// The numbers of the whole state.
+/// The state's metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meta {
     /// The last applied entry.
@@ -163,7 +163,7 @@ pub struct Meta {
     pub now: UnixMillis,
     /// How often the cluster was restored.
     pub generation: Generation,
-    /// What every voter can read.
+    /// The feature level that every voter supports.
     pub feature_level: u32,
     /// The newest revision whose events are no longer all kept.
     pub compacted: Revision,
@@ -174,7 +174,7 @@ pub struct Meta {
 /// A session as it is stored. Its leases are not: they know their session, and a session may hold thousands.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionRecord {
-    /// Whose it is.
+    /// The owner.
     pub owner: Owner,
     /// Time to live, in milliseconds.
     pub ttl_ms: u64,
@@ -193,24 +193,24 @@ pub struct SetRecord {
     pub modified: Revision,
     /// The number of its newest version.
     pub head: u64,
-    /// How it is kept on its members.
+    /// The config policy.
     pub spec: Arc<SetSpec>,
-    /// Counts the specifications.
+    /// The policy's version.
     pub spec_version: u64,
-    /// The newest version on its way.
+    /// The rollout of the newest version.
     pub rollout: Option<Arc<Rollout>>,
     /// Members that an operator keeps at a version.
     pub pins: BTreeMap<Option<MachineName>, Pin>,
-    /// How often members were asked to begin anew.
+    /// The number of resync requests for each member.
     pub resync: BTreeMap<MachineName, u64>,
-    /// Versions that failed on their way.
+    /// Versions whose rollout failed.
     pub bad: BTreeMap<u64, String>,
 }
 
 /// A reply that is stored for retries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredReply {
-    /// The answer.
+    /// The reply.
     pub reply: Reply,
     /// The entry that made it.
     pub revision: Revision,

@@ -49,9 +49,10 @@ pub use spec::{
 #[doc(hidden)]
 pub use FailoverTarget as Heir;
 
-/// How surely a machine can stop a server whose lease is over, and how long the master waits without a certificate.
+/// How reliably a machine can stop a server whose lease has ended. The level determines how long the leader waits
+/// without a certificate.
 ///
-/// Source of the graces: the attack matrix that `doctor` runs.
+/// The grace periods come from the attack matrix that `doctor` runs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum FenceLevel {
     /// A guard in user space only.
@@ -73,8 +74,8 @@ impl FenceLevel {
     /// Every level, ascending.
     pub const ALL: [Self; 6] = [Self::F0, Self::F1, Self::F2, Self::F3, Self::F4, Self::F5];
 
-    /// Returns how long the master waits after expiry before it may grant again without a certificate, in
-    /// milliseconds; `None` where only the operator can say.
+    /// Returns how long the leader waits after expiry before it may grant again without a certificate, in milliseconds;
+    /// `None` if the level has no default, so the operator must decide.
     #[must_use]
     pub fn grace_ms(self) -> Option<u64> {
         match self {
@@ -85,10 +86,10 @@ impl FenceLevel {
     }
 }
 
-/// How much more than its time-out a watchdog may take, in milliseconds.
+/// How long after its timeout a watchdog may fire, in milliseconds.
 const WATCHDOG_LATE_MS: u64 = 1_000;
 
-/// How surely a machine can stop a copy, as it was when the copy was started.
+/// A machine's fencing capability at the time when an instance was started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FenceEarned {
     /// The level.
@@ -98,9 +99,8 @@ pub struct FenceEarned {
 }
 
 impl FenceEarned {
-    /// Returns how long the master waits after expiry before it may grant again without a certificate, in
-    /// milliseconds, for a server that requires `required`: the shortest grace of the levels from there on. `None`
-    /// where only the operator can say.
+    /// Returns how long the leader waits after expiry before it may grant again without a certificate, in milliseconds:
+    /// the shortest grace period of the available levels from `required` up. `None` if the operator must decide.
     #[must_use]
     pub fn grace_ms(self, required: FenceLevel) -> Option<u64> {
         let graces = FenceLevel::ALL.into_iter().filter(|level| (required..=self.level).contains(level));
@@ -111,7 +111,8 @@ impl FenceEarned {
         graces.filter_map(grace).min()
     }
 
-    /// Returns what is left of it under an agent that earns `other`: what it starts anew in place has no better one.
+    /// Returns the fencing that remains under an agent that provides `other`. An instance that this agent restarts in
+    /// place has no stronger fence than that.
     #[must_use]
     pub fn under(self, other: Self) -> Self {
         Self { level: self.level.min(other.level), watchdog_ms: self.watchdog_ms.max(other.watchdog_ms) }
@@ -133,7 +134,7 @@ pub struct Connection {
     pub peer: SocketAddr,
 }
 
-/// What the operator wants of a server.
+/// The desired state of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Wanted {
     /// It should run on exactly one machine.
@@ -145,9 +146,9 @@ pub enum Wanted {
 /// A server as the cluster knows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Server {
-    /// What the operator asked for.
+    /// The operator's spec.
     pub spec: ServerSpec,
-    /// Counts the specifications, from 1.
+    /// The spec's version, from 1.
     pub version: u64,
     /// The entry that made it.
     pub created: Revision,
@@ -157,13 +158,13 @@ pub struct Server {
     pub wanted: Wanted,
     /// While it is set, the server is neither restarted nor moved. Its lease is renewed, and still fences it.
     pub paused: Option<Pause>,
-    /// Where it is in its life.
+    /// The lifecycle state.
     pub placement: Placement,
     /// Newest last, at most [`crate::limits::FAILURES_KEPT_MAX`].
     pub failures: Vec<Failure>,
-    /// Clients that were connected to its floating addresses a while ago: the next owner of these wakes them.
+    /// Recent clients of its floating addresses. The next owner of the addresses wakes them.
     pub clients: Vec<Connection>,
-    /// Who makes ready to run it next, should its machine not be heard again.
+    /// The machine that prepares to take over if the current machine stays unreachable.
     pub heir: Option<FailoverTarget>,
     /// The greatest token it ever ran under.
     pub last_token: Option<FencingToken>,
@@ -189,7 +190,7 @@ impl Server {
             && self.assignment().is_some_and(|at| at.moving.is_none() && !is_ending(&at.status))
     }
 
-    /// Returns who makes ready for the loss of its present copy, if anybody does.
+    /// Returns the failover target for the current instance, if any.
     #[must_use]
     pub fn heir(&self) -> Option<&FailoverTarget> {
         let token = match &self.placement {
@@ -206,38 +207,38 @@ impl Server {
 pub struct FailoverTarget {
     /// The machine.
     pub machine: MachineName,
-    /// The token of the copy that may be lost: with any other copy it is no heir.
+    /// The token of the instance that may be lost. The target applies to no other instance.
     pub token: FencingToken,
-    /// How far it is.
+    /// The status of the preparation.
     pub readiness: Readiness,
 }
 
-/// How far a machine is with its preparation for a server.
+/// The status of a failover target's preparation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Readiness {
-    /// It looks and prepares.
+    /// The machine is running its checks and preparing.
     Preparing,
-    /// It could start it.
+    /// The machine could start the server.
     Ready,
-    /// Something is missing there.
+    /// The machine lacks a requirement, which the text describes.
     Lacking(String),
 }
 
-/// Where a server is in its life.
+/// The lifecycle state of a server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Placement {
-    /// It runs nowhere, and that is proven.
+    /// The server is proven not to run anywhere.
     Unplaced {
-        /// Where it should go next, if somebody said so.
+        /// The next destination, if one was requested.
         next: Option<Destination>,
     },
     /// A machine holds its lease.
     Assigned(Assignment),
-    /// The machine's session ended; the copy there may live on until its fence is proven or its grace is over.
+    /// The machine's session ended. The instance may run until fencing is proven or the grace period ends.
     Expired(Expired),
     /// It failed too often; an operator must start it again.
     Failed {
-        /// What happened last.
+        /// The reason.
         why: String,
     },
 }
@@ -249,22 +250,22 @@ pub struct Assignment {
     pub machine: MachineName,
     /// The machine's session, which is what is renewed.
     pub session: SessionId,
-    /// The fencing token of this right.
+    /// The assignment's fencing token.
     pub token: FencingToken,
-    /// How surely the machine could stop it when it was given: an agent that returns with more privileges says nothing
-    /// of the copy that was started before.
+    /// The machine's fencing capability at the time of the assignment. An agent that returns with more privileges does
+    /// not strengthen the fence of an instance that was started earlier.
     pub fence: FenceEarned,
-    /// When it was given.
+    /// The time of the assignment.
     pub at: UnixMillis,
-    /// Why it was given.
+    /// The reason for the assignment.
     pub cause: Cause,
-    /// What the machine said last.
+    /// The last reported status.
     pub status: ServerStatus,
     /// Restarts in place under this token.
     pub restarts: u32,
     /// Whether it passed its check under this token.
     pub ready: bool,
-    /// Set while it is being moved: where to.
+    /// The destination, while a move is in progress.
     pub moving: Option<Destination>,
     /// Where it came from, if it should go back there when it cannot be started here.
     pub back_to: Option<MachineName>,
@@ -275,7 +276,7 @@ pub struct Assignment {
 pub struct Destination {
     /// The machine.
     pub machine: MachineName,
-    /// Why.
+    /// The reason for the move.
     pub cause: Cause,
     /// Where it should go back to, if it cannot be started there.
     pub back_to: Option<MachineName>,
@@ -310,10 +311,10 @@ pub enum Cause {
     Dependency,
 }
 
-/// What a machine says of a server that it runs.
+/// The status that a machine reports for a server that it runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServerStatus {
-    /// The assignment is committed; nothing was heard yet.
+    /// The assignment is committed, and the agent has not reported yet.
     Ordered,
     /// The process runs; it has not passed its first check.
     Starting {
@@ -329,7 +330,7 @@ pub enum ServerStatus {
     Unhealthy {
         /// Its process id on the machine.
         pid: u32,
-        /// What the check saw.
+        /// The reason that the check failed.
         why: String,
     },
     /// It ended and waits for its restart in place.
@@ -339,54 +340,54 @@ pub enum ServerStatus {
     },
     /// It is being stopped.
     Stopping,
-    /// Its surroundings are being made ready: config sets, mounts, addresses, hooks.
+    /// The server's resources are being prepared: config sets, mounts, addresses, hooks.
     Preparing {
-        /// Which of them.
+        /// The current step.
         step: String,
     },
-    /// It is dead, and something around it is in the way of giving it up: a mount that is busy, a hook that failed.
+    /// The instance is dead, but its cleanup is blocked, for example by a busy mount or a failed hook.
     Stuck {
-        /// At which step.
+        /// The blocked step.
         step: String,
-        /// What is in the way.
+        /// The cause.
         why: String,
     },
 }
 
-/// An assignment whose session is over.
+/// An assignment whose session has ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expired {
     /// The machine that held it.
     pub machine: MachineName,
-    /// The token that is over.
+    /// The expired token.
     pub token: FencingToken,
-    /// How surely the machine can stop this copy.
+    /// The machine's fencing capability for this instance.
     pub earned: FenceEarned,
-    /// How long the copy's own deadline may still lie ahead, in milliseconds: zero if the session ran out of time, its
-    /// whole time to live if something else ended it. The grace comes on top.
+    /// The longest time until the instance's own deadline, in milliseconds: zero if the session expired, and its full
+    /// TTL if it ended in another way. The grace period is added to this.
     pub wait_ms: u64,
     /// The entry that ended it.
     pub since: Revision,
     /// Why it ended.
     pub cause: Cause,
-    /// How the death of the copy is proven, once it is.
+    /// The proof that the instance is dead, once there is one.
     pub fence: Option<FenceProof>,
 }
 
-/// How it is known that no copy of a server executes any more.
+/// The proof that no instance of a server is still running.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FenceProof {
-    /// The kernel said so: the init of the server's PID namespace is gone, and with it every process.
+    /// The kernel confirmed that the init process of the server's PID namespace has exited, and with it every process.
     Certificate(Certificate),
     /// The machine booted again.
     Rebooted,
     /// The machine's agent found no process of an earlier run in this boot.
     Swept,
-    /// The machine's deadline passed, and this much time on the master's clock, in milliseconds.
+    /// The machine's deadline passed, followed by this many milliseconds on the leader's clock.
     Grace(u64),
-    /// An operator said so.
+    /// An operator confirmed it.
     Operator(String),
-    /// The server's fence hook said so, on the node of this name: it has switched the machine off, or cut it off.
+    /// The server's fence hook, run on the named node, powered the machine off or isolated it.
     Hook(String),
 }
 
@@ -410,7 +411,7 @@ pub enum Exit {
     Code(i32),
     /// By this signal.
     Signal(i32),
-    /// Nobody was left to see how.
+    /// No process remained to observe the exit status.
     Unseen,
 }
 
@@ -431,7 +432,7 @@ pub struct Failure {
     pub token: FencingToken,
     /// Which restart under that token, from 0.
     pub attempt: u32,
-    /// Where.
+    /// The machine on which it failed.
     pub machine: MachineName,
     /// When, by the proposer's clock.
     pub at: UnixMillis,

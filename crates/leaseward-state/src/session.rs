@@ -25,7 +25,7 @@ use crate::token::{Revision, SessionId, UnixMillis};
 pub struct Session {
     /// The revision that opened it.
     pub id: SessionId,
-    /// Whose it is.
+    /// The owner.
     pub owner: Owner,
     /// Time to live after a renewal was sent, in milliseconds.
     pub ttl_ms: u64,
@@ -33,11 +33,11 @@ pub struct Session {
     pub opened_at: UnixMillis,
     /// The leases it holds, servers' leases included.
     pub leases: OrdSet<LeaseName>,
-    /// The entry that changed `leases` last. A holder that knows it knows its leases.
+    /// The entry that last changed `leases`. A holder that has seen it has the current list.
     pub leases_revision: Revision,
 }
 
-/// Whose session it is.
+/// The owner of a session.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Owner {
     /// A machine's agent.
@@ -47,7 +47,7 @@ pub enum Owner {
 }
 
 impl Owner {
-    /// Returns the owner's name as people know it.
+    /// Returns the owner's display name.
     #[must_use]
     pub fn name(&self) -> &str {
         match self {
@@ -57,7 +57,7 @@ impl Owner {
     }
 }
 
-/// Why a session is over.
+/// The reason that a session ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SessionEnd {
     /// Its owner ended it.
@@ -70,19 +70,19 @@ pub enum SessionEnd {
     Idle,
 }
 
-/// Which run of which boot of a machine speaks.
+/// Identifies one run of an agent within one boot of its machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Incarnation {
     /// The kernel's random id of this boot.
     pub boot_id: String,
-    /// The upper half is a random number that is drawn by an agent that remembers no earlier run; the lower half counts the
-    /// sessions that were asked for since, by it and by those that remember it.
+    /// The upper half is a random number, chosen by an agent that has no record of an earlier run. The lower half
+    /// counts the sessions that this agent and its successors have requested since.
     pub instance: u128,
 }
 
 impl Incarnation {
-    /// Returns whether this run comes after another one in the same boot and remembers it: it knows where to look for what that
-    /// one left. Two agents that have the same machine's name by mistake remember nothing of each other.
+    /// Returns whether this run succeeds `earlier` in the same boot and has its records, so that it can find what that
+    /// run left behind. Two agents that share a machine name by mistake do not succeed each other.
     #[must_use]
     pub fn follows(&self, earlier: &Self) -> bool {
         let agent = |incarnation: &Self| incarnation.instance >> 64;

@@ -39,13 +39,13 @@ number!(
     /// A session: the revision that opened it, so it is never used again.
     SessionId);
 number!(
-    /// Wall-clock milliseconds since 1970, stamped by the proposer. For people, and for what people set to a time of day:
-    /// no lease is ever granted or ended by it, and no answer forgotten.
+    /// Wall-clock milliseconds since 1970, stamped by the proposer. Used for display and for deadlines that operators
+    /// set. It never decides when a lease is granted or ended, or when a stored reply is deleted.
     UnixMillis);
 number!(
-    /// Milliseconds of cluster time: how long the cluster was led, as far as anybody counted. Each leader goes on from the
-    /// newest entry by a clock of its own that nobody sets, so it never runs backwards and is never ahead of the time that
-    /// really passed; while nobody proposes and nobody leads it may stand still.
+    /// Milliseconds of cluster time: the measured time for which the cluster has had a leader. Each leader continues
+    /// from the newest entry with a clock that cannot be set, so cluster time never runs backwards or ahead of real
+    /// time. It may pause while there are no proposals and no leader.
     ClusterMillis);
 
 impl SessionId {
@@ -63,7 +63,8 @@ impl Revision {
         Self(self.0 + 1)
     }
 
-    /// Returns how often its cluster had been restored by then: each restore leaves out more revisions than all lives together apply.
+    /// Returns the number of restores before this revision. Each restore skips more revisions than all generations
+    /// together apply.
     #[must_use]
     pub fn restores(self) -> u64 {
         self.0 / crate::limits::ANEW_REVISIONS

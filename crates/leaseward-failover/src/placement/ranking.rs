@@ -35,7 +35,7 @@ pub fn rank(state: &State, load: &Load, name: &ServerName, server: &Server) -> R
     if !is_nowhere(&ranking.choice) {
         return ranking;
     }
-    // Room that is kept for a dependent is useless while this server has none.
+    // Capacity that is reserved for a dependent is useless while this server has none.
     let mut waiting: Vec<_> = members.iter().flat_map(|(member, _)| state.dependents(member)).collect();
     waiting.retain(|(_, dependent)| dependent.assignment().is_none());
     if waiting.is_empty() {

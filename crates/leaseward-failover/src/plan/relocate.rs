@@ -13,7 +13,7 @@ use super::{LeaderObservations, Plan, was_lost_with_most};
 use crate::limits::{CLOCK_AGAIN, QUARANTINED_PERCENT_MAX};
 use crate::placement::{Load, Member, Unfit, choose, has_sound_links, members, preferred};
 
-/// Notes since when servers could fail back, or leave a faulty link.
+/// Records since when servers could fail back, or leave a faulty link.
 pub(super) fn look(observed: &mut LeaderObservations, state: &State, now: Duration) {
     let load = LazyCell::new(|| Load::of(state));
     let could: Vec<_> = state
@@ -40,7 +40,7 @@ pub(super) fn better_place(state: &State, load: &Load, name: &ServerName, server
     let members = members(state, name, server);
     let list = preferred(state, &members)?;
     let first = list.first().filter(|first| **first != assignment.machine)?;
-    // Where it failed lately it does not go without need: each try would cost it a piece of its budget.
+    // Avoid an optional move to a machine where the server failed recently: each attempt would use its failure budget.
     let failed_there = |(_, server): &Member<'_>| {
         let window = state.now().0.saturating_sub(server.spec.restart.cluster_per_ms);
         server
@@ -54,20 +54,20 @@ pub(super) fn better_place(state: &State, load: &Load, name: &ServerName, server
     could_go(state, load, name, server, first).then(|| first.clone())
 }
 
-/// Whether a server that runs could go to a machine without need: not to one that is only better than none.
+/// Returns whether a running server could make an optional move to a machine. A last resort does not qualify.
 pub(super) fn could_go(state: &State, load: &Load, name: &ServerName, server: &Server, to: &MachineName) -> bool {
     let choice = choose(state, load, name, server);
     choice.fit.contains(to) && !choice.unfit.contains_key(to)
 }
 
-/// Ends cordons, pauses and maintenance whose time is over.
+/// Ends expired cordons, pauses and maintenance.
 pub(super) fn ends(state: &State, observed: &LeaderObservations, plan: &mut Plan, term: Term) {
     let cordons = state.machines().filter_map(|(_, machine)| machine.cordoned.as_ref()?.until);
     let pauses = state.servers().filter_map(|(_, server)| server.paused.as_ref()?.until);
     let all = cordons.chain(pauses).chain(state.policy().maintenance.as_ref().and_then(|pause| pause.until));
     let Some(next) = all.min() else { return };
     match next.0.checked_sub(observed.wall.0).filter(|left| *left > 0) {
-        // A wall clock may be set: it is looked at again and again.
+        // The wall clock can be set, so it is rechecked periodically.
         Some(left) => plan.look_again(Duration::from_millis(left).min(CLOCK_AGAIN)),
         None => plan.commands.push(Command::EndPauses { term }),
     }

@@ -3,11 +3,11 @@
 use rustix::process::{getpriority_process, setpriority_process};
 use tracing::debug;
 
-/// Added to the niceness: a tenth of the weight of ordinary threads. They still move when the machine is busy, and
-/// commits do not wait for them.
+/// The niceness increment, which gives a tenth of an ordinary thread's weight. Background threads still progress on a
+/// busy machine, but do not delay commits.
 const NICER: i32 = 10;
 
-/// Returns what `work` returns, which may block. A simulated host does it at once.
+/// Runs `work`, which may block, and returns its result. A simulated host runs it inline.
 ///
 /// # Errors
 /// If it panicked.
@@ -21,7 +21,7 @@ pub async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await
 }
 
-/// Lets this thread, and those that it starts from now on, run after the ordinary ones when the machine is busy.
+/// Lowers the scheduling priority of this thread, and of the threads that it starts later.
 pub fn yield_to_commits() {
     let lowered = getpriority_process(None).and_then(|niceness| setpriority_process(None, (niceness + NICER).min(19)));
     if let Err(error) = lowered {

@@ -18,9 +18,9 @@ pub use kind::ClockKind;
 /// A moment on both clocks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Reading {
-    /// The raw clock: not steered by anybody.
+    /// The raw clock, which is never adjusted.
     pub raw: Duration,
-    /// The monotonic clock: steered by time synchronisation.
+    /// The monotonic clock: slewed by time synchronisation.
     pub monotonic: Duration,
 }
 
@@ -43,7 +43,7 @@ impl Reading {
         Self { raw: self.raw.max(other.raw), monotonic: self.monotonic.max(other.monotonic) }
     }
 
-    /// Returns how much time is certainly over since `earlier`.
+    /// Returns the minimum time that has elapsed since `earlier`.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         let raw = self.raw.saturating_sub(earlier.raw);
@@ -62,7 +62,7 @@ impl Reading {
 
 /// Reads the clocks.
 pub trait GrantClock: Debug + Send + Sync + 'static {
-    /// Returns this moment.
+    /// Returns the current reading.
     fn now(&self) -> Reading;
 }
 
@@ -98,7 +98,7 @@ pub fn read(which: ClockKind) -> Duration {
     Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), time.tv_nsec as u32)
 }
 
-/// From the C library, as everybody has it: whoever gives this machine another wall clock there gives it to all of us.
+/// Reads through the C library, as other programs do, so that an override of the wall clock there applies here too.
 #[expect(clippy::disallowed_methods, reason = "this is the one place that reads it")]
 fn wall() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()

@@ -10,7 +10,7 @@ thread_local! {
     static SEEDED: RefCell<Option<SmallRng>> = const { RefCell::new(None) };
 }
 
-/// Makes this thread's randomness follow from `seed`.
+/// Seeds this thread's random numbers.
 pub fn seed(seed: u64) {
     SEEDED.with(|rng| *rng.borrow_mut() = Some(SmallRng::seed_from_u64(seed)));
 }
@@ -44,7 +44,7 @@ impl RngCore for Source {
     }
 }
 
-/// Returns a number that nobody else draws.
+/// Returns a random number that is unique in practice.
 #[must_use]
 pub fn unique() -> u128 {
     u128::from(Source.next_u64()) << 64 | u128::from(Source.next_u64())

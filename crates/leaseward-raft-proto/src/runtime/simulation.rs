@@ -35,7 +35,7 @@ pub trait Host: Send + Sync {
     /// Returns a listener on `address`.
     ///
     /// # Errors
-    /// What a kernel would say.
+    /// The error that a kernel would return.
     fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn Accept>>;
 
     /// Returns the disk of the log in this directory.
@@ -50,13 +50,13 @@ pub trait Host: Send + Sync {
     /// Makes the names in a directory of real files durable.
     ///
     /// # Errors
-    /// The power is gone.
+    /// The power has failed.
     fn sync_names(&self, dir: &Path) -> io::Result<()>;
 }
 
-/// Takes connections.
+/// Accepts connections.
 pub trait Accept: Send {
-    /// Returns the next one. Cancel safe.
+    /// Returns the next connection. Cancel safe.
     fn accept(&mut self) -> BoxedFuture<'_, io::Result<(Box<dyn Duplex>, SocketAddr)>>;
 }
 

@@ -23,7 +23,7 @@ pub(crate) struct ClusterTime {
     anchor: Arc<Mutex<Anchor>>,
 }
 
-/// At this moment of the boot clock, so much cluster time had passed at least.
+/// A boot clock reading, with a lower bound on the cluster time at that moment.
 #[derive(Debug, Clone, Copy, Default)]
 struct Anchor {
     at: Duration,
@@ -31,7 +31,7 @@ struct Anchor {
 }
 
 impl Anchor {
-    /// Goes on to `now`, or to what the state knows by now if that is more. Returns the cluster time.
+    /// Advances to `now`, or to the state's cluster time if that is later. Returns the cluster time.
     fn advance(&mut self, now: Duration, known: Duration) -> Duration {
         let gone_on = self.elapsed + now.saturating_sub(self.at);
         *self = Self { at: now.max(self.at), elapsed: gone_on.max(known) };
@@ -40,7 +40,7 @@ impl Anchor {
 }
 
 impl ClusterTime {
-    /// Returns a clock that goes on from what the state knows.
+    /// Returns a clock that continues from the state's cluster time.
     pub(crate) fn new(published: watch::Receiver<Published>) -> Self {
         let known = Duration::from_millis(published.borrow().state.elapsed().0);
         let anchor = Anchor { at: clock::read(ClockKind::Boot), elapsed: known };
@@ -67,13 +67,13 @@ mod tests {
     }
 
     #[test]
-    fn it_goes_on_from_the_newest_entry_and_never_jumps() {
+    fn cluster_time_continues_from_the_newest_entry_and_never_jumps() {
         let mut anchor = Anchor { at: ms(1_000), elapsed: ms(50) };
-        assert_eq!(anchor.advance(ms(1_010), ms(50)), ms(60), "it goes on by its own clock");
-        assert_eq!(anchor.advance(ms(1_010), ms(60)), ms(60), "what is known is no more than that");
-        assert_eq!(anchor.advance(ms(1_020), ms(500)), ms(500), "another one led meanwhile");
+        assert_eq!(anchor.advance(ms(1_010), ms(50)), ms(60), "advances with the local clock");
+        assert_eq!(anchor.advance(ms(1_010), ms(60)), ms(60), "the state is not ahead");
+        assert_eq!(anchor.advance(ms(1_020), ms(500)), ms(500), "another node led meanwhile");
         assert_eq!(anchor.advance(ms(1_030), ms(500)), ms(510));
         assert_eq!(anchor.advance(ms(900), ms(500)), ms(510), "never backwards");
-        assert_eq!(anchor.advance(ms(1_031), ms(500)), ms(511), "nor twice the same time");
+        assert_eq!(anchor.advance(ms(1_031), ms(500)), ms(511), "no interval counts twice");
     }
 }

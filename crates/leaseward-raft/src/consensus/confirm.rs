@@ -28,14 +28,14 @@ use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
 use crate::stored::{Membership, Vote};
 use crate::types::{NodeId, Raft};
 
-/// Who waits for a round.
+/// A caller that waits for a round.
 pub(crate) struct Waiter {
-    /// Whose renewals it is for.
+    /// The sessions that the caller renews.
     pub(crate) renewed: Vec<SessionId>,
     pub(crate) done: oneshot::Sender<Option<Term>>,
 }
 
-/// Asks for confirmations.
+/// Requests confirmation rounds.
 #[derive(Clone)]
 pub struct Confirmer {
     waiters: mpsc::Sender<Waiter>,
@@ -46,7 +46,7 @@ pub(crate) struct Rounds {
     pub(crate) node: NodeId,
     pub(crate) raft: Raft,
     pub(crate) log: LogStore,
-    /// A disk that stands still for longer is as good as none.
+    /// A disk that stalls for longer than this counts as failed.
     pub(crate) patience: Duration,
     pub(crate) links: Links,
     pub(crate) memory: Arc<PeerTracker>,
@@ -66,13 +66,13 @@ impl Confirmer {
         (Self { waiters }, queue)
     }
 
-    /// Returns the term in which this node was the leader at some moment after this call began, if a quorum says
-    /// so. Cancel safe.
+    /// Returns the term in which this node was the leader at some moment after this call began, if a quorum confirms
+    /// it. Cancel safe.
     pub async fn confirm(&self) -> Option<Term> {
         self.confirm_for(Vec::new()).await
     }
 
-    /// As [`Confirmer::confirm`]; the quorum remembers that these sessions were renewed (rule R4). Cancel safe.
+    /// As [`Confirmer::confirm`]; the quorum records that these sessions were renewed (rule R4). Cancel safe.
     pub async fn confirm_for(&self, renewed: Vec<SessionId>) -> Option<Term> {
         let (done, wait) = oneshot::channel();
         self.waiters.try_send(Waiter { renewed, done }).ok()?;
@@ -102,7 +102,7 @@ async fn run(rounds: Rounds, mut queue: mpsc::Receiver<Waiter>) {
     }
 }
 
-/// Returns the sessions whose renewals wait; `None` if they are too many to name.
+/// Returns the sessions with pending renewals; `None` if there are too many to list.
 fn renewed_by(waiting: &[Waiter]) -> Option<Vec<SessionId>> {
     let total: usize = waiting.iter().map(|waiter| waiter.renewed.len()).sum();
     (total <= RENEWED_NAMED_MAX).then(|| waiting.iter().flat_map(|waiter| waiter.renewed.iter().copied()).collect())
@@ -135,10 +135,10 @@ impl Rounds {
                 yes.insert(id);
             }
         }
-        // Whoever has not answered yet may take its time: the answer must not be cut off inside its connection.
+        // Let the remaining requests finish, so that no response is cut off partway on its connection.
         tokio::spawn(async move { while answers.next().await.is_some() {} });
         let (now, after) = self.own_vote()?;
-        // Our own yes counts as any other: the next election may have no other voter in common with this round.
+        // The leader records its own acknowledgement too: the next election may share no other voter with this round.
         let confirmed = now == vote
             && is_quorum(&after, &yes)
             && self.log.promise().confirms(&vote, self.log.word(), renewed.as_deref());
@@ -185,6 +185,6 @@ mod tests {
         assert!(!check(&[&[1, 2, 3]], &[1, 4, 5]), "learners do not count");
         assert!(!check(&[&[1, 2, 3], &[3, 4, 5]], &[1, 2, 3]), "joint: the new set has no majority");
         assert!(check(&[&[1, 2, 3], &[3, 4, 5]], &[1, 3, 4]));
-        assert!(!check(&[], &[1, 2, 3]), "without voters nobody decides");
+        assert!(!check(&[], &[1, 2, 3]), "no quorum without voters");
     }
 }

@@ -32,13 +32,13 @@ use crate::types::{Metrics, NodeId, Raft};
 #[doc(hidden)]
 pub use LeaderContact as Heard;
 
-/// How long a pre-vote waits for answers, and for an election timeout if that is more: voters may be far apart, and have yet to meet.
+/// The timeout of a pre-vote, unless the election timeout is longer: voters may be distant and not yet connected.
 const PRE_VOTE_WITHIN: Duration = Duration::from_millis(200);
 
-/// After this node said yes to somebody else it lets that one try first.
+/// After granting a pre-vote, this node waits this long so that the other node campaigns first.
 const LET_OTHERS_TRY: Duration = Duration::from_millis(150);
 
-/// So often in a row the next try comes after twice the time.
+/// How many times in a row the delay between attempts doubles.
 const TRIES_LONGER_MAX: u32 = 5;
 
 /// The silence after which an unreachable leader is replaced, as a divisor of the heartbeat. In that time its last
@@ -60,16 +60,16 @@ pub struct LeaderContact {
 #[derive(Debug, Default)]
 struct LeaderContactState {
     at: Option<Instant>,
-    /// The connection to this leader broke, and it was not heard since.
+    /// The connection to this leader broke, and no message has arrived from it since.
     lost: bool,
     yes_to_other: Option<Instant>,
-    /// The newest leader that spoke to this node: its term and its id. The core may not know of it yet: it takes no
-    /// word while the disk stands still.
+    /// The term and ID of the newest leader that contacted this node. The core may not know it yet, because it handles
+    /// no messages while the disk is stalled.
     newest: Option<(u64, NodeId)>,
 }
 
 impl LeaderContact {
-    /// Notes that this node was spoken to under a vote. Only whom a quorum has voted for leads.
+    /// Records the vote in a received message. Only a vote that a quorum granted identifies a leader.
     pub(crate) fn vote(&self, vote: &Vote) {
         if broken(Rule::Successor) {
             return;
@@ -81,22 +81,22 @@ impl LeaderContact {
         }
     }
 
-    /// Returns the leader of a later term that spoke to this node, if any did.
+    /// Returns the leader of a later term that contacted this node, if any did.
     pub(crate) fn successor(&self, term: u64) -> Option<NodeId> {
         self.lock().newest.filter(|(newest, _)| *newest > term).map(|(_, node)| node)
     }
 
-    /// Waits for the next leader of a later term that speaks to this node.
+    /// Waits for the next leader of a later term that contacts this node.
     pub(crate) fn next(&self) -> Notified<'_> {
         self.succeeded.notified()
     }
 
-    /// Waits until a leader of a later term has spoken to this node. Cancel safe.
+    /// Waits until a leader of a later term has contacted this node. Cancel safe.
     pub(crate) async fn succeeded(&self, term: u64) {
         loop {
             let next = self.next();
             tokio::pin!(next);
-            // Before the look, so that nothing is missed between the two.
+            // Enabled before the check, so that no notification is missed.
             next.as_mut().enable();
             if self.successor(term).is_some() {
                 return;
@@ -105,19 +105,19 @@ impl LeaderContact {
         }
     }
 
-    /// Notes that the leader was heard.
+    /// Records contact with the leader.
     pub fn leader(&self) {
         let mut inner = self.lock();
         inner.at = Some(Instant::now());
         inner.lost = false;
     }
 
-    /// Notes that this node would vote for another one.
+    /// Records that this node granted a pre-vote.
     fn said_yes(&self) {
         self.lock().yes_to_other = Some(Instant::now());
     }
 
-    /// Notes that the leader is gone, so that nobody waits out its silence.
+    /// Marks the leader as lost, so that this node does not wait for the election timeout.
     pub(crate) fn lost_leader(&self) {
         self.lock().lost = true;
         self.changed.notify_waiters();
@@ -128,7 +128,7 @@ impl LeaderContact {
         self.lock().at.unwrap_or(since_start).elapsed()
     }
 
-    /// Returns how long ago the leader was heard, if it ever was in this run.
+    /// Returns the time since the last contact with the leader, if this process has had any.
     pub(crate) fn ago(&self) -> Option<Duration> {
         self.lock().at.map(|at| at.elapsed())
     }
@@ -146,7 +146,7 @@ impl LeaderContact {
     }
 }
 
-/// Returns whether a node votes beside others. The only voter has nobody to ask, and who has no vote could not campaign.
+/// Returns whether a node is one of several voters. A sole voter needs no pre-vote, and a non-voter cannot campaign.
 pub(crate) fn has_rivals(node: NodeId, membership: &Membership) -> bool {
     let voters: BTreeSet<NodeId> = membership.voters.iter().flatten().copied().collect();
     voters.contains(&node) && voters.len() > 1
@@ -169,7 +169,7 @@ impl Elections {
     pub(crate) fn would_vote(&self, candidate: Option<NodeId>, term: u64, last: Option<LogPosition>) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
-        // It was started again: nobody knows better that it leads no more.
+        // A pre-vote from the leader itself means that it restarted and no longer leads.
         let is_own_leader = candidate.is_some() && candidate == metrics.current_leader && term > metrics.current_term;
         if metrics.state == ServerState::Leader {
             // A leader that a quorum still follows is no reason for an election.
@@ -202,7 +202,7 @@ impl Elections {
             let Some((votes, membership)) = self.standing() else { return };
             if !votes {
                 tries = 0;
-                // A leader, a learner, or nobody yet.
+                // This node is a leader, a learner, or not yet a member.
                 self.wait(self.timing.heartbeat).await;
                 continue;
             }
@@ -225,10 +225,10 @@ impl Elections {
                 if self.raft.trigger().elect().await.is_err() {
                     return;
                 }
-                // Until its own vote is on its disk the core speaks of the leader that is gone.
+                // The core reports the lost leader until its own vote is durable.
                 let begun = |metrics: &Metrics| metrics.current_term > term || metrics.state == ServerState::Leader;
                 self.raft.wait(Some(VOTE_WITHIN)).metrics(begun, "its own vote").await.ok();
-                // Each new try makes the votes of the last one worthless: where disks are slow or voters far apart they need time.
+                // Each attempt invalidates the previous one's votes, so back off for slow disks and distant voters.
                 let wait = random::between(Duration::from_millis(60), Duration::from_millis(180)) * (1 << tries);
                 tries = (tries + 1).min(TRIES_LONGER_MAX);
                 let leads = |metrics: &Metrics| metrics.current_term > term && metrics.current_leader.is_some();
@@ -279,7 +279,7 @@ impl Elections {
                     debug!(id, ?answer, "pre-vote not granted");
                     may.remove(&id);
                     if !is_quorum(membership, &may) {
-                        // Whoever is dead is not waited for.
+                        // Do not wait for voters that may be dead.
                         return false;
                     }
                 }

@@ -8,19 +8,19 @@ use std::sync::{Mutex, MutexGuard};
 
 use tokio::time::Instant;
 
-/// As of when the state here has everything. Both the log that was committed and the log that is applied are told by their last entry.
+/// The time as of which the local state is current. Commit and apply progress are each given by their last entry.
 #[derive(Debug, Default)]
 pub(crate) struct Freshness(Mutex<FreshnessState>);
 
 #[derive(Debug, Default)]
 struct FreshnessState {
     as_of: Option<Instant>,
-    /// What was committed at a moment, and is yet to be applied.
+    /// A commit position that is not yet applied, with the time when it was received.
     awaited: Option<(u64, Instant)>,
 }
 
 impl Freshness {
-    /// Notes what was committed when the leader spoke, `at` the moment it was heard.
+    /// Records the commit position from a leader's message that was received `at`.
     pub(crate) fn heard(&self, committed: u64, at: Instant, applied: u64) {
         let mut known = self.known(applied);
         if committed <= applied {
@@ -30,7 +30,7 @@ impl Freshness {
         }
     }
 
-    /// Returns the moment as of which the state has everything; `None` if it never had in this run.
+    /// Returns the time as of which the state is current; `None` if it never was in this process.
     pub(crate) fn as_of(&self, applied: u64) -> Option<Instant> {
         self.known(applied).as_of
     }
@@ -51,19 +51,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_is_as_new_as_what_is_applied_and_not_as_what_is_heard() {
+    fn freshness_follows_applied_entries_and_not_leader_contact() {
         let fresh = Freshness::default();
         let second = |nth| Instant::now() + Duration::from_secs(nth);
         let (first, next, last) = (second(1), second(2), second(3));
         assert_eq!(fresh.as_of(0), None);
         fresh.heard(10, first, 10);
         assert_eq!(fresh.as_of(10), Some(first));
-        // Heard twice while the disk stands still.
+        // Two messages arrive while the disk is stalled.
         fresh.heard(12, next, 10);
         fresh.heard(20, last, 10);
         assert_eq!(fresh.as_of(11), Some(first));
         assert_eq!(fresh.as_of(12), Some(next));
-        assert_eq!(fresh.as_of(20), Some(next), "of the last word nothing was noted: the next one comes soon");
+        assert_eq!(fresh.as_of(20), Some(next), "the last message was not recorded; another follows soon");
         fresh.heard(20, last, 20);
         assert_eq!(fresh.as_of(20), Some(last));
     }

@@ -36,19 +36,19 @@ pub struct AckTimes {
 }
 
 impl AckTimes {
-    /// Returns that the word was given to everybody at the same time.
+    /// Returns the same acknowledgement time for all sessions.
     #[must_use]
     pub fn at(others: Reading) -> Self {
         Self { others, named: BTreeMap::new() }
     }
 
-    /// Returns the moment of a session.
+    /// Returns a session's acknowledgement time.
     #[must_use]
     pub fn of(&self, session: SessionId) -> Reading {
         self.named.get(&session).copied().unwrap_or(self.others)
     }
 
-    /// Returns the newest moment of all.
+    /// Returns the latest time of any session.
     #[must_use]
     pub fn newest(&self) -> Reading {
         self.named.values().copied().fold(self.others, Reading::max)
@@ -64,7 +64,7 @@ impl AckTimes {
         }
     }
 
-    /// Sessions without a name count as the others: the newest of those that lose theirs is theirs then.
+    /// Stops tracking the older half individually. The time for untracked sessions rises to the latest of theirs.
     fn forget_older_half(&mut self) {
         let mut moments: Vec<Duration> = self.named.values().map(|at| at.raw).collect();
         let half = moments.len() / 2;
@@ -79,7 +79,7 @@ impl AckTimes {
         });
     }
 
-    /// Takes the newer moment of each session.
+    /// Merges `other`, keeping the later time for each session.
     fn join(&mut self, other: &Self) {
         let only_there = other.named.iter().filter(|(session, _)| !self.named.contains_key(session));
         let both: BTreeMap<_, _> = self
@@ -107,15 +107,15 @@ impl Default for LastLeaderAck {
 }
 
 impl LastLeaderAck {
-    /// Returns what a process says that has just begun: the one before it may have given its word until now. `clock`
-    /// says when another one is given.
+    /// Returns the times for a process that has just started, whose predecessor may have acknowledged a leader until
+    /// now. `clock` timestamps later acknowledgements.
     #[must_use]
     pub fn on(clock: Arc<dyn GrantClock>) -> Self {
         let words = AckTimes::at(clock.now());
         Self { clock, words: Arc::new(Mutex::new(words)) }
     }
 
-    /// Notes that the word is given now, for these sessions; `None`: for more than can be named.
+    /// Records an acknowledgement for these sessions; `None` if there are too many to list.
     pub fn give(&self, renewed: Option<&[SessionId]>) {
         let Some(renewed) = renewed else { return self.give_to_all() };
         if renewed.is_empty() {
@@ -126,8 +126,8 @@ impl LastLeaderAck {
         words.give(renewed, now);
     }
 
-    /// Notes what entries give that are about to be acknowledged: whoever opens a session may believe in it, and if the
-    /// members change, a leader that others follow from now on counts with what these voters say.
+    /// Records the acknowledgement of entries before it is sent. A client that opens a session may consider it valid.
+    /// After a membership change, a leader with a different quorum relies on the times that these voters report.
     pub fn give_for(&self, entries: &[Entry]) {
         let opens = |entry: &Entry| match &entry.payload {
             Payload::Commands { requests, .. } => requests.iter().any(|request| request.command.opens_session()),
@@ -140,19 +140,19 @@ impl LastLeaderAck {
         }
     }
 
-    /// Notes that it is given now for sessions that have no name here yet.
+    /// Records an acknowledgement for the sessions that are not tracked individually.
     pub fn give_to_new(&self) {
         let mut words = self.lock();
         words.others = words.others.max(self.clock.now());
     }
 
-    /// Notes that it is given now for every session.
+    /// Records an acknowledgement for all sessions.
     pub fn give_to_all(&self) {
         let mut words = self.lock();
         *words = AckTimes::at(words.newest().max(self.clock.now()));
     }
 
-    /// Returns how long ago it was given, rather less.
+    /// Returns the ages of the acknowledgements, rounded down.
     #[must_use]
     pub fn ago(&self) -> LeaderAckAges {
         let words = self.lock();
@@ -169,7 +169,7 @@ impl LastLeaderAck {
     }
 }
 
-/// What the voters said to this candidate. Clones share it.
+/// The acknowledgement times that voters reported to this candidate. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct Ballots {
     own: LastLeaderAck,
@@ -178,21 +178,21 @@ pub struct Ballots {
 
 #[derive(Debug, Default)]
 struct BallotTally {
-    /// The newest term with a vote, and the newest words that its voters gave to an earlier leader.
+    /// The newest term with a vote, and its voters' latest acknowledgements to an earlier leader.
     newest: Option<(Term, AckTimes)>,
-    /// Of this term and those before nothing is counted any more.
+    /// Votes for this term and earlier ones are ignored.
     used: Term,
 }
 
 impl Ballots {
-    /// Returns that nobody has voted yet. `own` is what this node itself says.
+    /// Returns an empty tally. `own` holds this node's acknowledgement times.
     #[must_use]
     pub fn of(own: LastLeaderAck) -> Self {
         Self { own, counted: Arc::default() }
     }
 
-    /// Counts a vote for this node that has just come. `said` is what came with it: on the way it only got older, which
-    /// makes it newer here. Must be called after this node has promised its own vote.
+    /// Counts a vote that has just arrived, with the ages in `said`. Network delay only makes the resulting times
+    /// later. Must be called after this node has promised its own vote.
     pub fn count(&self, term: Term, said: &LeaderAckAges) {
         let mut counted = self.lock();
         if term <= counted.used || counted.newest.as_ref().is_some_and(|(of, _)| *of > term) {
@@ -213,8 +213,8 @@ impl Ballots {
         counted.newest = Some((term, newest));
     }
 
-    /// Returns the newest words that the voters of this term gave before they voted: no right of an earlier reign was
-    /// asked for after them. `None` if that is not known, or was used already.
+    /// Returns the latest acknowledgement times of this term's voters before they voted. Every renewal that a previous
+    /// leader acknowledged was sent before them. `None` if they are unknown or were already used.
     #[must_use]
     pub fn take(&self, term: Term) -> Option<AckTimes> {
         let mut counted = self.lock();
@@ -260,7 +260,7 @@ mod tests {
         Reading { raw: Duration::from_millis(millis), monotonic: Duration::from_millis(millis) }
     }
 
-    /// What a voter says that heard of everybody so long ago, and of some sessions at other times.
+    /// A voter's report, with individual ages for the `named` sessions and one age for the rest.
     fn ago(others_ms: u64, named: &[(SessionId, u64)]) -> LeaderAckAges {
         LeaderAckAges { others_ms, named_ms: named.to_vec() }
     }
@@ -273,7 +273,7 @@ mod tests {
         (clock, word)
     }
 
-    /// A candidate that gave its own word at `own`, to everybody.
+    /// A candidate that last acknowledged all sessions at `own`.
     fn candidate(own: u64) -> (HandClock, Ballots) {
         let (clock, word) = process();
         clock.set(own);
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_word_of_all_voters_counts_whoever_gave_it() {
+    fn latest_ack_of_any_voter_counts() {
         // The candidate's own, the first voter's, the second one's; each is the newest once.
         for (own, first, second, newest) in [(900, 500, 400, 900), (100, 800, 400, 800), (100, 500, 850, 850)] {
             let (clock, ballots) = candidate(own);
@@ -294,15 +294,15 @@ mod tests {
     }
 
     #[test]
-    fn each_session_has_its_own_newest_word() {
+    fn each_session_has_its_own_ack_time() {
         let (clock, ballots) = candidate(200);
         clock.set(1_000);
         ballots.count(Term(2), &ago(700, &[(ONE, 600), (TWO, 100)]));
         ballots.count(Term(2), &ago(500, &[(ONE, 550)]));
         let words = ballots.take(Term(2)).expect("counted");
-        assert_eq!(words.of(ONE), at(450), "the second voter's, though others were heard later");
-        assert_eq!(words.of(TWO), at(900), "the second one does not know it by name; the first one does");
-        assert_eq!(words.of(SessionId(3)), at(500), "nobody knows it by name: what the second one said of the others");
+        assert_eq!(words.of(ONE), at(450), "the second voter's, though others were renewed later");
+        assert_eq!(words.of(TWO), at(900), "only the first voter tracks this session");
+        assert_eq!(words.of(SessionId(3)), at(500), "the second voter's time for untracked sessions");
         assert_eq!(words.newest(), at(900));
 
         let (clock, ballots) = candidate(200);
@@ -310,11 +310,11 @@ mod tests {
         ballots.count(Term(2), &ago(700, &[(ONE, 600)]));
         ballots.count(Term(2), &ago(100, &[]));
         let words = ballots.take(Term(2)).expect("counted");
-        assert_eq!(words.of(ONE), at(900), "the second voter may have given its word for it");
+        assert_eq!(words.of(ONE), at(900), "the second voter may have acknowledged it");
     }
 
     #[test]
-    fn a_process_that_began_anew_gave_its_word_until_then() {
+    fn restarted_process_uses_its_start_time() {
         let (clock, word) = process();
         clock.set(1_000);
         assert_eq!(word.ago(), ago(900, &[]));
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_is_given_to_those_that_it_is_about() {
+    fn ack_is_recorded_only_for_its_sessions() {
         let (clock, word) = process();
         clock.set(300);
         word.give(Some(&[ONE, TWO]));
@@ -333,12 +333,12 @@ mod tests {
         clock.set(500);
         word.give(Some(&[]));
         clock.set(1_000);
-        assert_eq!(word.ago(), ago(900, &[(ONE, 700), (TWO, 600)]), "a round for reads is about nobody");
+        assert_eq!(word.ago(), ago(900, &[(ONE, 700), (TWO, 600)]), "a round for reads renews no session");
 
         clock.set(1_100);
         word.give_to_new();
         clock.set(1_200);
-        assert_eq!(word.ago(), ago(100, &[(ONE, 900), (TWO, 800)]), "what was opened has no name yet");
+        assert_eq!(word.ago(), ago(100, &[(ONE, 900), (TWO, 800)]), "a new session is not tracked yet");
 
         for give_to_all in [LastLeaderAck::give_to_all, |word: &LastLeaderAck| word.give(None)] {
             give_to_all(&word);
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_give_what_can_be_believed_in_because_of_them() {
+    fn entries_record_acks_for_new_sessions_and_membership_changes() {
         let entry = |payload| Entry { position: LogPosition { term: 1, node: 1, index: 1 }, payload };
         let commands = |commands: Vec<Command>| {
             let requests = commands.into_iter().map(Request::from).collect();
@@ -361,8 +361,8 @@ mod tests {
 
         let cases = [
             (vec![entry(Payload::Blank), commands(vec![end()])], ago(900, &[(ONE, 500)]), "nothing"),
-            (vec![commands(vec![end(), open()])], ago(0, &[(ONE, 500)]), "the opened one has no name yet"),
-            (vec![commands(vec![both])], ago(0, &[(ONE, 500)]), "nor has this one"),
+            (vec![commands(vec![end(), open()])], ago(0, &[(ONE, 500)]), "a new session is not tracked yet"),
+            (vec![commands(vec![both])], ago(0, &[(ONE, 500)]), "nor is this one"),
             (vec![commands(vec![open()]), members], ago(0, &[]), "others may confirm from now on"),
         ];
         for (entries, said, why) in cases {
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_is_never_older_than_it_was() {
+    fn ack_age_is_never_overstated() {
         let (clock, word) = process();
         clock.set(800);
         word.give(Some(&[ONE]));
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn sessions_lose_their_names_before_there_are_too_many_and_no_word_gets_older() {
+    fn tracked_sessions_are_bounded_and_no_ack_time_decreases() {
         let (clock, word) = process();
         let all: Vec<SessionId> = (1..=WORDS_NAMED_MAX as u64 + 1).map(SessionId).collect();
         for session in &all {
@@ -406,25 +406,21 @@ mod tests {
             assert!(words.of(*session).raw >= at(1_000 + session.0).raw, "{session}");
         }
         let newest = all[all.len() - 1];
-        assert_eq!(words.of(newest), at(1_000 + newest.0), "those that were heard last keep theirs");
+        assert_eq!(words.of(newest), at(1_000 + newest.0), "the latest sessions stay tracked");
     }
 
     #[test]
-    fn what_was_said_for_a_term_counts_for_it_alone_and_once() {
+    fn ack_times_count_once_and_only_for_their_term() {
         let (clock, ballots) = candidate(100);
         clock.set(1_000);
         ballots.count(Term(2), &ago(300, &[]));
         ballots.count(Term(3), &ago(500, &[]));
         ballots.count(Term(2), &ago(0, &[]));
-        assert_eq!(
-            ballots.take(Term(3)),
-            Some(AckTimes::at(at(500))),
-            "a late vote of another term is no vote of this one"
-        );
+        assert_eq!(ballots.take(Term(3)), Some(AckTimes::at(at(500))), "a late vote from another term does not count");
         ballots.count(Term(3), &ago(500, &[]));
         assert_eq!(ballots.take(Term(3)), None, "its own renewals are newer by now");
         ballots.count(Term(4), &ago(500, &[]));
-        assert_eq!(ballots.take(Term(5)), None, "led without being asked for");
+        assert_eq!(ballots.take(Term(5)), None, "no votes were collected for this term");
         assert_eq!(ballots.take(Term(4)), None);
     }
 }

@@ -7,12 +7,11 @@ use tokio::sync::watch;
 use crate::rules::{Rule, broken};
 use crate::types::Raft;
 
-/// Publishes the term in which this node leads, from the moment on at which everything that was in the log when it
-/// began to lead is applied.
+/// Publishes the term in which this node leads, once it has applied every entry that was in its log at the takeover.
 ///
-/// Waiting for the new leader's own first entry is not enough: the only voter, started again, leads on in its term
-/// without a new one, and its log may hold the end of a session that it proposed before, not yet applied. It must
-/// not answer that session's renewals (rule R2).
+/// Waiting for the new leader's own first entry is not enough. A restarted sole voter continues its term without such
+/// an entry, and its log may hold the unapplied end of a session. It must not acknowledge that session's renewals (rule
+/// R2).
 pub(crate) async fn follow(raft: Raft, reign: watch::Sender<Option<Term>>) {
     let mut metrics = raft.metrics();
     let mut barrier: Option<(u64, u64)> = None;

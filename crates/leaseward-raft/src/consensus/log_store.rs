@@ -49,8 +49,8 @@ impl Promise {
         is_allowed(*promised, vote)
     }
 
-    /// As [`Promise::allows`]; if it does, the word is given before a newer vote can be promised, for the sessions that
-    /// are renewed ([`LastLeaderAck::give`]).
+    /// Like [`Promise::allows`]. If the vote is allowed, also records the acknowledgement for the renewed sessions
+    /// ([`LastLeaderAck::give`]) before a newer vote can be promised.
     #[must_use]
     pub fn confirms(&self, vote: &Vote, word: &LastLeaderAck, renewed: Option<&[SessionId]>) -> bool {
         let promised = self.0.lock().expect("lock is not poisoned");
@@ -75,7 +75,7 @@ fn is_allowed(promised: Option<Vote>, vote: &Vote) -> bool {
 
 struct Slot {
     position: LogPosition,
-    /// Distinguishes this entry from one that stood at the same index before.
+    /// Distinguishes this entry from an earlier one at the same index.
     stamp: u64,
     bytes: Option<Arc<Vec<u8>>>,
     place: Option<EntryLocation>,
@@ -97,7 +97,7 @@ struct Index {
     cached: usize,
     appended: u64,
     next_stamp: u64,
-    /// When the oldest entry came that is not on the disk yet. The core appends again only after it is.
+    /// When the oldest unflushed entry was appended. The core appends again only after the flush.
     waits_since: Option<Instant>,
 }
 
@@ -111,7 +111,7 @@ pub struct LogStore {
 }
 
 impl LogStore {
-    /// Returns the log that was recovered, written on by `writer`.
+    /// Returns the recovered log, to which `writer` appends.
     #[must_use]
     pub fn new(writer: Writer, recovered: Recovered) -> Self {
         let promise = Promise::default();
@@ -136,13 +136,13 @@ impl LogStore {
         Self { writer: Arc::new(writer), index: Arc::new(Mutex::new(index)), promise, word: LastLeaderAck::default() }
     }
 
-    /// Returns the log, with the last word to a leader kept by the caller.
+    /// Returns the log, recording its acknowledgement times in the caller's tracker.
     #[must_use]
     pub fn with_word(self, word: LastLeaderAck) -> Self {
         Self { word, ..self }
     }
 
-    /// Returns when this process last gave its word to a leader.
+    /// Returns when this process last acknowledged a leader.
     #[must_use]
     pub fn word(&self) -> &LastLeaderAck {
         &self.word
@@ -154,10 +154,12 @@ impl LogStore {
         self.promise.clone()
     }
 
-    /// Has the core that is about to start find this node not elected, if it led when it ended. Returns whether it did.
+    /// Marks this node as not elected before the core starts, if it was the leader when it stopped. Returns whether it
+    /// was.
     ///
-    /// openraft would let it lead on in its term. If its disk lost entries that a follower has and nobody knew to be committed, it
-    /// would write others under the same positions, and that follower would apply its own (`docs/design/consensus.md`).
+    /// openraft would let it continue to lead in the same term. If its disk lost entries that a follower has and that
+    /// were not known to be committed, it would write different entries at the same positions, and that follower would
+    /// apply the old ones (`docs/design/consensus.md`).
     pub(crate) fn resign(&self, node: NodeId) -> bool {
         let mut index = self.lock();
         index.vote.as_mut().filter(|vote| vote.node == node).is_some_and(|vote| std::mem::take(&mut vote.committed))
@@ -181,7 +183,7 @@ impl LogStore {
         self.lock().appended
     }
 
-    /// Returns the index up to which entries may go so that the rest has at most `bytes` bytes.
+    /// Returns the index up to which entries may be purged so that the rest has at most `bytes` bytes.
     #[must_use]
     pub fn index_before(&self, bytes: u64) -> Option<u64> {
         let index = self.lock();
@@ -195,7 +197,7 @@ impl LogStore {
         None
     }
 
-    /// Returns the bytes of the entries behind `position`. Looks at each of them.
+    /// Returns the size of the entries after `position`, in bytes. Takes linear time.
     #[must_use]
     pub fn bytes_after(&self, position: u64) -> u64 {
         self.lock().slots.range(position + 1..).map(|(_, slot)| slot.size() as u64).sum()
@@ -208,11 +210,11 @@ impl LogStore {
         index.slots.last_key_value().map(|(_, slot)| slot.position).or(index.purged)
     }
 
-    /// Has the log go on after a snapshot, durably. If it does not hold the last entry that the snapshot covers, its own entries are
-    /// others than those that were committed, or end before: none of them counts.
+    /// Durably makes the log continue after a snapshot. If the log lacks the snapshot's last entry, it either conflicts
+    /// with the committed entries or ends before them, so all of its entries are discarded.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The log cannot be written.
     pub async fn begin_after(&self, position: LogPosition) -> Result<(), Failure> {
         let (holds, last) = {
             let index = self.lock();
@@ -326,7 +328,7 @@ impl Index {
         }
     }
 
-    /// Forgets the bytes of the oldest entries that can be read back.
+    /// Evicts the bytes of the oldest entries that can be read back.
     fn shrink(&mut self) {
         if self.cached <= ENTRY_CACHE_BYTES {
             return;
@@ -407,7 +409,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().map(|entry| Entry::from(&entry)).collect();
-        // Rule R4: before anybody can count it. The core promises a newer vote only after this call.
+        // Rule R4: record the acknowledgement before it can count. The core promises a newer vote only after this call.
         self.word.give_for(&entries);
         let mut records = Vec::new();
         let mut stamps = Vec::new();

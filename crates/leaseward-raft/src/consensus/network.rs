@@ -33,13 +33,13 @@ use crate::rules::{Rule, broken};
 use crate::stored::{Entry, LogPosition, Payload, StoredMembership, Vote};
 use crate::types::{NodeId, NodeInfo, TypeConfig};
 
-/// An answer is a new one for so many heartbeats.
+/// The number of heartbeat intervals for which a response counts as fresh.
 const HEARTBEATS_FRESH: u32 = 5;
 
-/// So often within a heartbeat it is looked whether an entry that is held back may be sent.
+/// How often per heartbeat interval to check whether a withheld entry may be sent.
 const HELD_BACK_TRIES: u32 = 8;
 
-/// What the core says of itself, once there is one: it is made after its network.
+/// The core's metrics. They are set later, because the core is created after its network.
 pub(crate) type CoreMetrics = Arc<OnceLock<watch::Receiver<RaftMetrics<NodeId, NodeInfo>>>>;
 
 /// Makes connections for openraft.
@@ -52,7 +52,7 @@ pub(crate) struct Network {
     pub(crate) metrics: CoreMetrics,
 }
 
-/// openraft's way to one node.
+/// openraft's connection to one node.
 pub(crate) struct Peer {
     links: Links,
     ballots: Ballots,
@@ -61,13 +61,13 @@ pub(crate) struct Peer {
     metrics: CoreMetrics,
     node: NodeId,
     address: String,
-    /// The append that has no answer yet.
+    /// The append that has no response yet.
     underway: Option<InFlightAppend>,
-    /// Up to where it is known to have what this leader has.
+    /// The position up to which the follower's log is known to match this leader's.
     agreed: Option<(Vote, LogPosition)>,
 }
 
-/// What came of an append, with the last entry that it is about, and when.
+/// The result of an append, with the last entry that it covers and its completion time.
 type Outcome = (Result<(RpcResponse, Option<LogPosition>), CallError>, Instant);
 
 /// An append that continues after openraft has stopped waiting for it.
@@ -80,12 +80,12 @@ struct InFlightAppend {
 }
 
 impl InFlightAppend {
-    /// Returns whether what it brings is the beginning of what is asked for now.
+    /// Returns whether this append's entries are a prefix of those requested now.
     fn begins(&self, vote: Vote, previous: Option<LogPosition>, last: Option<LogPosition>) -> bool {
         (self.vote, self.previous) == (vote, previous) && self.last <= last
     }
 
-    /// Waits for the answer, and keeps it: whoever waits may give up at any time.
+    /// Waits for the response and stores it, because the caller may be cancelled at any time.
     async fn answered(&mut self) -> &Outcome {
         if self.answer.is_none() {
             let answer = (&mut self.asked).await;
@@ -117,7 +117,7 @@ impl Peer {
         self.links.call(self.node, &self.address, Purpose::Control, ask, within).await
     }
 
-    /// Sends entries, or waits on for those that are on their way. Returns the answer, and the last entry that it is about.
+    /// Sends entries, or keeps waiting for those in flight. Returns the response and the last entry that it covers.
     async fn append(
         &mut self,
         vote: Vote,
@@ -130,7 +130,7 @@ impl Peer {
         let (links, node, address) = (self.links.clone(), self.node, self.address.clone());
         let is_known = self.underway.as_ref().is_some_and(|underway| underway.begins(vote, previous, last));
         if is_known {
-            // Meanwhile it must hear that somebody leads.
+            // The follower still needs heartbeats meanwhile.
             let beat = RpcRequest::Append { vote, previous: None, entries: Vec::new(), committed: None };
             tokio::spawn(async move { links.call(node, &address, Purpose::Control, &beat, within).await.ok() });
         } else {
@@ -156,8 +156,8 @@ impl Peer {
             && at.elapsed() > within * HEARTBEATS_FRESH
         {
             let last = *last;
-            // Whoever hears an old answer takes it for a new one: so it is asked whether it still follows. Not each time: from far away
-            // that would take as long again as openraft waits.
+            // openraft would treat a stale response as fresh, so check that the node still follows. Doing so every time
+            // would, for a distant node, take as long again as openraft's timeout.
             let ask = RpcRequest::Append { vote, previous: last, entries: Vec::new(), committed };
             (self.underway, self.agreed) = (None, None);
             let answer = self.call(&ask, within).await?;
@@ -180,13 +180,14 @@ impl Peer {
         answer
     }
 
-    /// Returns whether an entry would take the node's vote before that is committed. With it the node would neither campaign nor vote for
-    /// a shorter log, and if the leader died then, those without the entry could elect nobody. Its commit does not need the node, unless it
-    /// is an earlier leader's and a later one has given the vote back.
+    /// Returns whether an uncommitted entry would remove the node's vote. With that entry, the node would neither
+    /// campaign nor vote for a shorter log, so if the leader died, the nodes without it could elect no leader.
+    /// Committing the entry does not need the node, unless an earlier leader wrote it and a later one has restored the
+    /// vote.
     fn comes_too_early(&self, entry: &Entry, vote: Vote, committed: Option<LogPosition>) -> bool {
         let (Payload::Membership(members), at) = (&entry.payload, entry.position) else { return false };
         let takes_its_vote = !members.voters.iter().any(|voters| voters.contains(&self.node));
-        // The core may not have said yet what it wrote just now.
+        // The core's metrics may not yet show the entry that it has just written.
         let is_own = (at.term, at.node) == (vote.term, vote.node);
         let votes_now = || {
             let votes = |said: &watch::Receiver<RaftMetrics<_, _>>| {
@@ -216,7 +217,8 @@ impl FollowerRoute {
         self.links.call(self.node, &self.address, Purpose::Control, ask, self.patience).await
     }
 
-    /// Asks whether these entries are there already, or would not fit. Returns the answer to them, if they need not be sent.
+    /// Probes whether the follower already has these entries or would reject them. Returns the response if they need
+    /// not be sent.
     async fn search(
         &self,
         vote: Vote,
@@ -255,8 +257,8 @@ impl RaftNetwork<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, Rpc<openraft::error::Infallible>> {
         let (vote, previous) = (request.vote.into(), request.prev_log_id.map(Into::into));
-        // openraft lets a deposed leader's replication run on for a while, over a log that follows another leader by now: what it
-        // has read may not go on from `previous`. The newer vote was promised before the log changed.
+        // openraft lets a deposed leader's replication continue briefly, on a log that now follows another leader, so
+        // the entries may not continue from `previous`. The newer vote was promised before the log changed.
         if !self.promise.allows(&vote) {
             return Err(unreachable(&CallError::Broken("this node is no longer the leader".to_owned())));
         }
@@ -266,7 +268,7 @@ impl RaftNetwork<TypeConfig> for Peer {
         if let Some(held_back) = entries.iter().position(|entry| self.comes_too_early(entry, vote, committed)) {
             entries.truncate(held_back);
             if entries.is_empty() {
-                // openraft asks again at once.
+                // openraft retries at once.
                 sleep(option.hard_ttl() / HELD_BACK_TRIES).await;
             }
         }
@@ -330,14 +332,14 @@ impl RaftNetwork<TypeConfig> for Peer {
 }
 
 impl Peer {
-    /// Sends a snapshot piece by piece, from where the other side has it.
+    /// Sends a snapshot in chunks, resuming at the receiver's offset.
     async fn send_snapshot(
         &self,
         vote: Vote,
         snapshot: &Snapshot<TypeConfig>,
         within: Duration,
     ) -> Result<SnapshotResponse<NodeId>, StreamingError<TypeConfig, Fatal<NodeId>>> {
-        // Whoever cannot be reached now cannot be reached at once again: anything else has openraft ask without a pause.
+        // An immediate retry would fail too, and any error but `Unreachable` makes openraft retry without a pause.
         let later = |error: &(dyn std::error::Error + 'static)| {
             StreamingError::Unreachable(Unreachable::from(openraft::AnyError::error(error.to_string())))
         };
@@ -442,7 +444,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn entries_that_take_longer_than_a_heartbeat_are_sent_once_and_the_follower_hears_its_leader_meanwhile() {
+    async fn slow_append_is_sent_once_while_heartbeats_continue() {
         for pause in [0, 200, 400] {
             sent_once(Duration::from_millis(pause)).await;
         }
@@ -465,26 +467,26 @@ mod tests {
             let entries = (7..=last).map(|index| Entry { position: at(index), payload: Payload::Blank }).collect();
             let asked = timeout(heartbeat, peer.append(vote, Some(at(6)), entries, None, heartbeat)).await;
             match asked {
-                Ok(answered) => break answered.expect("it answers"),
+                Ok(answered) => break answered.expect("a response"),
                 Err(_) => last += 1,
             }
-            // It does other things in between, and most answers come then. Some are old by then.
+            // openraft does other work between attempts. Most responses arrive then, and some become stale.
             sleep(pause).await;
-            assert!(tries < 100, "it never gets on");
+            assert!(tries < 100, "replication makes no progress");
         };
         assert_eq!((answer, upto), (RpcResponse::Appended(Appended::Success), Some(at(7))));
-        assert!(tries > 1, "it was not slow");
+        assert!(tries > 1, "the follower was not slow");
         assert_eq!(busy.appends.load(Ordering::Relaxed), 1);
         assert!(!pause.is_zero() || busy.beats.load(Ordering::Relaxed) > 0);
-        // What is another leader's is sent.
+        // Entries under another leader's vote are sent again.
         let entries = vec![Entry { position: at(8), payload: Payload::Blank }];
         let newer = Vote::from(openraft::Vote::new_committed(4, 1));
-        peer.append(newer, Some(at(7)), entries, None, heartbeat).await.expect("it answers");
+        peer.append(newer, Some(at(7)), entries, None, heartbeat).await.expect("a response");
         assert_eq!(busy.appends.load(Ordering::Relaxed), 2);
     }
 
     #[tokio::test]
-    async fn who_has_promised_a_newer_vote_sends_nothing_under_the_old_one() {
+    async fn nothing_is_sent_under_an_old_vote_after_a_newer_promise() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
         tokio::spawn(listener::run(listener, Arc::new(Busy::default())));
@@ -541,19 +543,19 @@ mod tests {
             let entries = |indices: std::ops::RangeInclusive<u64>| {
                 indices.map(|index| Entry { position: at(index), payload: Payload::Blank }).collect()
             };
-            let said = peer.append(vote, Some(at(500)), entries(501..=1_000), None, within).await.expect("it answers");
+            let said = peer.append(vote, Some(at(500)), entries(501..=1_000), None, within).await.expect("a response");
             assert_eq!(said, (RpcResponse::Appended(answer), Some(at(about))), "up to {upto}");
             assert_eq!(has.entries.load(Ordering::Relaxed), sent, "up to {upto}");
-            // What follows on what is known to be there is sent at once.
+            // Entries that follow a known match are sent without a probe.
             if about > 500 {
-                peer.append(vote, Some(at(about)), entries(about + 1..=1_100), None, within).await.expect("it answers");
+                peer.append(vote, Some(at(about)), entries(about + 1..=1_100), None, within).await.expect("a response");
                 assert_eq!(has.entries.load(Ordering::Relaxed) as u64, sent as u64 + 1_100 - about);
             }
         }
     }
 
     #[tokio::test]
-    async fn a_node_hears_that_it_has_no_vote_only_once_that_is_committed() {
+    async fn entry_that_removes_a_vote_is_sent_only_once_committed() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
         tokio::spawn(listener::run(listener, Arc::new(Has { upto: 9, entries: AtomicUsize::default() })));
@@ -562,7 +564,7 @@ mod tests {
         let upto = |index| AppendEntriesResponse::PartialSuccess(Some(at(index).into()));
         let (core, said) = watch::channel(RaftMetrics::new_initial(1));
         peer.metrics.get_or_init(|| said);
-        // The node is 2, and entry 8 names the voters; the leader's core says who they are now.
+        // The follower is node 2. Entry 8 sets `voters`, and the leader's core reports `now` as the current voters.
         for (voters, now, term, first, committed, answer) in [
             ([1, 3, 4], 2, 3, 7, 7, upto(7)),
             ([1, 3, 4], 2, 3, 8, 7, upto(7)),
@@ -583,7 +585,7 @@ mod tests {
                 leader_commit: Some(at(committed).into()),
             };
             let said = peer.append_entries(request, RPCOption::new(Duration::from_secs(8))).await;
-            assert_eq!(said.expect("it answers"), answer, "{voters:?} {term} {first} {committed}");
+            assert_eq!(said.expect("a response"), answer, "{voters:?} {term} {first} {committed}");
         }
     }
 }

@@ -12,10 +12,10 @@ use tokio::time::Instant;
 
 use crate::types::NodeId;
 
-/// Whoever took nothing for this long may need another snapshot.
+/// A receiver that has accepted nothing for this long may need another snapshot.
 const TAKES_WITHIN: Duration = Duration::from_secs(60);
 
-/// To whom snapshots are sent: up to which entry, and when the last piece arrived.
+/// The receivers of snapshots, each with the snapshot's last index and the time of the last chunk.
 #[derive(Clone, Default)]
 pub(crate) struct Outgoing {
     sent: Arc<Mutex<BTreeMap<NodeId, (u64, Instant)>>>,
@@ -23,27 +23,27 @@ pub(crate) struct Outgoing {
 }
 
 impl Outgoing {
-    /// Notes that a node was sent some of a snapshot that covers the log up to `index`.
+    /// Records that a node was sent some of a snapshot that covers the log up to `index`.
     pub(crate) fn goes_on(&self, to: NodeId, index: u64) {
         self.lock().insert(to, (index, Instant::now()));
     }
 
-    /// Notes that a node took entries. Whoever was brought no snapshot is no concern of this.
+    /// Records that a node accepted entries. Ignores nodes that were sent no snapshot.
     pub(crate) fn follows(&self, node: NodeId) {
         if let Some((_, at)) = self.lock().get_mut(&node) {
             *at = Instant::now();
         }
     }
 
-    /// Returns the entry behind which the log must stay. Nobody who has caught up needs it any more. `positions`: what openraft
-    /// knows that they have. What it does not know of yet, it would send in a snapshot if the log were gone.
+    /// Returns the index after which the log must be retained for receivers that have not caught up. `positions` is
+    /// their progress as openraft knows it: if later entries were purged, it would send another snapshot.
     pub(crate) fn needs_after(&self, caught_up: &BTreeSet<NodeId>, positions: &BTreeMap<NodeId, u64>) -> Option<u64> {
         let mut sent = self.lock();
         sent.retain(|to, (_, at)| at.elapsed() < TAKES_WITHIN && !caught_up.contains(to));
         sent.iter().map(|(to, (index, _))| positions.get(to).copied().unwrap_or(0).max(*index)).min()
     }
 
-    /// Notes that the snapshot could not be read, or that its receiver found it damaged.
+    /// Records that the snapshot could not be read, or that its receiver found it damaged.
     pub(crate) fn suspect_damage(&self) {
         self.is_suspect.store(true, Ordering::Relaxed);
     }
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_log_stays_until_the_slowest_has_caught_up_or_takes_nothing_any_more() {
+    async fn log_is_retained_until_the_slowest_receiver_catches_up_or_stalls() {
         let outgoing = Outgoing::default();
         let needed =
             |caught_up: &[NodeId]| outgoing.needs_after(&caught_up.iter().copied().collect(), &BTreeMap::new());
@@ -76,7 +76,7 @@ mod tests {
         outgoing.goes_on(3, 60);
         tokio::time::sleep(TAKES_WITHIN / 2).await;
         assert_eq!(needed(&[]), Some(60));
-        // It has arrived, and needs long for what was written meanwhile.
+        // The snapshot has arrived, and the receiver is slow to catch up on the later entries.
         for index in 61..70 {
             tokio::time::sleep(TAKES_WITHIN / 2).await;
             outgoing.follows(3);

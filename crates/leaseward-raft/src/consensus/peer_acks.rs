@@ -38,7 +38,7 @@ const FILE: &str = "recall";
 /// The peers' acknowledged indexes, as stored on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredPeerAcks {
-    /// The cluster whose nodes they are.
+    /// The cluster that the peers belong to.
     pub cluster: u128,
     /// The greatest committed index that each node is known to have acknowledged.
     pub acknowledged: BTreeMap<NodeId, u64>,
@@ -63,17 +63,17 @@ struct PeerAckFile {
     last: StoredPeerAcks,
 }
 
-/// What becomes of a process that says which node it is.
+/// The decision on a process that claims a node ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Arrival {
-    /// It is that node from now on.
+    /// The process is accepted as that node.
     Welcome {
-        /// The process whose place it takes: nobody talks to that one any more.
+        /// The process that it replaces, which is rejected from now on.
         after: Option<u128>,
     },
-    /// Another process was that node a moment ago. Who asks again learns whether it lives.
+    /// Another process used the ID recently. A retry shows whether that process is still alive.
     Unclear,
-    /// Another process is that node, and lives.
+    /// Another live process uses the ID.
     Clone,
 }
 
@@ -83,7 +83,7 @@ struct PeerProcess {
     instance: u128,
     connections: usize,
     heard: Instant,
-    /// Another process wants its place.
+    /// Another process's claim to the same ID.
     challenge: Option<Challenge>,
 }
 
@@ -91,7 +91,7 @@ struct PeerProcess {
 struct Challenge {
     by: u128,
     since: Instant,
-    /// When the speaker was heard first after what may have been on its way.
+    /// The time of the current process's first message that cannot have been in flight before the challenge.
     answered: Option<Instant>,
 }
 
@@ -109,8 +109,8 @@ impl PeerProcess {
         }
     }
 
-    /// Returns whether it lives beside another process, if that is known. Two words with time between them are needed:
-    /// a burst may be what was left unread.
+    /// Returns whether this process is alive alongside `other`, if known. That takes two messages some time apart,
+    /// because a burst may be an unread backlog.
     fn lives_beside(&mut self, other: u128, now: Instant) -> Option<bool> {
         if self.connections == 0 || now.saturating_duration_since(self.heard) >= SILENT_MAX {
             return Some(false);
@@ -128,12 +128,12 @@ impl PeerProcess {
 pub struct PeerTracker {
     acknowledged: Mutex<BTreeMap<NodeId, u64>>,
     speakers: Mutex<BTreeMap<NodeId, PeerProcess>>,
-    /// `None` if nothing is kept, or no more: the directory is somebody else's then.
+    /// `None` if nothing is persisted, or after closing, when another process may own the directory.
     kept: Mutex<Option<PeerAckFile>>,
 }
 
 impl PeerTracker {
-    /// Returns what a data directory remembers. It may be used by this process until [`PeerTracker::close`].
+    /// Loads the tracker from a data directory, which this process may use until [`PeerTracker::close`].
     #[must_use]
     pub fn open(dir: &Path, cluster: u128) -> Self {
         let nothing = StoredPeerAcks { cluster, acknowledged: BTreeMap::new() };
@@ -152,10 +152,10 @@ impl PeerTracker {
         }
     }
 
-    /// Keeps on disk what changed since it was kept last. Blocks on the disk.
+    /// Persists any changes since the last call. Blocks on the disk.
     ///
     /// # Errors
-    /// What the operating system says; it may be tried again.
+    /// An I/O error. The call may be retried.
     pub fn keep(&self) -> io::Result<()> {
         let mut kept = self.kept.lock().expect("lock is not poisoned");
         let Some(kept) = kept.as_mut() else { return Ok(()) };
@@ -168,7 +168,7 @@ impl PeerTracker {
         Ok(())
     }
 
-    /// Keeps it for the last time: afterwards the directory is not touched any more. Blocks on the disk.
+    /// Persists the indexes for the last time, and stops using the directory. Blocks on the disk.
     pub fn close(&self) {
         if let Err(error) = self.keep() {
             warn!(%error, "cannot persist the peers' acknowledged log indexes");
@@ -176,7 +176,7 @@ impl PeerTracker {
         self.kept.lock().expect("lock is not poisoned").take();
     }
 
-    /// Learns what the leader knows.
+    /// Merges the acknowledged indexes that the leader sent.
     pub fn learn(&self, acknowledged: &[(NodeId, u64)]) {
         let mut known = self.acknowledged.lock().expect("lock is not poisoned");
         for (node, index) in acknowledged {
@@ -191,7 +191,7 @@ impl PeerTracker {
         self.acknowledged.lock().expect("lock is not poisoned").get(&node).copied()
     }
 
-    /// Returns what the leader's replication knows, as far as it is committed, and learns it.
+    /// Records and returns the leader's replication progress, capped at the commit index.
     pub(crate) fn as_leader(&self, raft: &Raft) -> Vec<(NodeId, u64)> {
         let metrics = raft.metrics();
         let metrics = metrics.borrow();
@@ -201,7 +201,7 @@ impl PeerTracker {
         acknowledged
     }
 
-    /// Notes that a process wants to speak for a node. Whoever is welcome has one connection more.
+    /// Handles a process's claim to a node ID. If the process is accepted, counts its new connection.
     pub fn arrive(&self, node: NodeId, instance: u128, now: Instant) -> Arrival {
         let mut speakers = self.speakers.lock().expect("lock is not poisoned");
         let speaker = speakers.entry(node).or_insert_with(|| PeerProcess::new(instance, now));
@@ -218,14 +218,14 @@ impl PeerTracker {
         Arrival::Welcome { after }
     }
 
-    /// Notes that a process said something. Returns false if another one has taken its place.
+    /// Records a message from a process. Returns false if another process has replaced it.
     pub fn hear(&self, node: NodeId, instance: u128, now: Instant) -> bool {
         let mut speakers = self.speakers.lock().expect("lock is not poisoned");
         let speaker = speakers.get_mut(&node).filter(|speaker| speaker.instance == instance);
         speaker.map(|speaker| speaker.hear(now)).is_some()
     }
 
-    /// Notes that a connection of that process is over.
+    /// Records that a connection of the process has closed.
     pub fn leave(&self, node: NodeId, instance: u128) {
         let mut speakers = self.speakers.lock().expect("lock is not poisoned");
         if let Some(speaker) = speakers.get_mut(&node).filter(|speaker| speaker.instance == instance) {
@@ -234,7 +234,7 @@ impl PeerTracker {
     }
 }
 
-/// What a minority acknowledged may be taken back by the next leader: only what is committed stays for good.
+/// Caps the indexes at the commit index, because the next leader may truncate what only a minority acknowledged.
 fn committed<'a>(
     replication: impl Iterator<Item = (&'a NodeId, &'a Option<LogId<NodeId>>)>,
     committed: u64,
@@ -253,19 +253,19 @@ mod tests {
     }
 
     #[test]
-    fn a_second_process_with_the_same_id_is_a_clone_once_the_first_one_is_heard_beside_it() {
+    fn second_process_with_the_same_id_is_a_clone_if_the_first_keeps_sending() {
         let (memory, start) = (PeerTracker::default(), Instant::now());
         let arrive = |instance, millis| memory.arrive(3, instance, at(start, millis));
         assert_eq!(arrive(111, 0), Arrival::Welcome { after: None });
         assert_eq!(arrive(111, 0), Arrival::Welcome { after: None }, "its second connection");
         assert_eq!(arrive(222, 10), Arrival::Unclear);
-        assert!(memory.hear(3, 111, at(start, 500)), "this may have been on its way");
+        assert!(memory.hear(3, 111, at(start, 500)), "this may have been in flight");
         assert_eq!(arrive(222, 510), Arrival::Unclear);
         assert!(memory.hear(3, 111, at(start, 1_020)) && memory.hear(3, 111, at(start, 1_021)), "a burst, read late");
         assert_eq!(arrive(222, 1_030), Arrival::Unclear);
         assert!(memory.hear(3, 111, at(start, 1_520)));
         assert_eq!(arrive(222, 1_530), Arrival::Clone);
-        assert_eq!(arrive(333, 1_540), Arrival::Unclear, "another one is judged by itself");
+        assert_eq!(arrive(333, 1_540), Arrival::Unclear, "a third process gets its own check");
         memory.leave(3, 111);
         memory.leave(3, 111);
         assert_eq!(
@@ -276,14 +276,14 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_falls_silent_without_a_word_is_followed_by_another_one() {
+    fn silent_process_is_replaced() {
         let (memory, start) = (PeerTracker::default(), Instant::now());
         let arrive = |instance, millis| memory.arrive(3, instance, at(start, millis));
         assert_eq!(arrive(111, 0), Arrival::Welcome { after: None });
         assert_eq!(arrive(222, 2_000), Arrival::Unclear);
         assert_eq!(arrive(222, 2_999), Arrival::Unclear);
         assert_eq!(arrive(222, 3_000), Arrival::Welcome { after: Some(111) });
-        assert!(!memory.hear(3, 111, at(start, 3_001)), "it is not listened to any more");
+        assert!(!memory.hear(3, 111, at(start, 3_001)), "the replaced process is rejected");
         memory.leave(3, 111);
         assert_eq!(arrive(111, 3_002), Arrival::Unclear, "now this one would be the clone");
         assert!(memory.hear(3, 222, at(start, 4_100)) && memory.hear(3, 222, at(start, 4_600)));
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_acknowledged_is_never_unlearnt() {
+    fn acknowledged_index_never_decreases() {
         let memory = PeerTracker::default();
         memory.learn(&[(2, 10), (3, 4)]);
         memory.learn(&[(2, 7)]);
@@ -299,14 +299,14 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_taken_back_is_not_remembered() {
+    fn uncommitted_entries_are_not_recorded() {
         let at = |index| Some(LogId::new(openraft::CommittedLeaderId::new(3, 1), index));
         let replication = BTreeMap::from([(1, at(9)), (2, at(9)), (3, at(5)), (4, None)]);
         assert_eq!(committed(replication.iter(), 7), [(1, 7), (2, 7), (3, 5)]);
     }
 
     #[test]
-    fn it_is_kept_across_a_restart_and_a_damaged_file_is_no_obstacle() {
+    fn indexes_survive_a_restart_and_a_corrupt_file_is_ignored() {
         let dir = tempfile::tempdir().expect("a directory");
         let memory = PeerTracker::open(dir.path(), 0xc);
         memory.learn(&[(2, 10), (3, 4)]);

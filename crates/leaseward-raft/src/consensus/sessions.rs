@@ -36,24 +36,24 @@ use crate::rules::{Rule, broken};
 use crate::runtime::clock::{GrantClock, Reading};
 use crate::timings::{RenewalTimes, Timer};
 
-/// How often the timekeeper notes that it is awake: fine enough to see deafness, too coarse to cost anything.
+/// The interval of the timekeeper's tick: short enough to detect a stall, and long enough to be cheap.
 const AWAKE_TICK: Duration = Duration::from_millis(25);
 
 /// After a failed proposal to close sessions, the next attempt waits this long.
 const CLOSE_RETRY: Duration = Duration::from_millis(50);
 
-/// In a new reign nobody is ended, whatever the voters heard, before this part of its time to live: who lives renews
-/// twice in it.
+/// A new leader expires no session before its TTL divided by this, whatever the voters reported. A live client renews
+/// twice in that time.
 const LISTEN_SHARE: u32 = 2;
 
-/// And not before this, however short its time to live is: who has to find the leader first may meet two nodes without power
-/// on the way, each of which costs a client a tenth of a second.
+/// The minimum of that wait, however short the TTL. A client that searches for the leader may first try two powered-off
+/// nodes, at 100 ms each.
 const LISTEN_MIN: Duration = Duration::from_millis(250);
 
-/// A lease's delay: which one, under which token.
+/// Identifies a lease's delay by its name and token.
 type Delay = (LeaseName, FencingToken);
 
-/// Renews sessions on the leader and ends them when nobody renews them.
+/// Renews sessions on the leader, and expires those that are not renewed.
 #[derive(Clone)]
 pub struct Sessions {
     shared: Arc<Shared>,
@@ -70,14 +70,14 @@ struct Shared {
     times: RenewalTimes,
     /// See [`Sessions::resume_after_own_term`].
     resume_slack: OnceLock<Duration>,
-    /// How often somebody asked for the table.
+    /// The number of attempts to lock the table.
     #[cfg(test)]
     asked: std::sync::atomic::AtomicU64,
 }
 
 #[derive(Default)]
 struct Table {
-    /// The reign in which everything below was set.
+    /// The term of the leadership that the fields below belong to.
     term: Option<Term>,
     began: Option<Reading>,
     earlier: Option<InheritedRenewals>,
@@ -85,12 +85,12 @@ struct Table {
     seen: Arc<State>,
     sessions: BTreeMap<SessionId, (Reading, Duration)>,
     delays: BTreeMap<Delay, Reading>,
-    /// By the raw clock; the other clock is looked at when the turn comes.
+    /// Ordered by the raw clock. The other clock is checked when an item comes due.
     due: BTreeSet<(Duration, Due)>,
     closing: BTreeSet<SessionId>,
-    /// Those that were renewed in this reign.
+    /// The sessions that were renewed under this leadership.
     heard: BTreeSet<SessionId>,
-    /// Those whose suspicion, or its end, is being proposed.
+    /// The sessions for which a change of suspicion is being proposed.
     judging: BTreeSet<SessionId>,
     checks: Checks,
 }
@@ -98,7 +98,7 @@ struct Table {
 /// What the leader knows of the renewals that previous leaders acknowledged.
 #[derive(Debug, Clone)]
 struct InheritedRenewals {
-    /// None of them was asked for after this.
+    /// Every such renewal was sent before these times.
     words: AckTimes,
     /// Sessions up to this revision are of earlier terms.
     upto: Revision,
@@ -145,22 +145,23 @@ impl Sessions {
         self.shared.resume_slack.set(slack).ok();
     }
 
-    /// Renews sessions. Returns the answers in the order of the renewals, or `None` if this node does not lead or
-    /// cannot prove it now. Cancel safe: a renewal whose answer is dropped may count all the same.
+    /// Renews sessions. Returns the results in the order of the renewals, or `None` if this node does not lead or
+    /// cannot prove it now. Cancel safe: a renewal whose result is dropped may still count.
     pub async fn renew(&self, renewals: &[Renewal]) -> Option<Vec<Renewed>> {
         let _timer = Timer::start(&self.times().renew);
         // R2: the round starts after the renewals arrived.
         let confirmed = if broken(Rule::R2) {
             (*self.shared.reign.borrow())?
         } else {
-            // R4: a quorum remembers them by name.
+            // R4: a quorum records the acknowledgement for each of these sessions.
             let named = if broken(Rule::R4Names) { &[] } else { renewals };
             self.shared.confirmer.confirm_for(named.iter().map(|renewal| renewal.session).collect()).await?
         };
         if *self.shared.reign.borrow() != Some(confirmed) {
             return None;
         }
-        // R5: under the lock. An older state may show a session whose end the timekeeper has seen since, and forgotten with its mark.
+        // R5: read the state under the lock. An older state may still show a session whose end the timekeeper has since
+        // seen, and whose closing mark it has dropped.
         let older = broken(Rule::R5Seen).then(|| self.shared.state());
         let mut table = self.shared.lock();
         let state = older.unwrap_or_else(|| self.shared.state());
@@ -176,8 +177,8 @@ impl Sessions {
         &self.shared.times
     }
 
-    /// Returns how long each session has left on this leader's clock; empty if this node does not lead. For people:
-    /// what a holder may believe is its own business.
+    /// Returns how long each session has left on this leader's clock; empty if this node does not lead. For display
+    /// only: each holder computes its own deadline.
     #[must_use]
     pub fn remaining(&self) -> BTreeMap<SessionId, Duration> {
         let table = self.shared.lock();
@@ -240,7 +241,7 @@ impl Table {
         self.set_deadline(id, now.after(ttl), ttl)
     }
 
-    /// R4: a session of this term may have been answered after any word of the earlier ones.
+    /// R4: a session of this term may have been acknowledged after all of the inherited times.
     fn first_deadline(&self, id: SessionId, now: Reading, ttl: Duration) -> Reading {
         match &self.earlier {
             Some(earlier) if self.is_earlier(id, earlier) || broken(Rule::R4Own) => {
@@ -252,7 +253,7 @@ impl Table {
         }
     }
 
-    /// Returns whether a session is of an earlier term, and seen for the first time in this reign.
+    /// Returns whether a session is of an earlier term, and seen for the first time under this leadership.
     fn is_earlier(&self, id: SessionId, earlier: &InheritedRenewals) -> bool {
         id.0 <= earlier.upto.0 && !self.sessions.contains_key(&id)
     }
@@ -293,7 +294,7 @@ impl Table {
         }
     }
 
-    /// R4: forgets everything of the reign before; deadlines are set anew by [`Table::follow`].
+    /// R4: discards the previous leadership's timers. [`Table::follow`] sets new deadlines.
     fn begin_reign(&mut self, term: Option<Term>, earlier: Option<InheritedRenewals>, now: Reading) {
         if broken(Rule::R4) {
             self.term = term;
@@ -333,7 +334,7 @@ impl Table {
         self.seen = Arc::clone(state);
     }
 
-    /// R6: nobody could be heard for so long, so nobody is to blame for it.
+    /// R6: extends all deadlines by the length of a stall, during which no renewal could be received.
     fn shift(&mut self, gap: Duration) {
         if broken(Rule::R6) {
             return;
@@ -349,7 +350,7 @@ impl Table {
         }
     }
 
-    /// Takes what is due. Sessions are marked closing here, before anybody hears of it (R5).
+    /// Removes the timers that are due. Sessions are marked as closing here, before their end is proposed (R5).
     fn take_due(&mut self, now: Reading) -> (Vec<SessionId>, Vec<Delay>) {
         let (mut sessions, mut delays) = (Vec::new(), Vec::new());
         let reached: Vec<Due> =
@@ -417,7 +418,7 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
                 if let Some((before, slack)) = ended.take_if(|_| term.is_some()) {
                     table.resume(before, now.since(led_at) + slack);
                 }
-                // Nothing was to be heard before.
+                // The time before the takeover is not a stall.
                 awake = now;
                 if let Some(term) = term {
                     let heard_ms = heard.map(|heard| heard.as_millis() as u64);
@@ -446,7 +447,7 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
             end_delays(&shared, &propose, term, delays);
             suspect(&shared, &propose, term, suspicions);
         }
-        // Exact timers; the tick only notes that we are awake, and only while there is something to be late for.
+        // Timers are exact. The tick only detects stalls, and runs only while there are deadlines.
         let next = match (term, wait) {
             (Some(_), Some(wait)) => Instant::now() + wait.min(AWAKE_TICK),
             (Some(_), None) => Instant::now() + AWAKE_TICK,
@@ -502,7 +503,7 @@ fn suspect(shared: &Arc<Shared>, propose: &impl Propose, term: Term, suspicions:
     }
 }
 
-/// Proposes until it is committed or the reign is over. Repeating it is harmless: it names what it ends.
+/// Retries until the command is committed or the leadership ends. That is harmless, because it names what it ends.
 async fn insist(shared: &Shared, propose: &impl Propose, term: Term, command: Command) {
     let is_about_looks = matches!(command, Command::Suspect { .. });
     while *shared.reign.borrow() == Some(term) {
@@ -513,7 +514,7 @@ async fn insist(shared: &Shared, propose: &impl Propose, term: Term, command: Co
             }
             Err(error) => {
                 let command = command.name();
-                // There may be thousands of them, and nobody's rights depend on it.
+                // There may be thousands of suspicion commands, and no lease depends on them.
                 if is_about_looks {
                     debug!(%error, command, "cannot commit an internal command; retrying");
                 } else {

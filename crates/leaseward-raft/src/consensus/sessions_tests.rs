@@ -19,16 +19,16 @@ use crate::consensus::leader_contact::LastLeaderAck;
 use crate::net::wire::LeaderAckAges;
 use crate::rules::break_rule;
 
-/// The story holds, and fails without the rule: so it is the rule that it tests.
+/// Checks that a scenario passes, and that it fails when the rule is disabled.
 fn needs(rule: Rule, story: impl Fn()) {
     story();
     break_rule(Some(rule));
     let caught = catch_unwind(AssertUnwindSafe(&story)).is_err();
     break_rule(None);
-    assert!(caught, "nobody noticed that {rule:?} is broken");
+    assert!(caught, "the test did not detect that {rule:?} is broken");
 }
 
-/// As [`needs`], for a story on a paused clock.
+/// As [`needs`], for a scenario on a paused clock.
 fn needs_paused<F: Future<Output = ()>>(rule: Rule, story: impl Fn() -> F) {
     needs(rule, || {
         let runtime =
@@ -105,7 +105,7 @@ fn r3_a_renewal_gives_a_whole_time_to_live_from_its_reading() {
 }
 
 #[test]
-fn r4_a_new_reign_gives_everybody_a_whole_time_to_live() {
+fn r4_new_leader_gives_every_session_a_full_ttl() {
     needs(Rule::R4, || {
         let state = opened(3);
         let mut table = reigning(&state, at(0));
@@ -117,7 +117,7 @@ fn r4_a_new_reign_gives_everybody_a_whole_time_to_live() {
     });
 }
 
-/// Returns the second reign of three sessions, begun at 990; the last one was opened in it already.
+/// Returns three sessions under a second leadership that began at 990. The last one was opened in the new term.
 fn second_reign(word: Option<u64>) -> Table {
     let state = opened(3);
     let mut table = reigning(&state, at(0));
@@ -129,7 +129,7 @@ fn second_reign(word: Option<u64>) -> Table {
 }
 
 #[test]
-fn r4_no_right_is_newer_than_the_voters_last_word() {
+fn r4_deadlines_count_from_the_voters_last_ack() {
     needs(Rule::R4, || {
         let mut table = second_reign(Some(700));
         assert_eq!(table.take_due(at(1_700)).0, [ONE, SessionId(2)], "as if their leader had lived on");
@@ -141,7 +141,7 @@ fn r4_no_right_is_newer_than_the_voters_last_word() {
 }
 
 #[test]
-fn r4_each_session_has_the_time_that_its_own_word_gives_it() {
+fn r4_each_deadline_counts_from_its_own_sessions_ack() {
     needs(Rule::R4Word, || {
         let state = opened(2);
         let mut table = reigning(&state, at(0));
@@ -152,14 +152,14 @@ fn r4_each_session_has_the_time_that_its_own_word_gives_it() {
         table.begin_reign(Some(Term(2)), Some(InheritedRenewals { words, upto: Revision(2) }), at(990));
         table.follow(&state, at(990));
         assert_eq!(table.take_due(at(1_599)).0, []);
-        assert_eq!(table.take_due(at(1_600)).0, [ONE], "that others were heard later is nothing to it");
+        assert_eq!(table.take_due(at(1_600)).0, [ONE], "later renewals of other sessions do not count");
         assert_eq!(table.take_due(at(1_899)).0, []);
         assert_eq!(table.take_due(at(1_900)).0, [SessionId(2)]);
     });
 }
 
 #[test]
-fn r4_what_was_opened_in_the_new_term_has_its_whole_time() {
+fn r4_session_opened_in_the_new_term_gets_a_full_ttl() {
     needs(Rule::R4Own, || {
         let mut table = second_reign(Some(700));
         assert_eq!(table.take_due(at(1_989)).0, [ONE, SessionId(2)]);
@@ -168,16 +168,16 @@ fn r4_what_was_opened_in_the_new_term_has_its_whole_time() {
 }
 
 #[test]
-fn r4_after_a_long_election_whoever_lives_is_heard_first() {
+fn r4_live_clients_can_renew_after_a_long_election() {
     needs(Rule::R4Listen, || {
         let mut table = second_reign(Some(0));
         assert_eq!(table.take_due(at(1_489)).0, []);
-        assert_eq!(table.take_due(at(1_490)).0, [ONE, SessionId(2)], "half of its time");
+        assert_eq!(table.take_due(at(1_490)).0, [ONE, SessionId(2)], "half of the TTL");
     });
 }
 
 #[test]
-fn r4_who_has_little_time_is_listened_for_all_the_same() {
+fn r4_short_ttl_still_gets_the_minimum_wait() {
     needs(Rule::R4Listen, || {
         let mut table = Table::default();
         let earlier = InheritedRenewals { words: AckTimes::at(at(0)), upto: Revision(1) };
@@ -187,7 +187,7 @@ fn r4_who_has_little_time_is_listened_for_all_the_same() {
 }
 
 #[test]
-fn r5_a_session_that_is_closing_is_never_answered_again() {
+fn r5_closing_session_is_never_renewed() {
     needs(Rule::R5, || {
         let state = opened(1);
         let mut table = reigning(&state, at(0));
@@ -204,12 +204,12 @@ fn r5_a_session_that_is_closing_is_never_answered_again() {
 }
 
 #[test]
-fn r6_a_deaf_leader_blames_nobody() {
+fn r6_stall_extends_all_deadlines() {
     needs(Rule::R6, || {
         let state = opened(2);
         let mut table = reigning(&state, at(0));
         table.set_delay((LeaseName::new("a").expect("a name"), FencingToken(1)), at(500));
-        // Nothing was heard from 100 to 5,100.
+        // The leader was stalled from 100 to 5,100.
         table.shift(ms(5_000));
         assert_eq!(table.take_due(at(5_100)), (vec![], vec![]));
         assert_eq!(table.take_due(at(5_500)).1.len(), 1);
@@ -225,11 +225,11 @@ fn a_deadline_has_passed_only_when_both_clocks_say_so() {
         let mut table = reigning(&state, at(0));
         let now = Reading { raw: ms(raw), monotonic: ms(monotonic) };
         assert_eq!(table.take_due(now).0, [], "{raw} on one clock, {monotonic} on the other");
-        assert_eq!(table.next(now), Some(ms(100)), "the slower clock decides when to look again");
+        assert_eq!(table.next(now), Some(ms(100)), "the slower clock decides when to recheck");
         assert_eq!(table.take_due(Reading { raw: ms(2_000), monotonic: ms(1_000) }).0, [ONE]);
     }
     let gap = Reading { raw: ms(500), monotonic: ms(90) }.since(at(0));
-    assert_eq!(gap, ms(90), "only what is certainly over");
+    assert_eq!(gap, ms(90), "only time that elapsed on both clocks");
 }
 
 #[test]
@@ -282,11 +282,11 @@ fn a_machine_that_renews_is_checked_only_when_it_could_be_suspect() {
 }
 
 #[test]
-fn a_machine_is_suspected_after_two_renewals_and_trusted_only_once_it_is_heard() {
+fn machine_is_suspected_after_two_missed_renewals_until_it_renews() {
     let mut state = with_machine();
     let mut table = reigning(&Arc::new(state.clone()), at(0));
     let judged = |table: &mut Table, now| table.judge(at(now)).into_iter().map(|one| one.suspected).collect::<Vec<_>>();
-    assert_eq!(judged(&mut table, 624), [false; 0], "a renewal may be on its way");
+    assert_eq!(judged(&mut table, 624), [false; 0], "a renewal may be in flight");
     assert_eq!(judged(&mut table, 625), [true]);
     assert_eq!(judged(&mut table, 900), [false; 0], "it is proposed once");
     let suspect = |state: &mut State, suspected| {
@@ -297,11 +297,11 @@ fn a_machine_is_suspected_after_two_renewals_and_trusted_only_once_it_is_heard()
     let suspected = suspect(&mut state, true);
     table.follow(&suspected, at(900));
     table.judging.clear();
-    assert_eq!(judged(&mut table, 910), [false; 0], "and known");
+    assert_eq!(judged(&mut table, 910), [false; 0], "already recorded");
     assert!(is_alive(&renew(&mut table, &suspected, at(950))));
     assert_eq!(judged(&mut table, 951), [false]);
 
-    // A new leader gives it its whole time, and has not heard it.
+    // A new leader gives the session a full TTL, but has received no renewal.
     table.begin_reign(Some(Term(2)), None, at(1_000));
     table.follow(&suspected, at(1_000));
     assert_eq!(judged(&mut table, 1_001), [false; 0]);
@@ -311,7 +311,7 @@ fn a_machine_is_suspected_after_two_renewals_and_trusted_only_once_it_is_heard()
     table.follow(&trusted, at(1_110));
     table.judging.clear();
     assert_eq!(judged(&mut table, 1_120), [false; 0]);
-    // Whoever is being closed is not judged any more.
+    // A closing session is no longer checked for suspicion.
     assert_eq!(table.take_due(at(2_100)).0, [ONE]);
     assert_eq!(judged(&mut table, 2_100), [false; 0]);
 }
@@ -352,7 +352,7 @@ impl Propose for HandPropose {
     }
 }
 
-/// A timekeeper whose clock, rounds, state and reign a test moves by hand.
+/// A timekeeper whose clock, rounds, state and leadership the test controls.
 struct Bench {
     sessions: Sessions,
     clock: HandClock,
@@ -361,7 +361,7 @@ struct Bench {
     published: watch::Sender<Published>,
     reign: watch::Sender<Option<Term>>,
     proposals: mpsc::UnboundedReceiver<Proposal>,
-    /// Those that the last round was for.
+    /// The sessions that the last round covered.
     renewed: Vec<SessionId>,
 }
 
@@ -382,7 +382,7 @@ impl Bench {
         bench
     }
 
-    /// Lets the timekeeper look at the clock: its tick is 25 ms.
+    /// Lets the timekeeper read the clock: its tick is 25 ms.
     async fn settle(&self) {
         time::advance(ms(30)).await;
         for _ in 0..10 {
@@ -390,7 +390,7 @@ impl Bench {
         }
     }
 
-    /// Moves the clock as time goes by for somebody who is awake.
+    /// Advances the clock in small steps, so that the timekeeper detects no stall.
     async fn pass(&self, from: u64, to: u64) {
         for now in (from..to).step_by(20) {
             self.clock.set(now);
@@ -404,10 +404,10 @@ impl Bench {
         let sessions = self.sessions.clone();
         let renewals = [Renewal { session: ONE, known: Revision(1) }];
         let renewing = tokio::spawn(async move { sessions.renew(&renewals).await });
-        let round = timeout(ms(1), self.rounds.recv()).await.expect("rule R2: a round is asked for").expect("it runs");
+        let round = timeout(ms(1), self.rounds.recv()).await.expect("rule R2: a round is requested").expect("it runs");
         assert!(!renewing.is_finished(), "rule R2: nobody is answered before the round");
         self.renewed = round.renewed;
-        round.done.send(confirmed).expect("somebody waits");
+        round.done.send(confirmed).expect("the caller waits");
         renewing.await.expect("no panic")
     }
 }
@@ -418,19 +418,19 @@ fn r2_a_renewal_is_answered_only_after_a_round_of_its_own() {
         let mut bench = Bench::new(1).await;
         assert!(is_alive(&bench.renew(Some(Term(1))).await.expect("confirmed")[0]));
         assert_eq!(bench.renew(None).await, None, "no quorum, no answer");
-        assert_eq!(bench.renew(Some(Term(2))).await, None, "confirmed for another term than its reign");
+        assert_eq!(bench.renew(Some(Term(2))).await, None, "confirmed for a different term");
         bench.reign.send_replace(None);
         bench.settle().await;
-        assert_eq!(bench.renew(Some(Term(1))).await, None, "everything in its log is not applied yet");
+        assert_eq!(bench.renew(Some(Term(1))).await, None, "the inherited log is not applied yet");
     });
 }
 
 #[test]
-fn r4_the_voters_are_told_who_is_renewed() {
+fn r4_round_lists_the_renewed_sessions() {
     needs_paused(Rule::R4Names, || async {
         let mut bench = Bench::new(2).await;
         bench.renew(Some(Term(1))).await.expect("confirmed");
-        assert_eq!(bench.renewed, [ONE], "a voter remembers whom it gave its word for, and nobody else");
+        assert_eq!(bench.renewed, [ONE], "voters record only the renewed sessions");
     });
 }
 
@@ -456,24 +456,24 @@ fn r5_the_end_is_proposed_in_its_own_term_until_it_is_committed() {
         let (command, answer) = bench.proposals.try_recv().expect("it is due");
         assert_eq!(command, Command::CloseSessions { sessions: vec![ONE], term: Term(1) });
         assert_eq!(bench.renew(Some(Term(1))).await.expect("confirmed"), [Renewed::Over], "proposed, not committed");
-        answer.send(Err(NotCommitted::Unknown)).expect("somebody waits");
+        answer.send(Err(NotCommitted::Unknown)).expect("the caller waits");
         bench.settle().await;
         time::advance(CLOSE_RETRY).await;
         bench.settle().await;
-        let (again, answer) = bench.proposals.try_recv().expect("it insists");
+        let (again, answer) = bench.proposals.try_recv().expect("a retry");
         assert_eq!(again, command);
-        // The reign ends: what this node judged does not count any more, and it stops.
+        // The leadership ends, so this node's decision is void and it stops retrying.
         bench.reign.send_replace(None);
-        answer.send(Err(NotCommitted::NoLeader)).expect("somebody waits");
+        answer.send(Err(NotCommitted::NoLeader)).expect("the caller waits");
         bench.settle().await;
         time::advance(CLOSE_RETRY).await;
         bench.settle().await;
-        assert!(bench.proposals.try_recv().is_err(), "nobody proposes for a reign that is over");
+        assert!(bench.proposals.try_recv().is_err(), "no proposal after the leadership ends");
     });
 }
 
 #[test]
-fn r5_an_end_that_is_seen_while_a_renewal_waits_for_the_table_is_told() {
+fn r5_renewal_sees_a_session_that_ended_while_it_waited_for_the_lock() {
     needs_paused(Rule::R5Seen, || async {
         let mut bench = Bench::new(1).await;
         let (shared, published) = (Arc::clone(&bench.sessions.shared), bench.published.clone());
@@ -496,14 +496,14 @@ fn r5_an_end_that_is_seen_while_a_renewal_waits_for_the_table_is_told() {
 }
 
 #[test]
-fn r6_a_stall_of_the_leader_itself_ends_nobody() {
+fn r6_leader_stall_expires_no_session() {
     needs_paused(Rule::R6, || async {
         let mut bench = Bench::new(1).await;
         bench.pass(0, 200).await;
         // Stopped for nine seconds.
         bench.clock.set(9_200);
         bench.settle().await;
-        assert!(bench.proposals.try_recv().is_err(), "it had 800 ms left, and nobody could be heard");
+        assert!(bench.proposals.try_recv().is_err(), "the session had 800 ms left before the stall");
         assert_eq!(bench.sessions.remaining()[&ONE], ms(800));
         bench.pass(9_200, 10_100).await;
         assert!(bench.proposals.try_recv().is_ok(), "after that it is due");
@@ -511,7 +511,7 @@ fn r6_a_stall_of_the_leader_itself_ends_nobody() {
 }
 
 #[test]
-fn r4_a_new_reign_of_the_same_node_counts_anew() {
+fn r4_reelected_leader_resets_deadlines() {
     needs_paused(Rule::R4, || async {
         let mut bench = Bench::new(1).await;
         bench.pass(0, 900).await;
@@ -529,7 +529,7 @@ fn r4_a_new_reign_of_the_same_node_counts_anew() {
 }
 
 #[test]
-fn r4_the_word_of_the_voters_is_used_for_one_reign() {
+fn r4_ack_times_are_used_for_one_leadership() {
     needs_paused(Rule::R4, || async {
         let mut bench = Bench::new(1).await;
         bench.pass(0, 900).await;
@@ -539,10 +539,10 @@ fn r4_the_word_of_the_voters_is_used_for_one_reign() {
         bench.published.send_modify(|now| now.began = Some((Term(2), Revision(1))));
         bench.reign.send_replace(Some(Term(2)));
         bench.settle().await;
-        assert_eq!(bench.sessions.remaining()[&ONE], ms(800), "one voter gave its word at 700, this node at 0");
+        assert_eq!(bench.sessions.remaining()[&ONE], ms(800), "one voter acknowledged at 700, this node at 0");
         bench.renew(Some(Term(2))).await.expect("confirmed");
-        // It leads again in the same term: its own answers are newer than any word of an earlier leader.
-        // In the next term they are not, if a quorum says so; and it listens for half of their time.
+        // The node leads again in the same term, so its own renewals are newer than the inherited times. In the next
+        // term, the quorum's times apply again, with a minimum of half the TTL.
         bench.clock.set(1_000);
         for (term, left) in [(Term(2), ms(TTL)), (Term(3), ms(TTL / 2))] {
             bench.reign.send_replace(None);

@@ -70,8 +70,8 @@ pub struct StateMachine {
 }
 
 impl StateMachine {
-    /// Returns a machine that goes on from `state`, which is applied as far as `applied` says; what it publishes;
-    /// and the thread that keeps the state on disk, which ends after the machine. A simulated host has none.
+    /// Returns a state machine that continues from `state` at position `applied`, the receiver of its published states,
+    /// and the thread that persists the state. That thread ends after the state machine; a simulated host has none.
     pub fn new(
         state: State,
         applied: AppliedTo,
@@ -114,7 +114,7 @@ impl StateMachine {
         }
     }
 
-    /// Has the whole state kept instead of what the store holds. Until that is done a start begins with the snapshot.
+    /// Requests that the full state replace the store's contents. Until that completes, a restart loads the snapshot.
     pub fn keep_whole(&self) {
         self.store.update(Arc::new(self.state.clone()), self.applied.clone(), None);
     }
@@ -259,10 +259,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// For a snapshot that found no room, room is looked for each so often.
+/// The retry interval for a snapshot that failed for lack of disk space.
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(1);
 
-/// Writes a snapshot of one moment while the state goes on.
+/// Writes a point-in-time snapshot while entries continue to be applied.
 pub struct Builder {
     state: State,
     applied: AppliedTo,
@@ -277,7 +277,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             let (state, applied, snapshots) = (self.state.clone(), self.applied.clone(), self.snapshots.clone());
             match background::blocking(move || snapshots.write(&state, &applied)).await {
                 Ok(Ok(file)) => break file,
-                // The core would end over it. It is no worse off without: the log stays, and goes once there is room.
+                // An error would stop the core. Waiting is harmless: the log is retained, and purged once there is
+                // space.
                 Ok(Err(error)) if error.is_for_room() => {
                     if !std::mem::replace(&mut said, true) {
                         warn!(%error, "{}: not enough disk space for a snapshot; retrying until space is freed", Code::DiskFull);
@@ -299,7 +300,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_snapshot_that_finds_no_room_waits_for_it() {
+    async fn snapshot_waits_for_disk_space() {
         let dir = tempfile::tempdir().expect("a directory");
         let snapshots = Snapshots::open(dir.path(), 5).expect("opened").without_room_once();
         let mut builder = Builder {
@@ -308,7 +309,7 @@ mod tests {
             snapshots: snapshots.clone(),
             current: Current::default(),
         };
-        let built = builder.build_snapshot().await.expect("built once there is room");
+        let built = builder.build_snapshot().await.expect("built once there is space");
         assert_eq!(built.meta.last_log_id.map(|at| at.index), Some(3));
         assert_eq!(snapshots.newest().expect("readable").expect("there").1.applied, at(3));
     }

@@ -14,7 +14,7 @@ pub struct OpenMachine {
     pub machine: MachineName,
     /// The run of the agent that opens it.
     pub incarnation: Incarnation,
-    /// What the agent says of its machine.
+    /// The profile that the agent reports.
     pub profile: MachineProfile,
     /// Whether the agent has proven that no server of an earlier run lives in this boot.
     pub swept: bool,
@@ -32,7 +32,7 @@ pub enum Condition {
         /// The writer's token.
         token: FencingToken,
     },
-    /// The lease does not exist: nobody holds, delays or waits for it.
+    /// The lease does not exist: it has no holder, delay or waiter.
     LeaseFree(LeaseName),
     /// The server has this version; 0: it does not exist.
     Server(ServerName, u64),

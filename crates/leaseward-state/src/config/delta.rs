@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::bytes::SharedBytes;
 
-/// What makes a version out of an older one of its set.
+/// The changes that turn an older version of a set into this one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InlineDelta {
     /// The version it builds on, which must be the newest one when it is applied; 0: an empty tree.

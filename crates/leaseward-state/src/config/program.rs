@@ -9,34 +9,34 @@ use serde::{Deserialize, Serialize};
 use crate::name::SetName;
 use crate::token::{Revision, UnixMillis};
 
-/// What a program says of the file that it follows.
+/// A program's report on the file that it watches.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProgramReport {
     /// The set.
     pub set: SetName,
     /// The path of the file in it.
     pub file: String,
-    /// The version that it works with; 0 if none.
+    /// The version in use; 0 if none.
     pub applied: u64,
-    /// The version that it refused since, if it did.
+    /// The version that the program has rejected since, if any.
     pub rejected: Option<RejectedVersion>,
 }
 
-/// A version that a program does not work with.
+/// A version that a program rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RejectedVersion {
     /// Its number.
     pub version: u64,
-    /// Why, for the operator.
+    /// The reason, for the operator.
     pub why: String,
 }
 
-/// How far a program is, as it said last.
+/// A program's last reported status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProgramSync {
-    /// What it said.
+    /// The report.
     pub report: ProgramReport,
-    /// Which of its reports that was.
+    /// The report's sequence number.
     pub step: u64,
     /// The entry that reported it.
     pub reported: Revision,

@@ -35,7 +35,7 @@ pub struct RenderInputs {
 }
 
 impl RenderInputs {
-    /// Returns the terms of a machine with these labels.
+    /// Returns the render inputs of a machine with these labels.
     #[must_use]
     pub fn of(attempt: u64, spec: &SetSpec, labels: &BTreeMap<String, String>) -> Self {
         Self {
@@ -53,7 +53,7 @@ impl RenderInputs {
 /// The render inputs and the session under which a member reported its status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportContext {
-    /// The terms that it named.
+    /// The reported render inputs.
     pub terms: RenderInputs,
     /// The session that its machine had then.
     pub session: Option<SessionId>,
@@ -62,10 +62,10 @@ pub struct ReportContext {
 /// Why a member's last report no longer describes its files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StaleReason {
-    /// An operator has asked it to look at every file since.
+    /// An operator has since requested a resync.
     Resync,
-    /// The policy or its labels make other files of a version since.
+    /// The policy or the member's labels have since changed how a version is rendered.
     Terms,
-    /// Its machine was away since.
+    /// The machine has since been disconnected.
     Session,
 }

@@ -13,22 +13,22 @@ use crate::token::{Revision, UnixMillis};
 #[doc(hidden)]
 pub use RolloutAction as Steer;
 
-/// A new version on its way to the members, one after another.
+/// The stepwise release of a new version to the members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
     /// The version.
     pub version: u64,
-    /// What members keep until it is their turn; 0: nothing.
+    /// The version that members keep until their step; 0 if none.
     pub base: u64,
-    /// Members that had another version than `base`, from a rollout that this one took over or by a pin: they keep that.
+    /// Members that keep a version other than `base`, which they got from a superseded rollout or from a pin.
     pub kept: BTreeMap<MachineName, u64>,
-    /// Members whose turn it was.
+    /// Members to which the version has been released.
     pub released: BTreeSet<MachineName>,
-    /// Members whose failure an operator has seen and passed over.
+    /// Members whose failure an operator has acknowledged and skipped.
     pub forgiven: BTreeSet<MachineName>,
-    /// Why it stands still, if it does.
+    /// The reason for the halt, if the rollout is halted.
     pub halted: Option<String>,
-    /// When the last step was taken, by the proposer's clock. For people.
+    /// When the last step was taken, by the proposer's clock. For display.
     pub stepped_at: UnixMillis,
     /// The entry of the last step.
     pub stepped: Revision,
@@ -37,13 +37,13 @@ pub struct Rollout {
 /// A step of a rollout, taken by the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RolloutStep {
-    /// It is these members' turn.
+    /// Releases the version to these members.
     Release(Vec<MachineName>),
-    /// Nothing goes on until an operator says so.
+    /// Halts the rollout until an operator acts.
     Halt(String),
-    /// Everybody goes back to what the rollout began from, as a new version.
+    /// Rolls all members back to the base's content, as a new version.
     RollBack(String),
-    /// Everybody had his turn.
+    /// Ends the rollout, which has reached all members.
     Finish,
 }
 
@@ -63,23 +63,23 @@ pub enum RolloutAction {
 /// An operator keeps a member, or all of them, at a version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pin {
-    /// The version; `None`: whatever is there, and nothing is touched.
+    /// The version; `None` leaves the member's files as they are.
     pub version: Option<u64>,
-    /// Who says so.
+    /// The operator.
     pub by: String,
-    /// Why.
+    /// The reason.
     pub why: String,
 }
 
 /// What a member should have of a set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WantedSet<'a> {
-    /// What should be live; `None`: what is there, untouched.
+    /// The version that should be live; `None` leaves the files as they are.
     pub live: Option<&'a Version>,
-    /// What should be ready on the disk, if it is another one.
+    /// The version that should be staged on disk, if it differs.
     pub staged: Option<&'a Version>,
-    /// Another one when an operator asks the member to begin anew, or the set itself is another one.
+    /// Changes when an operator requests a resync, or when the set is recreated.
     pub attempt: u64,
-    /// How the set is kept.
+    /// The config policy.
     pub spec: &'a Arc<SetSpec>,
 }

@@ -115,7 +115,7 @@ impl ConfigSet {
         self.versions.values().map(|version| version.bytes).sum()
     }
 
-    /// Returns whether a version brings back what was there before one that failed.
+    /// Returns whether a version is the rollback of a failed one.
     #[must_use]
     pub fn is_way_back(&self, number: u64) -> bool {
         self.versions.get(&number).is_some_and(|version| self.bad.contains_key(&version.parent))
@@ -156,8 +156,8 @@ mod tests {
     use crate::token::UnixMillis;
 
     #[test]
-    fn the_log_is_enough_for_what_builds_on_a_version_that_is_kept() {
-        // `None`: whole, and not in the log.
+    fn log_suffices_for_deltas_on_a_retained_version() {
+        // `None`: a full version, whose content is not in the log.
         let needed = |kept: &[(u64, Option<u64>)]| {
             let version = |(number, base): &(u64, Option<u64>)| Version {
                 number: *number,
@@ -176,8 +176,8 @@ mod tests {
         };
         assert_eq!(needed(&[]), 0);
         assert_eq!(needed(&[(1, Some(0)), (2, Some(1)), (3, Some(2))]), 0, "the log has all of it");
-        assert_eq!(needed(&[(2, Some(1)), (3, Some(2)), (4, Some(3))]), 20, "the first one is forgotten");
+        assert_eq!(needed(&[(2, Some(1)), (3, Some(2)), (4, Some(3))]), 20, "the first version was pruned");
         assert_eq!(needed(&[(1, Some(0)), (2, None), (3, Some(2))]), 20, "the second one never was in the log");
-        assert_eq!(needed(&[(1, Some(0)), (7, Some(6)), (8, Some(7))]), 70, "one that is pinned is nobody's base");
+        assert_eq!(needed(&[(1, Some(0)), (7, Some(6)), (8, Some(7))]), 70, "the pinned version is not a base");
     }
 }

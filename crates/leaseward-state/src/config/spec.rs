@@ -18,18 +18,18 @@ use crate::refusal::Refusal;
 pub struct SetSpec {
     /// Machines that have all of these labels are its members; empty: every machine.
     pub members: BTreeMap<String, String>,
-    /// How a version comes to a member's disk.
+    /// How a version is installed on a member's disk.
     pub layout: Layout,
     /// Runs on each member against the whole new version before it is live; a failure leaves the old one.
     pub check: Option<SetHook>,
     /// Runs on each member after a version is live; after a failure the member goes back to the old one.
     pub reload: Option<SetHook>,
-    /// What becomes of files that somebody changed by hand.
+    /// How drifted files are handled.
     pub drift: DriftRule,
-    /// Members look for such changes each so many milliseconds.
+    /// The interval between drift scans, in milliseconds.
     pub scan_each_ms: u64,
-    /// Paths that programs write themselves, as patterns (`*`, `?`, `**`): neither drift nor taken away. What a version has there
-    /// is put where nothing stands, or what an earlier version put and nobody changed.
+    /// Patterns (`*`, `?`, `**`) for paths that programs write themselves. These are neither drift nor deleted. A
+    /// version installs such a path only if it is missing, or unchanged since an earlier version installed it.
     pub ignore: Vec<String>,
     /// Whether paths below `@label=value/` and `@machine=name/` are laid over the rest where they match.
     pub overlays: bool,
@@ -37,8 +37,8 @@ pub struct SetSpec {
     pub templates: bool,
     /// The fingerprint of the key that every file is encrypted with; `None`: plain files.
     pub key: Option<String>,
-    /// Whom everything belongs to, `user` or `user:group`, by each member's names, and after it whom some paths belong to
-    /// (`root, keys=root:ssl-cert`); `None`: whoever its agent is.
+    /// The owner of all files, as `user` or `user:group` resolved on each member, followed by overrides for some paths
+    /// (`root, keys=root:ssl-cert`); `None`: the agent's user.
     pub owner: Option<String>,
     /// When a member leaves its load balancer before it applies.
     pub drain: DrainRule,
@@ -46,12 +46,12 @@ pub struct SetSpec {
     pub drain_ms: u64,
     /// In which order members get a new version.
     pub rollout: RolloutRule,
-    /// Bytes that one version may have; `None`: as many as any set. What all sets have together bounds the policy of the
-    /// cluster.
+    /// The size limit of one version, in bytes; `None`: the built-in limit. The cluster policy limits the total of all
+    /// sets.
     pub quota_bytes: Option<u64>,
     /// Versions that are kept; pinned ones and those of a running rollout are kept besides.
     pub keep_versions: u32,
-    /// Whether publishing a directory takes along the extended attributes `user.*` of its files.
+    /// Whether publishing a directory preserves the extended attributes `user.*` of its files.
     pub xattrs: bool,
 }
 
@@ -79,12 +79,12 @@ impl Default for SetSpec {
     }
 }
 
-/// How a version comes to a member's disk.
+/// How a version is installed on a member's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Layout {
-    /// A whole new directory takes the place of the old one: nobody sees two versions mixed.
+    /// A new directory replaces the old one, so readers never see a mix of two versions.
     Tree,
-    /// Each file is replaced where it stands, from a journal: for directories that are shared with other files, and
+    /// Each file is replaced in place, from a journal: for directories that are shared with other files, and
     /// for programs that hold on to a directory.
     Files,
 }
@@ -94,25 +94,25 @@ pub enum Layout {
 pub struct SetHook {
     /// The program and its arguments, after any settings that [`SetHook::action`] reads. No shell.
     pub command: Vec<String>,
-    /// It is killed, with everything it started, after so many milliseconds.
+    /// The time after which the hook's process tree is killed, in milliseconds.
     pub timeout_ms: u64,
 }
 
-/// What becomes of files that somebody changed by hand.
+/// How drifted files are handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DriftRule {
-    /// They are shown and left alone until the next version.
+    /// Drift is reported, and left in place until the next version.
     Report,
-    /// They are put right at once. What was found is kept beside the set's state.
+    /// Drift is repaired at once. The modified files are saved next to the set's state.
     Repair,
-    /// They become a new version for everybody, made by the leader.
+    /// The leader publishes the drifted files as a new version for all members.
     Adopt,
 }
 
 /// When a member leaves its load balancer before it applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DrainRule {
-    /// Never: the switch disturbs nobody.
+    /// Never, because the switch does not disrupt clients.
     Never,
     /// While it has no version at all.
     First,
@@ -121,7 +121,7 @@ pub enum DrainRule {
 }
 
 impl DrainRule {
-    /// Returns whether a member leaves for the version that follows the one it has; 0: none.
+    /// Returns whether a member that has `version` (0 if none) drains for the next one.
     #[must_use]
     pub fn applies_after(self, version: u64) -> bool {
         self == Self::Always || self == Self::First && version == 0
@@ -131,24 +131,24 @@ impl DrainRule {
 /// In which order members get a new version.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RolloutRule {
-    /// So many members first, alone; 0: none.
+    /// The number of members that get the version before all others; 0: none.
     pub canaries: u32,
-    /// They are taken from the members with these labels first.
+    /// Members with these labels are preferred as canaries.
     pub canary_labels: BTreeMap<String, String>,
-    /// So many members at most are on their way to the version at one time; 0: all.
+    /// The most members that may be updating at once; 0: all.
     pub max_unavailable: u32,
-    /// After the canaries, and after each batch, nothing goes on for so many milliseconds.
+    /// The observation period after the canaries and after each batch, in milliseconds.
     pub bake_ms: u64,
     /// The version is on every member's disk, checked, before any of them switches to it.
     pub staged: bool,
-    /// More failed members than this stop it.
+    /// The rollout stops if more members than this fail.
     pub max_failed: u32,
-    /// When it is stopped by failures, everybody goes back by itself.
+    /// Whether all members roll back automatically when failures stop the rollout.
     pub roll_back: bool,
 }
 
 impl RolloutRule {
-    /// Returns whether a new version is for everybody at once.
+    /// Returns whether a new version goes to all members at once.
     #[must_use]
     pub fn is_at_once(&self) -> bool {
         self.canaries == 0 && self.max_unavailable == 0 && !self.staged && !self.roll_back
@@ -162,7 +162,7 @@ impl SetSpec {
         has_all(labels, &self.members)
     }
 
-    /// Refuses what cannot work, with the key and what to do.
+    /// Validates the policy. A refusal names the key and the fix.
     pub(crate) fn check(&self) -> Result<(), Refusal> {
         let refuse = |why: String| Err(Refusal::Invalid(why));
         for (name, hook) in [("check", &self.check), ("reload", &self.reload)] {

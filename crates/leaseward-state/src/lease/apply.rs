@@ -219,7 +219,7 @@ pub(crate) fn put_lease(state: &mut State, name: &LeaseName, mut lease: Lease) {
     state.leases.all.insert(name.clone(), Arc::new(lease));
 }
 
-/// One waiter of a session is gone from a lease, and these are left: the session may wait there under another name.
+/// Updates the index after a waiter leaves a queue. Its session may still be in `left`, under another holder name.
 fn unindex_waiter(state: &mut State, name: &LeaseName, session: SessionId, left: &[Waiter]) {
     if left.iter().any(|waiter| waiter.session == session) {
         return;

@@ -25,7 +25,7 @@ pub struct Acquire {
     pub priority: i32,
     /// How long the lease is withheld after an expiry, in milliseconds.
     pub lock_delay_ms: u64,
-    /// The holder's own notes.
+    /// The holder's metadata.
     pub meta: BTreeMap<String, String>,
 }
 

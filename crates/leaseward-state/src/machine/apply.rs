@@ -78,7 +78,7 @@ pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut V
                 .into(),
         });
     }
-    // In the same boot only a run that remembers the last one knows what that one left here.
+    // Within one boot, only a successor of the last run knows which processes that run left behind.
     let follows = known.as_ref().is_none_or(|machine| open.incarnation.follows(&machine.incarnation))
         || state.feature_level() < INCARNATIONS_COUNTED;
     if !follows && old.is_some() {

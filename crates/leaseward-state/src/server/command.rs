@@ -25,7 +25,7 @@ pub struct Assign {
     pub term: Term,
 }
 
-/// What became of a server on its machine.
+/// An agent's report on a server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServerReport {
     /// The instance is running.

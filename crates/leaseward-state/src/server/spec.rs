@@ -15,7 +15,7 @@ use crate::doc::document;
 use crate::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
 use crate::name::{MachineName, ServerName};
 
-/// What an operator asked for. A new version replaces the whole.
+/// An operator's definition of a server. A new version replaces the entire spec.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerSpec {
     /// The program and its arguments.
@@ -44,13 +44,13 @@ pub struct ServerSpec {
     pub requires_fence: FenceLevel,
     /// Replaces the grace of the machine's fence level, in milliseconds. Required where the level has none.
     pub grace_ms: Option<u64>,
-    /// How to see that it works. Without one, a live process is a working one.
+    /// The health check. Without one, a live process counts as healthy.
     pub check: Option<HealthCheck>,
-    /// Until its first good check it is starting, at most this long, in milliseconds.
+    /// The time limit for passing the first health check, in milliseconds.
     pub start_timeout_ms: u64,
-    /// After the stop signal it may take this long, in milliseconds; then it is killed.
+    /// The time from the stop signal until the server is killed, in milliseconds.
     pub stop_grace_ms: u64,
-    /// What follows a crash.
+    /// The restart policy after a crash.
     pub restart: RestartPolicy,
     /// Higher is placed first.
     pub priority: i32,
@@ -58,13 +58,13 @@ pub struct ServerSpec {
     pub addresses: Vec<FloatingAddress>,
     /// File systems that follow it.
     pub mounts: Vec<Mount>,
-    /// Programs around its life, by step.
+    /// Lifecycle hooks, by step.
     pub hooks: BTreeMap<HookStep, Hook>,
-    /// What it may use at most.
+    /// Resource limits.
     pub limits: ResourceLimits,
-    /// A file that says how it stands, as WebLogic's node manager writes it.
+    /// A status file, in the format of WebLogic's node manager.
     pub state_file: Option<String>,
-    /// Who carries out orders on the machine.
+    /// The node manager that executes orders on the machine.
     pub manager: ManagerKind,
     /// Config sets that must be on the machine's disk before it starts.
     pub needs_sets: Vec<String>,
@@ -133,10 +133,10 @@ impl ServerSpec {
     }
 }
 
-/// Who carries out orders on a machine.
+/// The node manager that executes orders on a machine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ManagerKind {
-    /// Our agent.
+    /// The Leaseward agent.
     #[default]
     Agent,
     /// The system's ssh and a control script.
@@ -150,11 +150,11 @@ pub struct FloatingAddress {
     pub ip: String,
     /// The interface; by subnet if none.
     pub interface: Option<String>,
-    /// When the neighbours are told.
+    /// When the address is announced to the network.
     pub announce: Announce,
     /// Whether connections of the former owner are woken, so that their clients notice at once.
     pub tickle: bool,
-    /// Whether the kernel also stops its packets when the server's time is over (fence level F3).
+    /// Whether the kernel also drops the address's packets after the server's lease deadline (fence level F3).
     pub network_fence: bool,
 }
 
@@ -181,10 +181,10 @@ pub struct Mount {
     pub options: Vec<String>,
 }
 
-/// A step in the life of a server at which a program of the operator is run.
+/// A step in a server's lifecycle at which a hook runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum HookStep {
-    /// On the machine that will have it, before it has any right: probes only.
+    /// On the failover target, before it holds the lease. The hook must only probe.
     Prepare,
     /// Instead of `mount`.
     Mount,
@@ -202,12 +202,12 @@ pub enum HookStep {
     AddressDel,
     /// Instead of `umount`.
     Unmount,
-    /// Proves that a copy elsewhere is dead, such as by switching a machine's power off.
+    /// Proves that an instance elsewhere is dead, such as by switching a machine's power off.
     Fence,
 }
 
 impl HookStep {
-    /// Every step, in the order of a life.
+    /// All steps, in lifecycle order.
     pub const ALL: [Self; 10] = [
         Self::Prepare,
         Self::Mount,
@@ -238,7 +238,7 @@ impl HookStep {
         }
     }
 
-    /// Returns how long it may take if nobody says otherwise, in milliseconds.
+    /// Returns the default timeout, in milliseconds.
     #[must_use]
     pub fn timeout_ms(self) -> u64 {
         match self {
@@ -248,24 +248,24 @@ impl HookStep {
         }
     }
 
-    /// Returns whether it belongs to the end of a life: its failure must never lead to a start elsewhere without a
-    /// proof that the copy here is dead.
+    /// Returns whether the step is part of stopping. Its failure must never lead to a start elsewhere without proof
+    /// that the local instance is dead.
     #[must_use]
     pub fn is_stop_side(self) -> bool {
         matches!(self, Self::PreStop | Self::PostStop | Self::AddressDel | Self::Unmount)
     }
 }
 
-/// A program of the operator.
+/// An operator's program that runs at a lifecycle step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hook {
     /// The command line as it is stored: [`Hook::success_codes`] and [`Hook::user`], if any, and [`Hook::argv`].
     pub command: Vec<String>,
-    /// It may take this long, in milliseconds; then its process tree is killed.
+    /// The time after which the hook's process tree is killed, in milliseconds.
     pub timeout_ms: u64,
 }
 
-/// What a server may use at most, enforced by its own cgroup.
+/// A server's resource limits, enforced by its own cgroup.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResourceLimits {
     /// Memory, in bytes.
@@ -279,40 +279,40 @@ pub struct ResourceLimits {
 /// Whether and when a server returns to the first of its candidates.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Failback {
-    /// When an operator says so.
+    /// Only when an operator moves the server.
     #[default]
     Manual,
     /// When that machine could have taken it for this long without a break, in milliseconds.
     AutoAfter(u64),
 }
 
-/// A repeated look at a server.
+/// A periodic health check of a server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthCheck {
-    /// What is looked at.
+    /// The probe to run.
     pub probe: Probe,
-    /// From one look to the next, in milliseconds.
+    /// The interval between probes, in milliseconds.
     pub interval_ms: u64,
-    /// One look takes at most this long, in milliseconds.
+    /// The timeout of one probe, in milliseconds.
     pub timeout_ms: u64,
-    /// So many bad looks in a row make it hung.
+    /// The number of consecutive failures after which the server counts as hung.
     pub misses: u32,
 }
 
-/// What a health check looks at.
+/// The condition that a health check tests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Probe {
-    /// The process lives.
+    /// The process is alive.
     Process,
     /// A TCP connection to `host:port` opens.
     Tcp(String),
     /// An HTTP GET of this URL answers 2xx or 3xx.
     Http(String),
-    /// This command ends with 0.
+    /// This command exits with 0.
     Command(Vec<String>),
 }
 
-/// What follows a crash.
+/// How a server is restarted after a crash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestartPolicy {
     /// Restarts on the same machine within `per_ms`; after them it moves.

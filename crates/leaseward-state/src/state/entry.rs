@@ -14,7 +14,7 @@ impl State {
     /// Applies one entry. A refusal is a reply; there is no failure.
     ///
     /// # Panics
-    /// If the entry is not the next one: then this member's history has a hole, and going on would make it differ.
+    /// If the entry is not the next one. This node's history then has a gap, and continuing would make it diverge.
     pub fn apply(&mut self, entry: &Entry) -> Applied {
         assert_eq!(entry.revision, self.revision.next(), "entries are applied in order, each once");
         self.revision = entry.revision;

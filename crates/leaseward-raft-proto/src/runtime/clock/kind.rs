@@ -3,12 +3,12 @@
 /// The system clocks that Leaseward reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClockKind {
-    /// Not steered by anybody; stops while the machine sleeps.
+    /// Never adjusted. Stops while the machine is suspended.
     Raw,
-    /// Steered by time synchronisation; stops while the machine sleeps.
+    /// Slewed by time synchronisation. Stops while the machine is suspended.
     Monotonic,
-    /// As [`ClockKind::Monotonic`], and goes on while the machine sleeps.
+    /// Like [`ClockKind::Monotonic`], but keeps running while the machine is suspended.
     Boot,
-    /// Since 1970, and stepped at will.
+    /// The time since the Unix epoch. It can be stepped in either direction.
     Wall,
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::{Disk, DiskFile};
 
-/// Makes the names in a directory durable.
+/// Makes a directory's entries durable.
 #[doc(hidden)]
 pub fn sync_names(dir: &Path) -> io::Result<()> {
     #[cfg(feature = "simulation")]
@@ -24,10 +24,10 @@ pub struct RealDisk {
 }
 
 impl RealDisk {
-    /// Returns the directory, made if need be.
+    /// Opens the directory, and creates it if it is missing.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// An I/O error.
     pub fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         if let Some(parent) = dir.parent() {

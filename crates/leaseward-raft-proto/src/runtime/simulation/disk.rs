@@ -15,9 +15,9 @@ const SECTOR: usize = 512;
 #[derive(Default, Clone)]
 struct Content {
     durable: Vec<u8>,
-    /// What was written and not synced, oldest first.
+    /// Unsynced writes, oldest first.
     pending: Vec<(u64, Vec<u8>)>,
-    /// What a sync failed for: readers see it, and nobody will write it any more.
+    /// Writes whose sync failed. Readers see them, but they never become durable.
     forgotten: Vec<(u64, Vec<u8>)>,
 }
 
@@ -35,7 +35,7 @@ impl Content {
     }
 }
 
-/// Lays what was written at `offset` over those bytes of a file that begin at `from`.
+/// Copies a write at `offset` into `bytes`, the part of the file that starts at `from`.
 fn lay_over(bytes: &mut [u8], from: usize, offset: u64, written: &[u8]) {
     let start = (offset as usize).max(from);
     let end = (offset as usize + written.len()).min(from + bytes.len());
@@ -99,34 +99,34 @@ impl SimDisk {
         self.lock().dead = true;
     }
 
-    /// The power does not fail any more.
+    /// Cancels a scheduled power failure.
     pub fn keep_power(&self) {
         self.lock().fuel = None;
     }
 
-    /// Only so many bytes are left for new files.
+    /// Limits the free space for new files.
     pub fn leave_room(&self, bytes: Option<u64>) {
         self.lock().room = bytes;
     }
 
-    /// Every sync fails with this number of the kernel's, until told otherwise.
+    /// Makes every sync fail with this errno, until it is cleared.
     pub fn break_syncs(&self, errno: Option<i32>) {
         self.lock().sync_error = errno;
     }
 
-    /// Every sync of the directory fails with this number of the kernel's, until told otherwise. Names that it should have made durable
-    /// never are, though they are seen until the power fails.
+    /// Makes every directory sync fail with this errno, until it is cleared. The affected entries never become durable,
+    /// but stay visible until the power fails.
     pub fn break_dir_syncs(&self, errno: Option<i32>) {
         self.lock().dir_sync_error = errno;
     }
 
-    /// What failed was not the power, but the process: what it wrote is seen by the next one, and not durable yet.
+    /// Treats the failure as a process crash: the next process sees the unsynced writes, which are not yet durable.
     pub fn only_the_process_died(&self) {
         let mut inner = self.lock();
         (inner.dead, inner.fuel) = (false, None);
     }
 
-    /// Every sync says that it is done, and nothing is, until the power fails.
+    /// Makes every sync report success without persisting anything, until the power fails.
     pub fn lie_about_syncs(&self) {
         self.lock().lies = true;
     }
@@ -137,7 +137,7 @@ impl SimDisk {
         self.lock().operations
     }
 
-    /// Returns what a machine finds that boots again after the power failed now.
+    /// Returns the disk as it would be after a power failure now and a reboot.
     #[must_use]
     pub fn after_power_cut(&self, seed: u64) -> Self {
         let mut random = SmallRng::seed_from_u64(seed);
@@ -159,7 +159,7 @@ impl SimDisk {
         Self(Arc::new(Mutex::new(inner)))
     }
 
-    /// Returns a copy of all that it holds, durable: what a backup of the disk holds.
+    /// Returns a durable copy of all contents, like a backup of the disk.
     #[must_use]
     pub fn copy(&self) -> Self {
         let inner = self.lock();
@@ -181,7 +181,7 @@ impl SimDisk {
         self.lock().dead
     }
 
-    /// Changes a byte behind everybody's back.
+    /// Silently corrupts a byte.
     ///
     /// # Panics
     /// If there is no such file.
@@ -201,7 +201,7 @@ impl SimDisk {
         content.volatile()
     }
 
-    /// Puts a file there, durable.
+    /// Creates a durable file.
     pub fn put(&self, name: &str, bytes: Vec<u8>) {
         let content = Arc::new(Mutex::new(Content::durable(bytes)));
         let mut inner = self.lock();
@@ -209,16 +209,16 @@ impl SimDisk {
         inner.durable_names.insert(name.to_owned(), content);
     }
 
-    /// Counts an operation on something else that lies on the same device.
+    /// Counts an operation of another store on the same device.
     ///
     /// # Errors
-    /// The power is gone.
+    /// The power has failed.
     pub fn another(&self) -> io::Result<()> {
         self.step()?;
         self.outcome()
     }
 
-    /// Burns fuel. The operation at which the power fails may still have begun.
+    /// Counts down to the power failure. The operation at which it occurs may still have begun.
     fn step(&self) -> io::Result<()> {
         let mut inner = self.lock();
         if inner.dead {
@@ -364,7 +364,7 @@ impl DiskFile for SimFile {
         let mut content = self.lock();
         for (offset, written) in std::mem::take(&mut content.pending) {
             lay_over(&mut content.durable, 0, offset, &written);
-            // Whoever wrote there again has made good for it, or for a part of it.
+            // A later write to the same range replaces the lost data, in whole or in part.
             for (at, lost) in &mut content.forgotten {
                 lay_over(lost, *at as usize, offset, &written);
             }
