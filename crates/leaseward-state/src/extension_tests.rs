@@ -40,7 +40,7 @@ fn puts(example: bool) -> [(Command, Extension); 4] {
     let timer = TimerCommand::Put("a".parse().unwrap(), TimerSpec::new(Schedule::Every(1_000)).into(), if_version);
     let set = Command::PutSet { set: "a".parse().unwrap(), spec: Box::default(), if_version };
     [
-        (server, Extension::Server(ServerExtension { example })),
+        (server, Extension::Server(ServerExtension { example, ..ServerExtension::default() })),
         (service, Extension::Service(ServiceExtension { example })),
         (timer.into(), Extension::Timer(TimerExtension { example })),
         (set, Extension::Set(SetExtension { example })),

@@ -6,7 +6,7 @@
 //! - The level only rises, through an entry that the leader proposes after checking every node.
 
 /// The level that this build can read. A new cluster begins with it.
-pub const FEATURE_LEVEL: u32 = 22;
+pub const FEATURE_LEVEL: u32 = 23;
 
 /// From this level on, only a successor of the last agent ([`crate::session::Incarnation::follows`]) supersedes its
 /// session and has its sweep trusted. Earlier releases chose instance numbers at random.
@@ -144,5 +144,9 @@ pub const LABEL_OVERRIDES: u32 = 21;
 #[doc(hidden)]
 pub const SAFEGUARDS: u32 = 22;
 
-/// From this level on, commands, records and queries may be documents.
+/// From this level on, commands and records may be documents.
 pub(crate) const DOCUMENTS: u32 = 22;
+
+/// From this level on, queries are documents, and orders carry the extensions of specs.
+#[doc(hidden)]
+pub const QUERIES: u32 = 23;

@@ -6,7 +6,8 @@
 //!
 //! The format that operators write, with its defaults and validation, is in `leaseward-http`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
@@ -342,6 +343,8 @@ impl Default for RestartPolicy {
 document! {
     /// The settings that [`ServerSpec`] cannot gain, because its layout is released. Add new ones here.
     pub struct ServerExtension {
+        /// The floating addresses that are added without a duplicate-address probe.
+        pub unprobed: BTreeSet<IpAddr> = since crate::feature::QUERIES,
         #[cfg(test)]
         pub(crate) example: bool = since crate::feature::FEATURE_LEVEL,
     }
