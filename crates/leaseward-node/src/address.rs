@@ -80,6 +80,8 @@ struct State {
     connections: BTreeMap<ServerName, Vec<Connection>>,
     /// When nobody answered to an address last, of those that are kept an eye on.
     free: BTreeMap<IpAddr, BootInstant>,
+    /// The addresses that are claimed without a probe.
+    unprobed: BTreeSet<IpAddr>,
     alerts: BTreeMap<alerts::Subject, alerts::Alert>,
     /// The interfaces whose gateways do not answer.
     silent_gateways: BTreeSet<String>,
@@ -126,6 +128,10 @@ impl Addresses {
     /// it could not be asked.
     pub async fn probe(&self, address: &FloatingAddress) -> Result<(), AddressError> {
         self.look(address, parse(address)?).await.map(drop)
+    }
+
+    pub(crate) fn set_unprobed(&self, addresses: BTreeSet<IpAddr>) {
+        self.state().unprobed = addresses;
     }
 
     /// Returns the name of the interface that an address would go to here. Changes nothing.
@@ -240,6 +246,9 @@ impl Addresses {
     /// Looks for a conflict. Returns where the address belongs if there is none.
     async fn look(&self, address: &FloatingAddress, ip: IpAddr) -> Result<Link, AddressError> {
         let link = self.place(address, ip).await?;
+        if self.state().unprobed.contains(&ip) {
+            return Ok(link);
+        }
         match wire::holder(&link, ip).await.map_err(failed(format!("probe {ip} on {}", link.name)))? {
             Some(mac) => Err(AddressError::Conflict { ip, mac, interface: link.name.clone() }),
             None => Ok(link),

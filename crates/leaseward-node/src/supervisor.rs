@@ -27,6 +27,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_state::internal::Extension;
 use leaseward_state::name::{MachineName, ServerName};
 use leaseward_state::server::{Certificate, Connection, Exit, HookStep, ServerSpec};
 use leaseward_state::token::FencingToken;
@@ -293,6 +294,16 @@ impl Supervisor {
     #[must_use]
     pub fn addresses(&self) -> &Addresses {
         &self.addresses
+    }
+
+    /// Replaces the added settings of the servers that this machine runs or prepares for.
+    #[doc(hidden)]
+    pub fn set_extensions(&self, extensions: &[(String, Extension)]) {
+        let unprobed = extensions.iter().filter_map(|(_, extension)| match extension {
+            Extension::Server(added) => Some(&added.unprobed),
+            _ => None,
+        });
+        self.addresses.set_unprobed(unprobed.flatten().copied().collect());
     }
 
     /// Returns a server whose time is over, if the server itself, or what stood around it, is still there. While there is one, nobody may

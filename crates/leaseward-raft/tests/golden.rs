@@ -301,7 +301,7 @@ fn the_wire() {
         RpcRequest::PlaintextCallers, RpcRequest::Announce { .. }, RpcRequest::ServiceOrder { .. },
         RpcRequest::Lease { .. }, RpcRequest::AwaitGrant(_),
         RpcRequest::SetHead(_), RpcRequest::Timers(_), RpcRequest::UsesDatabase, RpcRequest::DatabaseHealth,
-        RpcRequest::Remaining(_), RpcRequest::Stats);
+        RpcRequest::Remaining(_), RpcRequest::Stats, RpcRequest::Poll(_));
     check_enum!("answer", samples::tls::all_answers(), RpcResponse:
         RpcResponse::Appended(_), RpcResponse::Voted { .. }, RpcResponse::Yes(_), RpcResponse::Recalled { .. },
         RpcResponse::SnapshotAt(_), RpcResponse::Done, RpcResponse::SnapshotInstalled { .. }, RpcResponse::Proposed(_),
@@ -311,7 +311,7 @@ fn the_wire() {
         RpcResponse::Set(_), RpcResponse::Digest(_),
         RpcResponse::Issued(_), RpcResponse::AuthorityKey(_), RpcResponse::PlaintextCallers(_), RpcResponse::Address(_),
         RpcResponse::ServiceOrder(_), RpcResponse::Lease(_), RpcResponse::Timers(_), RpcResponse::Remaining(_),
-        RpcResponse::Stats { .. });
+        RpcResponse::Stats { .. }, RpcResponse::Polled(_));
     check_enum!("about", samples::about(), AgentQueryKind:
         AgentQueryKind::Printed { .. }, AgentQueryKind::Tree { .. }, AgentQueryKind::Pieces { .. },
         AgentQueryKind::Act(_));

@@ -95,6 +95,24 @@ impl State {
         }
     }
 
+    /// Returns whether a command only manages a program's own sessions, leases, timers and reports.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_of_lease_holders(&self, command: &Command) -> bool {
+        match command {
+            Command::OpenSession { .. }
+            | Command::AcquireOpening { .. }
+            | Command::Withdraw { .. }
+            | Command::Release { .. }
+            | Command::ReportProgram { .. } => true,
+            Command::Timer(command) => command.is_of_library(self),
+            Command::Acquire(acquire) => self.session_machine(acquire.session).is_none(),
+            Command::EndSession { session } => self.session_machine(*session).is_none(),
+            Command::Atomic { commands, .. } => commands.iter().all(|command| self.is_of_lease_holders(command)),
+            _ => false,
+        }
+    }
+
     /// Returns whether a lease is a drain slot, or the right to manage a machine through its control script.
     pub(crate) fn is_agent_lease(&self, lease: &LeaseName) -> bool {
         match lease.as_str().split_once('/') {

@@ -5,7 +5,7 @@
 //!
 //! Invariant: a command without an extension cannot replace a spec that has one, so an old client drops no setting.
 //!
-//! Only the state machine handles extensions. The HTTP API and the agents' orders must carry them before one gains a field.
+//! `extended.rs` carries extensions to the agents.
 
 use serde::{Deserialize, Serialize};
 

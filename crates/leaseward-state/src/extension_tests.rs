@@ -76,3 +76,26 @@ fn added_setting_needs_its_feature_level_and_its_own_kind_of_put() {
         assert!(matches!(apply(&mut cluster(needs), other), Reply::Refused(Refusal::Invalid(_))));
     }
 }
+
+#[test]
+fn only_specs_with_added_settings_are_withheld_from_an_old_agent() {
+    use crate::internal::{Extended, MachinePoll, MachineView, OrderedSpec, Orders, Respond, SetOrder};
+    use crate::order::{Action, Order};
+
+    let state = &mut cluster(FEATURE_LEVEL);
+    for (put, added) in puts(true) {
+        apply(state, extended(&put, &added));
+    }
+    let mut view = MachineView::default();
+    for name in ["a", "b"] {
+        let action = Action::Run { version: 1, spec: ServerSpec::new(["true"]).into(), paused: false, clients: vec![] };
+        view.orders.push(Order { server: name.parse().unwrap(), token: crate::FencingToken(1), action });
+        let set = SetOrder { live: None, staged: None, attempt: 0, spec: std::sync::Arc::default() };
+        view.sets.insert(name.parse().unwrap(), set);
+    }
+    let response = MachinePoll::decode(&crate::doc::to_cbor(&Extended::new(state, view.clone()))).unwrap();
+    let withheld: Vec<_> = response.clone().into_released().specs().iter().map(OrderedSpec::is_withheld).collect();
+    assert_eq!(withheld, [true, false, true, false]);
+    let [(_, server), .., (_, set)] = puts(true);
+    assert_eq!(response.read(), (view, vec![("a".into(), server), ("a".into(), set)]));
+}

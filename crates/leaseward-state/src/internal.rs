@@ -2,8 +2,15 @@
 
 pub use crate::config::extension::SetExtension;
 pub use crate::doc::{Doc, Document, RawDoc};
+pub use crate::extended::{Extended, Extensions, Orders};
 pub use crate::extension::Extension;
 pub use crate::lease::command::LeaseCommand;
+pub use crate::legacy::withheld::OrderedSpec;
+pub use crate::machine::poll::{MachinePoll, MachineView, SetOrder, VersionOrder};
+pub use crate::named_polls::NamedPoll;
+pub use crate::poll::{Poll, Respond, Topic};
 pub use crate::server::spec::ServerExtension;
+pub use crate::service::poll::ServicePoll;
 pub use crate::service::spec::ServiceExtension;
+pub use crate::timer::poll::TimerPoll;
 pub use crate::timer::spec::TimerExtension;

@@ -6,3 +6,4 @@ mod config_hook;
 mod markers;
 mod server_hook;
 mod server_options;
+pub(crate) mod withheld;

@@ -17,6 +17,7 @@
 pub(crate) mod apply;
 mod command;
 mod guard;
+pub(crate) mod poll;
 mod query;
 pub(crate) mod spec;
 

@@ -18,6 +18,7 @@
 
 pub(crate) mod apply;
 mod command;
+pub(crate) mod poll;
 mod query;
 pub(crate) mod spec;
 

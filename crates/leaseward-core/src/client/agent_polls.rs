@@ -5,9 +5,12 @@ use std::time::Duration;
 use leaseward_raft_proto::codec::encoded_len;
 use leaseward_raft_proto::net::connection::{CallError, Connection};
 use leaseward_raft_proto::net::wire::{AgentQuery, AgentQueryResult, MachineView, RpcRequest, RpcResponse};
+use leaseward_state::internal::{Doc, Extended, Extensions, NamedPoll, Orders, Respond};
 use leaseward_state::{MachineName, Revision};
 
 use crate::client::Client;
+use crate::client::negotiate::{accepted, unexpected};
+use crate::error::Error;
 use crate::limits::{ATTEMPT, SHARED_BYTES_MAX};
 
 impl Client {
@@ -17,22 +20,43 @@ impl Client {
     /// # Errors
     /// [`CallError`] if the node is unreachable or rejects the request.
     pub async fn view(&self, machine: &MachineName, known: Revision) -> Result<MachineView, CallError> {
-        let ask = RpcRequest::View { machine: machine.clone(), known };
+        match self.poll_orders(&RpcRequest::View { machine: machine.clone(), known }).await? {
+            RpcResponse::View(view) => Ok(*view),
+            RpcResponse::Failed { code, why } => Err(CallError::Broken(format!("{code}: {why}"))),
+            other => Err(CallError::Broken(format!("unexpected response to a poll for orders: {other:?}"))),
+        }
+    }
+
+    /// Completes the response to a released request. If the node withheld a spec, this repeats the poll as a document.
+    pub(crate) async fn with_extensions<T: Orders, P>(&self, mut released: T, poll: P) -> Result<(T, Extensions), Error>
+    where
+        P: Respond<Response = Extended<T>> + Into<Doc<NamedPoll>>,
+    {
+        if !released.has_withheld() {
+            return Ok((released, Vec::new()));
+        }
+        // The cluster has an extension, so all its nodes can read the request.
+        match accepted(self.poll_orders(&RpcRequest::Poll(poll.into())).await?)? {
+            RpcResponse::Polled(bytes) => {
+                P::decode(bytes.as_slice()).map(Extended::read).ok_or_else(|| unexpected(&"malformed orders"))
+            }
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn poll_orders(&self, request: &RpcRequest) -> Result<RpcResponse, CallError> {
         let connection = self.connection().await?;
         let before = connection.bytes_heard();
-        let response = self.ask_on(&connection, &ask, Duration::from_secs(12)).await;
+        let response = self.ask_on(&connection, request, Duration::from_secs(12)).await;
         // Also after a failure: a view that made a renewal time out must not do so again.
         if connection.bytes_heard() - before > SHARED_BYTES_MAX as u64 {
             self.detour(self.turn());
         }
-        match response? {
-            (RpcResponse::View(view), _) => Ok(*view),
-            (RpcResponse::Failed { code, why }, turn) => {
-                self.rotate(turn).await;
-                Err(CallError::Broken(format!("{code}: {why}")))
-            }
-            (other, _) => Err(CallError::Broken(format!("unexpected response to a poll for orders: {other:?}"))),
+        let (response, turn) = response?;
+        if matches!(response, RpcResponse::Failed { .. }) {
+            self.rotate(turn).await;
         }
+        Ok(response)
     }
 
     /// Returns whether a machine is drained, once that is not what it knows, or after ten seconds.

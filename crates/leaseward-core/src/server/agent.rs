@@ -189,12 +189,14 @@ impl Reconciler<'_> {
         }
         let mut helpers = JoinSet::new();
         let (publish, mut views) = watch::channel(MachineView::default());
+        let supervisor = self.supervisor.clone();
         helpers.spawn(follow_views(
             self.client.sharing(),
             self.config.machine.clone(),
             self.config.ttl,
             self.keeper.standing(),
             publish,
+            move |extensions| supervisor.set_extensions(&extensions),
         ));
         let mut client_scans = interval(CLIENTS_EVERY);
         client_scans.set_missed_tick_behavior(MissedTickBehavior::Delay);

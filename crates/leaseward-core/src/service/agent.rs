@@ -17,6 +17,7 @@ use leaseward_node::supervisor::Phase;
 use leaseward_node::{Exec, ExecFailure, Supervisor};
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::feature::TIMERS_AND_SERVICES;
+use leaseward_state::internal::ServicePoll;
 use leaseward_state::service::{Activation, ServiceAction, ServiceCheck, ServiceOrder, ServiceReport};
 use leaseward_state::{FencingToken, MachineName, ServiceName};
 use tokio::sync::watch;
@@ -123,6 +124,7 @@ impl Worker {
     async fn read_order(&self) -> Option<ServiceOrder> {
         let Services { client, machine, .. } = &*self.shared;
         let request = RpcRequest::ServiceOrder { machine: machine.clone(), service: self.name.clone() };
+        let poll = ServicePoll(machine.clone(), self.name.clone());
         loop {
             let turn = client.turn();
             if let Ok(RpcResponse::Status(node)) = client.ask_once(&RpcRequest::Status, READ_WITHIN).await {
@@ -130,7 +132,9 @@ impl Worker {
                 if node.feature_level < TIMERS_AND_SERVICES {
                     return None;
                 }
-                if let Ok(RpcResponse::ServiceOrder(order)) = client.ask_once(&request, READ_WITHIN).await {
+                if let Ok(RpcResponse::ServiceOrder(order)) = client.ask_once(&request, READ_WITHIN).await
+                    && let Ok(((_, order), _)) = client.with_extensions((self.name.clone(), order), poll.clone()).await
+                {
                     return order
                         .map(|it| *it)
                         .filter(|it| it.activation.token == self.token && !it.activation.fencing);

@@ -11,6 +11,7 @@ use std::time::Duration;
 use leaseward_raft_proto::net::wire::timer::{TimerQuery, TimerResponse};
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
 use leaseward_raft_proto::runtime::BoxedFuture;
+use leaseward_state::internal::TimerPoll;
 use leaseward_state::timer::{AttemptReport, AttemptResult, Outcome, Run, TimerCommand};
 use leaseward_state::{Command, Reply, Revision, SessionId, TimerName};
 use tokio::sync::mpsc;
@@ -23,6 +24,7 @@ use super::attempt::{Assignment, STOP_WITHIN, tail};
 use crate::client::Client;
 use crate::client::clock::Moment;
 use crate::client::keepalive::Keeper;
+use crate::client::negotiate::unexpected;
 use crate::error::Error;
 
 /// A node answers a long poll within 10 s.
@@ -158,11 +160,19 @@ impl Worker<'_> {
                 self.keeper.standing().wait_for(|status| status.held_revision > known).await.ok();
                 sleep(ORDERS_WITHIN).await;
             };
+            let poll = async {
+                match self.client.ask_once(&request, POLL_WITHIN).await? {
+                    RpcResponse::Timers(TimerResponse::Orders(revision, runs)) => {
+                        self.client.with_extensions((revision, runs), TimerPoll(self.keeper.session(), known)).await
+                    }
+                    other => Err(unexpected(&other)),
+                }
+            };
             tokio::select! {
                 biased;
-                response = self.client.ask_once(&request, POLL_WITHIN) => match response {
-                    Ok(RpcResponse::Timers(TimerResponse::Orders(revision, orders))) => return (revision, orders),
-                    other => debug!(?other, "failed to poll for timer runs; retrying"),
+                response = poll => match response {
+                    Ok((orders, _)) => return orders,
+                    Err(error) => debug!(%error, "failed to poll for timer runs; retrying"),
                 },
                 () = overdue => debug!("node has not delivered new timer runs; trying another"),
             }

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
+use leaseward_state::internal::{Doc, NamedPoll};
 use leaseward_state::propose::{Committed, NotCommitted};
 use leaseward_state::service::ServiceOrder;
 use leaseward_state::tls::CertificateStatus;
@@ -407,6 +408,9 @@ pub enum RpcRequest {
     Remaining(Vec<SessionId>),
     /// Requests the node's wall clock and disk sync time. Only for nodes that can read feature level 21.
     Stats,
+    /// A capability's read or long poll. Only for nodes that can read feature level 23; they refuse a later poll.
+    #[doc(hidden)]
+    Poll(Doc<NamedPoll>),
 }
 
 impl RpcRequest {
@@ -551,6 +555,9 @@ pub enum RpcResponse {
         /// The 99th percentile of recent disk syncs, in microseconds.
         fsync_p99_us: Option<u64>,
     },
+    /// The encoded response to a poll.
+    #[doc(hidden)]
+    Polled(SharedBytes),
 }
 
 /// The result of a proposal.

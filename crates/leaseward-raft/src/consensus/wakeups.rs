@@ -7,40 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use leaseward_state::State;
+pub(crate) use leaseward_state::internal::Topic;
 use leaseward_state::record::RecordKey;
-use leaseward_state::{LeaseName, MachineName, SessionId, State};
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
 use crate::consensus::published::Published;
 use crate::limits::LEASE_CHANGES_EACH;
-
-/// A part of the state.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Topic {
-    Machine(MachineName),
-    Session(SessionId),
-    Lease(LeaseName),
-    Sets,
-    Timers,
-    Tokens,
-    /// Everything that an acquire or a release leaves unchanged.
-    Objects,
-}
-
-fn topics_of(key: &RecordKey) -> [Option<Topic>; 2] {
-    let object = Some(Topic::Objects);
-    match key {
-        RecordKey::Meta | RecordKey::Answer(_) | RecordKey::Ledger(..) => [None, None],
-        RecordKey::Session(id) => [Some(Topic::Session(*id)), None],
-        RecordKey::Lease(name) => [Some(Topic::Lease(name.clone())), None],
-        RecordKey::Machine(name) => [Some(Topic::Machine(name.clone())), object],
-        RecordKey::Set(_) => [Some(Topic::Sets), object],
-        RecordKey::Timer(_) => [Some(Topic::Timers), object],
-        RecordKey::Access => [Some(Topic::Tokens), object],
-        _ => [None, object],
-    }
-}
 
 /// The subscriptions of one node. Clones share them.
 #[derive(Clone, Default)]
@@ -72,7 +46,7 @@ pub(crate) struct Waker(pub(crate) Wakeups);
 
 impl Waker {
     pub(crate) fn wake(&self, touched: &[RecordKey]) {
-        let topics: BTreeSet<_> = touched.iter().flat_map(topics_of).flatten().collect();
+        let topics: BTreeSet<_> = touched.iter().flat_map(Topic::of).flatten().collect();
         let subscribers = self.0.lock();
         for topic in topics {
             subscribers.all.range((topic.clone(), 0)..(topic, u64::MAX)).for_each(|(_, signal)| signal.notify_one());
@@ -141,6 +115,7 @@ mod tests {
     use std::cell::Cell;
     use std::time::Duration;
 
+    use leaseward_state::SessionId;
     use tokio::time::Instant;
 
     use super::*;

@@ -6,7 +6,6 @@
 //!   unknown.
 //! - Until its startup check has passed, a node sends no response that counts as a vote.
 
-pub(crate) mod agent;
 mod callers;
 mod client;
 mod consensus;
@@ -15,6 +14,7 @@ mod dispatch;
 pub(crate) mod leases;
 mod local_users;
 mod permissions;
+pub(crate) mod polls;
 mod snapshot;
 mod timers;
 

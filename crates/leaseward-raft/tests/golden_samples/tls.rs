@@ -233,6 +233,7 @@ pub(crate) fn all_asks() -> Vec<RpcRequest> {
         RpcRequest::DatabaseHealth,
         RpcRequest::Remaining(vec![SessionId(1)]),
         RpcRequest::Stats,
+        RpcRequest::Poll(leaseward_state::internal::ServicePoll(machine(), services::name()).into()),
     ];
     [super::asks(), own, timers::queries().into_iter().map(RpcRequest::Timers).collect(), leasing].concat()
 }
@@ -254,5 +255,15 @@ pub(crate) fn all_answers() -> Vec<RpcResponse> {
     ];
     let stats = RpcResponse::Stats { wall_ms: 1, fsync_p99_us: Some(2) };
     let remaining = RpcResponse::Remaining(vec![(SessionId(1), std::time::Duration::from_millis(1_500))]);
-    [super::answers(), own, vec![RpcResponse::Timers(timers::responses().remove(0)), remaining, stats]].concat()
+    [
+        super::answers(),
+        own,
+        vec![
+            RpcResponse::Timers(timers::responses().remove(0)),
+            remaining,
+            stats,
+            RpcResponse::Polled(vec![0xf6].into()),
+        ],
+    ]
+    .concat()
 }

@@ -27,7 +27,7 @@ fn allowed(name: &str) -> String {
         "Join" => "n1",
         "CheckIn" => "m1 m2",
         "Members" | "AuthorityKey" => "n1 n2",
-        "View" | "Drained" | "Questions" | "ServiceOrder" => "n1 n2 m1",
+        "View" | "Drained" | "Questions" | "ServiceOrder" | "Poll" => "n1 n2 m1",
         "Needed" => "n1 n2 m1",
         "Orders" | "Clock" => "n1 n2",
         // This cluster does not restrict reads.

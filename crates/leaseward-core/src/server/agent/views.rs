@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use leaseward_raft::net::wire::MachineView;
+use leaseward_state::internal::{Extensions, MachinePoll};
 use leaseward_state::{MachineName, Revision};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -18,13 +19,14 @@ use crate::client::keepalive::SessionStatus;
 /// A voter that is silent for less than this may only be slow.
 const SILENT_MIN: Duration = Duration::from_millis(100);
 
-/// Long-polls the machine's view, and publishes each newer one.
+/// Long-polls the machine's view, and publishes each newer one after it has passed its extensions to `extend`.
 pub(crate) async fn follow_views(
     client: Client,
     machine: MachineName,
     ttl: Duration,
     mut standing: watch::Receiver<SessionStatus>,
     publish: watch::Sender<MachineView>,
+    extend: impl Fn(Extensions),
 ) {
     let mut was_shared = true;
     loop {
@@ -33,8 +35,11 @@ pub(crate) async fn follow_views(
         // After a detour the voter may still be behind. It answers a poll from revision 0 only if it is current.
         let from = if is_shared && !was_shared { Revision(0) } else { known };
         was_shared = is_shared;
+        let view = async {
+            client.with_extensions(client.view(&machine, from).await?, MachinePoll(machine.clone(), from)).await
+        };
         let answer = tokio::select! {
-            answer = client.view(&machine, from) => answer,
+            answer = view => answer,
             () = overdue(&mut standing, known) => {
                 debug!("voter has not delivered new orders; trying another");
                 client.rotate(turn).await;
@@ -48,7 +53,8 @@ pub(crate) async fn follow_views(
         };
         match answer {
             // Ignores the older view of a lagging voter.
-            Ok(view) if view.revision > known => {
+            Ok((view, extensions)) if view.revision > known => {
+                extend(extensions);
                 publish.send_replace(view);
             }
             Ok(_) => {}

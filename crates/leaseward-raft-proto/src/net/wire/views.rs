@@ -1,47 +1,13 @@
 //! The parts of the state that agents and programs follow with long polls.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use leaseward_state::config::Digest;
+use leaseward_state::Revision;
 use leaseward_state::config::spec::SetSpec;
+#[doc(inline)]
+pub use leaseward_state::internal::{MachineView, SetOrder, VersionOrder};
 use leaseward_state::lease::Grant;
-use leaseward_state::order::Order;
-use leaseward_state::{Revision, SetName};
 use serde::{Deserialize, Serialize};
-
-/// The desired state of a machine: its servers and config sets.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MachineView {
-    /// The latest revision that changed the machine's orders or any config set.
-    pub revision: Revision,
-    /// Its servers.
-    pub orders: Vec<Order>,
-    /// Its config sets.
-    pub sets: BTreeMap<SetName, SetOrder>,
-}
-
-/// The desired state of one config set on a machine.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SetOrder {
-    /// The version that should be live. `None` leaves the directory untouched.
-    pub live: Option<VersionOrder>,
-    /// The version that should be staged on disk.
-    pub staged: Option<VersionOrder>,
-    /// Increases when an operator requests a retry.
-    pub attempt: u64,
-    /// The config policy.
-    pub spec: Arc<SetSpec>,
-}
-
-/// A reference to a config version.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VersionOrder {
-    /// Its number.
-    pub number: u64,
-    /// The digest of its manifest.
-    pub manifest: Digest,
-}
 
 /// The desired state of a config set for the programs that watch it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -144,6 +144,7 @@ impl PeerServer {
                 | RpcRequest::Lease { .. }
                 | RpcRequest::AwaitGrant(_)
                 | RpcRequest::Timers(_)
+                | RpcRequest::Poll(_)
                 | RpcRequest::View { .. }
                 | RpcRequest::Questions { .. }),
                 _,

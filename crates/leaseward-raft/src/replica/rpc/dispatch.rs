@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use futures_util::TryFutureExt;
 use leaseward_state::Code;
+use leaseward_state::internal::{MachinePoll, ServicePoll};
 
 use crate::net::wire::{Hello, RpcRequest, RpcResponse};
 use crate::replica::leasing::LeasingStatus;
@@ -51,7 +52,12 @@ impl PeerServer {
             }),
             RpcRequest::View { machine, known } => boxed(async move {
                 self.core_for(from)?;
-                Ok(self.poll_machine(&machine, known).await)
+                Ok(RpcResponse::View(Box::new(self.poll(MachinePoll(machine, known)).await?.into_released())))
+            }),
+            RpcRequest::Poll(poll) => boxed(async move {
+                self.core_for(from)?;
+                let poll = poll.get().map_err(|refusal| (Code::Unsupported, refusal.to_string()))?;
+                self.state_for(poll.rules()).await.map(|state| RpcResponse::Polled(poll.respond(&state)))
             }),
             RpcRequest::Drained { machine, known } => boxed(async move {
                 self.core_for(from)?;
@@ -146,8 +152,11 @@ impl PeerServer {
             | RpcRequest::View { .. }
             | RpcRequest::Drained { .. }
             | RpcRequest::Timers(_)
+            | RpcRequest::Poll(_)
             | RpcRequest::Questions { .. } => unreachable!("`answer` handles these requests"),
-            RpcRequest::ServiceOrder { machine, service } => active()?.service_order(&machine, &service).await,
+            RpcRequest::ServiceOrder { machine, service } => {
+                RpcResponse::ServiceOrder(active()?.poll(ServicePoll(machine, service)).await?.into_released().1)
+            }
             RpcRequest::Told { machine, about } => RpcResponse::Told(self.agent_queries.ask(machine, about).await),
             RpcRequest::Answered { id, told } => {
                 self.agent_queries.answered(id, told);

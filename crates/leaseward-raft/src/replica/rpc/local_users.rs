@@ -5,7 +5,7 @@
 //! no agent needs.
 
 use leaseward_state::feature::SAFE_DEFAULTS;
-use leaseward_state::{Command, Revision, SessionId, State};
+use leaseward_state::{Command, Revision, State};
 
 use crate::net::origin::Origin;
 use crate::net::transport::Transport;
@@ -59,12 +59,12 @@ impl PeerServer {
 fn is_unprivileged(state: &State, ask: &RpcRequest) -> bool {
     match ask {
         RpcRequest::Propose(request) => {
-            is_of_lease_holders(state, &request.command) && !state.disturbs_agents(&request.command)
+            state.is_of_lease_holders(&request.command) && !state.disturbs_agents(&request.command)
         }
-        RpcRequest::Renew(renewals) => renewals
-            .iter()
-            .map(|renewal| renewal.session)
-            .all(|session| !is_machine(state, session) && !state.disturbs_agents(&Command::EndSession { session })),
+        RpcRequest::Renew(renewals) => renewals.iter().map(|renewal| renewal.session).all(|session| {
+            state.session_machine(session).is_none() && !state.disturbs_agents(&Command::EndSession { session })
+        }),
+        RpcRequest::Poll(poll) => poll.get().ok().is_none_or(|poll| poll.rules().is_unprivileged()),
         RpcRequest::Ping
         | RpcRequest::Status
         | RpcRequest::Full
@@ -80,23 +80,4 @@ fn is_unprivileged(state: &State, ask: &RpcRequest) -> bool {
         | RpcRequest::Delta { .. } => true,
         _ => false,
     }
-}
-
-fn is_of_lease_holders(state: &State, command: &Command) -> bool {
-    match command {
-        Command::OpenSession { .. }
-        | Command::AcquireOpening { .. }
-        | Command::Withdraw { .. }
-        | Command::Release { .. }
-        | Command::ReportProgram { .. } => true,
-        Command::Timer(command) => command.is_of_library(state),
-        Command::Acquire(acquire) => !is_machine(state, acquire.session),
-        Command::EndSession { session } => !is_machine(state, *session),
-        Command::Atomic { commands, .. } => commands.iter().all(|command| is_of_lease_holders(state, command)),
-        _ => false,
-    }
-}
-
-fn is_machine(state: &State, session: SessionId) -> bool {
-    state.session_machine(session).is_some()
 }

@@ -38,6 +38,8 @@ pub(super) fn permits(state: &State, who: Option<&Principal>, request: &RpcReque
         // The ID is random, and only the machine that was asked has seen it.
         RpcRequest::Answered { .. } => is_member,
         RpcRequest::Timers(query) => super::timers::permits(state, who, query),
+        // The handler refuses a poll that it cannot read, with the reason.
+        RpcRequest::Poll(poll) => poll.get().ok().is_none_or(|poll| poll.rules().permits(state, who)),
 
         RpcRequest::Append { .. }
         | RpcRequest::Vote { .. }

@@ -1,0 +1,49 @@
+//! Serves the polls that the state defines, and the released poll for a machine's drain state.
+
+use std::sync::Arc;
+
+use leaseward_state::internal::{MachinePoll, Poll, Respond, Topic};
+use leaseward_state::{Code, MachineName, Revision, State};
+use tokio::time::timeout;
+
+use crate::net::wire::{MachineView, RpcResponse};
+use crate::replica::rpc::{PeerServer, VIEW_WITHIN, failed};
+use crate::rules::{Rule, broken};
+
+/// Returns what a machine should do and have, under the revision that changed it last.
+#[must_use]
+pub fn machine_view(state: &State, machine: &MachineName) -> MachineView {
+    MachinePoll(machine.clone(), Revision(0)).respond(state).into_released()
+}
+
+impl PeerServer {
+    /// Waits as the poll requires, and returns the state for its response.
+    pub(super) async fn state_for(&self, poll: &dyn Poll) -> Result<Arc<State>, (Code, String)> {
+        if poll.is_linearizable() && !broken(Rule::View) {
+            self.forwarder.read().await.map_err(|error| (Code::Unavailable, error.to_string()))?;
+        }
+        match timeout(VIEW_WITHIN, self.view.subscribe(poll.topics()).until(|state| poll.has_news(state))).await {
+            Ok(None) => Err((Code::Unavailable, "the node is shutting down".to_owned())),
+            _ => Ok(self.view.state()),
+        }
+    }
+
+    pub(super) async fn poll<P: Respond>(&self, poll: P) -> Result<P::Response, (Code, String)> {
+        self.state_for(&poll).await.map(|state| poll.respond(&state))
+    }
+
+    pub(super) async fn drained(&self, machine: &MachineName, known: bool) -> RpcResponse {
+        let is_drained = |state: &State| {
+            let cordon = state.machine(machine).and_then(|machine| machine.cordoned.as_ref());
+            cordon.is_some_and(|cordon| cordon.drains)
+        };
+        let changes = self.view.subscribe([Topic::Machine(machine.clone())]);
+        timeout(VIEW_WITHIN, changes.until(|now| is_drained(now) != known)).await.ok();
+        // The response must be linearizable. A lagging voter would send clients back to a drained machine, and a
+        // partitioned one would never report the drain.
+        match self.forwarder.read().await {
+            Ok(now) => RpcResponse::Yes(is_drained(&now.state)),
+            Err(error) => failed(Code::Unavailable, error.to_string()),
+        }
+    }
+}

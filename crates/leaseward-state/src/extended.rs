@@ -1,0 +1,71 @@
+//! Carries extensions to the agents, beside orders whose layout is released.
+//!
+//! Invariant: an agent gets a usable spec only together with an extension that it can read. Any other spec is withheld
+//! (`legacy/withheld.rs`), so that one object fails on that machine, and the machine's other orders still arrive.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::doc::Doc;
+use crate::extension::Extension;
+use crate::legacy::withheld::OrderedSpec;
+use crate::state::State;
+
+/// A response that contains specs.
+pub trait Orders {
+    /// Returns its specs.
+    fn specs(&mut self) -> Vec<OrderedSpec<'_>>;
+
+    /// Returns whether the node withheld a spec. That node then serves the same poll as a document.
+    fn has_withheld(&mut self) -> bool {
+        self.specs().iter().any(OrderedSpec::is_withheld)
+    }
+}
+
+/// Orders with the extensions of their specs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Extended<T> {
+    orders: T,
+    /// By the position in [`Orders::specs`].
+    extensions: BTreeMap<usize, Doc<Extension>>,
+}
+
+/// Extensions, each with the name of its object.
+pub type Extensions = Vec<(String, Extension)>;
+
+impl<T: Orders> Extended<T> {
+    pub(crate) fn new(state: &State, mut orders: T) -> Self {
+        let find = |spec| match spec {
+            OrderedSpec::Server(name, _) => state.server_extension(name).cloned().map(Extension::Server),
+            OrderedSpec::Service(name, _) => state.service_extension(name).cloned().map(Extension::Service),
+            OrderedSpec::Timer(name, _) => state.timer_extension(name).cloned().map(Extension::Timer),
+            OrderedSpec::Set(name, _) => state.set_extension(name).cloned().map(Extension::Set),
+        };
+        let found = orders.specs().into_iter().map(find).enumerate();
+        let extensions = found.filter_map(|(at, added)| Some((at, Doc::new(&added?)))).collect();
+        Self { orders, extensions }
+    }
+
+    /// Returns the orders for a released request, which cannot carry extensions.
+    pub fn into_released(self) -> T {
+        self.read_up_to(0).0
+    }
+
+    /// Returns the orders, and the extensions that this release can read.
+    pub fn read(self) -> (T, Extensions) {
+        self.read_up_to(u32::MAX)
+    }
+
+    fn read_up_to(mut self, level: u32) -> (T, Extensions) {
+        let mut readable = Vec::new();
+        for (at, spec) in self.orders.specs().into_iter().enumerate() {
+            let Some(added) = self.extensions.get(&at) else { continue };
+            match added.get() {
+                Ok(extension) if added.level() <= level => readable.push((spec.name().to_owned(), extension.clone())),
+                _ => spec.withhold(),
+            }
+        }
+        (self.orders, readable)
+    }
+}

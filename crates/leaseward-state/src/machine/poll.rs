@@ -1,0 +1,113 @@
+//! The poll with which an agent follows its machine's servers and config sets.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::audit::Principal;
+use crate::config::rollout::WantedSet;
+use crate::config::spec::SetSpec;
+use crate::config::{Digest, Version};
+use crate::extended::{Extended, Orders};
+use crate::legacy::withheld::OrderedSpec;
+use crate::name::{MachineName, SetName};
+use crate::order::{Action, Order};
+use crate::poll::{Poll, Respond, Topic};
+use crate::state::State;
+use crate::token::Revision;
+
+/// The desired state of a machine: its servers and config sets.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MachineView {
+    /// The latest revision that changed the machine's orders or any config set.
+    pub revision: Revision,
+    /// Its servers.
+    pub orders: Vec<Order>,
+    /// Its config sets.
+    pub sets: BTreeMap<SetName, SetOrder>,
+}
+
+/// The desired state of one config set on a machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetOrder {
+    /// The version that should be live. `None` leaves the directory untouched.
+    pub live: Option<VersionOrder>,
+    /// The version that should be staged on disk.
+    pub staged: Option<VersionOrder>,
+    /// Increases when an operator requests a retry.
+    pub attempt: u64,
+    /// The config policy.
+    pub spec: Arc<SetSpec>,
+}
+
+/// A reference to a config version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VersionOrder {
+    /// Its number.
+    pub number: u64,
+    /// The digest of its manifest.
+    pub manifest: Digest,
+}
+
+/// Waits for a view of the machine that is newer than the revision.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MachinePoll(pub MachineName, pub Revision);
+
+impl Poll for MachinePoll {
+    fn permits(&self, _: &State, who: &Principal) -> bool {
+        matches!(who, Principal::Member(own) if *own == self.0)
+    }
+
+    fn is_unprivileged(&self) -> bool {
+        true
+    }
+
+    /// A restarted agent may have seen a newer state than a lagging voter has.
+    fn is_linearizable(&self) -> bool {
+        self.1 == Revision(0)
+    }
+
+    fn topics(&self) -> Vec<Topic> {
+        vec![Topic::Machine(self.0.clone()), Topic::Sets]
+    }
+
+    fn has_news(&self, state: &State) -> bool {
+        view_revision(state, &self.0) > self.1
+    }
+}
+
+impl Respond for MachinePoll {
+    type Response = Extended<MachineView>;
+
+    fn respond(&self, state: &State) -> Self::Response {
+        let machine = &self.0;
+        let version = |version: &Version| VersionOrder { number: version.number, manifest: version.manifest };
+        let order = |wanted: WantedSet<'_>| SetOrder {
+            live: wanted.live.map(version),
+            staged: wanted.staged.map(version),
+            attempt: wanted.attempt,
+            spec: state.spec_for_member(machine, wanted.spec),
+        };
+        let sets = state.wanted_sets(machine).map(|(name, wanted)| (name.clone(), order(wanted))).collect();
+        Extended::new(
+            state,
+            MachineView { revision: view_revision(state, machine), orders: state.orders(machine), sets },
+        )
+    }
+}
+
+fn view_revision(state: &State, machine: &MachineName) -> Revision {
+    let orders = state.machine(machine).map_or(Revision(0), |machine| machine.orders_revision);
+    state.sets().map(|(_, set)| set.modified).fold(orders, Revision::max)
+}
+
+impl Orders for MachineView {
+    fn specs(&mut self) -> Vec<OrderedSpec<'_>> {
+        let servers = self.orders.iter_mut().filter_map(|order| match &mut order.action {
+            Action::Run { spec, .. } | Action::Prepare { spec } => Some(OrderedSpec::Server(&order.server, spec)),
+            Action::Stop { .. } | Action::Kill => None,
+        });
+        servers.chain(self.sets.iter_mut().map(|(name, order)| OrderedSpec::Set(name, &mut order.spec))).collect()
+    }
+}

@@ -1,0 +1,92 @@
+//! Polls: the reads that agents and programs send to a node. A capability defines its own, and lists them in
+//! `named_polls.rs`. The node serves them all with one handler.
+//!
+//! Invariant: [`Poll::has_news`] depends only on records in [`Poll::topics`], or a waiting caller would miss a change.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::audit::Principal;
+use crate::doc::from_cbor;
+use crate::name::{LeaseName, MachineName};
+use crate::record::RecordKey;
+use crate::state::State;
+use crate::token::SessionId;
+
+/// Who may send a poll, and when the node responds.
+pub trait Poll: Send + Sync {
+    /// Returns whether a member or a program may send it over TLS.
+    fn permits(&self, state: &State, who: &Principal) -> bool;
+
+    /// Returns whether any local user may send it without TLS.
+    fn is_unprivileged(&self) -> bool;
+
+    /// Returns whether the response must reflect every write that was committed before the request.
+    fn is_linearizable(&self) -> bool;
+
+    /// Returns the parts of the state that it waits on.
+    fn topics(&self) -> Vec<Topic> {
+        Vec::new()
+    }
+
+    /// Returns whether to respond now. Otherwise the node waits, for ten seconds at most.
+    fn has_news(&self, _: &State) -> bool {
+        true
+    }
+}
+
+/// A poll's result.
+pub trait Respond: Poll {
+    /// Sent as CBOR. A reader ignores unknown fields, so anything that it must not drop belongs in a `Doc`.
+    type Response: Serialize + DeserializeOwned;
+
+    /// Computes the response.
+    fn respond(&self, state: &State) -> Self::Response;
+
+    /// Decodes a response.
+    #[must_use]
+    fn decode(bytes: &[u8]) -> Option<Self::Response> {
+        from_cbor(bytes)
+    }
+}
+
+/// A part of the state.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Topic {
+    /// One machine.
+    Machine(MachineName),
+    /// One session.
+    Session(SessionId),
+    /// One lease.
+    Lease(LeaseName),
+    /// All config sets.
+    Sets,
+    /// All timers.
+    Timers,
+    /// All access tokens.
+    Tokens,
+    /// All documents of the table with this name.
+    Table(Box<str>),
+    /// Everything that an acquire or a release leaves unchanged.
+    Objects,
+}
+
+impl Topic {
+    /// Returns the topics that contain a record.
+    #[must_use]
+    pub fn of(key: &RecordKey) -> [Option<Self>; 2] {
+        let object = Some(Self::Objects);
+        match key {
+            RecordKey::Meta | RecordKey::Answer(_) | RecordKey::Ledger(..) => [None, None],
+            RecordKey::Session(id) => [Some(Self::Session(*id)), None],
+            RecordKey::Lease(name) => [Some(Self::Lease(name.clone())), None],
+            RecordKey::Machine(name) => [Some(Self::Machine(name.clone())), object],
+            RecordKey::Set(_) => [Some(Self::Sets), object],
+            RecordKey::Timer(_) => [Some(Self::Timers), object],
+            RecordKey::Access => [Some(Self::Tokens), object],
+            RecordKey::Doc(table, _) => [Some(Self::Table(table.clone())), object],
+            _ => [None, object],
+        }
+    }
+}

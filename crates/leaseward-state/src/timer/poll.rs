@@ -1,0 +1,60 @@
+//! The poll with which a worker receives its runs.
+
+use serde::{Deserialize, Serialize};
+
+use super::Run;
+use crate::audit::Principal;
+use crate::extended::{Extended, Orders};
+use crate::legacy::withheld::OrderedSpec;
+use crate::name::TimerName;
+use crate::poll::{Poll, Respond, Topic};
+use crate::state::State;
+use crate::token::{Revision, SessionId};
+
+/// Waits for the attempts that a worker was assigned after the revision.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TimerPoll(pub SessionId, pub Revision);
+
+impl Poll for TimerPoll {
+    /// Session IDs are guessable, so a poll must not wait for a session that does not exist yet.
+    fn permits(&self, state: &State, who: &Principal) -> bool {
+        state.session(self.0).is_some() && state.may_use(who, self.0)
+    }
+
+    fn is_unprivileged(&self) -> bool {
+        true
+    }
+
+    fn is_linearizable(&self) -> bool {
+        false
+    }
+
+    fn topics(&self) -> Vec<Topic> {
+        vec![Topic::Session(self.0)]
+    }
+
+    fn has_news(&self, state: &State) -> bool {
+        state.session(self.0).is_some_and(|session| session.leases_revision > self.1)
+    }
+}
+
+impl Respond for TimerPoll {
+    /// The revision for the next poll, and the attempts to start.
+    type Response = Extended<(Revision, Vec<(TimerName, Run)>)>;
+
+    fn respond(&self, state: &State) -> Self::Response {
+        let known = self.1;
+        let Some(session) = state.session(self.0) else { return Extended::new(state, (known, Vec::new())) };
+        let new = session.leases.iter().filter_map(|lease| {
+            let (name, timer) = state.timer_of(lease)?;
+            timer.running().filter(|run| run.attempt.token.revision() > known).map(|run| (name.clone(), run.clone()))
+        });
+        Extended::new(state, (session.leases_revision.max(known), new.collect()))
+    }
+}
+
+impl Orders for (Revision, Vec<(TimerName, Run)>) {
+    fn specs(&mut self) -> Vec<OrderedSpec<'_>> {
+        self.1.iter_mut().map(|(name, run)| OrderedSpec::Timer(name, &mut run.spec)).collect()
+    }
+}
