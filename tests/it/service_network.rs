@@ -113,4 +113,11 @@ async fn address_conflicts_and_a_flushed_fence_are_reported() {
         shows(&hosts, "status", &format!("also claims {ip} on eth1")).await;
     }
     shows(&hosts, "events --for machine/h2", "address conflict: 02:00:00:00:00:99").await;
+
+    // The other host answers every probe, so the server moves only if its agent receives the added setting.
+    let file = hosts.dir().join("web.toml");
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("[[vips]]", "[[vips]]\nprobe = false")).unwrap();
+    hosts.must(&["server", "apply", "-f", &file.to_string_lossy()]);
+    hosts.must(&["server", "move", "web", "--to", "h1"]);
+    assert_eq!(hosts.phase("web", "running").await["machine"], "h1");
 }
