@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use leaseward_state::internal::ServerExtension;
 use leaseward_state::server::{Server, ServerSpec};
 use leaseward_state::{Command, MachineName, ServerName, State};
 
@@ -87,8 +88,9 @@ fn group_misfit(
     if pool.is_empty() || (spec.options().with.is_none() && state.group(name).is_empty()) {
         return None;
     }
-    let state =
-        &state_after(state, Command::PutServer { server: name.clone(), spec: spec.clone().into(), if_version: None })?;
+    let put = Command::PutServer { server: name.clone(), spec: spec.clone().into(), if_version: None };
+    // No added setting affects placement.
+    let state = &state_after(state, put.extended(ServerExtension::default(), state.server_extension(name)))?;
     let members = members(state, name, state.server(name)?);
     let weight = members.iter().map(|(_, server)| server.spec.weight).fold(0, u32::saturating_add);
     let obstacle = |machine: &MachineName| {

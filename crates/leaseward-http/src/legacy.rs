@@ -29,6 +29,9 @@ pub(crate) fn stored_ignore(patterns: &[String], links: Links) -> Vec<String> {
 /// Converts a spec to its released type, unless that would lose a key.
 fn without_loss<C: Serialize, R: From<C> + Serialize, E: de::Error>(current: C) -> Result<R, E> {
     fn lost<'a>(all: &'a Value, kept: &Value) -> Option<&'a String> {
+        if let (Value::Array(all), Value::Array(kept)) = (all, kept) {
+            return all.iter().zip(kept).find_map(|(all, kept)| lost(all, kept));
+        }
         all.as_object()?.iter().find_map(|(key, value)| kept.get(key).map_or(Some(key), |kept| lost(value, kept)))
     }
     let (all, released) = (serde_json::to_value(&current).map_err(E::custom)?, R::from(current));

@@ -58,13 +58,13 @@ pub use crate::config::model::{
 };
 pub use crate::config::spec::{DrainWord, DriftWord, LayoutWord, RolloutFile};
 pub use crate::legacy::config::{ConfigSet, ConfigSetList, SetHookFile, SetPolicy};
-pub use crate::legacy::server::{CheckFile, HookFile, Server, ServerFile, ServerList};
+pub use crate::legacy::server::{CheckFile, HookFile, Server, ServerFile, ServerList, VipFile};
 pub use crate::legacy::service::{Service, ServiceFile, ServiceList};
 pub use crate::legacy::transaction::{Change, Transaction};
 pub use crate::server::model::{
     ExecCommand, ExecResult, Heir, ServerFailure, ServerHealth, ServerOutput, ServerPhase, Wanted,
 };
-pub use crate::server::spec::resources::{AnnounceFile, LimitsFile, MountFile, VipFile};
+pub use crate::server::spec::resources::{AnnounceFile, LimitsFile, MountFile};
 pub use crate::server::spec::{CheckKind, ManagerFile, RestartFile};
 pub use crate::service::model::{ServiceFailure, ServicePhase};
 pub use crate::service::spec::{ServiceCheckFile, ServicePolicy};

@@ -21,7 +21,7 @@ use crate::config::program::ProgramReport;
 use crate::config::render_inputs::RenderInputs;
 use crate::config::rollout::{Pin, RolloutAction, RolloutStep};
 use crate::config::spec::SetSpec;
-use crate::doc::Doc;
+use crate::doc::{Doc, is_default};
 use crate::extension::Extension;
 use crate::label::LabelChange;
 use crate::lease::Grant;
@@ -541,6 +541,17 @@ impl Command {
     #[must_use]
     pub fn authorized(self, principal: Principal, credential: Credential) -> Self {
         Self::Authorized { principal, credential, command: Box::new(self) }
+    }
+
+    /// Returns a put that also replaces the object's `stored` extension with `added`. If neither has a setting, the put
+    /// is unchanged, and needs no higher feature level.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn extended<E: Into<Extension> + Default + PartialEq>(self, added: E, stored: Option<&E>) -> Self {
+        if stored.is_none() && is_default(&added) {
+            return self;
+        }
+        Self::Extended { put: Box::new(self), extension: Doc::new(&added.into()) }
     }
 }
 

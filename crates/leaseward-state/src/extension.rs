@@ -31,6 +31,30 @@ pub enum Extension {
     Set(SetExtension),
 }
 
+impl From<ServerExtension> for Extension {
+    fn from(added: ServerExtension) -> Self {
+        Self::Server(added)
+    }
+}
+
+impl From<ServiceExtension> for Extension {
+    fn from(added: ServiceExtension) -> Self {
+        Self::Service(added)
+    }
+}
+
+impl From<TimerExtension> for Extension {
+    fn from(added: TimerExtension) -> Self {
+        Self::Timer(added)
+    }
+}
+
+impl From<SetExtension> for Extension {
+    fn from(added: SetExtension) -> Self {
+        Self::Set(added)
+    }
+}
+
 impl Document for Extension {
     fn level(&self) -> u32 {
         match self {

@@ -4,7 +4,7 @@ use crate::doc::Doc;
 use crate::feature::FEATURE_LEVEL;
 use crate::internal::{Extension, ServerExtension, ServiceExtension, SetExtension, TimerExtension};
 use crate::record::RecordKey;
-use crate::server::ServerSpec;
+use crate::server::{Announce, FloatingAddress, ServerSpec};
 use crate::service::{MigrationPolicy, ServiceAction, ServiceSpec};
 use crate::timer::{Schedule, TimerCommand, TimerSpec};
 use crate::{Command, Entry, Refusal, Reply, State, Term};
@@ -74,6 +74,25 @@ fn added_setting_needs_its_feature_level_and_its_own_kind_of_put() {
         assert_eq!(apply(&mut cluster(level), extended(&put, &added)), too_old);
         let other = extended(&Command::EndPauses { term: Term(1) }, &added);
         assert!(matches!(apply(&mut cluster(needs), other), Reply::Refused(Refusal::Invalid(_))));
+    }
+}
+
+#[test]
+fn unprobed_address_is_stored_only_if_the_server_has_it() {
+    let state = &mut cluster(FEATURE_LEVEL);
+    for ip in ["10.0.0.51", "fd00::51"] {
+        let added = ServerExtension { unprobed: [ip.parse().unwrap()].into(), ..ServerExtension::default() };
+        let put = |ip: &str| {
+            let announce = Announce::BeforeStart;
+            let address =
+                FloatingAddress { ip: ip.into(), interface: None, announce, tickle: true, network_fence: false };
+            let spec = ServerSpec { addresses: vec![address], ..ServerSpec::new(vec!["true".to_owned()]) };
+            Command::PutServer { server: "a".parse().unwrap(), spec: spec.into(), if_version: None }
+                .extended(added.clone(), None)
+        };
+        assert!(matches!(apply(state, put("10.0.0.52")), Reply::Refused(Refusal::Invalid(_))));
+        assert!(matches!(apply(state, put(ip)), Reply::Version(_)));
+        assert_eq!(state.server_extension(&"a".parse().unwrap()), Some(&added));
     }
 }
 

@@ -148,8 +148,8 @@ fn logs_here(name: &str, lines: u32, config: &Path) -> Result<(), Diagnostic> {
 /// Shows each key that a file would change. Exits with 1 if there is one.
 async fn diff(session: &Session, file: &Path) -> Result<(), Diagnostic> {
     let (name, spec) = open(file)?;
-    let wanted = spec.to_spec().map_err(|problem| Diagnostic::new(&problem.code, problem.detail))?;
-    let new = serde_json::to_value(ServerFile::from_spec(&name, &wanted)).unwrap_or_default();
+    let (wanted, added) = spec.to_stored().map_err(|problem| Diagnostic::new(&problem.code, problem.detail))?;
+    let new = serde_json::to_value(ServerFile::from_stored(&name, &wanted, Some(&added))).unwrap_or_default();
     let old = absent(get(session, &name).await)?;
     let old = serde_json::to_value(old.map(|server| server.spec)).unwrap_or_default();
     let keys: BTreeSet<_> =
@@ -253,7 +253,7 @@ async fn warn_about(session: &Session, name: &str, spec: &ServerSpec) {
     warnings.iter().flatten().for_each(|warning| note!("warning: {warning}"));
 }
 
-/// Returns whether applying the spec restarts a running server.
+/// Returns whether applying the spec restarts a running server. No setting of its extension does.
 fn is_restarted(server: &Server, new: &ServerFile) -> bool {
     let alike = match (server.spec.to_spec(), new.to_spec()) {
         (Ok(old), Ok(new)) => old.runs_alike(&new),
@@ -273,7 +273,7 @@ pub(crate) fn open(file: &Path) -> Result<(String, ServerFile), Diagnostic> {
     let (stem, (name, spec)) = spec_file::read(file, |text| {
         let Named { name } = toml_file::read(text, Code::BadValue)?;
         let spec: ServerFile = toml_file::read_except(text, Code::Invalid, &["name"])?;
-        spec.to_spec().map_err(|problem| toml_file::locate(text, problem))?;
+        spec.to_stored().map_err(|problem| toml_file::locate(text, problem))?;
         Ok((name, spec))
     })?;
     Ok((name.unwrap_or(stem), spec))

@@ -70,8 +70,8 @@ fn open(file: &Path) -> Result<(String, ServiceFile), Diagnostic> {
 async fn apply(session: &Session, name: &str, spec: &ServiceFile) -> Result<(), Diagnostic> {
     let before = absent(get(session, name).await)?;
     if let Some(Service { server: Some(host), spec: old, .. }) = &before
-        && let (Ok(old), Ok(new)) = (old.to_spec(), spec.to_spec())
-        && !(old.activates_alike(&new) && spec.candidates.contains(host))
+        && let (Ok((old, old_added)), Ok((new, new_added))) = (old.to_stored(), spec.to_stored())
+        && !(old.activates_alike(&new) && old_added == new_added && spec.candidates.contains(host))
         && stdin().is_terminal()
     {
         session.confirm(&format!("Applying the changed spec deactivates {name} and activates it again."))?;

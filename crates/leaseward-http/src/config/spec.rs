@@ -8,6 +8,7 @@ use leaseward_state::ServerName;
 use leaseward_state::config::hook::HookAction;
 use leaseward_state::config::links::Links;
 use leaseward_state::config::spec::{DrainRule, DriftRule, Layout, RolloutRule, SetHook, SetSpec};
+use leaseward_state::internal::SetExtension;
 use leaseward_state::server::SignalName;
 use serde::{Deserialize, Deserializer, Serialize, de};
 use utoipa::ToSchema;
@@ -316,6 +317,16 @@ impl From<&SetPolicy> for SetSpec {
 }
 
 impl SetPolicy {
+    /// Returns the stored spec and its extension. Convert a new key here and in `from_stored`.
+    pub(crate) fn to_stored(&self) -> (SetSpec, SetExtension) {
+        (self.into(), SetExtension::default())
+    }
+
+    /// Returns the written form of a stored spec and its extension.
+    pub(crate) fn from_stored(spec: &SetSpec, _added: Option<&SetExtension>) -> Self {
+        spec.into()
+    }
+
     /// Returns where the set's symbolic links may lead.
     #[must_use]
     pub fn links(&self) -> Links {

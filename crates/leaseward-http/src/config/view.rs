@@ -44,7 +44,7 @@ pub(crate) fn set(state: &State, name: &SetName, set: &ConfigSet) -> model::Conf
         name: name.to_string(),
         version: set.head,
         newest: set.newest().map(|newest| version(name, newest)),
-        policy: SetPolicy::from(&*set.spec),
+        policy: SetPolicy::from_stored(&set.spec, state.set_extension(name)),
         policy_version: set.spec_version,
         rollout: set.rollout.as_ref().map(|going| rollout(state, name, set, going)),
         pins: set.pins.iter().map(|(machine, pin)| pinned(machine.as_ref(), pin)).collect(),

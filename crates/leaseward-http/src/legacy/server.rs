@@ -9,15 +9,15 @@ use serde::{Deserialize, Serialize};
 use super::{copy, format_from, schema_from};
 use crate::model::toml_file::read_spec;
 use crate::model::{
-    CheckKind, Duration, Fence, Heir, LimitsFile, ManagerFile, MountFile, Pause, Problem, RestartFile, ServerFailure,
-    ServerPhase, Time, VipFile, Wanted, Wide,
+    AnnounceFile, CheckKind, Duration, Fence, Heir, LimitsFile, ManagerFile, MountFile, Pause, Problem, RestartFile,
+    ServerFailure, ServerPhase, Time, Wanted, Wide,
 };
 use crate::server::spec::{self, resources};
 use crate::server::{model, view};
 
 schema_from!(model: Server, ServerList);
 format_from!(spec: ServerFile, CheckFile);
-format_from!(resources: HookFile);
+format_from!(resources: HookFile, VipFile);
 
 /// A server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,7 +101,17 @@ pub struct HookFile {
     pub timeout: Option<Duration>,
 }
 
-/// Returns a server as the API shows it.
+/// A floating IP address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VipFile {
+    pub ip: String,
+    pub interface: Option<String>,
+    pub announce: AnnounceFile,
+    pub tickle: Option<bool>,
+    pub fence: Option<String>,
+}
+
+/// Returns a server as the API shows it, without the keys that [`ServerFile`] cannot hold.
 #[must_use]
 pub fn server(state: &State, name: &ServerName, server: &leaseward_state::server::Server) -> Server {
     let shown = view::server(state, name, server);
@@ -145,11 +155,12 @@ impl From<spec::ServerFile> for ServerFile {
     fn from(mut file: spec::ServerFile) -> Self {
         file.options().write(&mut file.env);
         let check = file.check.map(Into::into);
+        let vips = file.vips.into_iter().map(Into::into).collect();
         let hooks = file.hooks.into_iter().map(|(step, hook)| (step, hook.into())).collect();
         copy! { file => Self {
             name command stop env cwd user candidates labels anti_affinity weight auto_migrate failback requires_fence
-            grace start_timeout stop_grace restart priority config vips mounts limits state_file manager;
-            check, hooks
+            grace start_timeout stop_grace restart priority config mounts limits state_file manager;
+            check, vips, hooks
         } }
     }
 }
@@ -159,11 +170,12 @@ impl From<ServerFile> for spec::ServerFile {
         let options = ServerOptions::read(&file.env).unwrap_or_default();
         file.env.remove(ServerOptions::KEY);
         let check = file.check.map(Into::into);
+        let vips = file.vips.into_iter().map(Into::into).collect();
         let hooks = file.hooks.into_iter().map(|(step, hook)| (step, hook.into())).collect();
         copy! { file => Self {
             name command stop env cwd user candidates labels anti_affinity weight auto_migrate failback requires_fence
-            grace start_timeout stop_grace restart priority config vips mounts limits state_file manager;
-            check, hooks, ..Self::from_options(options)
+            grace start_timeout stop_grace restart priority config mounts limits state_file manager;
+            check, vips, hooks, ..Self::from_options(options)
         } }
     }
 }
@@ -191,5 +203,17 @@ impl From<resources::HookFile> for HookFile {
 impl From<HookFile> for resources::HookFile {
     fn from(file: HookFile) -> Self {
         Self { timeout: file.timeout, ..Self::from_hook(&Hook { command: file.command, timeout_ms: 0 }) }
+    }
+}
+
+impl From<resources::VipFile> for VipFile {
+    fn from(file: resources::VipFile) -> Self {
+        copy! { file => Self { ip interface announce tickle fence; } }
+    }
+}
+
+impl From<VipFile> for resources::VipFile {
+    fn from(file: VipFile) -> Self {
+        copy! { file => Self { ip interface announce tickle fence; ..Self::default() } }
     }
 }

@@ -68,7 +68,7 @@ impl ServiceFile {
     /// Returns the written form of a stored spec.
     #[must_use]
     pub fn from_spec(name: &str, stored: &ServiceSpec) -> Self {
-        spec::ServiceFile::from_spec(name, stored).into()
+        spec::ServiceFile::from_stored(name, stored, None).into()
     }
 }
 

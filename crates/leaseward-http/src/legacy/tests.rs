@@ -1,7 +1,7 @@
 //! Tests that the released specs agree with the current ones.
 
 use leaseward_state::config::spec::SetSpec;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::{internal, model};
 
@@ -28,16 +28,10 @@ fn released_policy_keeps_the_keys_in_other_fields() {
 
 #[test]
 fn key_that_a_released_type_cannot_hold_is_refused() {
-    #[derive(Debug, serde::Serialize)]
-    struct Released(Value);
-    impl From<Value> for Released {
-        fn from(current: Value) -> Self {
-            Self(json!({ "check": { "old": current["check"]["old"] } }))
-        }
-    }
-    let read = super::without_loss::<_, Released, serde_json::Error>;
-    assert!(read(json!({ "check": { "old": 1 } })).is_ok());
-    assert_eq!(read(json!({ "check": { "old": 1, "new": 2 } })).unwrap_err().to_string(), "unknown field `new`");
+    let spec = |probe: bool| json!({ "vips": [{ "ip": "10.0.0.51", "probe": probe }] });
+    let read = serde_json::from_value::<model::ServerFile>;
+    assert!(read(spec(true)).is_ok());
+    assert_eq!(read(spec(false)).unwrap_err().to_string(), "unknown field `probe`");
 }
 
 #[test]

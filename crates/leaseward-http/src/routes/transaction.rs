@@ -35,9 +35,13 @@ async fn transaction(
         return Err(problem::of(Code::Invalid, "`operations` is empty").into());
     }
     let conditions = body.conditions.iter().map(condition).collect::<Result<_, _>>()?;
+    // A server may have got an added setting a moment ago, or a set a key.
+    let reads =
+        body.operations.iter().any(|change| matches!(change, Change::PutServer { .. } | Change::Publish { .. }));
+    let state = if reads { api.read_now().await? } else { api.here() };
     let mut commands = Vec::with_capacity(body.operations.len());
     for operation in body.operations {
-        commands.push(command(&api, operation).await?);
+        commands.push(command(&api, &state, operation).await?);
     }
     let command = Command::Atomic { conditions, commands };
     let (revision, reply) = api.commit(&write, 0, Vec::new(), command).await?;
@@ -57,10 +61,12 @@ fn condition(condition: &Condition) -> Result<command::Condition, Fault> {
     })
 }
 
-async fn command(api: &Api, operation: Change) -> Result<Command, Fault> {
+async fn command(api: &Api, state: &leaseward_state::State, operation: Change) -> Result<Command, Fault> {
     Ok(match operation {
         Change::PutServer { server, spec, if_version } => {
-            Command::PutServer { server: name(&server)?, spec: Box::new(spec.to_spec()?), if_version }
+            let (server, (spec, added)) = (name(&server)?, spec.to_stored()?);
+            let stored = state.server_extension(&server);
+            Command::PutServer { server, spec: spec.into(), if_version }.extended(added, stored)
         }
         Change::RemoveServer { server } => Command::RemoveServer { server: name(&server)?, if_version: None },
         Change::SetWanted { server, wanted } => Command::SetWanted {
@@ -83,8 +89,6 @@ async fn command(api: &Api, operation: Change) -> Result<Command, Fault> {
         Change::Publish { set, parent, manifest, author, message } => {
             // Many deltas would not fit one entry.
             let (set, manifest) = (name(&set)?, digest(&manifest)?);
-            // The set may have got a key a moment ago.
-            api.read_now().await?;
             let publish = prepare(api, set, parent, manifest, Base::Whole).await?;
             Command::Publish { sets: vec![publish], author, message }
         }

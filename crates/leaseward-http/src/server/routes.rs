@@ -118,14 +118,14 @@ async fn put(
     if file.name.as_ref().is_some_and(|name| name != server.as_str()) {
         return Err(problem::of(Code::Invalid, format!("`name` must match the name in the URL, {server}")).into());
     }
-    let spec = Box::new(file.to_spec()?);
-    let here = api.here();
+    let (spec, added) = file.to_stored()?;
+    let state = api.read_now().await?;
     // A retry must not be refused because of its own effect.
-    if !how.force && api.kept(&write, 0, &here).is_none() {
-        // The local state is enough, because safety does not depend on this check.
-        check_satisfiable(&here, &server, &spec)?;
+    if !how.force && api.kept(&write, 0, &state).is_none() {
+        check_satisfiable(&state, &server, &spec)?;
     }
-    let command = Command::PutServer { server: server.clone(), spec, if_version: write.version() };
+    let command = Command::PutServer { server: server.clone(), spec: spec.into(), if_version: write.version() }
+        .extended(added, state.server_extension(&server));
     let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
     let is_new = api.here().server(&server).is_some_and(|found| found.created == revision);
     shown(&api, &server, revision, if is_new { StatusCode::CREATED } else { StatusCode::OK })

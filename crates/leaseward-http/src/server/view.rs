@@ -113,7 +113,7 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
         failures: server.failures.iter().map(failure).collect(),
         last_machine: server.last_machine.as_ref().map(ToString::to_string),
         worst_case: assignment.and_then(|assignment| worst_case(state, server, &assignment.machine)),
-        spec: ServerFile::from_spec(name.as_str(), &server.spec),
+        spec: ServerFile::from_stored(name.as_str(), &server.spec, state.server_extension(name)),
         created: server.created.into(),
         modified: server.modified.into(),
     }

@@ -90,7 +90,9 @@ async fn put(
     if file.name.as_ref().is_some_and(|name| name != service.as_str()) {
         return Err(problem::of(Code::Invalid, format!("`name` must match the name in the URL, {service}")).into());
     }
-    let command = ServiceAction::Put { spec: file.to_spec()?, if_version: write.version() }.on(&service);
+    let (spec, added) = file.to_stored()?;
+    let put = ServiceAction::Put { spec, if_version: write.version() }.on(&service);
+    let command = put.extended(added, api.read_now().await?.service_extension(&service));
     let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
     changed(&api, &service, revision, StatusCode::OK)
 }

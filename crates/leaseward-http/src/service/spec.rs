@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use leaseward_state::ServerName;
+use leaseward_state::internal::ServiceExtension;
 use leaseward_state::service::{MigrationPolicy, ServiceCheck, ServiceSpec};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -72,10 +73,18 @@ impl ServiceFile {
     /// # Errors
     /// LW0103 for an unknown key, or LW0101 for a wrong value.
     pub fn from_toml(text: &str) -> Result<Self, Box<Problem>> {
-        read_spec(text, Self::to_spec)
+        read_spec(text, Self::to_stored)
     }
 
-    /// Returns the stored form, with every default filled in.
+    /// Returns the stored spec and its extension. Convert a new key here and in `from_stored`.
+    ///
+    /// # Errors
+    /// As [`Self::to_spec`].
+    pub fn to_stored(&self) -> Result<(ServiceSpec, ServiceExtension), Box<Problem>> {
+        Ok((self.to_spec()?, ServiceExtension::default()))
+    }
+
+    /// Returns the stored spec without its extension, with every default filled in.
     ///
     /// # Errors
     /// LW0101, with the key.
@@ -104,9 +113,8 @@ impl ServiceFile {
         Ok(spec)
     }
 
-    /// Returns the written form of a stored spec.
-    #[must_use]
-    pub fn from_spec(name: &str, spec: &ServiceSpec) -> Self {
+    /// Returns the written form of a stored spec and its extension.
+    pub(crate) fn from_stored(name: &str, spec: &ServiceSpec, _added: Option<&ServiceExtension>) -> Self {
         Self {
             name: Some(name.to_owned()),
             candidates: spec.candidates.iter().map(ToString::to_string).collect(),

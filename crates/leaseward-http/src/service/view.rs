@@ -35,7 +35,7 @@ pub(crate) fn service(state: &State, name: &ServiceName, service: &Service) -> m
         since: at.map(|at| at.at.into()),
         removing: service.removing,
         failures: failures.collect(),
-        spec: ServiceFile::from_spec(name.as_str(), &service.spec),
+        spec: ServiceFile::from_stored(name.as_str(), &service.spec, state.service_extension(name)),
     }
 }
 

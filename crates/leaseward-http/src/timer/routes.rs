@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use leaseward_core::timer::run_id;
 use leaseward_state::timer::{Occurrence, TimerCommand};
-use leaseward_state::{Code, Reply, Revision, TimerName};
+use leaseward_state::{Code, Command, Reply, Revision, TimerName};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -102,8 +102,13 @@ async fn put(
     if file.name.as_ref().is_some_and(|name| *name != timer) {
         return Err(problem::of(Code::Invalid, format!("`name` must match the name in the URL, {timer}")).into());
     }
-    let spec = file.into_spec().map_err(|refusal| api.refused(&refusal))?;
-    change(&api, &write, &timer, |timer| TimerCommand::Put(timer, spec.into(), write.version())).await
+    let (spec, added) = file.to_stored().map_err(|refusal| api.refused(&refusal))?;
+    let state = api.read_now().await?;
+    let put = |timer| {
+        let stored = state.timer_extension(&timer);
+        Command::from(TimerCommand::Put(timer, spec.into(), write.version())).extended(added, stored)
+    };
+    change(&api, &write, &timer, put).await
 }
 
 /// Removes a timer and its history, and stops an attempt in progress.
@@ -174,11 +179,11 @@ async fn resume(
 }
 
 /// Commits a command and returns the changed timer.
-async fn change(
+async fn change<C: Into<Command>>(
     api: &Api,
     write: &Write,
     timer: &str,
-    command: impl FnOnce(TimerName) -> TimerCommand,
+    command: impl FnOnce(TimerName) -> C,
 ) -> Result<At<Response>, Fault> {
     let timer: TimerName = name(timer)?;
     let (revision, _) = api.commit(write, 0, Vec::new(), command(timer.clone()).into()).await?;

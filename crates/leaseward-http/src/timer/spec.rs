@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use leaseward_core::timer::Calendar;
+use leaseward_state::internal::TimerExtension;
 use leaseward_state::timer::{Misfire, Schedule, TimerSpec};
 use leaseward_state::{MachineName, Refusal};
 use serde::{Deserialize, Serialize};
@@ -88,10 +89,20 @@ impl TimerFile {
     /// # Errors
     /// A [`Problem`] that names the line.
     pub fn from_toml(text: &str) -> Result<Self, Box<Problem>> {
-        read_spec(text, |file: &Self| match file.clone().into_spec() {
+        read_spec(text, |file: &Self| match file.to_stored() {
             Err(Refusal::Invalid(why)) => Err(invalid(why)),
             _ => Ok(()),
         })
+    }
+
+    /// Returns the stored spec and its extension. Convert a new key here and in `from_stored`.
+    pub(crate) fn to_stored(&self) -> Result<(TimerSpec, TimerExtension), Refusal> {
+        Ok((self.clone().into_spec()?, TimerExtension::default()))
+    }
+
+    /// Returns the written form of a stored spec and its extension.
+    pub(crate) fn from_stored(spec: &TimerSpec, _added: Option<&TimerExtension>) -> Self {
+        spec.clone().into()
     }
 
     /// Returns the spec, with every default filled in.

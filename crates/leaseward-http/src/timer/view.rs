@@ -7,6 +7,7 @@ use leaseward_state::timer::{Attempt, HistoryEntry, Occurrence, Timer};
 use leaseward_state::{State, TimerName, UnixMillis};
 
 use super::model::{self, TimerAttempt};
+use super::spec::TimerFile;
 use crate::model::Duration;
 
 /// A run that is this many milliseconds late for no other reason points to the leader's clock.
@@ -44,7 +45,7 @@ pub(crate) fn timer(state: &State, name: &TimerName, timer: &Timer) -> model::Ti
     model::Timer {
         name: name.to_string(),
         version: timer.version,
-        spec: timer.spec.as_ref().clone().into(),
+        spec: TimerFile::from_stored(&timer.spec, state.timer_extension(name)),
         state: phase.to_owned(),
         paused: timer.paused,
         waiting_for,

@@ -1,9 +1,11 @@
 //! Servers, machines, fences and transactions.
 
+use leaseward_http::internal::ServerFile;
 use leaseward_state::command::{Assign, ServerReport};
+use leaseward_state::feature::QUERIES;
 use leaseward_state::propose::Propose;
 use leaseward_state::server::{Cause, ServerStatus};
-use leaseward_state::{Command, FencingToken, MachineName, Reply, ServerName};
+use leaseward_state::{Code, Command, FencingToken, MachineName, Reply, ServerName};
 use serde_json::{Value, json};
 
 use crate::harness::{Cluster, ask};
@@ -232,4 +234,40 @@ async fn what_cannot_work_is_refused_when_it_is_applied_with_the_key_and_the_fix
     cluster.machine("m2").await;
     cluster.delete("/v1/machines/m1").await.ok(204);
     assert_eq!(ask(near()).await.ok(201)["version"], made["version"]);
+}
+
+fn with_probe(probe: bool) -> Value {
+    json!({ "vips": [{ "ip": "10.0.0.51" }, { "ip": "FD00:0::51", "probe": probe }] })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn added_key_is_stored_shown_and_removed() {
+    let (cluster, path) = (Cluster::of(1).await, "/v1/servers/web");
+    cluster.put(path, with_probe(false)).await.ok(201);
+    let shown = cluster.get(path).await.ok(200)["spec"].take();
+    assert_eq!((shown["vips"][0].get("probe"), &shown["vips"][1]["probe"]), (None, &json!(false)));
+    // `server diff` compares the shown spec with this form of the file.
+    let normalized = |probe| {
+        let (spec, added) = serde_json::from_value::<ServerFile>(with_probe(probe)).unwrap().to_stored().unwrap();
+        json!(ServerFile::from_stored("web", &spec, Some(&added)))
+    };
+    assert_eq!(shown, normalized(false));
+    assert_ne!(shown, normalized(true));
+    cluster.put("/v1/servers/web?dry_run=true", normalized(true)).await.ok(200);
+    assert_eq!(cluster.put(path, shown).await.ok(200)["version"], 1);
+    let removed = cluster.put(path, normalized(true)).await.ok(200);
+    assert_eq!((&removed["version"], &removed["spec"]), (&json!(2), &normalized(true)));
+
+    for probe in [false, true] {
+        let put = json!({ "do": "put_server", "server": "web", "spec": with_probe(probe) });
+        cluster.post("/v1/transaction", json!({ "operations": [put] })).await.ok(200);
+        assert_eq!(cluster.get(path).await.ok(200)["spec"], normalized(probe));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn added_key_needs_its_feature_level_unless_it_has_its_default() {
+    let cluster = Cluster::of_level(1, QUERIES - 1).await;
+    cluster.put("/v1/servers/web", with_probe(true)).await.ok(201);
+    cluster.put("/v1/servers/web", with_probe(false)).await.problem(409, Code::FeatureLevelTooLow.as_str());
 }

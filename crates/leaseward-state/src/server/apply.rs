@@ -62,7 +62,7 @@ pub(crate) fn put_server(
     let known = state.server(name);
     check_version("server", name.as_str(), known.map(|known| known.version), if_version)?;
     let (extension, is_same) = resolve_extension("server", name.as_str(), state.server_extension(name), extension)?;
-    check_addresses(state, name, spec)?;
+    check_addresses(state, name, spec, &extension)?;
     let version = known.map_or(1, |server| server.version + 1);
     if is_same && known.is_some_and(|server| server.spec == *spec) {
         return Ok(Reply::Version(version - 1));

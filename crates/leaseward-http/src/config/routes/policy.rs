@@ -7,6 +7,7 @@ use axum::response::{IntoResponse, Response};
 use leaseward_state::command::Condition;
 use leaseward_state::config::rollout::{Pin, RolloutAction};
 use leaseward_state::config::spec::{Layout, SetHook, SetSpec};
+use leaseward_state::internal::SetExtension;
 use leaseward_state::state::ConfigSet as StoredSet;
 use leaseward_state::{Code, Command, MachineName, Revision, SetName};
 use utoipa_axum::router::OpenApiRouter;
@@ -52,7 +53,8 @@ async fn get_policy(
     let set: SetName = name(&set)?;
     let state = api.read(&fresh).await?;
     let found = state.set(&set).ok_or_else(|| not_found("config", &set))?;
-    Ok(At(state.revision(), tagged(StatusCode::OK, found.spec_version, SetPolicy::from(&*found.spec))))
+    let policy = SetPolicy::from_stored(&found.spec, state.set_extension(&set));
+    Ok(At(state.revision(), tagged(StatusCode::OK, found.spec_version, policy)))
 }
 
 /// Replaces the policy of a config set.
@@ -70,7 +72,7 @@ async fn put_policy(
     Body(body): Body<SetPolicy>,
 ) -> Result<At<Response>, Fault> {
     let set: SetName = name(&set)?;
-    let mut spec = SetSpec::from(&body);
+    let (mut spec, added) = body.to_stored();
     let current = api.here().set(&set).map(|found| found.spec.ignore.clone()).unwrap_or_default();
     spec.ignore = leaseward_sync::patterns::Patterns::for_policy(&spec.ignore, &current)
         .map_err(|error| problem::of(Code::Invalid, format!("`ignore`: {error}")))?;
@@ -95,10 +97,11 @@ async fn put_policy(
         let detail = "`rollout.canary_labels` has no effect without canaries: also set `rollout.canaries`";
         return Err(problem::of(Code::Invalid, detail).into());
     }
-    let revision = commit_policy(&api, &write, &set, spec).await?;
+    let revision = commit_policy(&api, &write, &set, spec, added).await?;
     let state = api.after(revision, "the policy")?;
     let found = state.set(&set).ok_or_else(|| not_found("config", &set))?;
-    Ok(At(revision, tagged(StatusCode::OK, found.spec_version, SetPolicy::from(&*found.spec))))
+    let policy = SetPolicy::from_stored(&found.spec, state.set_extension(&set));
+    Ok(At(revision, tagged(StatusCode::OK, found.spec_version, policy)))
 }
 
 fn names_tree(check: &SetHook) -> bool {
@@ -107,7 +110,13 @@ fn names_tree(check: &SetHook) -> bool {
 
 /// Commits a policy. If it prunes versions, no publish may come between the commit and the check that the retained
 /// versions can be rebuilt.
-async fn commit_policy(api: &Api, write: &Write, set: &SetName, spec: SetSpec) -> Result<Revision, Fault> {
+async fn commit_policy(
+    api: &Api,
+    write: &Write,
+    set: &SetName,
+    spec: SetSpec,
+    added: SetExtension,
+) -> Result<Revision, Fault> {
     for step in 0.. {
         let now = api.read_now().await?;
         let found = now.set(set);
@@ -124,7 +133,8 @@ async fn commit_policy(api: &Api, write: &Write, set: &SetName, spec: SetSpec) -
         }
         // The checks above hold only for the policy that was read.
         let if_version = write.version().or(Some(known));
-        let command = Command::PutSet { set: set.clone(), spec: Box::new(spec.clone()), if_version };
+        let command = Command::PutSet { set: set.clone(), spec: Box::new(spec.clone()), if_version }
+            .extended(added.clone(), now.set_extension(set));
         match api.commit(write, step, conditions, command).await {
             Ok((revision, _)) => return Ok(revision),
             // Retry after a concurrent change, unless the caller's own precondition failed.

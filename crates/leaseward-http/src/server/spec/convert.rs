@@ -2,6 +2,7 @@
 //!
 //! Invariants: every default is applied here, and is explicit when a spec is shown. An error names the key and the fix.
 
+use leaseward_state::internal::ServerExtension;
 use leaseward_state::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
 use leaseward_state::server::{
     CheckContext, Failback, FenceLevel, HealthCheck, ManagerKind, Probe, RestartPolicy, ServerKind, ServerSpec,
@@ -28,7 +29,7 @@ impl ServerFile {
     /// A [`Problem`]: LW0103 with a suggestion for an unknown key, LW0101 for a wrong value, LW0107 for a key that
     /// this version does not support yet. The detail names the line.
     pub fn from_toml(text: &str) -> Result<Self, Box<Problem>> {
-        read_spec(text, Self::to_spec)
+        read_spec(text, Self::to_stored)
     }
 
     /// Writes the TOML form.
@@ -39,7 +40,30 @@ impl ServerFile {
         toml::to_string_pretty(self).map_err(|error| invalid(error.to_string()))
     }
 
-    /// Returns the stored form, with every default filled in.
+    /// Returns the stored spec and its extension. Convert a new key here and in `from_stored`.
+    ///
+    /// # Errors
+    /// As [`Self::to_spec`].
+    pub fn to_stored(&self) -> Result<(ServerSpec, ServerExtension), Box<Problem>> {
+        let (spec, mut added) = (self.to_spec()?, ServerExtension::default());
+        for vip in self.vips.iter().filter(|vip| vip.probe == Some(false)) {
+            added.unprobed.insert(vip.parse_ip()?);
+        }
+        Ok((spec, added))
+    }
+
+    /// Returns the written form of a stored spec and its extension. An added key is omitted while it has its default.
+    #[must_use]
+    pub fn from_stored(name: &str, spec: &ServerSpec, added: Option<&ServerExtension>) -> Self {
+        let mut file = Self::from_spec(name, spec);
+        let Some(added) = added else { return file };
+        for vip in &mut file.vips {
+            vip.probe = vip.parse_ip().is_ok_and(|ip| added.unprobed.contains(&ip)).then_some(false);
+        }
+        file
+    }
+
+    /// Returns the stored spec without its extension, with every default filled in.
     ///
     /// # Errors
     /// A [`Problem`] that names the key: LW0101, or LW0107 for what is not supported yet.
@@ -118,9 +142,8 @@ impl ServerFile {
         Ok(spec.with_options(|stored| *stored = options))
     }
 
-    /// Returns the form of the stored form: every default is written out.
-    #[must_use]
-    pub fn from_spec(name: &str, spec: &ServerSpec) -> Self {
+    /// Returns the written form of a spec that has no extension. Every default is written out.
+    pub(crate) fn from_spec(name: &str, spec: &ServerSpec) -> Self {
         Self {
             name: Some(name.to_owned()),
             command: spec.command.clone(),

@@ -16,25 +16,35 @@ use crate::suggest;
 const MIB: u64 = 1 << 20;
 
 /// A floating IP address, configured only on the machine where the server runs.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[non_exhaustive]
 pub struct VipFile {
     /// IPv4 or IPv6, without a prefix.
     #[schema(example = "10.0.0.51")]
-    pub ip: String,
+    pub(crate) ip: String,
     /// The network interface. Default: the one whose subnet contains the address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub interface: Option<String>,
+    pub(crate) interface: Option<String>,
     /// When to announce the address by ARP or neighbor advertisement. Default: `before_start`.
     #[serde(default)]
-    pub announce: AnnounceFile,
+    pub(crate) announce: AnnounceFile,
     /// Whether to tickle the previous owner's connections, so that their clients notice the move immediately. Default:
     /// true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tickle: Option<bool>,
+    pub(crate) tickle: Option<bool>,
     /// With `nft`, the kernel also drops the address's packets when the server's lease expires (fence level F3).
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub fence: Option<String>,
+    pub(crate) fence: Option<String>,
+    /// Whether to check that no other host has the address before adding it. Set it to false on a network with proxy
+    /// ARP. Default: true.
+    #[serde(default, skip_serializing_if = "is_on")]
+    pub(crate) probe: Option<bool>,
+}
+
+// This default is not written, because older nodes and clients refuse the key.
+fn is_on(flag: &Option<bool>) -> bool {
+    *flag != Some(false)
 }
 
 /// When an address is announced.
@@ -103,11 +113,14 @@ pub struct LimitsFile {
 }
 
 impl VipFile {
-    pub(super) fn to_address(&self) -> Result<FloatingAddress, Box<Problem>> {
-        let ip: IpAddr = self
-            .ip
+    pub(super) fn parse_ip(&self) -> Result<IpAddr, Box<Problem>> {
+        self.ip
             .parse()
-            .map_err(|_| invalid(format!("`vips.ip` must be an IP address without a prefix, not \"{}\"", self.ip)))?;
+            .map_err(|_| invalid(format!("`vips.ip` must be an IP address without a prefix, not \"{}\"", self.ip)))
+    }
+
+    pub(super) fn to_address(&self) -> Result<FloatingAddress, Box<Problem>> {
+        let ip = self.parse_ip()?;
         if ip.is_unspecified() || ip.is_multicast() || ip.is_loopback() && matches!(ip, IpAddr::V6(_)) {
             return Err(invalid(format!("`vips.ip`: {ip} cannot be a floating address")));
         }
@@ -138,6 +151,7 @@ impl VipFile {
             },
             tickle: Some(address.tickle),
             fence: address.network_fence.then(|| "nft".to_owned()),
+            ..Self::default()
         }
     }
 }

@@ -3,11 +3,24 @@
 use crate::limits::SPEC_BYTES_MAX;
 use crate::name::ServerName;
 use crate::refusal::Refusal;
+use crate::server::spec::ServerExtension;
 use crate::server::{ServerOptions, ServerSpec};
 use crate::state::State;
 
 /// An address follows one server.
-pub(super) fn check_addresses(state: &State, name: &ServerName, spec: &ServerSpec) -> Result<(), Refusal> {
+pub(super) fn check_addresses(
+    state: &State,
+    name: &ServerName,
+    spec: &ServerSpec,
+    added: &ServerExtension,
+) -> Result<(), Refusal> {
+    for ip in &added.unprobed {
+        if !spec.addresses.iter().any(|address| address.ip.parse() == Ok(*ip)) {
+            return Err(Refusal::Invalid(format!(
+                "cannot skip the probe of {ip}: add it to the addresses of server/{name}"
+            )));
+        }
+    }
     for (i, address) in spec.addresses.iter().enumerate() {
         let has = |spec: &ServerSpec| spec.addresses.iter().any(|other| other.ip == address.ip);
         if spec.addresses[..i].iter().any(|other| other.ip == address.ip) {
