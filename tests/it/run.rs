@@ -103,6 +103,8 @@ async fn its_exit_code_is_the_commands_or_says_why_there_was_none() {
         assert_eq!(Run::start(&lab, &[], &[victim(), "exit", &code.to_string()]).code().await, code);
     }
     assert_eq!(Run::start(&lab, &[], &["/nowhere/to/be/found"]).code().await, 127);
+    let directory = tempfile::Builder::new().prefix("No such file").tempdir().expect("a directory");
+    assert_eq!(Run::start(&lab, &[], &[directory.path().to_str().expect("text")]).code().await, 126);
 
     let file = stamps.path().to_str().expect("text").to_owned();
     let mut first = Run::start(&lab, &[], &[victim(), "stamp", &file, "--for", "1500"]);

@@ -16,12 +16,13 @@ const PLACES: &[(&str, &str)] = &[
     ("openraft", "crates/leaseward-raft"),
 ];
 
-/// Parts of the released encodings that hide one setting in another field.
+/// Parts of the released encodings that hide one value in another field.
 const HIDDEN: &[&str] = &[
     "\"/dev/null/",
     "\"leaseward=options",
     "\"leaseward=labels",
     "links//any",
+    "Code::split(",
     "LEASEWARD_SUCCESS_CODES=",
     "LEASEWARD_CHECK_CONTEXT=",
     "\"unknown:\"",
@@ -103,7 +104,7 @@ fn of_file(name: &str, text: &str) -> Vec<String> {
     problems.extend(crate::layers::problems(name, &code));
     if let Some(marker) = HIDDEN.iter().find(|marker| code.contains(**marker) && !name.contains("/legacy")) {
         problems
-            .push(format!("{name} spells `{marker}`, which belongs to `legacy`: give a setting a field of its own"));
+            .push(format!("{name} spells `{marker}`, which belongs to `legacy`: give the value a field of its own"));
     }
     if name != CODES && codes_in(&code).iter().any(|found| found != "LW0000" && code.contains(&format!("\"{found}"))) {
         problems.push(format!("{name} writes an error code as a string: use `leaseward_state::Code`"));

@@ -4,6 +4,7 @@ use std::fmt;
 
 use leaseward_raft_proto::net::connection::CallError;
 use leaseward_raft_proto::tls::TlsError;
+use leaseward_state::internal::{CodedError, is_temporary_rejection};
 use leaseward_state::propose::NotCommitted;
 use leaseward_state::{BadName, Code, FencingToken, LeaseName, Refusal};
 
@@ -92,8 +93,7 @@ impl Error {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Unavailable(_) | Self::Unknown | Self::NotGranted => true,
-            // Too much at once, or a disk that is full: nothing was done, and it passes.
-            Self::Failed { code, .. } => matches!(Code::parse(code), Some(Code::Overloaded | Code::DiskFull)),
+            Self::Failed { code, .. } => is_temporary_rejection(code),
             _ => false,
         }
     }
@@ -126,10 +126,10 @@ impl From<NotCommitted> for Error {
         match error {
             NotCommitted::NoLeader => Self::Unavailable("no leader".into()),
             NotCommitted::Unknown => Self::Unknown,
-            NotCommitted::Overloaded(why) => match Code::split(&why) {
-                Some((code, why)) => Self::Failed { code: code.into(), why: why.into() },
-                _ => Self::Failed { code: Code::Overloaded.into(), why },
-            },
+            NotCommitted::Overloaded(_) => {
+                let CodedError { code, why, .. } = CodedError::from(&error);
+                Self::Failed { code, why }
+            }
         }
     }
 }
@@ -169,4 +169,20 @@ pub struct LeaseLost {
     pub token: FencingToken,
     /// The cause of the loss.
     pub reason: LostReason,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejected_proposal_keeps_its_code_and_is_not_retryable_for_permission_or_size() {
+        for (code, is_retryable) in
+            [(Code::PermissionDenied, false), (Code::LimitReached, false), (Code::DiskFull, true)]
+        {
+            let error = Error::from(NotCommitted::from(CodedError::new(code, "why")));
+            assert_eq!((error.code(), error.is_retryable()), (code.as_str(), is_retryable));
+            assert_eq!(error.to_string(), format!("{code}: why"));
+        }
+    }
 }

@@ -6,6 +6,7 @@
 mod api_code;
 mod catalog;
 
+use leaseward_state::internal::CodedError;
 use leaseward_state::propose::NotCommitted;
 use leaseward_state::{Refusal, ServerName, SetName, State};
 
@@ -89,17 +90,12 @@ pub fn of_refusal(refusal: &Refusal, state: &State) -> Problem {
 /// Returns the problem for a proposal that is not known to be committed.
 #[must_use]
 pub fn of_not_committed(error: &NotCommitted) -> Problem {
-    match error {
-        NotCommitted::NoLeader => of(leaseward_state::Code::Unavailable, error.to_string()),
-        NotCommitted::Unknown => of(leaseward_state::Code::OutcomeUnknown, error.to_string()),
-        // The proposer names the code where it has one.
-        NotCommitted::Overloaded(why) => match leaseward_state::Code::split(why) {
-            Some((code, why)) if code == leaseward_state::Code::LimitReached => {
-                of(leaseward_state::Code::BodyTooLarge, why)
-            }
-            Some((code, why)) => with_code(code, why),
-            _ => of(leaseward_state::Code::Overloaded, why.as_str()),
-        },
+    let CodedError { code, why, .. } = CodedError::from(error);
+    // The only limit that rejects a proposal before it is appended is its size.
+    if code == leaseward_state::Code::LimitReached {
+        of(leaseward_state::Code::BodyTooLarge, why)
+    } else {
+        with_code(&code, why)
     }
 }
 
@@ -131,5 +127,8 @@ mod tests {
         assert_eq!(overloaded("LW0605: the leader's disk is nearly full").code, "LW0605");
         assert_eq!(overloaded("LW0105: a command has at most 1 bytes").status, 413);
         assert_eq!(of_not_committed(&NotCommitted::Unknown).status, 504);
+        for code in [leaseward_state::Code::PermissionDenied, leaseward_state::Code::LimitReached] {
+            assert!(!of_not_committed(&CodedError::new(code, "why").into()).retryable, "{code}");
+        }
     }
 }

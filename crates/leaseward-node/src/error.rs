@@ -8,6 +8,7 @@ use leaseward_state::server::HookStep;
 use leaseward_state::token::FencingToken;
 
 use crate::hook::outcome::HookOutcome;
+use crate::legacy;
 use crate::os::clock::BootInstant;
 
 /// Why an operation on this machine failed.
@@ -150,7 +151,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns whether the same request may succeed later.
+    /// Returns whether the same request may succeed later. A permission or size error is not retryable.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -160,10 +161,12 @@ impl Error {
             Self::OtherTokenLives { .. }
             | Self::Remains { .. }
             | Self::Stopping { .. }
-            | Self::Launch { .. }
             | Self::Unacked { .. }
-            | Self::Busy { .. }
-            | Self::Io { .. } => true,
+            | Self::Busy { .. } => true,
+            Self::Launch { why, .. } => !legacy::is_permission_or_size(why),
+            Self::Io { source, .. } => {
+                !matches!(source.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::FileTooLarge)
+            }
             Self::StaleToken { .. }
             | Self::Retired { .. }
             | Self::NotHere { .. }
@@ -203,4 +206,25 @@ impl Error {
 pub(crate) fn io_error(doing: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Error {
     let path = path.into();
     move |source| Error::Io { doing, path, source }
+}
+
+#[cfg(test)]
+mod tests {
+    use nix::errno::Errno;
+
+    use super::*;
+
+    #[test]
+    fn permission_and_size_errors_are_not_retryable() {
+        let launch = |why| Error::Launch { server: "web".into(), why };
+        for errno in [Errno::EACCES, Errno::EPERM, Errno::EFBIG, Errno::EAGAIN] {
+            for error in [
+                io_error("open", "a")(errno.into()),
+                launch(format!("exec /Permission denied: {}", errno.desc())),
+                launch(format!("open a: {}", io::Error::from(errno))),
+            ] {
+                assert_eq!(error.is_retryable(), errno == Errno::EAGAIN, "{error}");
+            }
+        }
+    }
 }

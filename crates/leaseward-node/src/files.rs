@@ -15,7 +15,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use leaseward_state::access::OUTPUT_FOLLOWS;
+use leaseward_state::internal::join_hook_output;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::Exit;
 use leaseward_state::token::FencingToken;
@@ -231,7 +231,7 @@ pub(crate) fn with_log_tail(why: String, path: &Path, from: u64) -> String {
 pub(crate) fn with_output(why: String, output: &[u8]) -> String {
     let output = String::from_utf8_lossy(&output[output.len().saturating_sub(HOOK_TAIL_BYTES)..]);
     let lines: Vec<_> = output.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    if lines.is_empty() { why } else { format!("{why}{OUTPUT_FOLLOWS}{}", lines.join(" | ")) }
+    join_hook_output(why, &lines.join(" | "))
 }
 
 /// Returns where a log goes that takes up too much.

@@ -29,6 +29,7 @@ use crate::os::process::Pidfd;
 use crate::shim::launch::{self, CommandInputs, Program, Running};
 use crate::shim::link::Link;
 use crate::shim::protocol::{Order, Request, Status, Work};
+use crate::spawn_error::SpawnError;
 
 /// What to run, and until when at most.
 #[derive(Debug, Clone)]
@@ -83,7 +84,7 @@ impl Guarded {
     /// # Errors
     /// [`Error::DeadlinePassed`], or [`Error::Launch`] with the reason; whatever was started of it is killed.
     pub async fn spawn(order: GuardOrder) -> Result<Self> {
-        Self::start(order, false, None).await
+        Self::start(order, false, None).await.map_err(|failure| failure.error)
     }
 
     /// As [`Self::spawn`], at fence level F0, for machines that forbid namespaces. An ordinary process kills the
@@ -92,7 +93,7 @@ impl Guarded {
     /// # Errors
     /// As [`Self::spawn`].
     pub async fn spawn_unfenced(order: GuardOrder) -> Result<Self> {
-        Self::start(order, true, None).await
+        Self::start(order, true, None).await.map_err(|failure| failure.error)
     }
 
     /// As [`Self::spawn`], with the clean environment of a server, no input, and both output streams sent to
@@ -101,16 +102,16 @@ impl Guarded {
     /// # Errors
     /// As [`Self::spawn`].
     pub async fn spawn_captured(order: GuardOrder, capture: Capture) -> Result<Self> {
-        Self::start(order, capture.unfenced, Some(capture)).await
+        Self::start(order, capture.unfenced, Some(capture)).await.map_err(|failure| failure.error)
     }
 
-    async fn start(order: GuardOrder, unfenced: bool, capture: Option<Capture>) -> Result<Self> {
+    pub(crate) async fn start(order: GuardOrder, unfenced: bool, capture: Option<Capture>) -> Result<Self, SpawnError> {
         let server = order.lease.to_string();
         if order.command.is_empty() {
-            return Err(Error::BadOrder { server, why: "the command is empty".to_owned() });
+            return Err(Error::BadOrder { server, why: "the command is empty".to_owned() }.into());
         }
         if order.deadline <= BootInstant::now() {
-            return Err(Error::DeadlinePassed { server, deadline: order.deadline });
+            return Err(Error::DeadlinePassed { server, deadline: order.deadline }.into());
         }
         let boot_id = boot_id().map_err(io_error("read", "/proc/sys/kernel/random/boot_id"))?;
         let (command, environment) = (order.command, order.environment);
@@ -136,7 +137,10 @@ impl Guarded {
             let stdin = io::stdin().as_fd().try_clone_to_owned().map_err(io_error("duplicate", "/dev/stdin"))?;
             launch::command(&program, &order, &CommandInputs { command, environment, stdin }).await
         };
-        let Running { status, link, over, init, shim } = running.map_err(|why| Error::Launch { server, why })?;
+        let Running { status, link, over, init, shim } = running.map_err(|failure| SpawnError {
+            exec: failure.exec_errno.map(|errno| io::Error::from_raw_os_error(errno).kind()),
+            error: Error::Launch { server, why: failure.why },
+        })?;
         let (tell, ended) = watch::channel(None);
         let (seen, watched) = (status.clone(), init.clone());
         tokio::spawn(async move {

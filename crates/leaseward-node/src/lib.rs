@@ -33,10 +33,14 @@ pub mod fence;
 mod files;
 pub mod guarded;
 pub mod hook;
+#[doc(hidden)]
+pub mod internal;
+mod legacy;
 pub mod limits;
 pub mod os;
 mod resources;
 pub mod shim;
+mod spawn_error;
 pub mod supervisor;
 
 pub use error::Error;

@@ -296,20 +296,29 @@ impl Code {
     pub fn parse(text: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|code| code.as_str() == text)
     }
+}
 
-    /// Returns `LWnnnn: why`, the form in which a code travels where a format has room for a message only.
-    #[must_use]
-    pub fn message(self, why: impl fmt::Display) -> String {
-        format!("{self}: {why}")
-    }
+/// An error as a code and a reason, for passing between crates.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CodedError {
+    /// The stable code. It is text, because it may come from a newer release.
+    pub code: String,
+    /// The cause, and the fix where it is known. It does not repeat the code.
+    pub why: String,
+}
 
-    /// Splits what [`Code::message`] wrote into the code's text and the reason. The code may be unknown here.
-    #[must_use]
-    pub fn split(message: &str) -> Option<(&str, &str)> {
-        let (code, why) = message.split_once(": ")?;
-        let digits = code.strip_prefix("LW")?;
-        (digits.len() == 4 && digits.bytes().all(|byte| byte.is_ascii_digit())).then_some((code, why))
+impl CodedError {
+    /// Creates an error.
+    pub fn new(code: impl Into<String>, why: impl fmt::Display) -> Self {
+        Self { code: code.into(), why: why.to_string() }
     }
+}
+
+/// Returns whether a node that rejected a request with this code may accept the same request later.
+#[must_use]
+pub fn is_temporary_rejection(code: &str) -> bool {
+    matches!(Code::parse(code), Some(Code::Overloaded | Code::DiskFull))
 }
 
 impl fmt::Display for Code {

@@ -1,10 +1,12 @@
 //! Unstable: items that only Leaseward's other crates need. They may change in any release.
 
+pub use crate::code::{CodedError, is_temporary_rejection};
 pub use crate::config::extension::SetExtension;
 pub use crate::doc::{Doc, Document, RawDoc};
 pub use crate::extended::{Extended, Extensions, Orders};
 pub use crate::extension::Extension;
 pub use crate::lease::command::LeaseCommand;
+pub use crate::legacy::error_text::{join_hook_output, split_hook_output};
 pub use crate::legacy::withheld::OrderedSpec;
 pub use crate::machine::poll::{MachinePoll, MachineView, SetOrder, VersionOrder};
 pub use crate::named_polls::NamedPoll;

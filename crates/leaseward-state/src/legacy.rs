@@ -1,8 +1,9 @@
-//! The released encodings that carry one setting inside another field. Stored data and old peers still use them.
+//! The released encodings that carry one value inside another field. Stored data and old peers still use them.
 //!
 //! Invariant: the list is closed. A new setting goes in its spec's extension (`extension.rs`).
 
 mod config_hook;
+pub(crate) mod error_text;
 mod markers;
 mod server_hook;
 mod server_options;

@@ -2,6 +2,7 @@
 
 use std::future::Future;
 
+use crate::code::{CodedError, is_temporary_rejection};
 use crate::command::{Reply, Request};
 use crate::token::{Revision, Term};
 
@@ -23,17 +24,21 @@ pub enum NotCommitted {
     /// No reply arrived. The entry may be applied now, later or never.
     #[error("the request timed out or was interrupted; the outcome is unknown")]
     Unknown,
-    /// The node rejected the proposal, for example because its queue or disk is full, or it is quarantined. The
-    /// entry was not appended.
+    /// The node rejected the proposal, for example because its queue or disk is full, the command is too large, or
+    /// permission is denied. The entry was not appended.
     #[error("not accepted: {0}")]
     Overloaded(String),
 }
 
 impl NotCommitted {
-    /// Returns whether the caller should retry the request with the same key.
+    /// Returns whether the same request, with the same key, may succeed later: after an outage, a timeout, overload or
+    /// a full disk. Any other rejection, such as for permission or size, is not retryable.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
-        true
+        match self {
+            Self::NoLeader | Self::Unknown => true,
+            Self::Overloaded(_) => is_temporary_rejection(&CodedError::from(self).code),
+        }
     }
 }
 

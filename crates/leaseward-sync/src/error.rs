@@ -4,6 +4,7 @@
 //! Invariant: with the tree layout, a failed apply leaves the old version live and complete.
 
 use std::fmt;
+use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use leaseward_state::Code;
@@ -257,9 +258,18 @@ impl Error {
         }
     }
 
-    /// Returns whether a retry with the same version may succeed.
+    /// Returns whether a retry with the same version may succeed. A permission or size error is not retryable.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Io { source, .. } => !matches!(source.kind(), ErrorKind::PermissionDenied | ErrorKind::FileTooLarge),
+            _ => self.is_repairable(),
+        }
+    }
+
+    /// Returns whether the same version may apply later, perhaps after an operator repairs the machine. A member keeps
+    /// trying then, because nothing notifies it of the repair.
+    pub(crate) fn is_repairable(&self) -> bool {
         match self {
             Self::IllegalTree { .. } | Self::Unusable { .. } | Self::BadManifest { .. } | Self::TooLarge { .. } => {
                 false
@@ -342,5 +352,21 @@ pub struct Space {
 impl fmt::Display for Space {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes and {} inodes", self.bytes, self.inodes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::io::Errno;
+
+    use super::*;
+
+    #[test]
+    fn permission_and_size_errors_are_repairable_but_not_retryable() {
+        for errno in [Errno::ACCESS, Errno::PERM, Errno::FBIG] {
+            let error = Error::io("write", "a", errno);
+            assert!(error.is_repairable() && !error.is_retryable(), "{error}");
+        }
+        assert!(Error::io("write", "a", Errno::MFILE).is_retryable());
     }
 }

@@ -13,6 +13,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use leaseward::{Cluster, Error, Lease, LeaseName, LeaseRequest, RestartBackoff};
+use leaseward_node::internal::{SpawnError, spawn_guarded};
 use leaseward_node::{BootInstant, GuardOrder, Guarded, fence};
 use leaseward_state::Code;
 use leaseward_state::server::{Certificate, Exit};
@@ -24,7 +25,6 @@ use crate::api::Api;
 use crate::api::target::Target;
 use crate::args::RunArguments;
 use crate::commands::doctor::hangup_is_ignored;
-use crate::legacy;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{note, progress};
 
@@ -135,14 +135,13 @@ async fn run_term(
 ) -> Result<(u8, bool), Diagnostic> {
     progress!("leaseward: acquired {}, token {}", lease.name(), lease.token());
     let order = guard_order(&lease, command);
-    let spawned = if unfenced { Guarded::spawn_unfenced(order).await } else { Guarded::spawn(order).await };
-    let guarded = match spawned {
+    let guarded = match spawn_guarded(order, unfenced).await {
         Ok(guarded) => guarded,
-        Err(error) => {
+        Err(SpawnError { error, exec, .. }) => {
             lease.release().await.ok();
-            let exit = match legacy::launch_error_kind(&error) {
-                ErrorKind::NotFound => 127,
-                ErrorKind::PermissionDenied => 126,
+            let exit = match exec {
+                Some(ErrorKind::NotFound) => 127,
+                Some(ErrorKind::PermissionDenied) => 126,
                 _ => OWN_ERROR,
             };
             return Err(Diagnostic::new(error.code(), error.to_string()).exit(exit));

@@ -10,6 +10,7 @@ use leaseward_raft::net::wire::SetView;
 use leaseward_state::config::SyncState;
 use leaseward_state::config::program::{ProgramReport, RejectedVersion};
 use leaseward_state::config::spec::{DrainRule, DriftRule, SetSpec};
+use leaseward_state::internal::CodedError;
 use leaseward_state::{Code, SetName};
 use leaseward_sync::format::secret::{Key, Keys};
 use leaseward_sync::member::template::Filler;
@@ -204,8 +205,8 @@ impl SetSync {
                 Ok(live.number)
             }
             Some(Err(RejectedVersion { version, why })) => {
-                let coded = Code::split(&why).and_then(|(code, why)| Some((Code::parse(code)?, why)));
-                let (code, why) = coded.unwrap_or((Code::UnusableEntry, &why));
+                let CodedError { code, why, .. } = CodedError::lift(&why, Code::UnusableEntry);
+                let code = Code::parse(&code).unwrap_or(Code::UnusableEntry);
                 Err(Error::Config { code: code.as_str(), why: format!("cannot install v{version}: {why}") })
             }
             None => self.task.ended().await.and(Err(Error::shut_down())),

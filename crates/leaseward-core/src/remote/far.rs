@@ -60,21 +60,18 @@ where
     /// [`Error::Start`] with `LW0371` if the stream closes or times out, or `LW0372` if the handshake is malformed.
     /// [`Error::Name`] if the machine name is invalid.
     pub async fn greet(read: R, mut write: W) -> Result<Self> {
-        let failed = |why: String| match Code::split(&why) {
-            Some((code, why)) => Error::Start { code: code.into(), why: why.into() },
-            _ => Error::Start { code: Code::SshStreamClosed.into(), why },
-        };
+        let failed = |code: Code, why: String| Error::Start { code: code.into(), why };
         let sentinel = async {
             write.write_all(STREAM).await?;
             write.flush().await
         };
-        sentinel.await.map_err(|error| failed(error.to_string()))?;
+        sentinel.await.map_err(|error| failed(Code::SshStreamClosed, error.to_string()))?;
         let mut stream = Stream { read, write, decoder: Decoder::default() };
         let hello = FarHello { version: env!("CARGO_PKG_VERSION").to_owned() };
         let hello = serde_json::to_vec(&hello).unwrap_or_default();
-        let near = stream.greet(hello, SENTINEL_WITHIN).await.map_err(|over| failed(over.to_string()))?;
+        let near = stream.greet(hello, SENTINEL_WITHIN).await.map_err(|over| failed(over.code(), over.to_string()))?;
         let near: NearHello = serde_json::from_slice(&near)
-            .map_err(|error| failed(format!("{}: invalid ssh tunnel handshake: {error}", Code::SshProtocol)))?;
+            .map_err(|error| failed(Code::SshProtocol, format!("invalid ssh tunnel handshake: {error}")))?;
         Ok(Self { stream, machine: MachineName::new(near.machine)? })
     }
 
@@ -106,7 +103,8 @@ where
         let client = Client::new(addresses, Transport::PlainLoopback);
         let carried = async move {
             let _listeners = listeners;
-            carry(self.stream, accepted, None::<NoDialer>, silence).await.to_string()
+            let over = carry(self.stream, accepted, None::<NoDialer>, silence).await;
+            over.code().message(over)
         };
         Ok((client, carried))
     }

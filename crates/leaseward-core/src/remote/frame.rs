@@ -4,8 +4,6 @@
 //! - A length is validated before memory is allocated for it.
 //! - An invalid frame closes the stream, and never ends the process.
 
-use leaseward_state::Code;
-
 use crate::limits::PIECE_BYTES_MAX;
 
 /// Kind and channel.
@@ -33,11 +31,11 @@ pub(crate) enum Frame {
 /// A protocol violation that makes the rest of the stream unreadable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Broken {
-    #[error("{code}: invalid ssh tunnel frame of {0} bytes (maximum {max})", code = Code::SshProtocol, max = HEAD + PIECE_BYTES_MAX)]
+    #[error("invalid ssh tunnel frame of {0} bytes (maximum {max})", max = HEAD + PIECE_BYTES_MAX)]
     Length(u32),
-    #[error("{code}: unknown or malformed ssh tunnel frame of kind {0}", code = Code::SshProtocol)]
+    #[error("unknown or malformed ssh tunnel frame of kind {0}")]
     Kind(u8),
-    #[error("{code}: protocol violation on ssh tunnel channel {0}", code = Code::SshProtocol)]
+    #[error("protocol violation on ssh tunnel channel {0}")]
     Rules(u32),
 }
 

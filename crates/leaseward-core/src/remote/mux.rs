@@ -26,14 +26,23 @@ use crate::remote::frame::{Broken, Decoder, Frame};
 /// Why a tunnel closed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CloseReason {
-    #[error("{code}: the peer closed the ssh tunnel", code = Code::SshStreamClosed)]
+    #[error("the peer closed the ssh tunnel")]
     Ended,
-    #[error("{code}: ssh tunnel timed out after {0:?} without data", code = Code::SshStreamClosed)]
+    #[error("ssh tunnel timed out after {0:?} without data")]
     Silent(Duration),
-    #[error("{code}: ssh tunnel failed: {0}", code = Code::SshStreamClosed)]
+    #[error("ssh tunnel failed: {0}")]
     Lost(String),
     #[error(transparent)]
     Broken(#[from] Broken),
+}
+
+impl CloseReason {
+    pub(crate) fn code(&self) -> Code {
+        match self {
+            Self::Ended | Self::Silent(_) | Self::Lost(_) => Code::SshStreamClosed,
+            Self::Broken(_) => Code::SshProtocol,
+        }
+    }
 }
 
 /// A stream whose first words are behind it.

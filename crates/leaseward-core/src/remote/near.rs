@@ -122,11 +122,11 @@ impl SshTunnel {
         let words = tokio::spawn(follow_errors(errors, self.machine.clone()));
         let decoder = match timeout(SENTINEL_WITHIN, skip_noise(&mut read)).await {
             Ok(Ok(decoder)) => decoder,
-            Ok(Err(why)) => return failed(&why, child, words).await,
+            Ok(Err(why)) => return failed(Code::SshHandshake, &why, child, words).await,
             Err(_) => {
                 let why =
                     format!("timed out after {} s waiting for the remote agent to start", SENTINEL_WITHIN.as_secs());
-                return failed(&why, child, words).await;
+                return failed(Code::SshHandshake, &why, child, words).await;
             }
         };
         let mut stream = Stream { read, write, decoder };
@@ -144,12 +144,8 @@ impl SshTunnel {
             Err(over) => over,
         };
         match over {
-            CloseReason::Ended => failed("the remote agent closed the tunnel", child, words).await.replacen(
-                Code::SshHandshake.as_str(),
-                Code::SshStreamClosed.as_str(),
-                1,
-            ),
-            over => over.to_string(),
+            CloseReason::Ended => failed(over.code(), "the remote agent closed the tunnel", child, words).await,
+            over => over.code().message(over),
         }
     }
 }
@@ -190,7 +186,7 @@ async fn skip_noise(read: &mut (impl AsyncRead + Unpin)) -> Result<Decoder, Stri
 }
 
 /// Ends ssh. Returns what is known of its end.
-async fn failed(why: &str, mut child: Child, words: tokio::task::JoinHandle<String>) -> String {
+async fn failed(code: Code, why: &str, mut child: Child, words: tokio::task::JoinHandle<String>) -> String {
     let ended = timeout(Duration::from_millis(500), child.wait()).await;
     child.start_kill().ok();
     let exit = match ended {
@@ -199,7 +195,7 @@ async fn failed(why: &str, mut child: Child, words: tokio::task::JoinHandle<Stri
     };
     let said = timeout(Duration::from_millis(500), words).await.ok().and_then(Result::ok).unwrap_or_default();
     let said = if said.is_empty() { said } else { format!("; ssh stderr: {said}") };
-    format!("{}: {why}{exit}{said}", Code::SshHandshake)
+    code.message(format!("{why}{exit}{said}"))
 }
 
 /// ssh itself failed with 255; any other code is the far program's.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::body::Bytes;
-use leaseward_core::{MachineName, QuorumContent, SetName};
+use leaseward_core::{Error, MachineName, QuorumContent, SetName};
 use leaseward_raft::BoxedFuture;
 use leaseward_state::Code;
 use leaseward_state::config::Digest;
@@ -11,15 +11,16 @@ use leaseward_sync::EncodedManifest;
 
 use crate::content::{Backup, Base, Content, ContentError, Ready};
 
-fn failed(error: &leaseward_core::Error) -> ContentError {
-    let (code, why) = (error.code(), error.to_string());
-    // Some errors say their code themselves.
-    let bare = why.strip_prefix(code).and_then(|rest| rest.strip_prefix(": "));
-    ContentError { code: code.to_owned(), why: bare.unwrap_or(&why).to_owned() }
+fn failed(error: &Error) -> ContentError {
+    let why = match error {
+        Error::Failed { why, .. } | Error::Config { why, .. } | Error::Start { why, .. } => why.clone(),
+        other => other.to_string(),
+    };
+    ContentError { code: error.code().to_owned(), why }
 }
 
 /// Returns `None` for what nobody has.
-fn found<T>(read: Result<T, leaseward_core::Error>) -> Result<Option<T>, ContentError> {
+fn found<T>(read: Result<T, Error>) -> Result<Option<T>, ContentError> {
     match read {
         Ok(found) => Ok(Some(found)),
         Err(error) if error.code() == Code::ContentMissing => Ok(None),

@@ -333,7 +333,9 @@ impl Claim {
             match self.api.replica.propose(Command::Withdraw { lease, session, holder }.into()).await {
                 // A node whose disk stands still answers, and has not applied it: a grant that came first is unknown here.
                 Ok(done) => return self.api.here().revision() >= done.revision,
-                Err(NotCommitted::Overloaded(_)) if Instant::now() < until => sleep(LEAVES_AGAIN_AFTER).await,
+                Err(error @ NotCommitted::Overloaded(_)) if error.is_retryable() && Instant::now() < until => {
+                    sleep(LEAVES_AGAIN_AFTER).await;
+                }
                 Err(_) => return false,
             }
         }

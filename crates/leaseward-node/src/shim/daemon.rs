@@ -96,7 +96,7 @@ fn ask_to_stop(reaper: &Reaper<'_>) {
     let named = spec.and_then(|spec| spec.options().stop_signal?.to_string().parse().ok());
     let mut signal = Some(named.unwrap_or(Signal::SIGTERM));
     if let Some(spec) = spec.filter(|spec| !spec.stop_command.is_empty()) {
-        match reaper.server.job.with(&spec.stop_command, main_variables(&main)).and_then(|job| job.start(|| ())) {
+        match reaper.server.job.with(&spec.stop_command, main_variables(&main)).and_then(|job| Ok(job.start(|| ())?)) {
             Ok(_) => signal = None,
             Err(why) => in_child(|| eprintln!("stop command: {why}; sending the stop signal")),
         }

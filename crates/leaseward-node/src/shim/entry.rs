@@ -59,7 +59,7 @@ fn run(arguments: Vec<OsString>) -> Result<(), String> {
     match serve::Shim::start(order, &mut channel, command_line, options) {
         Ok(shim) => shim.serve(channel),
         Err(why) => {
-            channel.tell(&Reply::Failed { why: why.clone() });
+            channel.tell(&Reply::Failed(why.clone().into()));
             Err(why)
         }
     }

@@ -26,7 +26,7 @@ use crate::os::account::{Account, Credentials};
 use crate::os::env_file;
 use crate::os::file_limit;
 use crate::os::kernel;
-use crate::shim::protocol::{Order, Work};
+use crate::shim::protocol::{Order, StartFailure, Work};
 
 /// Where programs are looked for when the specification does not say.
 pub(crate) const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -90,25 +90,29 @@ impl Job {
     }
 
     /// Starts it. `announce` runs in the child first.
-    pub(super) fn start(&self, announce: impl FnOnce()) -> Result<Pid, String> {
+    pub(super) fn start(&self, announce: impl FnOnce()) -> Result<Pid, StartFailure> {
         let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC).map_err(|e| format!("pipe: {e}"))?;
         let child = kernel::fork(|| {
             announce();
-            let Err(why) = self.exec();
-            let _ = rustix::io::write(&write, why.as_bytes());
+            let Err(failure) = self.exec();
+            let _ =
+                rustix::io::write(&write, &serde_json::to_vec(&failure).unwrap_or_else(|_| failure.why.into_bytes()));
             127
         });
         let child = child.map_err(|e| format!("fork: {e}"))?;
         drop(write);
         // The pipe closes at exec: silence is success.
-        let mut why = String::new();
-        let _ = File::from(read).read_to_string(&mut why);
-        if why.is_empty() { Ok(Pid::from_raw(child)) } else { Err(why) }
+        let mut text = String::new();
+        let _ = File::from(read).read_to_string(&mut text);
+        if text.is_empty() {
+            return Ok(Pid::from_raw(child));
+        }
+        Err(serde_json::from_str(&text).unwrap_or_else(|_| text.into()))
     }
 
     /// Returns only if it failed, with the reason.
-    fn exec(&self) -> Result<Infallible, String> {
-        let program = self.argv.first().ok_or("the command is empty")?;
+    fn exec(&self) -> Result<Infallible, StartFailure> {
+        let program = self.argv.first().ok_or_else(|| "the command is empty".to_owned())?;
         let assignment = |(name, value): (&OsString, &OsString)| {
             c_string([name.as_encoded_bytes(), b"=", value.as_encoded_bytes()].concat())
         };
@@ -117,8 +121,10 @@ impl Job {
             kernel::set_search_path(path);
         }
         self.prepare()?;
-        nix::unistd::execvpe(program, &self.argv, &environment)
-            .map_err(|errno| format!("exec {}: {}", program.to_string_lossy(), errno.desc()))
+        nix::unistd::execvpe(program, &self.argv, &environment).map_err(|errno| StartFailure {
+            why: format!("exec {}: {}", program.to_string_lossy(), errno.desc()),
+            exec_errno: Some(errno as i32),
+        })
     }
 
     fn prepare(&self) -> Result<(), String> {

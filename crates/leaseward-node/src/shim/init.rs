@@ -19,7 +19,7 @@ use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
 use super::exec::{silence_stdin, silence_stdout};
-use super::protocol::GO;
+use super::protocol::{GO, StartFailure};
 use super::reaper::{Reaper, Workload};
 use super::{daemon, isolate, ocf, unfenced};
 
@@ -31,7 +31,7 @@ pub(super) enum Report {
     /// It executes.
     Started,
     /// It does not.
-    Failed(String),
+    Failed(StartFailure),
     /// Its main process ended.
     Exited(Exit),
 }

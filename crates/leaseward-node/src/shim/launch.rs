@@ -26,7 +26,9 @@ use crate::files::{self, Files, LiveRecord};
 use crate::limits::{ADOPT_WAIT, LAUNCH_WAIT, SHIM_LINGER};
 use crate::os::process::{Pidfd, ProcessId};
 use crate::shim::link::{Lines, Link};
-use crate::shim::protocol::{COMMAND_FOLLOWS, KEEP_DESCRIPTORS, Order, PassedFd, Reply, Request, Status, Work};
+use crate::shim::protocol::{
+    COMMAND_FOLLOWS, KEEP_DESCRIPTORS, Order, PassedFd, Reply, Request, StartFailure, Status, Work,
+};
 use crate::shim::{marks, unfenced};
 
 /// How a shim is started.
@@ -124,7 +126,7 @@ impl IdleShim {
         let greeted = sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(&word)], &lend, MsgFlags::MSG_NOSIGNAL, None);
         let begun = match greeted {
             Ok(_) => {
-                let late = || Err(LaunchFailure::Failed("timed out waiting for the shim".to_owned()));
+                let late = || Err(LaunchFailure::Failed("timed out waiting for the shim".to_owned().into()));
                 timeout(LAUNCH_WAIT, begin(socket, order, unfenced)).await.unwrap_or_else(|_| late())
             }
             Err(error) => Err(LaunchFailure::Gone(format!("send the handshake to the shim: {error}"))),
@@ -148,14 +150,21 @@ pub(crate) enum LaunchFailure {
     /// The shim ended without a word: another one may do better.
     Gone(String),
     /// It said why, or it hung.
-    Failed(String),
+    Failed(StartFailure),
+}
+
+impl From<LaunchFailure> for StartFailure {
+    fn from(failure: LaunchFailure) -> Self {
+        match failure {
+            LaunchFailure::Gone(why) => why.into(),
+            LaunchFailure::Failed(failure) => failure,
+        }
+    }
 }
 
 impl From<LaunchFailure> for String {
-    fn from(why: LaunchFailure) -> Self {
-        match why {
-            LaunchFailure::Gone(why) | LaunchFailure::Failed(why) => why,
-        }
+    fn from(failure: LaunchFailure) -> Self {
+        StartFailure::from(failure).why
     }
 }
 
@@ -176,17 +185,17 @@ pub(crate) async fn server(spares: &Spares, order: &Order, log: std::fs::File) -
 ///
 /// # Errors
 /// Why it does not. No process of it lives then.
-pub(crate) async fn command(program: &Program, order: &Order, lent: &CommandInputs) -> Result<Running, String> {
+pub(crate) async fn command(program: &Program, order: &Order, lent: &CommandInputs) -> Result<Running, StartFailure> {
     Ok(IdleShim::for_a_command(program, order, lent)?.obey(order, PassedFd::Stdin, &lent.stdin).await?)
 }
 
 /// Starts a shim for a command whose output is captured, and waits until the command executes.
-pub(crate) async fn captured(program: &Program, order: &Order, output: OwnedFd) -> Result<Running, String> {
+pub(crate) async fn captured(program: &Program, order: &Order, output: OwnedFd) -> Result<Running, StartFailure> {
     Ok(IdleShim::for_a_server(program)?.obey(order, PassedFd::Log, &output).await?)
 }
 
 async fn begin(ours: std::os::unix::net::UnixStream, order: &Order, unfenced: bool) -> Result<Running, LaunchFailure> {
-    let failed = |what: &str, error: std::io::Error| LaunchFailure::Failed(format!("{what}: {error}"));
+    let failed = |what: &str, error: std::io::Error| LaunchFailure::Failed(format!("{what}: {error}").into());
     let stream = ours.set_nonblocking(true).and_then(|()| UnixStream::from_std(ours));
     let mut lines = Lines::new(stream.map_err(|error| failed("set up the shim socket", error))?);
     lines
@@ -194,9 +203,11 @@ async fn begin(ours: std::os::unix::net::UnixStream, order: &Order, unfenced: bo
         .await
         .map_err(|error| LaunchFailure::Gone(format!("send the start request to the shim: {error}")))?;
     match lines.read().await {
-        Ok(Reply::Started(status)) => Running::take(status, lines, unfenced).map_err(LaunchFailure::Failed),
-        Ok(Reply::Failed { why }) => Err(LaunchFailure::Failed(why)),
-        Ok(other) => Err(LaunchFailure::Failed(format!("unexpected response from the shim: {other:?}"))),
+        Ok(Reply::Started(status)) => {
+            Running::take(status, lines, unfenced).map_err(|why| LaunchFailure::Failed(why.into()))
+        }
+        Ok(Reply::Failed(why)) => Err(LaunchFailure::Failed(why)),
+        Ok(other) => Err(LaunchFailure::Failed(format!("unexpected response from the shim: {other:?}").into())),
         Err(error) => Err(LaunchFailure::Gone(format!("the shim exited before starting the server: {error}"))),
     }
 }

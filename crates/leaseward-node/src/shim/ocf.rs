@@ -115,7 +115,7 @@ fn spawn(order: &Order, job: &Job, name: &str) -> Result<Pid, String> {
     let timeout = Duration::from_millis(if name == "start" { spec.start_timeout_ms } else { spec.stop_grace_ms });
     let mut command = action(&order.server, spec, name, timeout).ok_or("not an OCF resource")?;
     command.variables.insert("OCF_RESKEY_CRM_meta_interval".to_owned(), "0".to_owned());
-    job.with(&command.argv, command.variables)?.start(|| ())
+    Ok(job.with(&command.argv, command.variables)?.start(|| ())?)
 }
 
 /// Runs `start`, waits for the stop request, and runs `stop`. The supervisor and the shim enforce the timeouts.

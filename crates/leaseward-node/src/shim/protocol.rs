@@ -91,7 +91,7 @@ pub(crate) enum Reply {
     /// Response to the [`Order`]: the server is running.
     Started(Status),
     /// Response to the [`Order`]: the server did not start and never will.
-    Failed { why: String },
+    Failed(StartFailure),
     /// The deadline that is armed now: at least the one asked for.
     Extended { deadline: BootInstant },
     /// The request is being carried out.
@@ -102,6 +102,27 @@ pub(crate) enum Reply {
     Refused { why: String },
     /// Unsolicited: every process of the server has exited.
     Over { exit: Exit },
+}
+
+/// Why a program did not start.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct StartFailure {
+    pub(crate) why: String,
+    /// The error of `exec`, if that step failed. Shims of earlier releases omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) exec_errno: Option<i32>,
+}
+
+impl From<String> for StartFailure {
+    fn from(why: String) -> Self {
+        Self { why, exec_errno: None }
+    }
+}
+
+impl From<StartFailure> for String {
+    fn from(failure: StartFailure) -> Self {
+        failure.why
+    }
 }
 
 /// The state of a shim and its server.
@@ -135,3 +156,18 @@ pub(crate) const COMMAND_FOLLOWS: &str = "--";
 
 /// The shim's option that passes its inherited descriptors on to a command.
 pub(crate) const KEEP_DESCRIPTORS: &str = "--keep-descriptors";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errno_is_an_optional_key_of_the_released_failure() {
+        let (released, current) = (r#"{"failed":{"why":"w"}}"#, r#"{"failed":{"why":"w","exec_errno":2}}"#);
+        for (line, errno) in [(released, None), (current, Some(2))] {
+            let reply: Reply = serde_json::from_str(line).unwrap();
+            assert!(matches!(&reply, Reply::Failed(failure) if failure.exec_errno == errno), "{line}");
+            assert_eq!(serde_json::to_string(&reply).unwrap(), line);
+        }
+    }
+}

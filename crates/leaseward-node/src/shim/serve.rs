@@ -28,7 +28,7 @@ use crate::limits::{CLIENTS_MAX, DEADLINE_AHEAD_MAX, LINE_BYTES_MAX};
 use crate::os::clock::BootInstant;
 use crate::os::kernel;
 use crate::os::process::Pidfd;
-use crate::shim::protocol::{Order, Reply, Request, STOP, Status, Work};
+use crate::shim::protocol::{Order, Reply, Request, STOP, StartFailure, Status, Work};
 
 /// One connection; the first one is the starter's.
 struct Client {
@@ -55,7 +55,7 @@ pub(super) struct Shim {
     /// Set once the server executes.
     pub(super) started: bool,
     /// Why it does not.
-    pub(super) failed: Option<String>,
+    pub(super) failed: Option<StartFailure>,
     /// How its main process ended, by init's word.
     pub(super) exit: Option<Exit>,
     /// When a stop's grace is over.
@@ -292,7 +292,7 @@ impl Shim {
             }
         }
         if let (false, Some(why)) = (self.started, self.failed) {
-            tell_starter(clients, &Reply::Failed { why });
+            tell_starter(clients, &Reply::Failed(why));
         }
         drop(self.lock);
         // Taking down a locked memory takes a while, and nobody's deadline depends on it any more.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use leaseward_state::Code;
+use leaseward_state::internal::CodedError;
 use leaseward_state::propose::NotCommitted;
 use rustls::pki_types::UnixTime;
 use rustls::{AlertDescription, CertificateError, OtherError};
@@ -29,8 +30,7 @@ impl TlsError {
 
     /// Creates an error from a code that travelled as text.
     pub fn with_code(code: &str, why: impl Display) -> Self {
-        let why = why.to_string();
-        Self::new(Code::parse(code).unwrap_or(Code::Internal), Code::split(&why).map_or(&*why, |(_, why)| why))
+        Self::new(Code::parse(code).unwrap_or(Code::Internal), CodedError::lift(&why.to_string(), Code::Internal).why)
     }
 
     pub(crate) fn unusable(why: impl Display) -> Self {
@@ -111,13 +111,8 @@ impl From<leaseward_state::Refusal> for TlsError {
 
 impl From<NotCommitted> for TlsError {
     fn from(error: NotCommitted) -> Self {
-        match &error {
-            NotCommitted::NoLeader => Self::new(Code::Unavailable, error),
-            NotCommitted::Unknown => Self::new(Code::OutcomeUnknown, error),
-            NotCommitted::Overloaded(why) => {
-                Self::with_code(Code::split(why).map_or(Code::Overloaded.as_str(), |(code, _)| code), why)
-            }
-        }
+        let CodedError { code, why, .. } = CodedError::from(&error);
+        Self::new(Code::parse(&code).unwrap_or(Code::Internal), why)
     }
 }
 

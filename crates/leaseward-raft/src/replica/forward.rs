@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use leaseward_state::internal::CodedError;
 use leaseward_state::propose::{Committed, NotCommitted, Propose};
 use leaseward_state::{Code, Command, Request, RequestKey, Term};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -123,11 +124,10 @@ impl Forwarder {
         if needs <= level {
             return Ok(());
         }
-        Err(NotCommitted::Overloaded(format!(
-            "{}: the cluster is at feature level {level}, but this command needs {needs}: some node may run an \
-             older release",
-            Code::FeatureLevelTooLow
-        )))
+        let why = format!(
+            "the cluster is at feature level {level}, but this command needs {needs}: some node may run an older release"
+        );
+        Err(CodedError::new(Code::FeatureLevelTooLow, why).into())
     }
 
     /// Returns whether a command of this level may be sent to a leader, which may run an older release.
@@ -143,7 +143,7 @@ impl Forwarder {
     /// Fails at once on a quarantined node, where waiting for a leader is futile.
     fn check_not_quarantined(&self) -> Result<(), NotCommitted> {
         match self.health.quarantined() {
-            Some(why) => Err(NotCommitted::Overloaded(format!("{}: {why}", Code::Quarantined))),
+            Some(why) => Err(CodedError::new(Code::Quarantined, why).into()),
             None => Ok(()),
         }
     }
@@ -159,10 +159,10 @@ impl Forwarder {
             return Err(NotCommitted::NoLeader);
         }
         if self.health.is_disk_full() {
-            return Err(NotCommitted::Overloaded(Code::DiskFull.message("the leader's disk is nearly full")));
+            return Err(CodedError::new(Code::DiskFull, "the leader's disk is nearly full").into());
         }
         if let Some(database) = self.node.database() {
-            caps::check(&request.command, database).map_err(NotCommitted::Overloaded)?;
+            caps::check(&request.command, database)?;
         }
         let needs = request.command.feature_level();
         let submit = async {
@@ -205,15 +205,11 @@ impl Forwarder {
 
     pub(crate) async fn propose(&self, mut request: Request, may_forward: bool) -> Result<Committed, NotCommitted> {
         if crate::codec::encoded_len(&request) > COMMAND_BYTES_MAX {
-            return Err(NotCommitted::Overloaded(format!(
-                "{}: the command exceeds the limit of {COMMAND_BYTES_MAX} bytes",
-                Code::LimitReached
-            )));
+            let why = format!("the command exceeds the limit of {COMMAND_BYTES_MAX} bytes");
+            return Err(CodedError::new(Code::LimitReached, why).into());
         }
         if request.command.is_internal() {
-            return Err(NotCommitted::Overloaded(
-                Code::OutdatedView.message("only the leader can propose an internal command"),
-            ));
+            return Err(CodedError::new(Code::OutdatedView, "only the leader can propose an internal command").into());
         }
         // A forwarded request was checked by the node that received it.
         if may_forward {
@@ -242,12 +238,12 @@ impl Forwarder {
                 },
                 Some((id, info)) if may_forward => {
                     let needs = request.command.feature_level();
-                    match self.may_forward_level(needs).await {
-                        true => self.propose_at(id, &info, request.clone()).await,
-                        false => Err(NotCommitted::Overloaded(format!(
-                            "{}: this command needs feature level {needs}, but the cluster is at a lower level",
-                            Code::FeatureLevelTooLow
-                        ))),
+                    if self.may_forward_level(needs).await {
+                        self.propose_at(id, &info, request.clone()).await
+                    } else {
+                        let why =
+                            format!("this command needs feature level {needs}, but the cluster is at a lower level");
+                        Err(CodedError::new(Code::FeatureLevelTooLow, why).into())
                     }
                 }
                 Some(_) => return Err(NotCommitted::NoLeader),
@@ -279,7 +275,7 @@ impl Forwarder {
                 // A retry gets the stored reply, and is not applied again.
                 _ if key.is_some_and(|key| self.view.current().state.answer(key).is_some()) => Ok(()),
                 Some(Code::Unavailable) => Err(NotCommitted::NoLeader),
-                _ => Err(NotCommitted::Overloaded(format!("{code}: {why}"))),
+                _ => Err(CodedError::new(code, why).into()),
             };
         }
         Ok(())

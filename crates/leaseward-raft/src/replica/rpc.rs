@@ -22,6 +22,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use leaseward_state::Code;
+use leaseward_state::internal::CodedError;
 use leaseward_state::propose::NotCommitted;
 use tokio::time::Instant;
 
@@ -205,7 +206,7 @@ impl PeerServer {
         let why = "access control is enabled: send this request to the HTTP API with an access token";
         let refusal = match request {
             RpcRequest::Propose(proposal) if !proposal.command.is_of_programs() => {
-                RpcResponse::Proposed(Err(NotCommitted::Overloaded(Code::PermissionDenied.message(why))).into())
+                RpcResponse::Proposed(Err(NotCommitted::from(CodedError::new(Code::PermissionDenied, why))).into())
             }
             RpcRequest::Members(_) => failed(Code::PermissionDenied, why),
             _ => return None,

@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use leaseward_state::config::spec::Layout;
 use leaseward_state::config::{Chunk, Digest, Manifest};
+use leaseward_state::internal::CodedError;
 use leaseward_state::name::SetName;
 use tokio::runtime::Handle;
 use tokio::sync::RwLock;
@@ -56,7 +57,7 @@ impl std::fmt::Display for Failure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Source { why, .. } => f.write_str(why),
-            Self::Local(error) => write!(f, "{}: {error}", error.code()),
+            Self::Local(error) => f.write_str(&CodedError::new(error.code(), error).lower()),
         }
     }
 }

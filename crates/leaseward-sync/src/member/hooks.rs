@@ -19,9 +19,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
-use leaseward_state::access::OUTPUT_FOLLOWS;
 use leaseward_state::config::hook::HookAction;
 use leaseward_state::config::spec::SetHook;
+use leaseward_state::internal::{join_hook_output, split_hook_output};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -71,17 +71,16 @@ impl Run<'_> {
         let (name, timeout) = (action.to_string(), Duration::from_millis(self.hook.timeout_ms));
         let reloading = servers.reload(ServerReload { server, action, environment, timeout });
         tokio::runtime::Handle::current().block_on(reloading).map_err(|why| {
-            let (why, output) = why.split_once(OUTPUT_FOLLOWS).unwrap_or((&why, ""));
+            let (why, output) = split_hook_output(&why);
             self.failure(&name, why, output)
         })
     }
 
     fn failure(&self, name: &str, why: &str, output: &str) -> String {
-        match (output.is_empty(), self.is_secret) {
-            (true, _) => format!("{name}: {why}"),
-            (false, false) => format!("{name}: {why}{OUTPUT_FOLLOWS}{output}"),
-            (false, true) => format!("{name}: {why}; output not shown because the set is encrypted"),
+        if self.is_secret && !output.is_empty() {
+            return format!("{name}: {why}; output not shown because the set is encrypted");
         }
+        join_hook_output(format!("{name}: {why}"), output)
     }
 
     /// Runs it to its end, or until its time is over. Blocks.

@@ -247,7 +247,7 @@ impl SetTask {
                             answered = Some(want.attempt);
                             look = Some(Duration::from_millis(want.spec.scan_each_ms));
                         }
-                        let for_ever = matches!(&failure, Failure::Local(error) if !error.is_retryable());
+                        let for_ever = matches!(&failure, Failure::Local(error) if !error.is_repairable());
                         // Other sets need the memory, too, while this one waits.
                         if for_ever || pause > HELD_FOR {
                             self.put_down().await;

@@ -6,7 +6,7 @@
 
 use leaseward_node::supervisor::Phase;
 use leaseward_node::{Error, Exec, ExecOutput, Supervisor};
-use leaseward_state::access::OUTPUT_FOLLOWS;
+use leaseward_state::internal::join_hook_output;
 use leaseward_state::server::{Exit, Reload};
 use leaseward_state::{FencingToken, ServerName};
 use leaseward_sync::limits::OUTPUT_BYTES_MAX;
@@ -87,5 +87,5 @@ fn verdict(output: &ExecOutput) -> Result<(), String> {
     let both = [&output.stdout[..], &output.stderr].join(&b'\n');
     let text = String::from_utf8_lossy(&both[both.len().saturating_sub(OUTPUT_BYTES_MAX)..]);
     let lines: Vec<_> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    Err(if lines.is_empty() { why } else { format!("{why}{OUTPUT_FOLLOWS}{}", lines.join(" | ")) })
+    Err(join_hook_output(why, &lines.join(" | ")))
 }

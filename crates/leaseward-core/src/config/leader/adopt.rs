@@ -265,7 +265,7 @@ async fn publish_drift(
     };
     let message = format!("adopted drift from {machine}");
     let command = Command::Publish { sets: vec![publish], author: "leaseward".into(), message };
-    let committed = replica.propose(command.into()).await.map_err(|error| Error::Unavailable(error.to_string()))?;
+    let committed = replica.propose(command.into()).await?;
     match committed.reply {
         leaseward_state::Reply::Versions(versions) => Ok(versions.first().map_or(0, |(_, number)| *number)),
         leaseward_state::Reply::Refused(refusal) => Err(Error::Refused(refusal)),

@@ -94,7 +94,7 @@ fn start(init: &Reaper<'_>, command: Exec, streams: &mut Streams) -> Result<Pid,
     let (stdout, stderr) = (pipe()?, pipe()?);
     streams.0 = [stdout.0, stderr.0].map(|end| Some(end.into()));
     job.output = Some([stdout.1, stderr.1].map(|end| Rc::new(end.into())));
-    job.start(|| ())
+    Ok(job.start(|| ())?)
 }
 
 fn exec(init: &Reaper<'_>, command: Exec, caller: &UnixStream, streams: &mut Streams) -> Result<ExecOutput, String> {

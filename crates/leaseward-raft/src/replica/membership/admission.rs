@@ -202,17 +202,21 @@ impl Members {
     async fn is_superseded(&self, address: &str, refusal: &str, within: Duration) -> bool {
         // A refusal has no field for the cluster ID, but a client that expects no particular cluster receives it.
         let (own, hello) = (self.node.identity().cluster, Hello { cluster: None, ..self.node.client_hello() });
-        let other = match timeout(within, Connection::open_with(self.node.links().connector(), address, &hello)).await {
-            Ok(Ok(peer)) if peer.cluster() != own => Some(peer.cluster()),
-            _ => legacy::cluster_in(refusal),
-        };
-        other.is_some_and(|other| ClusterId::of(own).meets(ClusterId::of(other)) == ClusterRelation::Later)
+        let peer = timeout(within, Connection::open_with(self.node.links().connector(), address, &hello)).await;
+        is_later_generation(own, peer.ok().and_then(Result::ok).map(|peer| peer.cluster()), refusal)
     }
+}
+
+/// Returns whether a peer's cluster was restored from `own`. The refusal's text counts only if the handshake named no
+/// other cluster.
+fn is_later_generation(own: u128, handshake: Option<u128>, refusal: &str) -> bool {
+    let other = handshake.filter(|other| *other != own).or_else(|| legacy::cluster_in(refusal));
+    other.is_some_and(|other| ClusterId::of(own).meets(ClusterId::of(other)) == ClusterRelation::Later)
 }
 
 #[cfg(test)]
 mod tests {
-    use leaseward_state::Revision;
+    use leaseward_state::{Generation, Revision};
 
     use super::*;
 
@@ -243,6 +247,20 @@ mod tests {
     /// Node 1 knows only voter 6, which is lost. Node 2 has responded.
     fn check() -> RollbackCheck {
         RollbackCheck { me: 1, views: BTreeMap::from([(1, members(&[6]))]), answered: BTreeSet::from([1, 2]) }
+    }
+
+    #[test]
+    fn cluster_id_of_the_handshake_overrides_the_text_of_the_refusal() {
+        let first = ClusterId::first(1 << 64);
+        let (own, later, foreign) = (first.id(), first.restored(Generation(1), 7).id(), ClusterId::first(2 << 64).id());
+        assert!(is_later_generation(own, Some(later), "reworded"));
+        assert!(!is_later_generation(later, Some(own), "reworded"));
+        assert!(!is_later_generation(own, Some(foreign), &legacy::wrong_cluster(later)));
+        for handshake in [None, Some(own)] {
+            assert!(is_later_generation(own, handshake, &legacy::wrong_cluster(later)));
+            assert!(!is_later_generation(own, handshake, &legacy::wrong_cluster(foreign)));
+            assert!(!is_later_generation(own, handshake, "reworded"));
+        }
     }
 
     #[test]

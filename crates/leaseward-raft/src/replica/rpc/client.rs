@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_state::propose::NotCommitted;
 use leaseward_state::{Code, Request, Revision, SetName, State};
 use tokio::time::timeout;
 
@@ -21,11 +20,6 @@ fn set_view(state: &State, name: &SetName) -> SetView {
 
 impl PeerServer {
     pub(super) async fn handle_proposal(&self, request: Request, may_forward: bool) -> RpcResponse {
-        if request.command.is_internal() {
-            let refusal =
-                NotCommitted::Overloaded(Code::OutdatedView.message("only the leader can propose an internal command"));
-            return RpcResponse::Proposed(Err(refusal).into());
-        }
         RpcResponse::Proposed(self.forwarder.propose(request, may_forward).await.into())
     }
 

@@ -85,7 +85,7 @@ impl SetTask {
                     return;
                 }
                 // Whoever rolls it out must not wait for this member for ever.
-                format!("{}: cannot fetch the version's content from any voter: {why}", Code::ContentMissing)
+                Code::ContentMissing.message(format!("cannot fetch the version's content from any voter: {why}"))
             }
         };
         self.refused(version, why).await;

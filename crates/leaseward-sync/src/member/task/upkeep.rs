@@ -11,6 +11,7 @@ use std::sync::{Arc, PoisonError};
 
 use leaseward_state::config::spec::DriftRule;
 use leaseward_state::config::{DriftedPath, SyncState};
+use leaseward_state::internal::CodedError;
 use leaseward_state::token::UnixMillis;
 use tokio::time::timeout;
 
@@ -176,7 +177,7 @@ impl SetTask {
                 _ => None,
             })
         });
-        let why = why.await.unwrap_or_else(|error| Some(format!("{}: {error}", error.code())))?;
+        let why = why.await.unwrap_or_else(|error| Some(CodedError::new(error.code(), error).lower()))?;
         Some(format!("not adopted: {why}"))
     }
 
