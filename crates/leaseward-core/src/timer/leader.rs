@@ -20,11 +20,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error};
 
-use self::plan::Planner;
+use self::plan::{Planner, SKEW_MS_MAX};
 use crate::leader::LeaderContext;
-
-/// Wall clocks that differ by more than this many milliseconds disagree.
-const SKEW_MS_MAX: u64 = 5_000;
 
 /// How long a comparison of the clocks is valid, unless this node's clock is stepped.
 const COMPARISON_LASTS: Duration = Duration::from_secs(60);
@@ -50,14 +47,14 @@ pub(crate) async fn run(node: &LeaderContext) {
 /// Returns only if the node stops.
 async fn lead(replica: &Replica, term: Term) -> Option<()> {
     let (mut published, mut planner, mut clock) = (replica.published(), Planner::default(), Clock::default());
-    let mut objects = replica.objects();
+    let (mut objects, began) = (replica.objects(), Instant::now());
     loop {
         while objects.state().timers().next().is_none() {
             objects.changed().await.then_some(())?;
         }
         let now = clock.read(replica).await;
         let state = objects.state();
-        let (steps, wake) = planner.plan(&state, now);
+        let (steps, wake) = planner.plan(&state, now, began.elapsed().as_millis() as u64);
         if steps.is_empty() {
             let wait = Duration::from_millis(wake.0.saturating_sub(wall_millis())).min(TICK);
             timeout(wait, objects.changed()).await.unwrap_or(true).then_some(())?;

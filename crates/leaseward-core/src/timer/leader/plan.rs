@@ -3,11 +3,14 @@
 use std::collections::BTreeMap;
 
 use leaseward_state::limits::{TIMER_CATCH_UP_MAX, TIMER_RUNS_PER_AGENT_MAX};
-use leaseward_state::timer::{Misfire, Occurrence, Outcome, Run, Skipped, Start, Step, Timer};
+use leaseward_state::timer::{Misfire, Occurrence, Outcome, Run, Schedule, Skipped, Start, Step, Timer};
 use leaseward_state::{FencingToken, SessionId, State, TimerName, UnixMillis};
 use tracing::error;
 
 use crate::timer::Calendar;
+
+/// Wall clocks that differ by more than this many milliseconds disagree.
+pub(super) const SKEW_MS_MAX: u64 = 5_000;
 
 /// Steps in one log entry.
 const STEPS_MAX: usize = 1_000;
@@ -21,8 +24,10 @@ const SET_BACK_MS_MAX: u64 = 3_600_000;
 /// What a leader remembers between plans. A new leader starts retry delays again.
 #[derive(Default)]
 pub(super) struct Planner {
-    /// When each failed attempt may be retried.
-    retry_at: BTreeMap<(TimerName, FencingToken), UnixMillis>,
+    /// When each failed attempt may be retried, on the monotonic clock.
+    retry_at: BTreeMap<(TimerName, FencingToken), u64>,
+    /// When each interval timer runs while the wall clock is set back from its due time, on the monotonic clock.
+    early_at: BTreeMap<(TimerName, UnixMillis), u64>,
     /// The timers whose schedule this node cannot evaluate, as they were then.
     unusable: BTreeMap<TimerName, Timer>,
 }
@@ -31,24 +36,27 @@ pub(super) struct Planner {
 struct Round<'a> {
     state: &'a State,
     now: UnixMillis,
+    monotonic_ms: u64,
     wake: UnixMillis,
     assigned: BTreeMap<SessionId, usize>,
 }
 
 impl Planner {
     /// Returns the steps to take now, and when to plan again if the state does not change.
-    pub(super) fn plan(&mut self, state: &State, now: UnixMillis) -> (Vec<Step>, UnixMillis) {
+    pub(super) fn plan(&mut self, state: &State, now: UnixMillis, monotonic_ms: u64) -> (Vec<Step>, UnixMillis) {
         self.unusable.retain(|name, timer| state.timer(name) == Some(timer));
         self.retry_at.retain(|(name, token), _| {
             state.timer(name).and_then(|timer| timer.run.as_ref()).is_some_and(|run| run.attempt.token == *token)
         });
-        let mut round = Round { state, now, wake: UnixMillis(u64::MAX), assigned: BTreeMap::new() };
-        let mut needs_step = |timer: &Timer| match planned(timer, now) {
+        self.early_at.retain(|(name, next), _| state.timer(name).is_some_and(|timer| timer.next == Some(*next)));
+        let mut round = Round { state, now, monotonic_ms, wake: UnixMillis(u64::MAX), assigned: BTreeMap::new() };
+        let mut needs_step = |name: &TimerName, timer: &Timer| match planned(timer, now) {
             _ if timer.running().is_some() => false,
             _ if timer.run.is_some() || timer.requested.is_some() => true,
-            next => next.map_or(!timer.paused, |next| round.is_due(next)),
+            next => next
+                .map_or(!timer.paused, |next| round.is_due(next) || self.is_due_early(&mut round, name, timer, next)),
         };
-        let mut waiting: Vec<_> = state.timers().filter(|(_, timer)| needs_step(timer)).collect();
+        let mut waiting: Vec<_> = state.timers().filter(|(name, timer)| needs_step(name, timer)).collect();
         // Workers and log entries are limited, so the order must not starve a timer.
         waiting.sort_by_key(|(_, timer)| timer.modified);
         let steps = waiting.into_iter().filter_map(|(name, timer)| self.step(&mut round, name, timer));
@@ -66,6 +74,11 @@ impl Planner {
         let occurrence = match (&timer.run, timer.requested) {
             (Some(run), _) => Some(self.may_retry(round, name, timer, run).then_some(run.attempt.occurrence)?),
             (None, Some(request)) => Some(Occurrence::Manual(request)),
+            (None, None) if first? > round.now => {
+                // Due times are run IDs, so they keep ascending, but slowly enough for the clock to catch up.
+                step.next = Some(UnixMillis(first?.0 + 1));
+                first.map(Occurrence::Scheduled)
+            }
             (None, None) => {
                 let (first, calendar) = (first?, self.calendar(name, timer)?);
                 let due = choose(&calendar, timer.spec.misfire, first, round.now);
@@ -82,14 +95,22 @@ impl Planner {
         Some(Step { start: occurrence.map(|occurrence| Start { occurrence, worker }), ..step })
     }
 
+    /// Returns whether a timer has waited a whole interval for a due time from which the clock was set back.
+    fn is_due_early(&mut self, round: &mut Round<'_>, name: &TimerName, timer: &Timer, next: UnixMillis) -> bool {
+        let Schedule::Every(interval) = timer.spec.schedule else { return false };
+        if next.0.saturating_sub(round.now.0) <= interval.saturating_add(SKEW_MS_MAX) {
+            return false;
+        }
+        let at = *self.early_at.entry((name.clone(), next)).or_insert(round.monotonic_ms + interval);
+        round.has_reached(at)
+    }
+
     fn may_retry(&mut self, round: &mut Round<'_>, name: &TimerName, timer: &Timer, run: &Run) -> bool {
         let delay = if run.ended.is_some_and(Outcome::is_failure) { timer.spec.retry_delay_ms } else { 0 };
-        let latest = UnixMillis(round.now.0 + delay);
-        let at = self.retry_at.entry((name.clone(), run.attempt.token)).or_insert(latest);
-        *at = latest.min(*at);
+        let at = self.retry_at.entry((name.clone(), run.attempt.token)).or_insert(round.monotonic_ms + delay);
         // A requested run waits behind this one, so a pause must not hold it.
         let is_manual = timer.requested.is_some() || matches!(run.attempt.occurrence, Occurrence::Manual(_));
-        (!timer.paused || is_manual) && round.is_due(*at)
+        (!timer.paused || is_manual) && round.has_reached(*at)
     }
 
     fn calendar(&mut self, name: &TimerName, timer: &Timer) -> Option<Calendar> {
@@ -106,6 +127,10 @@ impl Planner {
 }
 
 impl Round<'_> {
+    fn has_reached(&mut self, monotonic_ms: u64) -> bool {
+        self.is_due(UnixMillis(self.now.0 + monotonic_ms.saturating_sub(self.monotonic_ms)))
+    }
+
     fn is_due(&mut self, time: UnixMillis) -> bool {
         if time > self.now {
             self.wake = self.wake.min(time);

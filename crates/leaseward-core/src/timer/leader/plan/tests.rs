@@ -22,6 +22,8 @@ struct World {
     state: State,
     stored: BTreeMap<RecordKey, Record>,
     planner: Planner,
+    /// How far the wall clock was stepped.
+    step_ms: i64,
 }
 
 fn name() -> TimerName {
@@ -68,8 +70,8 @@ impl World {
     }
 
     fn plan(&mut self, now: u64) -> TimerCommand {
-        let now = UnixMillis(now);
-        TimerCommand::Advance { steps: self.planner.plan(&self.state, now).0, now, term: TERM }
+        let (monotonic_ms, now) = (now, UnixMillis(now.saturating_add_signed(self.step_ms)));
+        TimerCommand::Advance { steps: self.planner.plan(&self.state, now, monotonic_ms).0, now, term: TERM }
     }
 
     fn running(&self) -> Option<Attempt> {
@@ -111,7 +113,7 @@ impl World {
 #[test]
 fn runs_start_when_due_and_alternate_between_machines() {
     let mut world = World::new(|_| ());
-    assert_eq!(world.planner.plan(&world.state, UnixMillis(HOUR - 1)), (vec![], UnixMillis(HOUR)));
+    assert_eq!(world.planner.plan(&world.state, UnixMillis(HOUR - 1), 0), (vec![], UnixMillis(HOUR)));
     let events = world.state.events_kept();
     let workers = [1, 2, 3, 4].map(|hour| world.run(hour * HOUR, Outcome::Succeeded).unwrap().worker);
     assert_eq!(workers, ["m1", "m2", "m1", "m2"]);
@@ -208,6 +210,8 @@ fn retries_are_delayed_and_limited_and_never_disable_the_timer() {
     let mut world = World::new(|spec| spec.retries = 1);
     world.run(HOUR, Outcome::Failed).unwrap();
     assert_eq!((world.start(HOUR), world.start(HOUR + 999)), (None, None));
+    world.step_ms = 60_000;
+    assert_eq!(world.start(HOUR + 999), None);
     assert_eq!(world.run(HOUR + 1_000, Outcome::TimedOut).unwrap().number, 2);
     assert!(world.state.timer(&name()).unwrap().failing);
     assert_eq!(std::iter::from_fn(|| world.run(2 * HOUR, Outcome::Interrupted)).count(), 10);
@@ -222,6 +226,17 @@ fn pause_allows_manual_runs_and_is_not_caught_up_on() {
     assert_eq!(world.catch_up(5 * HOUR), [0]);
     world.apply(TimerCommand::SetPaused(name(), false));
     assert_eq!((world.catch_up(5 * HOUR), world.catch_up(6 * HOUR)), (vec![], vec![6]));
+}
+
+#[test]
+fn interval_timer_keeps_running_with_new_ids_while_the_clock_is_set_back() {
+    let mut world = World::new(|spec| spec.schedule = Schedule::Every(10_000));
+    world.run(HOUR, Outcome::Succeeded).unwrap();
+    world.step_ms = -40_000;
+    let runs: Vec<_> =
+        (0..=60).filter_map(|at| Some((at, world.run(HOUR + at * 1_000, Outcome::Succeeded)?.occurrence))).collect();
+    let expected = [(10, 10_000), (21, 10_001), (32, 10_002), (51, 10_003), (60, 20_000)];
+    assert_eq!(runs, expected.map(|(at, due)| (at, Occurrence::Scheduled(UnixMillis(HOUR + due)))));
 }
 
 #[test]
