@@ -144,19 +144,19 @@ async fn machines_of_different_ages_agree_on_whose_time_is_over() {
     let lives = stamps.exclusive();
     let tokens: BTreeSet<u64> = lives.iter().map(|life| life.token).collect();
     assert_eq!(tokens.len(), lives.len(), "each under a token of its own: {lives:?}");
-    println!("{} lives, none beside another one", lives.len());
+    assert_eq!(lives.len(), 1, "the server was interrupted: {lives:?}");
     assert!(lives.len() >= 2, "it moved: {lives:?}");
 }
 
-/// Whoever is on a machine goes by its wall clock, and by no other one; a step of it makes nobody execute twice, moves no other
-/// clock, and what the cluster keeps the time of goes on.
+/// The agent and its server see each step, no other clock moves, and the server keeps running.
 #[tokio::test]
-async fn a_machine_whose_wall_clock_is_stepped_stops_what_it_may_not_believe_in_and_goes_on() {
+async fn a_step_of_the_wall_clock_stops_no_server() {
     if let Some(missing) = missing() {
         left_out!("needs {missing}");
         return;
     }
-    let setup = Setup { boot_clocks: vec![90, 9_000_000, 4_000], wall_clocks: true, ..Setup::default() };
+    let timing = Timing { profile: "wan", ttl: "10s".to_owned() };
+    let setup = Setup { boot_clocks: vec![90, 9_000_000, 4_000], wall_clocks: true, timing, ..Setup::default() };
     let Some(mut hosts) = Hosts::set_up(setup).await else { return };
     let stamps = Stamps::at(&hosts.dir().join("stamps"));
     let (victim, told) = (victim(), hosts.dir().join("told"));
@@ -206,8 +206,6 @@ async fn a_machine_whose_wall_clock_is_stepped_stops_what_it_may_not_believe_in_
                     && status["warnings"].to_string().contains("the clock of node") == (seconds != 0)
             })
             .await;
-        // A time that is over on the holder's clock is over, and it executes in another life then. Unless a renewal was answered before
-        // anybody looked: whoever renews is heard, and nobody else has it.
         hosts
             .until("it executes", async |hosts| {
                 let server = hosts.get("/v1/servers/pay");
@@ -225,7 +223,7 @@ async fn a_machine_whose_wall_clock_is_stepped_stops_what_it_may_not_believe_in_
         hosts.until_connected(HOSTS.len() as u64).await;
     }
     let lives = stamps.exclusive();
-    println!("{} lives, none beside another one", lives.len());
+    assert_eq!(lives.len(), 1, "the server was interrupted: {lives:?}");
 }
 
 /// Voters that are far from each other agree, only later; and the harness tells the truth about how far.

@@ -11,6 +11,16 @@ pub const TTL: Duration = Duration::from_secs(3);
 /// Renewals per TTL, so that a session survives lost renewals.
 pub const RENEWALS_PER_TTL: u32 = 4;
 
+/// A wall clock that has gained more than this on the other clocks since a renewal was stepped.
+pub(crate) const CLOCK_STEP_MIN: Duration = Duration::from_millis(10);
+
+/// How often a holder checks for such a step.
+pub(crate) const CLOCK_STEP_CHECK: Duration = Duration::from_millis(250);
+
+/// The limits of the time, a third of the TTL, in which a renewal must confirm a session after such a step. It is also
+/// how long a resumed virtual machine that is cut off may still consider its leases valid.
+pub(crate) const CLOCK_STEP_CONFIRM: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
+
 /// Timeout of a request to one node, before the client tries another.
 pub const ATTEMPT: Duration = Duration::from_millis(1_500);
 

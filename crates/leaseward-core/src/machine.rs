@@ -37,7 +37,7 @@ pub(crate) async fn update_profile(
     ttl: Duration,
 ) {
     while !standing.borrow().over && standing.has_changed().is_ok() {
-        if standing.borrow().remaining() > ttl / 2 {
+        if standing.borrow().validity.confirmed() > ttl / 2 {
             match client.write_within(open.clone(), ttl / 4).await {
                 Ok(_) => return,
                 Err(error) if error.is_retryable() || error.code() == Code::Quarantined => {

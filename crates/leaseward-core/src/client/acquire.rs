@@ -210,7 +210,8 @@ impl LeaseRequest {
 
         // After a late response, the lease is usable only once a renewal extends it. That always gets one attempt.
         let deadline = deadline.map(|deadline| deadline.max(Instant::now() + ATTEMPT));
-        let usable = before(deadline, status(&keeper, |now| now.remaining() > timing.stop_budget)).await?;
+        let usable =
+            before(deadline, status(&keeper, |now| now.remaining() > timing.stop_budget && !now.is_in_doubt())).await?;
         Ok(usable.map(|_| {
             Lease::new(self.client.clone(), keeper, self.lease.clone(), token, timing.stop_budget, self.stop_budget)
         }))

@@ -4,12 +4,17 @@
 //! Invariant: elapsed time includes suspend (boot clock), is not slowed by slewing (raw clock), and includes forward
 //! steps (wall clock). The leader needs the opposite: a clock that never runs fast.
 //!
+//! A forward step is either a correction, or the only sign that a virtual machine was paused. So the keepalive defers it
+//! for a short time, in which a renewal tells the two apart. Without a running keepalive, the step counts.
+//!
 //! Pausing a virtual machine stops all three clocks. Only fencing tokens protect against that.
 
 use std::time::Duration;
 
 use leaseward_raft_proto::rules::{Rule, broken};
 use leaseward_raft_proto::runtime::clock::{ClockKind, read};
+
+use crate::limits::{CLOCK_STEP_CHECK, CLOCK_STEP_CONFIRM, CLOCK_STEP_MIN};
 
 /// A reading of the raw monotonic, boot and wall clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,13 +34,14 @@ impl Moment {
     /// Returns the longest time that any of the clocks measured from `self` to `later`. Saturates at zero.
     #[must_use]
     pub fn until(&self, later: &Self) -> Duration {
+        let wall = if broken(Rule::R1Clock) { Duration::ZERO } else { later.wall.saturating_sub(self.wall) };
+        self.steady_until(later).max(wall)
+    }
+
+    /// As [`Moment::until`], by the clocks that cannot be set.
+    fn steady_until(&self, later: &Self) -> Duration {
         let raw = later.raw.saturating_sub(self.raw);
-        let boot = later.boot.saturating_sub(self.boot);
-        let wall = later.wall.saturating_sub(self.wall);
-        if broken(Rule::R1Clock) {
-            return raw;
-        }
-        raw.max(boot).max(wall)
+        if broken(Rule::R1Clock) { raw } else { raw.max(later.boot.saturating_sub(self.boot)) }
     }
 
     /// Returns the longest time that any of the clocks has measured since this reading.
@@ -50,6 +56,8 @@ impl Moment {
 pub struct Validity {
     sent: Moment,
     span: Duration,
+    /// Until this reading of the boot clock, the wall clock does not count.
+    defers_until: Duration,
 }
 
 impl Validity {
@@ -58,13 +66,35 @@ impl Validity {
     #[must_use]
     pub fn from_send(sent: Moment, ttl: Duration) -> Self {
         let r = if broken(Rule::R1Margin) { 0.0 } else { crate::limits::CLOCK_RATE_ERROR };
-        Self { sent, span: ttl.mul_f64((1.0 - r) / (1.0 + r)) }
+        Self { sent, span: ttl.mul_f64((1.0 - r) / (1.0 + r)), defers_until: Duration::ZERO }
+    }
+
+    /// Counts from a later renewal. One that was sent before a step neither confirms the session nor defers the step.
+    pub(super) fn renew(&mut self, sent: Moment) {
+        self.sent = sent;
+    }
+
+    /// Returns whether the wall clock has stepped forward since the renewal. If not, defers a step that comes before the
+    /// next check.
+    pub(super) fn check_step(&mut self, now: &Moment) -> bool {
+        let has_stepped = self.sent.until(now) > self.sent.steady_until(now) + CLOCK_STEP_MIN;
+        if !has_stepped {
+            let (least, most) = CLOCK_STEP_CONFIRM;
+            self.defers_until = now.boot + CLOCK_STEP_CHECK + (self.span / 3).clamp(least, most);
+        }
+        has_stepped
+    }
+
+    /// Returns the time left if a deferred step counts too. New work starts only within it.
+    pub(crate) fn confirmed(&self) -> Duration {
+        self.span.saturating_sub(self.sent.elapsed())
     }
 
     /// Returns the time left at `now`, or zero after expiry.
     #[must_use]
     pub fn remaining_at(&self, now: &Moment) -> Duration {
-        self.span.saturating_sub(self.sent.until(now))
+        let passed = if now.boot < self.defers_until { self.sent.steady_until(now) } else { self.sent.until(now) };
+        self.span.saturating_sub(passed)
     }
 
     /// Returns the time left, or zero after expiry.
@@ -93,6 +123,23 @@ mod tests {
         assert_eq!(left(2_000, 0, 0), 0);
     }
 
+    #[test]
+    fn a_forward_step_counts_unless_a_later_renewal_confirms_the_session_in_time() {
+        const HOUR: u64 = 3_600_000;
+        let stepped = |at| moment(at, at, at + 2 * HOUR);
+        for (ttl, bound) in [(3, 1_250), (9, 3_250), (600, 5_250)] {
+            let mut validity = Validity::from_send(moment(0, 0, HOUR), Duration::from_secs(ttl));
+            assert!(!validity.check_step(&moment(0, 0, 0)), "a backward step needs no renewal");
+            assert!(validity.remaining_at(&moment(1, HOUR, 2 * HOUR)).is_zero(), "a suspend is never deferred");
+            validity.renew(moment(100, 100, HOUR + 100));
+            assert!(validity.check_step(&stepped(500)), "that renewal was sent before the step");
+            assert!(validity.remaining_at(&stepped(bound - 10)) > Duration::from_secs(ttl) / 2);
+            assert!(validity.remaining_at(&stepped(bound)).is_zero());
+            validity.renew(stepped(500));
+            assert!(validity.remaining_at(&stepped(bound)) > Duration::from_secs(ttl) / 2);
+        }
+    }
+
     /// The rule, broken: a holder that counted from the answer would believe in what somebody else has.
     #[test]
     fn counted_from_the_answer_two_would_believe() {
@@ -114,7 +161,7 @@ mod tests {
         let then = Moment { raw: on_holders_clock, boot: on_holders_clock, wall: on_holders_clock };
         let with_margin = Validity::from_send(moment(0, 0, 0), ttl);
         assert!(with_margin.remaining_at(&then) <= Duration::from_micros(1));
-        let mutant = Validity { sent: moment(0, 0, 0), span: ttl };
+        let mutant = Validity { span: ttl, ..with_margin };
         assert!(mutant.remaining_at(&then) > Duration::from_secs(1));
     }
 }

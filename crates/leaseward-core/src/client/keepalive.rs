@@ -3,6 +3,7 @@
 //! Invariants:
 //! - Validity counts from when the acknowledged renewal was *sent*, on the holder's clock.
 //! - The list of leases comes from the same response, so it was accurate at some point within the validity.
+//! - A forward step of the wall clock triggers a renewal.
 //! - When the cluster reports that the session has ended, it is invalid immediately.
 
 use std::collections::BTreeMap;
@@ -14,12 +15,12 @@ use leaseward_raft_proto::rules::{Rule, broken};
 use leaseward_state::{FencingToken, LeaseName, Revision, SessionId};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tracing::{debug, warn};
 
 use crate::client::Client;
 use crate::client::clock::{Moment, Validity};
-use crate::limits::RENEWALS_PER_TTL;
+use crate::limits::{CLOCK_STEP_CHECK, RENEWALS_PER_TTL};
 
 /// The holder's latest view of its session.
 #[derive(Debug, Clone)]
@@ -46,6 +47,11 @@ impl SessionStatus {
     #[must_use]
     pub fn remaining(&self) -> Duration {
         if self.over { Duration::ZERO } else { self.validity.remaining() }
+    }
+
+    /// Returns whether the session is valid only because a step of the wall clock is still deferred.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.validity.confirmed().is_zero() && !self.remaining().is_zero()
     }
 }
 
@@ -84,8 +90,10 @@ impl Keeper {
     }
 
     fn start_in(delay: Duration, client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Self {
+        let mut validity = Validity::from_send(sent, ttl);
+        let delay = if validity.check_step(&Moment::now()) { Duration::ZERO } else { delay };
         let standing = SessionStatus {
-            validity: Validity::from_send(sent, ttl),
+            validity,
             over: false,
             held: Arc::default(),
             held_revision: Revision(0),
@@ -96,11 +104,22 @@ impl Keeper {
         let now = Arc::new(Notify::new());
         let (due, early) = (Instant::now() + delay, Arc::clone(&now));
         let task = tokio::spawn(async move {
-            if !delay.is_zero() {
-                tokio::time::timeout_at(due, early.notified()).await.ok();
-            }
-            // Boxed, so that a lease that is released before its first renewal never needs this memory.
-            Box::pin(keep(client, session, ttl, publish, early)).await;
+            let is_due = delay.is_zero() || timeout(delay.min(CLOCK_STEP_CHECK), early.notified()).await.is_ok();
+            // Boxed, so that a lease that is released at once never needs this memory.
+            Box::pin(async {
+                let renewals = async {
+                    if !is_due {
+                        timeout_at(due, early.notified()).await.ok();
+                    }
+                    keep(client, session, ttl, &publish, &early).await;
+                };
+                tokio::select! {
+                    biased;
+                    () = renewals => {}
+                    () = watch_clock(&publish, &early) => {}
+                }
+            })
+            .await;
         });
         Self { session, ttl, standing, now, task }
     }
@@ -154,16 +173,24 @@ impl Keeper {
     }
 }
 
+/// Requests renewals while a forward step of the wall clock is unconfirmed. Never returns.
+async fn watch_clock(publish: &watch::Sender<SessionStatus>, renew: &Notify) {
+    loop {
+        publish.send_if_modified(|status| {
+            if status.validity.check_step(&Moment::now()) {
+                renew.notify_one();
+            }
+            // Subscribers take a change for a renewal.
+            false
+        });
+        sleep(CLOCK_STEP_CHECK).await;
+    }
+}
+
 /// The shortest time that an answer to a renewal gets, however short the time to live is.
 const ANSWERED_WITHIN_MIN: Duration = Duration::from_millis(100);
 
-async fn keep(
-    client: Client,
-    session: SessionId,
-    ttl: Duration,
-    publish: watch::Sender<SessionStatus>,
-    now: Arc<Notify>,
-) {
+async fn keep(client: Client, session: SessionId, ttl: Duration, publish: &watch::Sender<SessionStatus>, now: &Notify) {
     let period = ttl / RENEWALS_PER_TTL;
     loop {
         // Rule R1: the clock is read before the question leaves.
@@ -177,7 +204,8 @@ async fn keep(
                 Some(Renewed::Alive { leases, orders }) => {
                     let sent = if broken(Rule::R1) { Moment::now() } else { sent };
                     publish.send_modify(|standing| {
-                        standing.validity = Validity::from_send(sent, ttl);
+                        standing.validity.renew(sent);
+                        standing.validity.check_step(&Moment::now());
                         standing.orders = orders;
                         standing.renewals += 1;
                         if let Some(held) = leases {
@@ -197,7 +225,7 @@ async fn keep(
             Err(_) if client.closed().is_cancelled() => return publish.closed().await,
             Err(error) => debug!(%session, %error, "session renewal failed"),
         }
-        let answered = publish.borrow().validity.remaining() > ttl.saturating_sub(period);
+        let answered = publish.borrow().validity.confirmed() > ttl.saturating_sub(period);
         let retry = if answered { next } else { Instant::now() + (period / 8).min(Duration::from_millis(50)) };
         tokio::select! {
             () = sleep_until(retry) => {}

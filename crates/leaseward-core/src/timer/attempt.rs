@@ -46,7 +46,7 @@ impl Assignment {
     pub(super) async fn may_start(&self) -> bool {
         let mut status = self.status.clone();
         while let Some(left) = self.remaining().filter(|_| !self.stopping.is_cancelled()) {
-            if left > self.stop_budget * 2 {
+            if left > self.stop_budget * 2 && !status.borrow().is_in_doubt() {
                 return true;
             }
             self.stopping.run_until_cancelled(status.changed()).await;

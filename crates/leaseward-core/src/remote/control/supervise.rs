@@ -142,7 +142,9 @@ impl ServerController {
     /// Asks for a start, once a renewal has named the token. What it returns ends [`ServerController::run`]: nothing was asked.
     async fn launch(&mut self, spec: &ServerSpec, told: &mut RunHistory) -> Option<bool> {
         let lease = self.server.lease();
-        let named = |standing: &SessionStatus| standing.over || standing.held.get(&lease) == Some(&self.token);
+        let named = |standing: &SessionStatus| {
+            standing.over || standing.held.get(&lease) == Some(&self.token) && !standing.is_in_doubt()
+        };
         let mut standing = self.standing.clone();
         let granted = match tokio::time::timeout(GRANT_WITHIN, standing.wait_for(named)).await {
             Ok(Ok(standing)) => !standing.remaining().is_zero(),

@@ -24,7 +24,9 @@ pub(super) async fn start_granted(
     clients: Vec<Connection>,
 ) -> Result<(), leaseward_node::Error> {
     let lease = order.server.lease();
-    let granted = standing.wait_for(|standing| standing.over || standing.held.get(&lease) == Some(&order.token));
+    let granted = standing.wait_for(|standing| {
+        standing.over || standing.held.get(&lease) == Some(&order.token) && !standing.is_in_doubt()
+    });
     // Computed before any further wait, which would outdate the remaining time.
     let deadline = match timeout(GRANT_WITHIN, granted).await {
         Ok(Ok(standing)) => BootInstant::after(|| standing.remaining()),
