@@ -58,3 +58,7 @@ pub const SERVICE_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// How often the leader records the progress of the wait after a restore. A change of leader repeats at most this much.
 pub(crate) const RESTORE_WAIT_TICK: Duration = Duration::from_secs(10);
+
+/// How often an idle leader records cluster time while a window or a deadline runs. A restart of all nodes repeats at
+/// most this much.
+pub(crate) const PERIOD_TICK: Duration = Duration::from_secs(60);

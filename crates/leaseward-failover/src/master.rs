@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_state::command::Reply;
+use leaseward_state::feature::CLOCK_STEPS;
 use leaseward_state::propose::Propose;
 use leaseward_state::{Command, State, Term, UnixMillis};
 use tokio::sync::watch;
@@ -16,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{info, warn};
 
-use crate::limits::{PLAN_AGAIN, PROPOSALS_AT_ONCE, PUBLISHED_WITHIN, RESTORE_WAIT_TICK};
+use crate::limits::{PERIOD_TICK, PLAN_AGAIN, PROPOSALS_AT_ONCE, PUBLISHED_WITHIN, RESTORE_WAIT_TICK};
 use crate::manager::NodeManager;
 use crate::plan::service::ServicePlanner;
 use crate::plan::{LeaderObservations, plan};
@@ -29,7 +30,7 @@ pub trait LeaderClock: Send + 'static {
     /// Returns the time since some fixed moment.
     fn now(&self) -> Duration;
 
-    /// Returns the wall clock, for deadlines that operators set.
+    /// Returns the wall clock, which ends pauses and cordons below feature level 23.
     fn wall(&self) -> UnixMillis;
 }
 
@@ -47,6 +48,7 @@ pub async fn run(
     let mut observed = LeaderObservations::default();
     let mut services = ServicePlanner::default();
     let (mut reigned, mut tick) = (None, None);
+    let mut last_entry = (states.borrow().elapsed(), clock.now());
     loop {
         let term = *reign.borrow_and_update();
         let state = Arc::clone(&states.borrow_and_update());
@@ -56,10 +58,15 @@ pub async fn run(
             services = ServicePlanner::default();
             reigned = term;
         }
+        if last_entry.0 != state.elapsed() {
+            last_entry = (state.elapsed(), clock.now());
+        }
         let mut again = None;
         if let Some(term) = term {
             let now = clock.now();
-            observed.look(&state, now, clock.wall());
+            let idle = (state.feature_level() >= CLOCK_STEPS).then(|| now.saturating_sub(last_entry.1));
+            let present = idle.map(|idle| UnixMillis(state.now().0.saturating_add(idle.as_millis() as u64)));
+            observed.look(&state, now, present.unwrap_or_else(|| clock.wall()));
             let mut planned = plan(&state, &observed, now, term);
             services.extend(&mut planned, &state, now, term);
             // Cluster time advances only with entries, and an idle cluster has none.
@@ -68,6 +75,11 @@ pub async fn run(
                 planned.commands.push(Command::EndPauses { term });
             }
             tick.inspect(|due| planned.look_again(*due - now));
+            match idle {
+                Some(idle) if idle < PERIOD_TICK => planned.look_again(PERIOD_TICK - idle),
+                Some(_) if state.has_running_periods() => planned.commands.push(Command::EndPauses { term }),
+                _ => {}
+            }
             again = planned.again;
             if !planned.commands.is_empty() && !carry_out(&propose, &managers, &states, planned.commands).await {
                 again = Some(PLAN_AGAIN);

@@ -163,7 +163,8 @@ impl Load {
             }
             let next = match &server.placement {
                 Placement::Assigned(at) => {
-                    let left = at.at.0.saturating_add(server.spec.start_timeout_ms).saturating_sub(now.0);
+                    let began = at.at.0.saturating_add_signed(state.stepped_ms(at.token.revision(), state.revision()));
+                    let left = began.saturating_add(server.spec.start_timeout_ms).saturating_sub(now.0);
                     let is_starting = !at.ready && left > 0;
                     if is_starting {
                         let left = Duration::from_millis(left);

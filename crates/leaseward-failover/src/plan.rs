@@ -32,7 +32,7 @@ pub struct LeaderObservations {
     /// Since when a server could return to the first of its candidates. An entry with the server's own machine says
     /// since when it could leave a faulty link.
     pub could_return: BTreeMap<ServerName, (MachineName, Duration)>,
-    /// The leader's wall clock, for deadlines that operators set.
+    /// The present, on the scale of [`State::now`].
     pub wall: UnixMillis,
 }
 

@@ -11,7 +11,7 @@ use leaseward_state::command::ServerReport;
 use leaseward_state::order::Action;
 use leaseward_state::server::{Cause, Certificate, Exit, Placement, Server, ServerStatus, Wanted};
 use leaseward_state::service::{ServiceAction, ServiceReport};
-use leaseward_state::{Command, Entry, Event, MachineName, Reply, ServerName, State, Term, UnixMillis};
+use leaseward_state::{Command, Entry, Event, MachineName, Reply, ServerName, State, Term};
 
 use crate::limits::FORESEEN_ROUNDS_MAX;
 use crate::plan::service::next_step;
@@ -313,15 +313,18 @@ fn is_up(server: &Server) -> bool {
 /// Returns how long the last orderly stop of a server took, if the event history has one.
 #[must_use]
 pub fn last_stop_ms(state: &State, name: &ServerName) -> Option<u64> {
-    let mut began: Option<UnixMillis> = None;
+    let mut began: Option<u64> = None;
     let mut took = None;
     for recorded in state.ledger() {
         match &recorded.event {
             Event::ServerReported { server, status: ServerStatus::Stopping, .. } if server == name => {
-                began = Some(recorded.at);
+                began = Some(state.age_ms(recorded.at, recorded.revision));
             }
             Event::ServerStopped { server, .. } if server == name => {
-                took = began.take().map(|began| recorded.at.0.saturating_sub(began.0)).or(took);
+                took = began
+                    .take()
+                    .map(|began| began.saturating_sub(state.age_ms(recorded.at, recorded.revision)))
+                    .or(took);
             }
             _ => {}
         }
@@ -333,13 +336,18 @@ pub fn last_stop_ms(state: &State, name: &ServerName) -> Option<u64> {
 /// one.
 #[must_use]
 pub fn last_start_ms(state: &State, name: &ServerName) -> Option<u64> {
-    let mut began: Option<UnixMillis> = None;
+    let mut began: Option<u64> = None;
     let mut took = None;
     for recorded in state.ledger() {
         match &recorded.event {
-            Event::ServerAssigned { server, .. } if server == name => began = Some(recorded.at),
+            Event::ServerAssigned { server, .. } if server == name => {
+                began = Some(state.age_ms(recorded.at, recorded.revision))
+            }
             Event::ServerReported { server, status: ServerStatus::Running { .. }, .. } if server == name => {
-                took = began.take().map(|began| recorded.at.0.saturating_sub(began.0)).or(took);
+                took = began
+                    .take()
+                    .map(|began| began.saturating_sub(state.age_ms(recorded.at, recorded.revision)))
+                    .or(took);
             }
             _ => {}
         }

@@ -7,8 +7,10 @@ use std::time::Duration;
 use leaseward_failover::manager::NodeManager;
 use leaseward_failover::master::{self, LeaderClock};
 use leaseward_state::command::OpenMachine;
+use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::order::Order;
+use leaseward_state::policy::{Pause, Policy};
 use leaseward_state::propose::{Committed, NotCommitted, Propose};
 use leaseward_state::server::{FenceLevel, Placement, ServerSpec, Wanted};
 use leaseward_state::session::Incarnation;
@@ -47,6 +49,8 @@ struct World {
 struct Inner {
     state: State,
     fates: VecDeque<Fate>,
+    /// When cluster time began, if it passes.
+    began: Option<Instant>,
     /// Everything that a master proposed, with the reply if it was committed.
     proposed: Vec<(Command, Option<Reply>)>,
     orders: Vec<(MachineName, Order)>,
@@ -73,8 +77,14 @@ impl World {
     fn apply(&self, command: Command) -> Committed {
         let mut inner = self.inner();
         let revision = inner.state.revision().next();
-        let entry =
-            Entry { revision, term: Term(1), at: UnixMillis(1), elapsed: ClusterMillis(0), request: command.into() };
+        let ms = inner.began.map_or(0, |began| began.elapsed().as_millis() as u64);
+        let entry = Entry {
+            revision,
+            term: Term(1),
+            at: UnixMillis(1 + ms),
+            elapsed: ClusterMillis(ms),
+            request: command.into(),
+        };
         let reply = inner.state.apply(&entry).reply;
         inner.state.check_invariants().expect("whole");
         Committed { revision, reply }
@@ -351,4 +361,23 @@ async fn it_invokes_the_node_manager_with_what_was_committed() {
     let token = inner.state.server(&server("a")).and_then(|server| server.last_token).expect("it is placed");
     let orders: Vec<_> = inner.orders.iter().map(|(machine, order)| (machine.as_str(), order.token)).collect();
     assert_eq!(orders, [("m1", token)], "once, and only for what was committed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_leader_records_cluster_time_until_maintenance_ends_whatever_its_wall_clock_says() {
+    let world = World::new();
+    world.inner().began = Some(Instant::now());
+    world.happens(Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) });
+    let maintenance = Some(Pause { why: "work".into(), until: Some(UnixMillis(150_000)) });
+    world.happens(Command::PutPolicy {
+        policy: Box::new(Policy { maintenance, ..Policy::default() }),
+        if_version: None,
+    });
+    let master = world.start();
+    world.reigns(Some(1));
+    sleep(LONG).await;
+    master.abort();
+    let inner = world.inner();
+    assert_eq!((inner.proposed.len(), &inner.state.policy().maintenance), (3, &None));
+    assert!(inner.state.elapsed().0.abs_diff(150_000) < 1_000);
 }

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+/// How long a node waits for a reading of the leader's clock. The leader has just confirmed a read.
+pub(crate) const LEADER_CLOCK_WITHIN: Duration = Duration::from_secs(3);
+
 /// Maximum size of a JSON body, in bytes: four times the largest server spec.
 pub const BODY_BYTES_MAX: usize = 256 << 10;
 

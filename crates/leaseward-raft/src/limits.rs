@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+/// How often a busy follower aligns its count of cluster time with the log. A change of leader loses at most this much.
+pub(crate) const CLUSTER_TIME_EACH: Duration = Duration::from_millis(100);
+
 pub use leaseward_raft_proto::limits::*;
 
 /// Size of a log segment, in bytes. Zero-filled beforehand, so that a commit touches no metadata.

@@ -42,7 +42,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use leaseward_state::{MachineName, Term};
+use leaseward_state::{MachineName, Revision, Term, UnixMillis};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -180,6 +180,15 @@ impl Replica {
     #[must_use]
     pub fn state_age(&self) -> Option<Duration> {
         self.parts.view.state_age()
+    }
+
+    /// Returns the cluster time that has passed since the entry with this stamp and revision.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn age_of(&self, at: UnixMillis, revision: Revision) -> Duration {
+        let state = self.parts.view.state();
+        let idle_ms = self.parts.view.core().map_or(0, |core| core.time.now().0.saturating_sub(state.elapsed().0));
+        Duration::from_millis(state.age_ms(at, revision) + idle_ms)
     }
 
     /// Returns the sessions' timekeeper.

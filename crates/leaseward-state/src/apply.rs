@@ -45,7 +45,7 @@ use crate::token::{Revision, SessionId, Term};
 pub(crate) fn execute(state: &mut State, entry: &Entry, events: &mut Vec<Event>) -> Reply {
     let command = &entry.request.command;
     let outcome = match command {
-        // The entry's own time: the state's stays ahead after one fast clock, and would expire tokens for good.
+        // The entry's own time: below level 23, the state's stays ahead after one fast clock.
         Command::Authorized { principal, credential, command: inner } => check_feature_level(state, command)
             .and_then(|()| state.check_caller(principal, credential, inner, entry.at))
             .and_then(|()| apply_as(state, principal, inner, entry.term, events)),

@@ -150,3 +150,8 @@ pub(crate) const DOCUMENTS: u32 = 22;
 /// From this level on, queries are documents, and orders carry the extensions of specs.
 #[doc(hidden)]
 pub const QUERIES: u32 = 23;
+
+/// From this level on, failure windows and deadlines elapse in cluster time. Earlier releases kept the greatest wall
+/// clock stamp, so time stood still after one fast clock.
+#[doc(hidden)]
+pub const CLOCK_STEPS: u32 = 23;

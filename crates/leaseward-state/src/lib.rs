@@ -16,6 +16,7 @@ pub mod apply;
 pub mod audit;
 mod authorize;
 mod bytes;
+mod clock_step;
 mod code;
 pub mod command;
 pub mod config;

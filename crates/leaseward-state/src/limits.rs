@@ -157,6 +157,16 @@ pub const GROUP_MEMBERS_MAX: usize = 32;
 /// An instance that was ready and lasted this long ends a series of failures, in milliseconds.
 pub const STABLE_AFTER_MS: u64 = 10_000;
 
+/// A wall clock that gains or loses more than this many milliseconds between two entries was stepped. Synchronized
+/// leaders differ by less.
+pub(crate) const CLOCK_STEP_MS_MIN: u64 = 1_000;
+
+/// Steps of the wall clock that are recorded one by one. Older ones are merged.
+pub(crate) const CLOCK_STEPS_KEPT_MAX: usize = 256;
+
+/// The shortest time for which a failure counts, in milliseconds. It covers the planner's backoff window.
+pub(crate) const FAILURE_WINDOW_MS_MIN: u64 = 60_000;
+
 /// Services in a cluster. Each change of a server looks at all of them.
 pub const SERVICES_MAX: usize = 1_000;
 

@@ -58,7 +58,7 @@ pub struct Cordon {
     pub drains: bool,
     /// Whether the leader set the cordon, because the machine was lost too often.
     pub quarantine: bool,
-    /// The expiry time, by wall clock; `None`: until an operator ends it.
+    /// The expiry time, which moves with steps of the leader's wall clock; `None`: until an operator ends it.
     pub until: Option<UnixMillis>,
 }
 

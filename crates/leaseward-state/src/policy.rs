@@ -18,7 +18,7 @@ pub const VOTERS_MIN_DEFAULT: u32 = 3;
 pub struct Pause {
     /// The reason.
     pub why: String,
-    /// When it ends, by wall clock. `None`: when an operator ends it.
+    /// When it ends, by the leader's wall clock, with whose steps it moves. `None`: when an operator ends it.
     pub until: Option<UnixMillis>,
 }
 

@@ -9,6 +9,7 @@
 //! Invariant: only [`State::apply`] changes it.
 
 pub(crate) mod capability;
+mod clock;
 mod entry;
 mod records;
 mod replies;
@@ -22,7 +23,7 @@ use crate::command::{Outcome, Reply};
 use crate::event::{Event, RecordedEvent};
 use crate::record::RecordKey;
 use crate::record::stored::stored;
-use crate::table::Table;
+use crate::table::{Single, Table};
 use crate::token::{ClusterMillis, Generation, Revision, UnixMillis};
 
 pub use crate::config::set::{ConfigSet, ForgottenSet};
@@ -46,6 +47,7 @@ macro_rules! capabilities {
             revision: Revision,
             now: UnixMillis,
             elapsed: ClusterMillis,
+            clock: Single<clock::ClockSteps>,
             generation: Generation,
             feature_level: u32,
             compacted: Revision,
@@ -54,7 +56,7 @@ macro_rules! capabilities {
             $(pub(crate) $name: $type,)*
         }
 
-        stored!(State: events, $($name),*; revision, now, elapsed, generation, feature_level, compacted, touched);
+        stored!(State: events, clock, $($name),*; revision, now, elapsed, generation, feature_level, compacted, touched);
 
         pub(crate) static CAPABILITIES: &[Hooks] = &[$(<$type as Capability>::HOOKS),*];
     };
@@ -112,7 +114,7 @@ impl State {
         self.revision
     }
 
-    /// Returns the newest wall-clock stamp of any applied entry: never runs backwards, and is not a clock.
+    /// Returns the leader's wall clock as of the last applied entry. Below feature level 23, the greatest such stamp.
     #[must_use]
     pub fn now(&self) -> UnixMillis {
         self.now

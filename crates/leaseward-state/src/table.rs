@@ -76,6 +76,14 @@ impl<K: Ord + Clone, V: Default + PartialEq> Table<K, Arc<V>> {
     }
 }
 
+impl<K: Ord + Clone, V: Clone> Table<K, Arc<V>> {
+    pub(crate) fn edit_where(&mut self, matches: impl Fn(&V) -> bool, edit: impl Fn(&mut V)) {
+        for (key, _) in self.rows.clone().iter().filter(|(_, value)| matches(value)) {
+            self.get_mut(key).map(Arc::make_mut).into_iter().for_each(&edit);
+        }
+    }
+}
+
 /// A value with one record.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Single<V> {

@@ -3,6 +3,7 @@
 mod backoff;
 mod brakes;
 mod care;
+mod clock_steps;
 mod groups;
 mod network;
 mod random_groups;

@@ -25,6 +25,8 @@ pub(crate) struct World {
     pub(crate) state: State,
     observed: LeaderObservations,
     clock: u64,
+    /// How far the leader's wall clock is ahead of cluster time.
+    pub(crate) wall_ahead: u64,
     instance: u128,
     profiles: BTreeMap<MachineName, MachineProfile>,
     /// When this master saw that a copy's right was over, noted apart from the code under test.
@@ -62,7 +64,7 @@ impl World {
         let entry = Entry {
             revision: self.state.revision().next(),
             term: Term(1),
-            at: UnixMillis(self.clock),
+            at: UnixMillis(self.clock + self.wall_ahead),
             elapsed: ClusterMillis(self.clock),
             request: command.into(),
         };
@@ -248,7 +250,7 @@ impl World {
     }
 
     pub(crate) fn plan(&mut self, term: Term) -> Plan {
-        self.observed.look(&self.state, self.now, UnixMillis(self.clock));
+        self.observed.look(&self.state, self.now, UnixMillis(self.clock + self.wall_ahead));
         plan(&self.state, &self.observed, self.now, term)
     }
 

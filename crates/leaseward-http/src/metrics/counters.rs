@@ -85,7 +85,7 @@ impl Counters {
     pub(super) fn advance(&mut self, state: &State) {
         let Some(counted) = self.counted.filter(|counted| *counted < state.revision()) else { return };
         for recorded in state.events_after(counted.max(state.compacted())).into_iter().flatten() {
-            self.servers.count(recorded);
+            self.servers.count(state, recorded);
             self.count(state, &recorded.event);
         }
         if counted < state.compacted() {

@@ -161,7 +161,7 @@ fn config(page: &mut Page, state: &ClusterState) {
     let slowest =
         state.sets().filter_map(|(name, set)| Some(([name.as_str()], synced_within(state, name, set)?.as_secs_f64())));
     let help = "Time from publishing the newest version to the last member report of applying it, including after \
-        a repair; measured across two clocks";
+        a repair";
     page.gauges("config_sync_seconds", help, ["set"], slowest);
 }
 
@@ -171,7 +171,11 @@ fn synced_within(state: &ClusterState, name: &SetName, set: &ConfigSet) -> Optio
     let took = |machine: &MachineName| {
         let sync = state.sync(name, machine)?;
         let is_there = sync.applied == newest.number && matches!(sync.state, SyncState::Applied);
-        is_there.then(|| Duration::from_millis(sync.at.0.saturating_sub(newest.at.0)))
+        is_there.then(|| {
+            Duration::from_millis(
+                state.age_ms(newest.at, newest.revision).saturating_sub(state.age_ms(sync.at, sync.reported)),
+            )
+        })
     };
     state.members_of(name, set).filter_map(|(machine, _)| took(machine)).max()
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use leaseward_state::event::RecordedEvent;
 use leaseward_state::server::{Cause, ServerStatus, Wanted};
-use leaseward_state::{Event, ServerName, State};
+use leaseward_state::{Event, Revision, ServerName, State};
 use prometheus::core::Collector;
 use prometheus::{Counter, CounterVec, HistogramOpts, HistogramVec, IntCounterVec};
 use tokio::time::Instant;
@@ -29,7 +29,7 @@ pub(super) struct Servers {
     phases: HistogramVec,
 }
 
-/// Times are those of events, in Unix milliseconds.
+/// Times are those of events, in milliseconds, without the steps of the wall clock.
 struct Tracked {
     is_wanted: bool,
     /// When the previous outage ended. The next one cannot begin earlier.
@@ -136,8 +136,8 @@ impl Servers {
         }
     }
 
-    pub(super) fn count(&mut self, recorded: &RecordedEvent) {
-        let at = recorded.at.0;
+    pub(super) fn count(&mut self, state: &State, recorded: &RecordedEvent) {
+        let at = recorded.at.0.saturating_sub_signed(state.stepped_ms(Revision(0), recorded.revision));
         match &recorded.event {
             Event::ServerDefined { server, .. } => _ = self.track(server),
             Event::ServerRemoved { server } => self.remove(server),
@@ -200,7 +200,7 @@ impl Servers {
 mod tests {
     use std::time::Duration;
 
-    use leaseward_state::{FencingToken, Revision, UnixMillis};
+    use leaseward_state::{FencingToken, UnixMillis};
 
     use super::*;
 
@@ -215,7 +215,10 @@ mod tests {
                 "unwanted" => Event::ServerWanted { server, wanted: Wanted::Stopped },
                 _ => Event::ServerReported { server, machine, token, status: ServerStatus::Running { pid: 1 } },
             };
-            servers.count(&RecordedEvent { revision: Revision(1), part: 0, at: UnixMillis(second * 1_000), event });
+            servers.count(
+                &State::default(),
+                &RecordedEvent { revision: Revision(1), part: 0, at: UnixMillis(second * 1_000), event },
+            );
         }
         servers.downtime.with_label_values(&["s"]).get()
     }

@@ -11,7 +11,6 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use leaseward_raft::net::wire::Renewal;
-use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::command::Acquire;
 use leaseward_state::internal::LeaseCommand;
 use leaseward_state::propose::{NotCommitted, Propose};
@@ -374,7 +373,8 @@ impl Claim {
             && let Some(grant) = found.grant()
         {
             // This request opened the session, unless it is a retry under an idempotency key.
-            let age = begun.elapsed().max(Duration::from_millis(wall_millis().saturating_sub(grant.at.0)));
+            let retried = self.is_named.then(|| self.api.replica.age_of(grant.at, grant.token.revision()));
+            let age = begun.elapsed().max(retried.unwrap_or_default());
             remaining.entry(self.session).or_insert(Duration::from_millis(session.ttl_ms).saturating_sub(age));
         }
         let object = view::lease(&state, &remaining, &self.lease, found);

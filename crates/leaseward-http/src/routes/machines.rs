@@ -151,7 +151,7 @@ async fn cordon(
 ) -> Result<At<Response>, Fault> {
     let quarantine = body.quarantine;
     let state = api.read_now().await?;
-    let mut cordon = of(&api, body, false, quarantine);
+    let mut cordon = of(&api, body, false, quarantine).await?;
     let before = state.machine(&name(&machine)?).and_then(|found| found.cordoned.as_ref());
     if let Some(drain) = before.filter(|before| before.drains) {
         cordon.drains = true;
@@ -161,8 +161,8 @@ async fn cordon(
     shown(&api, &machine, revision)
 }
 
-fn of(api: &Api, body: model::Cordon, drains: bool, quarantine: bool) -> Cordon {
-    Cordon { why: body.reason, drains, quarantine, until: body.lasting.map(from_now(api)) }
+async fn of(api: &Api, body: model::Cordon, drains: bool, quarantine: bool) -> Result<Cordon, Fault> {
+    Ok(Cordon { why: body.reason, drains, quarantine, until: from_now(api, body.lasting).await? })
 }
 
 /// Drains a machine: cordons it and moves its servers away, one at a time.
@@ -177,7 +177,7 @@ async fn drain(
     write: Write,
     Body(body): Body<model::Cordon>,
 ) -> Result<At<Response>, Fault> {
-    let revision = set_cordon(&api, &machine, &write, Some(of(&api, body, true, false))).await?;
+    let revision = set_cordon(&api, &machine, &write, Some(of(&api, body, true, false).await?)).await?;
     accepted(&api, revision)
 }
 

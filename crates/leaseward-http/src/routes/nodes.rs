@@ -7,7 +7,6 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use leaseward_raft::net::connection::CallError;
 use leaseward_raft::net::wire::{MemberChange, Purpose, RpcRequest, RpcResponse};
-use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::{NodeId, VotingEligibility};
 use leaseward_state::feature::NODES_SAY_FULL;
 use leaseward_state::{Code, Revision, State as ClusterState};
@@ -89,7 +88,7 @@ pub(crate) async fn nodes(api: &Api) -> Vec<Node> {
     }
     statuses.push((own.node, own.clone(), std::time::Duration::ZERO));
     let leader = statuses.iter().find(|(id, ..)| Some(*id) == own.leader).map(|(_, status, _)| status.last_index);
-    let (state, now) = (api.here(), wall_millis());
+    let state = api.here();
     own.membership
         .nodes
         .iter()
@@ -109,7 +108,7 @@ pub(crate) async fn nodes(api: &Api) -> Vec<Node> {
                 quarantined: status.and_then(|status| status.quarantined.clone()),
                 instead: instead.get(id).cloned(),
                 disk_full: full.get(id) == Some(&true),
-                lacks_content: status.is_some_and(|status| is_late(&state, status.content_complete, now)),
+                lacks_content: status.is_some_and(|status| is_late(api, &state, status.content_complete)),
                 peer_address: info.peer_address.clone(),
                 api_address: info.api_address.clone(),
                 answered_in: found.map(|(.., took)| Duration::from(*took)),
@@ -119,9 +118,9 @@ pub(crate) async fn nodes(api: &Api) -> Vec<Node> {
 }
 
 /// Returns whether a node that holds all content up to a revision should have more by now.
-fn is_late(state: &ClusterState, complete: Revision, now: u64) -> bool {
+fn is_late(api: &Api, state: &ClusterState, complete: Revision) -> bool {
     let newer = state.sets().flat_map(|(_, set)| set.versions.values().rev().take_while(|new| new.revision > complete));
-    newer.map(|version| now.saturating_sub(version.at.0)).any(|age| age > CONTENT_LATE_AFTER.as_millis() as u64)
+    newer.map(|version| api.replica.age_of(version.at, version.revision)).any(|age| age > CONTENT_LATE_AFTER)
 }
 
 fn role(leader: Option<NodeId>, voters: &[BTreeSet<NodeId>], id: NodeId, standing: VotingEligibility) -> NodeRole {

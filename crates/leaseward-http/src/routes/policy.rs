@@ -4,14 +4,19 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
+use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
+use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_state::feature::CLOCK_STEPS;
 use leaseward_state::internal::LeaseCommand;
 use leaseward_state::policy::{self, Pause};
+use leaseward_state::propose::NotCommitted;
 use leaseward_state::{Code, Command, MachineName, UnixMillis};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name};
+use crate::limits::LEADER_CLOCK_WITHIN;
 use crate::model::{BeginPause, Duration, LeasePolicy, Policy};
 use crate::problem;
 use crate::response::{At, Fault, tagged};
@@ -126,7 +131,7 @@ async fn begin(
     Body(body): Body<BeginPause>,
 ) -> Result<At<Response>, Fault> {
     write.without_version()?;
-    maintain(&api, &write, Some(Pause { why: body.reason, until: body.lasting.map(from_now(&api)) })).await
+    maintain(&api, &write, Some(Pause { why: body.reason, until: from_now(&api, body.lasting).await? })).await
 }
 
 /// Ends maintenance.
@@ -147,9 +152,25 @@ async fn maintain(api: &Api, write: &Write, maintenance: Option<Pause>) -> Resul
     replace(api, write, policy::Policy { maintenance, ..known }, Some(version)).await
 }
 
-/// Returns the moment after so long, by this node's wall clock; by the state's, which never goes back, if a leader's was ahead: the end is
-/// compared with that.
-pub(crate) fn from_now(api: &Api) -> impl Fn(Duration) -> UnixMillis {
-    let now = leaseward_raft::runtime::clock::wall_millis().max(api.here().now().0);
-    move |lasting| UnixMillis(now.saturating_add(lasting.millis()))
+/// Returns the end of a period that begins now. It reads the leader's wall clock, which will stamp the command.
+pub(crate) async fn from_now(api: &Api, lasting: Option<Duration>) -> Result<Option<UnixMillis>, Fault> {
+    let Some(lasting) = lasting else { return Ok(None) };
+    let state = api.read_now().await?;
+    let now = if state.feature_level() >= CLOCK_STEPS {
+        leader_clock(api).await.ok_or_else(|| problem::of_not_committed(&NotCommitted::NoLeader))?
+    } else {
+        wall_millis().max(state.now().0)
+    };
+    Ok(Some(UnixMillis(now.saturating_add(lasting.millis()))))
+}
+
+async fn leader_clock(api: &Api) -> Option<u64> {
+    let (leader, _) = api.replica.leader()?;
+    if leader == api.replica.node() {
+        return Some(wall_millis());
+    }
+    match api.replica.ask(leader, Purpose::Control, &RpcRequest::Stats, LEADER_CLOCK_WITHIN).await {
+        Ok(RpcResponse::Stats { wall_ms, .. }) => Some(wall_ms),
+        _ => None,
+    }
 }

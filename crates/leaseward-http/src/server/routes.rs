@@ -302,7 +302,7 @@ async fn pause(
     write: Write,
     Body(body): Body<BeginPause>,
 ) -> Result<At<Response>, Fault> {
-    set_pause(&api, &server, &write, Some(Pause { why: body.reason, until: body.lasting.map(from_now(&api)) })).await
+    set_pause(&api, &server, &write, Some(Pause { why: body.reason, until: from_now(&api, body.lasting).await? })).await
 }
 
 /// Resumes a paused or suspended server.

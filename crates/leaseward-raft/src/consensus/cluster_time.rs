@@ -1,18 +1,19 @@
-//! Cluster time: the timestamp that a leader puts on entries, so that reply retention depends on no wall clock.
+//! Cluster time: the timestamp that a leader puts on entries, so that no duration depends on a wall clock.
 //!
 //! Invariant: a timestamp is never less than the newest one in this node's state, and never exceeds it by more than
 //! the time elapsed since this node saw it. That time is measured by the boot clock, which cannot be set and runs
 //! during a suspend. Cluster time therefore never runs backwards or jumps.
 //!
-//! It may lag: the time before a new leader's first entry may be lost, and replies are then kept that much longer.
+//! It may lag: a node does not know how much time passed between the last entry and its own start.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use leaseward_state::ClusterMillis;
+use leaseward_state::{ClusterMillis, Term};
 use tokio::sync::watch;
 
 use crate::consensus::state_machine::Published;
+use crate::limits::CLUSTER_TIME_EACH;
 use crate::rules::{Rule, broken};
 use crate::runtime::clock::{self, ClockKind};
 
@@ -47,6 +48,22 @@ impl ClusterTime {
         Self { published, anchor: Arc::new(Mutex::new(anchor)) }
     }
 
+    /// Restarts the count from each stamp of another leader, until the node stops. Otherwise this node would add the time
+    /// that such a leader has missed when it takes over, and cut short every period that began meanwhile.
+    pub(crate) async fn follow(mut self, leadership: watch::Receiver<Option<Term>>) {
+        let (mut led, mut seen) = (None, self.published.borrow().state.elapsed());
+        while self.published.changed().await.is_ok() {
+            let known = self.published.borrow_and_update().state.elapsed();
+            let leads = *leadership.borrow();
+            if known != seen && (leads.is_none() || leads != led) {
+                let anchor = Anchor { at: clock::read(ClockKind::Boot), elapsed: Duration::from_millis(known.0) };
+                *self.anchor.lock().expect("lock is not poisoned") = anchor;
+            }
+            (led, seen) = (leads, known);
+            tokio::time::sleep(CLUSTER_TIME_EACH).await;
+        }
+    }
+
     /// Returns the cluster time of an entry that is proposed now.
     pub(crate) fn now(&self) -> ClusterMillis {
         if broken(Rule::ClusterTime) {
@@ -64,6 +81,23 @@ mod tests {
 
     fn ms(of: u64) -> Duration {
         Duration::from_millis(of)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_follower_does_not_make_up_for_the_time_that_its_leader_missed() {
+        use leaseward_state::{Command, Entry, Revision, UnixMillis};
+
+        const DAY: u64 = 86_400_000;
+        let (publish, published) = watch::channel(Published::default());
+        let time = ClusterTime::new(published);
+        time.anchor.lock().unwrap().elapsed = ms(DAY);
+        tokio::spawn(time.clone().follow(watch::channel(None).1));
+        tokio::time::sleep(ms(1)).await;
+        let (term, at, elapsed) = (Term(1), UnixMillis(0), ClusterMillis(5));
+        let entry = Entry { revision: Revision(1), term, at, elapsed, request: Command::EndPauses { term }.into() };
+        publish.send_modify(|published| drop(Arc::make_mut(&mut published.state).apply(&entry)));
+        tokio::time::sleep(ms(1)).await;
+        assert!((5..DAY).contains(&time.now().0));
     }
 
     #[test]

@@ -225,7 +225,9 @@ async fn start_core(
         Ok(started) => started,
         Err(why) => return (node.settings().fatal)(&why),
     };
-    let batcher = Batcher::start(log.clone(), ClusterTime::new(view.published()));
+    let time = ClusterTime::new(view.published());
+    node.spawn(time.clone().follow(leadership.clone()));
+    let batcher = Batcher::start(log.clone(), time.clone());
     // The loops get weak references, so that the node ends with its last handle.
     let internal = Replica { parts: Arc::clone(&parts) }.internal();
     let sessions =
@@ -240,7 +242,7 @@ async fn start_core(
     health.spawn_until_halted(removal::run(Arc::downgrade(members)));
     node.spawn(divergence::run(Arc::downgrade(health)));
     forwarder.start_renewal_batches();
-    if !view.set_core(Core { log, confirmer, batcher, sessions, leadership }) {
+    if !view.set_core(Core { log, confirmer, batcher, time, sessions, leadership }) {
         return;
     }
     health.mark_started();

@@ -8,6 +8,7 @@ use leaseward_state::{State, Term};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::consensus::cluster_time::ClusterTime;
 use crate::consensus::confirm::Confirmer;
 use crate::consensus::election::LeaderContact;
 use crate::consensus::freshness::Freshness;
@@ -38,6 +39,7 @@ pub(crate) struct Core {
     pub(super) log: Log,
     pub(super) confirmer: Confirmer,
     pub(super) batcher: Batcher,
+    pub(super) time: ClusterTime,
     pub(super) sessions: Sessions,
     /// The term in which this node leads, once it has applied the entries of earlier terms.
     pub(super) leadership: watch::Receiver<Option<Term>>,

@@ -30,6 +30,13 @@ impl Capability for Machines {
     const HOOKS: Hooks = Hooks {
         check_invariants: check_machines,
         session_ended: machine_lost_session,
+        clock_stepped: |state, step| {
+            let has_times = |machine: &Machine| machine.cordoned.is_some() || !machine.losses.is_empty();
+            state.machines.all.edit_where(has_times, |machine| {
+                machine.losses.retain_mut(|at| step.move_failure(at));
+                machine.cordoned.iter_mut().flat_map(|it| &mut it.until).for_each(|until| step.move_time(until));
+            });
+        },
         restored: |state, _, _| restore_machines(state),
         ..Hooks::NONE
     };
@@ -196,6 +203,9 @@ pub(crate) fn set_cordon(
     let machine = state.machine(name).ok_or_else(|| not_found("machine", name))?;
     let is_drain = cordon.is_some_and(|cordon| cordon.drains);
     let is_distrusted = cordon.is_none() && !machine.losses.is_empty();
+    let known = machine.cordoned.as_ref().and_then(|known| known.until);
+    let cordon = cordon.map(|given| Cordon { until: state.rewritten_deadline(given.until, known), ..given.clone() });
+    let cordon = cordon.as_ref();
     if machine.cordoned.as_ref() != cordon || is_distrusted {
         let machine = edit_machine(state, name);
         machine.cordoned = cordon.cloned();
@@ -217,7 +227,12 @@ pub(crate) fn quarantine(state: &mut State, name: &MachineName, cordon: &Cordon,
     if machine.cordoned.is_some() {
         return Err(Refusal::Outdated(format!("machine/{name} is already cordoned")));
     }
-    set_cordon(state, name, Some(cordon), events)
+    let mut cordon = cordon.clone();
+    if let Some(until) = cordon.until.as_mut().filter(|_| state.feature_level() >= crate::feature::CLOCK_STEPS) {
+        // The clock may have been stepped since the entry from which the leader counted.
+        until.0 = state.now().0.saturating_add(state.policy().quarantine_ms);
+    }
+    set_cordon(state, name, Some(&cordon), events)
 }
 
 /// An operator confirms that every instance on a disconnected machine is dead.

@@ -1,6 +1,6 @@
 //! Changes the cluster policy and the feature level, and ends expired pauses and cordons.
 
-use super::{ClusterPolicy, Policy, VOTERS_MIN_DEFAULT};
+use super::{ClusterPolicy, Pause, Policy, VOTERS_MIN_DEFAULT};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
 use crate::feature::SAFE_DEFAULTS;
@@ -17,7 +17,16 @@ use crate::token::{Revision, UnixMillis};
 stored!(ClusterPolicy: current, initial_level);
 
 impl Capability for ClusterPolicy {
-    const HOOKS: Hooks = Hooks::NONE;
+    const HOOKS: Hooks = Hooks {
+        clock_stepped: |state, step| {
+            if state.policy().maintenance.is_some()
+                && let Some(Pause { until: Some(until), .. }) = &mut state.policy.current.edit().maintenance
+            {
+                step.move_time(until);
+            }
+        },
+        ..Hooks::NONE
+    };
 }
 
 impl State {
@@ -62,6 +71,9 @@ pub(crate) fn put_policy(
         return Err(Refusal::Invalid(format!("voter_silence must be at least {VOTER_SILENCE_MS_MIN} ms")));
     }
     check_pause(policy.maintenance.as_ref())?;
+    if let (Some(given), Some(known)) = (&mut policy.maintenance, &state.policy().maintenance) {
+        given.until = state.rewritten_deadline(given.until, known.until);
+    }
     let same = Policy { version: current, ..policy.clone() };
     if current > 0 && same == *state.policy() {
         return Ok(Reply::Version(current));
@@ -75,7 +87,7 @@ pub(crate) fn put_policy(
     Ok(Reply::Version(current + 1))
 }
 
-/// Ends expired pauses and cordons, by the leader's wall clock as of this entry.
+/// Ends expired pauses and cordons, as of this entry.
 pub(crate) fn end_pauses(state: &mut State, events: &mut Vec<Event>) -> Outcome {
     let now = state.now();
     let over = |until: Option<UnixMillis>| until.is_some_and(|until| until <= now);

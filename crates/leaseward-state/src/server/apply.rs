@@ -38,6 +38,13 @@ impl Capability for Servers {
     const HOOKS: Hooks = Hooks {
         loaded: index_relations,
         check_invariants: check_servers,
+        clock_stepped: |state, step| {
+            let has_times = |server: &Server| server.paused.is_some() || !server.failures.is_empty();
+            state.servers.all.edit_where(has_times, |server| {
+                server.failures.retain_mut(|failure| step.move_failure(&mut failure.at));
+                server.paused.iter_mut().flat_map(|it| &mut it.until).for_each(|until| step.move_time(until));
+            });
+        },
         lease_orphaned: |state, orphan, events| {
             orphan.lease.server().inspect(|name| expire_server(state, name, orphan, events)).is_some()
         },

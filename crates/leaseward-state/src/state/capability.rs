@@ -1,6 +1,7 @@
 //! How the kernel calls the capabilities without naming them.
 
 use super::State;
+use crate::clock_step::ClockStep;
 use crate::event::Event;
 use crate::lease::GrantEnd;
 use crate::name::{LeaseName, MachineName};
@@ -26,6 +27,8 @@ pub(crate) struct Hooks {
     pub(crate) grant_ended: fn(&mut State, &LeaseName, &mut Vec<Event>) -> bool,
     /// A machine is about to be removed.
     pub(crate) machine_removed: fn(&mut State, &MachineName, &mut Vec<Event>),
+    /// The wall clock was stepped. Deadlines, and times that count in a window, must move with it.
+    pub(crate) clock_stepped: fn(&mut State, ClockStep),
     /// A command was applied, with these events.
     pub(crate) applied: fn(&mut State, &mut Vec<Event>),
     /// A new generation begins from the second state, that of a backup. All sessions have ended.
@@ -40,6 +43,7 @@ impl Hooks {
         lease_orphaned: |_, _, _| false,
         grant_ended: |_, _, _| false,
         machine_removed: |_, _, _| (),
+        clock_stepped: |_, _| (),
         applied: |_, _| (),
         restored: |_, _, _| (),
     };

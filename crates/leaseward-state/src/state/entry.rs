@@ -18,8 +18,7 @@ impl State {
     pub fn apply(&mut self, entry: &Entry) -> Applied {
         assert_eq!(entry.revision, self.revision.next(), "entries are applied in order, each once");
         self.revision = entry.revision;
-        self.now = self.now.max(entry.at);
-        self.elapsed = self.elapsed.max(entry.elapsed);
+        self.advance_clocks(entry.at, entry.elapsed);
         self.touched.insert(RecordKey::Meta);
         self.replies.prune(self.elapsed, self.feature_level);
 

@@ -34,7 +34,7 @@ impl State {
         state.generation = generation;
         let revision = self.revision.0.checked_add(lives * ANEW_REVISIONS)?;
         state.revision = Revision(Some(revision).filter(|revision| revision + ANEW_REVISIONS < 1 << REVISION_BITS)?);
-        state.now = self.now.max(at);
+        state.advance_clocks(at, self.elapsed);
         let mut events = vec![Event::Restored { from: self.revision, generation: state.generation }];
 
         // Sessions end as if superseded: their leases are withheld for a full TTL.

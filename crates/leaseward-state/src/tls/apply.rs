@@ -182,7 +182,7 @@ fn change_join_token(state: &mut State, name: &TokenName, token: Option<&JoinTok
             return Err(Refusal::Invalid("a join token for a gateway must name a member".into()));
         }
         Some(token) => {
-            // The state's clock stays ahead after one fast clock, so the new token's time bounds it.
+            // The state's clock may be ahead, so the new token's time bounds it.
             let now = state.now().min(token.until);
             tokens.retain(|_, old| old.until.0.saturating_add(JOIN_TOKEN_KEPT_MS) > now.0);
             tokens.insert(name.clone(), token.clone());

@@ -173,7 +173,7 @@ async fn suspend(
     let instance = Instance::find(&api, &write, &state, &server, "suspend").await?;
     let ticket = instance.record(&write).await?;
     let pause = |step, pause| api.commit(&write, step, Vec::new(), Command::Pause { server: server.clone(), pause });
-    let (revision, _) = pause(1, Some(Pause { why: body.reason, until: body.lasting.map(from_now(&api)) })).await?;
+    let (revision, _) = pause(1, Some(Pause { why: body.reason, until: from_now(&api, body.lasting).await? })).await?;
     if let Err(fault) = instance.run(ticket, ServerAction::Suspend).await {
         pause(2, state.server(&server).and_then(|found| found.paused.clone())).await?;
         return Err(fault);

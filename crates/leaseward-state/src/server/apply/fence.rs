@@ -66,7 +66,7 @@ pub(super) fn expire_server(
         fence: None,
     };
     let mut server = Server::clone(server);
-    let stood_ms = state.now().0.saturating_sub(assignment.at.0);
+    let stood_ms = state.age_ms(assignment.at, assignment.token.revision());
     if why == GrantEnd::Expired && stood_ms < state.policy().poison_within_ms {
         let why = format!("the machine was lost {stood_ms} ms after the server was placed on it");
         count_failure(state, &mut server, &assignment, assignment.restarts, &why, true);

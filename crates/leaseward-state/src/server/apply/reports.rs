@@ -190,7 +190,7 @@ pub(super) fn count_failure(
         why: cut(why),
         machine_lost,
     });
-    let was_stable = assignment.ready && state.now().0.saturating_sub(assignment.at.0) >= STABLE_AFTER_MS;
+    let was_stable = assignment.ready && state.age_ms(assignment.at, assignment.token.revision()) >= STABLE_AFTER_MS;
     let policy = &server.spec.restart;
     if was_stable && policy.cluster == 0 && policy.in_place == 0 && server.spec.has_options() {
         // Only repeated failures on a machine cause a backoff. Each machine's latest failure preserves the retry order.
