@@ -199,6 +199,12 @@ impl Cluster {
     }
 }
 
+/// Like [`Cluster::with_client`], with a name that does not depend on the process ID.
+#[cfg(feature = "server")]
+pub(crate) fn named(client: Client, name: String) -> Cluster {
+    Cluster { name, ..Cluster::with_client(client) }
+}
+
 /// Returns the file name of this program.
 fn program() -> String {
     let path = std::env::args_os().next().map(PathBuf::from);

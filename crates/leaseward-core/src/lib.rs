@@ -39,6 +39,9 @@ mod content;
 #[cfg(feature = "server")]
 pub mod host;
 #[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod internal;
+#[cfg(feature = "server")]
 mod leader;
 #[cfg(feature = "server")]
 mod machine;

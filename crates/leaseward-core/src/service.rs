@@ -13,3 +13,4 @@
 //!    succeeded or the server is fenced.
 
 pub(crate) mod agent;
+pub(crate) mod hosts;

@@ -26,7 +26,7 @@ use crate::machine::apply::network::report_network;
 use crate::machine::apply::{confirm_dead, open_machine, quarantine, remove_machine, set_cordon, suspect};
 use crate::policy::apply::{end_pauses, put_policy, raise_feature_level};
 use crate::refusal::Refusal;
-use crate::rules::forgets_tokens;
+use crate::rules::SafetyRule;
 use crate::server::apply::failover_target::{prepare, report_prepared};
 use crate::server::apply::fence::{prove_dead, settle};
 use crate::server::apply::reports::report_server;
@@ -194,7 +194,7 @@ fn check_condition(state: &State, condition: &Condition) -> Result<(), Refusal> 
     match condition {
         Condition::Fence { lease, token } => {
             let current = state.token(lease);
-            if current == Some(*token) || forgets_tokens() {
+            if current == Some(*token) || SafetyRule::FencedWrite.is_disabled() {
                 return Ok(());
             }
             Err(Refusal::StaleToken { lease: lease.to_string(), given: *token, current })

@@ -13,6 +13,7 @@ use crate::command::info::Proposer;
 use crate::lease::Lease;
 use crate::name::{LeaseName, MachineName, ServerName};
 use crate::refusal::Refusal;
+use crate::rules::SafetyRule;
 use crate::server::Placement;
 use crate::state::State;
 use crate::token::{FencingToken, SessionId, UnixMillis};
@@ -37,12 +38,14 @@ impl State {
             Credential::Token(hash) => hash,
         };
         match principal.token().and_then(|name| self.access().tokens.get(name)).filter(|token| token.hash == *hash) {
+            None if SafetyRule::TokenRevoked.is_disabled() => Ok(()),
             None => denied("the token was revoked"),
             Some(token) if token.is_over(now) => denied("the token has expired"),
             Some(_) if matches!(principal, Principal::Program(_)) => Ok(()),
             Some(token) if self.needs(command).iter().all(|need| token.may(need)) => {
                 self.check_owner(principal, command)
             }
+            Some(_) if SafetyRule::TokenRoles.is_disabled() => Ok(()),
             Some(_) => denied("the token's roles do not permit it"),
         }
     }

@@ -11,6 +11,7 @@ pub use crate::legacy::withheld::OrderedSpec;
 pub use crate::machine::poll::{MachinePoll, MachineView, SetOrder, VersionOrder};
 pub use crate::named_polls::NamedPoll;
 pub use crate::poll::{Poll, Respond, Topic};
+pub use crate::rules::SafetyRule;
 pub use crate::server::spec::ServerExtension;
 pub use crate::service::poll::ServicePoll;
 pub use crate::service::spec::ServiceExtension;

@@ -1,33 +1,71 @@
-//! Lets a test disable rule R7, to show that it detects the violation. The rule refuses a fenced write whose token
-//! is not the current one.
+//! Safety rules that the simulation can disable, to show that it detects the violation. The rules of consensus and
+//! sessions are in `leaseward-raft-proto`.
 //!
-//! Invariant: the rule can be disabled only in a test build, and only on the calling thread.
+//! Invariant: a rule can be disabled only in a test build, and only on the calling thread.
 
-/// Returns whether a test has switched the rule off.
-#[cfg(not(feature = "mutants"))]
-pub(crate) const fn forgets_tokens() -> bool {
-    false
+/// A safety rule of a capability.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SafetyRule {
+    /// R7: a fenced write is refused unless its token is the current one.
+    FencedWrite,
+    /// Work under a lease resumes only after a check of the clock.
+    Resume,
+    /// The lease of an attempt that its worker has not reported stays closed until the worker is fenced.
+    TimerFence,
+    /// A lost attempt is repeated.
+    TimerRetry,
+    /// A claimed activation ends only after `deactivate`.
+    ServiceDeactivate,
+    /// The activation in a lost host ends only when that host is fenced.
+    ServiceFence,
+    /// A member of a group starts only when no other member runs elsewhere.
+    GroupWith,
+    /// A server starts after its prerequisites.
+    GroupStart,
+    /// A server stops after its dependents.
+    GroupStop,
+    /// A command is refused if its access token was revoked before the command is applied.
+    TokenRevoked,
+    /// A command is refused unless the roles of its access token permit it.
+    TokenRoles,
+    /// The sessions of a revoked access token are not renewed.
+    TokenSessions,
+    /// Fencing tokens after a restore exceed all earlier ones.
+    RestoreTokens,
+    /// A restored cluster waits for the lease holders that its backup does not know.
+    RestoreLeases,
+    /// A restore waits for the server instances that its backup does not know.
+    RestoreServers,
 }
 
 #[cfg(feature = "mutants")]
-pub use switch::forget_tokens;
+thread_local! {
+    static DISABLED: std::cell::Cell<Option<SafetyRule>> = const { std::cell::Cell::new(None) };
+}
+
+impl SafetyRule {
+    /// Returns whether a test has disabled this rule.
+    #[inline]
+    #[must_use]
+    pub fn is_disabled(self) -> bool {
+        #[cfg(feature = "mutants")]
+        let disabled = DISABLED.get();
+        #[cfg(not(feature = "mutants"))]
+        let disabled = None;
+        disabled == Some(self)
+    }
+
+    /// Disables a rule on this thread, and enables all others.
+    #[cfg(feature = "mutants")]
+    pub fn disable(rule: Option<Self>) {
+        DISABLED.set(rule);
+    }
+}
+
+/// Disables rule R7 on this thread, or enables all rules.
 #[cfg(feature = "mutants")]
-pub(crate) use switch::forgets_tokens;
-
-#[cfg(feature = "mutants")]
-mod switch {
-    use std::cell::Cell;
-
-    thread_local! {
-        static FORGETS: Cell<bool> = const { Cell::new(false) };
-    }
-
-    pub(crate) fn forgets_tokens() -> bool {
-        FORGETS.get()
-    }
-
-    /// Switches the rule off on this thread, or on again.
-    pub fn forget_tokens(forget: bool) {
-        FORGETS.set(forget);
-    }
+pub fn forget_tokens(forget: bool) {
+    SafetyRule::disable(forget.then_some(SafetyRule::FencedWrite));
 }

@@ -7,6 +7,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::rules::SafetyRule;
+
 /// Bits of a token that hold the revision; the recovery generation stands above them.
 ///
 /// 2^48 revisions are nine years at a million commits a second.
@@ -90,6 +92,9 @@ impl FencingToken {
     #[must_use]
     pub fn new(generation: Generation, revision: Revision) -> Self {
         assert!(revision.0 < 1 << REVISION_BITS, "the revision does not fit in a fencing token");
+        if SafetyRule::RestoreTokens.is_disabled() {
+            return Self(revision.0);
+        }
         Self(u64::from(generation.0) << REVISION_BITS | revision.0)
     }
 

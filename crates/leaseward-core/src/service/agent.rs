@@ -13,8 +13,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_node::supervisor::Phase;
-use leaseward_node::{Exec, ExecFailure, Supervisor};
+use leaseward_node::ExecFailure;
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::feature::TIMERS_AND_SERVICES;
 use leaseward_state::internal::ServicePoll;
@@ -30,6 +29,7 @@ use crate::client::keepalive::SessionStatus;
 use crate::error::Error;
 use crate::limits::REPORTED_AGAIN_AFTER;
 use crate::machine::AgentContext;
+use crate::service::hosts::{HostCommand, HostPhase, ServiceHosts};
 
 /// How often a worker checks its host. It bounds the delay of an activation after a restart in place.
 const HOST_POLL: Duration = Duration::from_millis(100);
@@ -40,18 +40,28 @@ const READ_WITHIN: Duration = Duration::from_secs(2);
 /// Runs the services of one session, until it ends or the future is dropped.
 pub(crate) fn run(session: &AgentContext<'_>) -> impl Future<Output = ()> + use<> {
     let (client, machine) = (session.client.another(), session.config.machine.clone());
-    Services { client, machine, supervisor: session.supervisor.clone(), status: session.keeper.standing() }.run()
+    run_services(client, machine, session.supervisor.clone(), session.keeper.standing())
+}
+
+/// Runs the services of the session with this `status` in `hosts`, until the session ends. Cancel safe.
+pub async fn run_services(
+    client: Client,
+    machine: MachineName,
+    hosts: impl ServiceHosts,
+    status: watch::Receiver<SessionStatus>,
+) {
+    Services { client, machine, hosts, status }.run().await;
 }
 
 /// The services of one session.
-struct Services {
+struct Services<H> {
     client: Client,
     machine: MachineName,
-    supervisor: Supervisor,
+    hosts: H,
     status: watch::Receiver<SessionStatus>,
 }
 
-impl Services {
+impl<H: ServiceHosts> Services<H> {
     /// Keeps one worker for each service lease of the session. Cancelling kills their running commands.
     async fn run(self) {
         let (mut status, shared) = (self.status.clone(), Arc::new(self));
@@ -79,20 +89,9 @@ impl Services {
     }
 }
 
-/// The host of an activation, as the supervisor sees it.
-#[derive(Debug, PartialEq, Eq)]
-enum Host {
-    /// This start attempt can run commands.
-    Running(u32),
-    /// The claimed start attempt is proven dead.
-    Exited(u32),
-    /// It is starting or stopping, or is not here.
-    Unavailable,
-}
-
 /// Carries out one activation.
-struct Worker {
-    shared: Arc<Services>,
+struct Worker<H> {
+    shared: Arc<Services<H>>,
     name: ServiceName,
     token: FencingToken,
     checked: Instant,
@@ -101,7 +100,7 @@ struct Worker {
     passed: Option<Vec<String>>,
 }
 
-impl Worker {
+impl<H: ServiceHosts> Worker<H> {
     async fn run(mut self) -> Infallible {
         let mut status = self.shared.status.clone();
         loop {
@@ -149,15 +148,15 @@ impl Worker {
     /// Does what is due. Returns whether that has outdated the order.
     async fn step(&mut self, order: &ServiceOrder) -> bool {
         let at = &order.activation;
-        let (attempt, report) = match self.host(at, at.claim).await {
-            Host::Unavailable => return false,
-            Host::Exited(attempt) => (attempt, Some(ServiceReport::HostExited)),
-            Host::Running(attempt) if at.claim.is_none() => (attempt, self.activate(at, attempt).await),
-            Host::Running(attempt) if at.ending.is_some() => (attempt, self.deactivate(at, attempt).await),
-            Host::Running(attempt) if at.active_since.is_none() => {
+        let (attempt, report) = match self.shared.hosts.phase(at, at.claim).await {
+            HostPhase::Unavailable => return false,
+            HostPhase::Exited(attempt) => (attempt, Some(ServiceReport::HostExited)),
+            HostPhase::Running(attempt) if at.claim.is_none() => (attempt, self.activate(at, attempt).await),
+            HostPhase::Running(attempt) if at.ending.is_some() => (attempt, self.deactivate(at, attempt).await),
+            HostPhase::Running(attempt) if at.active_since.is_none() => {
                 (attempt, Some(ServiceReport::ActivateFailed("the agent restarted during activate".into())))
             }
-            Host::Running(attempt) => {
+            HostPhase::Running(attempt) => {
                 let Some(check) = at.spec.check.as_ref().filter(|_| !order.paused) else { return false };
                 let Some(report) = self.check(at, attempt, check).await else { return false };
                 (attempt, Some(report))
@@ -167,21 +166,6 @@ impl Worker {
             self.report(attempt, report).await;
         }
         true
-    }
-
-    async fn host(&self, at: &Activation, claim: Option<u32>) -> Host {
-        let servers = self.shared.supervisor.status().await.unwrap_or_default();
-        let Some(host) = servers.iter().find(|it| it.server == at.server && it.token == at.server_token) else {
-            return Host::Unavailable;
-        };
-        match (claim, host.phase) {
-            (Some(claim), Phase::Waiting | Phase::Over) => Host::Exited(claim),
-            (Some(claim), _) if host.attempt > claim => Host::Exited(claim),
-            // An adopted server is starting until it passes its next check.
-            (Some(claim), Phase::Starting | Phase::Ready) => Host::Running(claim),
-            (None, Phase::Ready) => Host::Running(host.attempt),
-            _ => Host::Unavailable,
-        }
     }
 
     async fn activate(&mut self, at: &Activation, attempt: u32) -> Option<ServiceReport> {
@@ -211,7 +195,8 @@ impl Worker {
         if self.checked.elapsed() < Duration::from_millis(check.interval_ms) {
             return None;
         }
-        let result = self.execute(at, attempt, command(&check.command, check.timeout_ms).health_check()).await?;
+        let command = HostCommand { is_check: true, ..command(&check.command, check.timeout_ms) };
+        let result = self.execute(at, attempt, command).await?;
         (self.checked, self.misses) = (Instant::now(), if result.is_ok() { 0 } else { self.misses.saturating_add(1) });
         if result.is_ok() {
             self.passed = Some(check.command.clone());
@@ -224,19 +209,17 @@ impl Worker {
     }
 
     /// Runs a command in the host. Returns `None` if it failed because the host is exiting.
-    async fn execute(&self, at: &Activation, attempt: u32, command: Exec) -> Option<Result<(), ExecFailure>> {
-        let own = [
-            ("LEASEWARD_SERVICE", self.name.to_string()),
-            ("LEASEWARD_LEASE", self.name.lease().to_string()),
-            ("LEASEWARD_TOKEN", self.token.to_string()),
-            ("LEASEWARD_SERVER_TOKEN", at.server_token.to_string()),
-        ];
-        let command = command.env(at.spec.environment.clone()).env(own.map(|(key, it)| (key.to_owned(), it)).into());
-        let result = self.shared.supervisor.exec_in_attempt(&at.server, at.server_token, attempt, command).await;
+    async fn execute(
+        &self,
+        at: &Activation,
+        attempt: u32,
+        command: HostCommand<'_>,
+    ) -> Option<Result<(), ExecFailure>> {
+        let result = self.shared.hosts.run_command(&self.name, at, attempt, command).await;
         if let Err(error) = &result {
             // The supervisor learns of an exit a little later than the command's caller.
             sleep(HOST_POLL).await;
-            if self.host(at, Some(attempt)).await != Host::Running(attempt) {
+            if self.shared.hosts.phase(at, Some(attempt)).await != HostPhase::Running(attempt) {
                 return None;
             }
             warn!(service = %self.name, server = %at.server, %error, "a command of the service failed");
@@ -258,6 +241,6 @@ impl Worker {
     }
 }
 
-fn command(argv: &[String], timeout_ms: u64) -> Exec {
-    Exec::new(argv.to_vec(), Duration::from_millis(timeout_ms))
+fn command(argv: &[String], timeout_ms: u64) -> HostCommand<'_> {
+    HostCommand { argv, timeout: Duration::from_millis(timeout_ms), is_check: false }
 }

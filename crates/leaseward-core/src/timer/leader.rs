@@ -16,6 +16,7 @@ use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::propose::Propose;
 use leaseward_state::timer::TimerCommand;
 use leaseward_state::{Code, Command, Reply, Term, UnixMillis};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error};
@@ -34,11 +35,15 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// Runs until the node stops. Cancel safe.
 pub(crate) async fn run(node: &LeaderContext) {
-    let mut reign = node.reign.clone();
+    run_timers(&node.replica, node.reign.clone()).await;
+}
+
+/// Starts the runs of timers whenever `reign` holds a term, until the node stops. Cancel safe.
+pub async fn run_timers(replica: &Replica, mut reign: watch::Receiver<Option<Term>>) {
     loop {
         let term = *reign.borrow_and_update();
         tokio::select! {
-            Some(()) = async { lead(&node.replica, term?).await } => {}
+            Some(()) = async { lead(replica, term?).await } => {}
             changed = reign.changed() => if changed.is_err() { return },
         }
     }

@@ -18,7 +18,7 @@ mod create;
 mod format;
 mod leasing;
 mod marks;
-mod recover;
+pub(crate) mod recover;
 pub(crate) mod restore;
 mod write;
 

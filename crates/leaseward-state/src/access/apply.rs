@@ -11,6 +11,7 @@ use crate::feature::SAFEGUARDS;
 use crate::lease::apply::remove_waiters;
 use crate::name::TokenName;
 use crate::record::stored::stored;
+use crate::rules::SafetyRule;
 use crate::state::State;
 use crate::state::capability::{Capability, Hooks};
 use crate::timer::apply::withdraw_worker;
@@ -38,7 +39,7 @@ pub(crate) fn change_token(
 ) -> Outcome {
     let token = token.map(|token| AccessToken { made: state.now(), ..token.clone() });
     *state.access.current.edit() = state.access().with(name, token.as_ref())?;
-    if token.is_none() && state.feature_level() >= SAFEGUARDS {
+    if token.is_none() && state.feature_level() >= SAFEGUARDS && !SafetyRule::TokenSessions.is_disabled() {
         disown_sessions(state, name);
     }
     let roles = token.map(|token| token.roles).unwrap_or_default();

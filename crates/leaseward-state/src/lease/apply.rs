@@ -14,6 +14,7 @@ use crate::limits::{LEASES_MAX, LOCK_DELAY_MS_MAX, META_BYTES_MAX, NAME_BYTES_MA
 use crate::name::LeaseName;
 use crate::record::stored::{DocRow, stored};
 use crate::refusal::{Refusal, not_found};
+use crate::rules::SafetyRule;
 use crate::state::capability::{Capability, Hooks};
 use crate::state::{CAPABILITIES, State};
 use crate::token::{FencingToken, SessionId};
@@ -150,6 +151,7 @@ pub(crate) fn end_grant(state: &mut State, name: &LeaseName, why: GrantEnd, ttl_
     events.push(Event::LeaseEnded { lease: name.clone(), token: grant.token, why });
     let may_still_run = CAPABILITIES.iter().any(|capability| (capability.grant_ended)(state, name, events));
     let delay_ms = match why {
+        _ if may_still_run && SafetyRule::TimerFence.is_disabled() => 0,
         // The worker has not reported, so it may run until its deadline, and then needs the grace period.
         _ if may_still_run && why != GrantEnd::Expired => ttl_ms + grant.lock_delay_ms,
         GrantEnd::Released => 0,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::{Cause, Placement, Server, ServerStatus};
 use crate::name::{MachineName, ServerName};
 use crate::policy::Pause;
+use crate::rules::SafetyRule;
 use crate::server::spec::ServerExtension;
 use crate::state::State;
 use crate::token::Revision;
@@ -74,6 +75,9 @@ impl State {
     /// Returns a prerequisite that must be running before this server can start.
     #[must_use]
     pub fn start_blocker(&self, name: &ServerName) -> Option<&ServerName> {
+        if SafetyRule::GroupStart.is_disabled() {
+            return None;
+        }
         let is_up = |server: &Server| {
             server.is_staying()
                 && server.assignment().is_some_and(|at| matches!(at.status, ServerStatus::Running { .. }))
@@ -84,6 +88,9 @@ impl State {
     /// Returns a dependent that must stop first, if this server is due to stop.
     #[must_use]
     pub fn stop_blocker(&self, name: &ServerName) -> Option<&ServerName> {
+        if SafetyRule::GroupStop.is_disabled() {
+            return None;
+        }
         let at = self.server(name).filter(|server| !server.is_staying())?.assignment()?;
         if !matches!(at.status, ServerStatus::Running { .. } | ServerStatus::Unhealthy { .. }) {
             return None;
@@ -101,6 +108,9 @@ impl State {
     /// Returns a member of the server's group that must stop before the server can start on `machine`.
     #[must_use]
     pub fn group_blocker(&self, name: &ServerName, machine: &MachineName) -> Option<&ServerName> {
+        if SafetyRule::GroupWith.is_disabled() {
+            return None;
+        }
         self.group(name).into_iter().find_map(|(member, server)| {
             let at = server.assignment()?;
             (at.machine != *machine || at.moving.as_ref().is_some_and(|to| to.machine != *machine)).then_some(member)

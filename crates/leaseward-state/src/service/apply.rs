@@ -17,6 +17,7 @@ use crate::limits::SERVICES_MAX;
 use crate::name::{LeaseName, ServerName, ServiceName};
 use crate::record::stored::{DocRow, stored};
 use crate::refusal::{Refusal, check_version, not_found};
+use crate::rules::SafetyRule;
 use crate::server::apply::{known_server, restart_server};
 use crate::server::{Cause, Placement, Wanted};
 use crate::service::guard::ServiceGuard;
@@ -268,7 +269,11 @@ fn follow_host(state: &State, name: &ServiceName, at: &Activation) -> Option<Edi
             edit.deactivate("its host is stopping");
             Some(edit)
         }
-        Placement::Expired(lost) if lost.token == at.server_token && lost.fence.is_none() => None,
+        Placement::Expired(lost)
+            if lost.token == at.server_token && lost.fence.is_none() && !SafetyRule::ServiceFence.is_disabled() =>
+        {
+            None
+        }
         // A server leaves the two placements above only with a proof of death.
         _ => {
             let mut edit = edit_service(state, name).ok()?;

@@ -13,6 +13,7 @@
 use super::{CAPABILITIES, State};
 use crate::event::Event;
 use crate::limits::ANEW_REVISIONS;
+use crate::rules::SafetyRule;
 use crate::session::SessionEnd;
 use crate::session::apply::finish_sessions;
 use crate::token::{Generation, REVISION_BITS, Revision, SessionId, UnixMillis};
@@ -32,7 +33,8 @@ impl State {
         let lives = u64::from(generation.0.checked_sub(self.generation.0).filter(|lives| *lives > 0)?);
         let mut state = self.clone();
         state.generation = generation;
-        let revision = self.revision.0.checked_add(lives * ANEW_REVISIONS)?;
+        let skipped = if SafetyRule::RestoreTokens.is_disabled() { 1 } else { lives * ANEW_REVISIONS };
+        let revision = self.revision.0.checked_add(skipped)?;
         state.revision = Revision(Some(revision).filter(|revision| revision + ANEW_REVISIONS < 1 << REVISION_BITS)?);
         state.advance_clocks(at, self.elapsed);
         let mut events = vec![Event::Restored { from: self.revision, generation: state.generation }];

@@ -13,7 +13,7 @@ use leaseward_raft::Backend;
 use leaseward_raft::replica::restore::claimable;
 use leaseward_raft::replica::survivor::Survivor;
 use leaseward_state::config::{Digest, Version};
-use leaseward_state::{Code, Generation, SetName, UnixMillis};
+use leaseward_state::{Code, Generation, SetName, State, UnixMillis};
 use leaseward_sync::BlobStore;
 
 use super::restore::{refused, spawn};
@@ -70,7 +70,7 @@ pub async fn recover(
     let file = from.join(BACKUP);
     let (old_tls, new_tls) = (from.join("tls"), to.join("tls"));
     let (survivor, omitted) = spawn(move || {
-        back_up(&survivor, &from).map_err(|error| {
+        back_up(survivor.cluster, &survivor.state, &from, &from.join(BACKUP)).map_err(|error| {
             BackupError::Io(io::Error::new(error.kind(), format!("cannot back up {}: {error}", from.display())))
         })?;
         Ok((survivor, inspect(&from.join(BACKUP))?.1))
@@ -103,10 +103,14 @@ fn copy_credentials(from: &Path, to: &Path) -> io::Result<()> {
     File::open(to)?.sync_all()
 }
 
-fn back_up(survivor: &Survivor, dir: &Path) -> io::Result<()> {
+/// Writes a backup of `state` to `file`, with the content in the data directory `dir`. Blocks the calling thread.
+///
+/// # Errors
+/// If the content cannot be read, or the file cannot be written.
+pub fn back_up(cluster: u128, state: &State, dir: &Path, file: &Path) -> io::Result<()> {
     let store = BlobStore::open(&dir.join("blobs")).map_err(io::Error::other)?;
-    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(dir.join(BACKUP))?;
-    write(BufWriter::new(file), survivor.cluster, &survivor.state, &store)?.into_inner()?.sync_all()
+    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(file)?;
+    write(BufWriter::new(file), cluster, state, &store)?.into_inner()?.sync_all()
 }
 
 impl Source for BlobStore {

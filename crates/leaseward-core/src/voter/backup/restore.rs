@@ -14,10 +14,12 @@ use std::time::Duration;
 
 use leaseward_raft::StartError;
 use leaseward_raft::replica::restore as raft;
+use leaseward_raft::runtime::background::blocking;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::runtime::random;
 use leaseward_raft::storage::cluster_id::ClusterId;
 use leaseward_state::feature::FEATURE_LEVEL;
+use leaseward_state::internal::SafetyRule;
 use leaseward_state::machine::Machine;
 use leaseward_state::server::{FenceEarned, Placement, Server};
 use leaseward_state::session::Owner;
@@ -83,11 +85,15 @@ pub async fn restore(
     };
     let Unpacked { contents, mut state, generation, marks } = spawn(reading).await?;
     state.pause_servers_without_grace();
-    state.begin_restore_wait();
+    if !SafetyRule::RestoreLeases.is_disabled() {
+        state.begin_restore_wait();
+    }
     let anew = next_life(&state, generation)?;
     let (life, revision) =
         (ClusterId::of(contents.head.cluster).restored(generation, random::unique()), anew.revision());
-    sleep_until(began + copies_end_within(&state).max(at_least)).await;
+    if !SafetyRule::RestoreServers.is_disabled() {
+        sleep_until(began + copies_end_within(&state).max(at_least)).await;
+    }
     let mark = spawn(move || {
         // Backups are often kept where nobody may write, and that is no reason to leave a cluster down.
         let mark = marks.leave(generation).map_err(|error| format!("{}: {error}", marks.of(generation).display()));
@@ -212,7 +218,7 @@ pub(super) fn refused(error: StartError) -> BackupError {
 pub(super) async fn spawn<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
 ) -> Result<T, BackupError> {
-    match tokio::task::spawn_blocking(work).await {
+    match blocking(work).await {
         Ok(done) => done,
         Err(error) => Err(BackupError::Io(std::io::Error::other(error))),
     }

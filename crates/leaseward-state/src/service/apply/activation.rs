@@ -8,6 +8,7 @@ use crate::event::Event;
 use crate::limits::{SERVICE_BLOCKED_AFTER, SERVICE_STABLE_MS, STABLE_AFTER_MS};
 use crate::name::ServiceName;
 use crate::refusal::Refusal;
+use crate::rules::SafetyRule;
 use crate::server::apply::cut;
 use crate::service::guard::ServiceGuard;
 use crate::service::{Service, ServiceChange, ServiceEvent, ServiceReport, ServiceSpec};
@@ -132,7 +133,7 @@ impl Edit {
     /// Asks the agent to deactivate the service. An unclaimed grant ends at once.
     pub(super) fn deactivate(&mut self, why: &str) {
         match &mut self.service.activation {
-            Some(at) if at.claim.is_none() => self.finish(why),
+            Some(at) if at.claim.is_none() || SafetyRule::ServiceDeactivate.is_disabled() => self.finish(why),
             Some(at) if at.ending.is_none() => {
                 at.ending = Some(cut(why));
                 self.emit(ServiceChange::Deactivating(cut(why)));

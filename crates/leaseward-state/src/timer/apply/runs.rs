@@ -10,6 +10,7 @@ use crate::lease::{GrantEnd, Lease, Waiter};
 use crate::limits::{TIMER_HISTORY_MAX, TIMER_LOSSES_MAX, TIMER_OUTPUT_BYTES_MAX};
 use crate::name::{LeaseName, TimerName};
 use crate::refusal::Refusal;
+use crate::rules::SafetyRule;
 use crate::state::State;
 use crate::timer::{
     Attempt, AttemptReport, AttemptResult, HistoryEntry, Occurrence, Outcome, Run, Start, Step, Timer, TimerEvent,
@@ -91,7 +92,10 @@ pub(super) fn end_attempt(
     let (name, mut timer, outcome) = (name.clone(), timer.clone(), result.outcome);
     let failures = run.failures.saturating_add(outcome.is_failure().into());
     let is_bad = outcome != Outcome::Succeeded;
-    let retried = is_bad && failures <= timer.spec.retries && run.attempt.number - failures < TIMER_LOSSES_MAX;
+    let retried = is_bad
+        && failures <= timer.spec.retries
+        && run.attempt.number - failures < TIMER_LOSSES_MAX
+        && !SafetyRule::TimerRetry.is_disabled();
     let entry = HistoryEntry::Attempt { attempt: run.attempt.clone(), result, retried };
     record_timer_entry(state, &name, &mut timer, entry);
     timer.run = retried.then_some(Run { ended: Some(outcome), failures, ..run });

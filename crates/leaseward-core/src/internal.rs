@@ -1,0 +1,14 @@
+//! Unstable: items that only Leaseward's other crates and its simulation need. They may change in any release.
+
+use crate::client::Client;
+use crate::cluster::{self, Cluster};
+pub use crate::service::agent::run_services;
+pub use crate::service::hosts::{HostCommand, HostPhase, ServiceHosts};
+pub use crate::timer::leader::run_timers;
+pub use crate::voter::backup::recover::back_up;
+
+/// Like [`Cluster::with_client`], with a name that does not depend on the process ID.
+#[must_use]
+pub fn named_cluster(client: Client, name: &str) -> Cluster {
+    cluster::named(client, name.to_owned())
+}
