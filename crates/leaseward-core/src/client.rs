@@ -21,6 +21,7 @@ pub mod keepalive;
 pub mod lease;
 pub(crate) mod lifecycle;
 pub(crate) mod negotiate;
+pub(crate) mod recheck;
 mod sharing;
 
 use std::any::Any;

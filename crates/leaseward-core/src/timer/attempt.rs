@@ -9,16 +9,14 @@ use leaseward_state::TimerName;
 use leaseward_state::limits::TIMER_OUTPUT_BYTES_MAX;
 use leaseward_state::timer::{Outcome, Run};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::client::keepalive::SessionStatus;
+use crate::client::recheck::until_recheck;
 
 /// How long an attempt may take to end when its worker stops.
 pub(crate) const STOP_WITHIN: Duration = Duration::from_secs(2);
-
-/// The runtime's timer does not count a suspend, so the clock is read at least this often.
-const CHECK_EACH: Duration = Duration::from_millis(250);
 
 /// An attempt that the leader has assigned to this worker.
 #[derive(Debug, Clone)]
@@ -57,8 +55,12 @@ impl Assignment {
     /// Waits until the lease has ended, or only the stop budget remains.
     pub(crate) async fn lost(&self) {
         let mut status = self.status.clone();
-        while let Some(spare) = self.remaining().and_then(|left| left.checked_sub(self.stop_budget)) {
-            timeout(spare.min(CHECK_EACH), status.changed()).await.ok();
+        let spare = || self.remaining()?.checked_sub(self.stop_budget).filter(|left| !left.is_zero());
+        while let Some(left) = spare() {
+            tokio::select! {
+                () = until_recheck(left, || spare().is_none()) => {}
+                _ = status.changed() => {}
+            }
         }
     }
 

@@ -9,14 +9,11 @@ use std::time::Duration;
 use leaseward_state::{FencingToken, LeaseName};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
-use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::keepalive::{Keeper, SessionStatus};
+use crate::client::recheck::until_recheck;
 use crate::error::{LeaseLost, LostReason};
-
-/// The runtime's timer does not count a suspend, so the clock is read at least this often.
-const CHECK_EACH: Duration = Duration::from_millis(250);
 
 pub(super) struct Tenure {
     pub(super) lease: LeaseName,
@@ -94,7 +91,7 @@ impl Tenure {
                 Err(lost) => return lost,
             };
             tokio::select! {
-                () = sleep(left.min(CHECK_EACH)) => {}
+                () = until_recheck(left, || self.evaluate().is_err()) => {}
                 _ = standing.changed() => {}
             }
         }
