@@ -13,6 +13,7 @@ use leaseward::client::Client;
 use leaseward::client::clock::Moment;
 use leaseward::client::keepalive::{Keeper, SessionStatus};
 use leaseward::{FencingToken, MachineName, ServerName, SetName};
+use leaseward_core::internal::run_services;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::net::wire::{MachineView, Renewal, Renewed};
 use leaseward_raft::runtime::clock::{ClockKind, read};
@@ -31,6 +32,7 @@ use crate::host::{Host, Program};
 use crate::judge::{Judge, Shim};
 use crate::member;
 use crate::mutant::Mutant;
+use crate::workload::services::Instances;
 
 /// The kernel kills so late at most after a deadline: less than the grace of its level.
 const LATE_MAX: Duration = Duration::from_millis(80);
@@ -54,6 +56,8 @@ pub struct Habits {
     pub ttl: Duration,
     /// Servers that have a file system of their own. Then each machine has a watchdog.
     pub mounts: BTreeSet<ServerName>,
+    /// Whether it runs the real service agent.
+    pub has_services: bool,
     /// What it forgets.
     pub mutant: Option<Mutant>,
 }
@@ -231,6 +235,10 @@ impl Agent {
         let mut helpers = JoinSet::new();
         let (publish, mut views) = watch::channel(MachineView::default());
         helpers.spawn(follow_views(self.client.another(), self.machine.clone(), publish));
+        if self.habits.has_services {
+            let instances = Instances { host: Arc::clone(&self.host), judge: self.judge.clone() };
+            helpers.spawn(run_services(self.client.another(), self.machine.clone(), instances, keeper.standing()));
+        }
         let mut standing = keeper.standing();
         loop {
             let now = standing.borrow_and_update().clone();
@@ -309,7 +317,10 @@ impl Agent {
                     }
                 }
                 (Action::Prepare { .. }, _) => {}
-                (_, Some((number, token))) => {
+                (action, Some((number, token))) => {
+                    if matches!(action, Action::Stop { .. }) && token == order.token {
+                        self.judge.check_stop(self.host.now(), self.host.id(), &order.server, token);
+                    }
                     self.running.remove(&order.server);
                     self.kill(&order.server, number, token).await;
                 }
@@ -339,6 +350,8 @@ impl Agent {
         self.starting.insert(server.clone(), token);
         // Half of them are there at once, as on a machine that is at rest.
         let (server, under_way) = (server.clone(), between(Duration::ZERO, START_MAX * 2).saturating_sub(START_MAX));
+        // A dependent that does not wait for its prerequisite must overtake it.
+        let under_way = if self.judge.is_prerequisite(&server) { under_way + START_MAX * 2 } else { under_way };
         self.starts.spawn(async move {
             sleep(under_way).await;
             Start { server, token, deadline }
@@ -381,6 +394,7 @@ impl Agent {
             // Its time is over before it began: what stands is taken down as after a death.
             return;
         }
+        self.judge.check_start(self.host.now(), &server, token);
         self.judge.start(number);
         if !armed_first {
             sleep(Duration::from_millis(30)).await;

@@ -8,6 +8,7 @@ use leaseward::client::Client;
 use leaseward::client::clock::Moment;
 use leaseward::client::keepalive::{Keeper, SessionStatus};
 use leaseward::{Cluster, Lease, LeaseName, SetName};
+use leaseward_core::internal::named_cluster;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
 use leaseward_raft::runtime::random::{Source, between};
@@ -21,6 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::clocks::MS;
 use crate::host::{Host, Program};
 use crate::judge::{Answered, Judge, Write};
+use crate::workload::{Workload, work};
 
 /// What a client does.
 #[derive(Clone)]
@@ -39,6 +41,8 @@ pub struct Habits {
     pub clings: bool,
     /// The registers that it reads and writes.
     pub registers: Vec<SetName>,
+    /// The scenario's optional workloads.
+    pub workloads: &'static [Workload],
 }
 
 fn chance(of: u32) -> bool {
@@ -64,6 +68,13 @@ pub fn program(habits: Habits, judge: Judge) -> Program {
         Box::pin(async move {
             if !habits.registers.is_empty() {
                 tokio::spawn(use_registers(Arc::clone(&host), habits.clone(), judge.clone()));
+            }
+            let cluster = || named_cluster(Client::new(habits.voters.clone(), Transport::PlainAnywhere), host.name());
+            if habits.workloads.contains(&Workload::Timers) {
+                tokio::spawn(work::handle_timer(Arc::clone(&host), judge.clone(), cluster(), habits.ttl));
+            }
+            if habits.workloads.contains(&Workload::Holds) {
+                tokio::spawn(work::hold_lease(Arc::clone(&host), judge.clone(), cluster(), habits.ttl));
             }
             take_leases(host, habits, judge).await;
         })

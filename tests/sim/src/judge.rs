@@ -6,7 +6,11 @@
 
 mod believers;
 mod executions;
+mod groups;
 mod registers;
+mod services;
+mod tokens;
+mod work;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -46,6 +50,7 @@ struct Inner {
     runner: Option<usize>,
     executing: usize,
     stuck: BTreeSet<usize>,
+    stuck_server: Option<ServerName>,
     believed: BTreeMap<LeaseName, FencingToken>,
     writes: Vec<Write>,
     accepted: BTreeMap<LeaseName, FencingToken>,
@@ -56,6 +61,10 @@ struct Inner {
     started: BTreeMap<ServerName, (FencingToken, usize)>,
     registers: BTreeMap<SetName, registers::Register>,
     members: BTreeMap<(usize, SetName), u64>,
+    groups: groups::Groups,
+    service: services::Service,
+    tokens: tokens::Tokens,
+    work: work::Work,
     reigns: BTreeMap<Term, usize>,
     agents: BTreeMap<usize, (u64, u64)>,
     asked: BTreeMap<usize, u64>,
@@ -170,6 +179,12 @@ impl Judge {
         if other != host {
             self.violated(now, &format!("hosts {other} and {host} both lead in term {term}"));
         }
+    }
+
+    /// Records a restore, after which terms start again.
+    pub(crate) fn restored(&self) {
+        self.lock().reigns.clear();
+        self.count("restores");
     }
 
     /// Learns which version of a config set is live on a member.

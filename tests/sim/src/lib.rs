@@ -4,7 +4,8 @@
 //! lose and tear unsynced writes. Clients use the real library. Agents, fences and guarded resources are models.
 //!
 //! `host` and `net` model the machines, and `world` steps them. `voter`, `client` and `agent` run on the hosts. `stage`
-//! assembles a cluster, `judge` checks it, and `scenario` and `chaos` supply the faults.
+//! assembles a cluster, `judge` checks it, and `scenario` and `chaos` supply the faults. `workload` adds timers,
+//! services, groups and access tokens.
 
 pub mod agent;
 pub mod chaos;
@@ -23,4 +24,5 @@ pub mod scenario;
 pub mod stage;
 pub mod trace;
 pub mod voter;
+pub mod workload;
 pub mod world;

@@ -1,13 +1,15 @@
 //! Disables safety rules one at a time to verify that the checks detect it.
 
 use leaseward_raft::rules::{Rule, break_rule};
-use leaseward_state::rules::forget_tokens;
+use leaseward_state::internal::SafetyRule;
 
 /// A rule that is switched off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
     /// One of the rules of leases, reads, retries, deposed leaders, changes of voters, old disks and upgrades, in the code that ships.
     Lease(Rule),
+    /// A rule of timers, services, groups, access tokens or restores, in the code that ships.
+    Capability(SafetyRule),
     /// R7: what a lease guards refuses a smaller token. In the model of a receiver.
     Receiver,
     /// R7, where the cluster itself is what a lease guards: a write counts only under the current token.
@@ -86,6 +88,20 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("checksum", Mutant::Lease(Rule::Checksum)),
     ("committed", Mutant::Lease(Rule::Committed)),
     ("digest", Mutant::Lease(Rule::Digest)),
+    ("resume", Mutant::Capability(SafetyRule::Resume)),
+    ("timer-fence", Mutant::Capability(SafetyRule::TimerFence)),
+    ("timer-retry", Mutant::Capability(SafetyRule::TimerRetry)),
+    ("service-deactivate", Mutant::Capability(SafetyRule::ServiceDeactivate)),
+    ("service-fence", Mutant::Capability(SafetyRule::ServiceFence)),
+    ("group-with", Mutant::Capability(SafetyRule::GroupWith)),
+    ("group-start", Mutant::Capability(SafetyRule::GroupStart)),
+    ("group-stop", Mutant::Capability(SafetyRule::GroupStop)),
+    ("token-revoked", Mutant::Capability(SafetyRule::TokenRevoked)),
+    ("token-roles", Mutant::Capability(SafetyRule::TokenRoles)),
+    ("token-sessions", Mutant::Capability(SafetyRule::TokenSessions)),
+    ("restore-tokens", Mutant::Capability(SafetyRule::RestoreTokens)),
+    ("restore-leases", Mutant::Capability(SafetyRule::RestoreLeases)),
+    ("restore-servers", Mutant::Capability(SafetyRule::RestoreServers)),
     ("sync", Mutant::Sync),
     ("sync-tree", Mutant::Tree),
     ("sync-newest", Mutant::Newest),
@@ -112,6 +128,10 @@ impl Mutant {
             Some(Self::Lease(rule)) => Some(rule),
             _ => None,
         });
-        forget_tokens(mutant == Some(Self::Tokens));
+        SafetyRule::disable(match mutant {
+            Some(Self::Capability(rule)) => Some(rule),
+            Some(Self::Tokens) => Some(SafetyRule::FencedWrite),
+            _ => None,
+        });
     }
 }

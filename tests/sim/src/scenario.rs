@@ -1,6 +1,7 @@
 //! Scenarios: random faults, and scripts that target the critical instants of a guarantee.
 
 mod aimed;
+mod capabilities;
 mod disks;
 mod divergence;
 mod elections;
@@ -44,6 +45,7 @@ fn everybody() -> Cast {
         holds: (Duration::from_millis(300), Duration::from_secs(6)),
         clings: false,
         old_release: false,
+        workloads: &[],
         effects_take: Duration::from_secs(2),
     }
 }

@@ -1,6 +1,9 @@
 //! Assembles a simulated cluster, injects faults and checks the invariants after each step.
 
 mod heal;
+mod operator;
+mod restore;
+mod workloads;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -8,11 +11,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use leaseward::client::Client;
 use leaseward::{LeaseName, MachineName, ServerName, SetName};
 use leaseward_raft::Replica;
-use leaseward_raft::net::transport::Transport;
-use leaseward_raft::net::wire::{Outcome, RpcRequest, RpcResponse};
 use leaseward_raft::runtime::disk::Disk;
 use leaseward_raft::runtime::simulation::SimDisk;
 use leaseward_raft::storage::store::MemoryStore;
@@ -20,16 +20,17 @@ use leaseward_state::Command;
 use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::machine::Cordon;
 use leaseward_state::propose::Propose;
-use leaseward_state::server::{FenceLevel, ServerSpec};
+use leaseward_state::server::FenceLevel;
 use rand::Rng;
 use tempfile::TempDir;
-use tokio::time::sleep;
 
+pub use self::operator::Errand;
 use crate::chaos::note;
 use crate::clocks::{At, MS, SECOND};
-use crate::host::{AT_NETWORK, Lost, Program};
+use crate::host::{AT_NETWORK, Lost};
 use crate::judge::Judge;
 use crate::mutant::Mutant;
+use crate::workload::Workload;
 use crate::world::{World, address};
 use crate::{agent, client, panics, voter};
 
@@ -60,23 +61,12 @@ pub struct Cast {
     pub old_release: bool,
     /// Effects under a lease are on their way for so long at most; zero: nobody sends any.
     pub effects_take: Duration,
+    /// Optional workloads.
+    pub workloads: &'static [Workload],
 }
 
 /// Programs take their leases by a command that came with this feature level.
 const TAKEN_FROM: u32 = 1;
-
-/// What an operator asks for.
-#[derive(Debug, Clone)]
-pub enum Errand {
-    /// A command.
-    Write(Command),
-    /// Anything else.
-    Ask(RpcRequest),
-    /// A command, asked of one voter, once. What it answers is counted.
-    WriteAt(usize, Command),
-    /// Ask this voter what a set is now.
-    ReadAt(usize),
-}
 
 /// A cluster, and what is known of it.
 pub struct Stage {
@@ -95,49 +85,6 @@ pub struct Stage {
     /// Voters whose disk went back in time.
     pub rolled_back: Vec<usize>,
     dir: TempDir,
-}
-
-fn operator(voters: Vec<String>, errands: Arc<Mutex<VecDeque<Errand>>>, judge: Judge) -> Program {
-    Arc::new(move |_| {
-        let client = Client::new(voters.clone(), Transport::PlainAnywhere);
-        let (errands, judge) = (Arc::clone(&errands), judge.clone());
-        Box::pin(async move {
-            loop {
-                let next = errands.lock().expect("no holder of this lock panics").pop_front();
-                match next {
-                    Some(Errand::Write(command)) => drop(client.write(command).await),
-                    Some(Errand::WriteAt(voter, command)) => {
-                        drop(tokio::spawn(write_at(voter, command, judge.clone())));
-                    }
-                    Some(Errand::ReadAt(voter)) => drop(tokio::spawn(read_at(voter, judge.clone()))),
-                    Some(Errand::Ask(ask)) => drop(client.ask(&ask, Duration::from_secs(5)).await),
-                    None => sleep(Duration::from_millis(20)).await,
-                }
-            }
-        })
-    })
-}
-
-/// Asks one voter for a write, and waits for as long as anybody would.
-async fn write_at(voter: usize, command: Command, judge: Judge) {
-    let client = Client::new(vec![address(voter).to_string()], Transport::PlainAnywhere);
-    // The first attempt gets a quarter of it: longer than a voter takes for any answer.
-    let answer = client.ask(&RpcRequest::Propose(command.into()), Duration::from_secs(32)).await;
-    if let Ok(RpcResponse::Proposed(outcome)) = answer {
-        judge.count("answers of one voter");
-        if matches!(outcome, Outcome::Committed { .. }) {
-            judge.count("writes through one voter");
-        }
-    }
-}
-
-/// Asks one voter for what is so now, and waits for as long as anybody would.
-async fn read_at(voter: usize, judge: Judge) {
-    let client = Client::new(vec![address(voter).to_string()], Transport::PlainAnywhere);
-    let set = SetName::new("of-nobody").expect("a name");
-    if client.ask_once(&RpcRequest::Set { set, known: None }, Duration::from_secs(32)).await.is_ok() {
-        judge.count("answers to who reads through one voter");
-    }
 }
 
 impl Stage {
@@ -190,25 +137,25 @@ impl Stage {
         };
         self.until("all vote", 60 * SECOND, all_vote);
         let voters: Vec<String> = self.voters().map(|id| address(id).to_string()).collect();
-        let ops = self.ops();
-        self.world.install(ops, operator(voters.clone(), Arc::clone(&self.errands), self.judge.clone()));
-        self.world.boot(ops);
+        self.start_operator(voters.clone());
         let servers: Vec<ServerName> =
             (0..self.cast.servers).filter_map(|i| ServerName::new(format!("s{i}")).ok()).collect();
         let mounts: BTreeSet<ServerName> = servers.iter().take(self.cast.mounts).cloned().collect();
-        for server in servers {
+        for server in servers.iter().cloned() {
             // Only a machine that is reset has certainly nothing mounted any more.
-            let mut spec = Box::new(ServerSpec::new(["true"]));
+            let mut spec = Box::new(self.server_spec(&server));
             if mounts.contains(&server) {
                 spec.requires_fence = FenceLevel::F4;
             }
             self.errand(Errand::Write(Command::PutServer { server, spec, if_version: None }));
         }
+        self.define_service(servers);
         for id in self.agents() {
             let habits = agent::Habits {
                 voters: voters.clone(),
                 ttl: self.cast.ttl,
                 mounts: mounts.clone(),
+                has_services: self.has(Workload::Services),
                 mutant: self.mutant,
             };
             self.world.install(id, agent::program(habits, self.judge.clone()));
@@ -221,6 +168,7 @@ impl Stage {
             holds: self.cast.holds,
             effects_take: self.cast.effects_take,
             clings: self.cast.clings,
+            workloads: self.cast.workloads,
             registers: (0..self.cast.registers).filter_map(|i| SetName::new(format!("r{i}")).ok()).collect(),
         };
         for id in self.clients() {
@@ -233,7 +181,7 @@ impl Stage {
 
     fn install_voter(&mut self, id: usize, first: Option<SocketAddr>, replace: bool) {
         let (replicas, levels) = (Arc::clone(&self.replicas), Arc::clone(&self.levels));
-        self.world.install(id, voter::program(first, replace, replicas, levels, self.mutant));
+        self.world.install(id, voter::program(first, replace, replicas, levels, self.mutant, self.voter_tasks()));
     }
 
     /// Puts the newer release in the place of the older one.
@@ -426,6 +374,7 @@ impl Stage {
         self.judge.let_writes_arrive(now);
         self.judge.look_at_believers(now);
         self.judge.look_at_executions(now);
+        self.look_at_workloads();
         for id in self.agents() {
             if let Some(what) = self.world.machines[id].host.misread() {
                 self.judge.violated(now, &what);

@@ -24,6 +24,9 @@ pub type Replicas = Arc<Mutex<BTreeMap<usize, Replica>>>;
 /// The feature level that the release on each host reads.
 pub type Levels = Arc<Mutex<BTreeMap<usize, u32>>>;
 
+/// Starts further tasks on a voter, once its replica is ready.
+pub type Tasks = Arc<dyn Fn(&Arc<Host>, &Replica) + Send + Sync>;
+
 /// Returns the settings of a voter whose release reads this feature level.
 #[must_use]
 pub fn settings(host: &Arc<Host>, feature_level: u32) -> Settings {
@@ -54,6 +57,7 @@ pub fn program(
     replicas: Replicas,
     levels: Levels,
     mutant: Option<Mutant>,
+    tasks: Tasks,
 ) -> Program {
     Arc::new(move |host| {
         let start = match first {
@@ -61,11 +65,11 @@ pub fn program(
             Some(address) => Start::Join { addresses: vec![address.to_string()], replace },
         };
         let level = levels.lock().expect("no holder of this lock panics").get(&host.id()).copied();
-        Box::pin(run(host, start, level.unwrap_or(FEATURE_LEVEL), Arc::clone(&replicas), mutant))
+        Box::pin(run(host, start, level.unwrap_or(FEATURE_LEVEL), Arc::clone(&replicas), mutant, Arc::clone(&tasks)))
     })
 }
 
-async fn run(host: Arc<Host>, start: Start, level: u32, replicas: Replicas, mutant: Option<Mutant>) {
+async fn run(host: Arc<Host>, start: Start, level: u32, replicas: Replicas, mutant: Option<Mutant>, tasks: Tasks) {
     let replica = match Replica::start(settings(&host, level), start).await {
         Ok(replica) => replica,
         Err(error) => return host.die(&format!("{}: {error}", error.code())),
@@ -73,6 +77,7 @@ async fn run(host: Arc<Host>, start: Start, level: u32, replicas: Replicas, muta
     replicas.lock().expect("no holder of this lock panics").insert(host.id(), replica.clone());
     replica.ready().await;
     let Some(reign) = replica.reign() else { return };
+    tasks(&host, &replica);
     let mut published = replica.published();
     let (publish, states) = watch::channel(Arc::clone(&published.borrow_and_update().state));
     let internal = replica.internal();

@@ -109,9 +109,9 @@ fn one_seed_is_one_trace() {
     let drawn = RandomState::new().hash_one(std::process::id());
     let any = scenario::ALL[drawn as usize % scenario::ALL.len()].name;
     // In the first, a disk error names its path.
-    let known = [(493_719_049, "chaos"), (7, "calm"), (7, "chaos")];
+    let known = [(493_719_049, "chaos"), (7, "calm"), (7, "chaos"), (7, "all-workloads")];
     for (seed, scenario) in
-        known.into_iter().chain([(drawn % 1_000_000_000, any)]).take(if is_slow_run() { 4 } else { 1 })
+        known.into_iter().chain([(drawn % 1_000_000_000, any)]).take(if is_slow_run() { usize::MAX } else { 1 })
     {
         let trace = |seed| figures(&sim(seed, scenario, None))["trace"].clone();
         let first = trace(seed);
@@ -145,6 +145,7 @@ fn these_seeds_hold_and_a_few_new_ones() {
         work.extend([4, 15, 25, 32, 38, 645_095_702_901].map(|seed| (seed, "nobody-leads")));
         work.extend((2..=4).flat_map(|seed| [(seed, "broken-clocks"), (seed, "upgrade"), (seed, "stalled-leader")]));
         work.extend((9..=12).chain(new + 1..new + 4).map(|seed| (seed, "chaos")));
+        work.extend((2..=4).map(|seed| (seed, "all-workloads")));
         work.extend([(2, "crowd"), (3, "crowd")]);
     }
     let (began, all, known) = (Instant::now(), Mutex::default(), Mutex::default());
@@ -169,7 +170,10 @@ fn each_broken_rule_is_noticed() {
     let unaimed = mutant::ALL.iter().map(|(rule, _)| *rule).filter(|rule| all.iter().all(|(of, _)| of != rule));
     assert_eq!(unaimed.collect::<Vec<_>>(), [""; 0], "no scenario is about these");
     let wrong = in_pairs(all, |(rule, scenario)| {
-        for seed in 1..=NOTICED_WITHIN {
+        // These scenarios stage the violation, so they must not need a second seed.
+        let is_staged = matches!(mutant::Mutant::named(rule), Some(mutant::Mutant::Capability(_)));
+        let seeds = if is_staged { 1 } else { NOTICED_WITHIN };
+        for seed in 1..=seeds {
             let output = sim(seed, scenario, Some(rule));
             if !output.status.success() {
                 println!("{rule}: seed {seed} of {scenario}: {}", figures(&output)["violation"]);
@@ -179,7 +183,7 @@ fn each_broken_rule_is_noticed() {
                 return (!holds).then(|| format!("seed {seed} of {scenario} fails without {rule} being broken, too"));
             }
         }
-        Some(format!("{scenario} did not notice within {NOTICED_WITHIN} seeds that {rule} is broken"))
+        Some(format!("{scenario} did not notice within {seeds} seeds that {rule} is broken"))
     });
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }

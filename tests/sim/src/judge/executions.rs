@@ -66,6 +66,11 @@ impl Shim {
         self.executes && self.is_here() && self.is_in_time(now)
     }
 
+    /// Returns whether it does anything at this instant.
+    pub(super) fn acts(&self, now: At) -> bool {
+        self.lives(now) && self.host.has_power()
+    }
+
     /// Returns what it has at this instant that one machine alone may have. A machine that sleeps does nothing.
     fn has(&self, now: At) -> impl Iterator<Item = &'static str> {
         let acts = self.is_here() && self.host.has_power();
@@ -136,12 +141,26 @@ impl Judge {
         }
     }
 
+    /// Makes one server ignore kills, or none.
+    pub(crate) fn stick_server(&self, server: Option<ServerName>) {
+        self.lock().stuck_server = server;
+    }
+
+    /// Returns the host on which a server executes.
+    pub(crate) fn host_of(&self, now: At, server: &str) -> Option<usize> {
+        self.lock()
+            .shims
+            .values()
+            .find(|shim| shim.server.as_str() == server && shim.acts(now))
+            .map(|shim| shim.host.id())
+    }
+
     /// Kills a copy. Returns whether it is dead.
     pub fn kill(&self, number: u64, now: At) -> bool {
         let mut inner = self.lock();
-        let stuck = inner.stuck.clone();
+        let (stuck, stuck_server) = (inner.stuck.clone(), inner.stuck_server.clone());
         let Some(shim) = inner.shims.get_mut(&number) else { return true };
-        if shim.lives(now) && stuck.contains(&shim.host.id()) {
+        if shim.lives(now) && (stuck.contains(&shim.host.id()) || stuck_server.as_ref() == Some(&shim.server)) {
             return false;
         }
         shim.executes = false;
@@ -192,7 +211,7 @@ impl Judge {
     pub fn look_at_executions(&self, now: At) {
         let mut inner = self.lock();
         inner.shims.retain(|_, shim| shim.is_here());
-        let living = inner.shims.values().filter(|shim| shim.lives(now) && shim.host.has_power());
+        let living = inner.shims.values().filter(|shim| shim.acts(now));
         let hosts: Vec<usize> = living.map(|shim| shim.host.id()).collect();
         (inner.runner, inner.executing) = (hosts.last().copied(), hosts.len());
         let mut owners: BTreeMap<(&str, &ServerName), &Shim> = BTreeMap::new();

@@ -6,6 +6,7 @@ use leaseward_raft::net::wire::{MemberChange, RpcRequest};
 use leaseward_raft::rules::Rule;
 use leaseward_state::Command;
 
+use super::capabilities;
 use super::disks::{behind, lights_out, members_die, old_disk, slow_disks};
 use super::divergence::{corrupt_entry, forked_log, voters_only, wrong_state};
 use super::elections::killed_leader;
@@ -32,6 +33,14 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario { name: "upgrade", cast: older, play: upgrade, notices: &[Mutant::Lease(Rule::Upgrade)] },
     Scenario { name: "crowd", cast: crowd, play: chaos, notices: &[] },
+    capabilities::TIMERS,
+    capabilities::HOLD_SLEEPS,
+    capabilities::SERVICES,
+    capabilities::GROUPS,
+    capabilities::TOKENS,
+    capabilities::RESTORE_LEASES,
+    capabilities::RESTORE_SERVERS,
+    capabilities::ALL_WORKLOADS,
     Scenario { name: "late-answers", cast: rivals, play: late_answers, notices: &[Mutant::Lease(Rule::R1)] },
     Scenario { name: "rates-apart", cast: patient, play: rates_apart, notices: &[Mutant::Lease(Rule::R1Margin)] },
     Scenario { name: "holder-sleeps", cast: rivals, play: holder_sleeps, notices: &[Mutant::Lease(Rule::R1Clock)] },

@@ -84,6 +84,7 @@ impl Stage {
         self.until("registers can be written", 60 * SECOND, |stage| {
             stage.judge.counted("publishes") >= publishes + writers
         });
+        self.heal_workloads();
         self.judge.stop();
         self.until("all voters are there", 60 * SECOND, |stage| {
             stage.voters().all(|id| stage.replica(id).is_some_and(|replica| replica.reign().is_some()))

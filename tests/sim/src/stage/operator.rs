@@ -1,0 +1,89 @@
+//! The simulated operator, which sends its requests in order: from its own host, or with an access token to the leader.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use leaseward::SetName;
+use leaseward::client::Client;
+use leaseward_raft::Replica;
+use leaseward_raft::net::transport::Transport;
+use leaseward_raft::net::wire::{Outcome, RpcRequest, RpcResponse};
+use leaseward_state::Command;
+use leaseward_state::propose::Propose;
+use tokio::time::sleep;
+
+use crate::host::Program;
+use crate::judge::Judge;
+use crate::workload::tokens::{change_members_as_admin, write_as_admin};
+use crate::world::address;
+
+/// What an operator asks for.
+#[derive(Debug, Clone)]
+pub enum Errand {
+    /// A command.
+    Write(Command),
+    /// Anything else.
+    Ask(RpcRequest),
+    /// A command, asked of one voter, once. What it answers is counted.
+    WriteAt(usize, Command),
+    /// Ask this voter what a set is now.
+    ReadAt(usize),
+}
+
+pub(super) fn operator(voters: Vec<String>, errands: Arc<Mutex<VecDeque<Errand>>>, judge: Judge) -> Program {
+    Arc::new(move |_| {
+        let client = Client::new(voters.clone(), Transport::PlainAnywhere);
+        let (errands, judge) = (Arc::clone(&errands), judge.clone());
+        Box::pin(async move {
+            loop {
+                let next = errands.lock().expect("no holder of this lock panics").pop_front();
+                match next {
+                    Some(Errand::Write(command)) => drop(client.write(command).await),
+                    Some(Errand::WriteAt(voter, command)) => {
+                        drop(tokio::spawn(write_at(voter, command, judge.clone())));
+                    }
+                    Some(Errand::ReadAt(voter)) => drop(tokio::spawn(read_at(voter, judge.clone()))),
+                    Some(Errand::Ask(ask)) => drop(client.ask(&ask, Duration::from_secs(5)).await),
+                    None => sleep(Duration::from_millis(20)).await,
+                }
+            }
+        })
+    })
+}
+
+/// Asks one voter for a write, and waits for as long as anybody would.
+async fn write_at(voter: usize, command: Command, judge: Judge) {
+    let client = Client::new(vec![address(voter).to_string()], Transport::PlainAnywhere);
+    // The first attempt gets a quarter of it: longer than a voter takes for any answer.
+    let answer = client.ask(&RpcRequest::Propose(command.into()), Duration::from_secs(32)).await;
+    if let Ok(RpcResponse::Proposed(outcome)) = answer {
+        judge.count("answers of one voter");
+        if matches!(outcome, Outcome::Committed { .. }) {
+            judge.count("writes through one voter");
+        }
+    }
+}
+
+/// Asks one voter for what is so now, and waits for as long as anybody would.
+async fn read_at(voter: usize, judge: Judge) {
+    let client = Client::new(vec![address(voter).to_string()], Transport::PlainAnywhere);
+    let set = SetName::new("of-nobody").expect("a name");
+    if client.ask_once(&RpcRequest::Set { set, known: None }, Duration::from_secs(32)).await.is_ok() {
+        judge.count("answers to who reads through one voter");
+    }
+}
+
+/// Runs the errands on a voter, while it leads and access control is on.
+pub(super) async fn with_token(replica: Replica, errands: Arc<Mutex<VecDeque<Errand>>>) {
+    loop {
+        let serves = replica.leading().is_some() && replica.published().borrow().state.access().is_on();
+        let next = if serves { errands.lock().expect("no holder of this lock panics").pop_front() } else { None };
+        match next {
+            Some(Errand::Write(command)) => _ = write_as_admin(&replica, command).await,
+            Some(Errand::Ask(RpcRequest::Members(change))) => change_members_as_admin(&replica, change).await,
+            Some(other) => panic!("{other:?} cannot be sent with an access token"),
+            None => sleep(Duration::from_millis(20)).await,
+        }
+    }
+}

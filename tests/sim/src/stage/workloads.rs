@@ -1,0 +1,136 @@
+//! Starts the optional workloads, and requires each to make progress once the faults have ended.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+
+use leaseward::ServerName;
+use leaseward_core::internal::run_timers;
+use leaseward_raft::runtime::clock::ClockKind;
+use leaseward_state::State;
+use leaseward_state::server::ServerSpec;
+
+use super::Stage;
+use super::operator::{Errand, operator, with_token};
+use crate::clocks::{MS, SECOND};
+use crate::voter::Tasks;
+use crate::workload::{AFTER, WITH, Workload, name, services, tokens, work};
+
+impl Stage {
+    pub(super) fn has(&self, workload: Workload) -> bool {
+        self.cast.workloads.contains(&workload)
+    }
+
+    pub(crate) fn leader_state(&self) -> Option<Arc<State>> {
+        let published = self.replica(self.leader()?)?.published();
+        Some(Arc::clone(&published.borrow().state))
+    }
+
+    /// Runs until each of these has been counted once more.
+    pub(crate) fn until_counted(&mut self, all: &[&str]) {
+        let before: Vec<u64> = all.iter().map(|what| self.judge.counted(what)).collect();
+        for (what, before) in all.iter().zip(before) {
+            self.until(what, 60 * SECOND, |stage| stage.judge.counted(what) > before);
+        }
+    }
+
+    pub(super) fn start_operator(&mut self, voters: Vec<String>) {
+        // With tokens, the operator's host only creates the first one. The leader's API runs the errands after that.
+        let errands = if self.has(Workload::Tokens) {
+            Arc::new(Mutex::new(VecDeque::from([Errand::Write(tokens::create_admin())])))
+        } else {
+            Arc::clone(&self.errands)
+        };
+        self.world.install(self.ops(), operator(voters, errands, self.judge.clone()));
+        self.world.boot(self.ops());
+        if self.has(Workload::Tokens) {
+            self.until_counted(&["writes with tokens"]);
+        }
+    }
+
+    pub(super) fn voter_tasks(&self) -> Tasks {
+        let (workloads, judge, errands) = (self.cast.workloads, self.judge.clone(), Arc::clone(&self.errands));
+        Arc::new(move |host, replica| {
+            if let Some(reign) = replica.reign().filter(|_| workloads.contains(&Workload::Timers)) {
+                let replica = replica.clone();
+                tokio::spawn(async move { run_timers(&replica, reign).await });
+            }
+            if workloads.contains(&Workload::Tokens) {
+                tokio::spawn(with_token(replica.clone(), Arc::clone(&errands)));
+                tokio::spawn(tokens::rotate(Arc::clone(host), judge.clone(), replica.clone()));
+                tokio::spawn(tokens::call(Arc::clone(host), judge.clone(), replica.clone()));
+            }
+        })
+    }
+
+    /// Returns a server's spec, and tells the judge its relations.
+    pub(super) fn server_spec(&self, server: &ServerName) -> ServerSpec {
+        let [with, after] = [WITH, AFTER].map(|pairs| {
+            let pair = pairs.iter().find(|(own, _)| self.has(Workload::Groups) && *own == server.as_str());
+            pair.map(|(_, other)| name::<ServerName>(other))
+        });
+        self.judge.relate(server, with.as_ref(), after.as_ref());
+        ServerSpec::new(["true"]).with_options(|options| (options.with, options.after) = (with, Vec::from_iter(after)))
+    }
+
+    pub(super) fn define_service(&mut self, candidates: Vec<ServerName>) {
+        if self.has(Workload::Services) {
+            self.errand(Errand::Write(services::define(candidates)));
+        }
+    }
+
+    pub(super) fn look_at_workloads(&self) {
+        let now = self.world.now;
+        for workload in self.cast.workloads {
+            match workload {
+                Workload::Groups => self.judge.look_at_groups(now),
+                Workload::Services => self.judge.look_at_service(now),
+                Workload::Timers if now.is_multiple_of(100 * MS) => {
+                    if let Some(state) = self.leader_state() {
+                        self.judge.read_timer_history(&state);
+                    }
+                }
+                Workload::Timers | Workload::Holds | Workload::Tokens => {}
+            }
+        }
+    }
+
+    pub(super) fn heal_workloads(&mut self) {
+        self.judge.make_work_endless(false);
+        for workload in self.cast.workloads {
+            match workload {
+                Workload::Timers => {
+                    self.agree_on_wall_time();
+                    self.until_counted(&["timer runs completed"]);
+                    self.run_for(100 * MS);
+                    self.judge.check_due_runs(self.world.now, work::EVERY_MS);
+                }
+                Workload::Holds => self.until_counted(&["holds completed"]),
+                Workload::Services => self.until("the service is active", 90 * SECOND, |stage| {
+                    // Only an operator ends a halt.
+                    let is_halted =
+                        |state: Arc<State>| state.services().any(|(it, _)| state.service_halt(it).is_some());
+                    if stage.world.now.is_multiple_of(SECOND) && stage.leader_state().is_some_and(is_halted) {
+                        stage.errand(Errand::Write(services::move_to("s0")));
+                    }
+                    !stage.judge.active_in(stage.world.now).is_empty()
+                }),
+                Workload::Groups => self.until("dependents restart after their prerequisites", 30 * SECOND, |stage| {
+                    stage.judge.are_dependents_current()
+                }),
+                Workload::Tokens => self.until_counted(&["writes with tokens", "writes of revoked tokens refused"]),
+            }
+        }
+    }
+
+    /// Sets the voters' wall clocks, because timers are on hold while those disagree. None goes back behind the schedule.
+    fn agree_on_wall_time(&self) {
+        let right = self.world.machines[self.ops()].host.clock_at(ClockKind::Wall, self.world.now).as_millis() as u64;
+        let planned = self.leader_state().and_then(|state| state.timers().map(|(_, timer)| timer.planned_at.0).max());
+        let to = (right.max(planned.unwrap_or(0)) * MS) as i64;
+        for id in self.voters() {
+            self.world.machines[id].host.change_clocks(|clocks, now| {
+                clocks.step_wall(now, to - clocks.read(ClockKind::Wall, now).as_nanos() as i64);
+            });
+        }
+    }
+}

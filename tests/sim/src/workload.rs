@@ -1,0 +1,42 @@
+//! Workloads that a scenario can add to its leases, registers and servers. They report what they observe to the judge.
+
+pub(crate) mod services;
+pub(crate) mod tokens;
+pub(crate) mod work;
+
+use std::fmt::Debug;
+use std::str::FromStr;
+use std::time::Duration;
+
+use leaseward_raft::runtime::random::between;
+use tokio::time::sleep;
+
+/// An optional workload.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Workload {
+    /// Every client handles one timer.
+    Timers,
+    /// Every client competes for a lease, and works in `Lease::hold`.
+    Holds,
+    /// One service may be active in any server.
+    Services,
+    /// The servers have the relations in `WITH` and `AFTER`.
+    Groups,
+    /// Access control is on, and a token is used, revoked and replaced in a loop. Clients cannot write registers then.
+    Tokens,
+}
+
+/// Each server, and the one whose machine it shares.
+pub(crate) const WITH: &[(&str, &str)] = &[("s1", "s0"), ("s3", "s2")];
+
+/// Each dependent, and its prerequisite.
+pub(crate) const AFTER: &[(&str, &str)] = &[("s2", "s0"), ("s3", "s2")];
+
+/// Parses a name that the simulation itself has chosen.
+pub(crate) fn name<T: FromStr<Err: Debug>>(text: &str) -> T {
+    text.parse().expect("the name is valid")
+}
+
+async fn pause(low_ms: u64, high_ms: u64) {
+    sleep(between(Duration::from_millis(low_ms), Duration::from_millis(high_ms))).await;
+}

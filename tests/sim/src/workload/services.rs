@@ -1,0 +1,76 @@
+//! A service, and a model of its commands. The real service agent decides when they run.
+
+use std::sync::Arc;
+
+use leaseward::{ServerName, ServiceName};
+use leaseward_core::internal::{HostCommand, HostPhase, ServiceHosts};
+use leaseward_node::ExecFailure;
+use leaseward_state::Command;
+use leaseward_state::service::{Activation, MigrationPolicy, ServiceAction, ServiceSpec};
+
+use super::{name, pause};
+use crate::host::Host;
+use crate::judge::Judge;
+
+const SERVICE: &str = "role";
+
+pub(crate) fn define(candidates: Vec<ServerName>) -> Command {
+    let spec = ServiceSpec {
+        candidates,
+        policy: MigrationPolicy::ExactlyOnce,
+        activate: vec!["activate".into()],
+        activate_timeout_ms: 1_000,
+        deactivate: vec!["deactivate".into()],
+        deactivate_timeout_ms: 1_000,
+        environment: [].into(),
+        check: None,
+    };
+    ServiceAction::Put { spec, if_version: None }.on(&name(SERVICE))
+}
+
+pub(crate) fn move_to(server: &str) -> Command {
+    ServiceAction::Move { to: name(server) }.on(&name(SERVICE))
+}
+
+/// The modelled servers of one machine. None restarts in place, so each has one start attempt.
+pub(crate) struct Instances {
+    pub(crate) host: Arc<Host>,
+    pub(crate) judge: Judge,
+}
+
+impl Instances {
+    fn find(&self, at: &Activation) -> Option<u64> {
+        let mut found = self.judge.found_on(self.host.id(), self.host.now()).into_iter();
+        found
+            .find(|(_, it)| it.executes && it.server == at.server && it.token == at.server_token)
+            .map(|(number, _)| number)
+    }
+}
+
+impl ServiceHosts for Instances {
+    async fn phase(&self, at: &Activation, _: Option<u32>) -> HostPhase {
+        self.find(at).map_or(HostPhase::Unavailable, |_| HostPhase::Running(0))
+    }
+
+    /// The service is active from the start of `activate` to the end of `deactivate`.
+    async fn run_command(
+        &self,
+        _: &ServiceName,
+        at: &Activation,
+        _: u32,
+        command: HostCommand<'_>,
+    ) -> Result<(), ExecFailure> {
+        let instance = self.find(at).ok_or_else(|| ExecFailure::NotStarted("the server has exited".into()))?;
+        self.host.say(&format!("runs {} in {} under {}", command.argv.join(" "), at.server, at.token));
+        let activates = command.argv == at.spec.activate;
+        if activates {
+            self.judge.activate(self.host.now(), instance, at.token);
+        }
+        pause(10, 150).await;
+        if activates || self.judge.deactivate(instance) {
+            Ok(())
+        } else {
+            Err(ExecFailure::Failed("it is stuck".into()))
+        }
+    }
+}
