@@ -31,6 +31,7 @@ use std::time::Duration;
 
 use leaseward_raft_proto::net::connection::{CallError, Connection};
 use leaseward_raft_proto::net::connector::Connector;
+use leaseward_raft_proto::net::internal::prefetch;
 use leaseward_raft_proto::net::transport::Transport;
 use leaseward_raft_proto::net::wire::{NodeStatus, Outcome, Renewal, Renewed, RpcRequest, RpcResponse};
 use leaseward_raft_proto::runtime::random;
@@ -177,6 +178,7 @@ impl Client {
     pub(crate) fn add_addresses<'a>(&self, learned: impl Iterator<Item = &'a String>) {
         let mut addresses = self.shared.addresses.lock().expect("the lock is not poisoned");
         for address in learned {
+            prefetch(&self.shared.connector, address);
             if !addresses.contains(address) {
                 addresses.push(address.clone());
             }

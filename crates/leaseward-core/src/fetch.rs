@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use leaseward_raft_proto::net::connection::CallError;
+use leaseward_raft_proto::net::internal::last_known;
 use leaseward_raft_proto::net::is_here;
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::SetName;
@@ -184,7 +185,7 @@ impl FromVoters {
             voters.entry(address).or_insert_with_key(|address| {
                 let (address, client) = (address.clone(), self.client.of_one(address));
                 Arc::new(Voter {
-                    is_here: is_here(&address),
+                    is_here: last_known(&address).is_some_and(|known| is_here(&known.to_string())),
                     address,
                     client,
                     silent: Mutex::default(),

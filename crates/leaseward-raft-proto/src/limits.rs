@@ -53,6 +53,15 @@ pub const CONTENT_ANSWERS_MAX: usize = 8;
 /// A new connection to a peer is given up after this.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// How long a new connection waits for DNS before it uses a name's last known address. An election may be waiting.
+pub(crate) const RESOLVE_WITHIN: Duration = Duration::from_millis(20);
+
+/// The shortest interval between background lookups of a name that has never resolved.
+pub(crate) const PREFETCH_EACH: Duration = Duration::from_secs(5);
+
+/// Host names whose addresses a process keeps: far more than a cluster has nodes.
+pub(crate) const HOST_NAMES_MAX: usize = 1_024;
+
 /// Idle time before the first TCP keepalive probe, and the interval between probes.
 pub const KEEPALIVE_EACH: Duration = Duration::from_secs(1);
 

@@ -23,12 +23,27 @@ pub mod listener;
 pub mod origin;
 mod outbox;
 mod progress;
+mod resolver;
 #[cfg(feature = "server")]
 pub mod slots;
 pub mod transport;
 pub mod wire;
 
 pub use progress::BytesReceived;
+
+/// Unstable items for the other Leaseward crates.
+#[doc(hidden)]
+pub mod internal {
+    use super::connector::Connector;
+    pub use super::resolver::last_known;
+
+    /// Resolves a peer's name in the background, so that even the first connection to it works during a DNS outage.
+    pub fn prefetch(connector: &Connector, address: &str) {
+        if !matches!(connector, Connector::Custom(_)) {
+            last_known(address);
+        }
+    }
+}
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 

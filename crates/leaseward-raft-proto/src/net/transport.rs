@@ -8,10 +8,11 @@ use std::io;
 use std::net::SocketAddr;
 
 use rustix::net::sockopt;
-use tokio::net::{TcpListener, TcpStream, lookup_host};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use crate::limits::{ACCEPT_BACKLOG, CONNECT_TIMEOUT, KEEPALIVE_EACH, KEEPALIVE_LOOKS, UNACKNOWLEDGED_MAX};
+use crate::net::resolver::resolve;
 #[cfg(feature = "simulation")]
 use crate::runtime::simulation;
 
@@ -40,7 +41,7 @@ impl Transport {
         let connect = async {
             let mut last =
                 io::Error::new(io::ErrorKind::NotFound, format!("{address} does not resolve to an IP address"));
-            for address in lookup_host(address).await? {
+            for address in resolve(address).await? {
                 self.check(address)?;
                 match TcpStream::connect(address).await {
                     Ok(stream) => return Ok(stream),

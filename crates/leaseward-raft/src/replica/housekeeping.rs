@@ -10,6 +10,7 @@ use tracing::{info, warn};
 
 use crate::consensus::outgoing_snapshots::Outgoing;
 use crate::limits::{ENTRIES_KEPT, HELD_FOR_SNAPSHOTS, REMEMBER_EACH, SNAPSHOT_VERIFY_EACH, STEPS_ASIDE_EACH};
+use crate::net::internal::prefetch;
 use crate::replica::health::Health;
 use crate::replica::local::LocalNode;
 use crate::replica::log::RaftLog;
@@ -60,6 +61,10 @@ pub(crate) async fn run(
         let (Some(node), Some(view), Some(health), Some(members)) = parts else { return };
         let Some(core) = view.core().filter(|_| !health.is_halted()) else { return };
         health.check_disk();
+        // Followers may first connect to each other when the leader is lost.
+        for peer in view.published().borrow().applied.membership.membership.nodes.values() {
+            prefetch(node.links().connector(), &peer.peer_address);
+        }
         let is_stuck = health.is_disk_full() && core.leadership.borrow().is_some();
         let is_time = |(at, task): &(Instant, JoinHandle<()>)| task.is_finished() && at.elapsed() > STEPS_ASIDE_EACH;
         if is_stuck && stepped_aside.as_ref().is_none_or(is_time) {
