@@ -4,7 +4,8 @@
 //! wall clocks, `database` for PostgreSQL and `upgrade` for restarts.
 //! The workloads are `registers`, `publishes`, `lockset`, `servers`,
 //! `services`, `timers` and `watchers`. `well` checks recovery, `ends` checks agent exits, [`crate::history`] checks the
-//! history, and `report` prints the result. `peer` runs the lock-set workload against etcd.
+//! history, and `report` prints the result. `peer` runs the lock-set workload against etcd. `tolerated` is a mode
+//! of its own, in which no server may stop.
 //!
 //! The schedule depends only on the seed. The history records each fault's target and times. All faults end before
 //! recovery is required, and a run always cleans up. Root of a user namespace can run everything except faults that
@@ -25,6 +26,7 @@ pub mod report;
 mod servers;
 mod services;
 mod timers;
+pub mod tolerated;
 mod upgrade;
 mod wall;
 mod watchers;
@@ -45,7 +47,7 @@ use tokio::task::LocalSet;
 use tokio::time::{Instant, sleep};
 
 use crate::history::judge::{Expected, judge};
-use crate::history::{History, Record};
+use crate::history::{History, Record, op};
 use crate::hosts::{CLIENT, Hosts, Setup, is_installed};
 use crate::owns_machine;
 use crate::stamps::boot_ns;
@@ -269,7 +271,9 @@ pub async fn run(plan: &Plan) -> Option<Report> {
     }
     if let Some(ticker) = ticker {
         // The schedule follows the majority's wall clock, so several wrong clocks may skip runs by design.
-        if planned.iter().filter(|fault| fault.nemesis == Nemesis::WallClock).count() <= 1 {
+        // With a database, one suffices while the other nodes are silent. A fault that was retried counts twice.
+        let is_step = |record: &&Record| record.op == op::FAULT && record.object == Nemesis::WallClock.name();
+        if history.records().iter().filter(is_step).count() <= usize::from(!plan.with_database) {
             (0..plan.hosts).for_each(|host| hosts.wall_clock(host).set(0, 0));
             sick.extend(ticker.lost_runs().await);
         }

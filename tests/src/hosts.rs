@@ -10,6 +10,7 @@ pub mod clock;
 pub mod database;
 pub mod delay;
 pub mod disk;
+pub(crate) mod dns;
 pub mod filter;
 pub mod knock;
 pub mod monitor;
@@ -38,6 +39,7 @@ use crate::{LABS, PATIENCE, binary, end_child, is_root, print_logs_of, signal};
 use clock::WallClock;
 use database::Database;
 use disk::Disk;
+use dns::Dns;
 use network::Network;
 use outage::Timing;
 use probe::Probe;
@@ -80,6 +82,8 @@ pub struct Setup {
     pub with_agents: bool,
     /// Whether the cluster keeps its log in PostgreSQL, on a further host.
     pub with_database: bool,
+    /// Whether the agents reach each other and the database through DNS. Needs `wall_clocks`, for an `/etc` of their own.
+    pub with_names: bool,
 }
 
 impl Default for Setup {
@@ -95,6 +99,7 @@ impl Default for Setup {
             binary: None,
             with_agents: true,
             with_database: false,
+            with_names: false,
         }
     }
 }
@@ -106,6 +111,7 @@ pub struct Hosts {
     database: Option<Database>,
     // Before the disks, the directory and the turn: its processes use them all.
     network: Network,
+    dns: Option<Dns>,
     disks: Vec<Disk>,
     wall_clocks: Vec<WallClock>,
     names: Vec<&'static str>,
@@ -174,6 +180,7 @@ impl Hosts {
         let mut hosts = Self {
             database: None,
             network: Network::new(),
+            dns: None,
             disks: Vec::new(),
             wall_clocks: Vec::new(),
             clients: [&[CLIENT], &setup.more_clients[..]].concat(),
@@ -198,6 +205,9 @@ impl Hosts {
             }
             let etc = setup.wall_clocks.then(|| hosts.dir.path().join(format!("{name}.etc")));
             hosts.wall_clocks.extend(etc.as_deref().map(WallClock::make));
+            if let Some(etc) = etc.as_deref().filter(|_| setup.with_names) {
+                dns::configure(etc, hosts.address(setup.count));
+            }
             hosts.add(name, etc.as_deref());
         }
         for (name, seconds) in hosts.names.clone().into_iter().zip(&setup.boot_clocks) {
@@ -206,6 +216,7 @@ impl Hosts {
         for name in hosts.clients.clone() {
             hosts.add_host(name);
         }
+        hosts.dns = setup.with_names.then(|| Dns::start(&hosts.network));
         if setup.with_database {
             hosts.add_database().await?;
         }
@@ -243,8 +254,9 @@ impl Hosts {
     fn settings_text(&self, host: usize, replace: bool) -> String {
         let (name, address) = (self.names[host], self.address(host));
         let others = (0..self.names.len()).filter(|other| (replace || host != 0) && *other != host);
-        let join: Vec<String> = others.map(|other| format!("\"{}:{}\"", self.address(other), API_PORT + 1)).collect();
-        let join = join.join(", ");
+        let join: Vec<String> =
+            others.map(|other| format!("\"{}:{}\"", self.advertised(self.address(other)), API_PORT + 1)).collect();
+        let (join, advertised) = (join.join(", "), self.advertised(address));
         let Timing { profile, ttl } = &self.timing;
         let network_fence = self.fenced.contains(&host);
         let own = self.own_dir();
@@ -252,13 +264,22 @@ impl Hosts {
         let leasing = self.database.as_ref().map_or("", |database| &database.leasing);
         format!(
             "[node]\nname = \"{name}\"\nlisten = \"{address}:{API_PORT}\"\npeer_listen = \"{address}:{}\"\n\
-             advertise = \"{address}\"\ndata = \"{own}/data\"\n[cluster]\njoin = [{join}]\nreplace = {replace}\n\
+             advertise = \"{advertised}\"\ndata = \"{own}/data\"\n[cluster]\njoin = [{join}]\nreplace = {replace}\n\
              [timing]\nprofile = \"{profile}\"\nlease_ttl = \"{ttl}\"\n\
              [machine]\nrun_dir = \"{own}/run\"\nconfig_dir = \"{own}/sets\"\n\
              network_fence = {network_fence}\n[tls]\nplain = true\n[log]\nformat = \"text\"\nlevel = \"info\"\n\
              {leasing}",
             API_PORT + 1
         )
+    }
+
+    /// Returns how the agents refer to an address.
+    fn advertised(&self, address: IpAddr) -> String {
+        if self.dns.is_some() { dns::name_of(address) } else { address.to_string() }
+    }
+
+    pub(crate) fn dns(&self) -> &Dns {
+        self.dns.as_ref().expect("the hosts were set up with names")
     }
 
     /// Returns the hosts with an agent.

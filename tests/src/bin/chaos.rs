@@ -10,9 +10,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use leaseward_test_support::system_command;
+use leaseward_test_support::tolerated::{TTL_LONG, TTL_MIN};
 use leaseward_tests::chaos::nemesis::{DATABASE_NEMESES, NEMESES, Nemesis};
 use leaseward_tests::chaos::peer::{compare, no_difference, table};
-use leaseward_tests::chaos::{Plan, WORKLOADS, left_out, run};
+use leaseward_tests::chaos::{Plan, WORKLOADS, left_out, run, tolerated};
 use leaseward_tests::is_root;
 use leaseward_tests::stamps::boot_ns;
 use tokio::signal::ctrl_c;
@@ -31,6 +32,9 @@ fn main() -> ExitCode {
     let words: Vec<String> = std::env::args().skip(1).collect();
     if words.first().is_some_and(|word| word == "--peer") {
         return peer(&words[1..]);
+    }
+    if words.iter().any(|word| word == "--tolerated") {
+        return tolerate(&words);
     }
     let mut plan = match plan(&words) {
         Ok(plan) => plan,
@@ -116,10 +120,54 @@ fn peer(words: &[String]) -> ExitCode {
     ExitCode::from(u8::from(rows.last().is_some_and(|row| !row.is_well())))
 }
 
+/// Injects only tolerated faults.
+fn tolerate(words: &[String]) -> ExitCode {
+    let plan = match tolerated_plan(words) {
+        Ok(plan) => plan,
+        Err(why) => {
+            eprintln!("{why}\n\n{}", usage());
+            return ExitCode::from(2);
+        }
+    };
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("a runtime");
+    let Some(report) = runtime.block_on(unless_stopped(tolerated::run(&plan))) else { return ExitCode::FAILURE };
+    report.iter().for_each(|report| println!("{}", serde_json::json!(report)));
+    ExitCode::from(u8::from(report.is_some_and(|report| report.failure.is_some())))
+}
+
+fn tolerated_plan(words: &[String]) -> Result<tolerated::Plan, String> {
+    let mut plan = tolerated::Plan {
+        with_database: false,
+        seed: boot_ns() / 1_000_000,
+        lasting: Duration::from_secs(120),
+        ttl: TTL_LONG,
+        exceeds: words.iter().any(|word| word == "--exceed"),
+        out: PathBuf::from(OUT),
+    };
+    let mut words = words.iter().filter(|word| !["--tolerated", "--exceed"].contains(&word.as_str()));
+    while let Some(word) = words.next() {
+        let value = words.next().ok_or_else(|| format!("{word} needs a value"))?;
+        let wrong = |why: &str| format!("{word} {value}: {why}");
+        let duration = || value.parse::<leaseward_http::model::Duration>().map_err(|_| wrong("such as 30s"));
+        match word.as_str() {
+            "--backend" if ["raft", "postgres"].contains(&value.as_str()) => plan.with_database = value == "postgres",
+            "--backend" => return Err(wrong("raft or postgres")),
+            "--for" => plan.lasting = duration()?.into(),
+            "--ttl" => plan.ttl = duration()?.into(),
+            "--seed" => plan.seed = value.parse().map_err(|_| wrong("a number"))?,
+            "--out" => plan.out = PathBuf::from(value),
+            _ => return Err(format!("`{word}` cannot be used with --tolerated")),
+        }
+    }
+    let least = if plan.with_database { TTL_LONG } else { TTL_MIN };
+    if plan.ttl < least { Err(format!("--ttl: the bounds need at least {least:?} on this backend")) } else { Ok(plan) }
+}
+
 fn usage() -> String {
     format!(
         "cargo xtask chaos [--nemesis LIST] [--workload LIST] [--for 60s] [--seed N] [--hosts 5] [--overlap 1]\n\
          \x20                 [--backend raft|postgres] [--out DIR] [--previous BINARY | --from-commit COMMIT]\n\
+         cargo xtask chaos --tolerated [--backend raft|postgres] [--for 2m] [--ttl 10s] [--seed N] [--out DIR] [--exceed]\n\
          cargo xtask chaos --peer etcd [--stalls 3] [--out DIR]\n\
          nemeses:   all, or some of {}\n\
          \x20          and with --backend postgres {}\n\

@@ -116,11 +116,15 @@ impl Report {
     /// Copies the logs beside the history, before their directory goes.
     pub fn keep_logs(&mut self, from: &Path) {
         let to = self.history.with_extension("logs");
-        fs::create_dir_all(&to).ok();
-        for entry in fs::read_dir(from).into_iter().flatten().flatten() {
-            fs::copy(entry.path(), to.join(entry.file_name())).ok();
-        }
+        copy_logs(from, &to);
         self.logs = Some(to);
+    }
+}
+
+pub(super) fn copy_logs(from: &Path, to: &Path) {
+    fs::create_dir_all(to).ok();
+    for entry in fs::read_dir(from).into_iter().flatten().flatten() {
+        fs::copy(entry.path(), to.join(entry.file_name())).ok();
     }
 }
 

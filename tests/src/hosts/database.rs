@@ -31,7 +31,7 @@ impl Hosts {
         self.add_host(DATABASE);
         let address = SocketAddr::new(self.address(self.names.len() + self.clients.len()), postgres.port);
         postgres.configure(&format!("listen_addresses = '{}'", address.ip()));
-        let leasing = postgres.leasing().replace("127.0.0.1", &address.ip().to_string());
+        let leasing = postgres.leasing().replace("127.0.0.1", &self.advertised(address.ip()));
         let server = Arc::new(Mutex::new(postgres));
         self.start_database(Arc::clone(&server).lock_owned().await).await;
         self.database = Some(Database { server, address, leasing });

@@ -1,4 +1,6 @@
-//! What the tests of every crate share: reporting a skip, and finding system programs.
+//! What the tests of every crate share: reporting a skip, finding system programs, and the tolerated faults.
+
+pub mod tolerated;
 
 use std::ffi::OsStr;
 use std::io::Write;

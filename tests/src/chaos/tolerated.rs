@@ -1,0 +1,197 @@
+//! Injects only the faults of `docs/reference/tolerated-faults.md`, and fails at the first stop or lost lease.
+//!
+//! Three hosts reach each other and the database by name. Two of them run a server, which any signal ends, so an agent's
+//! early stop counts too. The third leads whenever the leader is to be lost. A client holds a lease through each host.
+
+mod inject;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use leaseward::client::Client;
+use leaseward::{Cluster, LeaseName};
+use leaseward_raft::net::transport::Transport;
+use leaseward_state::Command;
+use leaseward_test_support::tolerated::{Action, BURST, Kind, beyond_bounds, schedule};
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+use serde::Serialize;
+use serde_json::json;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep, timeout};
+
+use self::inject::Injector;
+use crate::hosts::outage::Timing;
+use crate::hosts::{CLIENT, HOSTS, Hosts, Setup};
+use crate::{PATIENCE, owns_machine};
+
+/// The host without a server.
+const SPARE: usize = 2;
+
+/// The client writes this often, so that a stalled disk has an effect.
+const WRITE_EACH: Duration = Duration::from_millis(500);
+
+/// The options of a run.
+#[derive(Debug, Clone)]
+pub struct Plan {
+    /// Whether the backend is PostgreSQL instead of Raft.
+    pub with_database: bool,
+    /// Decides the schedule.
+    pub seed: u64,
+    /// How long faults are injected.
+    pub lasting: Duration,
+    /// The TTL of the machines and the leases.
+    pub ttl: Duration,
+    /// Whether to inject a fault beyond the bounds instead, so that the run must fail.
+    pub exceeds: bool,
+    /// Where the logs of a failed run are kept.
+    pub out: PathBuf,
+}
+
+/// The result of a run.
+#[derive(Debug, Serialize)]
+pub struct Report {
+    seed: u64,
+    seconds: u64,
+    faults: usize,
+    by_kind: BTreeMap<&'static str, usize>,
+    /// The first stop or lost lease.
+    pub failure: Option<String>,
+    logs: Option<PathBuf>,
+}
+
+/// Runs a plan. Returns `None`, and says why, if it cannot run here.
+///
+/// # Panics
+/// If the cluster cannot be started.
+pub async fn run(plan: &Plan) -> Option<Report> {
+    if let Some(missing) = super::missing().or((!owns_machine()).then_some("root of the machine")) {
+        println!("left out: needs {missing}");
+        return None;
+    }
+    let setup = Setup {
+        timing: Timing { profile: "default", ttl: format!("{}ms", plan.ttl.as_millis()) },
+        disk_bytes: Some(super::DISK_BYTES),
+        wall_clocks: true,
+        with_names: true,
+        with_database: plan.with_database,
+        ..Setup::default()
+    };
+    let mut hosts = Hosts::set_up(setup).await?;
+    let servers = join_all((0..SPARE).map(|host| start_server(&hosts, host))).await;
+    let (bursts, mut losses) = start_client(&hosts, plan.ttl).await;
+    let mut injector = Injector::new(&mut hosts, plan.ttl, bursts).await;
+    println!("the cluster is up: seed {}, TTL {:?}", plan.seed, plan.ttl);
+    let (began, mut by_kind) = (Instant::now(), BTreeMap::new());
+    let failure = tokio::select! {
+        biased;
+        host = first_stop(&servers) => Some(format!("the server on {host} stopped")),
+        lost = losses.recv() => Some(lost.unwrap_or_else(|| "the client ended".to_owned())),
+        () = sleep(plan.lasting) => None,
+        why = play(plan, &mut injector, &mut by_kind) => Some(why),
+    };
+    let seconds = began.elapsed().as_secs();
+    drop(injector);
+    let logs = failure.is_some().then(|| plan.out.join(format!("tolerated-{}.logs", plan.seed)));
+    if let Some(to) = &logs {
+        super::report::copy_logs(&hosts.dir().join("log"), to);
+    }
+    Some(Report { seed: plan.seed, seconds, faults: by_kind.values().sum(), by_kind, failure, logs })
+}
+
+/// Plays one schedule after another. Returns only if a fault cannot be injected, with the reason.
+async fn play(plan: &Plan, injector: &mut Injector<'_>, counts: &mut BTreeMap<&'static str, usize>) -> String {
+    let (began, mut random) = (Instant::now(), SmallRng::seed_from_u64(plan.seed));
+    let mut kinds = Kind::ALL.to_vec();
+    kinds.retain(|kind| plan.with_database || *kind != Kind::DatabaseLatency);
+    loop {
+        let actions = match plan.exceeds {
+            true => beyond_bounds(plan.ttl),
+            false => schedule(plan.ttl, &kinds, &mut |below| random.gen_range(0..below)),
+        };
+        let mut unplanned = Duration::ZERO;
+        for action in actions {
+            match action {
+                Action::Begin(fault) => {
+                    let host = match injector.aim(fault).await {
+                        Ok(host) => host,
+                        Err(why) => return why,
+                    };
+                    let (at, name) = (began.elapsed().as_secs_f64(), fault.kind.name());
+                    println!("{at:>7.1} s  {name} {}, {:.2?}", HOSTS[host], fault.size);
+                    *counts.entry(name).or_default() += 1;
+                    unplanned = injector.begin(fault, host).await;
+                }
+                Action::End(fault) => {
+                    injector.end(fault).await;
+                    println!("{:>7.1} s  {} ends", began.elapsed().as_secs_f64(), fault.kind.name());
+                }
+                Action::Wait(time) => sleep(time.saturating_sub(std::mem::take(&mut unplanned))).await,
+            }
+        }
+    }
+}
+
+fn is_server(pid: u32) -> bool {
+    fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line == b"/bin/sleep\0inf\0")
+}
+
+/// Starts a server on a host, and returns its process ID.
+async fn start_server(hosts: &Hosts, host: usize) -> u32 {
+    let (name, file) = (HOSTS[host], hosts.dir().join(format!("idle-{host}.toml")));
+    // With a second candidate, a needless move also stops the server.
+    let spec = format!("command = [\"/bin/sleep\", \"inf\"]\ncandidates = {}\n", json!([name, HOSTS[SPARE]]));
+    fs::write(&file, spec).expect("the file is written");
+    hosts.must(&["server", "apply", "-f", file.to_str().expect("text")]);
+    let find = async |hosts: &Hosts| hosts.network().processes(name).into_iter().find(|pid| is_server(*pid));
+    hosts.until_some("the server runs", find).await
+}
+
+async fn first_stop(servers: &[u32]) -> &'static str {
+    loop {
+        if let Some(host) = servers.iter().position(|pid| !is_server(*pid)) {
+            return HOSTS[host];
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Acquires the leases. Returns a sender that orders a burst of writes through a host, and a receiver of lost leases. The
+/// client ends when the sender is dropped.
+async fn start_client(hosts: &Hosts, ttl: Duration) -> (mpsc::UnboundedSender<usize>, mpsc::UnboundedReceiver<String>) {
+    let ((bursts, mut ordered), (lost, losses)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+    let ((acquired, ready), peers) = (oneshot::channel(), hosts.all_peers());
+    let client = move |first: usize| Client::new([&peers[first..], &peers[..first]].concat(), Transport::PlainAnywhere);
+    let work = async move {
+        for (host, name) in HOSTS.into_iter().enumerate() {
+            let (cluster, lost) = (Cluster::with_client(client(host)), lost.clone());
+            let lease = cluster.lease(name).expect("a name").ttl(ttl).acquire_timeout(PATIENCE).await.expect("a lease");
+            tokio::spawn(async move {
+                lost.send(lease.lost().await.to_string()).ok();
+                drop(cluster);
+            });
+        }
+        acquired.send(()).ok();
+        let (steady, lease) = (client(0), LeaseName::new("unused").expect("a name"));
+        loop {
+            let (writer, count) = match timeout(WRITE_EACH, ordered.recv()).await {
+                Ok(Some(host)) => (client(host), BURST),
+                Ok(None) => return,
+                Err(_) => (steady.clone(), 1),
+            };
+            for _ in 0..count {
+                // It is refused only when it is applied, so it takes a commit but leaves nothing behind.
+                let (writer, command) = (writer.clone(), Command::Revoke { lease: lease.clone(), token: None });
+                tokio::spawn(async move { writer.write(command).await.ok() });
+            }
+        }
+    };
+    hosts.network().spawn(CLIENT, move || {
+        tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(work);
+    });
+    ready.await.expect("the client acquires its leases");
+    (bursts, losses)
+}

@@ -1,0 +1,179 @@
+//! Injects and heals tolerated faults on real hosts.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use leaseward_test_support::tolerated::{Fault, Kind, LOSS_PERCENT};
+use rustix::process::Signal;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+
+use super::SPARE;
+use crate::PATIENCE;
+use crate::chaos::eye::Eye;
+use crate::chaos::net::{Line, Lines};
+use crate::hosts::delay::{Delay, Latency};
+use crate::hosts::dns::Mode;
+use crate::hosts::filter::Filter;
+use crate::hosts::{HOSTS, Hosts};
+
+/// Delays each commit that changes the `head` row, which stays locked meanwhile, as it does during a slow sync.
+const SLOW_COMMITS: &str = "
+    CREATE TABLE public.latency AS SELECT 0::float8 AS seconds;
+    CREATE FUNCTION public.delay() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
+        AS 'BEGIN PERFORM pg_sleep(seconds) FROM public.latency; RETURN NULL; END';
+    CREATE CONSTRAINT TRIGGER delay AFTER UPDATE ON leaseward.head INITIALLY DEFERRED
+        FOR EACH ROW EXECUTE FUNCTION public.delay()";
+
+/// A wall clock stays within 40 years of the true time, and so after 1970.
+const OFFSET_SECONDS_MAX: i64 = 40 * 365 * 86_400;
+
+pub(super) struct Injector<'a> {
+    hosts: &'a mut Hosts,
+    ttl: Duration,
+    eye: Eye,
+    bursts: mpsc::UnboundedSender<usize>,
+    lines: Lines,
+    /// The host of the latest fault of each kind.
+    targets: BTreeMap<Kind, usize>,
+    /// The ID in `lines` of each active fault that filters packets.
+    filters: BTreeMap<Kind, u64>,
+    delay: Option<Delay>,
+}
+
+impl<'a> Injector<'a> {
+    pub(super) async fn new(hosts: &'a mut Hosts, ttl: Duration, bursts: mpsc::UnboundedSender<usize>) -> Self {
+        let (lines, targets, filters) = Default::default();
+        let injector = Self { eye: Eye::open(hosts), hosts, ttl, bursts, lines, targets, filters, delay: None };
+        injector.sql(SLOW_COMMITS).await;
+        injector
+    }
+
+    /// Returns the host that a fault hits, and moves the leadership there if the fault needs that.
+    pub(super) async fn aim(&mut self, fault: Fault) -> Result<usize, String> {
+        if let Some(host) = (0..HOSTS.len()).find(|host| !self.hosts.agent_lives(*host)) {
+            return Err(format!("the agent on {} exited", HOSTS[host]));
+        }
+        let any = fault.choice % HOSTS.len();
+        match fault.kind {
+            Kind::LeaderTransfer => self.lead((self.leader().await.unwrap_or(any) + 1) % HOSTS.len()).await,
+            Kind::LeaderLoss => {
+                self.lead(SPARE).await?;
+                sleep(self.ttl / 2).await;
+                Ok(SPARE)
+            }
+            _ if fault.choice % 2 == 1 => Ok(self.leader().await.unwrap_or(any)),
+            _ => Ok(any),
+        }
+    }
+
+    /// Injects a fault. Returns how much of its duration is spent outside of the schedule's wait.
+    pub(super) async fn begin(&mut self, fault: Fault, host: usize) -> Duration {
+        let (began, variant) = (Instant::now(), fault.choice & 2 == 0);
+        self.targets.insert(fault.kind, host);
+        match fault.kind {
+            Kind::ClockBack | Kind::ClockForward => {
+                let sign = if fault.kind == Kind::ClockBack { -1 } else { 1 };
+                let clock = self.hosts.wall_clock(host);
+                let ahead = clock.ahead_seconds().round() as i64 + sign * fault.size.as_secs().max(1) as i64;
+                clock.set(ahead.clamp(-OFFSET_SECONDS_MAX, OFFSET_SECONDS_MAX), 0);
+            }
+            Kind::Loss => self.filter(fault, &HOSTS, &Filter { loses_percent: LOSS_PERCENT, ..Filter::default() }),
+            Kind::Blackout => {
+                // The client and the database have the next two addresses.
+                let others = (0..HOSTS.len() + 2).filter(|other| *other != host);
+                let deaf_to = others.map(|other| self.hosts.address(other)).collect();
+                self.filter(fault, &HOSTS[host..=host], &Filter { deaf_to, loses_percent: 0 });
+                return began.elapsed();
+            }
+            Kind::Delay => {
+                let latency = Latency { least: fault.size * 3 / 4, jitter: fault.size / 4 };
+                self.delay = Some(self.hosts.network().delay(HOSTS[host], latency));
+                self.settle().await;
+            }
+            Kind::DiskStall => self.hosts.disk(host).freeze(),
+            Kind::AllDisksStall => {
+                (0..HOSTS.len()).for_each(|host| self.hosts.disk(host).freeze());
+                return began.elapsed();
+            }
+            Kind::DatabaseLatency => self.slow_commits(fault.size).await,
+            Kind::DnsOutage => self.hosts.dns().set(if variant { Mode::Silent } else { Mode::Fails }),
+            // `aim` has done it.
+            Kind::LeaderTransfer => {}
+            Kind::LeaderLoss => self.hosts.cut_off(host),
+            Kind::Restart => {
+                self.hosts.kill_agent(host);
+                // The other half is for the startup.
+                return fault.size / 2;
+            }
+            Kind::Requests => _ = self.bursts.send(host),
+            Kind::Starvation => self.hosts.signal_agent(host, Signal::STOP),
+        }
+        Duration::ZERO
+    }
+
+    pub(super) async fn end(&mut self, fault: Fault) {
+        let host = self.targets[&fault.kind];
+        match fault.kind {
+            Kind::ClockBack | Kind::ClockForward | Kind::LeaderTransfer | Kind::Requests => {}
+            Kind::Loss | Kind::Blackout => self.lines.remove(self.filters[&fault.kind], self.hosts.network()),
+            Kind::Delay => {
+                self.delay = None;
+                self.settle().await;
+            }
+            Kind::DiskStall | Kind::AllDisksStall => (0..HOSTS.len()).for_each(|host| self.hosts.disk(host).thaw()),
+            Kind::DatabaseLatency => self.slow_commits(Duration::ZERO).await,
+            Kind::DnsOutage => self.hosts.dns().set(Mode::Works),
+            Kind::LeaderLoss => self.hosts.plug_in(host),
+            Kind::Restart => {
+                self.hosts.start_agent(host);
+                sleep(fault.size / 2).await;
+            }
+            Kind::Starvation => self.hosts.signal_agent(host, Signal::CONT),
+        }
+    }
+
+    /// Waits after a link was rewired, which drops its packets for a moment.
+    async fn settle(&self) {
+        sleep(Duration::from_secs(1)).await;
+    }
+
+    fn filter(&mut self, fault: Fault, on: &[&'static str], filter: &Filter) {
+        let lines = on.iter().map(|host| (*host, Line { filter: filter.clone(), kilobits: None })).collect();
+        self.filters.insert(fault.kind, self.lines.add(lines, self.hosts.network()));
+    }
+
+    async fn slow_commits(&self, by: Duration) {
+        self.sql(&format!("UPDATE public.latency SET seconds = {}", by.as_secs_f64())).await;
+    }
+
+    async fn sql(&self, statements: &str) {
+        if let Some(database) = self.hosts.database() {
+            database.server.lock().await.sql(statements).await;
+        }
+    }
+
+    async fn leader(&self) -> Option<usize> {
+        let cluster = self.eye.cluster(&HOSTS).await?;
+        HOSTS.iter().position(|name| cluster["leader"] == *name)
+    }
+
+    /// Transfers the leadership to a host, and returns that host.
+    async fn lead(&self, host: usize) -> Result<usize, String> {
+        let deadline = Instant::now() + PATIENCE;
+        while self.leader().await != Some(host) {
+            let mut command = self.hosts.cli_command(&["node", "transfer-leader", "--to", HOSTS[host], "--yes"]);
+            let output = tokio::task::spawn_blocking(move || command.output().expect("the binary starts"));
+            let output = output.await.expect("it does not panic");
+            if output.status.success() {
+                break;
+            }
+            if Instant::now() > deadline {
+                return Err(format!("cannot transfer the leadership: {}", String::from_utf8_lossy(&output.stderr)));
+            }
+            // A failed transfer is an interruption too.
+            sleep(self.ttl / 2).await;
+        }
+        Ok(host)
+    }
+}
