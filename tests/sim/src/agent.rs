@@ -113,6 +113,7 @@ async fn run(host: Arc<Host>, habits: Habits, judge: Judge) {
         Agent { host, habits, judge, client, machine, boot_id, reports, wanted, ended, running, starts, starting };
     loop {
         let keeper = agent.session().await;
+        agent.judge.agent_renews(&agent.host, keeper.standing());
         agent.serve(&keeper).await;
     }
 }

@@ -9,6 +9,7 @@ mod executions;
 mod groups;
 mod registers;
 mod services;
+mod stops;
 mod tokens;
 mod work;
 
@@ -67,6 +68,7 @@ struct Inner {
     work: work::Work,
     reigns: BTreeMap<Term, usize>,
     agents: BTreeMap<usize, (u64, u64)>,
+    agent_sessions: BTreeMap<usize, stops::Session>,
     asked: BTreeMap<usize, u64>,
     retired: BTreeMap<(usize, u64, ServerName), FencingToken>,
 }

@@ -46,6 +46,8 @@ pub enum Mutant {
     Panic,
     /// Clocks are what is assumed of them. They are not, and the judge excuses nothing.
     Clocks,
+    /// Faults stay within the tolerated bounds. One lasts longer.
+    Bounds,
 }
 
 /// All of them, each with the name that people give it.
@@ -107,6 +109,7 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("sync-newest", Mutant::Newest),
     ("panic", Mutant::Panic),
     ("clocks", Mutant::Clocks),
+    ("bounds", Mutant::Bounds),
 ];
 
 impl Mutant {

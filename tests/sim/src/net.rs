@@ -71,6 +71,8 @@ pub struct Link {
     pub delay: (At, At),
     /// Bytes that it carries in a millisecond; more have to wait. `None`: as many as there are.
     pub carries: Option<u64>,
+    /// The percentage of packets that are lost, and retransmitted with backoff.
+    pub loses_percent: u8,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -121,7 +123,7 @@ impl Net {
     #[must_use]
     pub fn new(seed: u64, addresses: &[SocketAddr], trace: Trace) -> Self {
         let nodes = addresses.iter().map(|address| Node { address: *address, powered: false, listening: None });
-        let usual = Link { cut: false, delay: (MS, 2 * MS), carries: None };
+        let usual = Link { cut: false, delay: (MS, 2 * MS), carries: None, loses_percent: 0 };
         let inner = Inner {
             random: SmallRng::seed_from_u64(seed),
             trace,
@@ -220,8 +222,12 @@ impl Inner {
         if from == to {
             return MS / 10;
         }
-        let (low, high) = self.links[from][to].delay;
-        self.random.gen_range(low..=high)
+        let Link { delay: (low, high), loses_percent, .. } = self.links[from][to];
+        let mut lost_for = 0;
+        while loses_percent > 0 && self.random.gen_ratio(loses_percent.into(), 100) {
+            lost_for = 2 * lost_for + AGAIN + 2 * high;
+        }
+        lost_for + self.random.gen_range(low..=high)
     }
 
     /// Returns when so many bytes have left, behind all others that go the same way.

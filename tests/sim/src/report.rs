@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::process::Output;
 
+use leaseward_test_support::tolerated::Kind;
 use serde_json::{Value, json};
 
 use crate::chaos::FAULTS;
@@ -65,6 +66,7 @@ impl Sums {
     #[must_use]
     pub fn figures(&self, took_s: f64) -> Value {
         let per = |divisor: f64| if divisor > 0.0 { self.simulated_s / divisor } else { 0.0 };
+        let tolerated = Kind::ALL.map(Kind::name);
         json!({
             "runs": self.runs,
             "steps": self.steps,
@@ -72,7 +74,7 @@ impl Sums {
             "simulated_hours_per_minute": per(took_s * 60.0),
             "simulated_s_per_cpu_s": per(self.cpu_s),
             "took_s": took_s,
-            "faults": FAULTS.iter().map(|kind| self.counted(kind)).sum::<u64>(),
+            "faults": FAULTS.iter().chain(&tolerated).map(|kind| self.counted(kind)).sum::<u64>(),
         })
     }
 }

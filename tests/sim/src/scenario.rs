@@ -5,6 +5,7 @@ mod capabilities;
 mod disks;
 mod divergence;
 mod elections;
+mod tolerated;
 mod voters;
 
 use std::time::Duration;
@@ -16,6 +17,7 @@ use crate::chaos::Chaos;
 use crate::clocks::{MS, SECOND};
 use crate::mutant::Mutant;
 use crate::stage::{Cast, Errand, Stage};
+use crate::voter::Backend;
 
 /// A play.
 pub struct Scenario {
@@ -45,6 +47,7 @@ fn everybody() -> Cast {
         holds: (Duration::from_millis(300), Duration::from_secs(6)),
         clings: false,
         old_release: false,
+        backend: Backend::FastRaft,
         workloads: &[],
         effects_take: Duration::from_secs(2),
     }

@@ -39,6 +39,8 @@ use crate::{agent, client, panics, voter};
 pub struct Cast {
     /// Voters.
     pub voters: usize,
+    /// How they keep the log.
+    pub backend: voter::Backend,
     /// Machines with an agent.
     pub agents: usize,
     /// Hosts with client programs.
@@ -78,7 +80,7 @@ pub struct Stage {
     pub cast: Cast,
     replicas: voter::Replicas,
     levels: voter::Levels,
-    mutant: Option<Mutant>,
+    pub(crate) mutant: Option<Mutant>,
     errands: Arc<Mutex<VecDeque<Errand>>>,
     /// Hosts that start again then.
     reboots: BTreeMap<usize, At>,
@@ -181,7 +183,8 @@ impl Stage {
 
     fn install_voter(&mut self, id: usize, first: Option<SocketAddr>, replace: bool) {
         let (replicas, levels) = (Arc::clone(&self.replicas), Arc::clone(&self.levels));
-        self.world.install(id, voter::program(first, replace, replicas, levels, self.mutant, self.voter_tasks()));
+        let (backend, tasks) = (self.cast.backend.clone(), self.voter_tasks());
+        self.world.install(id, voter::program(first, replace, replicas, levels, self.mutant, tasks, backend));
     }
 
     /// Puts the newer release in the place of the older one.

@@ -27,6 +27,15 @@ pub type Levels = Arc<Mutex<BTreeMap<usize, u32>>>;
 /// Starts further tasks on a voter, once its replica is ready.
 pub type Tasks = Arc<dyn Fn(&Arc<Host>, &Replica) + Send + Sync>;
 
+/// How the voters keep the log.
+#[derive(Debug, Clone)]
+pub enum Backend {
+    /// Raft with the `fast` timing profile.
+    FastRaft,
+    /// Raft with the default profile.
+    Raft,
+}
+
 /// Returns the settings of a voter whose release reads this feature level.
 #[must_use]
 pub fn settings(host: &Arc<Host>, feature_level: u32) -> Settings {
@@ -58,6 +67,7 @@ pub fn program(
     levels: Levels,
     mutant: Option<Mutant>,
     tasks: Tasks,
+    backend: Backend,
 ) -> Program {
     Arc::new(move |host| {
         let start = match first {
@@ -65,12 +75,32 @@ pub fn program(
             Some(address) => Start::Join { addresses: vec![address.to_string()], replace },
         };
         let level = levels.lock().expect("no holder of this lock panics").get(&host.id()).copied();
-        Box::pin(run(host, start, level.unwrap_or(FEATURE_LEVEL), Arc::clone(&replicas), mutant, Arc::clone(&tasks)))
+        Box::pin(run(
+            host,
+            start,
+            level.unwrap_or(FEATURE_LEVEL),
+            Arc::clone(&replicas),
+            mutant,
+            Arc::clone(&tasks),
+            backend.clone(),
+        ))
     })
 }
 
-async fn run(host: Arc<Host>, start: Start, level: u32, replicas: Replicas, mutant: Option<Mutant>, tasks: Tasks) {
-    let replica = match Replica::start(settings(&host, level), start).await {
+async fn run(
+    host: Arc<Host>,
+    start: Start,
+    level: u32,
+    replicas: Replicas,
+    mutant: Option<Mutant>,
+    tasks: Tasks,
+    backend: Backend,
+) {
+    let mut settings = settings(&host, level);
+    if !matches!(backend, Backend::FastRaft) {
+        settings.timing = Timing::default();
+    }
+    let replica = match Replica::start(settings, start).await {
         Ok(replica) => replica,
         Err(error) => return host.die(&format!("{}: {error}", error.code())),
     };

@@ -32,6 +32,8 @@ pub const ALL: &[Scenario] = &[
         notices: &[Mutant::Receiver, Mutant::Clocks],
     },
     Scenario { name: "upgrade", cast: older, play: upgrade, notices: &[Mutant::Lease(Rule::Upgrade)] },
+    super::tolerated::SHORT,
+    super::tolerated::LONG,
     Scenario { name: "crowd", cast: crowd, play: chaos, notices: &[] },
     capabilities::TIMERS,
     capabilities::HOLD_SLEEPS,
