@@ -50,6 +50,15 @@ pub const FRAMES_WAITING_BYTES_MAX: usize = 32 << 20;
 /// the waiting requests are small.
 pub const CONTENT_ANSWERS_MAX: usize = 8;
 
+/// Content reads that a node works on for all its clients together. Each may need a blocking thread.
+pub(crate) const CLIENT_READS_MAX: usize = 64;
+
+/// A further content read is refused after it has waited this long, well before its client gives up on the node.
+pub(crate) const CLIENT_READ_WAITS_MAX: Duration = Duration::from_secs(2);
+
+/// The retry hint of a refused request, in milliseconds. An unused connection has become replaceable by then.
+pub(crate) const BUSY_RETRY_MS: u32 = 1_000;
+
 /// A new connection to a peer is given up after this.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 

@@ -26,6 +26,8 @@ mod progress;
 mod resolver;
 #[cfg(feature = "server")]
 pub mod slots;
+#[cfg(feature = "server")]
+mod throttle;
 pub mod transport;
 pub mod wire;
 
@@ -36,6 +38,10 @@ pub use progress::BytesReceived;
 pub mod internal {
     use super::connector::Connector;
     pub use super::resolver::last_known;
+    #[cfg(feature = "server")]
+    pub use super::slots::shares::{Traffic, local_slots};
+    #[cfg(feature = "server")]
+    pub use super::throttle::Throttle;
 
     /// Resolves a peer's name in the background, so that even the first connection to it works during a DNS outage.
     pub fn prefetch(connector: &Connector, address: &str) {

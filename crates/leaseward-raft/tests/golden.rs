@@ -311,7 +311,7 @@ fn the_wire() {
         RpcResponse::Set(_), RpcResponse::Digest(_),
         RpcResponse::Issued(_), RpcResponse::AuthorityKey(_), RpcResponse::PlaintextCallers(_), RpcResponse::Address(_),
         RpcResponse::ServiceOrder(_), RpcResponse::Lease(_), RpcResponse::Timers(_), RpcResponse::Remaining(_),
-        RpcResponse::Stats { .. }, RpcResponse::Polled(_));
+        RpcResponse::Stats { .. }, RpcResponse::Polled(_), RpcResponse::Busy(_));
     check_enum!("about", samples::about(), AgentQueryKind:
         AgentQueryKind::Printed { .. }, AgentQueryKind::Tree { .. }, AgentQueryKind::Pieces { .. },
         AgentQueryKind::Act(_));

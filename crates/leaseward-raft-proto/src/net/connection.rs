@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::io::{BufReader, split};
 use tokio::sync::{oneshot, watch};
 use tokio::task::AbortHandle;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use crate::limits::{HELLO_TIMEOUT, SPEAK_EACH};
 use crate::net::connector::Connector;
@@ -20,7 +20,7 @@ use crate::net::outbox::{Outbox, outbox};
 use crate::net::progress::{BytesReceived, CountingReader};
 use crate::net::transport::{Duplex, Transport};
 use crate::net::wire::{Hello, RpcRequest, RpcResponse, Welcome};
-use crate::runtime::BoxedFuture;
+use crate::runtime::{BoxedFuture, random};
 use crate::tls::TlsError;
 use crate::types::NodeId;
 
@@ -230,13 +230,17 @@ impl Connection {
         self.shared.heard.bytes()
     }
 
-    /// Returns the answer. Dropping the future forgets the question; it may still be heard.
+    /// Returns the answer. Dropping the future forgets the question; it may still be heard. A request that an
+    /// overloaded node refuses is repeated after the delay that the node names.
     ///
     /// # Errors
     /// [`CallError::Broken`] or [`CallError::Timeout`]; whether the question was heard is unknown then.
     pub async fn call(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse, CallError> {
-        let (id, bytes) = self.question(ask)?;
-        self.exchange(id, bytes, within).await
+        retry_while_busy(within, |left| async move {
+            let (id, bytes) = self.question(ask)?;
+            self.exchange(id, bytes, left).await
+        })
+        .await
     }
 
     /// As [`Connection::call`], and gives up sooner if the other side is silent: if it says nothing at all for about a
@@ -245,6 +249,10 @@ impl Connection {
     /// # Errors
     /// As [`Connection::call`], and [`CallError::Silent`].
     pub async fn call_heard(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse, CallError> {
+        retry_while_busy(within, |left| self.call_heard_once(ask, left)).await
+    }
+
+    async fn call_heard_once(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse, CallError> {
         let (id, bytes) = self.question(ask)?;
         let sent = bytes.len();
         // Any word will do.
@@ -297,6 +305,25 @@ impl Connection {
     pub async fn closed(&self) {
         let mut closed = self.shared.closed.subscribe();
         closed.wait_for(|closed| *closed).await.ok();
+    }
+}
+
+/// Repeats a refused request after one to two times the node's hint, so that refused clients do not return together.
+async fn retry_while_busy<F: Future<Output = Result<RpcResponse, CallError>>>(
+    within: Duration,
+    attempt: impl Fn(Duration) -> F,
+) -> Result<RpcResponse, CallError> {
+    let began = Instant::now();
+    let left = || within.saturating_sub(began.elapsed());
+    loop {
+        let hint = match attempt(left()).await? {
+            RpcResponse::Busy(millis) => Duration::from_millis(millis.into()),
+            response => return Ok(response),
+        };
+        sleep(random::between(hint, hint * 2).min(left())).await;
+        if left().is_zero() {
+            return Err(CallError::Broken("the node is overloaded; retry later".into()));
+        }
     }
 }
 
@@ -367,5 +394,28 @@ impl Drop for PendingRequestGuard<'_> {
         if let Some(waiting) = self.waiting.lock().expect("lock is not poisoned").as_mut() {
             waiting.remove(&self.id);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::future::ready;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn refused_request_is_repeated_with_jitter_until_its_deadline() {
+        let (within, attempts) = (Duration::from_secs(60), Mutex::new(Vec::new()));
+        let refuse = |left| {
+            attempts.lock().unwrap().push(left);
+            ready(Ok(RpcResponse::Busy(1_000)))
+        };
+        assert!(matches!(retry_while_busy(within, refuse).await, Err(CallError::Broken(_))));
+        let attempts: Vec<Duration> = attempts.into_inner().unwrap();
+        let pauses: BTreeSet<_> = attempts.windows(2).map(|pair| (pair[0] - pair[1]).as_millis()).collect();
+        assert!(pauses.len() > 1 && pauses.iter().all(|pause| (1_000..=2_001).contains(pause)), "{pauses:?}");
+        let once = |left| ready(Ok(if left == within { RpcResponse::Busy(1) } else { RpcResponse::Done }));
+        assert_eq!(retry_while_busy(within, once).await.unwrap(), RpcResponse::Done);
     }
 }

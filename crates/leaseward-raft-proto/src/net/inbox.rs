@@ -13,9 +13,10 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::limits::{
-    CLIENTS_LARGE_QUESTIONS_BYTES_MAX, CLIENTS_MAX, CLIENTS_SMALL_QUESTIONS_BYTES_MAX, QUESTION_STALLED_MAX,
-    QUESTIONS_BYTES_MAX, SMALL_QUESTION_BYTES_MAX,
+    CLIENT_READS_MAX, CLIENTS_LARGE_QUESTIONS_BYTES_MAX, CLIENTS_MAX, CLIENTS_SMALL_QUESTIONS_BYTES_MAX,
+    QUESTION_STALLED_MAX, QUESTIONS_BYTES_MAX, SMALL_QUESTION_BYTES_MAX,
 };
+use crate::net::throttle::Throttle;
 
 /// The budget shared by all clients of a node. Clones share it.
 #[derive(Debug, Clone)]
@@ -23,6 +24,10 @@ pub(crate) struct ClientBudget {
     seats: Arc<Semaphore>,
     small: Arc<Semaphore>,
     large: Arc<Semaphore>,
+    pub(crate) reads: Arc<Semaphore>,
+    pub(crate) requests: Arc<Throttle>,
+    /// Apart from the requests, because a renewal may be waiting for a handshake.
+    pub(crate) handshakes: Arc<Throttle>,
 }
 
 impl Default for ClientBudget {
@@ -38,6 +43,9 @@ impl ClientBudget {
             seats: Arc::new(Semaphore::new(clients)),
             small: Arc::new(Semaphore::new(CLIENTS_SMALL_QUESTIONS_BYTES_MAX)),
             large: Arc::new(Semaphore::new(CLIENTS_LARGE_QUESTIONS_BYTES_MAX)),
+            reads: Arc::new(Semaphore::new(CLIENT_READS_MAX)),
+            requests: Arc::default(),
+            handshakes: Arc::default(),
         }
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::Mutex as AsyncMutex;
+use tokio::sync::{Mutex as AsyncMutex, watch};
 use tokio::time::Instant;
 
 use crate::limits::ANNOUNCE_EACH;
@@ -37,12 +37,26 @@ struct Shared {
 #[derive(Default)]
 struct Link {
     open: AsyncMutex<Slot>,
+    /// Read without `open`, in whose queue a heartbeat would wait behind throttled client requests.
+    current: watch::Sender<Option<Connection>>,
+}
+
+impl Link {
+    fn usable(&self, address: &str) -> Option<Connection> {
+        self.current.borrow().clone().filter(|connection| !connection.is_closed() && connection.address() == address)
+    }
+
+    async fn close_if(&self, applies: impl Fn(&Connection) -> bool) {
+        let _not_while_opening = self.open.lock().await;
+        self.current.send_if_modified(|current| {
+            current.take_if(|connection| applies(connection)).inspect(Connection::close).is_some()
+        });
+    }
 }
 
 #[derive(Default)]
 struct Slot {
     address: String,
-    connection: Option<Connection>,
     failed_at: Option<Instant>,
 }
 
@@ -93,17 +107,29 @@ impl Links {
             let mut links = self.shared.links.lock().expect("lock is not poisoned");
             Arc::clone(links.entry((node, purpose)).or_default())
         };
-        let mut slot = link.open.lock().await;
+        let opened_by_another = async {
+            let mut changes = link.current.subscribe();
+            loop {
+                if let Some(connection) = link.usable(self.announced(node).as_deref().unwrap_or(address)) {
+                    return connection;
+                }
+                changes.changed().await.ok();
+            }
+        };
+        let mut slot = tokio::select! {
+            biased;
+            connection = opened_by_another => return Ok(connection),
+            slot = link.open.lock() => slot,
+        };
         let announced = self.announced(node);
         let address = announced.as_deref().unwrap_or(address);
         if slot.address != address {
             *slot = Slot { address: address.to_owned(), ..Slot::default() };
         }
-        if let Some(connection) = &slot.connection
-            && !connection.is_closed()
-        {
-            return Ok(connection.clone());
+        if let Some(connection) = link.usable(address) {
+            return Ok(connection);
         }
+        link.current.send_if_modified(|current| current.take().is_some());
         if self.shared.opened.is_closed() {
             return Err(CallError::Broken("this node has stopped".into()));
         }
@@ -126,12 +152,11 @@ impl Links {
         match opened {
             Ok(connection) => {
                 self.shared.opened.add(&connection);
-                slot.connection = Some(connection.clone());
+                link.current.send_replace(Some(connection.clone()));
                 slot.failed_at = None;
                 Ok(connection)
             }
             Err(error) => {
-                slot.connection = None;
                 slot.failed_at = Some(Instant::now());
                 Err(error)
             }
@@ -144,12 +169,7 @@ impl Links {
         let links = self.shared.links.lock().expect("lock is not poisoned");
         let of_node: Vec<_> = links.range((node, Purpose::Control)..=(node, Purpose::Client)).collect();
         for link in of_node.into_iter().map(|(_, link)| Arc::clone(link)) {
-            tokio::spawn(async move {
-                let mut slot = link.open.lock().await;
-                if let Some(connection) = slot.connection.take_if(|connection| connection.instance() == instance) {
-                    connection.close();
-                }
-            });
+            tokio::spawn(async move { link.close_if(|connection| connection.instance() == instance).await });
         }
     }
 
@@ -166,9 +186,7 @@ impl Links {
             links.values().map(Arc::clone).collect()
         };
         for link in links {
-            if let Some(connection) = link.open.lock().await.connection.take() {
-                connection.close();
-            }
+            link.close_if(|_| true).await;
         }
     }
 

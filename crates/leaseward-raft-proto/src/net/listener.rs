@@ -1,6 +1,9 @@
 //! Incoming connections: performs the handshake, reads requests within the budget and handles them concurrently.
 
+mod admission;
+
 use std::future::Future;
+use std::pin::pin;
 use std::sync::Arc;
 
 use leaseward_state::Code;
@@ -10,6 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Duration, sleep, timeout};
 use tracing::{debug, warn};
 
+use self::admission::Admission;
 use crate::codec::Kind;
 use crate::limits::{CLIENTS_MAX, CONNECTIONS_MAX, CONTENT_ANSWERS_MAX, HELLO_TIMEOUT, REQUESTS_PER_CONNECTION_MAX};
 use crate::net::caller::{self, Caller, Credential};
@@ -135,8 +139,9 @@ async fn connection<S: Serve>(
         frame::read::<Hello>(&mut stream, frame::HELLO).await.map(|hello| (stream, caller, hello))
     };
     // Boxed, so that an open connection does not keep the memory of its handshake.
-    let (mut stream, mut caller, hello) =
-        timeout(HELLO_TIMEOUT, Box::pin(greeted)).await.map_err(std::io::Error::from)??;
+    let (mut stream, mut caller, hello) = timeout(HELLO_TIMEOUT, common.handshakes.run(Box::pin(greeted).as_mut()))
+        .await
+        .map_err(std::io::Error::from)??;
     let seat = if hello.node.is_none() { client_seat(&common, slot).await } else { None };
     if hello.node.is_none() && seat.is_none() {
         return Ok(());
@@ -157,11 +162,10 @@ async fn connection<S: Serve>(
         let Some(known) = Box::pin(first_request(&mut stream, &serve, caller, &hello)).await? else { return Ok(()) };
         caller = known;
     }
-    let inbox = if hello.node.is_some() { Inbox::of_node() } else { Inbox::of_client(common) };
     if hello.node.is_some() {
         slot.protect();
     }
-    exchange(stream, Arc::clone(&serve), hello, inbox, slot, Arc::new(caller)).await
+    exchange(stream, Arc::clone(&serve), hello, common, slot, Arc::new(caller)).await
 }
 
 /// Serves the one small request that an anonymous TLS caller may send. Returns the caller if it authenticated.
@@ -209,18 +213,21 @@ async fn exchange<S: Serve>(
     stream: Box<dyn Duplex>,
     serve: Arc<S>,
     hello: Arc<Hello>,
-    inbox: Inbox,
+    common: ClientBudget,
     slot: &Slot,
     caller: Arc<Caller>,
 ) -> Result<(), FrameError> {
     let kind = frame::message(hello.purpose);
+    let admission = Arc::new(Admission::new(hello.node.is_some(), common.requests.clone(), common.reads.clone()));
+    let inbox = if hello.node.is_some() { Inbox::of_node() } else { Inbox::of_client(common) };
     let (read, write) = split(stream);
     // There may be thousands of clients, who ask little; what is larger goes around the buffer.
     let capacity = if hello.node.is_some() { 64 << 10 } else { 2 << 10 };
     let mut read = BufReader::with_capacity(capacity, CountingReader::to(read, serve.counter(&hello)));
     let (answers, queue) = outbox();
     let mut tasks = JoinSet::new();
-    tasks.spawn(queue.write_to(write));
+    let writer = Arc::clone(&admission);
+    tasks.spawn(async move { writer.write(pin!(queue.write_to(write))).await });
     let room = Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX));
     let content = Arc::new(Semaphore::new(CONTENT_ANSWERS_MAX));
     loop {
@@ -242,7 +249,7 @@ async fn exchange<S: Serve>(
         }
         while tasks.try_join_next().is_some() {}
         let (serve, hello, answers) = (Arc::clone(&serve), Arc::clone(&hello), answers.clone());
-        let caller = Arc::clone(&caller);
+        let (verdict, admission, caller) = (admission.judge(slot, &ask), Arc::clone(&admission), Arc::clone(&caller));
         let content = ask.is_for_content().then(|| Arc::clone(&content));
         tasks.spawn(async move {
             // Until the answer has its room among those that wait: what is not begun costs nothing.
@@ -250,15 +257,19 @@ async fn exchange<S: Serve>(
                 Some(content) => Some(content.acquire_owned().await.expect("the semaphore is never closed")),
                 None => None,
             };
-            let answer = serve.answer_to(caller, hello, ask).await;
-            let bytes = frame::bytes(kind, &(id, answer)).unwrap_or_else(|error| {
-                let failed = RpcResponse::Failed { code: Code::OversizedMessage.into(), why: error.to_string() };
-                frame::bytes(kind, &(id, failed)).expect("an error response fits in a frame")
-            });
+            let handler = pin!(async move { encode(kind, id, &serve.answer_to(caller, hello, ask).await) });
+            let bytes = admission.run(verdict, handler).await.unwrap_or_else(|refusal| encode(kind, id, &refusal));
             answers.send(bytes).await.ok();
             drop((permit, room, in_progress));
         });
     }
+}
+
+fn encode(kind: Kind, id: u64, response: &RpcResponse) -> Vec<u8> {
+    frame::bytes(kind, &(id, response)).unwrap_or_else(|error| {
+        let failed = RpcResponse::Failed { code: Code::OversizedMessage.into(), why: error.to_string() };
+        frame::bytes(kind, &(id, failed)).expect("an error response fits in a frame")
+    })
 }
 
 #[cfg(test)]
@@ -465,6 +476,24 @@ mod tests {
         assert!(before_word.is_some_and(|blobs| blobs <= 2 * bound as u64), "{before_word:?}");
         drop(ours);
         served.await.expect("it does not panic").expect_err("the connection ended");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn excess_reads_are_refused_with_a_hint_except_beside_renewals() {
+        let (serve, common) = (Arc::new(Blobs::default()), ClientBudget::default());
+        let (kind, read) = (frame::message(HELLO.purpose), RpcRequest::GetBlob(Digest([1; 32])));
+        common.reads.forget_permits(usize::MAX);
+        let (mut ours, _served) = client(&serve, &common).await;
+        let mut call = async |request: &RpcRequest| {
+            frame::write(&mut ours, kind, &(1_u64, request)).await.expect("sent");
+            let response = timeout(Duration::from_secs(60), frame::read::<(u64, RpcResponse)>(&mut ours, kind)).await;
+            response.ok().map(|response| response.expect("a frame").1)
+        };
+        let renewal = RpcRequest::Renew(Vec::new());
+        assert_eq!(call(&read).await, Some(RpcResponse::Busy(1_000)));
+        assert_eq!(call(&renewal).await, Some(RpcResponse::Done));
+        assert_eq!(call(&read).await, None, "an earlier release would close the connection of its renewals");
+        assert_eq!(call(&renewal).await, Some(RpcResponse::Done));
     }
 
     async fn connection<S: Serve>(

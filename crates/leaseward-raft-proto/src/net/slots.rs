@@ -1,7 +1,10 @@
 //! Bounds the connections of one port, in number and in idle time.
 //!
 //! Invariants: a port uses at most three eighths of the process's file descriptors, so two full ports leave a quarter
-//! for disks and servers. At the limit a new connection replaces an idle one. A request in progress is never cut off.
+//! for disks and servers. At the limit a new connection replaces an idle one, and last of all one that renews. A request
+//! in progress is cut off only to make room for renewals.
+
+pub(super) mod shares;
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
@@ -15,7 +18,11 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
+use self::shares::Traffic;
 use crate::limits::{IDLE_TIMEOUT, RECENTLY_USED};
+
+/// The connections among which one is chosen to be closed. Comparing all would slow a full port down further.
+const CANDIDATES_MAX: usize = 64;
 
 /// The connections of one port. Clones share them.
 #[derive(Debug, Clone)]
@@ -28,8 +35,38 @@ pub struct Slots {
 #[derive(Debug, Default)]
 struct Table {
     next_id: u64,
-    open: BTreeMap<u64, Activity>,
+    unassigned: BTreeMap<u64, Activity>,
+    deferrable: BTreeMap<u64, Activity>,
+    renewing: BTreeMap<u64, Activity>,
+    /// Where the search for an unused deferrable connection continues.
+    cursor: u64,
     warned: Option<Instant>,
+}
+
+impl Table {
+    fn remove(&mut self, id: u64) -> Option<Activity> {
+        self.unassigned.remove(&id).or_else(|| self.deferrable.remove(&id)).or_else(|| self.renewing.remove(&id))
+    }
+
+    fn evict(&mut self, id: u64) -> bool {
+        self.remove(id).inspect(|activity| activity.evicted.notify_one()).is_some()
+    }
+
+    fn warn_of_limit(&mut self, limit: usize) {
+        if self.warned.is_none_or(|at| at.elapsed() > IDLE_TIMEOUT) {
+            self.warned = Some(Instant::now());
+            warn!(limit, "a port is at its connection limit; closing idle connections, or refusing new ones");
+        }
+    }
+}
+
+/// Returns the oldest idle connections, each with the time from which it counts as idle.
+fn idle(all: &BTreeMap<u64, Activity>) -> impl Iterator<Item = (Instant, u64)> {
+    let all = all.iter().map(|(id, activity)| (*id, *lock(&activity.usage)));
+    // A client between two requests outranks a flood of new connections that send nothing.
+    all.filter(|(_, usage)| usage.requests == 0)
+        .map(|(id, usage)| (if usage.was_used { usage.last + RECENTLY_USED } else { usage.last }, id))
+        .take(CANDIDATES_MAX)
 }
 
 /// The place of one connection, until it is dropped.
@@ -53,6 +90,7 @@ struct Usage {
     /// Whether it ever sent a request.
     was_used: bool,
     last: Instant,
+    traffic: Option<Traffic>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -78,30 +116,22 @@ impl Slots {
             return None;
         }
         let permit = Arc::clone(&self.free).acquire_owned().await.ok()?;
-        let usage = Usage { requests: 0, was_used: false, last: Instant::now() };
+        let usage = Usage { requests: 0, was_used: false, last: Instant::now(), traffic: None };
         let activity = Activity { usage: Arc::new(Mutex::new(usage)), evicted: Arc::default() };
         let mut table = lock(&self.table);
         let id = table.next_id;
         table.next_id += 1;
-        table.open.insert(id, activity.clone());
+        table.unassigned.insert(id, activity.clone());
         Some(Slot { id, slots: self.clone(), activity, _permit: permit })
     }
 
-    /// Closes the connection that has been idle longest. Returns whether there was one.
+    /// Closes an idle connection. Returns whether there was one.
     fn evict_idle(&self) -> bool {
         let mut table = lock(&self.table);
-        if table.warned.is_none_or(|at| at.elapsed() > IDLE_TIMEOUT) {
-            table.warned = Some(Instant::now());
-            warn!(
-                limit = self.capacity,
-                "a port is at its connection limit; closing idle connections, or refusing new ones"
-            );
-        }
-        let all = table.open.iter().map(|(id, activity)| (*id, *lock(&activity.usage)));
-        // A client between two requests outranks a flood of new connections that send nothing.
-        let rank = |usage: &Usage| if usage.was_used { usage.last + RECENTLY_USED } else { usage.last };
-        let oldest = all.filter(|(_, usage)| usage.requests == 0).min_by_key(|(_, usage)| rank(usage));
-        oldest.and_then(|(id, _)| table.open.remove(&id)).inspect(|activity| activity.evicted.notify_one()).is_some()
+        table.warn_of_limit(self.capacity);
+        let oldest = idle(&table.unassigned).chain(idle(&table.deferrable)).min();
+        let oldest = oldest.or_else(|| idle(&table.renewing).min());
+        oldest.is_some_and(|(_, id)| table.evict(id))
     }
 }
 
@@ -143,7 +173,7 @@ impl Slot {
 
     /// Exempts the connection from eviction, but not from the timeout.
     pub(crate) fn protect(&self) {
-        lock(&self.slots.table).open.remove(&self.id);
+        lock(&self.slots.table).remove(self.id);
     }
 
     /// Closes another, idle connection. Returns whether there was one.
@@ -155,7 +185,7 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        lock(&self.slots.table).open.remove(&self.id);
+        lock(&self.slots.table).remove(self.id);
     }
 }
 

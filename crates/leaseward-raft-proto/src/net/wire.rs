@@ -558,6 +558,10 @@ pub enum RpcResponse {
     /// The encoded response to a poll.
     #[doc(hidden)]
     Polled(SharedBytes),
+    /// The node has no room for a watch or a transfer; retry after so many milliseconds. An earlier release closes the
+    /// connection instead, and retries too. It is therefore never sent on a connection that has carried a renewal.
+    #[doc(hidden)]
+    Busy(u32),
 }
 
 /// The result of a proposal.

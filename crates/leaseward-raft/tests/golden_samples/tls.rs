@@ -263,6 +263,7 @@ pub(crate) fn all_answers() -> Vec<RpcResponse> {
             remaining,
             stats,
             RpcResponse::Polled(vec![0xf6].into()),
+            RpcResponse::Busy(1_000),
         ],
     ]
     .concat()
