@@ -41,6 +41,9 @@ pub const PROPOSALS_PATIENT_MAX: usize = 4 * BATCH_COMMANDS_MAX;
 /// timeout is wasted. Half of the caller's timeout for one attempt.
 pub const PROPOSAL_WAITS_MAX: Duration = Duration::from_millis(500);
 
+/// Proposals, and likewise reads, that a follower forwards at a time. The rest of its connection is for renewals.
+pub(crate) const FORWARDED_MAX: usize = REQUESTS_PER_CONNECTION_MAX / 4;
+
 /// Entries proposed and not yet applied. Two: one is written while the next one is gathered.
 pub const BATCHES_IN_FLIGHT_MAX: usize = 2;
 

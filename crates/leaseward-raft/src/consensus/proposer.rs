@@ -99,7 +99,7 @@ fn acquires(command: &Command) -> bool {
 
 /// Returns whether a command precedes the others and is never refused for having waited. These are the leader's own
 /// commands, such as session expiries and placements, and the reports that free a server's place.
-fn has_priority(command: &Command) -> bool {
+pub(crate) fn has_priority(command: &Command) -> bool {
     match command {
         Command::As { command, .. } | Command::Authorized { command, .. } => has_priority(command),
         Command::Service(service) if service.is_report() => true,
@@ -107,7 +107,7 @@ fn has_priority(command: &Command) -> bool {
     }
 }
 
-fn overloaded() -> NotCommitted {
+pub(crate) fn overloaded() -> NotCommitted {
     NotCommitted::Overloaded("too many proposals are queued".into())
 }
 

@@ -10,9 +10,11 @@
 //! - R5: a session is marked as closing before its end is proposed, and is never renewed after that. The proposal
 //!   is valid only in the term in which it was made.
 //! - R6: after a stall, the leader extends all deadlines by the length of the stall before it expires any session.
+//!   While it is behind on renewals, it delays an expiry by up to a TTL.
 //!
 //! `leaseward-state` defines what a session holds, and what happens when it ends.
 
+mod backlog;
 mod suspicion;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +28,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
+use self::backlog::{Backlog, Unconfirmed};
 use self::suspicion::{Checks, Suspicion};
 use crate::consensus::confirm::Confirmer;
 use crate::consensus::leader_contact::{AckTimes, Ballots};
@@ -66,6 +69,7 @@ struct Shared {
     published: watch::Receiver<Published>,
     reign: watch::Receiver<Option<Term>>,
     table: Mutex<Table>,
+    unconfirmed: Unconfirmed,
     changed: Notify,
     times: RenewalTimes,
     /// See [`Sessions::resume_after_own_term`].
@@ -88,8 +92,9 @@ struct Table {
     /// Ordered by the raw clock. The other clock is checked when an item comes due.
     due: BTreeSet<(Duration, Due)>,
     closing: BTreeSet<SessionId>,
-    /// The sessions that were renewed under this leadership.
-    heard: BTreeSet<SessionId>,
+    /// The sessions that were renewed under this leadership, and whether the last renewal came early in the TTL.
+    heard: BTreeMap<SessionId, bool>,
+    backlog: Backlog,
     /// The sessions for which a change of suspicion is being proposed.
     judging: BTreeSet<SessionId>,
     checks: Checks,
@@ -128,6 +133,7 @@ impl Sessions {
             published,
             reign,
             table,
+            unconfirmed: Unconfirmed::default(),
             changed,
             times: RenewalTimes::default(),
             resume_slack: OnceLock::new(),
@@ -149,6 +155,7 @@ impl Sessions {
     /// cannot prove it now. Cancel safe: a renewal whose result is dropped may still count.
     pub async fn renew(&self, renewals: &[Renewal]) -> Option<Vec<Renewed>> {
         let _timer = Timer::start(&self.times().renew);
+        let _waiting = self.shared.unconfirmed.register(renewals.iter().map(|renewal| renewal.session).collect());
         // R2: the round starts after the renewals arrived.
         let confirmed = if broken(Rule::R2) {
             (*self.shared.reign.borrow())?
@@ -209,12 +216,16 @@ fn renew_one(table: &mut Table, state: &State, now: Reading, renewal: &Renewal, 
     else {
         return Renewed::Over;
     };
-    if !broken(Rule::R3)
-        && let Some(previous) = table.set_session(id, now, Duration::from_millis(session.ttl_ms))
-    {
-        times.margin.observe(now.until(previous).as_secs_f64());
+    let ttl = Duration::from_millis(session.ttl_ms);
+    let left = if broken(Rule::R3) { None } else { table.set_session(id, now, ttl) }.map(|old| now.until(old));
+    let was_early = table.heard.insert(id, left.is_some_and(|left| left > ttl * 5 / 8));
+    if let Some(left) = left {
+        times.margin.observe(left.as_secs_f64());
+        // A program may renew late by habit.
+        if was_early == Some(true) || matches!(session.owner, Owner::Machine(_)) {
+            table.backlog.observe(now, left, ttl);
+        }
     }
-    table.heard.insert(id);
     let leases = (session.leases_revision != renewal.known)
         .then(|| HeldLeases { revision: session.leases_revision, leases: state.held(session) });
     let orders = match &session.owner {
@@ -358,8 +369,8 @@ impl Table {
         for due in reached {
             match due {
                 Due::Session(id) => {
-                    let Some((deadline, _)) = self.sessions.get(&id).copied() else { continue };
-                    if now.until(deadline).is_zero() {
+                    let Some((deadline, ttl)) = self.sessions.get(&id).copied() else { continue };
+                    if now.until(deadline).is_zero() && !self.backlog.delays(id, deadline, ttl, now) {
                         self.due.remove(&(deadline.raw, Due::Session(id)));
                         if !broken(Rule::R5) {
                             self.closing.insert(id);
@@ -435,12 +446,16 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
                     table.shift(gap);
                 }
                 table.follow(&state, now);
+                if table.due.first().is_some_and(|(raw, _)| *raw <= now.raw) {
+                    table.backlog.unconfirmed = shared.unconfirmed.backlog();
+                }
                 led_at = now;
             }
             awake = now;
             let (sessions, delays) = if term.is_some() { table.take_due(now) } else { Default::default() };
             let suspicions = if term.is_some() { table.judge(now) } else { Vec::new() };
-            (table.next(now), sessions, delays, suspicions)
+            // A delayed expiry is checked again at the next tick.
+            (table.next(now).filter(|wait| !wait.is_zero()), sessions, delays, suspicions)
         };
         if let Some(term) = term {
             close(&shared, &propose, term, sessions);

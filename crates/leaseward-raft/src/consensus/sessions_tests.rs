@@ -570,3 +570,43 @@ fn a_mass_expiry_is_one_entry() {
         drop(bench.published);
     });
 }
+
+fn renewals(ids: std::ops::Range<u64>) -> Vec<Renewal> {
+    ids.map(|id| Renewal { session: SessionId(id), known: Revision(0) }).collect()
+}
+
+#[test]
+fn late_renewals_delay_an_expiry_by_at_most_a_ttl() {
+    // Session 1 is silent. Each group of others renews at its times.
+    let expiry = |size: u64, groups: &[Vec<u64>]| {
+        let (state, times) = (opened(1 + size * groups.len() as u64), RenewalTimes::default());
+        let mut table = reigning(&state, at(0));
+        (0..3_000).step_by(25).find(|now| {
+            for (group, _) in (0..).zip(groups).filter(|(_, group)| group.contains(now)) {
+                for renewal in renewals(2 + group * size..2 + (group + 1) * size) {
+                    renew_one(&mut table, &state, at(*now), &renewal, &times);
+                }
+            }
+            table.take_due(at(*now)).0.contains(&ONE)
+        })
+    };
+    assert_eq!(expiry(40, &[vec![250, 950]]), Some(1_075), "until the backlog is gone");
+    assert_eq!(expiry(10, &[vec![250, 950]]), Some(1_000), "a few slow clients");
+    assert_eq!(expiry(40, &[vec![950]]), Some(1_000), "programs that renew late by habit");
+    assert_eq!(expiry(40, &[vec![200, 450, 950]]), Some(1_000), "clients that left a dead node");
+    let lasting: Vec<_> = (0..13).map(|group| vec![250, 950 + group * 100]).collect();
+    assert_eq!(expiry(40, &lasting), Some(2_000));
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_of_unconfirmed_renewals_delays_only_their_sessions() {
+    let mut bench = Bench::new(41).await;
+    let sessions = bench.sessions.clone();
+    let renewing = tokio::spawn(async move { sessions.renew(&renewals(2..42)).await });
+    bench.pass(0, 1_200).await;
+    let (command, _response) = bench.proposals.try_recv().expect("the silent session is due");
+    assert_eq!(command, Command::CloseSessions { sessions: vec![ONE], term: Term(1) });
+    bench.rounds.recv().await.expect("a round").done.send(Some(Term(1))).expect("the caller waits");
+    assert!(renewing.await.expect("no panic").expect("confirmed").iter().all(is_alive));
+    assert!(bench.sessions.shared.unconfirmed.backlog().is_empty());
+}

@@ -3,6 +3,7 @@
 //! Invariants:
 //! - A retried proposal keeps its idempotency key, so it is applied once however often the leader changes.
 //! - The leader's internal commands are never forwarded.
+//! - Clients' proposals and reads fill at most half of the connection to the leader, so renewals never wait for them.
 
 mod audit;
 mod caps;
@@ -16,10 +17,12 @@ use std::time::Duration;
 use leaseward_state::internal::CodedError;
 use leaseward_state::propose::{Committed, NotCommitted, Propose};
 use leaseward_state::{Code, Command, Request, RequestKey, Term};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use crate::consensus::proposer::{has_priority, overloaded};
 use crate::consensus::state_machine::Published;
-use crate::limits::{COMMAND_BYTES_MAX, REMOVED_AFTER};
+use crate::limits::{COMMAND_BYTES_MAX, FORWARDED_MAX, REMOVED_AFTER};
 use crate::net::connection::CallError;
 use crate::net::wire::{Outcome, Renewal, Renewed, RpcRequest, RpcResponse};
 use crate::replica::Replica;
@@ -101,6 +104,8 @@ pub(crate) struct Forwarder {
     sequence: AtomicU64,
     /// Set before the consensus core becomes visible.
     renewals: OnceLock<RenewalQueue>,
+    proposals: Semaphore,
+    reads: Semaphore,
     health: Arc<Health>,
     content: Arc<Content>,
     view: Arc<NodeView>,
@@ -109,7 +114,8 @@ pub(crate) struct Forwarder {
 
 impl Forwarder {
     pub(super) fn new(node: Arc<LocalNode>, view: Arc<NodeView>, content: Arc<Content>, health: Arc<Health>) -> Self {
-        Self { sequence: AtomicU64::new(1), renewals: OnceLock::new(), health, content, view, node }
+        let (proposals, reads) = (Semaphore::new(FORWARDED_MAX), Semaphore::new(FORWARDED_MAX));
+        Self { sequence: AtomicU64::new(1), renewals: OnceLock::new(), proposals, reads, health, content, view, node }
     }
 
     /// Returns once a command of this level may be proposed here. The first command of a cluster sets its level.
@@ -219,6 +225,8 @@ impl Forwarder {
             request.key = Some(self.new_key());
         }
         let deadline = Instant::now() + self.node.settings().propose_within;
+        let is_limited = may_forward && self.view.leading().is_none() && !has_priority(&request.command);
+        let _turn = if is_limited { Some(self.turn_to_forward().await?) } else { None };
         let mut maybe_appended = false;
         let unconfirmed = self.unconfirmed();
         tokio::pin!(unconfirmed);
@@ -261,6 +269,15 @@ impl Forwarder {
             if !may_forward || !self.next_try(asked, &mut pause, deadline).await {
                 return Err(if maybe_appended { NotCommitted::Unknown } else { NotCommitted::NoLeader });
             }
+        }
+    }
+
+    /// Waits for at most half of a proposal's time, so that one which gets a turn can still finish.
+    async fn turn_to_forward(&self) -> Result<SemaphorePermit<'_>, NotCommitted> {
+        match timeout(self.node.settings().propose_within / 2, self.proposals.acquire()).await {
+            Ok(Ok(turn)) => Ok(turn),
+            _ if self.view.heard_leader_ago().is_some_and(|ago| ago < ATTEMPT) => Err(overloaded()),
+            _ => Err(NotCommitted::NoLeader),
         }
     }
 
@@ -405,6 +422,7 @@ impl Forwarder {
                 }
             }
             (id, info) if may_forward => {
+                let _turn = timeout(ATTEMPT, self.reads.acquire()).await.ok()?;
                 match self.node.call(id, &info.peer_address, &RpcRequest::ReadPoint, ATTEMPT).await {
                     Ok(RpcResponse::ReadPoint(point)) => point,
                     Ok(_) | Err(_) => None,

@@ -6,6 +6,8 @@
 //! - Only a machine's scheduled renewal waits for others, and only at a node that serves many machines.
 //! - A renewal whose leases have changed in this node's state is sent alone and at once. It may confirm a grant, and
 //!   its response may be large.
+//! - A node that serves many machines retries their failed renewals itself. An agent leaves a node that reports a
+//!   failure, so one election or slow round would otherwise make all of them reconnect.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +18,7 @@ use futures_util::stream::FuturesUnordered;
 use leaseward_state::SessionId;
 use leaseward_state::session::Owner;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::limits::{RENEWALS_WAITING_MAX, RENEWED_NAMED_MAX};
 use crate::net::wire::{Renewal, Renewed};
@@ -28,6 +30,9 @@ const WAIT_MAX: Duration = Duration::from_millis(50);
 
 /// With fewer machines at a node, a wait would gather fewer than two more renewals.
 const MACHINES_MIN: usize = 50;
+
+/// A renewal is retried for the TTL divided by this, so a node without a leader costs less time than a silent one.
+const RETRY_DIVISOR: u32 = 5;
 
 /// Renewals in one batch. A round can still name the sessions of several batches (rule R4).
 const BATCH_MAX: usize = RENEWED_NAMED_MAX / 4;
@@ -42,14 +47,36 @@ struct Queued {
     renewal: Renewal,
     /// The session's TTL, if it belongs to a machine.
     machine_ttl: Option<Duration>,
-    result: oneshot::Sender<Renewed>,
+    result: oneshot::Sender<Attempt>,
+}
+
+/// The result of a renewal in one batch. A final failure has none.
+enum Attempt {
+    Done(Renewed),
+    Retry,
 }
 
 impl RenewalQueue {
     async fn renew(&self, renewal: Renewal, machine_ttl: Option<Duration>) -> Option<Renewed> {
-        let (result, renewed) = oneshot::channel();
-        self.0.try_send(Queued { renewal, machine_ttl, result }).ok()?;
-        renewed.await.ok()
+        let arrived = Instant::now();
+        let mut attempt = self.attempt(&renewal, machine_ttl).await?;
+        loop {
+            if let Attempt::Done(renewed) = attempt {
+                return Some(renewed);
+            }
+            let within = machine_ttl? / RETRY_DIVISOR;
+            let retry = async {
+                sleep(within / 10).await;
+                self.attempt(&renewal, machine_ttl).await
+            };
+            attempt = timeout_at(arrived + within, retry).await.ok()??;
+        }
+    }
+
+    async fn attempt(&self, renewal: &Renewal, machine_ttl: Option<Duration>) -> Option<Attempt> {
+        let (result, attempt) = oneshot::channel();
+        self.0.try_send(Queued { renewal: renewal.clone(), machine_ttl, result }).ok()?;
+        attempt.await.ok()
     }
 }
 
@@ -134,10 +161,13 @@ async fn run<F: Future<Output = Option<Vec<Renewed>>>>(
         }
         let callers = std::mem::take(&mut batch);
         let response = send(callers.iter().map(|queued| queued.renewal.clone()).collect());
+        let may_retry = arrivals.last.len() >= MACHINES_MIN;
         in_flight.push(async move {
-            let results = response.await.filter(|results| results.len() == callers.len());
-            for (caller, renewed) in callers.into_iter().zip(results.into_iter().flatten()) {
-                caller.result.send(renewed).ok();
+            let mut results = response.await.filter(|results| results.len() == callers.len()).into_iter().flatten();
+            for caller in callers {
+                if let Some(attempt) = results.next().map(Attempt::Done).or(may_retry.then_some(Attempt::Retry)) {
+                    caller.result.send(attempt).ok();
+                }
             }
         });
     }
@@ -149,7 +179,6 @@ mod tests {
 
     use futures_util::future::join_all;
     use leaseward_state::Revision;
-    use tokio::time::sleep;
 
     use super::*;
 
@@ -196,6 +225,24 @@ mod tests {
             [(3, TTL / 4, Some(TTL)), (100, TTL / 20, Some(TTL)), (100, TTL / 2, Some(TTL)), (100, TTL / 4, None)]
         {
             assert_eq!(renew_twice(case.0, case.1, case.2).await.0, Duration::ZERO, "{case:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_node_with_many_machines_retries_through_an_election() {
+        for (sessions, ttl, election, expected) in [
+            (100, Some(TTL), TTL / 10, (100, TTL / 10)),
+            (100, Some(TTL), TTL, (0, TTL / 5)),
+            (3, Some(TTL), TTL / 10, (0, Duration::ZERO)),
+            (100, None, TTL / 10, (0, Duration::ZERO)),
+        ] {
+            let ((sender, queue), began) = (mpsc::channel(1_000), Instant::now());
+            tokio::spawn(run(queue, move |renewals| {
+                std::future::ready((began.elapsed() >= election).then(|| vec![Renewed::Over; renewals.len()]))
+            }));
+            let queue = RenewalQueue(sender);
+            let all = (0..sessions).map(|id| queue.renew(Renewal { session: SessionId(id), known: Revision(0) }, ttl));
+            assert_eq!((join_all(all).await.into_iter().flatten().count(), began.elapsed()), expected);
         }
     }
 }
