@@ -275,6 +275,11 @@ impl Client {
         ask: &RpcRequest,
         within: Duration,
     ) -> Result<(RpcResponse, usize), CallError> {
+        // On a shared connection, renewals detect a silent node. Pings from thousands of agents would swamp a slow one.
+        if self.owner().is_some() {
+            let connection = timeout(within, self.connection()).await.map_err(|_| CallError::Silent)??;
+            return self.ask_on(&connection, ask, within).await;
+        }
         self.ask_heard_while(ask, within, within, |_| true).await
     }
 

@@ -20,6 +20,7 @@ mod read_through;
 mod ready;
 mod recent;
 pub(crate) mod shared;
+mod threads;
 mod timeouts;
 
 use std::collections::BTreeSet;
@@ -37,7 +38,7 @@ use leaseward_sync::format::delta::Delta;
 use leaseward_sync::limits::{FRAMES_ASKED_MAX, FRAMES_BYTES_MAX};
 use leaseward_sync::{BlobStore, DigestSet, EncodedManifest};
 use tokio::sync::{Notify, watch};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tracing::warn;
 
 use self::delta_commit::DurableRevision;
@@ -49,6 +50,7 @@ use self::home::Home;
 use self::publication::Prepared;
 use self::quorum::OutgoingTransfers;
 use self::recent::ManifestCache;
+use self::threads::spawn_blocking;
 use self::timeouts::FetchTimeout;
 use crate::error::{Error, Result};
 use crate::limits::{MADE_LOOK_EACH, MADE_WITHIN, PROMISED_FOR, SENDINGS_AT_ONCE};

@@ -12,6 +12,7 @@ use std::time::Duration;
 use leaseward_raft::limits::{ASKED_ABOUT_WITHIN, PRINTED_BYTES_MAX};
 use leaseward_raft::net::connection::Connection;
 use leaseward_raft::net::wire::{AgentQuery, AgentQueryKind, AgentQueryResult};
+use leaseward_raft::runtime::random;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::{Code, MachineName, ServerName, SetName};
@@ -43,7 +44,8 @@ pub(super) async fn next(client: &Client, machine: &MachineName) -> (AgentQuery,
             Ok(None) => {}
             Err(error) => {
                 debug!(%error, "failed to poll for agent queries");
-                sleep(AGAIN).await;
+                // The members of a lost voter must not all reconnect at once.
+                sleep(random::between(AGAIN, AGAIN * 4)).await;
             }
         }
     }

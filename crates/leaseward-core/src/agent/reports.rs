@@ -4,6 +4,7 @@
 //! - A report is retried until it gets a response. Reports of the same kind stay in order.
 //! - A node of an earlier release gets a form that it can decode.
 
+use leaseward_raft::runtime::random;
 use leaseward_state::feature::REPORTS_NAME_TERMS;
 use leaseward_state::{Code, Command};
 use tokio::sync::mpsc;
@@ -40,6 +41,15 @@ pub(crate) async fn send(client: Client, mut queue: mpsc::Receiver<Command>) {
     tokio::join!(of_servers, of_others);
 }
 
+/// Returns the delay before a report is sent again. Agents that an overloaded node refused must not return together.
+fn retry_delay(error: &Error) -> std::time::Duration {
+    if error.code() == Code::Overloaded {
+        random::between(REPORTED_AGAIN_AFTER * 4, REPORTED_AGAIN_AFTER * 8)
+    } else {
+        REPORTED_AGAIN_AFTER
+    }
+}
+
 struct ReportSender {
     client: Client,
     /// The last report that named its terms was taken so.
@@ -64,7 +74,7 @@ impl ReportSender {
                     if error.is_retryable() || error.code() == Code::Quarantined || is_about_tls(error.code()) =>
                 {
                     warn!(%error, "failed to deliver a report; retrying");
-                    sleep(REPORTED_AGAIN_AFTER).await;
+                    sleep(retry_delay(&error)).await;
                 }
                 Err(error) => {
                     warn!(%error, "report was rejected; dropping it");

@@ -23,9 +23,9 @@ use leaseward_state::config::delta::SharedBytes;
 use leaseward_sync::member::Waiting;
 use leaseward_sync::{BlobStore, DigestSet};
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
+use super::threads::spawn_blocking;
 use crate::fetch::LocalVoter;
 use crate::limits::{
     ARRIVAL_LOOK_EACH, ARRIVAL_STALLED_MAX, GIVER_BYTES_MIN, GIVER_QUIET_MAX, GIVER_WAITS_MAX, VOTER_ASKS_WITHIN,

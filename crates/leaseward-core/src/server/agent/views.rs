@@ -6,10 +6,11 @@
 use std::time::Duration;
 
 use leaseward_raft::net::wire::MachineView;
+use leaseward_raft::runtime::random;
 use leaseward_state::internal::{Extensions, MachinePoll};
 use leaseward_state::{MachineName, Revision};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 use super::RETRY_AFTER;
@@ -18,6 +19,9 @@ use crate::client::keepalive::SessionStatus;
 
 /// A voter that is silent for less than this may only be slow.
 const SILENT_MIN: Duration = Duration::from_millis(100);
+
+/// A failed poll is repeated within a tenth of the TTL, and within this time.
+const RECONNECT_SPREAD_MAX: Duration = Duration::from_secs(1);
 
 /// Long-polls the machine's view, and publishes each newer one after it has passed its extensions to `extend`.
 pub(crate) async fn follow_views(
@@ -61,6 +65,9 @@ pub(crate) async fn follow_views(
             Err(error) => {
                 debug!(%error, "failed to poll for orders");
                 sleep(Duration::from_millis(50)).await;
+                // The members of a lost voter must not all reconnect at once. After a renewal, there is a connection.
+                let spread = random::between(Duration::ZERO, (ttl / 10).min(RECONNECT_SPREAD_MAX));
+                timeout(spread, standing.changed()).await.ok();
             }
         }
     }
