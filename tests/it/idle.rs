@@ -1,22 +1,58 @@
-//! Idle connections cannot exhaust an agent.
+//! Idle connections and watches cannot exhaust an agent.
 
 use leaseward_raft::net::connection::Connection;
 use leaseward_raft::net::transport::Transport;
-use leaseward_raft::net::wire::{Hello, PROTOCOL, Purpose};
+use leaseward_raft::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest};
+use leaseward_state::SessionId;
 use leaseward_tests::{Lab, PATIENCE, Plan, binary};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_connections_are_capped_and_time_out_on_both_ports() {
-    const FILES: usize = 160;
+const FILES: usize = 160;
+
+async fn voter_with_few_files() -> (Lab, tokio::process::Child) {
     let mut lab = Lab::start(Plan { voters: 1, ..Plan::default() }).await;
     lab.kill_voter(0);
     let mut agent = tokio::process::Command::new("sh");
     agent.args(["-c", &format!("ulimit -n {FILES} && exec \"$0\" agent --config \"$1\" 2>/dev/null")]);
-    let _agent = agent.arg(binary()).arg(lab.voter_settings(0)).kill_on_drop(true).spawn().expect("it starts");
+    let agent = agent.arg(binary()).arg(lab.voter_settings(0)).kill_on_drop(true).spawn().expect("it starts");
     lab.leader().await;
+    (lab, agent)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watches_leave_room_for_renewals_on_both_ports() {
+    let (lab, _agent) = voter_with_few_files().await;
+    let http = reqwest::Client::builder().no_proxy().pool_max_idle_per_host(0).build().expect("a client");
+    let url = |path: &str| format!("http://{}/v1/{path}", lab.api(0));
+    let hello = Hello { protocol: PROTOCOL, cluster: None, node: None, instance: 1, purpose: Purpose::Client };
+    let peer = lab.peer(0).to_string();
+    let (mut streams, mut polls) = (Vec::new(), tokio::task::JoinSet::new());
+    for _ in 0..FILES / 2 {
+        streams.push(http.get(url("events")).header("Accept", "text/event-stream").send().await.expect("a response"));
+        let watcher = Connection::open(Transport::PlainLoopback, &peer, &hello).await.expect("admitted");
+        polls.spawn(async move { watcher.call(&RpcRequest::AwaitGrant(SessionId(u64::MAX)), PATIENCE).await });
+    }
+    let refused = streams.iter().find(|response| response.status() == 503).expect("a refusal");
+    assert_eq!(refused.headers()["retry-after"], "1");
+
+    let renewal = http.post(url("leases:renew")).json(&serde_json::json!({ "sessions": [] }));
+    assert_eq!(renewal.send().await.expect("a response").status(), 200);
+    lab.client().renew(Vec::new(), PATIENCE).await.expect("the peer port responds");
+
+    // The renewal closed a stream. With another in its place, the CLI must retry until there is room.
+    streams.push(http.get(url("events")).header("Accept", "text/event-stream").send().await.expect("a response"));
+    tokio::spawn(async move {
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        drop(streams);
+    });
+    lab.works(&["lease", "acquire", "later"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_connections_are_capped_and_time_out_on_both_ports() {
+    let (lab, _agent) = voter_with_few_files().await;
     let send = async |text: &str| {
         let mut stream = TcpStream::connect(lab.api(0)).await.expect("connected");
         stream.write_all(text.as_bytes()).await.expect("sent");

@@ -7,6 +7,7 @@ mod clock;
 mod exchange;
 mod link;
 mod one_cluster;
+mod overload;
 pub(crate) mod route;
 pub(crate) mod target;
 mod token;
@@ -208,7 +209,7 @@ impl Api {
         headers: &[(&'static str, String)],
     ) -> Result<T, Diagnostic> {
         let bytes = self
-            .exchange(&method, path, &|request| {
+            .exchange_with_retries(&method, path, &|request| {
                 let mut request = request;
                 if method != Method::GET {
                     request = request.header("Idempotency-Key", &key.0);
@@ -265,13 +266,13 @@ impl Api {
             Some(wish) => request.header("Prefer", wish).body(bytes.clone()),
             None => request.body(bytes.clone()),
         };
-        self.exchange(&Method::POST, route.into().as_str(), &fill).await
+        self.exchange_with_retries(&Method::POST, route.into().as_str(), &fill).await
     }
 
     /// Returns bytes.
     pub(crate) async fn get_bytes(&self, route: impl Into<Route>) -> Result<Vec<u8>, Diagnostic> {
         let route = route.into().with("consistency", &self.consistency);
-        self.exchange(&Method::GET, route.as_str(), &|request| request).await
+        self.exchange_with_retries(&Method::GET, route.as_str(), &|request| request).await
     }
 
     /// Reads bytes as they come, from the first node that answers; each piece must come in time, not all of them.
@@ -281,7 +282,20 @@ impl Api {
         take: &mut dyn FnMut(&[u8]) -> Result<(), Diagnostic>,
     ) -> Result<(), Diagnostic> {
         let route = route.into().with("consistency", &self.consistency);
-        let path = route.as_str();
+        let began = tokio::time::Instant::now();
+        loop {
+            match self.download_once(route.as_str(), take).await {
+                Err(error) if self.waits_to_retry(&error, began).await => {}
+                result => return result,
+            }
+        }
+    }
+
+    async fn download_once(
+        &self,
+        path: &str,
+        take: &mut dyn FnMut(&[u8]) -> Result<(), Diagnostic>,
+    ) -> Result<(), Diagnostic> {
         let mut last = Diagnostic::new(Code::Unavailable, "no API address is configured");
         // The refusal of a node says more than the silence of the next one.
         let mut has_response = false;
@@ -391,6 +405,8 @@ fn problem(status: StatusCode, bytes: &[u8]) -> Diagnostic {
         Ok(ProblemBody { problem, reason, .. }) => {
             let mut diagnostic = Diagnostic::new(&problem.code, &problem.detail);
             diagnostic.reason = reason.or_else(|| crate::legacy::reason(&problem));
+            let hint = problem.retry_after_ms.filter(|_| problem.code == Code::Overloaded);
+            diagnostic.retry_after_ms = hint.and_then(|millis| millis.try_into().ok());
             // Whoever led, and hears no majority any more, is nobody to turn to.
             if let Some(leader) = problem.leader.filter(|_| problem.retryable && problem.code != Code::Unavailable) {
                 diagnostic = diagnostic.why(format!("the leader is {leader}"));

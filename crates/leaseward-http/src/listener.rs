@@ -1,6 +1,7 @@
 //! The API on a TCP port.
 //!
-//! Invariants: connections are bounded in number and in idle time, and every request carries its [`Origin`].
+//! Invariants: connections are bounded in number and in idle time, and every request carries its [`Origin`]. Renewals
+//! and health probes are neither throttled nor refused for overload.
 
 pub(crate) mod embedded;
 pub(crate) mod local;
@@ -10,6 +11,7 @@ use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::Router;
 use axum::body::Body;
@@ -26,6 +28,7 @@ use hyper_util::service::TowerToHyperService;
 use leaseward_core::CancellationToken;
 use leaseward_raft::limits::IDLE_TIMEOUT;
 use leaseward_raft::net::caller::starts_handshake;
+use leaseward_raft::net::internal::{Throttle, Traffic};
 use leaseward_raft::net::origin::Origin;
 use leaseward_raft::net::slots::{Slot, Slots};
 use leaseward_raft::net::transport::Duplex;
@@ -51,14 +54,29 @@ pub fn serve(listener: TcpListener, api: Api) -> BoxedFuture<'static, io::Result
     })
 }
 
+/// What the connections of one listener share.
+struct Server {
+    tls: Option<Tls>,
+    router: Router,
+    handshakes: Throttle,
+    requests: Throttle,
+}
+
+impl Server {
+    fn new(api: Api) -> Arc<Self> {
+        let (tls, (handshakes, requests)) = (api.replica.tls().cloned(), Default::default());
+        Arc::new(Self { tls, router: router(api), handshakes, requests })
+    }
+}
+
 /// Serves until `stop` is cancelled, lets the requests in progress finish, and closes every connection.
 async fn serve_until(mut listener: TcpListener, api: Api, stop: CancellationToken) {
-    let (tls, router, slots) = (api.replica.tls().cloned(), router(api), Slots::new(CONNECTIONS_MAX));
+    let (server, slots) = (Server::new(api), Slots::new(CONNECTIONS_MAX));
     let mut connections = JoinSet::new();
     while let Some((stream, _)) = stop.run_until_cancelled(Listener::accept(&mut listener)).await {
         while connections.try_join_next().is_some() {}
         if let Some(slot) = slots.admit().await {
-            connections.spawn(connection(stream, slot, router.clone(), tls.clone(), stop.child_token()));
+            connections.spawn(connection(stream, slot, Arc::clone(&server), stop.child_token()));
         }
     }
     drop(listener);
@@ -78,29 +96,65 @@ async fn accept(stream: TcpStream, slot: &Slot, tls: Option<Tls>) -> io::Result<
     })
 }
 
-async fn connection(stream: TcpStream, slot: Slot, router: Router, tls: Option<Tls>, stop: CancellationToken) {
-    let Some(Ok((stream, source))) = slot.run(accept(stream, &slot, tls)).await else { return };
-    let router = TowerToHyperService::new(router);
+async fn connection(stream: TcpStream, slot: Slot, server: Arc<Server>, stop: CancellationToken) {
+    let accepted = slot.run(server.handshakes.run(pin!(accept(stream, &slot, server.tls.clone())))).await;
+    if let Some(Ok((stream, source))) = accepted {
+        exchange(stream, source, slot, server, stop).await;
+    }
+}
+
+/// Returns the share of the port that a request uses. A health probe is brief, and uses the reserve.
+fn traffic(path: &str) -> Option<Traffic> {
+    match path {
+        "/v1/leases:renew" | "/v1/leases:keepalive" => Some(Traffic::Renewals),
+        _ if matches!(path, "/livez" | "/readyz") || path.starts_with("/v1/health/") => None,
+        _ => Some(Traffic::Deferrable),
+    }
+}
+
+/// Ends the throttling of a connection when it is dropped, because the next request may be a renewal.
+struct Throttled(Arc<AtomicBool>);
+
+impl Drop for Throttled {
+    fn drop(&mut self) {
+        self.0.store(false, Ordering::Relaxed);
+    }
+}
+
+async fn exchange(stream: Box<dyn Duplex>, source: Source, slot: Slot, server: Arc<Server>, stop: CancellationToken) {
+    let (router, is_throttled) = (TowerToHyperService::new(server.router.clone()), Arc::new(AtomicBool::new(false)));
     let service = service_fn(|mut request: Request<Incoming>| {
-        let in_progress = slot.request();
+        let (in_progress, traffic) = (slot.request(), traffic(request.uri().path()));
+        if traffic.is_some_and(|traffic| !traffic.claim(&slot)) {
+            request.extensions_mut().insert(middleware::NoRoom);
+        }
+        let is_deferrable = traffic == Some(Traffic::Deferrable);
+        is_throttled.store(is_deferrable, Ordering::Relaxed);
+        let guards = (in_progress, Throttled(Arc::clone(&is_throttled)));
         request.extensions_mut().insert(source.clone());
         let response = router.call(request.map(with_timeout));
         // The request lasts as long as the body of its response, which may be a stream.
         let keep = move |error| {
-            let _ = &in_progress;
+            let _ = &guards;
             error
         };
-        async move { Ok::<_, Infallible>(response.await?.map(|body| Body::new(body.map_err(keep)))) }
+        async move {
+            if is_deferrable {
+                // The throttle applies from the next poll of the connection.
+                tokio::task::yield_now().await;
+            }
+            Ok::<_, Infallible>(response.await?.map(|body| Body::new(body.map_err(keep))))
+        }
     });
     let mut http = pin!(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
-    let served = async {
+    let served = pin!(async {
         if let Some(ended) = stop.run_until_cancelled(http.as_mut()).await {
             return ended;
         }
         http.as_mut().graceful_shutdown();
         http.await
-    };
-    if let Some(Err(error)) = slot.run(served).await {
+    });
+    if let Some(Err(error)) = slot.run(server.requests.run_if(|| is_throttled.load(Ordering::Relaxed), served)).await {
         debug!(%error, "an API connection failed");
     }
 }

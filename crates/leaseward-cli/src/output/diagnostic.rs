@@ -14,6 +14,8 @@ pub(crate) struct Diagnostic {
     pub(crate) code: String,
     /// The API's specific cause, if it gave one.
     pub(crate) reason: Option<Reason>,
+    /// The delay after which an overloaded node wants the request again.
+    pub(crate) retry_after_ms: Option<u32>,
     pub(crate) what: String,
     why: Vec<String>,
     hints: Vec<String>,
@@ -29,7 +31,7 @@ impl Diagnostic {
             what = rest;
         }
         let exit = exit_code(&code);
-        Self { code, reason: None, what, why: Vec::new(), hints: Vec::new(), exit }
+        Self { code, reason: None, retry_after_ms: None, what, why: Vec::new(), hints: Vec::new(), exit }
     }
 
     /// Rewrites the main message, keeping the code, cause and hints.

@@ -24,8 +24,7 @@ pub(crate) enum Source {
 
 impl Source {
     pub(crate) fn of(extensions: &Extensions) -> Self {
-        let socket = extensions.get::<axum::extract::ConnectInfo<Self>>().map(|info| &info.0);
-        socket.or(extensions.get()).cloned().unwrap_or_default()
+        extensions.get::<Self>().cloned().unwrap_or_default()
     }
 
     pub(crate) fn origin(&self) -> Option<&Arc<Origin>> {

@@ -3,62 +3,51 @@
 //! Invariant: all other users are refused, whatever the socket's mode.
 
 use std::io;
+use std::sync::Arc;
 
-use axum::extract::connect_info::Connected;
-use axum::serve::{IncomingStream, Listener};
+use axum::serve::Listener;
+use leaseward_core::CancellationToken;
+use leaseward_raft::net::internal::local_slots;
 use leaseward_raft::runtime::BoxedFuture;
-use tokio::net::unix::SocketAddr;
 use tokio::net::{UnixListener, UnixStream};
+use tokio::task::JoinSet;
 use tracing::{debug, warn};
 
+use super::{Server, exchange};
 use crate::access::source::Source;
 use crate::api::Api;
-use crate::listener::router;
+use crate::limits::CONNECTIONS_MAX;
 
 /// Serves the API to root and to the user `own` until the future is dropped.
 ///
 /// # Errors
 /// Those of the listener; none in practice, as failed connections are skipped.
-pub fn serve_local(listener: UnixListener, api: Api, own: u32) -> BoxedFuture<'static, io::Result<()>> {
+pub fn serve_local(mut listener: UnixListener, api: Api, own: u32) -> BoxedFuture<'static, io::Result<()>> {
     Box::pin(async move {
-        // The kernel says who they are: no token could say more.
-        let router = router(api);
-        axum::serve(RestrictedListener { listener, own }, router.into_make_service_with_connect_info::<Source>()).await
+        let (server, slots, mut connections) = (Server::new(api), local_slots(CONNECTIONS_MAX), JoinSet::new());
+        loop {
+            let (stream, user) = accept(&mut listener, own).await;
+            while connections.try_join_next().is_some() {}
+            if let Some(slot) = slots.admit().await {
+                let (stream, source) = (Box::new(slot.track(stream)), Source::Socket(user));
+                connections.spawn(exchange(stream, source, slot, Arc::clone(&server), CancellationToken::new()));
+            }
+        }
     })
 }
 
-/// A listener that accepts connections only from root and one other user.
-struct RestrictedListener {
-    listener: UnixListener,
-    own: u32,
-}
-
-impl Listener for RestrictedListener {
-    type Io = UnixStream;
-    type Addr = SocketAddr;
-
-    async fn accept(&mut self) -> (UnixStream, SocketAddr) {
-        loop {
-            let (stream, address) = Listener::accept(&mut self.listener).await;
-            match stream.peer_cred() {
-                Ok(peer) if may_ask(peer.uid(), self.own) => return (stream, address),
-                Ok(peer) => warn!(
-                    uid = peer.uid(),
-                    "refused a local socket connection: the user is neither root nor the agent's user"
-                ),
-                Err(error) => debug!(%error, "refused a local socket connection: cannot read peer credentials"),
-            }
+/// Returns the next connection from root or from `own`, with its user.
+async fn accept(listener: &mut UnixListener, own: u32) -> (UnixStream, u32) {
+    loop {
+        let (stream, _) = Listener::accept(listener).await;
+        match stream.peer_cred() {
+            Ok(peer) if may_ask(peer.uid(), own) => return (stream, peer.uid()),
+            Ok(peer) => warn!(
+                uid = peer.uid(),
+                "refused a local socket connection: the user is neither root nor the agent's user"
+            ),
+            Err(error) => debug!(%error, "refused a local socket connection: cannot read peer credentials"),
         }
-    }
-
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.listener.local_addr()
-    }
-}
-
-impl Connected<IncomingStream<'_, RestrictedListener>> for Source {
-    fn connect_info(stream: IncomingStream<'_, RestrictedListener>) -> Self {
-        stream.io().peer_cred().map_or(Self::Unknown, |peer| Self::Socket(peer.uid()))
     }
 }
 

@@ -33,6 +33,10 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("leaseward-request-id");
 
 const TIMEOUT: &str = "leaseward-timeout-ms";
 
+/// Marks a request that must be refused, because the remaining connections are reserved for renewals.
+#[derive(Clone)]
+pub(super) struct NoRoom;
+
 pub(crate) async fn no_route(request: Request) -> Fault {
     problem::of(Code::NoSuchRoute, format!("there is no route {}", request.uri().path())).into()
 }
@@ -52,7 +56,12 @@ pub(crate) async fn finish(State(api): State<Api>, mut request: Request, next: N
     request.extensions_mut().insert(noted.clone());
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let route = request.extensions().get::<MatchedPath>().cloned();
+    let has_room = request.extensions().get::<NoRoom>().is_none();
     let mut response = match deadline(&request) {
+        _ if !has_room => {
+            let why = "this node has too many API connections; the remaining ones are reserved for renewals";
+            Fault::from(problem::of(Code::Overloaded, why)).into_response()
+        }
         Ok(within) => match timeout(within, next.run(request)).await {
             Ok(response) => response,
             Err(_) => out_of_time(&method, within).into_response(),
@@ -64,7 +73,7 @@ pub(crate) async fn finish(State(api): State<Api>, mut request: Request, next: N
         problem.instance = format!("urn:leaseward:request:{id}");
         problem.leader = api.leader_name();
         crate::leasing::add_cause(&api.replica, &mut problem);
-        if problem.status >= 500 {
+        if problem.status >= 500 && has_room {
             warn!(%method, path, request = id, code = problem.code, detail = problem.detail, "request failed");
         } else {
             debug!(%method, path, request = id, code = problem.code, detail = problem.detail, "request refused");
