@@ -4,6 +4,7 @@
 //! All members run in one process, on the voters' machine. `LEASEWARD_MEMBERS` sets their number, and
 //! `LEASEWARD_TTL_MS` the TTL of their sessions.
 
+mod generator;
 mod member;
 
 use std::fs;
@@ -17,11 +18,11 @@ use leaseward_state::MachineName;
 use leaseward_tests::{Lab, PATIENCE, Plan, sockets};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
-use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::figures::millis;
+use generator::Generator;
 pub(crate) use member::{Member, Tally};
 
 pub(crate) const SET: &str = "app";
@@ -34,8 +35,8 @@ const REST: Duration = Duration::from_secs(10);
 /// Members that join at the same time. A new member connects to every voter once.
 const JOINING_MAX: u64 = 200;
 
-/// Members that fetch at the same time, if the file limit is too low for all.
-const FETCHING_MAX: usize = 500;
+/// A publish may be slow, as long as no session is lost.
+const PUBLISHED_WITHIN: Duration = Duration::from_secs(300);
 
 /// Lets this process, and the voters that it starts, have as many connections as the machine allows.
 pub(crate) fn enough_files() {
@@ -52,8 +53,7 @@ pub(crate) async fn members() -> Value {
     let count = variable("LEASEWARD_MEMBERS").unwrap_or(2_000);
     let ttl = variable("LEASEWARD_TTL_MS").map_or(TTL, Duration::from_millis);
     enough_files();
-    let lacks_files = getrlimit(Resource::Nofile).current.is_some_and(|files| files < count * 3);
-    let fetches = lacks_files.then(|| Arc::new(Semaphore::new(FETCHING_MAX)));
+    let generator = Generator::start(count);
     let mut lab = Lab::start(Plan { profile: "default", ttl: "3s", log: "warn", ..Plan::default() }).await;
     let (tally, mut running, began) = (Arc::<Tally>::default(), JoinSet::new(), Instant::now());
     let until_opened = async |members| {
@@ -70,7 +70,8 @@ pub(crate) async fn members() -> Value {
             let mut addresses: Vec<_> = (0..3).map(|voter| lab.peer(voter).to_string()).collect();
             balance::rank(&name, &mut addresses);
             let member = Member::new(name, Client::new(addresses, Transport::PlainLoopback), Arc::clone(&tally));
-            running.spawn(Member { ttl, has_load_balancer: i % 10 == 0, fetches: fetches.clone(), ..member }.run());
+            let generator = Some(Arc::clone(&generator));
+            running.spawn(Member { ttl, has_load_balancer: i % 10 == 0, generator, ..member }.run());
         }
         until_opened(count).await;
     };
@@ -81,12 +82,13 @@ pub(crate) async fn members() -> Value {
     let spent = cpu_ms(&lab);
     sleep(REST).await;
     let rest = (cpu_ms(&lab) - spent) as f64 / REST.as_millis() as f64;
-    let at_rest = sample(&lab, &tally, None);
+    let mut phases = Phases { tally: &tally, generator: &generator, ttl, lost: [0; 2], generator_kept_up: true };
+    let at_rest = phases.end(&lab, None);
 
     let follower = (lab.leader().await + 1) % 3;
-    let without_follower = lose(&mut lab, &tally, follower, ttl).await;
+    let without_follower = lose(&mut lab, &mut phases, follower).await;
     let leader = lab.leader().await;
-    let without_leader = lose(&mut lab, &tally, leader, ttl).await;
+    let without_leader = lose(&mut lab, &mut phases, leader).await;
 
     let (source, mut heard) = (tempfile::tempdir().expect("a directory"), tally.applied.subscribe());
     let (mut took, mut busy, mut late) = (Vec::new(), Vec::new(), 0);
@@ -95,7 +97,9 @@ pub(crate) async fn members() -> Value {
         let (spent, began) = (cpu_ms(&lab), Instant::now());
         lab.works(&["config", "publish", SET, "--no-wait", "--from", &source.path().display().to_string()]);
         let alive = || count - tally.over.load(Ordering::Relaxed);
-        timeout(PATIENCE, heard.wait_for(|applied| applied.get(&round).copied().unwrap_or(0) >= alive())).await.ok();
+        timeout(PUBLISHED_WITHIN, heard.wait_for(|applied| applied.get(&round).copied().unwrap_or(0) >= alive()))
+            .await
+            .ok();
         late = count - heard.borrow().get(&round).copied().unwrap_or(0);
         if late > 0 {
             break;
@@ -106,7 +110,10 @@ pub(crate) async fn members() -> Value {
             busy.push((cpu_ms(&lab) - spent) as f64);
         }
     }
-    let end = sample(&lab, &tally, None);
+    // A renewal that the last publish delayed shows only when the session runs out.
+    sleep(ttl).await;
+    let end = phases.end(&lab, None);
+    let [over, lapsed] = phases.lost;
     json!({
         "members": count,
         "ttl_ms": ttl.as_millis() as u64,
@@ -116,23 +123,27 @@ pub(crate) async fn members() -> Value {
         "at_rest": at_rest,
         "without_follower": without_follower,
         "without_leader": without_leader,
+        "publishing": end,
         "publish_to_all_reported": millis(&took),
         "voters_cpu_each_publish": millis(&busy),
-        "fetches_limited": lacks_files,
+        "fetches_limited": !generator.keeps_connections,
+        "fetching_max": generator.fetching_max,
+        "generator_kept_up": phases.generator_kept_up,
         "connections": end["connections"],
         "voters_rss_mb": end["voters_rss_mb"],
-        "sessions_over": end["sessions_over"],
-        "sessions_lapsed": end["sessions_lapsed"],
+        "sessions_over": over,
+        "sessions_lapsed": lapsed,
         "never_reported": late,
-        "failed": !opened || late > 0 || end["sessions_over"] != 0 || end["sessions_lapsed"] != 0,
+        "failed": !opened || late > 0 || over != 0 || lapsed != 0,
     })
 }
 
 /// Kills a voter for longer than a session lives, takes a sample, and restarts the voter.
-async fn lose(lab: &mut Lab, tally: &Tally, voter: usize, ttl: Duration) -> Value {
+async fn lose(lab: &mut Lab, phases: &mut Phases<'_>, voter: usize) -> Value {
     lab.kill_voter(voter);
-    sleep(ttl + Duration::from_secs(2)).await;
-    let sample = sample(lab, tally, Some(voter));
+    // The leader may delay an expiry by a TTL.
+    sleep(phases.ttl * 2 + Duration::from_secs(2)).await;
+    let sample = phases.end(lab, Some(voter));
     lab.start_voter(voter);
     let is_back = async |lab: &Lab| Some(lab.get_at(voter, "/v1/cluster").await?["leader"].is_string());
     lab.until("the voter is back", is_back, true).await;
@@ -140,14 +151,33 @@ async fn lose(lab: &mut Lab, tally: &Tally, voter: usize, ttl: Duration) -> Valu
     sample
 }
 
-/// Returns each voter's member connections and memory, and the expiries so far.
-fn sample(lab: &Lab, tally: &Tally, dead: Option<usize>) -> Value {
-    json!({
-        "connections": sockets::to_ports(std::process::id(), [0, 1, 2].map(|voter| lab.peer(voter).port())),
-        "voters_rss_mb": (0..3).map(|voter| (dead != Some(voter)).then(|| rss_mb(lab, voter))).collect::<Vec<_>>(),
-        "sessions_over": tally.over.load(Ordering::Relaxed),
-        "sessions_lapsed": tally.lapsed.load(Ordering::Relaxed),
-    })
+/// Attributes lost sessions and the generator's lag to the phases of a run.
+struct Phases<'a> {
+    tally: &'a Tally,
+    generator: &'a Generator,
+    ttl: Duration,
+    /// The sessions that have ended, and that have lapsed, so far.
+    lost: [u64; 2],
+    /// Whether the members always had files, and ran within half of a renewal's timeout.
+    generator_kept_up: bool,
+}
+
+impl Phases<'_> {
+    /// Returns each voter's member connections and memory, and what happened since the last call.
+    fn end(&mut self, lab: &Lab, dead: Option<usize>) -> Value {
+        let lost = [&self.tally.over, &self.tally.lapsed].map(|count| count.load(Ordering::Relaxed));
+        let (before, probes) = (std::mem::replace(&mut self.lost, lost), self.generator.take_probes());
+        let lag_max = (self.ttl / 8).as_secs_f64() * 1_000.0;
+        self.generator_kept_up &= !probes.lacked_files && probes.lag_ms.iter().all(|lag| *lag < lag_max);
+        json!({
+            "connections": sockets::to_ports(std::process::id(), [0, 1, 2].map(|voter| lab.peer(voter).port())),
+            "voters_rss_mb": (0..3).map(|voter| (dead != Some(voter)).then(|| rss_mb(lab, voter))).collect::<Vec<_>>(),
+            "sessions_over": lost[0] - before[0],
+            "sessions_lapsed": lost[1] - before[1],
+            "generator_lag": millis(&probes.lag_ms),
+            "generator_lacked_files": probes.lacked_files,
+        })
+    }
 }
 
 /// Returns the processor time of all voters together, in milliseconds.

@@ -2,6 +2,7 @@
 //! has no servers and writes no files.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -18,12 +19,18 @@ use leaseward_state::config::render_inputs::RenderInputs;
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::session::Incarnation;
 use leaseward_state::{Command, MachineName, Reply, SetName};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::generator::Generator;
 use super::{SET, TTL};
 
 const RETRY_AFTER: Duration = Duration::from_millis(100);
+
+/// Waits as long as an agent does after an overloaded voter has refused it.
+async fn back_off() {
+    sleep(random::between(Duration::from_secs(1), Duration::from_secs(2))).await;
+}
 
 /// What the members have done.
 #[derive(Default)]
@@ -43,13 +50,13 @@ pub(crate) struct Member {
     pub(super) tally: Arc<Tally>,
     pub(super) ttl: Duration,
     pub(super) has_load_balancer: bool,
-    /// Bounds the content connections of all members, if this process may not open one for each.
-    pub(super) fetches: Option<Arc<Semaphore>>,
+    /// Set if the member is one of thousands.
+    pub(super) generator: Option<Arc<Generator>>,
 }
 
 impl Member {
     pub(crate) fn new(name: MachineName, client: Client, tally: Arc<Tally>) -> Self {
-        Self { name, client, tally, ttl: TTL, has_load_balancer: false, fetches: None }
+        Self { name, client, tally, ttl: TTL, has_load_balancer: false, generator: None }
     }
 
     pub(crate) async fn run(self) {
@@ -69,9 +76,16 @@ impl Member {
         };
         self.tally.opened.fetch_add(1, Ordering::Relaxed);
         let keeper = Keeper::start(self.client.clone(), session, self.ttl, sent);
+        let follow = async {
+            let follow = pin!(self.follow(Polls::start(&self.client, &self.name, &keeper, self.has_load_balancer)));
+            match &self.generator {
+                Some(generator) => generator.throttle.run(follow).await,
+                None => follow.await,
+            }
+        };
         tokio::select! {
             () = self.count_expiry(&keeper) => {}
-            () = self.follow(Polls::start(&self.client, &self.name, &keeper, self.has_load_balancer)) => {}
+            () = follow => {}
         }
     }
 
@@ -103,24 +117,29 @@ impl Member {
                     Command::ReportSyncUnder { machine: self.name.clone(), set: set.clone(), applied, state, terms };
                 async move {
                     while client.write(command.clone()).await.is_err() {
-                        sleep(RETRY_AFTER).await;
+                        back_off().await;
                     }
                 }
             };
             report(before, SyncState::Fetching { version, done: 0, total: 0, elapsed_ms: 0 }).await;
-            let permit = match &self.fetches {
-                Some(fetches) => fetches.acquire().await.ok(),
-                None => None,
-            };
             let base = live.map_or_else(leaseward_sync::empty_tree, |live| live.manifest);
-            while source.delta(&set, base, wanted.manifest).await.is_none()
-                && source.fetch(wanted.manifest).await.is_err()
-            {
-                sleep(RETRY_AFTER).await;
-            }
-            if let Some(_permit) = permit {
-                source = simulated::content(&self.client);
-            }
+            let name = set.clone();
+            let fetch = async move {
+                while source.delta(&name, base, wanted.manifest).await.is_none()
+                    && source.fetch(wanted.manifest).await.is_err()
+                {
+                    back_off().await;
+                }
+                source
+            };
+            source = match &self.generator {
+                Some(generator) => {
+                    let _files = generator.fetches.acquire().await;
+                    let used = generator.content.spawn(fetch).await.expect("a fetch does not panic");
+                    if generator.keeps_connections { used } else { simulated::content(&self.client) }
+                }
+                None => fetch.await,
+            };
             report(before, SyncState::OnDisk { version }).await;
             report(version, SyncState::Applied).await;
             live = Some(wanted);
