@@ -9,13 +9,22 @@
 //! Invariant: `leaseward-state` applies a planned command only if its preconditions still hold. So a deposed
 //! leader's plan is harmless, and the placement rules may change between releases.
 
+mod drain;
 pub mod limits;
 pub mod manager;
 pub mod master;
+mod obstacle;
 pub mod placement;
 pub mod plan;
 pub mod predict;
 pub mod validate;
+
+/// Unstable: items that only Leaseward's other crates need. They may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::drain::{awaited_servers, default_deadline, drain_obstacles, end_drains, running_timers};
+    pub use crate::obstacle::Obstacles;
+}
 
 // Released paths of modules that live elsewhere.
 #[doc(hidden)]

@@ -62,3 +62,12 @@ pub(crate) const RESTORE_WAIT_TICK: Duration = Duration::from_secs(10);
 /// How often an idle leader records cluster time while a window or a deadline runs. A restart of all nodes repeats at
 /// most this much.
 pub(crate) const PERIOD_TICK: Duration = Duration::from_secs(60);
+
+/// How often the leader advances cluster time while a drain waits. A change of leader delays a deadline by at most this.
+pub(crate) const DRAIN_TICK: Duration = Duration::from_secs(10);
+
+/// Obstacles that a failed drain records by name, which bounds its log entry.
+pub(crate) const OBSTACLES_NAMED_MAX: usize = 8;
+
+/// Characters of one obstacle, which may give a reason for each of thousands of machines.
+pub(crate) const OBSTACLE_CHARS_MAX: usize = 500;

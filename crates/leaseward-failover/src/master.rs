@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{info, warn};
 
+use crate::drain::end_drains;
 use crate::limits::{PERIOD_TICK, PLAN_AGAIN, PROPOSALS_AT_ONCE, PUBLISHED_WITHIN, RESTORE_WAIT_TICK};
 use crate::manager::NodeManager;
 use crate::plan::service::ServicePlanner;
@@ -68,6 +69,7 @@ pub async fn run(
             let present = idle.map(|idle| UnixMillis(state.now().0.saturating_add(idle.as_millis() as u64)));
             observed.look(&state, now, present.unwrap_or_else(|| clock.wall()));
             let mut planned = plan(&state, &observed, now, term);
+            end_drains(&mut planned, &state, idle.unwrap_or_default(), term);
             services.extend(&mut planned, &state, now, term);
             // Cluster time advances only with entries, and an idle cluster has none.
             tick = state.restore_wait().map(|left| tick.unwrap_or(now + left.min(RESTORE_WAIT_TICK)));

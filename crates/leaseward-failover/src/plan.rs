@@ -112,7 +112,7 @@ pub fn waits(state: &State) -> BTreeMap<ServerName, String> {
     // Empty observations leave out the actions that depend on elapsed time.
     let observed = LeaderObservations { wall: state.now(), ..LeaderObservations::default() };
     let mut waits = plan(state, &observed, Duration::ZERO, Term(0)).waiting;
-    waits.retain(|name, _| state.server(name).is_some_and(|server| !matches!(server.placement, Placement::Expired(_))));
+    waits.retain(|name, _| state.unfenced_since(name).is_none());
     waits
 }
 

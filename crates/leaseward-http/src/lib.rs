@@ -62,6 +62,7 @@ pub use view::{Remaining, lease, machine, session};
 pub mod internal {
     pub use crate::config::model::{ConfigSet, ConfigSetList};
     pub use crate::config::spec::{SetHookFile, SetPolicy};
+    pub use crate::model::machine::DrainMachine;
     pub use crate::model::problem::{ProblemBody, Reason};
     pub use crate::server::model::{Server, ServerList};
     pub use crate::server::spec::ServerFile;

@@ -16,7 +16,7 @@ mod fence;
 mod history;
 mod lease;
 mod leasing;
-mod machine;
+pub(crate) mod machine;
 #[doc(hidden)]
 pub mod number;
 mod operation;

@@ -21,6 +21,7 @@ use crate::extension::Extension;
 use crate::lease::apply::restore_wait::{is_withheld, withheld};
 use crate::lease::apply::{acquire_lease, apply_lease, end_delay, release, revoke, unavailable, withdraw};
 use crate::limits::{ATOMIC_COMMANDS_MAX, MACHINES_MAX, SESSIONS_MAX};
+use crate::machine::apply::drain::apply_drain;
 use crate::machine::apply::label::label_machine;
 use crate::machine::apply::network::report_network;
 use crate::machine::apply::{confirm_dead, open_machine, quarantine, remove_machine, set_cordon, suspect};
@@ -126,6 +127,7 @@ fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<E
         Command::Authorized { .. } => Err(Refusal::Denied("a command has one principal".into())),
         Command::Named(command) => match command.get()? {
             NamedCommand::Lease(command) => apply_lease(state, command, events),
+            NamedCommand::Drain(command) => apply_drain(state, command, events),
         },
         Command::Extended { put, extension } => put_extended(state, put, extension.get()?, events),
         Command::ReportNetwork { machine, session, sequence, report } => {

@@ -3,6 +3,7 @@
 //! Invariant: a machine has at most one open session, and nothing is assigned to a machine without one.
 
 pub(crate) mod apply;
+pub(crate) mod drain;
 pub(crate) mod poll;
 mod query;
 
@@ -11,6 +12,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use self::drain::{DrainOutcome, DrainProgress};
 use crate::label::LabelSources;
 use crate::name::MachineName;
 use crate::network::NetworkReport;
@@ -99,6 +101,9 @@ pub(crate) struct Machines {
     labels: Table<MachineName, Arc<LabelSources>>,
     /// The latest report of each machine's session, with its sequence number.
     networks: Table<MachineName, (u64, Arc<NetworkReport>)>,
+    drains: Table<MachineName, Arc<DrainProgress>>,
+    /// By the entry that ended the drain. Kept at least as long as that entry's events.
+    drain_outcomes: Table<(MachineName, Revision), Arc<DrainOutcome>>,
 }
 
 impl Machines {

@@ -20,6 +20,7 @@
 
 pub(crate) mod apply;
 pub(crate) mod command;
+pub(crate) mod durations;
 mod options;
 mod query;
 mod relations;

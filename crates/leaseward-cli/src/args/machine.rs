@@ -65,7 +65,14 @@ pub(crate) enum MachineCommand {
     #[command(after_help = "Examples:\n  \
             leaseward machine drain m2 -m firmware --for 2h --yes\n  \
             leaseward machine drain m2 -m firmware --dry-run")]
-    Drain(CordonArguments),
+    Drain {
+        #[command(flatten)]
+        cordon: CordonArguments,
+        /// Fail the drain if it has not finished after this duration. The remaining servers keep running, and the
+        /// machine stays cordoned. Default: derived from the timeouts of its servers, services and timer runs.
+        #[arg(long, value_name = "DURATION", value_parser = crate::value::duration)]
+        deadline: Option<Duration>,
+    },
     /// Mark a machine as unreliable, so that it gets new servers only as a last resort.
     #[command(after_help = "Examples:\n  \
             leaseward machine quarantine m2 -m \"flapping\" --for 2h\n  \

@@ -2,6 +2,7 @@
 
 mod label;
 
+use leaseward_http::internal::DrainMachine;
 use leaseward_http::model::{ConfirmDead, Cordon, Machine, MachineList};
 use reqwest::Method;
 use serde_json::Value;
@@ -70,8 +71,10 @@ pub(crate) async fn run(session: &Session, command: MachineCommand) -> Result<()
         MachineCommand::Label { name, set, remove, reset } => label::run(session, &name, &set, remove, reset).await,
         MachineCommand::Cordon(arguments) => cordon(session, arguments, false).await,
         MachineCommand::Quarantine(arguments) => cordon(session, arguments, true).await,
-        MachineCommand::Drain(CordonArguments { name, message, lasting }) => {
-            let ask = Cordon { reason: message, lasting: lasting.map(Into::into), quarantine: false };
+        MachineCommand::Drain { cordon: CordonArguments { name, message, lasting }, deadline } => {
+            let session = &session.extended(async { deadline.unwrap_or_default() }).await;
+            let (lasting, deadline) = (lasting.map(Into::into), deadline.map(Into::into));
+            let ask = DrainMachine { reason: message, lasting, deadline, quarantine: false };
             let what = format!("This moves every server off {name}, one at a time. Each move interrupts service.");
             operation::confirm_and_start(session, Route::machine(&name)?.then("drain"), Some(&ask), &what).await
         }

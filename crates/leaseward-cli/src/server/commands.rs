@@ -11,13 +11,14 @@ use leaseward_http::internal::{Server, ServerFile, ServerList, SetPolicy};
 use leaseward_http::model::{BeginPause, History, ServerOutput, ServerPhase, toml_file};
 use leaseward_state::Code;
 use leaseward_state::config::spec::SetSpec;
+use leaseward_state::internal::stop_time;
 use leaseward_state::server::ServerSpec;
 use reqwest::Method;
 use serde_json::Value;
 
 use super::operation;
 use super::output::{columns, history_lines};
-use super::specs::{Specs, stop_time};
+use super::specs::Specs;
 use crate::api::absent;
 use crate::api::route::Route;
 use crate::args::ServerCommand;

@@ -87,7 +87,9 @@ pub(crate) async fn follow(session: &Session, id: u64) -> Result<(), Diagnostic>
         Some(Code::TimedOut) => {
             let hint = format!("leaseward wait op/{id} --timeout 10m      keep waiting; do not repeat the request");
             let keeps = last.iter().flat_map(|operation| &operation.waits);
-            let keeps: Vec<_> = keeps.map(|wait| describe_wait(&wait.server, &wait.why)).collect();
+            let mut keeps: Vec<_> = keeps.map(|wait| describe_wait(&wait.server, &wait.why)).collect();
+            // It names the timer runs that a drain waits for.
+            keeps.extend(last.iter().filter(|it| it.verb == "drain").map(|it| it.sentence.clone()));
             let status = if last.is_some() { "it was still running at the last check" } else { "its state is unknown" };
             let error = error.map_what(|what| format!("{what}; {status}")).hint_alone(hint);
             if keeps.is_empty() { error } else { error.why_lines(keeps) }

@@ -5,11 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use leaseward::limits::DRAINED_WITHIN;
 use leaseward_http::internal::{ServerList, SetPolicy};
 use leaseward_http::model::Operation;
 use leaseward_state::config::spec::SetSpec;
-use leaseward_state::server::{HookStep, ServerSpec};
+use leaseward_state::internal::{DRAIN_BASE, DRAIN_MARGIN, cycle_time, stop_time};
+use leaseward_state::server::ServerSpec;
 
 use crate::output::printer::note;
 use crate::session::Session;
@@ -37,7 +37,7 @@ impl Specs {
             "move" => self.restart_time(name).saturating_mul(2),
             "drain" => {
                 let here = self.0.iter().filter(|(_, (_, machine))| machine.as_deref() == Some(name));
-                self.total(here.map(|(name, _)| name.as_str()), cycle_time).saturating_add(DRAINED_WITHIN)
+                self.total(here.map(|(name, _)| name.as_str()), cycle_time).saturating_add(DRAIN_BASE + DRAIN_MARGIN)
             }
             // A start may have to wait for a stop.
             _ => self.restart_time(name),
@@ -81,30 +81,6 @@ impl Specs {
         let times = group.iter().filter_map(|name| self.0.get(name)).map(|(spec, _)| time(spec));
         times.fold(Duration::ZERO, Duration::saturating_add)
     }
-}
-
-/// Returns how long a graceful stop may take.
-pub(crate) fn stop_time(spec: &ServerSpec) -> Duration {
-    Duration::from_millis(spec.stop_grace_ms) + hook_time(spec, true)
-}
-
-fn cycle_time(spec: &ServerSpec) -> Duration {
-    // The wait for config has the same limit as the start itself.
-    let waits = if spec.needs_sets.is_empty() { 1 } else { 2 };
-    stop_time(spec) + hook_time(spec, false) + Duration::from_millis(spec.start_timeout_ms) * waits
-}
-
-fn hook_time(spec: &ServerSpec, stop_side: bool) -> Duration {
-    let hooks = spec.hooks.iter().filter(|(step, _)| step.is_stop_side() == stop_side);
-    let times = hooks.map(|(step, hook)| {
-        let runs = match step {
-            HookStep::Mount | HookStep::Unmount => spec.mounts.len().max(1),
-            HookStep::AddressAdd | HookStep::AddressDel => spec.addresses.len().max(1),
-            _ => 1,
-        };
-        Duration::from_millis(hook.timeout_ms.saturating_mul(runs as u64))
-    });
-    times.sum()
 }
 
 #[cfg(test)]

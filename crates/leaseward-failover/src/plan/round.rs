@@ -53,7 +53,7 @@ impl Round<'_> {
             self.order_stop((name, server));
             if let Some(why) = held.as_ref().filter(|_| should_run(server)) {
                 self.plan.look_when_one_is_late(&self.load);
-                self.wait(name, why.clone());
+                self.hold((name, server), why.clone());
             } else {
                 self.unassigned((name, server), &mut home);
             }
@@ -96,8 +96,27 @@ impl Round<'_> {
     /// Plans a server that has no machine. `home` is its group's machine, which the first placed member decides.
     fn unassigned(&mut self, member: Member<'_>, home: &mut Option<MachineName>) {
         if let Err(why) = self.try_start(member, home) {
-            self.wait(member.0, why);
+            self.hold(member, why);
         }
+    }
+
+    /// Leaves a server waiting. The wait may be long, so an elapsed grace period is recorded, and fencing no longer
+    /// looks like the obstacle. A pause or the brake withholds the fence hook, which that record would cancel.
+    fn hold(&mut self, (name, server): Member<'_>, why: String) {
+        if let Placement::Expired(old) = &server.placement
+            && old.fence.is_none()
+            && self.brake.is_none()
+            && self.state.pause_of(server).is_none()
+            && let Ok(Some(proof)) = self.proof((name, server))
+        {
+            self.plan.commands.push(Command::ProveDead {
+                server: name.clone(),
+                token: old.token,
+                proof,
+                term: self.term,
+            });
+        }
+        self.wait(name, why);
     }
 
     fn try_start(&mut self, (name, server): Member<'_>, home: &mut Option<MachineName>) -> Result<(), String> {
@@ -128,10 +147,6 @@ impl Round<'_> {
             return Ok(());
         }
         if let Some(prerequisite) = state.start_blocker(name) {
-            // This wait may be long, and the server should not look unfenced meanwhile.
-            if let Some((old, proof)) = expired.filter(|old| old.fence.is_none()).zip(fence) {
-                self.plan.commands.push(Command::ProveDead { server: name.clone(), token: old.token, proof, term });
-            }
             return Err(format!("waiting for {prerequisite} to run first"));
         }
         for member in state.group(name) {

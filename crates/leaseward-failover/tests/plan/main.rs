@@ -4,6 +4,7 @@ mod backoff;
 mod brakes;
 mod care;
 mod clock_steps;
+mod drains;
 mod groups;
 mod network;
 mod random_groups;

@@ -272,8 +272,9 @@ impl World {
         }
         for command in self.plan(Term(1)).commands {
             let (name, fence) = match &command {
-                Command::Assign(assign) => (&assign.server, &assign.fence),
-                Command::Settle { server, fence, .. } => (server, fence),
+                Command::Assign(assign) => (&assign.server, assign.fence.as_ref()),
+                Command::Settle { server, fence, .. } => (server, fence.as_ref()),
+                Command::ProveDead { server, proof, .. } => (server, Some(proof)),
                 _ => continue,
             };
             let server = state.server(name).expect("it exists");
@@ -313,6 +314,7 @@ impl World {
                 Command::GiveUp { server, why, .. } => format!("give up {server}: {why}"),
                 Command::Relocate { server, to, .. } => format!("relocate {server} to {} ({:?})", to.machine, to.cause),
                 Command::Quarantine { machine, cordon, .. } => format!("quarantine {machine}: {}", cordon.why),
+                Command::ProveDead { server, proof, .. } => format!("prove {server} dead: {proof:?}"),
                 Command::EndPauses { .. } => "end pauses".to_owned(),
                 Command::Prepare { server, machine, .. } => format!("{machine} makes ready for {server}"),
                 other => format!("{other:?}"),

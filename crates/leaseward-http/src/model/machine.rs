@@ -77,7 +77,7 @@ pub struct CordonShown {
     pub until: Option<Time>,
 }
 
-/// A request to cordon or drain a machine.
+/// A request to cordon a machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Cordon {
@@ -87,6 +87,23 @@ pub struct Cordon {
     #[serde(default, rename = "for", skip_serializing_if = "Option::is_none")]
     pub lasting: Option<Duration>,
     /// Whether to show the cordon as a quarantine.
+    #[serde(default)]
+    pub quarantine: bool,
+}
+
+/// A request to drain a machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct DrainMachine {
+    /// The reason, shown to other operators.
+    pub reason: String,
+    /// Time until the machine accepts servers again. Default: until it is resumed.
+    #[serde(default, rename = "for", skip_serializing_if = "Option::is_none")]
+    pub lasting: Option<Duration>,
+    /// Time after which an unfinished drain fails. Default: derived from the timeouts of the machine's work.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deadline: Option<Duration>,
+    /// Ignored.
     #[serde(default)]
     pub quarantine: bool,
 }

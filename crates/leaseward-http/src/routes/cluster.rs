@@ -228,6 +228,10 @@ fn warnings(state: &ClusterState, voters: &[Node], others: &[Node], leasing: &Le
         let until = pause.until.map_or_else(String::new, |until| format!(" until {}", crate::model::Time::from(until)));
         warnings.push(format!("maintenance{until}: nothing is moved or restarted: {}", pause.why));
     }
+    for (name, _) in state.drains().filter(|(_, drain)| drain.has_failed) {
+        warnings
+            .push(format!("the drain of machine {name} missed its deadline: see `leaseward explain machine/{name}`"));
+    }
     let quarantined = |machine: &leaseward_state::machine::Machine| {
         machine.cordoned.as_ref().filter(|cordon| cordon.quarantine).map(|cordon| cordon.why.clone())
     };

@@ -4,7 +4,10 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
+use leaseward_failover::internal::default_deadline;
 use leaseward_state::command::Condition;
+use leaseward_state::feature::QUERIES;
+use leaseward_state::internal::DrainCommand;
 use leaseward_state::label::LabelChange;
 use leaseward_state::machine::Cordon;
 use leaseward_state::{Code, Command, MachineName, Revision};
@@ -13,6 +16,7 @@ use utoipa_axum::routes;
 
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
+use crate::model::machine::DrainMachine;
 use crate::model::{self, ConfirmDead, LabelMachine, LabelReport, Machine, MachineList, Operation};
 use crate::page::Page;
 use crate::response::{At, Fault, tagged};
@@ -166,8 +170,10 @@ async fn of(api: &Api, body: model::Cordon, drains: bool, quarantine: bool) -> R
 }
 
 /// Drains a machine: cordons it and moves its servers away, one at a time.
+///
+/// At its deadline, an unfinished drain fails and becomes a plain cordon. The remaining servers keep running.
 #[utoipa::path(
-    post, path = "/v1/machines/{name}/drain", params(("name" = String, Path)), request_body = model::Cordon,
+    post, path = "/v1/machines/{name}/drain", params(("name" = String, Path)), request_body = DrainMachine,
     responses((status = 202, body = Operation))
 )]
 async fn drain(
@@ -175,9 +181,22 @@ async fn drain(
     Path(machine): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-    Body(body): Body<model::Cordon>,
+    Body(DrainMachine { reason, lasting, deadline, quarantine }): Body<DrainMachine>,
 ) -> Result<At<Response>, Fault> {
-    let revision = set_cordon(&api, &machine, &write, Some(of(&api, body, true, false).await?)).await?;
+    let machine: MachineName = name(&machine)?;
+    if deadline.is_some_and(|deadline| deadline.millis() == 0) {
+        let why = "a `deadline` of 0 would fail the drain at once: give a longer one, or omit it for the default";
+        return Err(problem::of(Code::Invalid, why).into());
+    }
+    let (state, conditions) = (api.read_now().await?, if_match(&write, &machine));
+    let cordon = of(&api, model::Cordon { reason, lasting, quarantine }, true, false).await?;
+    let command = if deadline.is_none() && (write.dry_run || state.feature_level() < QUERIES) {
+        Command::Cordon { machine, cordon: Some(cordon) }
+    } else {
+        let within_ms = deadline.unwrap_or_else(|| default_deadline(&state, &machine).into()).millis();
+        DrainCommand::Begin { machine, cordon, within_ms }.into()
+    };
+    let (revision, _) = api.commit(&write, 0, conditions, command).await?;
     accepted(&api, revision)
 }
 

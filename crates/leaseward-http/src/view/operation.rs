@@ -4,9 +4,9 @@
 //! progress, a leader change loses none, and nothing is stored twice. An operation's ID is the revision of the entry
 //! that requested it. The operation disappears when that entry's events are compacted.
 
-use std::cell::LazyCell;
+use std::collections::BTreeSet;
 
-use leaseward_failover::plan::waits;
+use leaseward_failover::internal::{Obstacles, awaited_servers, running_timers};
 use leaseward_state::event::RecordedEvent;
 use leaseward_state::server::{Cause, Placement, Server, ServerStatus, Wanted};
 use leaseward_state::{Event, MachineName, Revision, ServerName, State, UnixMillis};
@@ -67,7 +67,6 @@ impl<'a> Action<'a> {
             Self::Stop(server) => format!("{server} is stopped"),
             Self::Move(server, to) => format!("{server} runs on {to}"),
             Self::Restart(server, to) => format!("{server} runs again on {to}"),
-            Self::Drain(machine) if state.runs_timers(machine) => format!("{machine} runs no server or timer"),
             Self::Drain(machine) => format!("{machine} runs no server"),
         }
     }
@@ -75,29 +74,24 @@ impl<'a> Action<'a> {
 
 /// Returns those of these operations that the ledger remembers, with what keeps them.
 pub(crate) fn all(state: &State, ids: impl IntoIterator<Item = Revision>) -> Vec<Operation> {
-    let waits = LazyCell::new(|| waits(state));
-    let mut found: Vec<_> = ids.into_iter().filter_map(|id| find(state, id)).collect();
-    for operation in found.iter_mut().filter(|operation| operation.phase == OperationPhase::Running) {
-        let is_of = |name: &&ServerName| match operation.subject.split_once('/') {
-            Some(("machine", machine)) => state.server(name).is_some_and(|server| match &server.placement {
-                Placement::Assigned(at) => at.machine.as_str() == machine,
-                Placement::Unplaced { next: Some(next) } if next.cause == Cause::Drained => {
-                    server.last_machine.as_ref().is_some_and(|last| last.as_str() == machine)
-                }
-                _ => false,
-            }),
-            Some((_, server)) => name.as_str() == server,
-            None => false,
-        };
-        let waits = waits.iter().filter(|(name, _)| is_of(name));
-        operation.waits =
-            waits.map(|(name, why)| OperationWait { server: name.to_string(), why: why.clone() }).collect();
+    let obstacles = Obstacles::new(state);
+    ids.into_iter().filter_map(|id| find(state, id, Some(&obstacles))).collect()
+}
+
+/// Returns the blocked servers among those that a running operation waits for.
+fn waits(state: &State, obstacles: &Obstacles<'_>, asked: Action<'_>, pending: &[ServerName]) -> Vec<OperationWait> {
+    let mut names: BTreeSet<_> = pending.iter().chain(asked.server()).collect();
+    if let Action::Drain(machine) = asked {
+        names.extend(awaited_servers(state, machine).map(|(name, _)| name));
     }
-    found
+    names
+        .into_iter()
+        .filter_map(|name| Some(OperationWait { server: name.to_string(), why: obstacles.of(name)? }))
+        .collect()
 }
 
 /// Returns an operation, if the ledger remembers it. An entry that asked for several things is named by the first.
-fn find(state: &State, id: Revision) -> Option<Operation> {
+fn find(state: &State, id: Revision, obstacles: Option<&Obstacles<'_>>) -> Option<Operation> {
     let before = Revision(id.0.checked_sub(1)?);
     let mut events = state.events_after(before)?.take_while(|recorded| recorded.revision == id);
     let (request, asked) = events.find_map(|recorded| Some((recorded, Action::of(&recorded.event)?)))?;
@@ -120,7 +114,11 @@ fn find(state: &State, id: Revision) -> Option<Operation> {
             })
             .collect();
     }
-    for recorded in state.events_after(id)? {
+    let outcome = match asked {
+        Action::Drain(machine) => state.drain_outcome(machine, id),
+        _ => None,
+    };
+    for recorded in state.events_after(id)?.take_while(|it| outcome.is_none_or(|(ended, _)| it.revision < ended)) {
         if story.end.as_ref().is_some_and(|(phase, _)| *phase != OperationPhase::Done || story.pending.is_empty()) {
             break;
         }
@@ -128,7 +126,17 @@ fn find(state: &State, id: Revision) -> Option<Operation> {
         match asked.server() {
             _ if story.end.is_some() => {}
             Some(server) => story.of_server(asked, server, id, recorded),
-            None => story.of_drain(asked, recorded),
+            None => story.of_drain(state, asked, recorded),
+        }
+    }
+    if let Some((ended, outcome)) = outcome.filter(|_| story.end.is_none()) {
+        story.pending.clear();
+        story.end = Some((OperationPhase::Done, String::new()));
+        if let Some((obstacles, cordoned)) =
+            outcome.obstacles.as_ref().zip(state.events_after(Revision(ended.0 - 1))?.next())
+        {
+            story
+                .ends(cordoned, (OperationPhase::Failed, format!("the deadline passed while waiting for {obstacles}")));
         }
     }
     // It may have been so all the time, or have become so without a word of its own.
@@ -140,7 +148,11 @@ fn find(state: &State, id: Revision) -> Option<Operation> {
         story.end_at = story.end_at.filter(|_| story.end.is_some());
     }
     let (phase, why) = story.end.unwrap_or((OperationPhase::Running, String::new()));
-    let ended = story.end_at.or((phase != OperationPhase::Running).then_some(request.at));
+    let ended = (phase != OperationPhase::Running).then_some(story.end_at.unwrap_or(request.at));
+    let mut goals = vec![asked.goal(state)];
+    if let Action::Drain(machine) = asked {
+        goals.extend(running_timers(state, machine).map(|(timer, _)| format!("timer {timer} has finished")));
+    }
     Some(Operation {
         id: id.into(),
         verb: asked.verb().to_owned(),
@@ -151,7 +163,7 @@ fn find(state: &State, id: Revision) -> Option<Operation> {
         },
         phase,
         sentence: match phase {
-            OperationPhase::Running => format!("waiting until {}", asked.goal(state)),
+            OperationPhase::Running => format!("waiting until {}", goals.join(" and ")),
             OperationPhase::Done => asked.goal(state),
             OperationPhase::Failed | OperationPhase::Superseded => {
                 format!("goal not reached ({}): {why}", asked.goal(state))
@@ -161,7 +173,9 @@ fn find(state: &State, id: Revision) -> Option<Operation> {
         ended: ended.map(Into::into),
         out_of_service: between(story.break_began, story.worked_at),
         steps: story.steps,
-        waits: Vec::new(),
+        waits: obstacles
+            .filter(|_| ended.is_none())
+            .map_or_else(Vec::new, |it| waits(state, it, asked, &story.pending)),
     })
 }
 
@@ -169,8 +183,8 @@ fn find(state: &State, id: Revision) -> Option<Operation> {
 pub(crate) fn runs(state: &State, id: Revision) -> bool {
     let Some(kept) = id.0.checked_sub(1).and_then(|before| state.events_after(Revision(before))) else { return false };
     let asked = kept.take_while(|recorded| recorded.revision == id).find_map(|recorded| Action::of(&recorded.event));
-    asked.is_some_and(|asked| !is_so(state, asked))
-        && find(state, id).is_some_and(|operation| operation.phase == OperationPhase::Running)
+    asked.is_some_and(|asked| matches!(asked, Action::Drain(_)) || !is_so(state, asked))
+        && find(state, id, None).is_some_and(|operation| operation.phase == OperationPhase::Running)
 }
 
 /// Returns the ids of all operations that the ledger remembers, ascending.
@@ -226,7 +240,8 @@ impl Progress {
         }
         self.steps.push(step(recorded));
         if begins_break(event) && self.break_began.is_none() {
-            self.break_began = Some(recorded.at);
+            let silent_ms = if let Event::ServerExpired { silent_ms, .. } = event { *silent_ms } else { 0 };
+            self.break_began = Some(UnixMillis(recorded.at.0.saturating_sub(silent_ms)));
         }
         if let Some(end) = ended(asked, id, event) {
             self.ends(recorded, end);
@@ -235,7 +250,7 @@ impl Progress {
     }
 
     /// The servers that the master moves off the machine, whatever becomes of them.
-    fn of_drain(&mut self, asked: Action<'_>, recorded: &RecordedEvent) {
+    fn of_drain(&mut self, state: &State, asked: Action<'_>, recorded: &RecordedEvent) {
         let Action::Drain(machine) = asked else { return };
         match &recorded.event {
             Event::MachineCordoned { machine: other, .. }
@@ -246,7 +261,9 @@ impl Progress {
                     (OperationPhase::Superseded, "the machine was resumed, or a cordon replaced the drain".into()),
                 );
             }
-            Event::ServerMoving { server, cause: Cause::Drained, .. } => {
+            Event::ServerMoving { server, cause: Cause::Drained, .. }
+                if Position::after(state, server, recorded.revision).machine == Some(machine) =>
+            {
                 self.leaving.push(server.clone());
                 self.pending.retain(|other| other != server);
                 self.pending.push(server.clone());
@@ -334,18 +351,7 @@ fn is_so(state: &State, asked: Action<'_>) -> bool {
             matches!(placement(server), Some(Placement::Unplaced { next: Some(next) }) if next.machine == *to)
         }
         Action::Move(server, to) | Action::Restart(server, to) => runs(server).as_ref() == Some(to),
-        Action::Drain(machine) if state.runs_timers(machine) => false,
-        Action::Drain(machine) => !state.servers().any(|(name, server)| match &server.placement {
-            Placement::Assigned(at) => at.machine == *machine || (at.cause == Cause::Drained && !at.ready),
-            Placement::Expired(expired) => expired.machine == *machine,
-            Placement::Unplaced { next } => {
-                // A server whose prerequisite needs an operator will not start as part of the drain.
-                server.wanted == Wanted::Running
-                    && next.as_ref().is_some_and(|next| next.cause == Cause::Drained)
-                    && !state.prerequisites(name).iter().any(|(_, other)| is_off(other))
-            }
-            Placement::Failed { .. } => false,
-        }),
+        Action::Drain(machine) => !state.runs_timers(machine) && awaited_servers(state, machine).next().is_none(),
     }
 }
 

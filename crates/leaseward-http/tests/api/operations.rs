@@ -1,9 +1,10 @@
 //! Tests the lifecycle of operations: accepted, running, done, failed, superseded and compacted.
 
 use leaseward_state::command::{Assign, ServerReport};
+use leaseward_state::internal::DrainCommand;
 use leaseward_state::propose::Propose;
 use leaseward_state::server::{Cause, Certificate, Destination, Exit, FenceProof, ServerStatus};
-use leaseward_state::{Command, FencingToken, MachineName, Reply, ServerName, SessionId};
+use leaseward_state::{Command, FencingToken, MachineName, Reply, Revision, ServerName, SessionId};
 use serde_json::{Value, json};
 
 use crate::harness::{Cluster, ask};
@@ -177,11 +178,46 @@ async fn a_drain_fails_if_a_server_does_not_survive_it() {
     let token = play.assign("m1", m1, None).await;
     play.runs(token).await;
     let drain = play.cluster.post("/v1/machines/m1/drain", json!({ "reason": "r" })).await.ok(202);
+    play.cluster.machine("m3").await;
+    let other = play.cluster.post("/v1/machines/m3/drain", json!({ "reason": "r" })).await.ok(202);
     let to = Destination { machine: "m2".parse().unwrap(), cause: Cause::Drained, back_to: None };
     let term = node.leading().expect("it leads");
     node.propose_internal(Command::Relocate { server: server.clone(), token, to, term }.into()).await.unwrap();
     play.dies(token).await;
     assert_eq!(play.phase(&drain).await, "running");
+    assert_eq!(play.phase(&other).await, "done");
     node.propose_internal(Command::GiveUp { server, why: "it crashes".into(), term }.into()).await.unwrap();
     assert_eq!(play.phase(&drain).await, "failed");
+    assert_eq!(play.phase(&other).await, "done");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn missed_deadline_stays_a_failure_and_warns_until_the_machine_is_resumed() {
+    let play = Play::new().await;
+    let (cluster, node) = (&play.cluster, &play.cluster.nodes[0]);
+    play.runs(play.assign("m1", cluster.machine("m1").await, None).await).await;
+    let begin = |deadline: &str| cluster.post("/v1/machines/m1/drain", json!({ "reason": "r", "deadline": deadline }));
+    begin("0s").await.problem(422, "LW0101");
+    let (first, second) = (begin("1h").await.ok(202), begin("1ms").await.ok(202));
+    let (id, term) = (Revision(second["id"].as_str().unwrap().parse().unwrap()), node.leading().unwrap());
+    let end = DrainCommand::End { machine: "m1".parse().unwrap(), id, obstacles: Some("server pay".into()), term };
+    node.propose_internal(Command::from(end).into()).await.unwrap();
+    let warns = async || cluster.get("/v1/cluster").await.text.contains("missed its deadline");
+    assert!(warns().await);
+    cluster.post("/v1/machines/m1/resume", Value::Null).await.ok(200);
+    assert!(!warns().await);
+    for drain in [first, second] {
+        let expected = "goal not reached (m1 runs no server): the deadline passed while waiting for server pay";
+        assert_eq!(play.follow(&drain).await["sentence"], expected);
+        assert_eq!(play.phase(&drain).await, "failed");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn drain_works_without_a_deadline_until_the_upgrade_is_finished() {
+    let cluster = Cluster::of_level(1, 21).await;
+    cluster.machine("m1").await;
+    cluster.post("/v1/machines/m1/drain", json!({ "reason": "r" })).await.ok(202);
+    let refused = cluster.post("/v1/machines/m1/drain", json!({ "reason": "r", "deadline": "1h" })).await;
+    assert!(refused.text.contains("feature level"), "{refused:?}");
 }

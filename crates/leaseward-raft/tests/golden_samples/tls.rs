@@ -7,7 +7,7 @@ use leaseward_raft::tls::tokens::Secret;
 use leaseward_state::access::Credential;
 use leaseward_state::audit::{Action, AuditRecord, Principal};
 use leaseward_state::config::Digest;
-use leaseward_state::internal::{Doc, Extension, LeaseCommand, TimerExtension};
+use leaseward_state::internal::{Doc, DrainCommand, Extension, LeaseCommand, TimerExtension};
 use leaseward_state::label::{LabelChange, LabelSources};
 use leaseward_state::network::{LinkFault, NetworkReport, Route};
 use leaseward_state::record::{Record, RecordKey};
@@ -127,6 +127,16 @@ pub(crate) fn all_commands() -> Vec<Command> {
             put: Box::new(timers::commands().remove(0).into()),
             extension: Doc::new(&Extension::Timer(TimerExtension::default())),
         }],
+        vec![
+            DrainCommand::Begin { machine: machine(), cordon: super::cordon(), within_ms: 5 }.into(),
+            DrainCommand::End {
+                machine: machine(),
+                id: leaseward_state::Revision(3),
+                obstacles: Some("server web".into()),
+                term: leaseward_state::Term(2),
+            }
+            .into(),
+        ],
     ]
     .concat()
 }

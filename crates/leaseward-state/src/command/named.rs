@@ -37,4 +37,5 @@ macro_rules! named_commands {
 
 named_commands! {
     Lease(crate::lease::command::LeaseCommand),
+    Drain(crate::machine::drain::DrainCommand),
 }

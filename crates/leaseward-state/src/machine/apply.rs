@@ -1,5 +1,6 @@
 //! Registers, suspects, cordons and removes machines.
 
+pub(crate) mod drain;
 pub(crate) mod label;
 pub(crate) mod network;
 
@@ -24,7 +25,7 @@ use crate::state::capability::{Capability, Hooks};
 use crate::state::{CAPABILITIES, State};
 use crate::token::SessionId;
 
-stored!(Machines: all, labels, networks);
+stored!(Machines: all, labels, networks, drains, drain_outcomes);
 
 impl Capability for Machines {
     const HOOKS: Hooks = Hooks {
@@ -37,6 +38,7 @@ impl Capability for Machines {
                 machine.cordoned.iter_mut().flat_map(|it| &mut it.until).for_each(|until| step.move_time(until));
             });
         },
+        applied: |state, events| drain::track_moves(state, events),
         restored: |state, _, _| restore_machines(state),
         ..Hooks::NONE
     };
@@ -218,6 +220,9 @@ pub(crate) fn set_cordon(
         // An operation appears in the event history even if it changes nothing.
         events.push(Event::MachineCordoned { machine: name.clone(), cordon: cordon.cloned() });
     }
+    if !is_drain || state.drain(name).is_some_and(|drain| drain.has_failed) {
+        state.machines.drains.remove(name);
+    }
     Ok(Reply::Done)
 }
 
@@ -276,6 +281,7 @@ pub(crate) fn remove_machine(state: &mut State, name: &MachineName, events: &mut
     }
     state.machines.all.remove(name);
     state.machines.labels.remove(name);
+    state.machines.drains.remove(name);
     events.push(Event::MachineRemoved { machine: name.clone() });
     Ok(Reply::Done)
 }

@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::Machine;
+use super::drain::{DrainOutcome, DrainProgress};
 use crate::config::spec::SetSpec;
 use crate::label::LabelSources;
 use crate::name::MachineName;
 use crate::network::{FaultyLink, NetworkReport};
 use crate::server::ServerSpec;
 use crate::state::State;
+use crate::token::Revision;
 
 impl State {
     /// Returns the machines by ascending names.
@@ -21,6 +23,27 @@ impl State {
     #[must_use]
     pub fn machine(&self, name: &MachineName) -> Option<&Machine> {
         self.machines.all.get(name).map(|found| &**found)
+    }
+
+    /// Returns the running and the failed drains.
+    #[doc(hidden)]
+    pub fn drains(&self) -> impl Iterator<Item = (&MachineName, &DrainProgress)> {
+        self.machines.drains.iter().map(|(name, found)| (name, &**found))
+    }
+
+    /// Returns a machine's running or failed drain. A drain without a deadline has no such record.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn drain(&self, name: &MachineName) -> Option<&DrainProgress> {
+        self.machines.drains.get(name).map(Arc::as_ref)
+    }
+
+    /// Returns the first outcome of a machine's drains after a revision, with the entry that recorded it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn drain_outcome(&self, name: &MachineName, after: Revision) -> Option<(Revision, &DrainOutcome)> {
+        let ((machine, ended), outcome) = self.machines.drain_outcomes.range((name.clone(), after)..).next()?;
+        (machine == name).then_some((*ended, &**outcome))
     }
 
     /// Returns the sources of a machine's labels, or `None` for an unknown machine.

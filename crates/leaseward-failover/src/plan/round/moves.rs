@@ -89,7 +89,8 @@ fn is_due(round: &mut Round<'_>, due: Duration) -> bool {
 }
 
 fn drain(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineName) {
-    if is_leaving(round.state, from) || plan_moves_from(round.state, &round.plan, from) {
+    let is_overdue = round.state.drain(from).is_some_and(|drain| drain.deadline <= round.state.elapsed());
+    if is_overdue || is_leaving(round.state, from) || plan_moves_from(round.state, &round.plan, from) {
         return;
     }
     let ranking = rank(round.state, &round.load, name, server);
@@ -116,11 +117,13 @@ fn leave_link(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineN
 
 /// Whether a server is on its way off a draining machine: it stops there, or is not up elsewhere yet.
 fn is_leaving(state: &State, machine: &MachineName) -> bool {
+    // A drain without a deadline does not record which servers are its own.
+    let is_own = |name| state.drain(machine).is_none_or(|drain| drain.moving.contains(name));
     state.servers().any(|(name, server)| match &server.placement {
         Placement::Assigned(at) if at.machine == *machine => at.moving.is_some(),
         // The server was stopped during its move, so it will not start elsewhere.
         _ if server.wanted == Wanted::Stopped => false,
-        Placement::Assigned(at) => at.cause == Cause::Drained && !at.ready,
+        Placement::Assigned(at) => at.cause == Cause::Drained && !at.ready && is_own(name),
         Placement::Unplaced { next: Some(next) } => {
             next.cause == Cause::Drained
                 && server.last_machine.as_ref() == Some(machine)

@@ -1,5 +1,6 @@
 //! Explains whether a machine is connected and accepts work, and what runs on it.
 
+use leaseward_failover::internal::{Obstacles, drain_obstacles};
 use leaseward_state::machine::Machine;
 use leaseward_state::server::{FenceLevel, Placement};
 use leaseward_state::session::{Owner, SessionEnd};
@@ -16,6 +17,7 @@ pub(crate) fn machine(state: &State, name: &MachineName) -> Option<Explanation> 
         (None, _) if machine.confirmed_dead => "is DISCONNECTED and confirmed dead",
         (None, _) => "is DISCONNECTED",
         _ if machine.suspected.is_some() => "is UNREACHABLE, but its session has not expired yet",
+        _ if state.drain(name).is_some_and(|drain| drain.has_failed) => "is CORDONED: its drain missed the deadline",
         (_, Some(cordon)) if cordon.drains => "is DRAINING: its servers move away, and it accepts no new ones",
         (_, Some(cordon)) if cordon.quarantine => "is QUARANTINED: it gets new servers only as a last resort",
         (_, Some(_)) => "is CORDONED: it accepts no new servers",
@@ -23,6 +25,7 @@ pub(crate) fn machine(state: &State, name: &MachineName) -> Option<Explanation> 
         _ => "is connected and accepts servers",
     };
     let mut says = begin(state, "machine", name.as_str(), format!("{name} {status}."));
+    drain(&mut says, state, name, machine);
     connection(&mut says, state, name, machine);
     restrictions(&mut says, state, name, machine);
     servers(&mut says, state, name, machine);
@@ -30,6 +33,24 @@ pub(crate) fn machine(state: &State, name: &MachineName) -> Option<Explanation> 
     labels(&mut says, state, name);
     says.hint(format!("leaseward events --for machine/{name}"), "show the machine's events");
     Some(says)
+}
+
+fn drain(says: &mut Explanation, state: &State, name: &MachineName, machine: &Machine) {
+    if machine.cordoned.as_ref().is_some_and(|cordon| cordon.drains) {
+        for obstacle in drain_obstacles(state, &Obstacles::new(state), name) {
+            says.because(format!("the drain is waiting for {obstacle}"));
+        }
+    }
+    let Some(drain) = state.drain(name) else { return };
+    if drain.has_failed {
+        if let Some(obstacles) = state.drain_outcome(name, drain.id).and_then(|(_, it)| it.obstacles.as_ref()) {
+            says.because(format!("at its deadline, the drain was waiting for {obstacles}"));
+        }
+        says.hint(format!("leaseward machine drain {name} -m REASON"), "drain again once the obstacle is removed");
+    } else {
+        let left = drain.deadline.0.saturating_sub(state.elapsed().0).div_ceil(1_000);
+        says.fact("drain", format!("op/{} reaches its deadline in about {left}s", drain.id));
+    }
 }
 
 fn connection(says: &mut Explanation, state: &State, name: &MachineName, machine: &Machine) {

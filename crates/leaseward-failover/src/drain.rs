@@ -1,0 +1,114 @@
+//! Decides when a drain has finished or missed its deadline. `plan/round/moves.rs` moves the servers.
+//!
+//! Invariant: a drain waits only for the work of its own machine.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use leaseward_state::internal::{DRAIN_BASE, DRAIN_MARGIN, DrainCommand, cycle_time};
+use leaseward_state::machine::Cordon;
+use leaseward_state::server::{Cause, Placement, Server, Wanted};
+use leaseward_state::timer::Timer;
+use leaseward_state::{Command, MachineName, ServerName, State, Term, TimerName};
+
+use crate::limits::{DRAIN_TICK, OBSTACLES_NAMED_MAX};
+use crate::obstacle::Obstacles;
+use crate::plan::Plan;
+use crate::predict::foresee;
+
+/// Adds the ends of drains to a plan. `idle` is the time since the last entry.
+pub fn end_drains(plan: &mut Plan, state: &State, idle: Duration, term: Term) {
+    let elapsed = state.elapsed();
+    let (known, mut tick) = (Obstacles::new(state), None);
+    for (machine, drain) in state.drains().filter(|(_, drain)| !drain.has_failed) {
+        let is_finished = awaited_servers(state, machine).next().is_none() && !state.runs_timers(machine);
+        if is_finished || drain.deadline <= elapsed {
+            let obstacles = (!is_finished).then(|| summary(drain_obstacles(state, &known, machine)));
+            plan.commands.push(DrainCommand::End { machine: machine.clone(), id: drain.id, obstacles, term }.into());
+        } else {
+            tick = Some(Duration::from_millis(drain.deadline.0 - elapsed.0).min(tick.unwrap_or(DRAIN_TICK)));
+        }
+    }
+    // Cluster time advances only with entries, and an idle cluster has none.
+    match tick.map(|tick| tick.saturating_sub(idle)) {
+        Some(left) if left.is_zero() => plan.commands.push(Command::EndPauses { term }),
+        Some(left) => plan.look_again(left),
+        None => {}
+    }
+}
+
+fn summary(mut obstacles: Vec<String>) -> String {
+    let more = obstacles.len().saturating_sub(OBSTACLES_NAMED_MAX);
+    obstacles.truncate(OBSTACLES_NAMED_MAX);
+    obstacles.extend((more > 0).then(|| format!("{more} more")));
+    obstacles.join(", ")
+}
+
+/// Returns the servers that a machine's drain waits for: those on it, and those that have left and are not ready yet.
+pub fn awaited_servers<'a>(
+    state: &'a State,
+    machine: &'a MachineName,
+) -> impl Iterator<Item = (&'a ServerName, &'a Server)> {
+    let moving = state.drain(machine).map_or(&[][..], |drain| &drain.moving[..]);
+    let is_off = |it: &Server| it.wanted == Wanted::Stopped || matches!(it.placement, Placement::Failed { .. });
+    state.servers().filter(move |(name, server)| {
+        let has_left = match &server.placement {
+            Placement::Assigned(at) if at.machine == *machine => return true,
+            Placement::Expired(lost) if lost.machine == *machine => return true,
+            Placement::Unplaced { next: Some(next) } => {
+                next.cause == Cause::Drained && server.last_machine.as_ref() == Some(machine)
+            }
+            _ => false,
+        };
+        // A server whose prerequisite needs an operator will not start as part of the drain.
+        (has_left || moving.contains(name))
+            && !is_off(server)
+            && !state.prerequisites(name).iter().any(|(_, other)| is_off(other))
+    })
+}
+
+/// Returns the timers that have a run on a machine.
+pub fn running_timers<'a>(
+    state: &'a State,
+    machine: &'a MachineName,
+) -> impl Iterator<Item = (&'a TimerName, &'a Timer)> {
+    let workers = state.timer_workers().filter(move |worker| state.session_machine(worker.id) == Some(machine));
+    workers.flat_map(|worker| &worker.leases).filter_map(move |lease| state.timer_of(lease))
+}
+
+/// Describes everything that a machine's drain waits for. Servers that only wait for their turn come last.
+#[must_use]
+pub fn drain_obstacles(state: &State, known: &Obstacles<'_>, machine: &MachineName) -> Vec<String> {
+    let (mut all, mut queued) = (Vec::new(), Vec::new());
+    for (name, server) in awaited_servers(state, machine) {
+        let why = known.of(name).or_else(|| match server.assignment() {
+            None => Some("waiting for placement".to_owned()),
+            Some(at) if !server.is_staying() => Some(format!("still stopping on {}", at.machine)),
+            Some(at) => (at.machine != *machine).then(|| format!("not ready on {} yet", at.machine)),
+        });
+        match why {
+            Some(why) => all.push(format!("server {name} ({why})")),
+            None => queued.push(format!("server {name} (not moved yet)")),
+        }
+    }
+    all.extend(running_timers(state, machine).map(|(name, _)| format!("timer {name} (still running)")));
+    all.append(&mut queued);
+    all
+}
+
+/// Returns how long a drain may take if every step uses its full timeout.
+#[must_use]
+pub fn default_deadline(state: &State, machine: &MachineName) -> Duration {
+    // Dependents restart with their prerequisite, wherever they run.
+    let servers: BTreeMap<_, _> =
+        awaited_servers(state, machine).flat_map(|own| state.dependents(own.0).into_iter().chain([own])).collect();
+    let services = state.services().filter_map(|(_, service)| {
+        servers.contains_key(&service.activation.as_ref()?.server).then(|| service.spec.cycle_ms())
+    });
+    let timer = running_timers(state, machine).map(|(_, timer)| timer.spec.timeout_ms + timer.spec.stop_grace_ms).max();
+    let cordon = Some(Cordon { why: String::new(), drains: true, quarantine: false, until: None });
+    let predicted = foresee(state, &Command::Cordon { machine: machine.clone(), cordon }).unwrap_or_default();
+    let any_leaves = predicted.iter().any(|it| servers.contains_key(&it.server) && it.to != it.from);
+    let others = services.chain(timer).map(Duration::from_millis).chain(any_leaves.then_some(DRAIN_MARGIN));
+    servers.values().map(|server| cycle_time(&server.spec)).chain(others).fold(DRAIN_BASE, Duration::saturating_add)
+}

@@ -1,0 +1,63 @@
+//! Names what keeps a server from starting, stopping or moving, so that every report gives the same reason.
+//!
+//! Invariant: any reader may see an obstacle, so it contains no output of a hook.
+
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+
+use leaseward_state::server::{HookStep, Placement, ServerStatus, Wanted};
+use leaseward_state::{ServerName, State};
+
+use crate::limits::OBSTACLE_CHARS_MAX;
+use crate::plan::waits;
+
+/// The obstacles in one state. It runs the planner at most once, on first need.
+#[derive(Debug)]
+pub struct Obstacles<'a> {
+    state: &'a State,
+    planned: OnceCell<BTreeMap<ServerName, String>>,
+}
+
+impl<'a> Obstacles<'a> {
+    /// Returns the obstacles in a state.
+    #[must_use]
+    pub fn new(state: &'a State) -> Self {
+        Self { state, planned: OnceCell::new() }
+    }
+
+    /// Returns what blocks a server, or `None` if it is where it should be or makes progress.
+    #[must_use]
+    pub fn of(&self, name: &ServerName) -> Option<String> {
+        let (state, server) = (self.state, self.state.server(name)?);
+        match &server.placement {
+            Placement::Expired(lost) if lost.fence.is_none() => {
+                return Some(match state.pause_of(server).filter(|_| server.wanted == Wanted::Running) {
+                    Some(pause) => format!("paused: {}", pause.why),
+                    None => format!("waiting for proof that its instance on {} is dead", lost.machine),
+                });
+            }
+            Placement::Assigned(at) if state.machine(&at.machine).is_some_and(|it| it.suspected.is_some()) => {
+                return Some(format!("{} is unreachable, and its session has not expired yet", at.machine));
+            }
+            Placement::Assigned(at) => {
+                if let ServerStatus::Stuck { step, .. } = &at.status
+                    && step != HookStep::PreStop.name()
+                {
+                    return Some(format!("its cleanup on {} is stuck at {step}", at.machine));
+                }
+                if let Some((service, _)) =
+                    state.activations().find(|(_, on)| on.server == *name && !server.is_staying())
+                {
+                    return Some(format!("waiting for service {service} to be deactivated"));
+                }
+            }
+            _ => {}
+        }
+        let why = self.planned.get_or_init(|| waits(state)).get(name)?;
+        Some(
+            why.char_indices()
+                .nth(OBSTACLE_CHARS_MAX)
+                .map_or_else(|| why.clone(), |(end, _)| format!("{}…", &why[..end])),
+        )
+    }
+}
