@@ -13,6 +13,7 @@ pub(crate) mod events;
 pub(crate) mod explain;
 mod history;
 pub(crate) mod model;
+pub(crate) mod outage;
 pub(crate) mod routes;
 pub(crate) mod spec;
 pub(crate) mod view;

@@ -27,12 +27,12 @@ pub struct Incident {
     pub from: Option<String>,
     /// The server's machine after the incident.
     pub to: Option<String>,
-    /// The earliest time at which the server may have been out of service. If the machine reported the failure, the
-    /// time at which the report was recorded, which is later if there was no quorum.
+    /// The latest possible time of a lost machine's last renewal, or else the time at which the first report was
+    /// recorded. The outage may have begun earlier if the leader changed, stalled or had no quorum.
     pub began: Time,
     /// Time at which the server was back in service.
     pub ended: Option<Time>,
-    /// Duration of the outage.
+    /// Duration of the outage, as far as the event history shows it.
     pub out_of_service: Option<Duration>,
     /// The computed maximum time from the last renewal until another machine may start the server.
     pub bound: Option<Duration>,

@@ -182,7 +182,7 @@ fn synced(state: &ClusterState) -> impl Iterator<Item = (&SetName, &ConfigSet, &
 }
 
 fn warnings(state: &ClusterState, voters: &[Node], others: &[Node], leasing: &Leasing) -> Vec<String> {
-    let mut warnings = Vec::new();
+    let mut warnings = server::outage::warnings(state);
     for node in voters.iter().chain(others).filter(|node| node.up) {
         if let Some(DatabaseProblem { code, detail }) = leasing.node_problems.get(&node.name) {
             warnings.push(format!("node {} cannot use the database, so it cannot lead: {detail} ({code})", node.name));
@@ -263,14 +263,6 @@ fn warnings(state: &ClusterState, voters: &[Node], others: &[Node], leasing: &Le
                 warnings.push(format!("server {name} failed: {}", server::view::server(state, name, server).status));
             }
             ServerPhase::Unhealthy => warnings.push(format!("server {name} is failing its health checks")),
-            ServerPhase::Fencing => {
-                warnings.push(format!("server {name} is waiting for proof that its last instance is dead"));
-            }
-            phase @ (ServerPhase::Unplaced | ServerPhase::Fenced) => match state.start_blocker(name) {
-                Some(other) => warnings.push(format!("server {name} is waiting for {other} to run first")),
-                None if phase == ServerPhase::Unplaced => warnings.push(format!("server {name} has no machine")),
-                None => {}
-            },
             _ => {}
         }
     }

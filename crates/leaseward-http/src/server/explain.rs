@@ -1,11 +1,12 @@
 //! Explains a server's placement and health.
 
+use leaseward_failover::internal::Obstacles;
 use leaseward_failover::placement::{Choice, Load, Ranking, rank};
-use leaseward_failover::plan::waits;
 use leaseward_state::server::{Cause, Expired, Placement, Readiness, Server, ServerStatus, Wanted};
 use leaseward_state::{ServerName, State};
 
 use super::events::proof;
+use super::outage::is_unreachable;
 use super::view;
 use crate::limits::EXPLAINED_EVENTS;
 use crate::model::{Duration, Explanation, Time};
@@ -15,8 +16,10 @@ use crate::view::explain::begin;
 pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) -> Option<Explanation> {
     let server = state.server(name)?;
     let ranking = rank(state, &Load::of(state), name, server);
-    let (choice, wait) = (&ranking.choice, waits(state).remove(name));
-    let mut explanation = begin(state, "server", name.as_str(), sentence(name, server, choice));
+    let (choice, wait) = (&ranking.choice, Obstacles::new(state).of(name));
+    let summary = wait.as_ref().and_then(|why| blocked(state, name, server, choice, why));
+    let summary = summary.unwrap_or_else(|| sentence(name, server, choice));
+    let mut explanation = begin(state, "server", name.as_str(), summary);
     match &server.placement {
         Placement::Assigned(assignment) => {
             explanation.because(match assignment.cause {
@@ -93,6 +96,20 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
     places(&mut explanation, server, &ranking);
     server_hints(&mut explanation, state, name, server, choice);
     Some(explanation)
+}
+
+/// Returns the summary for a server whose obstacle says more than its phase.
+fn blocked(state: &State, name: &ServerName, server: &Server, choice: &Choice, why: &str) -> Option<String> {
+    let is_paused = state.pause_of(server).is_some();
+    let is_nowhere = choice.fit.is_empty() && !is_paused && state.start_blocker(name).is_none();
+    match &server.placement {
+        Placement::Assigned(_) => is_unreachable(state, server).then(|| format!("{name} may be DOWN: {why}.")),
+        _ if server.wanted == Wanted::Stopped => None,
+        Placement::Expired(lost) if lost.fence.is_none() && !is_paused => None,
+        Placement::Unplaced { .. } if is_nowhere => None,
+        _ if is_nowhere => Some(format!("{name} should be running, but no machine is eligible: {why}.")),
+        _ => Some(format!("{name} should be running but is BLOCKED: {why}.")),
+    }
 }
 
 fn sentence(name: &ServerName, server: &Server, choice: &Choice) -> String {
@@ -255,7 +272,7 @@ fn server_hints(explanation: &mut Explanation, state: &State, name: &ServerName,
         Placement::Unplaced { .. } if server.wanted == Wanted::Stopped => {
             explanation.hint(format!("leaseward server start {name}"), "start the server");
         }
-        Placement::Unplaced { .. } => {
+        Placement::Unplaced { .. } | Placement::Expired(Expired { fence: Some(_), .. }) => {
             for (machine, why) in &choice.unfit {
                 if matches!(why, leaseward_failover::placement::Unfit::Cordoned(_))
                     && state.machine(machine).is_some_and(|machine| machine.cordoned.is_some())

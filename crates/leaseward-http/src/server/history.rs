@@ -1,9 +1,11 @@
 //! Reconstructs a server's incidents, phase by phase, from the event history.
 //!
 //! Invariant: every timestamp comes from a log entry, or is derived from one by a rule that the phase's text states.
+//! An outage can begin before the log shows it, so no length is presented as an upper limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use leaseward_failover::internal::Obstacles;
 use leaseward_failover::plan::was_lost_with_most;
 use leaseward_state::event::RecordedEvent;
 use leaseward_state::server::{Cause, FenceProof, ServerStatus, Wanted};
@@ -24,7 +26,7 @@ pub(crate) fn of(state: &State, name: &ServerName) -> History {
 
 /// Returns a server's incidents, oldest first.
 pub(crate) fn timelines(state: &State, name: &ServerName) -> Vec<Timeline> {
-    replay(state, name, &state.ledger().collect::<Vec<_>>())
+    replay(state, &Obstacles::new(state), name, &state.ledger().collect::<Vec<_>>())
 }
 
 /// Returns the incidents of all servers. Each server replays only its own events and those of its machines.
@@ -37,14 +39,14 @@ pub(crate) fn all_timelines(state: &State) -> Vec<Timeline> {
             of_machines.entry(machine).or_default().push(recorded);
         }
     }
-    let mut all = Vec::new();
+    let (obstacles, mut all) = (Obstacles::new(state), Vec::new());
     for (name, mut events) in of_servers {
         let Ok(name) = ServerName::new(name) else { continue };
         let first = Position::before(state, &name, events.iter().copied()).machine;
         let machines: BTreeSet<_> = events.iter().filter_map(|one| machine_of(&one.event)).chain(first).collect();
         events.extend(machines.into_iter().filter_map(|machine| of_machines.get(machine)).flatten());
         events.sort_by_key(|recorded| (recorded.revision, recorded.part));
-        all.extend(replay(state, &name, &events));
+        all.extend(replay(state, &obstacles, &name, &events));
     }
     all
 }
@@ -62,7 +64,7 @@ fn machine_of(event: &Event) -> Option<&MachineName> {
     }
 }
 
-fn replay(state: &State, name: &ServerName, events: &[&RecordedEvent]) -> Vec<Timeline> {
+fn replay(state: &State, obstacles: &Obstacles<'_>, name: &ServerName, events: &[&RecordedEvent]) -> Vec<Timeline> {
     let mut position = Position::before(state, name, events.iter().copied());
     let (mut items, mut open, mut at) = (Vec::new(), None::<OpenIncident<'_>>, position.machine.cloned());
     let mut is_wanted = true;
@@ -107,7 +109,7 @@ fn replay(state: &State, name: &ServerName, events: &[&RecordedEvent]) -> Vec<Ti
                     open = open.filter(|open| open.broken.is_some());
                 }
                 let mut incident = open.take().or_else(|| {
-                    let mut begun = OpenIncident::begin(recorded, at.as_ref())?;
+                    let mut begun = OpenIncident::begin(recorded, at.as_ref(), early.first().map(|it| it.at))?;
                     begun.is_longer = begun.silent_ms.is_some() && was_lost_with_most(state, recorded.at);
                     begun.take_early(&early);
                     Some(begun)
@@ -128,7 +130,7 @@ fn replay(state: &State, name: &ServerName, events: &[&RecordedEvent]) -> Vec<Ti
             }
         }
     }
-    items.extend(open.map(|open| open.close(name)));
+    items.extend(open.map(|open| OpenIncident { obstacle: obstacles.of(name), ..open }.close(name)));
     items
 }
 
@@ -143,8 +145,8 @@ struct OpenIncident<'a> {
     /// When the server stopped working.
     broken: Option<UnixMillis>,
     silent_ms: Option<u64>,
-    /// The incident began with a machine's report, which may have been delayed.
-    is_told: bool,
+    /// What keeps an unfinished incident from ending.
+    obstacle: Option<String>,
     /// The incident began while no session could renew, such as without a quorum. The length of that period is unknown.
     is_longer: bool,
     decided: Option<UnixMillis>,
@@ -152,13 +154,13 @@ struct OpenIncident<'a> {
 }
 
 impl<'a> OpenIncident<'a> {
-    /// Returns the incident that this event starts, if any.
-    fn begin(recorded: &'a RecordedEvent, from: Option<&MachineName>) -> Option<Self> {
+    /// Returns the incident that this event starts, if any. `suspected` is when its machine was first missed.
+    fn begin(recorded: &'a RecordedEvent, from: Option<&MachineName>, suspected: Option<UnixMillis>) -> Option<Self> {
         let mut began = recorded.at;
         let mut silent = None;
         let cause = match &recorded.event {
             Event::ServerExpired { silent_ms, .. } => {
-                began = UnixMillis(began.0.saturating_sub(*silent_ms));
+                began = UnixMillis(began.0.saturating_sub(*silent_ms)).min(suspected.unwrap_or(began));
                 silent = Some(*silent_ms).filter(|silent| *silent > 0);
                 "machine_lost"
             }
@@ -182,7 +184,6 @@ impl<'a> OpenIncident<'a> {
             phases: Vec::new(),
         };
         let broken = (!matches!(recorded.event, Event::ServerMoving { .. })).then_some(began);
-        let is_told = matches!(recorded.event, Event::ServerReported { .. } | Event::ServerStopped { .. });
         let mut open = Self {
             incident,
             phases: Vec::new(),
@@ -191,7 +192,7 @@ impl<'a> OpenIncident<'a> {
             began,
             broken,
             silent_ms: silent,
-            is_told,
+            obstacle: None,
             is_longer: false,
             decided: None,
             grace_ms: 0,
@@ -222,7 +223,7 @@ impl<'a> OpenIncident<'a> {
         cause_word(Cause::NetworkLost).clone_into(&mut self.incident.cause);
         let Some(report) = report else { return };
         self.began = self.began.min(report.at);
-        (self.incident.began, self.broken, self.is_told) = (self.began.into(), Some(self.began), true);
+        (self.incident.began, self.broken) = (self.began.into(), Some(self.began));
         self.machine = machine_of(&report.event);
         self.phase("link", report.at, describe(report).text);
         self.phases.sort_by_key(|(phase, _)| phase.at.unix_millis());
@@ -335,19 +336,23 @@ impl<'a> OpenIncident<'a> {
             (Some(took), Some(bound)) => format!("; placed {took} after the last renewal, computed bound {bound}"),
             _ => String::new(),
         };
+        let obstacle = self.obstacle.map_or_else(String::new, |why| format!(": {why}"));
         incident.sentence = match incident.out_of_service {
-            // Without a quorum, a stop is not recorded until the quorum returns.
-            Some(gap) if self.is_told => format!("{name}{way}: {cause}; out of service {gap} from the first report"),
             Some(gap) if self.is_longer => {
                 format!(
                     "{name}{way}: {cause}; out of service {gap} or longer: most machines were lost at once, which \
                      suggests a loss of quorum or of the leasing database"
                 )
             }
-            Some(gap) => format!("{name}{way}: {cause}; out of service {gap} at most{bound}"),
+            Some(gap) if self.silent_ms.is_some() => format!(
+                "{name}{way}: {cause}; out of service {gap}, or longer if a leader change or stall delayed the \
+                 expiry{bound}"
+            ),
+            // Without a quorum, a stop is not recorded until the quorum returns.
+            Some(gap) => format!("{name}{way}: {cause}; out of service {gap} from the first report"),
             None if self.outcome.is_some() => format!("{name}{way}: {cause}; did not recover{bound}"),
-            None if self.broken.is_none() => format!("{name}{way}: {cause}; not interrupted yet"),
-            None => format!("{name}{way}: {cause}; still out of service{bound}"),
+            None if self.broken.is_none() => format!("{name}{way}: {cause}; not interrupted yet{obstacle}"),
+            None => format!("{name}{way}: {cause}; still out of service{obstacle}{bound}"),
         };
         let unfinished = if self.broken.is_some() { IncidentOutcome::Ongoing } else { IncidentOutcome::Pending };
         let (phases, machines) = self.phases.into_iter().unzip();

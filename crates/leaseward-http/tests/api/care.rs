@@ -126,6 +126,7 @@ async fn a_failover_is_told_phase_by_phase_against_its_bound() {
         ["last_renewal", "suspect", "prepared", "prepared", "expired", "fenced", "decided", "mount", "exec", "ready"]
     );
     assert_eq!(incident["bound"], "3607300ms");
+    assert!(incident["sentence"].as_str().unwrap().contains("or longer if a leader change"), "{incident}");
     assert!(incident["took"].is_string() && incident["out_of_service"].is_string(), "{incident}");
 
     // A crash and its restart in place.
@@ -356,4 +357,25 @@ async fn request_that_interrupts_nothing_does_not_claim_the_next_failover() {
         assert_eq!(later["phase"], "done", "{request}");
         assert!(operation["phase"] != "done" || later == operation, "{later}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_explain_and_history_begin_with_the_same_obstacle() {
+    let (cluster, session, _, token) = running().await;
+    cluster.post("/v1/machines/m2/cordon", json!({ "reason": "new disk" })).await.ok(200);
+    let (node, term) = (&cluster.nodes[0], cluster.nodes[0].leading().unwrap());
+    let (machine, server) = ("m1".parse().unwrap(), "pay".parse().unwrap());
+    for (command, obstacle) in [
+        (Command::Suspect { machine, session, suspected: true, term }, "m1 is unreachable"),
+        (Command::CloseSessions { sessions: vec![session], term }, "dead"),
+        (Command::ProveDead { server, token, proof: FenceProof::Grace(100), term }, "m2: cordoned: new disk"),
+    ] {
+        node.propose_internal(command.into()).await.unwrap();
+        for path in ["/v1/cluster", "/v1/explain/server/pay"] {
+            let sentence = cluster.get(path).await.ok(200)["sentence"].to_string();
+            assert!(sentence.contains(obstacle), "{sentence}");
+        }
+    }
+    let history = cluster.get("/v1/servers/pay/history").await.ok(200);
+    assert!(texts(&history, "items", "sentence")[0].ends_with("m2: cordoned: new disk"), "{history}");
 }
