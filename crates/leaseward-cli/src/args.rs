@@ -477,12 +477,18 @@ pub(crate) enum NodeCommand {
         /// ID or name of the replacement node, which must have joined the cluster.
         #[arg(long)]
         with: String,
+        /// Proceed even if servers run on the machine. With TLS, they are killed without a clean stop.
+        #[arg(long)]
+        force: bool,
     },
     /// Remove a node from the cluster.
     #[command(after_help = "Examples:\n  leaseward node rm n3 --dry-run\n  leaseward node rm n3")]
     Rm {
         /// ID or name of the node.
         node: String,
+        /// Proceed even if servers run on the machine. With TLS, they are killed without a clean stop.
+        #[arg(long)]
+        force: bool,
     },
     /// Recover from a permanent loss of quorum, using a surviving node's data.
     ///

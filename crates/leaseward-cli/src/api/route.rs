@@ -114,6 +114,11 @@ impl Route {
         self
     }
 
+    /// Adds `force` only if it is set, because earlier releases refuse the parameter.
+    pub(crate) fn forced(self, force: bool) -> Self {
+        if force { self.with("force", true) } else { self }
+    }
+
     fn push(&mut self, text: &str) {
         for byte in text.bytes() {
             match byte {

@@ -25,6 +25,9 @@ pub(crate) enum CertCommand {
     Revoke {
         /// Name of the machine.
         name: String,
+        /// Proceed even if servers run on the machine. They are killed without a clean stop.
+        #[arg(long)]
+        force: bool,
     },
     /// Replace the CA without interrupting servers or leases.
     ///

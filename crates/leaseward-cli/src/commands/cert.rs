@@ -14,6 +14,7 @@ use reqwest::Method;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
+use crate::api::route::Route;
 use crate::args::{CertCommand, OwnCaArguments};
 use crate::commands::token::write_secret;
 use crate::output::diagnostic::Diagnostic;
@@ -42,9 +43,10 @@ pub(crate) async fn run(session: &Session, command: CertCommand) -> Result<(), D
             let pending = async || Ok(Some(names(&status().await?, is_pending)).filter(|names| !names.is_empty()));
             wait(session, "certificates renewed", "each machine renews once its agent connects", pending).await
         }
-        CertCommand::Revoke { name } => {
-            session.confirm(&format!("This disconnects {name} from the cluster, which stops its servers."))?;
-            post(session, "/v1/tls/revoke", &RevokeCertificate { name: name.clone() }).await?;
+        CertCommand::Revoke { name, force } => {
+            session.confirm(&format!("This disconnects {name} from the cluster until it enrols again."))?;
+            post(session, Route::from("/v1/tls/revoke").forced(force), &RevokeCertificate { name: name.clone() })
+                .await?;
             note!("✓ certificate of {name} is revoked");
             Ok(())
         }
@@ -69,7 +71,11 @@ pub(crate) async fn run(session: &Session, command: CertCommand) -> Result<(), D
     }
 }
 
-async fn post(session: &Session, route: &'static str, body: &(impl Serialize + Sync)) -> Result<TlsStatus, Diagnostic> {
+async fn post(
+    session: &Session,
+    route: impl Into<Route>,
+    body: &(impl Serialize + Sync),
+) -> Result<TlsStatus, Diagnostic> {
     session.api.call(Method::POST, route, Some(body)).await
 }
 

@@ -60,7 +60,7 @@ pub(crate) async fn run(session: &Session, command: NodeCommand) -> Result<(), D
             let id = id(api, &node).await?;
             session.show(|| async { printer::object(&session.output, &known(api, id, &node).await?, &columns()) }).await
         }
-        NodeCommand::Replace { node, with } => replace(session, &node, &with).await,
+        NodeCommand::Replace { node, with, force } => replace(session, &node, &with, force).await,
         NodeCommand::Promote { node } => {
             let id = id(api, &node).await?;
             let _: Value = api.call(Method::POST, node_route(id).then("promote"), None::<&()>).await?;
@@ -72,12 +72,12 @@ pub(crate) async fn run(session: &Session, command: NodeCommand) -> Result<(), D
             let _: Value = api.call(Method::POST, node_route(id).then("demote"), None::<&()>).await?;
             done(format!("{node} no longer votes; with Raft, another voter may stand by to keep the voter count odd"))
         }
-        NodeCommand::Rm { node } => {
+        NodeCommand::Rm { node, force } => {
             session.confirm(&format!("This removes node {node} from the cluster."))?;
             let id = id(api, &node).await?;
             let has_ca =
                 api.is_encrypted() && api.get::<Value>("/v1/tls").await.is_ok_and(|tls| tls["pin"].is_string());
-            let _: Value = api.call(Method::DELETE, node_route(id), None::<&()>).await?;
+            let _: Value = api.call(Method::DELETE, node_route(id).forced(force), None::<&()>).await?;
             if has_ca {
                 note!(
                     "{node} still has the CA key. Erase its disk, or run `leaseward cert rotate-ca` and update clients."
@@ -117,11 +117,12 @@ pub(crate) async fn run(session: &Session, command: NodeCommand) -> Result<(), D
 }
 
 /// Has a node take another one's place, and waits until it has.
-async fn replace(session: &Session, node: &str, with: &str) -> Result<(), Diagnostic> {
+async fn replace(session: &Session, node: &str, with: &str, force: bool) -> Result<(), Diagnostic> {
     let api = &session.api;
     let ((old, _), (_, new)) = (ids(api, node).await?, ids(api, with).await?);
     session.confirm(&format!("This replaces {node} with {with} and removes {node} from the cluster."))?;
-    let _: Value = api.call(Method::POST, node_route(old).then("replace"), Some(&ReplaceNode { with: new })).await?;
+    let _: Value =
+        api.call(Method::POST, node_route(old).then("replace").forced(force), Some(&ReplaceNode { with: new })).await?;
     let has_gone = async {
         loop {
             // Whoever is asked may be behind, or be the one that goes.

@@ -53,9 +53,10 @@ impl Cluster {
     /// removes the older one.
     ///
     /// # Errors
-    /// [`Error::Failed`] with `LW0404` if there is no such node, `LW0609` during another membership change, or `LW0610`
-    /// if the cluster would lose its quorum. In a cluster with access tokens, only an embedded node with TLS may call
-    /// this. Otherwise as [`Client::ask`](crate::client::Client::ask).
+    /// [`Error::Failed`] with `LW0404` if there is no such node, `LW0413` while its machine runs servers, `LW0609`
+    /// during another membership change, or `LW0610` if the cluster would lose its quorum. In a cluster with access
+    /// tokens, only an embedded node with TLS may call this. Otherwise as
+    /// [`Client::ask`](crate::client::Client::ask).
     pub async fn remove_node(&self, name: &str) -> Result<()> {
         let unknown = || Error::Failed { code: Code::NotFound.into(), why: format!("there is no node named {name}") };
         let node = self.nodes().await?.into_iter().find(|node| node.name == name).ok_or_else(unknown)?;

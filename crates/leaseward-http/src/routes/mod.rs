@@ -18,7 +18,7 @@ pub(crate) mod transaction;
 pub(crate) mod whatif;
 pub(crate) mod whoami;
 
-use leaseward_state::Code;
+use leaseward_state::{Code, Refusal};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -40,6 +40,23 @@ pub(crate) struct ListParams {
     /// The `next_page` value of the previous page.
     #[serde(default)]
     pub(crate) page: Option<String>,
+}
+
+/// The parameters of a request that takes a machine's place in the cluster away.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct RemovalParams {
+    /// Proceed even if servers run on the machine. With TLS, they are killed without a clean stop.
+    #[serde(default)]
+    pub(crate) force: bool,
+}
+
+/// Returns the fault for a removal that needs `force`.
+pub(crate) fn needs_force(refusal: &Refusal) -> Fault {
+    let mut problem = problem::of(Code::WrongState, refusal.to_string());
+    "run `leaseward machine drain` first, or pass --force (`force=true` in the API)".clone_into(&mut problem.hint);
+    problem.into()
 }
 
 /// Refuses a read on a quarantined node, whose state is out of date, unless the caller accepts a stale one.

@@ -11,18 +11,18 @@ use leaseward_raft::{NodeId, VotingEligibility};
 use leaseward_state::feature::NODES_SAY_FULL;
 use leaseward_state::{Code, Revision, State as ClusterState};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::api::Api;
 use crate::extract::{Body, Consistency, Freshness, NoParams, OptionalBody, Params, Write};
-use crate::limits::{CONTENT_LATE_AFTER, STATUS_WITHIN};
+use crate::limits::{CONTENT_LATE_AFTER, STATUS_READ_WITHIN, STATUS_WITHIN};
 use crate::model::{Duration, Node, NodeList, NodeRole, ReplaceNode, Transfer};
 use crate::page::{Page, number_key};
 use crate::problem;
 use crate::response::{At, Fault};
-use crate::routes::{ListParams, check_not_quarantined};
+use crate::routes::{ListParams, RemovalParams, check_not_quarantined, needs_force};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
@@ -160,28 +160,28 @@ async fn demote(
 }
 
 /// Removes a node from the cluster.
-#[utoipa::path(delete, path = "/v1/nodes/{id}", params(("id" = u64, Path)), responses((status = 204)))]
+#[utoipa::path(delete, path = "/v1/nodes/{id}", params(("id" = u64, Path), RemovalParams), responses((status = 204)))]
 async fn remove(
     State(api): State<Api>,
     Path(id): Path<String>,
-    Params(NoParams {}): Params<NoParams>,
+    Params(RemovalParams { force }): Params<RemovalParams>,
     write: Write,
 ) -> Result<StatusCode, Fault> {
-    change(&api, &write, MemberChange::Remove(node_id(&id)?)).await
+    retire(&api, &write, force, MemberChange::Remove(node_id(&id)?)).await
 }
 
 /// Replaces a node with another.
 ///
 /// The old node is removed from the cluster once the new one has caught up.
-#[utoipa::path(post, path = "/v1/nodes/{id}/replace", params(("id" = u64, Path)), request_body = ReplaceNode, responses((status = 204)))]
+#[utoipa::path(post, path = "/v1/nodes/{id}/replace", params(("id" = u64, Path), RemovalParams), request_body = ReplaceNode, responses((status = 204)))]
 async fn replace(
     State(api): State<Api>,
     Path(id): Path<String>,
-    Params(NoParams {}): Params<NoParams>,
+    Params(RemovalParams { force }): Params<RemovalParams>,
     write: Write,
     Body(body): Body<ReplaceNode>,
 ) -> Result<StatusCode, Fault> {
-    change(&api, &write, MemberChange::Replace { old: node_id(&id)?, by: body.with }).await
+    retire(&api, &write, force, MemberChange::Replace { old: node_id(&id)?, by: body.with }).await
 }
 
 /// Transfers leadership to another voter.
@@ -203,6 +203,16 @@ async fn finish_upgrade(
     write: Write,
 ) -> Result<StatusCode, Fault> {
     change(&api, &write, MemberChange::FinishUpgrade).await
+}
+
+/// Makes a change that removes a node, unless its machine runs servers.
+async fn retire(api: &Api, write: &Write, force: bool, removal: MemberChange) -> Result<StatusCode, Fault> {
+    if !force {
+        // The removal may be what repairs a cluster that cannot serve reads, so the local state has to do then.
+        timeout(STATUS_READ_WITHIN, api.read_now()).await.ok();
+        api.replica.check_removal(&removal).map_err(|refusal| needs_force(&refusal))?;
+    }
+    change(api, write, removal).await
 }
 
 /// Membership is not part of the state, so neither a fence nor a version can guard it.

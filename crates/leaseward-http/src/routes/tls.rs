@@ -17,6 +17,7 @@ use crate::model::{
 };
 use crate::problem;
 use crate::response::{At, Fault};
+use crate::routes::{RemovalParams, needs_force};
 
 type Status = Result<At<Json<TlsStatus>>, Fault>;
 
@@ -168,11 +169,12 @@ async fn renew(
 ///
 /// A node's certificate is revoked by removing the node, which protects the quorum.
 #[utoipa::path(
-    post, path = "/v1/tls/revoke", request_body = RevokeCertificate, responses((status = 200, body = TlsStatus))
+    post, path = "/v1/tls/revoke", params(RemovalParams), request_body = RevokeCertificate,
+    responses((status = 200, body = TlsStatus))
 )]
 async fn revoke(
     State(api): State<Api>,
-    Params(NoParams {}): Params<NoParams>,
+    Params(RemovalParams { force }): Params<RemovalParams>,
     write: Write,
     Body(body): Body<RevokeCertificate>,
 ) -> Status {
@@ -181,6 +183,9 @@ async fn revoke(
     if is_node && api.replica.status().membership.nodes.values().any(|node| node.name == body.name) {
         let why = format!("{machine} is a node: `leaseward node rm {machine}` removes it and revokes its certificate");
         return Err(problem::of(Code::WrongState, why).into());
+    }
+    if !force {
+        api.here().check_vacant(&body.name).map_err(|refusal| needs_force(&refusal))?;
     }
     change(&api, &write, TlsChange::Revoke(machine)).await
 }

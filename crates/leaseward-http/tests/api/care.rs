@@ -379,3 +379,23 @@ async fn status_explain_and_history_begin_with_the_same_obstacle() {
     let history = cluster.get("/v1/servers/pay/history").await.ok(200);
     assert!(texts(&history, "items", "sentence")[0].ends_with("m2: cordoned: new disk"), "{history}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn machine_with_a_server_is_removed_or_revoked_only_by_force() {
+    let cluster = Cluster::of(2).await;
+    for name in ["n2", "m1"] {
+        let session = cluster.machine(name).await;
+        cluster.put(&format!("/v1/servers/on-{name}"), json!({ "command": ["/usr/bin/pay"] })).await.ok(201);
+        assign(&cluster, &format!("on-{name}"), (name, session), None, None).await;
+    }
+    let node = format!("/v1/nodes/{}", cluster.nodes[1].node());
+    for refused in [
+        cluster.delete(&node).await,
+        cluster.post(&format!("{node}/replace"), json!({ "with": 99 })).await,
+        cluster.post("/v1/tls/revoke", json!({ "name": "m1" })).await,
+    ] {
+        assert!(refused.problem(409, "LW0413")["detail"].to_string().contains("it runs server/on-"));
+    }
+    // The node forwards the change to the leader, which must not check again.
+    ask(cluster.request_at(1, "DELETE", &format!("{node}?force=true"))).await.ok(204);
+}

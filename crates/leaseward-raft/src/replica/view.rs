@@ -132,6 +132,14 @@ impl NodeView {
         self.freshness().as_of(self.applied()).map(|at| at.elapsed())
     }
 
+    /// Refuses to remove a node whose machine runs servers, unless another node of that name keeps the machine.
+    pub(crate) fn check_removal(&self, change: &MemberChange) -> Result<(), leaseward_state::Refusal> {
+        let (MemberChange::Remove(id) | MemberChange::Replace { old: id, .. }) = change else { return Ok(()) };
+        let mut others = self.membership().nodes;
+        let removed = others.remove(id).filter(|node| others.values().all(|other| other.name != node.name));
+        removed.map_or(Ok(()), |node| self.state().check_vacant(&node.name))
+    }
+
     /// Returns the index of the last applied entry.
     pub(crate) fn applied(&self) -> u64 {
         self.current().applied.position.map_or(0, |at| at.index)

@@ -9,6 +9,7 @@ use crate::config::spec::SetSpec;
 use crate::label::LabelSources;
 use crate::name::MachineName;
 use crate::network::{FaultyLink, NetworkReport};
+use crate::refusal::Refusal;
 use crate::server::ServerSpec;
 use crate::state::State;
 use crate::token::Revision;
@@ -23,6 +24,21 @@ impl State {
     #[must_use]
     pub fn machine(&self, name: &MachineName) -> Option<&Machine> {
         self.machines.all.get(name).map(|found| &**found)
+    }
+
+    /// Checks that a machine can lose its place in the cluster without losing a server.
+    ///
+    /// # Errors
+    /// [`Refusal::InUse`], which names the servers.
+    #[doc(hidden)]
+    pub fn check_vacant(&self, name: &str) -> Result<(), Refusal> {
+        let here = self.servers().filter(|(_, it)| it.assignment().is_some_and(|at| at.machine.as_str() == name));
+        let servers: Vec<_> = here.map(|(server, _)| format!("server/{server}")).collect();
+        if servers.is_empty() {
+            return Ok(());
+        }
+        let why = format!("it runs {}, which could be killed without a clean stop: drain it first", servers.join(", "));
+        Err(Refusal::InUse { kind: "machine".into(), name: name.into(), why })
     }
 
     /// Returns the running and the failed drains.

@@ -38,6 +38,15 @@ impl Replica {
         self.parts.forwarder.authorized(command, credential, who)
     }
 
+    /// Checks, by this node's state, that a membership change removes no node whose machine runs servers.
+    ///
+    /// # Errors
+    /// [`Refusal::InUse`], which names the servers.
+    #[doc(hidden)]
+    pub fn check_removal(&self, change: &MemberChange) -> Result<(), Refusal> {
+        self.parts.view.check_removal(change)
+    }
+
     /// Records the request for a membership change, and makes the change.
     pub async fn change_members_as(&self, change: MemberChange, who: Principal) -> RpcResponse {
         self.change_members_with(change, who, None).await

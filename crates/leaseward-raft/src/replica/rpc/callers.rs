@@ -234,6 +234,7 @@ impl PeerServer {
                 ..proposal
             }),
             RpcRequest::Members(change) => {
+                self.view.check_removal(&change)?;
                 Box::pin(self.forwarder.audit_member_change(&change, who(), credential)).await?;
                 RpcRequest::Members(change)
             }
