@@ -5,6 +5,7 @@
 
 mod clock;
 mod exchange;
+mod leaderless;
 mod link;
 mod one_cluster;
 mod overload;
@@ -301,13 +302,16 @@ impl Api {
         let mut has_response = false;
         self.check_one_cluster().await?;
         let all = self.target.api.len();
-        for address in &self.target.api {
+        let first = self.first.load(Ordering::Relaxed);
+        for turn in 0..all {
+            let (address, seeks_leader) =
+                (&self.target.api[(first + turn) % all], self.seeks_leader() && turn + 1 < all);
             let timeout = self.target.timeout;
             let (http, host) = self.way_to(address);
             let request = self.send_to(address, http.request(Method::GET, host, path));
             let begun = tokio::select! {
                             begun = tokio::time::timeout(timeout, request) => begun.ok(),
-                            () = silent(&http, host, share(timeout, all - 1)), if all > 1 => None,
+                            () = silent(&http, host, share(timeout, all - 1), seeks_leader), if all > 1 => None,
             };
             let mut response = match begun {
                 Some(Ok(response)) => response,

@@ -3,6 +3,7 @@
 //! Invariants:
 //! - An unresponsive node (stopped process, lost packets) costs about a second, however long the timeout is, and less
 //!   if the timeout is short. The next node is then tried in parallel.
+//! - So is the next one after a node without a leader, whose local state is used only if no other node does better.
 //! - All attempts share one deadline, which only a large transfer over a slow link may exceed.
 //! - A node that was sent a change and did not respond may have applied it. A later response from another node settles
 //!   the outcome only if it concerns the change itself.
@@ -17,6 +18,7 @@ use leaseward_state::Code;
 use reqwest::Method;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
+use super::leaderless::{is_cut_off, lacks_leader};
 use super::link::{Failure, Link};
 use super::{Api, foreign, problem};
 use crate::output::diagnostic::Diagnostic;
@@ -34,6 +36,8 @@ const SENT_AT_LEAST: u64 = 16 << 10;
 enum Outcome {
     /// It answered.
     Said(Result<Vec<u8>, Diagnostic>),
+    /// It answered a read from its local state, because it has no leader.
+    Leaderless(Vec<u8>),
     /// It did nothing, and another one may.
     Declined(Diagnostic),
     /// Nobody is there.
@@ -57,7 +61,8 @@ impl Api {
         // That one of them answered says more than that others did not.
         let mut declined = None;
         let mut sent = None;
-        while let Some(turn) = waiting.next() {
+        let (mut local, mut local_after) = (None, deadline);
+        'nodes: while let Some(turn) = waiting.next() {
             let address = &self.target.api[turn];
             asked.push(async move { (turn, self.attempt(address, method, path, fill, deadline).await) });
             let is_last = waiting.len() == 0;
@@ -68,14 +73,14 @@ impl Api {
                 match is_large {
                     // It fills a slow link itself, and to ask the next one would send all of it again.
                     true => unheard(&http, host, left / (others as u32 + 1)).await,
-                    false => silent(&http, host, share(left, others)).await,
+                    false => silent(&http, host, share(left, others), self.seeks_leader()).await,
                 }
             };
             tokio::pin!(silent);
             loop {
                 tokio::select! {
                     Some((turn, outcome)) = asked.next() => {
-                        let is_open = changes && !(unsettled.is_empty() && asked.is_empty());
+                        let is_open = local.is_some() || changes && !(unsettled.is_empty() && asked.is_empty());
                         last = match outcome {
                             Outcome::Said(Err(why)) if is_open && !settles(&why.code) => {
                                 if why.code == Code::OutcomeUnknown {
@@ -94,6 +99,13 @@ impl Api {
                                 }
                                 why
                             }
+                            Outcome::Leaderless(bytes) => {
+                                local.get_or_insert(bytes);
+                                // Dead nodes must not delay the status of a cluster that is down by the whole timeout.
+                                let others_within = (QUIET_BEFORE_ASKING + SILENT_AFTER) * count as u32;
+                                local_after = local_after.min(Instant::now() + others_within);
+                                last
+                            }
                             Outcome::Absent(why) => why,
                             Outcome::NotAsked => last,
                             Outcome::Silent(why) => {
@@ -107,8 +119,12 @@ impl Api {
                         }
                     }
                     () = &mut silent, if !is_last => break,
+                    () = sleep_until(local_after), if local.is_some() => break 'nodes,
                 }
             }
+        }
+        if let Some(bytes) = local {
+            return Ok(bytes);
         }
         if !changes || unsettled.is_empty() {
             return Err(declined.filter(|_| last.code == Code::Unavailable).unwrap_or(last));
@@ -168,7 +184,9 @@ impl Api {
             return Outcome::Silent(Diagnostic::new(Code::Unavailable, format!("{address}: {why}")));
         }
         if status.is_success() {
-            return Outcome::Said(Ok(bytes));
+            let wants_fresh = *method == Method::GET && path.starts_with("/v1/") && !path.contains("consistency=stale");
+            let is_local = wants_fresh && self.seeks_leader() && lacks_leader(&response);
+            return if is_local { Outcome::Leaderless(bytes) } else { Outcome::Said(Ok(bytes)) };
         }
         let mut why = problem(status, &bytes);
         if why.code == Code::Unavailable && *method == Method::GET {
@@ -238,12 +256,13 @@ pub(super) fn share(left: Duration, others: usize) -> Duration {
 }
 
 /// Waits until a node that owes an answer does not even say, for so long, that it lives. It may work on a long answer, or
-/// wait for something to happen, for as long as it likes.
-pub(super) async fn silent(http: &Link, host: &str, patience: Duration) {
+/// wait for something to happen, for as long as it likes. With `seeks_leader`, it must also not be cut off.
+pub(super) async fn silent(http: &Link, host: &str, patience: Duration, seeks_leader: bool) {
     let quiet = QUIET_BEFORE_ASKING.min(patience / 3);
     loop {
         tokio::time::sleep(quiet).await;
-        if !matches!(timeout(patience - quiet, http.probe(host)).await, Ok(Some(_))) {
+        if !matches!(timeout(patience - quiet, http.probe(host)).await, Ok(Some(probe)) if !(seeks_leader && is_cut_off(&probe)))
+        {
             return;
         }
     }

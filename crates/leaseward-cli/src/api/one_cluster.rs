@@ -1,4 +1,7 @@
-//! Refuses a list of addresses that belong to different clusters, before any request is sent.
+//! Refuses a list of addresses that belong to different clusters, before any request is sent. The same probes
+//! choose the node to ask first.
+
+use std::sync::atomic::Ordering;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -8,6 +11,7 @@ use leaseward_state::Code;
 use tokio::time::{Instant, timeout_at};
 
 use super::Api;
+use super::leaderless::lacks_leader;
 use crate::output::diagnostic::Diagnostic;
 
 impl Api {
@@ -22,8 +26,12 @@ impl Api {
     async fn compare(&self) -> Result<(), Diagnostic> {
         let mut asked: FuturesUnordered<_> = self.target.api.iter().map(|address| self.cluster_at(address)).collect();
         let (mut deadline, mut first) = (Instant::now() + self.target.timeout / 8, None);
+        let (mut is_first_leaderless, mut with_leader) = (false, None);
         while let Ok(Some(response)) = timeout_at(deadline, asked.next()).await {
-            let Some((address, cluster)) = response else { continue };
+            let Some((address, cluster, is_leaderless)) = response else { continue };
+            let place = self.target.api.iter().position(|listed| listed == address);
+            is_first_leaderless |= is_leaderless && place == Some(0);
+            with_leader = with_leader.or(place.filter(|_| !is_leaderless && cluster.is_some()));
             deadline = deadline.min(Instant::now() + COMPARE_CLUSTERS_WITHIN);
             let Some(cluster) = cluster else { continue };
             let (other, known) = *first.get_or_insert((address, cluster));
@@ -35,17 +43,21 @@ impl Api {
                 .hint("list the addresses of only one cluster in --addr or in the context"));
             }
         }
+        if let Some(place) = with_leader.filter(|_| is_first_leaderless && self.seeks_leader()) {
+            self.first.store(place, Ordering::Relaxed);
+        }
         Ok(())
     }
 
-    /// Returns `None` if the node does not respond. Nodes of earlier releases name no cluster.
-    async fn cluster_at<'a>(&self, address: &'a str) -> Option<(&'a str, Option<ClusterId>)> {
+    /// Returns a node's cluster and whether it lacks a leader, if it responds. Nodes of earlier releases name no cluster.
+    async fn cluster_at<'a>(&self, address: &'a str) -> Option<(&'a str, Option<ClusterId>, bool)> {
         let (link, host) = self.way_to(address);
         let response = link.probe(host).await?;
         let text = response.headers().get("leaseward-cluster").and_then(|value| value.to_str().ok());
         let cluster = text.and_then(|text| u128::from_str_radix(text, 16).ok()).map(ClusterId::of);
+        let is_leaderless = lacks_leader(&response);
         // The connection is reused only if the body was read.
         response.bytes().await.ok();
-        Some((address, cluster))
+        Some((address, cluster, is_leaderless))
     }
 }
