@@ -26,6 +26,7 @@ fn acts(command: &Command) -> Option<&'static str> {
         Command::Dev(_) => "dev",
         Command::Init(_) => "init",
         Command::Join(_) => "join",
+        Command::Cert(CertCommand::Ca { to: Some(_) }) => "cert ca --to",
         Command::Cert(CertCommand::ExportCa { .. }) => "cert export-ca",
         Command::Agent(agent) if !agent.check => "agent",
         // It writes to the disk that it looks at.

@@ -113,6 +113,8 @@ async fn an_operators_intermediate_issues_certificates_that_curl_accepts() {
     let curl = format!("curl -sSf --cacert root.pem https://{}/livez", site.api("n1"));
     site.works(&curl);
     site.works("leaseward cert rotate-ca --ca-cert two.pem --ca-key two.key; leaseward cert ca | cmp - two.pem");
+    site.works("cp two.pem own.pem; leaseward --ca-file own.pem cert ca --to own.pem; cmp own.pem two.pem");
+    site.fails("leaseward --ca-file own.pem cert ca >own.pem", "cert ca --to");
     site.works(&format!("{curl}; leaseward lease ls --ca-file one.pem"));
     site.join("m1", "member").await;
 }

@@ -137,8 +137,7 @@ impl Target {
     /// Returns the cluster that the flags, the environment and the contexts file mean.
     pub(crate) fn resolve(global: &Global) -> Result<Self, Diagnostic> {
         let (context, is_listed) = Context::effective(global)?;
-        let ca =
-            context.ca_file.map(|file| ClientTls::from_ca_file(&file).map(|trusted| (file, trusted))).transpose()?;
+        let ca = context.ca_file.map(|file| trusted(&file).map(|trusted| (file, trusted))).transpose()?;
         if ca.is_none() && context.api.iter().any(|address| is_https(address)) {
             return Err(Diagnostic::new(Code::BadValue, "an https address needs the cluster's CA certificate")
                 .hint("--ca-file FILE      a copy of /var/lib/leaseward/tls/ca.pem from any machine of the cluster"));
@@ -199,6 +198,16 @@ fn local() -> Context {
         || files.trust().is_ok_and(|trust| trust.mode >= TlsMode::Prefer);
     let ca_file = Some(files.ca).filter(|ca| uses_tls && ca.exists());
     Context { api: socket.into_iter().chain([DEFAULT_API.to_owned()]).collect(), token_file: None, ca_file }
+}
+
+/// Reads a CA file.
+fn trusted(file: &Path) -> Result<ClientTls, Diagnostic> {
+    ClientTls::from_ca_file(file).map_err(|error| match file.metadata() {
+        Ok(found) if found.is_file() && found.len() == 0 => Diagnostic::from(error)
+            .why("the file is empty; with `cert ca > FILE`, the shell empties it before the command can read it")
+            .hint("copy /var/lib/leaseward/tls/ca.pem from a node, and update it with `leaseward cert ca --to FILE`"),
+        _ => error.into(),
+    })
 }
 
 /// Reads an access token.

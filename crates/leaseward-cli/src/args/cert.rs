@@ -12,8 +12,12 @@ pub(crate) enum CertCommand {
     #[command(after_help = "Examples:\n  leaseward cert ls\n  leaseward cert ls -o wide")]
     Ls,
     /// Print the CA certificate that clients need.
-    #[command(after_help = "Examples:\n  leaseward cert ca\n  leaseward cert ca > ca.pem")]
-    Ca,
+    #[command(after_help = "Examples:\n  leaseward cert ca\n  leaseward cert ca --to ca.pem")]
+    Ca {
+        /// Create or replace this file instead. Unlike `>`, it is safe for the CA file that this command uses.
+        #[arg(long, value_name = "FILE", value_parser = crate::value::path_flag())]
+        to: Option<PathBuf>,
+    },
     /// Renew certificates now. Machines also renew them by themselves.
     #[command(after_help = "Examples:\n  leaseward cert renew\n  leaseward cert renew n1")]
     Renew {

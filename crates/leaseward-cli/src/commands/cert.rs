@@ -2,6 +2,9 @@
 //!
 //! Invariant: a CA's private key is never printed, and never sent in plaintext to another machine.
 
+use std::fs;
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::Path;
 use std::time::Duration;
 
@@ -21,6 +24,7 @@ use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, column, field, note, wide};
 use crate::session::{RetryState, Session};
 use crate::settings::Settings;
+use crate::unfinished::TempPath;
 
 /// How long healthy machines may need to follow a change. It is added to `--timeout`.
 const FOLLOWED_WITHIN: Duration = Duration::from_secs(10);
@@ -29,9 +33,13 @@ pub(crate) async fn run(session: &Session, command: CertCommand) -> Result<(), D
     let status = async || session.api.get::<TlsStatus>("/v1/tls").await;
     match command {
         CertCommand::Ls => session.show(|| async { list(session, &status().await?) }).await,
-        CertCommand::Ca => {
+        CertCommand::Ca { to } => {
             let none = || Diagnostic::new(Code::NotFound, "this cluster does not use TLS").hint("leaseward cert init");
-            printer::content(status().await?.ca.ok_or_else(none)?.as_bytes());
+            let pem = status().await?.ca.ok_or_else(none)?;
+            match to {
+                Some(file) => save_ca(&file, &pem)?,
+                None => printer::content(pem.as_bytes()),
+            }
             Ok(())
         }
         CertCommand::Renew { name } => {
@@ -58,7 +66,8 @@ pub(crate) async fn run(session: &Session, command: CertCommand) -> Result<(), D
             let pending =
                 async || status().await.map(|now| now.rotation.is_some().then(|| names(&now, |it| it.awaited)));
             let hint = "the rotation continues: start those machines, or drop them with `cert revoke` or `node rm`";
-            wait(session, "CA rotated; give clients the output of `leaseward cert ca`", hint, pending).await
+            wait(session, "CA rotated; update each client's CA file with `leaseward cert ca --to FILE`", hint, pending)
+                .await
         }
         CertCommand::Init { ca, cert_ttl } => {
             let body = InitCa { ca: to_send(session, &ca)?, cert_ttl: Some(cert_ttl.into()) };
@@ -69,6 +78,31 @@ pub(crate) async fn run(session: &Session, command: CertCommand) -> Result<(), D
         CertCommand::Require { force, restrict_reads } => require(session, RequireTls { force, restrict_reads }).await,
         CertCommand::ExportCa { file, config } => export(&file, &config),
     }
+}
+
+/// Replaces a CA file atomically, and keeps its owner, its mode and a symbolic link to it.
+fn save_ca(file: &Path, pem: &str) -> Result<(), Diagnostic> {
+    let target = file.canonicalize().unwrap_or_else(|_| file.to_owned());
+    let (temporary, old) = (TempPath::beside(&target)?, target.metadata().ok());
+    let write = || {
+        if old.as_ref().is_some_and(|old| !old.is_file()) {
+            return Err(io::Error::other("it is not a regular file"));
+        }
+        let mut new = fs::File::create_new(temporary.path())?;
+        if let Some(old) = &old {
+            fchown(&new, Some(old.uid()), Some(old.gid()))?;
+            new.set_permissions(old.permissions())?;
+        }
+        new.write_all(pem.as_bytes())?;
+        new.sync_all()?;
+        fs::rename(temporary.path(), &target)
+    };
+    write().map_err(|error| {
+        Diagnostic::new(Code::LocalFile, format!("cannot write {}: {error}", file.display()))
+            .hint("name a file of your own, in a directory that you can write to")
+    })?;
+    note!("✓ CA certificate saved to {}", file.display());
+    Ok(())
 }
 
 async fn post(
@@ -150,7 +184,7 @@ async fn wait(
 pub(crate) fn own_ca(arguments: &OwnCaArguments) -> Result<Option<(Signer, OwnCa)>, Diagnostic> {
     let Some(file) = &arguments.ca_cert else { return Ok(None) };
     let read = |path: &Path| {
-        std::fs::read_to_string(path)
+        fs::read_to_string(path)
             .map_err(|error| Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", path.display())))
     };
     let (certificate, key) = (read(file)?, read(arguments.ca_key.as_ref().unwrap_or(file))?);
