@@ -19,6 +19,7 @@ use crate::consensus::sessions::Sessions;
 use crate::consensus::state_machine::Published;
 use crate::consensus::wakeups::{Subscription, Topic, Wakeups};
 use crate::limits::APPEND_ENTRIES_MAX;
+use crate::net::wire::MemberChange;
 use crate::replica::local::LocalNode;
 use crate::replica::log::Log;
 use crate::replica::open::Opened;

@@ -57,7 +57,7 @@ fn allowed(name: &str) -> String {
         }
         "put_service" | "remove_service" | "move_service" | "Named" | "Extended" => "n1 n2 operator admin",
         "report_service" => "n1 n2 m1 m2",
-        "grant_service" | "time_out_service" | "advance_timers" => "",
+        "grant_service" | "time_out_service" | "advance_timers" | "end_drain" => "",
         "put_timer" | "remove_timer" | "pause_timer" | "run_timer" | "declare_timer" | "offer_timers" => {
             "n1 n2 operator admin"
         }
@@ -119,7 +119,7 @@ async fn every_command_is_allowed_only_to_its_callers() {
         if let Command::RemoveMachine { machine } = &mut command {
             *machine = "m9".parse().unwrap();
         }
-        let name = if matches!(command, Command::Service(_) | Command::Timer(_)) {
+        let name = if matches!(command, Command::Service(_) | Command::Timer(_)) || command.name() == "end_drain" {
             command.name().to_owned()
         } else {
             variant(&command)
