@@ -15,7 +15,7 @@ use super::events::{cause_word, proof};
 use super::view;
 use crate::model::{Duration, History, Incident, IncidentOutcome, Phase, Timeline};
 use crate::view::describe::describe;
-use crate::view::position::Position;
+use crate::view::position::{Position, steady_time};
 
 /// Returns a server's incidents in the event history, oldest first.
 pub(crate) fn of(state: &State, name: &ServerName) -> History {
@@ -109,7 +109,8 @@ fn replay(state: &State, obstacles: &Obstacles<'_>, name: &ServerName, events: &
                     open = open.filter(|open| open.broken.is_some());
                 }
                 let mut incident = open.take().or_else(|| {
-                    let mut begun = OpenIncident::begin(recorded, at.as_ref(), early.first().map(|it| it.at))?;
+                    let suspected = early.first().map(|it| steady_time(state, recorded.revision, it));
+                    let mut begun = OpenIncident::begin(state, recorded, at.as_ref(), suspected)?;
                     begun.is_longer = begun.silent_ms.is_some() && was_lost_with_most(state, recorded.at);
                     begun.take_early(&early);
                     Some(begun)
@@ -135,6 +136,7 @@ fn replay(state: &State, obstacles: &Obstacles<'_>, name: &ServerName, events: &
 }
 
 struct OpenIncident<'a> {
+    state: &'a State,
     incident: Incident,
     phases: Vec<(Phase, Option<String>)>,
     /// The machine of the event that is being added.
@@ -155,7 +157,12 @@ struct OpenIncident<'a> {
 
 impl<'a> OpenIncident<'a> {
     /// Returns the incident that this event starts, if any. `suspected` is when its machine was first missed.
-    fn begin(recorded: &'a RecordedEvent, from: Option<&MachineName>, suspected: Option<UnixMillis>) -> Option<Self> {
+    fn begin(
+        state: &'a State,
+        recorded: &'a RecordedEvent,
+        from: Option<&MachineName>,
+        suspected: Option<UnixMillis>,
+    ) -> Option<Self> {
         let mut began = recorded.at;
         let mut silent = None;
         let cause = match &recorded.event {
@@ -185,6 +192,7 @@ impl<'a> OpenIncident<'a> {
         };
         let broken = (!matches!(recorded.event, Event::ServerMoving { .. })).then_some(began);
         let mut open = Self {
+            state,
             incident,
             phases: Vec::new(),
             machine: machine_of(&recorded.event),
@@ -214,7 +222,7 @@ impl<'a> OpenIncident<'a> {
                 _ => "suspect",
             };
             self.machine = machine_of(&recorded.event);
-            self.phase(name, recorded.at, describe(recorded).text);
+            self.phase(name, self.time(recorded), describe(recorded).text);
         }
     }
 
@@ -222,14 +230,18 @@ impl<'a> OpenIncident<'a> {
     fn blame_link(&mut self, report: Option<&'a RecordedEvent>) {
         cause_word(Cause::NetworkLost).clone_into(&mut self.incident.cause);
         let Some(report) = report else { return };
-        self.began = self.began.min(report.at);
+        self.began = self.began.min(self.time(report));
         (self.incident.began, self.broken) = (self.began.into(), Some(self.began));
         self.machine = machine_of(&report.event);
-        self.phase("link", report.at, describe(report).text);
+        self.phase("link", self.time(report), describe(report).text);
         self.phases.sort_by_key(|(phase, _)| phase.at.unix_millis());
         for (phase, _) in &mut self.phases {
             phase.after = Duration::from_millis(phase.at.unix_millis().abs_diff(self.incident.began.unix_millis()));
         }
+    }
+
+    fn time(&self, recorded: &RecordedEvent) -> UnixMillis {
+        steady_time(self.state, self.incident.revision.into(), recorded)
     }
 
     fn phase(&mut self, name: &str, at: UnixMillis, text: String) {
@@ -241,7 +253,7 @@ impl<'a> OpenIncident<'a> {
     /// Adds the next event. Returns whether the incident is over.
     fn take(&mut self, recorded: &'a RecordedEvent) -> bool {
         self.machine = machine_of(&recorded.event);
-        let (at, text) = (recorded.at, describe(recorded).text);
+        let (at, text) = (self.time(recorded), describe(recorded).text);
         match &recorded.event {
             Event::ServerExpired { .. } => self.phase("expired", at, text),
             Event::ServerMoving { .. } => self.phase("asked", at, text),
@@ -314,7 +326,7 @@ impl<'a> OpenIncident<'a> {
     fn abandon(mut self, name: &ServerName, recorded: &RecordedEvent) -> Option<Timeline> {
         self.broken?;
         (self.machine, self.outcome) = (None, Some(IncidentOutcome::Abandoned));
-        self.phase("abandoned", recorded.at, describe(recorded).text);
+        self.phase("abandoned", self.time(recorded), describe(recorded).text);
         Some(self.close(name))
     }
 

@@ -13,7 +13,7 @@ use leaseward_state::{Event, MachineName, Revision, ServerName, State, UnixMilli
 
 use crate::model::{Duration, Operation, OperationPhase, OperationStep, OperationWait};
 use crate::view::describe::describe;
-use crate::view::position::Position;
+use crate::view::position::{Position, steady_time};
 
 /// The action that an operation performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -125,7 +125,7 @@ fn find(state: &State, id: Revision, obstacles: Option<&Obstacles<'_>>) -> Optio
         story.of_pending(recorded);
         match asked.server() {
             _ if story.end.is_some() => {}
-            Some(server) => story.of_server(asked, server, id, recorded),
+            Some(server) => story.of_server(state, asked, server, id, recorded),
             None => story.of_drain(state, asked, recorded),
         }
     }
@@ -227,7 +227,14 @@ impl Progress {
         }
     }
 
-    fn of_server(&mut self, asked: Action<'_>, server: &ServerName, id: Revision, recorded: &RecordedEvent) {
+    fn of_server(
+        &mut self,
+        state: &State,
+        asked: Action<'_>,
+        server: &ServerName,
+        id: Revision,
+        recorded: &RecordedEvent,
+    ) {
         let event = &recorded.event;
         if event.kind() != "server" || event.subject() != server.as_str() {
             return;
@@ -239,13 +246,14 @@ impl Progress {
             return;
         }
         self.steps.push(step(recorded));
+        let at = steady_time(state, id, recorded);
         if begins_break(event) && self.break_began.is_none() {
             let silent_ms = if let Event::ServerExpired { silent_ms, .. } = event { *silent_ms } else { 0 };
-            self.break_began = Some(UnixMillis(recorded.at.0.saturating_sub(silent_ms)));
+            self.break_began = Some(UnixMillis(at.0.saturating_sub(silent_ms)));
         }
         if let Some(end) = ended(asked, id, event) {
             self.ends(recorded, end);
-            self.worked_at = works(event).map(|_| recorded.at);
+            self.worked_at = works(event).map(|_| at);
         }
     }
 

@@ -2,7 +2,13 @@
 
 use leaseward_state::event::RecordedEvent;
 use leaseward_state::server::{Cause, Placement, ServerStatus, Wanted};
-use leaseward_state::{Event, MachineName, Revision, ServerName, State};
+use leaseward_state::{Event, MachineName, Revision, ServerName, State, UnixMillis};
+
+/// Returns the time of an event by the wall clock as it was set at `origin`, so that clock steps change no duration.
+pub(crate) fn steady_time(state: &State, origin: Revision, recorded: &RecordedEvent) -> UnixMillis {
+    let stepped = state.stepped_ms(origin, recorded.revision) - state.stepped_ms(recorded.revision, origin);
+    UnixMillis(recorded.at.0.saturating_sub_signed(stepped))
+}
 
 /// Where a server was at some point of the history.
 #[derive(Default)]
