@@ -4,9 +4,11 @@ use leaseward_state::event::RecordedEvent;
 use leaseward_state::server::{Cause, Placement, ServerStatus, Wanted};
 use leaseward_state::{Event, MachineName, Revision, ServerName, State, UnixMillis};
 
-/// Returns the time of an event by the wall clock as it was set at `origin`, so that clock steps change no duration.
+/// Returns the time of an event, corrected so that no clock step shortens its distance from `origin`. A forward step
+/// that was not undone counts, because all nodes may have been down for that time.
 pub(crate) fn steady_time(state: &State, origin: Revision, recorded: &RecordedEvent) -> UnixMillis {
-    let stepped = state.stepped_ms(origin, recorded.revision) - state.stepped_ms(recorded.revision, origin);
+    let stepped =
+        state.stepped_ms(origin, recorded.revision).min(0) - state.stepped_ms(recorded.revision, origin).min(0);
     UnixMillis(recorded.at.0.saturating_sub_signed(stepped))
 }
 
@@ -91,5 +93,27 @@ impl<'a> Position<'a> {
     /// Returns whether the server was running, with no stop ahead.
     pub(crate) fn is_settled(&self) -> bool {
         self.is_running && !self.is_leaving
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use leaseward_state::feature::FEATURE_LEVEL;
+    use leaseward_state::{ClusterMillis, Command, Entry, Term};
+
+    use super::*;
+
+    #[test]
+    fn downtime_counts_towards_an_outage_and_a_backward_step_does_not_shorten_it() {
+        for (stamp, expected) in [(900_000, 900_000), (1_000, 502_000)] {
+            let (mut state, term) = (State::default(), Term(1));
+            let raise = Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term };
+            let open = Command::OpenSession { name: "client".into(), ttl_ms: 3_000 };
+            for (at, elapsed, command) in [(500_000, 0, raise), (stamp, 2_000, open)] {
+                let (revision, at, elapsed) = (state.revision().next(), UnixMillis(at), ClusterMillis(elapsed));
+                state.apply(&Entry { revision, term, at, elapsed, request: command.into() });
+            }
+            assert_eq!(steady_time(&state, Revision(1), state.ledger().next_back().unwrap()), UnixMillis(expected));
+        }
     }
 }
