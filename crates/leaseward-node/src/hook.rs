@@ -13,13 +13,13 @@
 
 mod guard;
 pub(crate) mod outcome;
+mod output;
 mod time;
 mod tree;
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
-use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -38,6 +38,7 @@ use crate::os::account::Account;
 use crate::os::clock::BootInstant;
 use crate::os::env_file;
 use crate::os::kernel;
+use crate::os::log_pipe;
 use crate::os::process::ProcessId;
 use crate::os::spawn::spawn;
 use crate::shim::{DEFAULT_PATH, launch};
@@ -191,6 +192,10 @@ impl Program {
             },
             Err(error) => return fail(HookOutcome::Transient, format!("open {}: {error}", self.log.display())),
         };
+        let output = match output::connect(&log, self.guard.as_ref()) {
+            Ok(output) => output,
+            Err(error) => return fail(HookOutcome::Transient, format!("create a pipe for the output: {error}")),
+        };
         // Of this very run: whoever ends it late must not take the next one for it.
         let mark = format!("{}:{}:{}", self.record.display(), self.step.name(), BootInstant::now().0);
         let mut tree = Tree::plant(&format!("{MARK}={mark}"));
@@ -216,7 +221,7 @@ impl Program {
         }
         let mut beginning = Some(beginning);
         let begun = loop {
-            let (held, log) = (beginning.take().or_else(|| SpawnPermit::of(&self.record)), log.try_clone());
+            let (held, log) = (beginning.take().or_else(|| SpawnPermit::of(&self.record)), output.try_clone());
             let end = time.end();
             let begun = tokio::select! {
                 begun = async { self.spawn(held, log?, &tree, end).await } => Some(begun),
@@ -283,6 +288,7 @@ impl Program {
         time.dismiss_guard();
         tree.fell();
         let _ = std::fs::remove_file(&self.record);
+        let _ = tokio::task::spawn_blocking(move || log_pipe::flush(&output)).await;
         if ended.is_ok() && self.reports_leftovers {
             tokio::spawn(report_leftovers(tree, self.step, self.label.clone(), log));
         }
@@ -314,11 +320,6 @@ impl Program {
         let make = move || {
             let account =
                 Account::of(user.as_deref()).map_err(|why| std::io::Error::new(std::io::ErrorKind::NotFound, why))?;
-            if let Some(user) = &account.credentials {
-                // Lets the hook open `/dev/stdout`. The log's owner is the server's user.
-                let _ = nix::unistd::fchown(&log, None, Some(user.gid));
-                let _ = log.set_permissions(std::fs::Permissions::from_mode(0o660));
-            }
             // `pre_start` may be what creates the file. The server's own start reports an unreadable one.
             let mut from_file = env_file::read(env_file.as_deref()).unwrap_or_default();
             from_file.retain(|name, _| !(name.starts_with("LEASEWARD_") && environment.contains_key(name)));

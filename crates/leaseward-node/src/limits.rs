@@ -61,6 +61,15 @@ pub const LOG_BYTES_MAX: u64 = 64 << 20;
 /// Interval between log size checks. A log can exceed its limit in between.
 pub const LOG_LOOK_EACH: Duration = Duration::from_secs(2);
 
+/// Bytes that a log writer copies at a time: the default capacity of a pipe.
+pub(crate) const LOG_CHUNK_BYTES: usize = 64 << 10;
+
+/// How long a program's last output may take to reach its log. After that, an error message goes without it.
+pub(crate) const LOG_FLUSH_WAIT: Duration = Duration::from_secs(2);
+
+/// Interval between checks of a log writer's progress.
+pub(crate) const LOG_FLUSH_POLL: Duration = Duration::from_micros(500);
+
 /// Bytes of a shim's own log: a few lines a year.
 pub const SHIM_LOG_BYTES_MAX: u64 = 1 << 20;
 

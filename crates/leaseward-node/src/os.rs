@@ -7,6 +7,7 @@ pub(crate) mod env_file;
 pub(crate) mod family;
 pub mod file_limit;
 pub(crate) mod kernel;
+pub(crate) mod log_pipe;
 pub(crate) mod process;
 pub(crate) mod spawn;
 pub mod watchdog;

@@ -18,6 +18,7 @@ pub(crate) mod isolate;
 mod label;
 pub(crate) mod launch;
 pub(crate) mod link;
+mod log_writer;
 pub(crate) mod ocf;
 pub(crate) mod protocol;
 mod reaper;

@@ -49,7 +49,8 @@ pub(crate) fn default_signals() {
 
 /// Closes every descriptor above standard error, whoever left it open.
 pub(crate) fn close_inherited() {
-    // SAFETY: called first thing in a process that has opened nothing of its own yet.
+    // SAFETY: called first thing in a process that has opened nothing of its own yet, or in a child that
+    // never uses or drops its parent's descriptors.
     unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, 0) };
 }
 

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use nix::sys::signal::SigSet;
 
 use crate::hook;
-use crate::os::kernel;
+use crate::os::{kernel, log_pipe};
 use crate::shim::protocol::{COMMAND_FOLLOWS, KEEP_DESCRIPTORS, Reply, Work};
 use crate::shim::{Channel, label, ocf, serve, unfenced};
 
@@ -44,6 +44,9 @@ fn run(arguments: Vec<OsString>) -> Result<(), String> {
     SigSet::all().thread_set_mask().map_err(|e| format!("block signals: {e}"))?;
     if arguments.first().is_some_and(|first| first == hook::GUARDS_A_HOOK) {
         return hook::guard();
+    }
+    if arguments.first().is_some_and(|first| first == log_pipe::WRITES_A_LOG) {
+        return log_pipe::serve().map_err(|e| format!("copy output to the log: {e}"));
     }
     if let [role, record, options @ ..] = &arguments[..]
         && role == ocf::CLEANS_UP

@@ -20,8 +20,6 @@ use nix::sys::signal::{SigSet, SigmaskHow};
 use nix::unistd::Pid;
 use rustix::fs::{Mode, OFlags};
 
-use crate::files;
-use crate::limits::LOG_BYTES_MAX;
 use crate::os::account::{Account, Credentials};
 use crate::os::env_file;
 use crate::os::file_limit;
@@ -51,19 +49,17 @@ pub(super) struct Job {
 impl Job {
     /// Returns the server's program, or the guarded command.
     pub(super) fn of(order: &Order, command_line: Vec<CString>) -> Result<Self, String> {
-        let (spec, log, cgroup, files_open) = match &order.work {
+        let (spec, cgroup, files_open) = match &order.work {
             Work::Command => {
                 return Ok(Self { argv: command_line, environment: std::env::vars_os().collect(), ..Self::default() });
             }
-            Work::Server { log, spec, cgroup, files_open, .. } => (spec, Some(log), cgroup, files_open),
-            Work::Captured { spec, files_open } => (spec, None, &None, files_open),
+            Work::Server { spec, cgroup, files_open, .. } => (spec, cgroup, files_open),
+            Work::Captured { spec, files_open } => (spec, &None, files_open),
         };
         let account = Account::of(spec.user.as_deref())?;
         let variables = environment(order, spec, &account)?;
-        let log = Rc::new(match log {
-            Some(log) => files::open_log(log, LOG_BYTES_MAX).map_err(|e| format!("open {}: {e}", log.display()))?,
-            None => io::stderr().as_fd().try_clone_to_owned().map_err(|e| format!("redirect output: {e}"))?.into(),
-        });
+        let log = io::stderr().as_fd().try_clone_to_owned().map_err(|e| format!("redirect output: {e}"))?;
+        let log = Rc::new(File::from(log));
         let entrance = cgroup.as_ref().map(|path| path.join("cgroup.procs").into_os_string().into_encoded_bytes());
         let job = Self {
             directory: Some(c_string(spec.directory.as_deref().unwrap_or("/"))?),
@@ -139,7 +135,7 @@ impl Job {
         }
         if let Some([stdout, stderr]) = &self.output {
             if let Some(user) = &self.user {
-                // Opening `/dev/stdout` opens the file or pipe again, with the user's permissions.
+                // Opening `/dev/stdout` opens the pipe again, with the user's permissions.
                 let _ = [stdout, stderr].map(|stream| nix::unistd::fchown(stream, Some(user.uid), None));
             }
             silence_stdin().map_err(|e| format!("open /dev/null: {e}"))?;

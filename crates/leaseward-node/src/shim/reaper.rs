@@ -27,7 +27,7 @@ use super::exec::Job;
 use super::protocol::{Order, STOP, Work};
 use crate::files::{self, CauseRecord, Files};
 use crate::limits::CONTEXT_CALLS_MAX;
-use crate::os::{family, kernel};
+use crate::os::{family, kernel, log_pipe};
 
 /// What init runs. A guarded command has no files and no listener.
 pub(super) struct Workload<'a> {
@@ -35,6 +35,8 @@ pub(super) struct Workload<'a> {
     pub(super) job: &'a Job,
     pub(super) files: Option<&'a Files>,
     pub(super) calls: Option<UnixListener>,
+    /// The length of the server's log before this run.
+    pub(super) log_start: u64,
 }
 
 impl Workload<'_> {
@@ -71,13 +73,10 @@ pub(super) struct Reaper<'a> {
     runners: BTreeSet<Pid>,
     /// Init's ID in `/proc`.
     id: u32,
-    /// The length of the server's log before this run.
-    log_start: u64,
 }
 
 impl<'a> Reaper<'a> {
     pub(super) fn new(link: &'a OwnedFd, server: &'a Workload<'a>, signals: &SigSet) -> nix::Result<Self> {
-        let log = server.job.output.as_ref().and_then(|[log, _]| log.metadata().ok());
         Ok(Self {
             server,
             is_started: false,
@@ -87,7 +86,6 @@ impl<'a> Reaper<'a> {
             signals: SignalFd::with_flags(signals, SfdFlags::SFD_CLOEXEC)?,
             runners: BTreeSet::new(),
             id: family::own_id().ok_or(Errno::ENOENT)?,
-            log_start: log.map_or(0, |log| log.len()),
         })
     }
 
@@ -192,7 +190,10 @@ impl<'a> Reaper<'a> {
             (self.server.files, &self.server.order.work, self.is_stopping)
         {
             in_child(|| {
-                let why = files::with_log_tail(why, log, self.log_start);
+                if let Some([output, _]) = &self.server.job.output {
+                    log_pipe::flush(output);
+                }
+                let why = files::with_log_tail(why, log, self.server.log_start);
                 let _ = files::write(&files.cause(), &CauseRecord { why, is_permanent });
             });
         }

@@ -21,6 +21,7 @@ use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::Pid;
 
 use super::init::Report;
+use super::log_writer::LogWriter;
 use super::timer::KillTimer;
 use super::{Channel, unfenced};
 use crate::files::{self, CauseRecord, ExitRecord, Files};
@@ -64,6 +65,7 @@ pub(super) struct Shim {
     pub(super) stop_at: Option<BootInstant>,
     /// The server's, given back before the end is told: the next shim need not wait for this one to be gone.
     pub(super) lock: Option<OwnedFd>,
+    pub(super) log_writer: Option<LogWriter>,
 }
 
 impl Shim {
@@ -269,6 +271,11 @@ impl Shim {
     fn finish(self, clients: &[Client], is_unrenewed: bool) -> Result<(), String> {
         let status = self.status;
         let init = waitpid(Pid::from_raw(i32::try_from(status.init.pid).unwrap_or(0)), None);
+        if let Some(writer) = &self.log_writer
+            && (!self.unfenced || matches!(init, Ok(WaitStatus::Exited(..))))
+        {
+            writer.finish();
+        }
         if self.unfenced {
             // If init was killed, its descendants are now ours.
             unfenced::kill_descendants(self.files.as_ref());

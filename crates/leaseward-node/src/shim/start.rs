@@ -11,6 +11,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
+use std::rc::Rc;
 use std::time::Duration;
 
 use nix::sys::signal::{SigSet, Signal, kill};
@@ -23,6 +24,7 @@ use super::entry::Options;
 use super::exec::{Job, silence_stdin, silence_stdout};
 use super::init;
 use super::isolate::{self, Isolation, Maps};
+use super::log_writer::LogWriter;
 use super::reaper::Workload;
 use super::serve::Shim;
 use super::timer::KillTimer;
@@ -45,10 +47,14 @@ impl Shim {
         let boot = boot_id().map_err(|e| format!("read the boot id: {e}"))?;
         check(&order, &boot, BootInstant::now())?;
         let timer = KillTimer::arm(order.deadline, options.kernel_timer).map_err(|e| format!("arm the timer: {e}"))?;
-        let job = Job::of(&order, command_line)?;
+        let mut job = Job::of(&order, command_line)?;
+        let mut log_writer = None;
         let (files, stop_grace) = match &order.work {
-            Work::Server { run_dir, spec, .. } => {
+            Work::Server { run_dir, spec, log, .. } => {
                 let _ = nix::unistd::setsid();
+                let (writer, output) = LogWriter::start(log).map_err(|e| format!("open {}: {e}", log.display()))?;
+                let output = Rc::new(output);
+                (log_writer, job.output) = (Some(writer), Some([Rc::clone(&output), output]));
                 (Some(Files::of(run_dir, &order.server)), Duration::from_millis(spec.stop_grace_ms))
             }
             Work::Command => (None, DEADLINE_AHEAD_MAX),
@@ -88,7 +94,8 @@ impl Shim {
             // Init's copies: with these open, the shim's death would go unseen by its clients and by init.
             drop((ours.take(), listener.take(), signals.take()));
             (channel.stream, channel.stdin) = (None, None);
-            let server = Workload { order: &order, job: &job, files: files.as_ref(), calls };
+            let log_start = log_writer.as_ref().map_or(0, |writer| writer.log_start);
+            let server = Workload { order: &order, job: &job, files: files.as_ref(), calls, log_start };
             match options.unfenced {
                 true => init::run_unfenced(&theirs, &server),
                 false => init::run(&theirs, &server, locked && privileged),
@@ -151,6 +158,7 @@ impl Shim {
             kill_at: None,
             stop_at: None,
             lock,
+            log_writer,
         })
     }
 }

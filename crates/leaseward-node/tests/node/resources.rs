@@ -390,3 +390,36 @@ async fn unreadable_record_does_not_prove_that_a_server_is_gone() {
         assert!(error.to_string().contains(record), "{error}");
     }
 }
+
+#[tokio::test]
+async fn reopening_standard_output_keeps_the_log() {
+    let (_alone, stage) = (alone_async().await, Stage::new(None));
+    let print = |who| format!("echo {who} 1; echo {who} 2 >/dev/stderr; echo {who} 3 >/dev/stdout");
+    let mut spec = shell(&format!("{}; exec sleep 60", print("server")));
+    spec.user = is_root().then(|| "nobody".to_owned());
+    let before = hook(&print("hook"), 20_000);
+    spec.hooks.insert(HookStep::PreStart, if is_root() { before.with_user("nobody") } else { before });
+    let (supervisor, _, _events) = supervise(&stage).await;
+    supervisor.start(order(spec)).await.unwrap();
+    log_line(&supervisor, "server 3").await;
+    assert_eq!(supervisor.logs(&pay(), 9).unwrap(), ["hook 1", "hook 2", "hook 3", "server 1", "server 2", "server 3"]);
+    supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap();
+}
+
+#[tokio::test]
+async fn output_needs_no_agent() {
+    let (_alone, stage) = (alone_async().await, Stage::new(None));
+    let dir = stage.path().to_str().unwrap();
+    let print = |who| format!("while [ -e {dir}/spec.json ]; do sleep 0.05; done; seq 100000 && echo {who} done");
+    let mut spec = shell(&print("server"));
+    at_steps(&mut spec, &[HookStep::PreStart], &format!("({}) &", print("daemon")));
+    std::fs::write(stage.path().join("spec.json"), serde_json::to_vec(&spec).unwrap()).unwrap();
+    let mut agent = stage.play(&["serve", dir]);
+    agent.wait_until_ready();
+    agent.kill();
+    std::fs::remove_file(stage.path().join("spec.json")).unwrap();
+    wait_for("the output", PATIENCE, || {
+        let log = std::fs::read_to_string(stage.path().join("log/pay-0.log")).ok()?;
+        (log.contains("server done") && log.contains("daemon done")).then_some(())
+    });
+}
