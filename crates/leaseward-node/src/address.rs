@@ -68,6 +68,8 @@ struct Inner {
     state: Mutex<State>,
     /// Wakes the monitor.
     changed: Notify,
+    /// Held while a claim sets the network fence. Dozens of `nft` processes at once would time out.
+    fencing: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
@@ -116,8 +118,13 @@ impl Addresses {
             subnet
         };
         let subnets = interfaces.iter().filter_map(subnet).collect();
-        let inner =
-            Inner { records: Records::new(record_dir), subnets, state: Mutex::default(), changed: Notify::new() };
+        let inner = Inner {
+            records: Records::new(record_dir),
+            subnets,
+            state: Mutex::default(),
+            changed: Notify::new(),
+            fencing: tokio::sync::Mutex::default(),
+        };
         Self { inner: Arc::new(inner) }
     }
 
@@ -131,7 +138,14 @@ impl Addresses {
     }
 
     pub(crate) fn set_unprobed(&self, addresses: BTreeSet<IpAddr>) {
-        self.state().unprobed = addresses;
+        let mut state = self.state();
+        // A restarted agent announces its addresses before it has their settings.
+        for ip in &addresses {
+            if state.alerts.remove(&alerts::Subject::Conflict(*ip)).is_some() {
+                self.inner.changed.notify_one();
+            }
+        }
+        state.unprobed = addresses;
     }
 
     /// Returns the name of the interface that an address would go to here. Changes nothing.

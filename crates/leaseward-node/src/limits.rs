@@ -155,6 +155,9 @@ pub const CHECK_FILES_LOW: u64 = 1024;
 /// Probes for an address before it is claimed. One may be lost on a busy wire.
 pub const ADDRESS_PROBES: u32 = 3;
 
+/// Addresses of one server that are probed together. Each takes a socket, which also receives the others' replies.
+pub(crate) const ADDRESSES_PROBED_MAX: usize = 64;
+
 /// Between two probes, and after the last: three of these are 90 ms, hidden while the old lease runs out. A neighbour
 /// answers within a millisecond.
 pub const ADDRESS_PROBE_WAIT: Duration = Duration::from_millis(30);

@@ -35,7 +35,12 @@ pub(super) struct Alert {
 impl Addresses {
     fn raise(&self, subject: Subject, text: String) {
         let until = Instant::now() + ALERT_LASTS;
-        self.state().alerts.entry(subject).and_modify(|alert| alert.until = until).or_insert_with(|| {
+        let mut state = self.state();
+        // A router with proxy ARP cannot be told from a host that has the address.
+        if matches!(subject, Subject::Conflict(ip) if state.unprobed.contains(&ip)) {
+            return;
+        }
+        state.alerts.entry(subject).and_modify(|alert| alert.until = until).or_insert_with(|| {
             warn!("{text}");
             self.inner.changed.notify_one();
             Alert { text, until }
@@ -99,4 +104,20 @@ async fn is_contested(ip: IpAddr) -> bool {
     let Ok(links) = read_links().await else { return false };
     let Some(link) = links.with_alone(ip).pop() else { return false };
     matches!(wire::holder(link, ip).await, Ok(Some(mac)) if !links.has_mac(mac))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unprobed_address_has_no_conflict_alert() {
+        let (dir, ip) = (tempfile::tempdir().unwrap(), IpAddr::from([10, 0, 0, 1]));
+        let addresses = Addresses::new(dir.path().to_owned(), [].into());
+        for (unprobed, alerts) in [(None, 1), (Some(ip), 0)] {
+            addresses.set_unprobed(unprobed.into_iter().collect());
+            addresses.raise(Subject::Conflict(ip), String::new());
+            assert_eq!(addresses.state().alerts.len(), alerts);
+        }
+    }
 }

@@ -8,16 +8,17 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Announce, FloatingAddress};
 use leaseward_state::token::FencingToken;
 use tokio::time::sleep;
 
 use super::error::failed;
-use super::link::Link;
+use super::link::{Link, Links};
 use super::record::Record;
 use super::{AddressError, Addresses, HeldAddress, blocking, netlink, nft, parse, read_links, remove_and_prove};
-use crate::limits::{ADDRESS_CONFLICT_PAUSE, ADDRESS_HANDOVER_MAX};
+use crate::limits::{ADDRESS_CONFLICT_PAUSE, ADDRESS_HANDOVER_MAX, ADDRESSES_PROBED_MAX};
 use crate::os::clock::BootInstant;
 
 impl Addresses {
@@ -63,6 +64,7 @@ impl Addresses {
             // Once guarded it stays so until it is released.
             network_fence: address.network_fence || former.is_some_and(|record| record.network_fence),
         };
+        let _fencing = if record.network_fence { Some(self.inner.fencing.lock().await) } else { None };
         self.record(&record, releases)?;
         let fenced: Vec<IpAddr> = record.network_fence.then_some(ip).into_iter().collect();
         if let Err(error) = lend(self, &[AddressAssignment { ip, interface: link.index, is_new }], &fenced, until).await
@@ -105,21 +107,16 @@ impl Addresses {
         }
         let links = read_links().await?;
         let (mut loans, mut fenced) = (Vec::new(), Vec::new());
-        for HeldAddress { record, .. } in &held {
-            let ip = record.ip;
-            let loan = match links.with_alone(ip).first() {
-                Some(link) => AddressAssignment { ip, interface: link.index, is_new: false },
-                None => match self.look(&as_claimed(record), ip).await {
-                    Ok(link) => AddressAssignment { ip, interface: link.index, is_new: true },
-                    Err(error) => {
-                        result = result.and(Err(error));
-                        continue;
+        for batch in held.chunks(ADDRESSES_PROBED_MAX) {
+            let found = join_all(batch.iter().map(|holding| self.assignment(&holding.record, &links))).await;
+            for (HeldAddress { record, .. }, loan) in batch.iter().zip(found) {
+                match loan {
+                    Ok(loan) => {
+                        loans.push(loan);
+                        fenced.extend(record.network_fence.then_some(record.ip));
                     }
-                },
-            };
-            loans.push(loan);
-            if record.network_fence {
-                fenced.push(ip);
+                    Err(error) => result = result.and(Err(error)),
+                }
             }
         }
         lend(self, &loans, &fenced, until).await?;
@@ -131,6 +128,15 @@ impl Addresses {
             }
         }
         result
+    }
+
+    /// Returns where a held address is. Probes it if it has gone.
+    async fn assignment(&self, record: &Record, links: &Links) -> Result<AddressAssignment, AddressError> {
+        let ip = record.ip;
+        if let Some(link) = links.with_alone(ip).first() {
+            return Ok(AddressAssignment { ip, interface: link.index, is_new: false });
+        }
+        Ok(AddressAssignment { ip, interface: self.look(&as_claimed(record), ip).await?.index, is_new: true })
     }
 
     async fn look_patiently(

@@ -10,6 +10,7 @@ use nix::sys::socket::{SockaddrIn, SockaddrIn6};
 use rustix::net::{
     AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, eth, ipproto, recv, send, socket_with,
 };
+use tokio::io::unix::AsyncFd;
 use tokio::time::{Instant, timeout_at};
 
 use super::Connection;
@@ -24,7 +25,16 @@ use crate::os::kernel;
 pub(super) async fn holder(link: &Link, ip: IpAddr) -> io::Result<Option<Mac>> {
     let Some(own) = link.mac else { return Ok(None) };
     let protocol = if ip.is_ipv4() { eth::ARP } else { eth::IPV6 };
-    let socket = kernel::watch(open(link, Some(protocol))?)?;
+    // Binding and closing a packet socket each block for tens of milliseconds.
+    let link = link.clone();
+    let socket = kernel::watch(super::blocking(move || open(&link, Some(protocol))).await?)?;
+    let holder = probe(&socket, own, ip).await;
+    let socket = socket.into_inner();
+    tokio::task::spawn_blocking(move || drop(socket));
+    holder
+}
+
+async fn probe(socket: &AsyncFd<OwnedFd>, own: Mac, ip: IpAddr) -> io::Result<Option<Mac>> {
     let mut frame = [0; PROBE_FRAME_BYTES_MAX];
     // Between opening and binding it may have heard other interfaces.
     while recv(socket.get_ref(), &mut frame[..], RecvFlags::DONTWAIT).is_ok() {}

@@ -4,13 +4,14 @@
 //! - Both operations are idempotent.
 //! - An unconfirmed release is a failure, and the server's exit is not reported until the release succeeds.
 
+use futures_util::future::join_all;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{FenceLevel, FloatingAddress, HookStep};
 
 use super::{DeadlineWatch, Failure, ServerResources};
 use crate::address::AddressError;
 use crate::hook::outcome::HookOutcome;
-use crate::limits::ADDRESS_PATIENCE;
+use crate::limits::{ADDRESS_PATIENCE, ADDRESSES_PROBED_MAX};
 use crate::os::clock::BootInstant;
 
 impl ServerResources {
@@ -21,8 +22,10 @@ impl ServerResources {
         }
         let Some(server) = self.server() else { return Ok(()) };
         let begun = *until.borrow();
-        for address in &self.spec.addresses {
-            self.claim_address(&server, address, until).await?;
+        for batch in self.spec.addresses.chunks(ADDRESSES_PROBED_MAX) {
+            // A failure cancels no other claim, which could then add its address after the teardown.
+            let claims = join_all(batch.iter().map(|address| self.claim_address(&server, address, until))).await;
+            claims.into_iter().collect::<Result<(), _>>()?;
         }
         let deadline = *until.borrow();
         if deadline == begun {
