@@ -235,6 +235,9 @@ pub const TRY_LATER_PAUSE: Duration = Duration::from_secs(1);
 /// Processes that are named as holders of a mount: enough to find the rest.
 pub const HOLDERS_NAMED_MAX: usize = 8;
 
+/// Interval between checks of a running server's mounts. Until the next one, it may write below a lost mount.
+pub(crate) const MOUNT_CHECK_EACH: Duration = Duration::from_secs(1);
+
 /// Mounts of one server stacked on the same directory: more is a loop.
 pub const MOUNTS_STACKED_MAX: usize = 16;
 

@@ -9,7 +9,7 @@
 //!   therefore knows what may exist, at whatever point the previous one was killed.
 //! - [`ServerResources::down`] returns `Ok` only when everything is released. It holds the server's lock, so no shim
 //!   can start meanwhile.
-//! - A restart in place keeps the recorded resources and runs `pre_start` again.
+//! - A restart in place keeps the recorded resources and runs `pre_start` again. It fails if a mount was lost.
 
 mod addresses;
 pub(crate) mod mount;
@@ -115,6 +115,9 @@ impl ServerResources {
         let stands = before
             .as_ref()
             .is_some_and(|record| record.order.token == self.order.token && record.reached == SetupStage::PreStart);
+        if stands && let Some(why) = self.mount_fault() {
+            return Err(Failure { outcome: HookOutcome::WrongHere, ..Failure::launch(why) });
+        }
         let mounts = before.map_or(Some(Vec::new()), |record| record.mounts);
         let mut record = Record { order: self.order.clone(), reached: SetupStage::Mounts, greeted: false, mounts };
         if !stands {
@@ -130,6 +133,7 @@ impl ServerResources {
         self.note(&mut record, SetupStage::PreStart)?;
         self.stop_ocf_resource(Cleanup::AfterKill).await?;
         self.hook_if_any(HookStep::PreStart, Some(until)).await?;
+        self.expect_mounts(&mut record)?;
         Ok(cgroup)
     }
 

@@ -8,6 +8,7 @@
 //! - Reading the table accesses no mounted file system, so a dead network file server cannot block it.
 
 mod disk;
+mod expected;
 mod holders;
 mod release;
 
@@ -24,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
 use crate::limits::LINKS_FOLLOWED_MAX;
+pub(crate) use expected::ExpectedMount;
 pub(crate) use holders::holders;
 pub(crate) use release::{Progress, prove_released};
 
@@ -37,6 +39,7 @@ pub(crate) struct Mounted {
     mount: MountId,
     /// Whether what is mounted below it is also mounted in copies of it in other mount namespaces.
     shared: bool,
+    is_writable: bool,
 }
 
 /// What the kernel calls a file system for as long as it is mounted.
@@ -96,9 +99,12 @@ pub(crate) fn table() -> io::Result<Vec<Mounted>> {
 fn parse(table: &[u8]) -> io::Result<Vec<Mounted>> {
     let parse_line = |line: &[u8]| {
         let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
-        let [id, _parent, number, root, point, _options, rest @ ..] = fields.as_slice() else { return None };
+        let [id, _parent, number, root, point, options, rest @ ..] = fields.as_slice() else { return None };
         let (tags, rest) = rest.split_at(rest.iter().position(|field| *field == b"-")?);
+        // Those of the mount and those of its file system. ext4 has its own words for what an error has done.
+        let mut options = [options].into_iter().chain(rest.get(3)).flat_map(|list| list.split(|byte| *byte == b','));
         Some(Mounted {
+            is_writable: !options.any(|option| matches!(option, b"ro" | b"emergency_ro" | b"shutdown")),
             point: unescape(point).into(),
             source: unescape(rest.get(2)?).to_string_lossy().into_owned(),
             number: str::from_utf8(number).ok()?.to_owned(),
@@ -231,6 +237,7 @@ mod tests {
             number: number.into(),
             mount: MountId { id, root: root.into() },
             shared,
+            is_writable: true,
         };
         let [root, plain, remote] = [
             line(27, "/", "/", "/dev/vda", "254:0", true),

@@ -17,7 +17,7 @@ use super::{DeadlineWatch, Failure, Record, ServerResources, transient};
 use crate::hook::outcome::HookOutcome;
 use crate::limits::MOUNTS_STACKED_MAX;
 use crate::resources::mount::{
-    Identity, Mounted, Progress, holders, is_from, let_unmounts_spread, place, prove_released, table,
+    ExpectedMount, Identity, Mounted, Progress, holders, is_from, let_unmounts_spread, place, prove_released, table,
 };
 
 /// A mount that may exist. Its identity is unknown while the mount command runs, or if the agent died meanwhile.
@@ -30,6 +30,9 @@ pub(super) struct MountRecord {
     /// The mount command succeeded, but the mount was not found at its path.
     #[serde(default)]
     misplaced: bool,
+    /// The mount as `pre_start` left it. Earlier releases did not record it.
+    #[serde(default)]
+    expected: Option<ExpectedMount>,
 }
 
 /// A mount to remove, and how to distinguish it from unrelated mounts at the same path.
@@ -126,9 +129,30 @@ impl ServerResources {
         if let Some(mounts) = &mut record.mounts {
             mounts.retain(|begun| begun.at != mount.at);
             let seen = found.map(|found| (found.point.clone(), found.identity()));
-            mounts.push(MountRecord { at: mount.at.clone(), seen, misplaced: false });
+            mounts.push(MountRecord { at: mount.at.clone(), seen, misplaced: false, expected: None });
         }
         self.write(record).map_err(|why| transient(HookStep::Mount, format!("{}: {why}", mount.at)))
+    }
+
+    /// Records the mounts with which the server starts.
+    pub(super) fn expect_mounts(&self, record: &mut Record) -> Result<(), Failure> {
+        let Some(mounts) = record.mounts.as_mut().filter(|mounts| !mounts.is_empty()) else { return Ok(()) };
+        let table = table().map_err(|e| Failure::launch(format!("read the mount table: {e}")))?;
+        for mount in mounts {
+            let top = mount.seen.as_ref().and_then(|(point, _)| table.iter().rfind(|found| found.point == *point));
+            mount.expected = top.map(ExpectedMount::of);
+        }
+        self.write(record).map_err(Failure::launch)
+    }
+
+    /// Describes a mount that was lost, replaced or made read-only. What cannot be read is no fault. Blocks.
+    pub(crate) fn mount_fault(&self) -> Option<String> {
+        let mounts = self.record().ok()??.mounts?.into_iter();
+        let expected: Vec<_> =
+            mounts.filter_map(|mount| mount.expected.or(mount.seen.map(ExpectedMount::present))).collect();
+        let check = || table().ok().and_then(|table| expected.iter().find_map(|mount| mount.fault(&table)));
+        // A table that changes while it is read can lack a line.
+        check().and_then(|_| check())
     }
 
     /// Unmounts everything, in reverse order: the hook `unmount`, or ours. Waits until the mount table proves it.

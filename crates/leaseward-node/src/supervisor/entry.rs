@@ -50,6 +50,8 @@ pub(super) enum Notice {
     Down(Result<(), Failure>),
     DownDue,
     Checked(Result<(), String>, Verdict),
+    /// A mount that had a fault is intact again.
+    MountsRestored,
     /// A daemon has started, with this main process.
     MainProcess(u32),
     /// Init has exited, but at fence level F0 other processes may remain.

@@ -3,12 +3,14 @@
 //! A server is ready after its first successful check. It is hung after `misses` consecutive failures, or if no check
 //! succeeds within `start_timeout_ms`. The verdict is pure; the loop around it only sleeps and probes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_state::server::{HealthCheck, Probe, ServerKind, ServerSpec};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::limits::STARTING_PAUSE;
+use crate::limits::{MOUNT_CHECK_EACH, STARTING_PAUSE};
+use crate::resources::ServerResources;
 use crate::supervisor::entry::{Notice, Verdict};
 use crate::supervisor::probe::Prober;
 
@@ -117,6 +119,21 @@ pub(super) async fn watch(plan: Plan, mut prober: Prober, mut notify: impl Async
         notify(Notice::Checked(result, verdict)).await;
         pause = if tracker.ready || !plan.is_warming_up { interval } else { (pause * 2).min(interval) };
         sleep(pause).await;
+    }
+}
+
+/// Checks a server's mounts until it is cancelled. A restart in place would keep a faulty mount, so none follows.
+pub(super) async fn watch_mounts(resources: ServerResources, mut notify: impl AsyncFnMut(Notice)) {
+    let (resources, mut had_fault) = (Arc::new(resources), false);
+    loop {
+        sleep(MOUNT_CHECK_EACH).await;
+        let resources = Arc::clone(&resources);
+        let fault = tokio::task::spawn_blocking(move || resources.mount_fault()).await.unwrap_or_default();
+        match (std::mem::replace(&mut had_fault, fault.is_some()), fault) {
+            (_, Some(why)) => notify(Notice::Checked(Err(why.clone()), Verdict::Unfit(why))).await,
+            (true, None) => notify(Notice::MountsRestored).await,
+            (false, None) => {}
+        }
     }
 }
 

@@ -467,3 +467,37 @@ async fn mount_point_behind_symbolic_links_is_mounted_and_unmounted() {
         assert_eq!(mounted(&ground.at("real")).len(), 0);
     }
 }
+
+#[tokio::test]
+async fn faulty_mount_ends_the_server_unless_it_is_paused() {
+    let _alone = alone_async().await;
+    if needs_root() {
+        return;
+    }
+    let stage = Stage::new(None);
+    let ground = Ground::new(stage.path());
+    let at = ground.at("data");
+    let (supervisor, _, mut events) = supervise(&stage).await;
+    supervisor.start(order(sleeper(&at))).await.unwrap();
+    words(&mut events, "ready").await;
+    supervisor.hold([pay()].into()).await.unwrap();
+    for (options, event) in [("remount,ro", "unhealthy"), ("remount,rw", "ready")] {
+        run("mount", &["-o", options, &at]);
+        assert_eq!(words(&mut events, event).await.len(), 1);
+    }
+    run("umount", &[&at]);
+    words(&mut events, "unhealthy").await;
+    // A restart in place would run on the bare directory.
+    let error = supervisor.restart_in_place(&pay(), TOKEN).await.unwrap_err();
+    assert!(error.to_string().contains("no longer mounted"), "{error}");
+    words(&mut events, "gave up").await;
+
+    supervisor.start(order(sleeper(&at))).await.unwrap();
+    drop(supervisor);
+    while events.recv().await.is_some() {}
+    run("mount", &["-o", "remount,ro", &at]);
+    let (supervisor, _, mut events) = supervise(&stage).await;
+    supervisor.hold([].into()).await.unwrap();
+    words(&mut events, "gave up").await;
+    assert_eq!(mounted(&at), Vec::<String>::new());
+}

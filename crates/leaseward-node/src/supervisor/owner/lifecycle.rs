@@ -47,6 +47,7 @@ impl Owner {
             Notice::Down(outcome) => self.taken_down(server, outcome),
             Notice::DownDue => self.take_down(server),
             Notice::Checked(look, verdict) => self.checked(server, look, verdict),
+            Notice::MountsRestored => self.start_checks(server),
             Notice::MainProcess(main) => {
                 if let Some(State::Running { pid, .. }) = self.entries.get_mut(server).map(|entry| &mut entry.state) {
                     *pid = main;
@@ -96,9 +97,26 @@ impl Owner {
             Notice::Ended { at, exit }
         });
         self.start_checks(server);
+        self.watch_mounts(server);
         if let Some(mode) = stop {
             self.end(server, mode);
         }
+    }
+
+    /// Watches the mounts of a running server until its run ends.
+    fn watch_mounts(&mut self, server: &ServerName) {
+        let Some(entry) = self.entries.get(server).filter(|entry| !entry.spec.mounts.is_empty()) else { return };
+        let Some(resources) = self.resources_of(server) else { return };
+        let (notices, name, run, mut until) =
+            (self.notices.clone(), server.clone(), entry.run, entry.until.subscribe());
+        let watch =
+            health::watch_mounts(resources, async move |notice| drop(notices.send((name.clone(), run, notice)).await));
+        self.tasks.spawn(async move {
+            tokio::select! {
+                () = watch => {}
+                _ = until.wait_for(|at| *at == BootInstant(0)) => {}
+            }
+        });
     }
 
     /// Starts the health checks of a running server's spec, replacing any earlier ones.
@@ -109,6 +127,7 @@ impl Owner {
         if let Some(before) = checks.take() {
             before.abort();
         }
+        entry.spared = false;
         if entry.suspended {
             return self.emit(server, NodeEventKind::Unhealthy { why: "suspended".to_owned() });
         }
