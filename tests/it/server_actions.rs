@@ -95,6 +95,23 @@ async fn kill_skips_the_graceful_stop_and_is_no_failure() {
 }
 
 #[tokio::test]
+async fn failed_stop_stays_visible_until_a_corrected_spec_frees_the_server() {
+    let mut site = site().await;
+    site.join("m2", "member").await;
+    let spec = |hook| format!("candidates = ['m2']\nhooks.post_stop.command = ['/bin/{hook}']");
+    define(&site, "exec sleep 600", &spec("false"));
+    site.works(&format!("{APPLY}; leaseward server stop web --no-wait"));
+    let is_stuck = "leaseward explain server/web | grep STUCK";
+    site.until(is_stuck).await;
+    site.works(&format!("leaseward server kill web --no-wait; sleep 1; {is_stuck}"));
+    site.kill("m2");
+    site.start("m2");
+    define(&site, "exec sleep 600", &spec("true"));
+    site.works(&format!("{APPLY} --no-wait; leaseward server start web --no-wait"));
+    site.until("leaseward server get web -o field=.phase | grep running").await;
+}
+
+#[tokio::test]
 async fn suspend_freezes_until_resume_also_in_maintenance() {
     let site = site().await;
     define(&site, "exec sleep 600", "");

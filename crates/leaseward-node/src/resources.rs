@@ -12,6 +12,7 @@
 //! - A restart in place keeps the recorded resources and runs `pre_start` again. It fails if a mount was lost.
 
 mod addresses;
+pub(crate) mod correction;
 pub(crate) mod mount;
 mod mounts;
 
@@ -58,6 +59,9 @@ pub(crate) struct Record {
     /// Those of its mounts that were begun. None in a record of an agent that did not note them.
     #[serde(default)]
     mounts: Option<Vec<MountRecord>>,
+    /// The step at which the setup failed.
+    #[serde(default)]
+    pub(crate) failed_setup: Option<HookStep>,
 }
 
 /// A step that failed.
@@ -108,6 +112,14 @@ impl ServerResources {
     /// Brings up what surrounds a server, up to and with `pre_start`; returns the cgroup of its limits. Dropped half
     /// way, everything that may stand is on record.
     pub(crate) async fn up(&self, until: &DeadlineWatch) -> Result<Option<PathBuf>, Failure> {
+        self.set_up(until).await.inspect_err(|failure| {
+            if let Ok(Some(record)) = self.record() {
+                let _ = self.write(&Record { failed_setup: failure.step, ..record });
+            }
+        })
+    }
+
+    async fn set_up(&self, until: &DeadlineWatch) -> Result<Option<PathBuf>, Failure> {
         if !is_surrounded(&self.spec) {
             return Ok(None);
         }
@@ -119,7 +131,13 @@ impl ServerResources {
             return Err(Failure { outcome: HookOutcome::WrongHere, ..Failure::launch(why) });
         }
         let mounts = before.map_or(Some(Vec::new()), |record| record.mounts);
-        let mut record = Record { order: self.order.clone(), reached: SetupStage::Mounts, greeted: false, mounts };
+        let mut record = Record {
+            order: self.order.clone(),
+            reached: SetupStage::Mounts,
+            greeted: false,
+            mounts,
+            failed_setup: None,
+        };
         if !stands {
             self.note(&mut record, SetupStage::Mounts)?;
         }

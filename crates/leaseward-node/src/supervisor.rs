@@ -283,7 +283,7 @@ impl Supervisor {
         Ok((Self { commands, config: kept, addresses, leftovers }, adopted, happened))
     }
 
-    /// Watches the OCF resources that may have survived a reboot: a warning for each, by the path of its record.
+    /// Watches the resources that may have outlived their lease: a warning for each, by the path of its record.
     #[doc(hidden)]
     #[must_use]
     pub fn leftovers(&self) -> watch::Receiver<BTreeMap<PathBuf, String>> {
@@ -438,6 +438,18 @@ impl Supervisor {
     pub async fn revise(&self, server: &ServerName, token: FencingToken, spec: ServerSpec) -> Result<()> {
         let command = Command::Revise { server: server.clone(), token, spec: Box::new(spec) };
         self.commands.send(command).await.map_err(|_| Error::Closed)
+    }
+
+    /// Returns the instances whose teardown has failed and is being retried.
+    #[doc(hidden)]
+    pub async fn stuck(&self) -> Vec<(ServerName, FencingToken)> {
+        self.ask(Command::AllStuck).await.unwrap_or_default()
+    }
+
+    /// Offers a server's current spec to a stuck teardown, which may take the failing hook from it.
+    #[doc(hidden)]
+    pub async fn correct(&self, server: ServerName, token: FencingToken, spec: ServerSpec) {
+        let _ = self.commands.send(Command::Correct(server, token, Box::new(spec))).await;
     }
 
     /// Has these servers left as they are when they end or hang, and no others from now on. Unknown servers are nobody's.

@@ -48,5 +48,6 @@ macro_rules! named_polls {
 named_polls! {
     Machine(crate::machine::poll::MachinePoll) = since QUERIES,
     Service(crate::service::poll::ServicePoll) = since QUERIES,
+    Teardown(crate::server::poll::TeardownPoll) = since QUERIES,
     Timer(crate::timer::poll::TimerPoll) = since QUERIES,
 }

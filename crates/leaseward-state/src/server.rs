@@ -22,6 +22,7 @@ pub(crate) mod apply;
 pub(crate) mod command;
 pub(crate) mod durations;
 mod options;
+pub(crate) mod poll;
 mod query;
 mod relations;
 mod signal;

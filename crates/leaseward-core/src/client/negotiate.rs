@@ -1,4 +1,4 @@
-//! Sends the requests that only nodes of feature level 19 can read.
+//! Sends the requests that nodes below some feature level cannot read.
 //!
 //! Invariant: such a request goes only to a process that has reported that level. An older node would close the
 //! connection, and with it fail the renewals that share it.
@@ -17,24 +17,38 @@ use crate::error::{Error, Result};
 use crate::limits::{ATTEMPT, RETRY_PAUSE};
 
 /// Remembers the process that was asked last, and the feature level that it can read.
-#[derive(Default)]
-pub(crate) struct Negotiator(Option<(u128, u32)>);
+pub(crate) struct Negotiator {
+    needs: u32,
+    known: Option<(u128, u32)>,
+}
+
+impl Default for Negotiator {
+    fn default() -> Self {
+        Self::of_level(TIMERS_AND_SERVICES)
+    }
+}
 
 impl Negotiator {
+    /// Returns one for requests that need this feature level.
+    pub(crate) fn of_level(needs: u32) -> Self {
+        Self { needs, known: None }
+    }
+
     /// Returns the client's connection, or `LW0107` if its node is too old.
     pub(crate) async fn connection(&mut self, client: &Client) -> Result<Connection> {
         let connection = client.connection().await?;
-        let level = match self.0 {
+        let level = match self.known {
             Some((instance, level)) if instance == connection.instance() => level,
             _ => match accepted(connection.call(&RpcRequest::Status, ATTEMPT).await?)? {
                 RpcResponse::Status(status) => status.feature_level,
                 other => return Err(unexpected(&other)),
             },
         };
-        self.0 = Some((connection.instance(), level));
-        if level < TIMERS_AND_SERVICES {
+        self.known = Some((connection.instance(), level));
+        let needs = self.needs;
+        if level < needs {
             let why = format!(
-                "this request needs a node that supports feature level {TIMERS_AND_SERVICES}, but node {} supports \
+                "this request needs a node that supports feature level {needs}, but node {} supports \
                  {level}: upgrade the voters",
                 connection.node()
             );
@@ -43,7 +57,8 @@ impl Negotiator {
         Ok(connection)
     }
 
-    /// Sends a read, and skips nodes that are too old, silent or unavailable. Starts no attempt after `within`.
+    /// Sends an idempotent request, and skips nodes that are too old, silent or unavailable.
+    /// Starts no attempt after `within`.
     pub(crate) async fn ask(&mut self, client: &Client, request: &RpcRequest, within: Duration) -> Result<RpcResponse> {
         let (deadline, mut too_old) = (Instant::now() + within, 0);
         loop {

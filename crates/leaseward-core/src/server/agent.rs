@@ -9,6 +9,7 @@
 //!   kills what remains at the deadline.
 
 pub(crate) mod actions;
+mod corrections;
 mod grants;
 pub(crate) mod hand_over;
 pub(crate) mod kills;
@@ -141,6 +142,8 @@ struct LocalServers {
     clients: BTreeMap<ServerName, Vec<Connection>>,
     /// Why the current run of a server is failing, if an event has said so.
     causes: BTreeMap<ServerName, String>,
+    /// Instances whose latest event is a failed stop step. A start must not hide that status.
+    stuck: BTreeMap<ServerName, FencingToken>,
     sets: Sets,
 }
 
@@ -198,6 +201,7 @@ impl Reconciler<'_> {
             publish,
             move |extensions| supervisor.set_extensions(&extensions),
         ));
+        helpers.spawn(corrections::follow(self.client.another(), self.config.machine.clone(), self.supervisor.clone()));
         let mut client_scans = interval(CLIENTS_EVERY);
         client_scans.set_missed_tick_behavior(MissedTickBehavior::Delay);
         helpers.spawn(extend_deadlines(self.supervisor.clone(), self.keeper.standing()));
@@ -411,7 +415,11 @@ impl Reconciler<'_> {
         if deferred.is_some_and(|until| Instant::now() < until) {
             return;
         }
+        let is_stuck = here.stuck.get(&order.server) == Some(&order.token);
         let report_step = |step| {
+            if is_stuck {
+                return;
+            }
             let report = ServerReport::Status { status: ServerStatus::Preparing { step }, restarts: 0 };
             let command = Command::ReportServer { server: order.server.clone(), token: order.token, report };
             self.reports.try_send(command).ok();

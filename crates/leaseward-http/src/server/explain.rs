@@ -114,12 +114,15 @@ fn blocked(state: &State, name: &ServerName, server: &Server, choice: &Choice, w
 
 fn sentence(name: &ServerName, server: &Server, choice: &Choice) -> String {
     match &server.placement {
-        Placement::Assigned(at) if server.wanted == Wanted::Stopped => {
+        Placement::Assigned(at) if server.wanted == Wanted::Stopped && !view::is_stuck(&at.status) => {
             format!("{name} is being stopped on {}, where it has token {}.", at.machine, at.token)
         }
         Placement::Assigned(at) => {
             let (machine, token, since) = (&at.machine, at.token, Time::from(at.at));
             match (&at.moving, &at.status) {
+                (_, status @ ServerStatus::Stuck { step, .. }) if view::is_stuck(status) => {
+                    format!("{name} has exited, but cleanup is STUCK on {machine}, token {token}: {step}.")
+                }
                 (Some(to), _) if to.machine == *machine => format!("{name} is being restarted on {machine}."),
                 (Some(to), _) => {
                     format!("{name} is moving from {machine} to {}: it stops first, then starts there.", to.machine)
@@ -147,9 +150,6 @@ fn sentence(name: &ServerName, server: &Server, choice: &Choice) -> String {
                 }
                 (None, ServerStatus::Preparing { step }) => {
                     format!("{name} is being prepared on {machine}, token {token}: {step}.")
-                }
-                (None, status @ ServerStatus::Stuck { step, .. }) if view::is_stuck(status) => {
-                    format!("{name} has exited, but cleanup is STUCK on {machine}, token {token}: {step}.")
                 }
                 (None, ServerStatus::Stopping | ServerStatus::Stuck { .. }) => {
                     format!("{name} is stopping on {machine}, token {token}.")
@@ -286,6 +286,10 @@ fn server_hints(explanation: &mut Explanation, state: &State, name: &ServerName,
         Placement::Expired(expired) => {
             explanation
                 .hint(format!("leaseward machine get {}", expired.machine), "check whether its agent reconnected");
+        }
+        Placement::Assigned(at) if view::is_stuck(&at.status) => {
+            explanation.hint(format!("leaseward server logs {name}"), "see the output of the failing step");
+            explanation.hint("leaseward server apply -f FILE", "correct only that step's hook; the retry uses it");
         }
         Placement::Assigned(_) => {}
     }

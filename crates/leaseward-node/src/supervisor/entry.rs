@@ -6,7 +6,7 @@ use std::time::Duration;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Certificate, Exit, ServerOptions, ServerSpec};
 use leaseward_state::token::FencingToken;
-use tokio::sync::{Mutex, oneshot, watch};
+use tokio::sync::{Mutex, Notify, oneshot, watch};
 use tokio::task::AbortHandle;
 
 use super::{NodeConfig, NodeEventKind, Phase, ServerReport, Started, StopMode};
@@ -88,6 +88,8 @@ pub(super) struct Entry {
     pub(super) until: watch::Sender<BootInstant>,
     /// One program at a time.
     pub(super) turn: Arc<Mutex<()>>,
+    /// Makes a stuck teardown start again at once.
+    pub(super) corrected: Arc<Notify>,
     /// Whether `pre_stop` was run, or is running.
     pub(super) took_leave: bool,
     /// Whether its first good check was followed up.
@@ -164,6 +166,7 @@ impl Entry {
             outcome: None,
             until: watch::channel(deadline).0,
             turn: Arc::default(),
+            corrected: Arc::default(),
             took_leave: false,
             greeting: false,
             came_up: false,

@@ -71,6 +71,8 @@ pub(super) enum Command {
         token: FencingToken,
         spec: Box<ServerSpec>,
     },
+    Correct(ServerName, FencingToken, Box<ServerSpec>),
+    AllStuck(oneshot::Sender<Vec<(ServerName, FencingToken)>>),
     Status(oneshot::Sender<Vec<ServerReport>>),
     Stuck(ServerName, oneshot::Sender<Option<String>>),
     Overdue(oneshot::Sender<Option<ServerName>>),
@@ -241,6 +243,11 @@ impl Owner {
                 let _ = answer.send(());
             }
             Command::Revise { server, token, spec } => self.revise(&server, token, *spec),
+            Command::Correct(server, token, spec) => self.correct(&server, token, &spec),
+            Command::AllStuck(answer) => {
+                let stuck = self.entries.iter().filter(|(_, entry)| entry.stuck().is_some());
+                let _ = answer.send(stuck.map(|(server, entry)| (server.clone(), entry.token)).collect());
+            }
             Command::Overdue(answer) => {
                 let _ = answer.send(self.late());
             }

@@ -99,6 +99,12 @@ async fn a_busy_mount_keeps_the_stop_waiting_and_its_holder_is_named() {
     assert!(why.contains(&format!("{} (sleep)", squatter.0.id())) && why.contains(&at), "{why}");
     let [status] = supervisor.status().await.unwrap().try_into().unwrap();
     assert!(status.certificate.is_none() && mounted(&at).len() == 1, "{status:?}");
+    // A corrected hook does not replace the proof.
+    let mut spec = shell("exec sleep 60");
+    at_steps(&mut spec, &[HookStep::Unmount], "true");
+    supervisor.correct(pay(), TOKEN, spec).await;
+    while !matches!(next(&mut events).await.1, NodeEventKind::Stuck { why, .. } if why.contains("still mounted")) {}
+    supervisor.correct(pay(), TOKEN, sleeper(&at)).await;
     drop(squatter);
     timeout(PATIENCE, stop).await.unwrap().unwrap();
     assert_eq!(mounted(&at), Vec::<String>::new());
@@ -366,6 +372,7 @@ async fn an_agent_killed_at_any_time_leaves_its_successor_the_way_down() {
     let (supervisor, adopted, mut events) = supervise(&stage).await;
     assert!(adopted.is_empty());
     assert_eq!(words(&mut events, "stuck at unmount").await, ["1: stuck at unmount"]);
+    assert!(supervisor.leftovers().borrow().values().any(|warning| warning.contains("stuck at unmount")));
     drop(squatter);
     assert_eq!(exited(&mut events).await, Exit::Unseen);
     assert_eq!((mounted(&at), count("post_stop")), (vec![], 2));

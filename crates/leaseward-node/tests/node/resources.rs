@@ -423,3 +423,25 @@ async fn output_needs_no_agent() {
         (log.contains("server done") && log.contains("daemon done")).then_some(())
     });
 }
+
+#[tokio::test]
+async fn correction_interrupts_a_hanging_teardown_hook() {
+    let (_alone, stage) = (alone_async().await, Stage::new(None));
+    let with = |script: &str, directory: &str| {
+        let mut spec = shell("exec sleep 60");
+        spec.hooks.insert(HookStep::PostStop, hook(script, 600_000));
+        spec.directory = Some(directory.into());
+        spec
+    };
+    let (supervisor, _, mut events) = supervise(&stage).await;
+    let hangs = "echo pid $$; exec sleep 60";
+    let operator = async {
+        words(&mut events, "stuck at post_stop").await;
+        supervisor.correct(pay(), TOKEN, with(hangs, "/")).await;
+        let pid = log_line(&supervisor, "pid ").await[4..].parse().unwrap();
+        supervisor.correct(pay(), TOKEN, with("true", "/")).await;
+        pid
+    };
+    let (started, pid) = tokio::join!(timeout(PATIENCE, supervisor.start(order(with(hangs, "/missing")))), operator);
+    assert!(started.unwrap().is_err() && !lives(pid) && supervisor.stuck().await.is_empty());
+}

@@ -155,6 +155,10 @@ impl Reconciler<'_> {
 
     pub(super) async fn handle_event(&self, event: NodeEvent, here: &mut LocalServers) {
         let NodeEvent { server, token, attempt, what } = event;
+        match what {
+            NodeEventKind::Stuck { .. } => here.stuck.insert(server.clone(), token),
+            _ => here.stuck.remove(&server),
+        };
         let ours = here.ending.contains(&(server.clone(), token));
         let is_end = matches!(
             what,

@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use leaseward_state::Code;
 use leaseward_state::name::ServerName;
-use leaseward_state::server::{Announce, FenceLevel, HookStep};
+use leaseward_state::server::{Announce, FenceLevel, HookStep, ServerSpec};
+use leaseward_state::token::FencingToken;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
@@ -20,6 +21,7 @@ use crate::files::{self, Files};
 use crate::hook::outcome::HookOutcome;
 use crate::limits::{SHIM_LOG_BYTES_MAX, STUCK_PAUSE, STUCK_PAUSE_MAX};
 use crate::os::clock::BootInstant;
+use crate::resources::correction::corrected;
 use crate::resources::{self, DeadlineWatch, Failure, ServerResources};
 use crate::shim::launch::spares::Spares;
 use crate::shim::launch::{self, Running};
@@ -56,10 +58,33 @@ impl Owner {
         let Some(around) = self.resources_of(server) else {
             return;
         };
-        let Some(run) = self.entries.get(server).map(|entry| entry.run) else {
-            return;
-        };
-        self.send_later(server, run, async move { Notice::Down(around.down().await) });
+        self.continue_teardown(server, async move { Notice::Down(around.down().await) });
+    }
+
+    /// Runs an attempt or a pause, until a correction interrupts it. The next attempt kills an interrupted hook.
+    fn continue_teardown(&mut self, server: &ServerName, work: impl Future<Output = Notice> + Send + 'static) {
+        let Some(entry) = self.entries.get(server) else { return };
+        let (run, corrected) = (entry.run, Arc::clone(&entry.corrected));
+        self.send_later(server, run, async move {
+            tokio::select! {
+                biased;
+                () = corrected.notified() => Notice::DownDue,
+                notice = work => notice,
+            }
+        });
+    }
+
+    /// Retries a stuck teardown with the hook of a newer spec.
+    pub(super) fn correct(&mut self, server: &ServerName, token: FencingToken, newer: &ServerSpec) {
+        let Some(entry) = self.entries.get_mut(server).filter(|entry| entry.token == token) else { return };
+        let State::Ending { stuck: Some(stuck), pause, .. } = &mut entry.state else { return };
+        let record = resources::record(&Files::of(&self.config.run_dir, server.as_str()));
+        let spec = corrected(&entry.spec, newer, stuck, record.ok().flatten().and_then(|record| record.failed_setup));
+        if spec != entry.spec && resources::check(&spec).is_ok() {
+            info!(%server, %token, "retrying the teardown with the corrected spec");
+            (entry.spec, *pause) = (spec, STUCK_PAUSE);
+            entry.corrected.notify_one();
+        }
     }
 
     pub(super) fn taken_down(&mut self, server: &ServerName, outcome: Result<(), Failure>) {
@@ -69,6 +94,21 @@ impl Owner {
         let State::Ending { stuck, pause, .. } = &mut entry.state else {
             return;
         };
+        // The cluster takes no status for an instance whose lease has ended, so the machine reports it.
+        let orphaned = outcome.as_ref().err().filter(|_| entry.deadline <= BootInstant::now());
+        let record = Files::of(&self.config.run_dir, server.as_str()).around();
+        self.leftovers.send_if_modified(|all| match orphaned {
+            Some(failure)
+                if all.contains_key(&record) && stuck.as_ref().is_some_and(|last| last.step == failure.step) =>
+            {
+                false
+            }
+            Some(failure) => {
+                all.insert(record, format!("the cleanup of server {server} is stuck at {}", failure.told()));
+                true
+            }
+            None => all.remove(&record).is_some(),
+        });
         let Err(failure) = outcome else {
             if let State::Ending { conclusion, .. } = std::mem::replace(&mut entry.state, State::Over(None)) {
                 self.conclude(server, conclusion);
@@ -79,11 +119,10 @@ impl Owner {
         *pause = (wait * 2).min(STUCK_PAUSE_MAX);
         let news = stuck.as_ref() != Some(&failure);
         *stuck = Some(failure.clone());
-        let run = entry.run;
         if news {
             self.emit_stuck(server, failure);
         }
-        self.send_later(server, run, async move {
+        self.continue_teardown(server, async move {
             tokio::time::sleep(wait).await;
             Notice::DownDue
         });

@@ -15,7 +15,7 @@ use crate::name::ServerName;
 use crate::refusal::Refusal;
 use crate::server::apply::group::restart_dependents;
 use crate::server::{
-    Assignment, Cause, Certificate, Destination, Failure, FenceProof, Placement, Server, ServerStatus,
+    Assignment, Cause, Certificate, Destination, Failure, FenceProof, HookStep, Placement, Server, ServerStatus,
 };
 use crate::state::State;
 use crate::token::FencingToken;
@@ -83,6 +83,12 @@ fn report_assigned(
     match report {
         ServerReport::Status { status, restarts } => {
             if assignment.status == *status && assignment.restarts == *restarts {
+                return;
+            }
+            // A further stop request does not unblock a teardown.
+            let is_stuck =
+                matches!(&assignment.status, ServerStatus::Stuck { step, .. } if step != HookStep::PreStop.name());
+            if is_stuck && *status == ServerStatus::Stopping && state.feature_level() >= crate::feature::QUERIES {
                 return;
             }
             events.push(reported(status));

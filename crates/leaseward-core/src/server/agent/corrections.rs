@@ -1,0 +1,36 @@
+//! Fetches the current spec of each server whose teardown is stuck, so that a corrected hook frees the server.
+
+use std::time::Duration;
+
+use leaseward_node::Supervisor;
+use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
+use leaseward_state::MachineName;
+use leaseward_state::feature::QUERIES;
+use leaseward_state::internal::{Respond, TeardownPoll};
+use tokio::time::sleep;
+use tracing::debug;
+
+use crate::client::Client;
+use crate::client::negotiate::Negotiator;
+use crate::limits::ATTEMPT;
+
+const POLL_EVERY: Duration = Duration::from_secs(1);
+
+/// Runs until cancelled. Sends nothing while no teardown is stuck.
+pub(super) async fn follow(client: Client, machine: MachineName, supervisor: Supervisor) {
+    let mut negotiator = Negotiator::of_level(QUERIES);
+    loop {
+        sleep(POLL_EVERY).await;
+        for (server, token) in supervisor.stuck().await {
+            let request = RpcRequest::Poll(TeardownPoll(machine.clone(), server.clone()).into());
+            match negotiator.ask(&client, &request, ATTEMPT).await {
+                Ok(RpcResponse::Polled(bytes)) => {
+                    if let Some(spec) = TeardownPoll::decode(bytes.as_slice()).flatten() {
+                        supervisor.correct(server, token, spec).await;
+                    }
+                }
+                response => debug!(%server, ?response, "failed to read the spec of a stuck server"),
+            }
+        }
+    }
+}
