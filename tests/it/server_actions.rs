@@ -112,6 +112,19 @@ async fn failed_stop_stays_visible_until_a_corrected_spec_frees_the_server() {
 }
 
 #[tokio::test]
+async fn standby_with_a_faulty_disk_is_reported_and_avoided() {
+    let mut site = site().await;
+    site.join("m2", "member").await;
+    site.until("mv m2/agent/log away").await;
+    site.until("(leaseward status || true) | grep 'machine m2 may be unable'").await;
+    define(&site, "exec sleep 600", "candidates = ['m2', 'n1']");
+    site.works(APPLY);
+    site.fails("leaseward server move web --to m2", "inaccessible");
+    site.works("mv away m2/agent/log");
+    site.until("leaseward server move web --to m2").await;
+}
+
+#[tokio::test]
 async fn suspend_freezes_until_resume_also_in_maintenance() {
     let site = site().await;
     define(&site, "exec sleep 600", "");

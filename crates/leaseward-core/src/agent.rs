@@ -49,7 +49,8 @@ use crate::machine::{AgentContext, update_profile};
 use crate::server::agent::actions::Actions;
 use crate::server::agent::hand_over::HandOver;
 use crate::server::agent::kills::Kills;
-use crate::server::agent::{Ended, Reconciler, network};
+use crate::server::agent::reporter::Reporter;
+use crate::server::agent::{Ended, Reconciler, disks, network};
 use crate::{capabilities, config};
 
 pub use crate::machine::handle::AgentHandle;
@@ -271,6 +272,9 @@ impl Agent {
         let mut monitor = JoinSet::new();
         let (addresses, leftovers) = (self.supervisor.addresses().clone(), self.supervisor.leftovers());
         monitor.spawn(network::monitor(addresses, leftovers, self.gateways.clone(), publish));
+        let (publish, disks) = watch::channel(None);
+        let directories = vec![self.config.data.clone(), self.config.run_dir.clone(), self.config.log_dir.clone()];
+        monitor.spawn(disks::monitor(directories, publish));
         let inherited = SavedSession::load(&self.session_path(), &self.boot_id).map(|saved| saved.session());
         let (specs, session) = loop {
             let (keeper, incarnation) = tokio::select! {
@@ -281,10 +285,10 @@ impl Agent {
                     break (adopted.into_iter().map(|server| (server.server, server.spec)).collect(), None);
                 }
             };
-            let (client, machine, session) = (self.client.another(), self.config.machine.clone(), keeper.session());
-            let mut reporter = JoinSet::new();
-            reporter
-                .spawn(network::Reporter { client, machine, session }.run(network.clone(), inherited == Some(session)));
+            let (mut reporters, session) = (JoinSet::new(), keeper.session());
+            let reporter = || Reporter { client: self.client.clone(), machine: self.config.machine.clone(), session };
+            reporters.spawn(reporter().run(network.clone(), inherited == Some(session)));
+            reporters.spawn(reporter().run(disks.clone(), inherited == Some(session)));
             let (config, client, supervisor) = (&self.config, &self.client, &self.supervisor);
             let context = AgentContext { config, client, supervisor, keeper: &keeper, fence: self.profile.fence };
             let stop_tasks = stop.child_token();

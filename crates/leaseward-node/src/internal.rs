@@ -1,6 +1,7 @@
 //! Unstable: items that only Leaseward's other crates need. They may change in any release.
 
 use crate::guarded::{GuardOrder, Guarded};
+pub use crate::os::disk::disk_faults;
 pub use crate::spawn_error::SpawnError;
 
 /// As [`Guarded::spawn`] or [`Guarded::spawn_unfenced`].

@@ -143,6 +143,12 @@ pub const CHECK_SYNC_SLOW: Duration = Duration::from_millis(100);
 /// Free bytes below which a voter's next snapshot may not fit.
 pub const CHECK_SPACE_MIN: u64 = 64 << 20;
 
+/// Free bytes below which an agent's disk counts as full: enough for the records of a few starts.
+pub(crate) const DISK_FREE_BYTES_MIN: u64 = 1 << 20;
+
+/// Free inodes below which it counts as full. A start creates about ten files.
+pub(crate) const DISK_FREE_INODES_MIN: u64 = 32;
+
 /// Free bytes below which `doctor` warns.
 pub const CHECK_SPACE_LOW: u64 = 1 << 30;
 

@@ -3,6 +3,7 @@
 pub(crate) mod account;
 pub(crate) mod cgroup;
 pub mod clock;
+pub(crate) mod disk;
 pub(crate) mod env_file;
 pub(crate) mod family;
 pub mod file_limit;

@@ -21,6 +21,7 @@ use crate::extension::Extension;
 use crate::lease::apply::restore_wait::{is_withheld, withheld};
 use crate::lease::apply::{acquire_lease, apply_lease, end_delay, release, revoke, unavailable, withdraw};
 use crate::limits::{ATOMIC_COMMANDS_MAX, MACHINES_MAX, SESSIONS_MAX};
+use crate::machine::apply::disk::report_disks;
 use crate::machine::apply::drain::apply_drain;
 use crate::machine::apply::label::label_machine;
 use crate::machine::apply::network::report_network;
@@ -126,6 +127,7 @@ fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<E
         Command::As { principal, command } => apply_as(state, principal, command, term, events),
         Command::Authorized { .. } => Err(Refusal::Denied("a command has one principal".into())),
         Command::Named(command) => match command.get()? {
+            NamedCommand::Disks(report) => report_disks(state, report),
             NamedCommand::Lease(command) => apply_lease(state, command, events),
             NamedCommand::Drain(command) => apply_drain(state, command, events),
         },

@@ -8,6 +8,7 @@ pub use crate::extension::Extension;
 pub use crate::lease::command::LeaseCommand;
 pub use crate::legacy::error_text::{join_hook_output, split_hook_output};
 pub use crate::legacy::withheld::OrderedSpec;
+pub use crate::machine::disk::{DiskFault, DiskFaults, ReportDisks};
 pub use crate::machine::drain::{DrainCommand, DrainOutcome, DrainProgress};
 pub use crate::machine::poll::{MachinePoll, MachineView, SetOrder, VersionOrder};
 pub use crate::named_polls::NamedPoll;

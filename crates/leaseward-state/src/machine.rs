@@ -3,6 +3,7 @@
 //! Invariant: a machine has at most one open session, and nothing is assigned to a machine without one.
 
 pub(crate) mod apply;
+pub(crate) mod disk;
 pub(crate) mod drain;
 pub(crate) mod poll;
 mod query;
@@ -101,6 +102,7 @@ pub(crate) struct Machines {
     labels: Table<MachineName, Arc<LabelSources>>,
     /// The latest report of each machine's session, with its sequence number.
     networks: Table<MachineName, (u64, Arc<NetworkReport>)>,
+    disks: Table<MachineName, Arc<disk::DiskStatus>>,
     drains: Table<MachineName, Arc<DrainProgress>>,
     /// By the entry that ended the drain. Kept at least as long as that entry's events.
     drain_outcomes: Table<(MachineName, Revision), Arc<DrainOutcome>>,

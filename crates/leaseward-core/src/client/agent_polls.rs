@@ -6,12 +6,13 @@ use leaseward_raft_proto::codec::encoded_len;
 use leaseward_raft_proto::net::connection::{CallError, Connection};
 use leaseward_raft_proto::net::wire::{AgentQuery, AgentQueryResult, MachineView, RpcRequest, RpcResponse};
 use leaseward_state::internal::{Doc, Extended, Extensions, NamedPoll, Orders, Respond};
-use leaseward_state::{MachineName, Revision};
+use leaseward_state::propose::{Committed, NotCommitted};
+use leaseward_state::{Command, MachineName, Request, Revision};
 
 use crate::client::Client;
-use crate::client::negotiate::{accepted, unexpected};
+use crate::client::negotiate::{Negotiator, accepted, unexpected};
 use crate::error::Error;
-use crate::limits::{ATTEMPT, SHARED_BYTES_MAX};
+use crate::limits::{ATTEMPT, SHARED_BYTES_MAX, WRITE_WITHIN};
 
 impl Client {
     /// Long-polls for a machine's orders and config sets. Returns when they change from revision `known`, or after 10
@@ -40,6 +41,22 @@ impl Client {
             RpcResponse::Polled(bytes) => {
                 P::decode(bytes.as_slice()).map(Extended::read).ok_or_else(|| unexpected(&"malformed orders"))
             }
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Proposes an idempotent command, through a node that can decode it. The caller retries.
+    pub(crate) async fn write_negotiated(&self, command: Command) -> Result<(), Error> {
+        let mut negotiator = Negotiator::of_level(command.feature_level());
+        let request = RpcRequest::Propose(Request { key: None, named: false, command });
+        match negotiator.ask(self, &request, WRITE_WITHIN).await? {
+            RpcResponse::Proposed(outcome) => match Result::<Committed, NotCommitted>::from(outcome) {
+                Ok(committed) => super::refused_or(committed).map(drop),
+                Err(error) => {
+                    self.rotate(self.turn()).await;
+                    Err(error.into())
+                }
+            },
             other => Err(unexpected(&other)),
         }
     }

@@ -10,6 +10,7 @@
 
 pub(crate) mod actions;
 mod corrections;
+pub(crate) mod disks;
 mod grants;
 pub(crate) mod hand_over;
 pub(crate) mod kills;
@@ -17,6 +18,7 @@ mod leaving;
 pub(crate) mod network;
 mod outcomes;
 mod prepare;
+pub(crate) mod reporter;
 mod sets;
 pub(crate) mod views;
 

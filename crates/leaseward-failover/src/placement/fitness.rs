@@ -97,6 +97,11 @@ impl Request<'_> {
         if let Some(cordon) = machine.cordoned.as_ref().filter(|cordon| !passes(cordon)) {
             return Err(Unfit::Cordoned(cordon.why.clone()).into());
         }
+        // A faulty disk counts as an impaired link, except that it does not affect a server which already runs there.
+        let arrives = subject.assignment().is_none_or(|at| at.machine != *name);
+        if let Some(fault) = state.disk_fault(name).filter(|_| arrives && tolerated < Severity::Impaired) {
+            return Err(Rejection { why: Unfit::Cordoned(fault.clone()), detail: Some(fault) });
+        }
         let carried = load.machines.get(name);
         self.each(|(member, server)| {
             able(&server.spec, &machine.profile)?;

@@ -122,11 +122,12 @@ fn select(request: Request<'_>, missing_set: &dyn Fn(&MachineName) -> Option<Set
         choice.fit = failed.map(|(machine, _)| machine.clone()).collect();
     }
     if is_nowhere(&choice) {
-        // Then a quarantined machine or, for a server that is not running, an impaired link.
+        // Then a quarantined machine or, for a server that is not running, an impaired link or a faulty disk.
         let tolerated = if server.assignment().is_none() { Severity::Impaired } else { Severity::Unproven };
         let may = |machine: &&MachineName| {
             let passes = |cordon: &Cordon| cordon.quarantine || stays(machine);
-            let is_retry = |why| matches!(why, Unfit::FailedThere(_)) && !has_sound_links(state, members, machine);
+            let is_impaired = !has_sound_links(state, members, machine) || state.disk_fault(machine).is_some();
+            let is_retry = |why| matches!(why, Unfit::FailedThere(_)) && is_impaired;
             request.check(machine, passes, tolerated).err().is_none_or(|rejection| is_retry(rejection.why))
                 && missing_set(machine).is_none()
         };

@@ -243,6 +243,9 @@ fn warnings(state: &ClusterState, voters: &[Node], others: &[Node], leasing: &Le
             warnings.push(format!("server {name} may be unreachable on {machine}: {link}"));
         }
     }
+    for (name, fault) in state.machines().filter_map(|(name, _)| Some((name, state.disk_fault(name)?))) {
+        warnings.push(format!("machine {name} may be unable to start servers: {fault}"));
+    }
     for (machine, report) in state.network_reports() {
         let faults = state.service_faults(machine, report).into_values().map(|link| link.to_string());
         warnings.extend(faults.chain(report.alerts.clone()).map(|text| format!("machine {machine}: {text}")));

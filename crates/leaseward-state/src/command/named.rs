@@ -36,6 +36,7 @@ macro_rules! named_commands {
 }
 
 named_commands! {
+    Disks(crate::machine::disk::ReportDisks),
     Lease(crate::lease::command::LeaseCommand),
     Drain(crate::machine::drain::DrainCommand),
 }

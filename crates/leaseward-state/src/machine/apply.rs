@@ -1,5 +1,6 @@
 //! Registers, suspects, cordons and removes machines.
 
+pub(crate) mod disk;
 pub(crate) mod drain;
 pub(crate) mod label;
 pub(crate) mod network;
@@ -25,7 +26,7 @@ use crate::state::capability::{Capability, Hooks};
 use crate::state::{CAPABILITIES, State};
 use crate::token::SessionId;
 
-stored!(Machines: all, labels, networks, drains, drain_outcomes);
+stored!(Machines: all, labels, networks, disks, drains, drain_outcomes);
 
 impl Capability for Machines {
     const HOOKS: Hooks = Hooks {
@@ -166,6 +167,7 @@ fn machine_lost_session(state: &mut State, session: &Session, why: SessionEnd) {
         machine.losses.drain(..surplus);
     }
     state.machines.networks.remove(name);
+    state.machines.disks.remove(name);
 }
 
 /// Records that an agent has missed two renewals, or is reachable again. Its leases do not change, but other machines

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::Machine;
+use super::disk::DiskFault;
 use super::drain::{DrainOutcome, DrainProgress};
 use crate::config::spec::SetSpec;
 use crate::label::LabelSources;
@@ -83,6 +84,18 @@ impl State {
     /// Returns the latest report of each connected machine that has made one.
     pub fn network_reports(&self) -> impl Iterator<Item = (&MachineName, &NetworkReport)> {
         self.machines.networks.iter().map(|(machine, (_, report))| (machine, &**report))
+    }
+
+    /// Describes the faults of a machine's disks, if it has reported any.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn disk_fault(&self, machine: &MachineName) -> Option<String> {
+        let faults = self.machines.disks.get(machine)?.faults.iter().map(|(path, fault)| match fault {
+            DiskFault::Full => format!("the disk of {path} is full"),
+            DiskFault::ReadOnly => format!("the disk of {path} is read-only"),
+            DiskFault::Inaccessible => format!("{path} is missing or inaccessible"),
+        });
+        faults.reduce(|all, next| format!("{all}, and {next}"))
     }
 
     /// Returns the worst fault that affects a server's addresses on a machine.

@@ -22,6 +22,7 @@ pub(crate) fn machine(state: &State, name: &MachineName) -> Option<Explanation> 
         (_, Some(cordon)) if cordon.quarantine => "is QUARANTINED: it gets new servers only as a last resort",
         (_, Some(_)) => "is CORDONED: it accepts no new servers",
         _ if machine.profile.capacity == Some(0) => "is connected, but accepts no servers: its capacity is 0",
+        _ if state.disk_fault(name).is_some() => "has a DISK FAULT: it gets new servers only as a last resort",
         _ => "is connected and accepts servers",
     };
     let mut says = begin(state, "machine", name.as_str(), format!("{name} {status}."));
@@ -87,6 +88,9 @@ fn restrictions(says: &mut Explanation, state: &State, name: &MachineName, machi
         let until = cordon.until.map_or_else(|| "it is resumed".to_owned(), |until| Time::from(until).to_string());
         says.because(format!("placement on it is restricted until {until}: {}", cordon.why));
         says.hint(format!("leaseward machine resume {name}"), "allow servers on the machine again");
+    }
+    if let Some(fault) = state.disk_fault(name) {
+        says.because(fault);
     }
     if machine.profile.fence == FenceLevel::F0 {
         says.because("at fence level F0, it runs only servers and timers with `requires_fence = \"F0\"`");

@@ -1,0 +1,39 @@
+//! Watches the disks that the agent needs to start a server.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use leaseward_node::internal::disk_faults;
+use leaseward_state::internal::{DiskFaults, ReportDisks};
+use leaseward_state::{Command, MachineName, SessionId};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tracing::{error, info};
+
+use super::reporter::Problems;
+
+const CHECK_EVERY: Duration = Duration::from_secs(3);
+
+/// Publishes the faults of the directories' disks, until cancelled.
+pub(crate) async fn monitor(directories: Vec<PathBuf>, publish: watch::Sender<Option<DiskFaults>>) {
+    let mut known = DiskFaults::new();
+    loop {
+        let (directories, before) = (directories.clone(), known.clone());
+        let Ok(faults) = spawn_blocking(move || disk_faults(&directories, &before)).await else { return };
+        match faults.is_empty() {
+            _ if faults == known => {}
+            true => info!("the agent's disks are usable again"),
+            false => error!(?faults, "a disk of the agent is unusable; servers may fail to start on this machine"),
+        }
+        known = faults;
+        publish.send_if_modified(|last| last.replace(known.clone()).as_ref() != Some(&known));
+        sleep(CHECK_EVERY).await;
+    }
+}
+
+impl Problems for DiskFaults {
+    fn command(self, machine: MachineName, session: SessionId, sequence: u64) -> Command {
+        ReportDisks { machine, session, sequence, faults: self }.into()
+    }
+}

@@ -1,0 +1,78 @@
+//! Keeps the cluster informed of one kind of this machine's problems.
+//!
+//! Invariants:
+//! - Only the newest report is sent, and only if the cluster may have a different one.
+//! - A node of an earlier release never gets a report, because it could not decode it.
+
+use std::time::Duration;
+
+use leaseward_node::BootInstant;
+use leaseward_state::{Code, Command, MachineName, Refusal, SessionId};
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tracing::{debug, warn};
+
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::limits::REPORTED_AGAIN_AFTER;
+
+/// Interval at which a report is retried while the cluster's upgrade is unfinished.
+const UPGRADE_POLL: Duration = Duration::from_secs(5);
+
+/// A list of problems. The default is empty.
+pub(crate) trait Problems: Clone + Default + PartialEq {
+    fn command(self, machine: MachineName, session: SessionId, sequence: u64) -> Command;
+}
+
+/// Sends the reports of one session.
+pub(crate) struct Reporter {
+    pub(crate) client: Client,
+    pub(crate) machine: MachineName,
+    pub(crate) session: SessionId,
+}
+
+impl Reporter {
+    /// Runs until cancelled. A resumed session may still have the previous agent's report.
+    pub(crate) async fn run<P: Problems>(self, mut reports: watch::Receiver<Option<P>>, is_resumed: bool) {
+        let mut delivered = (!is_resumed).then(P::default);
+        loop {
+            let newest = reports.borrow_and_update().clone();
+            if let Some(report) = newest.filter(|report| delivered.as_ref() != Some(report)) {
+                delivered = None;
+                tokio::select! {
+                    () = self.deliver(&report) => delivered = Some(report),
+                    Ok(()) = reports.changed() => {}
+                }
+            } else if reports.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn deliver<P: Problems>(&self, report: &P) {
+        // Reports are rare, so the connection is not kept.
+        let client = self.client.another();
+        loop {
+            match self.send(&client, report).await {
+                Ok(()) | Err(Error::Refused(Refusal::NoSession { .. })) => return,
+                Err(error) if error.code() == Code::FeatureLevelTooLow || error.code() == Code::Unsupported => {
+                    if *report == P::default() {
+                        return;
+                    }
+                    sleep(UPGRADE_POLL).await;
+                }
+                Err(Error::Refused(refusal)) => return warn!(%refusal, "the cluster refused the machine's report"),
+                Err(error) => {
+                    debug!(%error, "failed to deliver the machine's report; retrying");
+                    sleep(REPORTED_AGAIN_AFTER).await;
+                }
+            }
+        }
+    }
+
+    async fn send(&self, client: &Client, report: &impl Problems) -> Result<()> {
+        // A session can outlive an agent, but not a boot.
+        let command = report.clone().command(self.machine.clone(), self.session, BootInstant::now().0);
+        client.write_negotiated(command).await
+    }
+}
