@@ -28,10 +28,11 @@ pub(crate) struct DevArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArguments {
-    /// Directory whose disk to check. Default: `node.data` from --config, or else the temporary directory.
+    /// Directory whose disk to check. Default: `node.data` from the settings, or else the temporary directory.
     #[arg(long, value_name = "DIR", value_parser = crate::value::path_flag())]
     pub(crate) data: Option<PathBuf>,
-    /// Agent settings file whose directories, interfaces and watchdog device to check.
+    /// Agent settings file whose directories, interfaces and watchdog device to check. Default, without --data and
+    /// --fence: /etc/leaseward/leaseward.toml, if it exists.
     #[arg(long, value_name = "FILE", value_parser = crate::value::path_flag())]
     pub(crate) config: Option<PathBuf>,
     /// Watchdog device to inspect. The device is never opened, because that could reset the machine.

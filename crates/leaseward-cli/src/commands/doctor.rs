@@ -57,6 +57,16 @@ struct Checkup {
 pub(crate) async fn run(global: Global, mut doctor: DoctorArguments) -> Result<u8, Diagnostic> {
     let output = &Output::parse(&global.output)?;
     let mut settings = doctor.config.as_deref().map(Settings::read).transpose()?;
+    let mut unread = None;
+    if settings.is_none() && doctor.data.is_none() && !doctor.fence && !matches!(std::fs::exists(SETTINGS), Ok(false)) {
+        match Settings::read(SETTINGS.as_ref()) {
+            Ok(installed) => (settings, doctor.config) = (Some(installed), Some(SETTINGS.into())),
+            Err(error) => {
+                let fact = format!("the data disk was not checked: {}", error.what());
+                unread = Some(bad("settings", State::Warning, fact, "run as root, correct the file, or pass --data"));
+            }
+        }
+    }
     if let Some(settings) = &mut settings {
         doctor.watchdog = doctor.watchdog.or(settings.machine.watchdog.clone());
         match &doctor.data {
@@ -73,6 +83,7 @@ pub(crate) async fn run(global: Global, mut doctor: DoctorArguments) -> Result<u
     let (data, watchdog) = (data(&doctor), doctor.watchdog.clone());
     let looked = tokio::task::spawn_blocking(move || checkup::look(&data, watchdog.as_deref())).await;
     let mut items = looked.map_err(|error| broken(error.to_string()))?;
+    items.extend(unread);
     if let Some((settings, config)) = settings.as_ref().zip(doctor.config.as_deref()) {
         items.extend(leasing::check(settings, config).await);
     }
