@@ -1,7 +1,8 @@
-//! Tests how link faults affect placement.
+//! Tests how link and disk faults affect placement.
 
 use leaseward_failover::placement::move_objection;
 use leaseward_failover::predict::foresee_deaths;
+use leaseward_state::internal::{DiskFault, ReportDisks};
 use leaseward_state::network::LinkFault::{Down, NoCarrier, NoGateway, Recovering};
 use leaseward_state::policy::Pause;
 use leaseward_state::server::{Failback, ServerSpec};
@@ -105,4 +106,22 @@ fn report_ends_with_its_session_and_late_ones_are_refused() {
     world.machine_again("m1");
     assert!(matches!(world.apply(late), Reply::Refused(_)));
     assert_eq!(world.converge(), "+web@m1");
+}
+
+#[test]
+fn full_disk_is_a_last_resort_and_stops_nothing() {
+    let report = |world: &mut World, name: &str, sequence| {
+        let session = world.state.machine(&machine(name)).unwrap().session.unwrap();
+        let faults = [("/data".to_owned(), DiskFault::Full)].into();
+        world.apply(Command::from(ReportDisks { machine: machine(name), session, sequence, faults }))
+    };
+    for (mut world, full, expected) in
+        [(web(|_| ()), "m1", "+web@m2"), (web(|_| ()), "m1 m2 m3", "+web@m1"), (running(|_| ()), "m1", "")]
+    {
+        for name in full.split(' ') {
+            assert_eq!(report(&mut world, name, 2), Reply::Done);
+            assert_ne!(report(&mut world, name, 1), Reply::Done);
+        }
+        assert_eq!(world.converge(), expected);
+    }
 }

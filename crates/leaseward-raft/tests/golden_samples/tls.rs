@@ -7,7 +7,9 @@ use leaseward_raft::tls::tokens::Secret;
 use leaseward_state::access::Credential;
 use leaseward_state::audit::{Action, AuditRecord, Principal};
 use leaseward_state::config::Digest;
-use leaseward_state::internal::{Doc, DrainCommand, Extension, LeaseCommand, TimerExtension};
+use leaseward_state::internal::{
+    DiskFault, Doc, DrainCommand, Extension, LeaseCommand, ReportDisks, TeardownPoll, TimerExtension,
+};
 use leaseward_state::label::{LabelChange, LabelSources};
 use leaseward_state::network::{LinkFault, NetworkReport, Route};
 use leaseward_state::record::{Record, RecordKey};
@@ -123,6 +125,17 @@ pub(crate) fn all_commands() -> Vec<Command> {
             })
             .into(),
         vec![LeaseCommand::SetMaxTtl { ttl_ms: 5 }.into(), LeaseCommand::EndRestoreWait.into()],
+        vec![
+            ReportDisks {
+                machine: machine(),
+                session: SessionId(1),
+                sequence: 2,
+                faults: [DiskFault::Full, DiskFault::ReadOnly, DiskFault::Inaccessible]
+                    .map(|fault| (format!("/{fault:?}"), fault))
+                    .into(),
+            }
+            .into(),
+        ],
         vec![Command::Extended {
             put: Box::new(timers::commands().remove(0).into()),
             extension: Doc::new(&Extension::Timer(TimerExtension::default())),
@@ -244,6 +257,7 @@ pub(crate) fn all_asks() -> Vec<RpcRequest> {
         RpcRequest::Remaining(vec![SessionId(1)]),
         RpcRequest::Stats,
         RpcRequest::Poll(leaseward_state::internal::ServicePoll(machine(), services::name()).into()),
+        RpcRequest::Poll(TeardownPoll(machine(), "web".parse().expect("a name")).into()),
     ];
     [super::asks(), own, timers::queries().into_iter().map(RpcRequest::Timers).collect(), leasing].concat()
 }

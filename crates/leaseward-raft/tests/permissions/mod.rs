@@ -61,7 +61,7 @@ fn allowed(name: &str) -> String {
         "put_timer" | "remove_timer" | "pause_timer" | "run_timer" | "declare_timer" | "offer_timers" => {
             "n1 n2 operator admin"
         }
-        "open_timer_worker" => "n1 n2 m1",
+        "open_timer_worker" | "report_disks" => "n1 n2 m1",
         "withdraw_timer_worker" | "finish_timer_runs" => "n1 n2 m1 m2 READERS",
         "ChangeToken" => "n1 n2 admin",
         "Tls" | "Note" => "n1 n2",
@@ -119,7 +119,9 @@ async fn every_command_is_allowed_only_to_its_callers() {
         if let Command::RemoveMachine { machine } = &mut command {
             *machine = "m9".parse().unwrap();
         }
-        let name = if matches!(command, Command::Service(_) | Command::Timer(_)) || command.name() == "end_drain" {
+        let name = if matches!(command, Command::Service(_) | Command::Timer(_))
+            || ["end_drain", "report_disks"].contains(&command.name())
+        {
             command.name().to_owned()
         } else {
             variant(&command)

@@ -51,7 +51,7 @@ impl Reporter {
 
     async fn deliver<P: Problems>(&self, report: &P) {
         // Reports are rare, so the connection is not kept.
-        let client = self.client.another();
+        let client = self.client.another_at_same_node();
         loop {
             match self.send(&client, report).await {
                 Ok(()) | Err(Error::Refused(Refusal::NoSession { .. })) => return,
