@@ -71,7 +71,7 @@ async fn holds(session: &Session, route: &Route, kind: &str, state: &str) -> Res
                     Diagnostic::new(Code::ServerFailed, format!("{} failed: {}", server.name, server.status)).exit(1)
                 );
             }
-            Ok(server.phase.as_str() == state)
+            Ok(server.phase.as_str() == state && !server.suspended)
         }
         "service" => {
             let service = absent(api.get::<Service>(route).await)?;

@@ -203,7 +203,7 @@ async fn wait_until_running(session: &Session, name: &str, is_new: impl Fn(&Serv
             if server.phase == ServerPhase::Failed {
                 return Err(Diagnostic::new(Code::ServerFailed, format!("{name} failed: {}", server.status)).exit(1));
             }
-            Ok(server.phase == ServerPhase::Running && is_new(&server))
+            Ok(server.phase == ServerPhase::Running && !server.suspended && is_new(&server))
         })
         .await
         .map_err(|error| match last_failure.filter(|_| error.code == Code::TimedOut) {

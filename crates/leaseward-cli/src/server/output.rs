@@ -8,7 +8,10 @@ use crate::output::printer::{Column, column, field, wide};
 pub(super) fn columns() -> Vec<Column> {
     vec![
         column("SERVER", |server| field(server, "name")),
-        column("STATE", |server| format!("{} {}", sign(&field(server, "phase")), field(server, "phase"))),
+        column("STATE", |server| {
+            let state = if server["suspended"] == true { "suspended".to_owned() } else { field(server, "phase") };
+            format!("{} {state}", sign(&state))
+        }),
         column("MACHINE", |server| field(server, "machine")),
         column("TOKEN", |server| field(server, "token")),
         column("SINCE", |server| field(server, "since")),

@@ -15,7 +15,8 @@ import { incidentList } from "./failover.js";
  * @param {Api.Server} server
  * @returns {Content}
  */
-const serverState = (server) => [status(server.phase), server.paused && [" ", status("paused")]];
+const serverState = (server) => [status(server.suspended ? "suspended" : server.phase),
+  server.paused && [" ", status("paused")]];
 
 /**
  * @param {Api.Service} service

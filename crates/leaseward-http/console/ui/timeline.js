@@ -21,6 +21,7 @@ const ACTIVITIES = new Map([
   ["asked", ["orders the move", "moving"]],
   ["link", ["network link is down", "bad"]],
   ["crashed", ["crashed, waits to restart", "bad"]],
+  ["suspended", ["is suspended", "idle"]],
   ["unhealthy", ["fails its health checks", "bad"]],
   ["stuck", ["cannot release a resource", "bad"]],
   ["stopping", ["stops the server", "moving"]],

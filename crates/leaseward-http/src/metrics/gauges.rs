@@ -22,6 +22,7 @@ const SERVER_PHASES: &[&str] = &[
     "preparing",
     "starting",
     "running",
+    "suspended",
     "unhealthy",
     "restarting",
     "stopping",
@@ -109,10 +110,10 @@ pub(super) fn cluster(page: &mut Page, state: &ClusterState) {
 }
 
 fn servers(page: &mut Page, state: &ClusterState) {
-    let phases = state.servers().map(|(_, server)| server::view::phase(server).as_str());
+    let phases = state.servers().map(|(_, server)| server::view::label(server));
     page.gauges("servers", "Servers by phase", ["phase"], count(SERVER_PHASES, phases));
     let servers = state.servers().flat_map(|(name, server)| {
-        let current = server::view::phase(server).as_str();
+        let current = server::view::label(server);
         SERVER_PHASES.iter().map(move |phase| ([name.as_str(), *phase], f64::from(*phase == current)))
     });
     page.gauges("server_state", "Whether the server is in this phase", ["server", "state"], servers);

@@ -121,7 +121,7 @@ pub(crate) fn summary(
         })),
         leases: count(state.leases().map(|(_, lease)| if lease.grant().is_some() { "held" } else { "delayed" })),
         sessions: state.sessions().count() as u64,
-        servers: count(state.servers().map(|(_, server)| server::view::phase(server).as_str())),
+        servers: count(state.servers().map(|(_, server)| server::view::label(server))),
         sets: state.sets().count() as u64,
         in_sync,
         warnings,
@@ -264,6 +264,9 @@ fn warnings(state: &ClusterState, voters: &[Node], others: &[Node], leasing: &Le
             }
             ServerPhase::Failed => {
                 warnings.push(format!("server {name} failed: {}", server::view::server(state, name, server).status));
+            }
+            ServerPhase::Running if server::view::is_suspended(server) => {
+                warnings.push(format!("server {name} is suspended, and serves nothing until it is resumed"));
             }
             ServerPhase::Unhealthy => warnings.push(format!("server {name} is failing its health checks")),
             _ => {}

@@ -120,8 +120,11 @@ async fn server(
         }
     }
     let is_there = params.machine.is_none() || params.machine == object.machine;
-    let status =
-        if object.phase == ServerPhase::Running && is_there { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let status = if object.phase == ServerPhase::Running && is_there && !object.suspended {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
     let health =
         ServerHealth { server: server.to_string(), phase: object.phase, machine: object.machine, token: object.token };
     Ok(At(state.revision(), (status, Json(health)).into_response()))

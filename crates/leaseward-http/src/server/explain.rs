@@ -37,6 +37,7 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
                 Cause::Dependency => "a server that it starts after was interrupted",
             });
             match &assignment.status {
+                status if status.is_suspended() => explanation.because("an operator suspended the server"),
                 ServerStatus::Unhealthy { why, .. } => explanation.because(format!("health check failed: {why}")),
                 ServerStatus::Restarting { why } => explanation.because(format!("the process ended: {why}")),
                 ServerStatus::Stuck { why, .. } => explanation.because(why.as_str()),
@@ -140,6 +141,9 @@ fn sentence(name: &ServerName, server: &Server, choice: &Choice) -> String {
                 (None, ServerStatus::Running { .. }) => {
                     format!("{name} runs on {machine}, assigned at {since}, token {token}.")
                 }
+                (None, status) if status.is_suspended() => {
+                    format!("{name} is suspended on {machine}, token {token}: its processes are frozen.")
+                }
                 (None, ServerStatus::Unhealthy { .. }) => {
                     format!(
                         "{name} is UNHEALTHY on {machine}, token {token}: its process is alive, but its checks fail."
@@ -235,7 +239,7 @@ fn relations(explanation: &mut Explanation, state: &State, name: &ServerName, se
     for (relation, others) in related {
         for (other, found) in others.into_iter().filter(|(other, _)| *other != name) {
             let place = found.assignment().map_or_else(String::new, |at| format!(" on {}", at.machine));
-            explanation.fact(other, format!("{relation}; {}{place}", view::phase(found).as_str()));
+            explanation.fact(other, format!("{relation}; {}{place}", view::label(found)));
         }
     }
     if let Some(other) = state.start_blocker(name).filter(|_| server.assignment().is_none()) {

@@ -173,6 +173,7 @@ impl<'a> OpenIncident<'a> {
             }
             Event::ServerMoving { cause, .. } => cause_word(*cause),
             Event::ServerReported { status: ServerStatus::Restarting { .. }, .. } => "crashed",
+            Event::ServerReported { status, .. } if status.is_suspended() => "suspended",
             Event::ServerReported { status: ServerStatus::Unhealthy { .. }, .. } => "unhealthy",
             Event::ServerReported { status: ServerStatus::Stopping, .. } | Event::ServerStopped { .. } => "stopped",
             _ => return None,
@@ -296,7 +297,7 @@ impl<'a> OpenIncident<'a> {
             }
             ServerStatus::Unhealthy { .. } => {
                 self.broken.get_or_insert(at);
-                "unhealthy"
+                if status.is_suspended() { "suspended" } else { "unhealthy" }
             }
             ServerStatus::Stopping => {
                 self.broken.get_or_insert(at);

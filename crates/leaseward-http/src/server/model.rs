@@ -32,7 +32,7 @@ pub enum ServerPhase {
     Ordered,
     /// The process is alive but has not passed its first health check.
     Starting,
-    /// Running and healthy.
+    /// Running and healthy, or suspended by an operator.
     Running,
     /// Health checks are failing.
     Unhealthy,
@@ -88,6 +88,9 @@ pub struct Server {
     pub phase: ServerPhase,
     /// Set while the server is paused, so that it is neither restarted nor moved.
     pub paused: Option<Pause>,
+    /// Whether an operator has frozen the server's processes. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub suspended: bool,
     /// The machine that holds the server's lease, or held it before being lost.
     pub machine: Option<String>,
     /// The fencing token on that machine.

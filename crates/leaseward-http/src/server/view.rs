@@ -27,6 +27,8 @@ pub fn phase(server: &Server) -> ServerPhase {
             ServerStatus::Ordered => ServerPhase::Ordered,
             ServerStatus::Starting { .. } => ServerPhase::Starting,
             ServerStatus::Running { .. } => ServerPhase::Running,
+            // The released enum has no variant for it.
+            _ if assignment.status.is_suspended() => ServerPhase::Running,
             ServerStatus::Unhealthy { .. } => ServerPhase::Unhealthy,
             ServerStatus::Restarting { .. } => ServerPhase::Restarting,
             ServerStatus::Stopping => ServerPhase::Stopping,
@@ -34,6 +36,15 @@ pub fn phase(server: &Server) -> ServerPhase {
             ServerStatus::Stuck { .. } => ServerPhase::Stopping,
         },
     }
+}
+
+pub(crate) fn is_suspended(server: &Server) -> bool {
+    server.assignment().is_some_and(|at| at.status.is_suspended())
+}
+
+/// Returns the word under which a server is counted: its phase, or `suspended`.
+pub(crate) fn label(server: &Server) -> &'static str {
+    if is_suspended(server) { "suspended" } else { phase(server).as_str() }
 }
 
 /// Returns whether a server's cleanup is blocked. The `pre_stop` hook is tried once and blocks nothing.
@@ -47,6 +58,7 @@ pub(crate) fn status(status: &ServerStatus) -> (String, Option<u32>) {
         ServerStatus::Ordered => ("assigned, no report yet".into(), None),
         ServerStatus::Starting { pid } => ("starting".into(), Some(*pid)),
         ServerStatus::Running { pid } => ("running".into(), Some(*pid)),
+        _ if status.is_suspended() => ("suspended".into(), None),
         ServerStatus::Unhealthy { pid, why } => (format!("health check failed: {why}"), Some(*pid)),
         ServerStatus::Restarting { why } => (format!("restarted in place: {why}"), None),
         ServerStatus::Stopping => ("stopping".into(), None),
@@ -101,6 +113,7 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
             Wanted::Stopped => model::Wanted::Stopped,
         },
         phase: phase(server),
+        suspended: is_suspended(server),
         paused: state.pause_of(server).map(Into::into),
         machine: machine.map(ToString::to_string),
         token: token.map(Into::into),

@@ -335,7 +335,12 @@ async fn what_is_not_as_usual_is_a_warning() {
     let cordon = json!({ "reason": "flapping", "quarantine": true });
     cluster.post("/v1/machines/m2/cordon", cordon).await.ok(200);
     assert!(warnings().await.contains("machine m2 is quarantined: flapping"));
+    says(&cluster, token, ServerStatus::Unhealthy { pid: 0, why: "suspended".into() }).await;
+    assert!(warnings().await.contains("server pay is suspended") && !warnings().await.contains("health"));
+    assert_eq!(cluster.get("/v1/servers/pay").await.ok(200)["suspended"], true);
+    cluster.get("/v1/health/server/pay").await.ok(503);
     says(&cluster, token, ServerStatus::Stuck { step: "unmount".into(), why: "/srv is busy".into() }).await;
+    says(&cluster, token, ServerStatus::Stopping).await;
     assert!(warnings().await.contains("server pay: exited; cleanup is stuck at unmount: /srv is busy"));
     assert_eq!(cluster.get("/v1/servers/pay").await.ok(200)["phase"], "stuck");
 }

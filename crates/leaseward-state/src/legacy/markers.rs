@@ -4,12 +4,14 @@
 //!   such links.
 //! - A machine's effective labels reach its agent in the `members` of a config policy.
 //! - An unreadable boot ID is a prefix of the boot ID.
+//! - A suspended server is reported as unhealthy, with a fixed reason.
 
 use std::collections::BTreeMap;
 
 use crate::config::links::Links;
 use crate::config::spec::SetSpec;
 use crate::name::MachineName;
+use crate::server::ServerStatus;
 use crate::session::Incarnation;
 
 /// Marks the `members` of an order as the machine's effective labels. Agents have no other use for that field, and the
@@ -60,5 +62,18 @@ impl Incarnation {
 
     pub(crate) fn knows_boot(&self) -> bool {
         !self.boot_id.is_empty() && !self.boot_id.starts_with(Self::UNKNOWN_BOOT)
+    }
+}
+
+impl ServerStatus {
+    /// The reason of the [`Self::Unhealthy`] status that stands for a suspension.
+    #[doc(hidden)]
+    pub const SUSPENDED: &str = "suspended";
+
+    /// Returns whether an operator has frozen the server's processes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_suspended(&self) -> bool {
+        matches!(self, Self::Unhealthy { why, .. } if why == Self::SUSPENDED)
     }
 }

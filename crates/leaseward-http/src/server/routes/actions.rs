@@ -11,7 +11,7 @@ use leaseward_raft::limits::ACTION_POLL;
 use leaseward_raft::net::wire::{AgentQueryResult, ServerAction};
 use leaseward_state::limits::SPEC_BYTES_MAX;
 use leaseward_state::policy::Pause;
-use leaseward_state::server::{Exit, ServerStatus, Wanted};
+use leaseward_state::server::{Exit, Wanted};
 use leaseward_state::{Code, Command, Revision, ServerName};
 use serde::Deserialize;
 use tokio::time::timeout;
@@ -185,8 +185,7 @@ async fn suspend(
 }
 
 fn is_suspended(state: &leaseward_state::State, server: &ServerName) -> bool {
-    let status = state.server(server).and_then(|found| found.assignment()).map(|at| &at.status);
-    matches!(status, Some(ServerStatus::Unhealthy { why, .. }) if why == "suspended")
+    state.server(server).is_some_and(crate::server::view::is_suspended)
 }
 
 /// Continues a suspended server whose pause ended at revision `id`. Its agent does that by itself, except in

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_state::name::ServerName;
-use leaseward_state::server::{Certificate, Exit, HookStep, ServerSpec};
+use leaseward_state::server::{Certificate, Exit, HookStep, ServerSpec, ServerStatus};
 use leaseward_state::token::FencingToken;
 use tracing::{error, info, warn};
 
@@ -129,7 +129,7 @@ impl Owner {
         }
         entry.spared = false;
         if entry.suspended {
-            return self.emit(server, NodeEventKind::Unhealthy { why: "suspended".to_owned() });
+            return self.emit(server, NodeEventKind::Unhealthy { why: ServerStatus::SUSPENDED.to_owned() });
         }
         let Some(plan) = health::Plan::of(&entry.spec, *ready) else {
             let (pid, is_ready) = (*pid, *ready);
