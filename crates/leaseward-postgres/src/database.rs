@@ -4,6 +4,8 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use leaseward_state::UnixMillis;
+
 use crate::error::DatabaseError;
 use crate::target::Target;
 
@@ -26,7 +28,8 @@ impl Database {
     /// The default of [`Database::max_ttl`].
     pub const DEFAULT_MAX_TTL: Duration = Duration::from_secs(60);
 
-    /// Parses a connection URL, or a string of `key=value` pairs.
+    /// Parses a connection URL, or a string of `key=value` pairs. If `PGSSLMODE` or `PGCHANNELBINDING` requires
+    /// protection and the URL does not decide, the variable applies.
     ///
     /// # Errors
     /// [`DatabaseError::Setup`] if it is invalid.
@@ -85,6 +88,22 @@ impl Database {
     pub fn connects_within(&self) -> Duration {
         self.target.connects_within()
     }
+}
+
+/// Loads the hosts' last known addresses from `file`, and saves them there, so that a node restarts without DNS.
+pub fn keep_addresses_in(database: &Database, file: PathBuf) {
+    database.target.resolver.keep_in(file);
+}
+
+/// Returns the first expiry among the certificates that the last connection relied on.
+#[must_use]
+pub fn certificate_expiry(database: &Database) -> Option<UnixMillis> {
+    database.target.expiry().map(|expiry| UnixMillis(expiry.at * 1_000))
+}
+
+/// Returns the options that were taken from this process's environment, each with its variable or file.
+pub fn inherited_options(database: &Database) -> impl Iterator<Item = (&str, &str)> {
+    database.target.defaults.iter().filter(|found| found.applies).map(|found| (found.option, found.source.as_str()))
 }
 
 pub(crate) fn check_schema(name: &str) -> Result<(), DatabaseError> {

@@ -32,6 +32,9 @@ impl DatabaseError {
 
     /// As [`DatabaseError::of`], but a refusal by this side, such as for a certificate or a missing password, is no outage.
     pub(crate) fn of_connect(error: &tokio_postgres::Error) -> Self {
+        if let Some(rustls::Error::General(why)) = tls_error(error) {
+            return Self::Setup(why.clone());
+        }
         let is_refused_here = error.source().is_some_and(|cause| match cause.downcast_ref::<std::io::Error>() {
             Some(cause) => cause.kind() == std::io::ErrorKind::InvalidData,
             None => error.as_db_error().is_none(),
@@ -53,4 +56,9 @@ impl DatabaseError {
             _ => Self::Unavailable(why),
         }
     }
+}
+
+/// Returns the cause of a failed TLS handshake.
+pub(crate) fn tls_error(error: &tokio_postgres::Error) -> Option<&rustls::Error> {
+    error.source()?.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref()
 }

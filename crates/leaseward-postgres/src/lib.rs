@@ -3,8 +3,7 @@
 //! This crate connects and runs statements. It does not interpret entries; `leaseward-raft` does.
 //!
 //! Invariants:
-//! - Each operation is one unnamed statement without session state, so it works through a transaction pooler, and a
-//!   lost client leaves no transaction open.
+//! - Each operation is one unnamed statement without session state, so it works through a transaction pooler.
 //! - A write that returns `Ok` is durable, also on the synchronous standbys. After an error its outcome is unknown.
 //! - No statement reads the database's clock.
 //!
@@ -14,9 +13,11 @@ mod blobs;
 mod database;
 mod error;
 mod head;
+mod lock;
 mod log;
 mod schema;
 mod snapshot;
+mod survey;
 mod tables;
 mod target;
 
@@ -27,3 +28,13 @@ pub use self::log::Poll;
 pub use self::schema::SCHEMA_VERSION;
 pub use self::snapshot::PIECE_BYTES;
 pub use self::tables::{BULK_WITHIN, Tables};
+
+/// Unstable items for Leaseward's other crates.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::database::{certificate_expiry, inherited_options, keep_addresses_in};
+    pub use crate::lock::is_head_locked;
+    pub use crate::survey::survey;
+    pub use crate::tables::set_attempt_timeout;
+    pub use crate::target::complete_url;
+}

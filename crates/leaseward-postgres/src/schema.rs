@@ -33,6 +33,7 @@ impl Tables {
     /// Creates whatever is missing of the schema. `IF NOT EXISTS` alone would need the `CREATE` privilege even if an
     /// administrator has applied the DDL.
     pub async fn create_schema(&mut self) -> Result<(), DatabaseError> {
+        self.check_timeline().await?;
         for statement in self.database.ddl().split(";\n") {
             let Some((_, rest)) = statement.split_once(" IF NOT EXISTS ") else { continue };
             let name = rest.split_whitespace().next().unwrap_or_default();

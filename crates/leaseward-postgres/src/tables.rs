@@ -6,7 +6,7 @@
 use std::future::poll_fn;
 use std::time::Duration;
 
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_postgres::types::{FromSql, ToSql, Type};
 use tokio_postgres::{AsyncMessage, Client, Row};
 use tokio_postgres_rustls::MakeRustlsConnect;
@@ -18,9 +18,14 @@ use crate::error::DatabaseError;
 /// A timeout for statements that carry snapshots or content.
 pub const BULK_WITHIN: Duration = Duration::from_secs(30);
 
+/// A connection that was idle for longer is tested before its next statement: a firewall may have dropped it.
+const TEST_AFTER: Duration = Duration::from_secs(5);
+
 /// A condition for every write, which is always true. It makes the commit wait for the disk and the synchronous
-/// standbys, whatever the role's settings are, and lets the warning of a cancelled wait through.
+/// standbys, whatever the role's settings are, and lets the warning of a cancelled wait through. With the
+/// keepalives, the server releases the locks of a client that lost power in mid-statement.
 pub(crate) const DURABLE: &str = "(SELECT set_config('client_min_messages', 'warning', true) || \
+    set_config('tcp_keepalives_idle', '5', true) || set_config('tcp_keepalives_interval', '1', true) || \
     set_config('synchronous_commit', 'on', true)) IS NOT NULL";
 
 /// The value of a parameter.
@@ -65,7 +70,9 @@ pub(crate) fn number(row: &Row, name: &str) -> Result<u64, DatabaseError> {
 pub struct Tables {
     pub(crate) database: Database,
     within: Duration,
-    idle: Option<Connection>,
+    /// See [`set_attempt_timeout`].
+    is_retried: bool,
+    idle: Option<(Connection, Instant)>,
 }
 
 struct Connection {
@@ -76,24 +83,46 @@ struct Connection {
     driver: AbortOnDropHandle<Option<DatabaseError>>,
 }
 
+/// Sets the timeout of statements, for a caller that retries. It is also the default timeout of a new connection, which
+/// then leaves a slow name lookup to the next attempt.
+pub fn set_attempt_timeout(tables: &mut Tables, within: Duration) {
+    (tables.within, tables.is_retried) = (within, true);
+}
+
 impl Tables {
     /// Returns the tables of a database. `within` is the timeout of each statement.
     #[must_use]
     pub fn new(database: Database, within: Duration) -> Self {
-        Self { database, within, idle: None }
+        Self { database, within, is_retried: false, idle: None }
+    }
+
+    /// Closes the connection, and makes the next one prefer another host.
+    pub(crate) fn avoid_host(&mut self) {
+        if let Some((connection, _)) = self.idle.take() {
+            self.database.target.avoid(connection.host);
+        }
+    }
+
+    async fn connection(&mut self) -> Result<Connection, DatabaseError> {
+        if let Some((idle, since)) = self.idle.take().filter(|(idle, _)| !idle.client.is_closed()) {
+            let within = self.database.connects_within();
+            if since.elapsed() < TEST_AFTER
+                || matches!(timeout(within, idle.client.batch_execute("")).await, Ok(Ok(())))
+            {
+                return Ok(idle);
+            }
+        }
+        Box::pin(Connection::open(&self.database, self.is_retried.then_some(self.within))).await
     }
 
     /// Runs a statement in which `@` stands for the schema.
     pub(crate) async fn query(&mut self, sql: &str, values: &[Value<'_>]) -> Result<Vec<Row>, DatabaseError> {
-        let connection = match self.idle.take().filter(|idle| !idle.client.is_closed()) {
-            Some(idle) => idle,
-            None => Connection::open(&self.database).await?,
-        };
+        let connection = self.connection().await?;
         let sql = sql.replace('@', &format!("\"{}\"", self.database.schema));
         let values: Vec<_> = values.iter().map(|value| (&*value.0 as &(dyn ToSql + Sync), value.1.clone())).collect();
         match timeout(self.within, connection.client.query_typed(&sql, &values)).await {
             Ok(Ok(rows)) => {
-                self.idle = Some(connection);
+                self.idle = Some((connection, Instant::now()));
                 Ok(rows)
             }
             Ok(Err(error)) if error.is_closed() => {
@@ -110,8 +139,8 @@ impl Tables {
 }
 
 impl Connection {
-    async fn open(database: &Database) -> Result<Self, DatabaseError> {
-        let ((client, mut connection, tls), host) = database.target.connect().await?;
+    async fn open(database: &Database, attempt: Option<Duration>) -> Result<Self, DatabaseError> {
+        let ((client, mut connection, tls), host) = database.target.connect(attempt).await?;
         let driver = tokio::spawn(async move {
             loop {
                 match poll_fn(|context| connection.poll_message(context)).await? {

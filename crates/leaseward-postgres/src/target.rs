@@ -4,11 +4,15 @@
 //! - No text from this module contains the password, also not for an invalid URL.
 //! - The hosts are tried concurrently, so a dead one does not lengthen an outage.
 
+mod certificate;
+mod environment;
 mod password;
+mod resolver;
 mod tls;
 mod url;
 
 use std::fmt;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,15 +23,23 @@ use futures_util::future::select_ok;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_postgres::config::{SslMode, TargetSessionAttrs};
+use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::{Client, Config, Connection, Socket};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use self::url::Options;
-use crate::error::DatabaseError;
+use self::certificate::Expiry;
+use self::environment::{DefaultOption, Environment};
+use self::resolver::Resolver;
+use self::tls::ExpirySlot;
+use self::url::{Host, Options};
+use crate::error::{DatabaseError, tls_error};
 
 /// The default of `connect_timeout`.
 const CONNECT_WITHIN: Duration = Duration::from_secs(2);
+
+/// The longest lookup with the defaults of resolv.conf: two attempts of 5 s at each of three servers.
+const RESOLVE_WITHIN: Duration = Duration::from_secs(30);
 
 /// Each host has this head start over the next one.
 const HEAD_START: Duration = Duration::from_millis(50);
@@ -39,23 +51,54 @@ pub(crate) type Connected =
 #[derive(Clone)]
 pub(crate) struct Target {
     options: Options,
-    /// A host name, an address or a socket directory, with its port.
-    hosts: Vec<(String, u16)>,
-    within: Duration,
+    pub(crate) defaults: Vec<DefaultOption>,
+    hosts: Vec<Host>,
+    pub(crate) resolver: Arc<Resolver>,
+    /// That of the last connection.
+    expiry: ExpirySlot,
+    /// `connect_timeout`.
+    within: Option<Duration>,
     /// The host that is tried first, shared by all connections.
     first: Arc<AtomicUsize>,
     pub(crate) password_file: Option<PathBuf>,
 }
 
+/// Returns the URL with the options that libpq would take from this process's environment, and their sources.
+///
+/// # Errors
+/// If the URL is invalid, or one of those options is not supported.
+pub fn complete_url(url: &str) -> Result<(String, Vec<String>), DatabaseError> {
+    let defaults = Environment::of_process().complete(&mut Options::parse(url)?, true)?;
+    let url = defaults.iter().fold(url.to_owned(), |url, found| url::with_option(&url, found.option, &found.value));
+    Ok((url, defaults.into_iter().map(|found| found.source).collect()))
+}
+
 impl Target {
     pub(crate) fn parse(url: &str) -> Result<Self, DatabaseError> {
-        let options = Options::parse(url)?;
+        Self::parse_in(url, &Environment::of_process())
+    }
+
+    fn parse_in(url: &str, environment: &Environment) -> Result<Self, DatabaseError> {
+        let mut options = Options::parse(url)?;
+        let defaults = environment.complete(&mut options, false)?;
+        let sources: Vec<_> = defaults.iter().filter(|found| found.applies).map(|found| found.source.clone()).collect();
+        Self::new(options, defaults).map_err(|error| match sources[..] {
+            [] => error,
+            _ => DatabaseError::Setup(format!("{error} (with options from {})", sources.join(", "))),
+        })
+    }
+
+    fn new(options: Options, defaults: Vec<DefaultOption>) -> Result<Self, DatabaseError> {
         tls::mode(&options)?;
-        let within = options.config()?.get_connect_timeout().copied().unwrap_or(CONNECT_WITHIN);
+        let (within, hosts) = (options.config()?.get_connect_timeout().copied(), options.hosts()?);
+        let named = hosts.iter().filter(|host| host.address.is_none() && !host.is_socket());
         Ok(Self {
-            hosts: options.hosts()?,
+            resolver: Resolver::new(named.map(|host| host.name.clone()), resolver::system),
+            hosts,
             options,
-            within: within.min(Duration::from_secs(3600)),
+            defaults,
+            expiry: Arc::default(),
+            within: within.map(|within| within.min(Duration::from_secs(3600))),
             first: Arc::default(),
             password_file: None,
         })
@@ -66,7 +109,15 @@ impl Target {
     }
 
     pub(crate) fn connects_within(&self) -> Duration {
-        self.within
+        self.within.unwrap_or(CONNECT_WITHIN)
+    }
+
+    pub(crate) fn has_several_hosts(&self) -> bool {
+        self.hosts.len() > 1
+    }
+
+    pub(crate) fn expiry(&self) -> Option<Expiry> {
+        self.expiry.lock().expect("lock is not poisoned").clone()
     }
 
     /// Tries another host first from now on. A deposed primary may accept connections, but complete no commit.
@@ -74,16 +125,30 @@ impl Target {
         self.first.store(host + 1, Ordering::Relaxed);
     }
 
-    /// Returns a connection, and the number of its host.
-    pub(crate) async fn connect(&self) -> Result<(Connected, usize), DatabaseError> {
-        let (deadline, first) = (Instant::now() + self.within, self.first.load(Ordering::Relaxed));
+    /// Returns a connection, and the number of its host. A caller that retries gives the timeout of its attempts, which
+    /// includes the name lookup. For other callers, the timeout starts after the lookup.
+    pub(crate) async fn connect(&self, retry_after: Option<Duration>) -> Result<(Connected, usize), DatabaseError> {
+        let (began, first) = (Instant::now(), self.first.load(Ordering::Relaxed));
+        let within = self.within.unwrap_or(CONNECT_WITHIN.max(retry_after.unwrap_or_default()));
+        self.resolver.refresh();
         let attempt = |turn: usize| async move {
             if turn > 0 {
                 sleep(HEAD_START * turn as u32).await;
             }
             let host = (first + turn) % self.hosts.len();
-            let timed_out = DatabaseError::Unavailable(format!("timed out after {:?}", self.within));
-            (host, timeout_at(deadline, self.connect_to(self.hosts[host].clone())).await.unwrap_or(Err(timed_out)))
+            let connect = async {
+                let host = &self.hosts[host];
+                let addresses = match host.address {
+                    None if !host.is_socket() => {
+                        self.resolver.addresses(&host.name, retry_after.map_or(RESOLVE_WITHIN, |_| within)).await?
+                    }
+                    address => Vec::from_iter(address),
+                };
+                let deadline = retry_after.map_or_else(Instant::now, |_| began) + within;
+                let timed_out = DatabaseError::Unavailable(format!("timed out after {within:?}"));
+                timeout_at(deadline, self.connect_to(host, addresses)).await.unwrap_or(Err(timed_out))
+            };
+            (host, connect.await)
         };
         let mut attempts: FuturesUnordered<_> = (0..self.hosts.len()).map(attempt).collect();
         let (mut reasons, mut is_setup) = (Vec::new(), true);
@@ -104,38 +169,60 @@ impl Target {
     }
 
     /// Tries all addresses of a host at once.
-    async fn connect_to(&self, (host, port): (String, u16)) -> Result<Connected, DatabaseError> {
-        let (target, name) = (self.clone(), host.clone());
-        let prepared = tokio::task::spawn_blocking(move || target.prepare(&name, port)).await;
+    async fn connect_to(&self, host: &Host, addresses: Vec<IpAddr>) -> Result<Connected, DatabaseError> {
+        let expiry = ExpirySlot::default();
+        let (target, own, slot) = (self.clone(), host.clone(), Arc::clone(&expiry));
+        let prepared = tokio::task::spawn_blocking(move || target.prepare(&own, slot)).await;
         let (config, tls) = prepared.map_err(|error| DatabaseError::Unavailable(error.to_string()))??;
-        let mut configs = Vec::new();
-        if !host.starts_with('/') {
-            let addresses = tokio::net::lookup_host((host, port))
-                .await
-                .map_err(|error| DatabaseError::Unavailable(error.to_string()))?;
-            configs.extend(addresses.map(|address| config.clone().hostaddr(address.ip()).clone()));
-        }
+        let mut configs: Vec<_> = addresses.into_iter().map(|ip| config.clone().hostaddr(ip).clone()).collect();
         if configs.is_empty() {
             configs.push(config);
         }
-        let attempts: Vec<_> = configs.iter().map(|config| Box::pin(config.connect(tls.clone()))).collect();
-        let ((client, connection), _) = select_ok(attempts).await.map_err(|error| DatabaseError::of_connect(&error))?;
-        Ok((client, connection, tls))
+        let attempts: Vec<_> =
+            configs.into_iter().map(|config| Box::pin(self.negotiate(config, tls.clone()))).collect();
+        let (connected, _) = select_ok(attempts).await?;
+        *self.expiry.lock().expect("lock is not poisoned") = expiry.lock().expect("lock is not poisoned").take();
+        Ok(connected)
+    }
+
+    /// Connects to one address, with the second attempt of `allow` and `prefer`. Unlike in libpq, neither a wrong password
+    /// nor a failed verification leads to plaintext.
+    async fn negotiate(&self, mut config: Config, tls: MakeRustlsConnect) -> Result<Connected, DatabaseError> {
+        let error = match config.connect(tls.clone()).await {
+            Ok((client, connection)) => return Ok((client, connection, tls)),
+            Err(error) => error,
+        };
+        let first = DatabaseError::of_connect(&error);
+        let refuses_tls = error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
+            || tls_error(&error).is_some() && self.option("sslrootcert").is_none();
+        let (mode, how) = match config.get_ssl_mode() {
+            SslMode::Prefer if refuses_tls => (SslMode::Disable, "without"),
+            _ if self.option("sslmode") == Some("allow") => (SslMode::Prefer, "with"),
+            _ => return Err(first),
+        };
+        match config.ssl_mode(mode).connect(tls.clone()).await.map_err(|error| DatabaseError::of_connect(&error)) {
+            Ok((client, connection)) => Ok((client, connection, tls)),
+            Err(second @ DatabaseError::Setup(_)) if second != first => {
+                Err(DatabaseError::Setup(format!("{first}; {how} TLS: {second}")))
+            }
+            Err(second) => Err(second),
+        }
     }
 
     /// Reads the password and the certificates for each connection.
-    fn prepare(&self, host: &str, port: u16) -> Result<(Config, MakeRustlsConnect), DatabaseError> {
+    fn prepare(&self, host: &Host, expiry: ExpirySlot) -> Result<(Config, MakeRustlsConnect), DatabaseError> {
         let mut config = self.options.config()?;
-        config.host(host).port(port).target_session_attrs(TargetSessionAttrs::ReadWrite);
-        config.ssl_mode(if host.starts_with('/') { SslMode::Disable } else { tls::mode(&self.options)? });
-        if let Some(password) = password::find(self.password_file.as_deref(), &self.options, host, port)? {
+        let may_use_tls = !host.is_socket() && self.option("sslmode") != Some("disable");
+        config.host(&host.name).port(host.port).target_session_attrs(TargetSessionAttrs::ReadWrite);
+        config.ssl_mode(if may_use_tls { tls::mode(&self.options)? } else { SslMode::Disable });
+        if let Some(password) = password::find(self.password_file.as_deref(), &self.options, &host.name, host.port)? {
             config.password(password);
         }
-        Ok((config, tls::connector(&self.options)?))
+        Ok((config, tls::connector(&self.options, may_use_tls, expiry)?))
     }
 }
 
-fn address((host, port): &(String, u16)) -> String {
+fn address(Host { name: host, port, .. }: &Host) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{}:{port}", url::encode(host)) }
 }
 
@@ -157,20 +244,40 @@ impl fmt::Debug for Target {
 mod tests {
     use super::*;
 
+    fn parse(url: &str) -> Result<Target, DatabaseError> {
+        Target::parse_in(url, &Environment::default())
+    }
+
+    #[test]
+    fn keepalives_start_within_a_minute_unless_the_url_decides() {
+        let of = |more: &str| {
+            let config = parse(&format!("host=h user=u {more}")).unwrap().options.config().unwrap();
+            (config.get_keepalives_idle().as_secs(), config.get_keepalives_retries())
+        };
+        assert_eq!(of(""), (30, Some(6)));
+        assert_eq!(of("keepalives_idle=7 keepalives_count=2"), (7, Some(2)));
+        assert_eq!(of("keepalives_idle=0 keepalives_count=0"), (7_200, None));
+    }
+
     #[test]
     fn usual_forms_are_read_and_printed_without_the_password() {
         for (url, printed, password) in [
             ("postgres://u@h", "u@h:5432/u", None),
+            ("postgresql://u@%2Fvar%2Flib/d?%70ort=6", "u@%2Fvar%2Flib:6/d", None),
+            ("hostaddr=127.0.0.1 user=u requiressl=1", "u@127.0.0.1:5432/u?hostaddr=127.0.0.1&sslmode=require", None),
+            ("postgres://u@h?gssencmode=disable", "u@h:5432/u?gssencmode=disable", None),
             ("\u{feff} postgresql://u:p%2F+@w@a,[::1]:6,c:7/d\r\n", "u@a:5432,[::1]:6,c:7/d", Some("p/+@w")),
             ("jdbc:postgresql://h/d?user=u&password=p&ssl=true", "u@h:5432/d?sslmode=verify-full", Some("p")),
             ("postgres:///d?host=/run/pg&user=u%40x&port=6", "u%40x@%2Frun%2Fpg:6/d", None),
             (r"host=a,b port = 6 user=u password='p \'w' sslmode=require", "u@a:6,b:6/u?sslmode=require", Some("p 'w")),
             ("postgres://u@h/d?target_session_attrs=primary&sslrootcert=/a", "u@h:5432/d?sslrootcert=/a", None),
         ] {
-            let target = Target::parse(url).unwrap();
+            let target = parse(url).unwrap();
             assert_eq!(format!("{target:?}"), format!("postgres://{printed}"));
             assert_eq!(target.options.get("password"), password);
-            assert_eq!(Target::parse(&target.to_string()).unwrap().to_string(), target.to_string());
+            let added = parse(&url::with_option(url, "options", r"-c a='\ &@")).unwrap();
+            assert_eq!((added.option("options"), added.option("password")), (Some(r"-c a='\ &@"), password));
+            assert_eq!(parse(&target.to_string()).unwrap().to_string(), target.to_string());
         }
     }
 
@@ -190,9 +297,16 @@ mod tests {
             ("postgres://u:secret@h?connect_timeout=x", "connect_timeout"),
             ("postgres://u:secret@h?target_session_attrs=standby", "primary"),
             ("postgres://u:secret@/d", "host"),
+            ("postgres://u:secret@h?gssencmode=require", "GSSAPI"),
+            ("postgres://u@h?sslpassword=secret", "openssl pkey"),
+            ("postgres://u:secret@h?sslcrl=/a", "revocation"),
+            ("postgres://u:secret@h?ssl_max_protocol_version=TLSv1.1", "TLSv1.2"),
+            ("postgres://u:secret@a,b?hostaddr=127.0.0.1", "each host"),
+            ("host=@a user=u", "abstract"),
+            ("service=a", "service files"),
             ("postgres://h/d?password=secret", "user"),
         ] {
-            let why = Target::parse(url).expect_err(url).to_string();
+            let why = parse(url).expect_err(url).to_string();
             assert!(why.contains(cause) && !why.contains("secret"), "{url}: {why}");
         }
     }

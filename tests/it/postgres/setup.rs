@@ -39,8 +39,9 @@ async fn init_and_join_build_a_pair_whose_lost_node_is_replaced() {
     refused(&site, &format!("{join} --pg-schema other"), "holds no cluster");
     refused(&site, &format!("leaseward init {other} --pg {url}"), "already holds a cluster");
     site.works(&format!(
-        "HOME=$PWD/elsewhere leaseward init {other} --pg {url} --pg-schema other | grep 'schema other'"
+        "PGAPPNAME=x HOME=$PWD/elsewhere leaseward init {other} --pg {url} --pg-schema other | grep 'schema other'"
     ));
+    site.works("grep application_name=x other.pg-url");
     refused(&site, &format!("{join} --pg-schema other"), "holds another cluster");
     assert_eq!(site.works("find . -name 'n2*'"), "");
     site.works(&format!("{join} 2>log/join; {join}; leaseward init {n1} --pg {url}; ! grep three log/join"));
@@ -55,6 +56,9 @@ async fn init_and_join_build_a_pair_whose_lost_node_is_replaced() {
     // On a loaded machine, the leader can stall, or miss a node that has joined and is still starting.
     site.works("! grep -E 'WARN|ERROR' log/n1 log/n2 log/m1 | grep -vE 'node is unreachable|leader stalled'");
     site.works("leaseward doctor --config n1.toml | tee log/doctor | grep 'servers here survive'");
+
+    site.works("PGOPTIONS=x leaseward doctor --config n1.toml | grep 'ignores PGOPTIONS'");
+    refused(&site, "PGSSLMODE=require leaseward doctor --config n1.toml", "LW0641");
 
     site.kill("n1");
     site.until("leaseward token create n1 --join --replace >swap 2>log/token").await;
@@ -90,6 +94,8 @@ async fn a_failed_init_leaves_nothing_and_an_interrupted_one_is_repeated() {
         assert_eq!(site.works("ls -A"), "log", "{more}");
     }
     refused(&site, &format!("PGPASSFILE=$PWD/pgpass {init} --pg {public}"), "passfile=");
+    refused(&site, &format!("PGSSLMODE=require {init} --pg {url}"), "does not support TLS");
+    refused(&site, &format!("PGSSLCRL=/crl {init} --pg {url}"), "PGSSLCRL");
     assert!(!site.works(&format!("LEASEWARD_PG={url} leaseward init --help")).contains(PASSWORD));
 
     let grant = |rights| format!("GRANT {rights} ON ALL TABLES IN SCHEMA leaseward TO app");

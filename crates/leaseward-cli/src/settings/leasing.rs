@@ -94,11 +94,12 @@ impl Leasing {
         Ok(())
     }
 
-    /// Returns a file that holds the password and that every user may read. `config` is the settings file.
-    pub(crate) fn exposed_file<'a>(&'a self, database: &Database, config: &'a Path) -> Option<&'a Path> {
+    /// Returns a file that holds the password or the key, and that every user may read. `config` is the settings file.
+    pub(crate) fn exposed_file<'a>(&'a self, database: &'a Database, config: &'a Path) -> Option<&'a Path> {
         let with_url = database.has_password().then(|| self.url_file.as_deref().unwrap_or(config));
         let is_exposed = |path: &&Path| path.metadata().is_ok_and(|found| found.permissions().mode() & 0o004 != 0);
-        with_url.into_iter().chain(self.password_file.as_deref()).find(is_exposed)
+        let named = database.files().filter(|(option, _)| ["passfile", "sslkey"].contains(option));
+        with_url.into_iter().chain(self.password_file.as_deref()).chain(named.map(|(_, path)| path)).find(is_exposed)
     }
 }
 

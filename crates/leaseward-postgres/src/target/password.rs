@@ -16,10 +16,11 @@ pub(super) fn find(
     if let Some(file) = file {
         return Ok(Some(read(file)?.trim_end_matches(['\r', '\n']).to_owned()));
     }
-    if let Some(password) = options.get("password").map(str::to_owned).or_else(|| env::var("PGPASSWORD").ok()) {
+    let variable = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
+    if let Some(password) = options.get("password").map(str::to_owned).or_else(|| variable("PGPASSWORD")) {
         return Ok(Some(password));
     }
-    let named = options.get("passfile").map(PathBuf::from).or_else(|| env::var_os("PGPASSFILE").map(PathBuf::from));
+    let named = options.get("passfile").map(PathBuf::from).or_else(|| variable("PGPASSFILE").map(PathBuf::from));
     // Like libpq, ignore a default file that others can read.
     let is_private = |file: &PathBuf| file.metadata().is_ok_and(|found| found.permissions().mode() & 0o077 == 0);
     let Some(file) = named.or_else(|| Some(env::home_dir()?.join(".pgpass")).filter(is_private)) else {

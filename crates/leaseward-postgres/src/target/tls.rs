@@ -1,7 +1,7 @@
 //! TLS to the database, with libpq's meaning of `sslmode`.
 
 use std::fmt::Display;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
@@ -9,18 +9,30 @@ use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_t
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::version::{TLS12, TLS13};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme, SupportedProtocolVersion,
+};
 use tokio_postgres::config::SslMode;
 use tokio_postgres_rustls::MakeRustlsConnect;
 
+use super::certificate::{self, Expiry};
 use super::url::{Options, invalid};
 use crate::error::DatabaseError;
 
-/// Validates the TLS options, and returns whether TLS is used.
+/// Receives the first expiry among the certificates that a handshake relied on.
+pub(super) type ExpirySlot = Arc<Mutex<Option<Expiry>>>;
+
+/// Validates the TLS options, and returns whether the first attempt uses TLS.
 pub(super) fn mode(options: &Options) -> Result<SslMode, DatabaseError> {
     if options.get("sslcert").is_some() != options.get("sslkey").is_some() {
         return Err(invalid("sslcert and sslkey must be given together"));
     }
+    if !matches!(options.get("sslsni"), None | Some("0" | "1")) {
+        return Err(invalid("sslsni must be 0 or 1"));
+    }
+    versions(options)?;
     match (options.get("sslmode"), options.get("sslrootcert")) {
         (Some("verify-full"), _) | (None, Some("system")) => Ok(SslMode::Require),
         // A public CA signs certificates for anyone.
@@ -28,9 +40,23 @@ pub(super) fn mode(options: &Options) -> Result<SslMode, DatabaseError> {
             Err(invalid("the system's CAs need sslmode=verify-full; name your own CA in sslrootcert"))
         }
         (Some("require" | "verify-ca"), _) => Ok(SslMode::Require),
-        (None | Some("allow" | "prefer"), _) => Ok(SslMode::Prefer),
-        (Some("disable"), _) => Ok(SslMode::Disable),
+        (None | Some("prefer"), _) => Ok(SslMode::Prefer),
+        (Some("disable" | "allow"), _) => Ok(SslMode::Disable),
         _ => Err(invalid("sslmode must be disable, allow, prefer, require, verify-ca or verify-full")),
+    }
+}
+
+fn versions(options: &Options) -> Result<Vec<&'static SupportedProtocolVersion>, DatabaseError> {
+    let minor = |key: &str, default: &str| {
+        let value = options.get(key).unwrap_or(default);
+        let found = ["TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3"].iter().position(|name| name.eq_ignore_ascii_case(value));
+        found.ok_or_else(|| invalid(format_args!("{key} must be TLSv1.2 or TLSv1.3")))
+    };
+    match (minor("ssl_min_protocol_version", "TLSv1.2")?, minor("ssl_max_protocol_version", "TLSv1.3")?) {
+        (..=2, 2) => Ok(vec![&TLS12]),
+        (..=2, 3) => Ok(vec![&TLS13, &TLS12]),
+        (3, 3) => Ok(vec![&TLS13]),
+        _ => Err(invalid("ssl_max_protocol_version must be at least TLSv1.2, and not below the minimum")),
     }
 }
 
@@ -41,14 +67,24 @@ fn unusable(file: &str, why: impl Display) -> DatabaseError {
 fn certificates(file: &str) -> Result<Vec<CertificateDer<'static>>, DatabaseError> {
     let all: Vec<_> =
         CertificateDer::pem_file_iter(file).and_then(Iterator::collect).map_err(|why| unusable(file, why))?;
-    if all.is_empty() { Err(unusable(file, "it holds no PEM certificate")) } else { Ok(all) }
+    if all.is_empty() {
+        Err(unusable(file, "it holds no PEM certificate; `openssl x509 -inform der` converts one"))
+    } else {
+        Ok(all)
+    }
 }
 
-pub(super) fn connector(options: &Options) -> Result<MakeRustlsConnect, DatabaseError> {
+/// Reads no file unless the connection `may_use_tls`.
+pub(super) fn connector(
+    options: &Options,
+    may_use_tls: bool,
+    expiry: ExpirySlot,
+) -> Result<MakeRustlsConnect, DatabaseError> {
     #[allow(deprecated, reason = "the alternative to ring, aws-lc, is not in the build")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let root = options.get("sslrootcert");
-    let checks_name = options.get("sslmode") == Some("verify-full") || root == Some("system");
+    let option = |key: &str| options.get(key).filter(|_| may_use_tls);
+    let (root, chain) = (option("sslrootcert"), option("sslcert").map(certificates).transpose()?);
+    let checks_name = option("sslmode") == Some("verify-full") || root == Some("system");
     let trusted = match root.filter(|file| *file != "system") {
         Some(file) => Some(certificates(file)?),
         None => checks_name.then(|| rustls_native_certs::load_native_certs().certs),
@@ -57,20 +93,35 @@ pub(super) fn connector(options: &Options) -> Result<MakeRustlsConnect, Database
         checks_key: trusted.is_some() || options.get("channel_binding") == Some("require"),
         trusted,
         checks_name,
+        client_expiry: chain.iter().flatten().filter_map(certificate::parse).map(|own| Expiry::of(&own)).min(),
+        expiry,
         algorithms: provider.signature_verification_algorithms,
     };
-    let builder = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .expect("ring supports the default versions")
+    let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
+        .with_protocol_versions(&versions(options)?)
+        .expect("ring supports both versions")
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier));
-    Ok(MakeRustlsConnect::new(match options.get("sslcert").zip(options.get("sslkey")) {
+    let mut config = match chain.zip(option("sslkey")) {
         Some((chain, file)) => {
-            let key = PrivateKeyDer::from_pem_file(file).map_err(|why| unusable(file, why))?;
-            builder.with_client_auth_cert(certificates(chain)?, key).map_err(|why| unusable(chain, why))?
+            let expected = "expected an unencrypted key in PEM format, which `openssl pkey` writes";
+            let key = PrivateKeyDer::from_pem_file(file).map_err(|why| unusable(file, format!("{why}; {expected}")))?;
+            let key = provider.key_provider.load_private_key(key).map_err(|why| unusable(file, why))?;
+            let own = CertifiedKey::new(chain, key);
+            // Any other error is for the server to judge. It accepts X.509 version 1.
+            if own.keys_match() == Err(rustls::InconsistentKeys::KeyMismatch.into()) {
+                return Err(unusable(file, "it is not the key of sslcert"));
+            }
+            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own)))
         }
         None => builder.with_no_client_auth(),
-    }))
+    };
+    config.enable_sni = option("sslsni") != Some("0");
+    Ok(MakeRustlsConnect::new(config))
+}
+
+fn refused(why: impl Display) -> rustls::Error {
+    rustls::Error::General(format!("cannot verify the server's TLS certificate: {why}"))
 }
 
 #[derive(Debug)]
@@ -80,6 +131,8 @@ struct Verifier {
     checks_name: bool,
     /// Whether anything relies on the server's certificate.
     checks_key: bool,
+    client_expiry: Option<Expiry>,
+    expiry: ExpirySlot,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -87,6 +140,59 @@ impl Verifier {
     /// Returns whether a certificate passes unread. rustls cannot read X.509 version 1, which `openssl x509` creates.
     fn ignores(&self, certificate: &CertificateDer<'_>) -> bool {
         !self.checks_key && ParsedCertificate::try_from(certificate).is_err()
+    }
+
+    /// Returns the chain's first expiry, if it is verified.
+    fn verify(
+        &self,
+        own: &CertificateDer<'_>,
+        issuers: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        now: UnixTime,
+    ) -> Result<Option<Expiry>, rustls::Error> {
+        let fields = certificate::parse(own);
+        if self.checks_key && fields.as_ref().is_some_and(|own| own.version().0 < 2) {
+            return Err(refused("X.509 version 1 is not supported; reissue it with a subjectAltName extension"));
+        }
+        let Some(trusted) = &self.trusted else { return Ok(None) };
+        let (parsed, mut roots) = (ParsedCertificate::try_from(own)?, RootCertStore::empty());
+        let fields = fields.ok_or(CertificateError::BadEncoding)?;
+        // A self-signed certificate is pinned by naming it as the root.
+        if !trusted.iter().any(|root| root == own) {
+            if fields.is_ca() {
+                return Err(refused(
+                    "it has CA:TRUE; put this certificate itself in sslrootcert, or reissue it with CA:FALSE",
+                ));
+            }
+            roots.add_parsable_certificates(trusted.iter().cloned());
+            match verify_server_cert_signed_by_trust_anchor(&parsed, &roots, issuers, now, self.algorithms.all) {
+                Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+                    return Err(refused(format_args!(
+                        "its issuer {} is not trusted; name the CA in sslrootcert",
+                        fields.issuer()
+                    )));
+                }
+                verified => verified?,
+            }
+        }
+        let [sent, cas] =
+            [issuers, &trusted[..]].map(|all| all.iter().filter_map(certificate::parse).collect::<Vec<_>>());
+        if self.checks_name && verify_server_name(&parsed, name).is_err() {
+            let host = name.to_str();
+            let names = certificate::names(&fields, &host);
+            if !names.iter().any(|name| certificate::is_match(name, &host)) {
+                return Err(refused(format_args!(
+                    "it is not for {host}, and its host names are {names:?}; connect by one of them, or use sslmode=verify-ca"
+                )));
+            }
+            // rustls applies the constraints only to the names that it matches itself.
+            if sent.len() < issuers.len() || certificate::has_name_constraints(&fields, &sent, &cas) {
+                return Err(refused(format_args!(
+                    "its CA has name constraints, so it needs {host} as a subjectAltName"
+                )));
+            }
+        }
+        Ok(Some(certificate::first_expiry(&fields, &sent, &cas)))
     }
 }
 
@@ -99,16 +205,8 @@ impl ServerCertVerifier for Verifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let Some(trusted) = &self.trusted else { return Ok(ServerCertVerified::assertion()) };
-        let (parsed, mut roots) = (ParsedCertificate::try_from(own)?, RootCertStore::empty());
-        // A self-signed certificate is pinned by naming it as the root.
-        if !trusted.iter().any(|root| root == own) {
-            roots.add_parsable_certificates(trusted.iter().cloned());
-            verify_server_cert_signed_by_trust_anchor(&parsed, &roots, issuers, now, self.algorithms.all)?;
-        }
-        if self.checks_name {
-            verify_server_name(&parsed, name)?;
-        }
+        let first = self.verify(own, issuers, name, now)?.into_iter().chain(self.client_expiry.clone()).min();
+        *self.expiry.lock().expect("lock is not poisoned") = first;
         Ok(ServerCertVerified::assertion())
     }
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use tokio_postgres::Config;
@@ -14,18 +14,61 @@ use crate::error::DatabaseError;
 const MAIN: [&str; 6] = ["host", "port", "user", "dbname", "password", "target_session_attrs"];
 
 /// Options that this crate interprets.
-const OWN: [&str; 5] = ["passfile", "sslmode", "sslrootcert", "sslcert", "sslkey"];
+const OWN: [&str; 10] = [
+    "fallback_application_name",
+    "hostaddr",
+    "passfile",
+    "sslmode",
+    "sslrootcert",
+    "sslcert",
+    "sslkey",
+    "sslsni",
+    "ssl_min_protocol_version",
+    "ssl_max_protocol_version",
+];
 
 /// Options that tokio-postgres interprets.
-const PASSED_ON: [&str; 7] = [
+const PASSED_ON: [&str; 9] = [
     "application_name",
     "channel_binding",
     "connect_timeout",
     "keepalives",
+    "keepalives_count",
     "keepalives_idle",
     "keepalives_interval",
     "options",
+    "tcp_user_timeout",
 ];
+
+/// Options of libpq that work only with the listed values, and why.
+const LIMITED: &[(&str, &[&str], &str)] = &[
+    ("client_encoding", &["auto", "utf8", "utf-8", "unicode"], "the connection always uses UTF-8"),
+    ("gssdelegation", &["0"], NO_GSSAPI),
+    ("gssencmode", &["disable", "prefer"], NO_GSSAPI),
+    ("gsslib", &[], NO_GSSAPI),
+    ("krbsrvname", &[], NO_GSSAPI),
+    ("load_balance_hosts", &["disable"], "leasing needs the primary"),
+    ("replication", &["0", "false", "no", "off"], "leasing needs an ordinary connection"),
+    ("require_auth", &[], "use channel_binding=require to insist on SCRAM"),
+    ("requirepeer", &[], "use a socket directory that only the database's user can write"),
+    ("service", &[], "service files are not read, so put the service's options in the URL"),
+    ("sslcertmode", &["allow"], "a client certificate is sent if sslcert is set and the server asks for it"),
+    ("sslcompression", &["0"], "TLS compression is not implemented"),
+    ("sslcrl", &[], NO_CRL),
+    ("sslcrldir", &[], NO_CRL),
+    ("sslnegotiation", &["postgres"], "direct TLS is not implemented"),
+    ("sslpassword", &[], "decrypt the key with `openssl pkey`, and give it mode 600"),
+    ("target_session_attrs", &["any", "primary", "read-write"], "leasing needs the primary"),
+];
+
+const NO_GSSAPI: &str = "GSSAPI is not implemented, so use TLS with a password or a client certificate";
+const NO_CRL: &str = "revocation lists are not checked; sslrootcert can name the server's own certificate instead";
+
+/// Firewalls drop a connection after a few idle minutes, and the system's first probe comes after two hours.
+const KEEPALIVES: [(&str, &str); 3] =
+    [("keepalives_idle", "30"), ("keepalives_interval", "5"), ("keepalives_count", "6")];
+
+const SCHEMES: [&str; 3] = ["postgres://", "postgresql://", "jdbc:postgresql://"];
 
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
 
@@ -39,6 +82,40 @@ pub(super) fn invalid(why: impl Display) -> DatabaseError {
     DatabaseError::Setup(format!("invalid database URL: {why}"))
 }
 
+/// Returns why an option of libpq cannot have this value.
+pub(super) fn unsupported(option: &str, value: &str) -> Option<String> {
+    let (_, values, why) = LIMITED.iter().find(|(name, ..)| *name == option)?;
+    let rule =
+        if values.is_empty() { "is not supported".to_owned() } else { format!("must be {}", values.join(" or ")) };
+    (!values.iter().any(|known| known.eq_ignore_ascii_case(value))).then(|| format!("{option} {rule}: {why}"))
+}
+
+/// Adds an option to a connection string of either form.
+pub(super) fn with_option(text: &str, key: &str, value: &str) -> String {
+    let text = text.trim_start_matches('\u{feff}').trim();
+    if SCHEMES.iter().any(|scheme| text.starts_with(scheme)) {
+        return format!("{text}{}{key}={}", if text.contains('?') { '&' } else { '?' }, encode(value));
+    }
+    // In front, because the last pair may lack its value.
+    format!("{key}='{}' {text}", value.replace('\\', r"\\").replace('\'', r"\'"))
+}
+
+/// One of the servers in a URL.
+#[derive(Clone)]
+pub(super) struct Host {
+    /// A host name, an address or a socket directory.
+    pub(super) name: String,
+    pub(super) port: u16,
+    /// The address, if it needs no lookup.
+    pub(super) address: Option<IpAddr>,
+}
+
+impl Host {
+    pub(super) fn is_socket(&self) -> bool {
+        self.name.starts_with('/')
+    }
+}
+
 /// The options of a connection, by libpq's names. Empty ones are left out.
 #[derive(Clone)]
 pub(super) struct Options(BTreeMap<String, String>);
@@ -46,25 +123,25 @@ pub(super) struct Options(BTreeMap<String, String>);
 impl Options {
     pub(super) fn parse(text: &str) -> Result<Self, DatabaseError> {
         let text = text.trim_start_matches('\u{feff}').trim();
-        let schemes = ["postgres://", "postgresql://", "jdbc:postgresql://"];
-        let pairs = schemes.iter().find_map(|scheme| text.strip_prefix(scheme)).map_or_else(|| keywords(text), url)?;
+        let pairs = SCHEMES.iter().find_map(|scheme| text.strip_prefix(scheme)).map_or_else(|| keywords(text), url)?;
         let mut options = Self(pairs.into_iter().filter(|(_, value)| !value.is_empty()).collect());
         if options.get("ssl") == Some("true") {
             options.0.remove("ssl");
             let mode = if text.starts_with("jdbc:") { "verify-full" } else { "require" };
-            options.0.entry("sslmode".to_owned()).or_insert(mode.to_owned());
+            options.set_default("sslmode", mode);
+        }
+        if let Some(value) = options.0.remove("requiressl") {
+            options.set_default("sslmode", if value.starts_with('1') { "require" } else { "prefer" });
         }
         let known = [&MAIN[..], &OWN, &PASSED_ON].concat();
-        if let Some(key) = options.0.keys().find(|key| !known.contains(&key.as_str())) {
+        let is_known = |key: &str| known.contains(&key) || LIMITED.iter().any(|(name, ..)| *name == key);
+        if let Some(key) = options.0.keys().find(|key| !is_known(key)) {
             // It may be the rest of a password that was not quoted.
             let key = if text.contains("password") { String::new() } else { format!(" {key:?}") };
             return Err(invalid(format_args!("unsupported option{key}; the options are {}", known.join(", "))));
         }
-        if !matches!(options.get("target_session_attrs"), None | Some("any" | "primary" | "read-write")) {
-            return Err(invalid("leasing needs the primary: remove target_session_attrs"));
-        }
-        if options.user().is_empty() {
-            return Err(invalid(format_args!("it names no user; {EXPECTED}")));
+        if let Some(why) = options.0.iter().find_map(|(key, value)| unsupported(key, value)) {
+            return Err(invalid(why));
         }
         // A mistyped separator moves the password into another value, which would be printed.
         if options.0.iter().any(|(key, value)| key != "password" && value.contains("password=")) {
@@ -79,6 +156,11 @@ impl Options {
         self.0.get(key).map(String::as_str)
     }
 
+    /// Sets an option unless it has a value. Returns whether it did.
+    pub(super) fn set_default(&mut self, key: &str, value: &str) -> bool {
+        !self.0.contains_key(key) && self.0.insert(key.to_owned(), value.to_owned()).is_none()
+    }
+
     pub(super) fn user(&self) -> &str {
         self.get("user").unwrap_or_default()
     }
@@ -87,28 +169,54 @@ impl Options {
         self.get("dbname").unwrap_or(self.user())
     }
 
-    pub(super) fn hosts(&self) -> Result<Vec<(String, u16)>, DatabaseError> {
-        let [hosts, ports] =
-            ["host", "port"].map(|key| self.get(key).unwrap_or_default().split(',').collect::<Vec<_>>());
-        if ports.len() != 1 && ports.len() != hosts.len() {
+    pub(super) fn hosts(&self) -> Result<Vec<Host>, DatabaseError> {
+        let [names, addresses, ports] =
+            [self.get("host").or(self.get("hostaddr")), self.get("hostaddr"), self.get("port")]
+                .map(|list| list.unwrap_or_default().split(',').collect::<Vec<_>>());
+        if ports.len() != 1 && ports.len() != names.len() {
             return Err(invalid("give one port, or one for each host"));
         }
-        let pair = |(host, port): (&str, &str)| {
-            if host.is_empty() || host.contains(':') && host.parse::<Ipv6Addr>().is_err() {
-                return Err(invalid(format_args!("a host is missing or invalid; {EXPECTED}")));
+        if addresses != [""] && addresses.len() != names.len() {
+            return Err(invalid("give one hostaddr for each host"));
+        }
+        let host = |((name, address), port): ((&str, &str), &str)| {
+            let name = if !address.is_empty() && (name.is_empty() || name.starts_with('/')) { address } else { name };
+            if name.is_empty() || name.contains(':') && name.parse::<Ipv6Addr>().is_err() {
+                return Err(invalid(format_args!("a host or socket directory is missing or invalid; {EXPECTED}")));
             }
+            if name.starts_with('@') {
+                return Err(invalid("abstract sockets are not supported; name a socket directory as the host"));
+            }
+            let address = match address {
+                "" => name.parse().ok(),
+                given => Some(given.parse().map_err(|_| invalid("a hostaddr is not an IP address"))?),
+            };
             let port = if port.is_empty() { Ok(5432) } else { port.parse() };
-            Ok((host.to_owned(), port.map_err(|_| invalid("a port is not a number up to 65535"))?))
+            Ok(Host {
+                name: name.to_owned(),
+                address,
+                port: port.map_err(|_| invalid("a port is not a number up to 65535"))?,
+            })
         };
-        hosts.into_iter().zip(ports.into_iter().cycle()).map(pair).collect()
+        names.into_iter().zip(addresses.into_iter().cycle()).zip(ports.into_iter().cycle()).map(host).collect()
     }
 
     /// Returns the settings of tokio-postgres, without host, password and TLS.
     pub(super) fn config(&self) -> Result<Config, DatabaseError> {
-        let (mut url, mut config) = ("postgres://?application_name=leaseward".to_owned(), Config::new());
-        config.application_name("leaseward");
-        for (key, value) in self.0.iter().filter(|(key, _)| PASSED_ON.contains(&key.as_str())) {
-            url = format!("{url}&{key}={}", encode(value));
+        if self.user().is_empty() {
+            return Err(invalid(format_args!("it names no user; {EXPECTED}")));
+        }
+        let name = encode(self.get("fallback_application_name").unwrap_or("leaseward"));
+        let (mut url, mut config) = (format!("postgres://?application_name={name}"), Config::new());
+        let given = PASSED_ON.into_iter().filter_map(|key| Some((key, self.get(key)?)));
+        for (key, value) in KEEPALIVES.into_iter().filter(|(key, _)| self.get(key).is_none()).chain(given) {
+            let name = match key {
+                // The system's default.
+                "keepalives_count" if value.parse::<u32>() == Ok(0) => continue,
+                "keepalives_count" => "keepalives_retries",
+                same => same,
+            };
+            url = format!("{url}&{name}={}", encode(value));
             config = url.parse().map_err(|_| invalid(format_args!("the value of {key} is invalid")))?;
         }
         config.user(self.user()).dbname(self.database());
@@ -144,7 +252,7 @@ fn url(text: &str) -> Result<Vec<(String, String)>, DatabaseError> {
     }
     let decode = |(key, value): (&str, &str)| {
         let value = percent_decode_str(value).decode_utf8().map_err(|_| invalid("write a literal % as %25"))?;
-        Ok((key.to_owned(), value.into_owned()))
+        Ok((percent_decode_str(key).decode_utf8_lossy().into_owned(), value.into_owned()))
     };
     pairs.into_iter().map(decode).collect()
 }

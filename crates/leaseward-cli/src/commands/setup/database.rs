@@ -5,7 +5,9 @@
 use std::env;
 use std::time::Duration;
 
+use leaseward_raft::postgres::internal::{certificate_expiry, complete_url, inherited_options, survey};
 use leaseward_raft::postgres::{Reign, Tables};
+use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::storage::cluster_id::ClusterId;
 use leaseward_raft::storage::identity::Identity;
 use leaseward_raft::tls::tokens::Secret;
@@ -61,15 +63,24 @@ fn check_data(settings: &Settings, wanted: Backend) -> Result<(), Diagnostic> {
 }
 
 fn store_url(file: &mut SettingsFile, url: &Secret) -> Result<Database, Diagnostic> {
-    let (given, leasing) = (Database::new(&url.0)?, file.draft()?.leasing);
+    let leasing = file.draft()?.leasing;
     let is_lost = leasing.url_file.as_ref().is_some_and(|path| path.is_absolute() && !path.exists());
     let Some(stored) = (if is_lost { None } else { leasing.url()? }) else {
-        file.set_secret("url_file", "pg-url", url.clone())?;
-        return leasing.database_at(url);
+        let (url, sources) = complete_url(&url.0)?;
+        if !sources.is_empty() {
+            note!("note: the saved database URL includes options from {}", sources.join(", "));
+        }
+        Database::new(&url)?;
+        file.set_secret("url_file", "pg-url", Secret(url.clone()))?;
+        return leasing.database_at(&Secret(url));
     };
     let database = leasing.database_at(&stored)?;
     // The printed join line has no password.
-    if stored.0 == url.0.trim() || !given.has_password() && given.to_string() == database.to_string() {
+    let is_stored = |url: &str| {
+        Database::new(url)
+            .map(|given| stored.0 == url.trim() || !given.has_password() && given.to_string() == database.to_string())
+    };
+    if is_stored(&url.0) == Ok(true) || is_stored(&complete_url(&url.0)?.0)? {
         return Ok(database);
     }
     let place = leasing.url_file.map_or("leasing.url".to_owned(), |path| path.display().to_string());
@@ -79,6 +90,13 @@ fn store_url(file: &mut SettingsFile, url: &Secret) -> Result<Database, Diagnost
 
 /// Saves or refuses whatever a connection takes from this shell.
 fn detach_from_shell(file: &mut SettingsFile, database: &Database) -> Result<(), Diagnostic> {
+    if let Some((option, source)) = inherited_options(database).next() {
+        return Err(Diagnostic::new(
+            Code::BadValue,
+            format!("{option} comes from {source}, which the agent may not have"),
+        )
+        .hint(format!("add {option} to the database URL in the settings")));
+    }
     if let Some((option, _)) = database.files().find(|(_, path)| path.is_relative()) {
         return Err(Diagnostic::new(Code::BadValue, format!("{option} in the database URL is a relative path"))
             .hint("use an absolute path: the agent runs in another directory"));
@@ -86,13 +104,13 @@ fn detach_from_shell(file: &mut SettingsFile, database: &Database) -> Result<(),
     if database.has_password() || file.has("leasing", "password_file") {
         return Ok(());
     }
-    if let Ok(password) = env::var("PGPASSWORD") {
+    if let Some(password) = env::var("PGPASSWORD").ok().filter(|password| !password.is_empty()) {
         return file.set_secret("password_file", "pg-password", Secret(password));
     }
     if database.files().any(|(option, _)| option == "passfile") {
         return Ok(());
     }
-    if env::var_os("PGPASSFILE").is_some() {
+    if env::var_os("PGPASSFILE").is_some_and(|path| !path.is_empty()) {
         return Err(Diagnostic::new(Code::BadValue, "PGPASSFILE is set, but the agent will not have that variable")
             .hint("add passfile=PATH to the URL, or use --pg-password-file"));
     }
@@ -108,9 +126,8 @@ fn detach_from_shell(file: &mut SettingsFile, database: &Database) -> Result<(),
 /// Checks that the database holds `cluster`, or none if that is `None`. Only reads.
 pub(super) async fn check(database: &Database, cluster: Option<u128>) -> Result<(), Diagnostic> {
     let head = Tables::new(database.clone(), STATEMENT_WITHIN).head().await.map_err(|error| {
-        Diagnostic::from(error).hint(
-            "check the URL, the role's grants (see `leaseward leasing ddl`) and its password (--pg-password-file)",
-        )
+        Diagnostic::from(error)
+            .hint("check the URL and its TLS options, the password (--pg-password-file) and the role's grants")
     })?;
     let place = format!("schema {} of {database}", database.schema_name());
     let holds = match (head, cluster.map(ClusterId::of)) {
@@ -130,9 +147,16 @@ pub(super) async fn check(database: &Database, cluster: Option<u128>) -> Result<
         .hint("use the cluster's own --pg and --pg-schema; `leaseward status` shows them"))
 }
 
-/// Creates what is missing of the schema, and checks that the role may write.
+/// Creates what is missing of the schema, and checks that the role may write. Prints the risks of the setup.
 pub(super) async fn prepare(database: &Database) -> Result<(), Diagnostic> {
     let mut tables = Tables::new(database.clone(), STATEMENT_WITHIN);
+    for warning in survey(&mut tables).await? {
+        note!("warning: {warning}");
+    }
+    if certificate_expiry(database).is_some_and(|at| at.0 < wall_millis()) {
+        return Err(Diagnostic::new(Code::DatabaseSetup, "a certificate of the database connection has expired")
+            .hint("replace it, on the server or in the file that the URL names"));
+    }
     tables.create_schema().await?;
     // No cluster has the ID 0, so this update changes nothing.
     tables.confirm(Reign::default(), 0).await.map(drop).map_err(|error| {
