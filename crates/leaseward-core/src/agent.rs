@@ -381,7 +381,7 @@ impl Agent {
         loop {
             let sent = Moment::now();
             let renewal = leaseward_raft::net::wire::Renewal { session, known: Revision(0) };
-            match self.client.renew(vec![renewal], Duration::from_secs(1)).await {
+            match self.client.renew(vec![renewal], crate::limits::resume_timeout(self.config.ttl)).await {
                 Ok(Some(answers)) => {
                     return match answers.first() {
                         Some(Renewed::Alive { .. }) => {

@@ -24,6 +24,12 @@ pub(crate) const CLOCK_STEP_CONFIRM: (Duration, Duration) = (Duration::from_secs
 /// Timeout of a request to one node, before the client tries another.
 pub const ATTEMPT: Duration = Duration::from_millis(1_500);
 
+/// Timeout of the renewal that resumes a saved session. Like any renewal, it may wait for slow commits.
+#[cfg(feature = "server")]
+pub(crate) fn resume_timeout(ttl: Duration) -> Duration {
+    (ttl / RENEWALS_PER_TTL).max(Duration::from_secs(1))
+}
+
 /// Delay between attempts at a request.
 pub const RETRY_PAUSE: Duration = Duration::from_millis(20);
 

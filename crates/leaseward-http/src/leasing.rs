@@ -8,7 +8,7 @@ use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
 use leaseward_state::{Code, State};
 use tokio::task::JoinSet;
 
-use crate::limits::STATUS_WITHIN;
+use crate::limits::{STATUS_READ_WITHIN, STATUS_WITHIN};
 use crate::model::{DatabaseProblem, Duration, Leasing, Problem};
 
 /// Returns what this node knows without asking the others.
@@ -35,8 +35,15 @@ pub(crate) fn local(replica: &Replica, state: &State) -> Leasing {
         problem: own.problem.map(|(code, detail)| DatabaseProblem { code: code.into(), detail }),
         node_problems: BTreeMap::new(),
         warnings: own.warnings,
+        certificate_expires: own.certificate_expires.map(Into::into),
         survived_outage_ms: shortest.map(|(survived, ..)| survived.as_millis() as u64),
     }
+}
+
+/// Returns the timeout of the read that shows whether there is a leader. It waits for two commits of a working database.
+pub(crate) fn status_read_timeout(replica: &Replica) -> std::time::Duration {
+    let own = replica.leasing();
+    if own.problem.is_some() { STATUS_READ_WITHIN } else { STATUS_READ_WITHIN + 2 * own.commit_allowance }
 }
 
 /// Asks every node whether it can use the database. Raft nodes, which may not know the request, are not asked.

@@ -17,6 +17,7 @@ mod members;
 pub(crate) mod offline;
 mod push;
 mod snapshots;
+mod timeouts;
 pub(crate) mod verify;
 
 use std::sync::{Arc, Mutex};
@@ -30,6 +31,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use self::applier::Applier;
 pub(crate) use self::health::Health;
+use self::timeouts::ShortestTtl;
+pub(crate) use self::timeouts::allowance;
 use crate::consensus::confirm::Waiter;
 use crate::consensus::election::LeaderContact;
 use crate::consensus::freshness::Freshness;
@@ -53,15 +56,18 @@ fn beat(timing: Timing) -> Duration {
     timing.heartbeat.min(BEAT_MAX)
 }
 
-/// The timeout of a statement. It ends the leader's term, and no session expires until the next one (rule R6).
+/// The timeout of a statement, apart from the [`allowance`] for its commit.
 pub(crate) fn patience(timing: Timing) -> Duration {
     timing.election_max.max(DISK_WAIT_MIN)
 }
 
 /// Returns how long after the end of an outage renewals succeed again, at worst: an attempt that began just before
 /// times out, and a node then watches the beat for an election timeout.
-pub(crate) fn resumes_within(database: &Database, timing: Timing) -> Duration {
-    database.connects_within().max(patience(timing)) + timing.election_max + 2 * beat(timing) + RESUME_MARGIN
+pub(crate) fn resumes_within(database: &Database, timing: Timing, allowance: Duration) -> Duration {
+    database.connects_within().max(patience(timing) + allowance)
+        + timing.election_max
+        + 2 * beat(timing)
+        + RESUME_MARGIN
 }
 
 /// What the log uses of its node.
@@ -99,6 +105,7 @@ pub(crate) struct DatabaseLog {
     pub(crate) metrics: watch::Sender<Metrics>,
     pub(crate) health: Health,
     applier: Applier,
+    ttl: ShortestTtl,
     /// The queue of the last term in which this node led. It is closed when that term ends.
     jobs: Mutex<Option<mpsc::UnboundedSender<Job>>>,
     /// The term whose leader asked this node to take over.
@@ -119,6 +126,7 @@ impl DatabaseLog {
             metrics,
             health: Health::default(),
             applier,
+            ttl: ShortestTtl::default(),
             jobs: Mutex::default(),
             invited: watch::Sender::new(None),
         }
@@ -141,8 +149,20 @@ impl DatabaseLog {
             follower::run(&self),
             confirm,
             marks,
+            health::watch_certificates(&self.node.database),
             mark::keep_wait(&self.node.settings.data, self.wait.subscribe())
         );
+    }
+
+    /// Returns how long a commit may take.
+    pub(crate) fn allowance(&self) -> Duration {
+        let state = Arc::clone(&self.node.published.borrow().state);
+        allowance(&self.node.database, self.ttl.of(&state))
+    }
+
+    /// Returns the timeout of a statement that waits for this many commits. It ends the leader's term.
+    fn statement_timeout(&self, commits: u32) -> Duration {
+        patience(self.node.settings.timing) + commits * self.allowance()
     }
 
     fn submit(&self, job: Job) -> bool {

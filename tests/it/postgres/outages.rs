@@ -49,11 +49,44 @@ async fn a_long_outage_stops_servers_in_time_and_they_return() {
     assert!(story.stamps.exclusive()[0].last < deadline);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commits_of_a_tenth_of_the_ttl_stop_nothing() {
+    let Some(postgres) = Postgres::new().await else { return };
+    let Some(story) = Story::planned(Plan { ttl: "15s", profile: "default", ..pair(postgres.leasing()) }).await else {
+        return;
+    };
+    story.apply(&[], "");
+    let life = story.newest().await;
+    let slow =
+        "CREATE FUNCTION slow() RETURNS trigger AS 'BEGIN PERFORM pg_sleep(1.5); RETURN NULL; END' LANGUAGE plpgsql;
+        CREATE CONSTRAINT TRIGGER slow AFTER UPDATE ON leaseward.head INITIALLY DEFERRED
+        FOR EACH ROW EXECUTE FUNCTION slow()";
+    postgres.sql(slow).await;
+    let slowed = boot_ns();
+    request(&story.lab, "written").acquire().await.unwrap().release().await.unwrap();
+    story.lives_beyond(&life, slowed + 16_000_000_000).await;
+    assert_eq!(story.stamps.exclusive().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_lock_of_an_abandoned_transaction_is_broken() {
+    let Some(postgres) = Postgres::new().await else { return };
+    let mut lab = Lab::start(pair(postgres.leasing())).await;
+    let (leader, (dead, connection)) =
+        (lab.leader().await, tokio_postgres::connect(&postgres.url(), tokio_postgres::NoTls).await.unwrap());
+    tokio::spawn(connection);
+    dead.batch_execute("BEGIN; UPDATE leaseward.head SET beat = beat + 1").await.unwrap();
+    lab.kill_voter(leader);
+    eventually("the transaction is terminated", async || dead.is_closed()).await;
+    request(&lab, "next").acquire().await.unwrap();
+}
+
 /// Rules R2 and R6.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frozen_database_neither_renews_nor_expires_a_session() {
     let Some(postgres) = Postgres::new().await else { return };
-    let lab = Lab::start(pair(postgres.leasing())).await;
+    // With this machine, the term outlasts the session.
+    let lab = Lab::start(Plan { machines: 1, ttl: "40s", ..pair(postgres.leasing()) }).await;
     let (client, open) = (lab.client(), Command::OpenSession { name: "idle".into(), ttl_ms: 4_000 });
     let Reply::Session(session) = client.write(open).await.unwrap() else { panic!("no session") };
     let renew = async || client.renew(vec![Renewal { session, known: Revision(0) }], PATIENCE).await.ok().flatten();

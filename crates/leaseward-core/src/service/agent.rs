@@ -131,7 +131,9 @@ impl<H: ServiceHosts> Worker<H> {
                 if node.feature_level < TIMERS_AND_SERVICES {
                     return None;
                 }
-                if let Ok(RpcResponse::ServiceOrder(order)) = client.ask_once(&request, READ_WITHIN).await
+                // The read waits for the same commits as a renewal, which may be slow.
+                let within = READ_WITHIN.max(self.shared.status.borrow().remaining() / 2);
+                if let Ok(RpcResponse::ServiceOrder(order)) = client.ask_once(&request, within).await
                     && let Ok(((_, order), _)) = client.with_extensions((self.name.clone(), order), poll.clone()).await
                 {
                     return order

@@ -64,6 +64,9 @@ pub struct Leasing {
     /// The longest database outage that never stops a server, in milliseconds. Absent while no machine is connected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub survived_outage_ms: Option<u64>,
+    /// The first expiry among the certificates that the connection to the database relies on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate_expires: Option<super::Time>,
 }
 
 /// Why a node cannot use the leasing database.

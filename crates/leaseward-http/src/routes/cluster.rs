@@ -16,7 +16,6 @@ use utoipa_axum::routes;
 
 use crate::api::Api;
 use crate::extract::{Consistency, Freshness, NoParams, Params};
-use crate::limits::STATUS_READ_WITHIN;
 use crate::model::{
     ClusterStatus, Count, DatabaseProblem, Duration, Health, Leasing, Node, NodeRole, ServerPhase, StatusReport,
 };
@@ -47,7 +46,9 @@ async fn status(
     let read = async {
         match stale {
             true => None,
-            false => timeout(STATUS_READ_WITHIN, api.read(&fresh)).await.ok().and_then(Result::ok),
+            false => {
+                timeout(leasing::status_read_timeout(&api.replica), api.read(&fresh)).await.ok().and_then(Result::ok)
+            }
         }
     };
     let probe = async {

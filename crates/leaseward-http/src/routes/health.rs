@@ -15,7 +15,7 @@ use utoipa_axum::routes;
 
 use crate::api::Api;
 use crate::extract::{Consistency, Freshness, NoParams, Params, name, not_found};
-use crate::limits::{READY_FOR, STATUS_READ_WITHIN};
+use crate::limits::READY_FOR;
 use crate::metrics::Peers;
 use crate::model::{self, ServerHealth, ServerPhase};
 use crate::node_stats::Samples;
@@ -64,7 +64,7 @@ async fn readyz(State(api): State<Api>) -> Result<String, Fault> {
 }
 
 async fn check_serving(api: &Api) -> Result<(), &'static str> {
-    let deadline = Instant::now() + STATUS_READ_WITHIN;
+    let deadline = Instant::now() + crate::leasing::status_read_timeout(&api.replica);
     let responsive = timeout_at(deadline, api.replica.responsive()).await;
     responsive.map_err(|_| "this node's log writer or apply loop makes no progress")?;
     match timeout_at(deadline, api.replica.read()).await {

@@ -156,6 +156,9 @@ impl Sessions {
     pub async fn renew(&self, renewals: &[Renewal]) -> Option<Vec<Renewed>> {
         let _timer = Timer::start(&self.times().renew);
         let _waiting = self.shared.unconfirmed.register(renewals.iter().map(|renewal| renewal.session).collect());
+        if self.shared.resume_slack.get().is_some() {
+            self.postpone_late(renewals);
+        }
         // R2: the round starts after the renewals arrived.
         let confirmed = if broken(Rule::R2) {
             (*self.shared.reign.borrow())?
@@ -178,6 +181,19 @@ impl Sessions {
         // R3: read after they arrived.
         let now = self.shared.clock.now();
         Some(renewals.iter().map(|renewal| renew_one(&mut table, &state, now, renewal, self.times())).collect())
+    }
+
+    /// R6: a database's commit can outlast a short session without ending the term. So a late renewal postpones the
+    /// expiry when it arrives. That grants nothing: the holder still needs the acknowledgement.
+    fn postpone_late(&self, renewals: &[Renewal]) {
+        let mut table = self.shared.lock();
+        let now = self.shared.clock.now();
+        let state = self.shared.state();
+        for renewal in renewals {
+            if table.sessions.get(&renewal.session).is_some_and(|(deadline, ttl)| now.until(*deadline) < *ttl * 2 / 3) {
+                renew_one(&mut table, &state, now, renewal, self.times());
+            }
+        }
     }
 
     pub(crate) fn times(&self) -> &RenewalTimes {

@@ -1,11 +1,12 @@
 //! Polls the tables, and takes over when the leader's beat has stood still for an election timeout.
 //!
 //! The timeout runs on this node's clock, and only decides when to try. A takeover is safe at any time, because the
-//! old leader's statements fail from then on.
+//! old leader's statements fail from then on. A locked row shows that a commit is in progress, which is awaited.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_postgres::internal::{is_head_locked, set_attempt_timeout};
 use leaseward_postgres::{DatabaseError, Reign, SCHEMA_VERSION, Tables};
 use leaseward_state::Code;
 use tokio::time::{Instant, sleep, timeout};
@@ -30,7 +31,7 @@ pub(super) async fn run(log: &Arc<DatabaseLog>) {
                 let began = Instant::now();
                 let outcome = leader::lead(log, &mut tables, reign, last_index).await;
                 // A leader that keeps failing must not keep the others from taking over.
-                resumes = Some(reign).filter(|_| began.elapsed() > 3 * patience(timing));
+                resumes = Some(reign).filter(|_| began.elapsed() > 2 * patience(timing) + log.statement_timeout(2));
                 outcome
             }
             Err(fault) => Err(fault),
@@ -85,6 +86,7 @@ async fn follow(
     let election = timing.election_min + spread * (random::unique() % 100) as u32 / 100;
     let mut seen: Option<(Reign, u64, Instant)> = None;
     loop {
+        set_attempt_timeout(tables, log.statement_timeout(1));
         let asked = Instant::now();
         let head = catch_up(log, tables, 0).await?;
         let since = match seen {
@@ -108,15 +110,21 @@ async fn follow(
         let voters: Vec<_> = log.metrics.borrow().membership_config.membership().voter_ids().collect();
         let is_invited = *invited.borrow_and_update() == Some(head.reign.term);
         let is_due = asked >= since + election || resumes == Some(head.reign) || is_starting && voters == [me];
-        if voters.contains(&me) && (is_due || is_invited) {
+        let is_overdue = asked >= since + beat(timing) + log.statement_timeout(1);
+        if voters.contains(&me) && (is_invited || is_due && !is_head_locked(tables, is_overdue).await?) {
+            // An invited node waits behind the leader's commit.
+            set_attempt_timeout(tables, log.statement_timeout(1 + u32::from(is_invited)));
             log.invited.send_if_modified(|term| term.take().is_some());
             if let Some(reign) = tables.take_over(&head, me, is_invited).await? {
                 if head.is_promoted {
                     info!(timeline = head.timeline, "continuing on the promoted standby");
                 }
+                // Requests must not spend their time on the old leader while this term's first entry commits.
+                log.metrics.send_modify(|metrics| (metrics.current_term, metrics.current_leader) = (reign.term, None));
                 return Ok((reign, head.last_index));
             }
         }
+        log.health.survey(tables).await?;
         timeout(beat(timing), invited.changed()).await.ok();
     }
 }

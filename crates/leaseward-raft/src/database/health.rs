@@ -1,10 +1,28 @@
 //! Tracks this node's problems with the database, and logs each once.
 
 use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
 
-use leaseward_postgres::{Database, DatabaseError, Head};
+use leaseward_postgres::internal::{certificate_expiry, survey};
+use leaseward_postgres::{BULK_WITHIN, Database, DatabaseError, Head, Tables};
 use leaseward_state::Code;
+use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
+
+/// How often a node looks for standbys and other risks.
+const SURVEY_EACH: Duration = Duration::from_secs(10);
+
+/// How often a node that relies on certificates opens a connection, to see those that were replaced.
+const HANDSHAKE_EACH: Duration = Duration::from_secs(600);
+
+pub(super) async fn watch_certificates(database: &Database) {
+    loop {
+        sleep(HANDSHAKE_EACH).await;
+        if certificate_expiry(database).is_some() {
+            Tables::new(database.clone(), BULK_WITHIN).head().await.ok();
+        }
+    }
+}
 
 #[derive(Default)]
 pub(crate) struct Health(Mutex<Known>);
@@ -14,6 +32,9 @@ struct Known {
     outage: Option<DatabaseError>,
     stopped: Option<(Code, String)>,
     warnings: Vec<&'static str>,
+    /// The warnings of the last survey.
+    risks: Vec<String>,
+    surveyed: Option<Instant>,
 }
 
 impl Health {
@@ -31,7 +52,18 @@ impl Health {
     }
 
     pub(crate) fn warnings(&self) -> Vec<String> {
-        self.known().warnings.iter().map(|&warning| warning.to_owned()).collect()
+        let known = self.known();
+        known.warnings.iter().map(|&warning| warning.to_owned()).chain(known.risks.iter().cloned()).collect()
+    }
+
+    /// Updates the risks, unless it was tried recently.
+    pub(crate) async fn survey(&self, tables: &mut Tables) -> Result<(), DatabaseError> {
+        if self.known().surveyed.is_none_or(|at| at.elapsed() >= SURVEY_EACH) {
+            self.known().surveyed = Some(Instant::now());
+            let risks = survey(tables).await?;
+            self.known().risks = risks;
+        }
+        Ok(())
     }
 
     pub(super) fn failed(&self, error: &DatabaseError) {

@@ -5,10 +5,12 @@
 //!   inherited log and the term's first entry are applied.
 //! - R5 and R6: any error or timeout ends the term. The next term fences a statement that is still in flight.
 //! - Renewals wait for the next beat, so an idle cluster's load does not depend on the number of sessions.
+//! - A renewal does not wait behind queued entries: the next one confirms it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use leaseward_postgres::internal::set_attempt_timeout;
 use leaseward_postgres::{DatabaseError, Reign, Tables};
 use leaseward_state::Term;
 use leaseward_state::propose::NotCommitted;
@@ -35,6 +37,8 @@ struct Leader<'a> {
     reign: Reign,
     last: LogPosition,
     jobs: mpsc::UnboundedReceiver<Job>,
+    /// Jobs that renewals have overtaken. They precede those in `jobs`.
+    overtaken: VecDeque<Job>,
 }
 
 /// Leads in a term that this node has just won, with a log that ends at `last_index`. Returns `Ok` once deposed.
@@ -51,7 +55,9 @@ pub(super) async fn lead(
     let is_voter = log.metrics.borrow().membership_config.membership().voter_ids().any(|id| id == reign.leader);
     let Some(last) = log.applier.applied().filter(|_| is_voter) else { return Ok(()) };
     let (queue, jobs) = mpsc::unbounded_channel();
-    let mut leader = Leader { log, tables, reign, last, jobs };
+    // A statement that lost against the takeover holds the row until it has committed too.
+    set_attempt_timeout(tables, log.statement_timeout(2));
+    let mut leader = Leader { log, tables, reign, last, jobs, overtaken: VecDeque::new() };
     if leader.append(Payload::Blank).await?.is_none() {
         return Ok(());
     }
@@ -72,14 +78,19 @@ pub(super) async fn lead(
 
 impl Leader<'_> {
     async fn serve(&mut self) -> Result<(), DatabaseError> {
-        let mut waiting = Vec::new();
+        let (mut waiting, mut was_slow) = (Vec::new(), false);
         loop {
+            set_attempt_timeout(self.tables, self.log.statement_timeout(1));
             let due = Instant::now() + beat(self.log.node.settings.timing);
             let (mut write, mut is_urgent) = (None, false);
             while write.is_none() && !(is_urgent && self.jobs.is_empty()) {
-                match timeout_at(due, self.jobs.recv()).await.ok().flatten() {
+                let job = match self.overtaken.pop_front() {
+                    None => timeout_at(due, self.jobs.recv()).await.ok().flatten(),
+                    job => job,
+                };
+                match job {
                     Some(Job::Confirm(waiter)) => {
-                        is_urgent = is_urgent || self.is_urgent(&waiter);
+                        is_urgent = is_urgent || was_slow || self.is_urgent(&waiter);
                         waiting.push(waiter.done);
                     }
                     Some(Job::Write(content, done)) => match self.payload(content) {
@@ -92,6 +103,12 @@ impl Leader<'_> {
                     None => break,
                 }
             }
+            for _ in 0..self.jobs.len() {
+                match self.jobs.try_recv() {
+                    Ok(Job::Confirm(waiter)) => waiting.push(waiter.done),
+                    other => self.overtaken.extend(other.ok()),
+                }
+            }
             let sent = Instant::now();
             if let Some((payload, done)) = write {
                 let Some(replies) = self.append(payload).await? else { return Ok(()) };
@@ -99,6 +116,7 @@ impl Leader<'_> {
             } else if !self.tables.confirm(self.reign, self.last.index).await? {
                 return Ok(());
             }
+            was_slow = sent.elapsed() > beat(self.log.node.settings.timing);
             self.log.node.heard.leader();
             self.log.node.fresh.heard(self.last.index, sent, self.last.index);
             waiting.drain(..).for_each(|done| _ = done.send(Some(Term(self.reign.term))));
@@ -143,7 +161,7 @@ impl Drop for Leader<'_> {
             (metrics.replication, metrics.millis_since_quorum_ack) = (None, None);
         });
         self.jobs.close();
-        while let Ok(job) = self.jobs.try_recv() {
+        while let Some(job) = self.overtaken.pop_front().or_else(|| self.jobs.try_recv().ok()) {
             if let Job::Write(_, done) = job {
                 done.send(Err(NotCommitted::NoLeader)).ok();
             }

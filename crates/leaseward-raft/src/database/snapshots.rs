@@ -105,6 +105,7 @@ pub(super) async fn compact(log: Arc<DatabaseLog>, reign: Reign, began: u64) {
                 return Ok(());
             }
             log.health.verified(&log.node.database, &head);
+            log.health.survey(&mut tables).await?;
             if purged != Some(head.snapshot_index) {
                 tables.purge(reign, began).await?;
                 (purged, pending) = (Some(head.snapshot_index), None);

@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::consensus::proposer::{has_priority, overloaded};
 use crate::consensus::state_machine::Published;
+use crate::database::allowance;
 use crate::limits::{COMMAND_BYTES_MAX, FORWARDED_MAX, REMOVED_AFTER};
 use crate::net::connection::CallError;
 use crate::net::wire::{Outcome, Renewal, Renewed, RpcRequest, RpcResponse};
@@ -36,6 +37,12 @@ use crate::types::{NodeId, NodeInfo};
 
 /// The timeout of one attempt. The request is then retried with the current leader.
 const ATTEMPT: Duration = Duration::from_millis(1_000);
+
+/// On a database, a read or a renewal waits for the commit in progress and for the next one.
+const CONFIRM_COMMITS: u32 = 2;
+
+/// A proposal may also wait for a batch that is already queued.
+const PROPOSE_COMMITS: u32 = 3;
 
 /// An election nearly always ends within this time. A renewal waits for it, having no time to try other nodes.
 const ELECTED_WITHIN: Duration = Duration::from_millis(100);
@@ -175,7 +182,7 @@ impl Forwarder {
             self.check_level(core, needs).await?;
             core.batcher.submit(request).await
         };
-        timeout(ATTEMPT, submit).await.unwrap_or(Err(NotCommitted::Unknown))
+        timeout(ATTEMPT + self.allowance(PROPOSE_COMMITS), submit).await.unwrap_or(Err(NotCommitted::Unknown))
     }
 
     /// As [`Forwarder::propose_here`], but gives up once a newer leader is known, so that the caller retries there.
@@ -259,7 +266,7 @@ impl Forwarder {
             };
             match outcome {
                 Ok(committed) => {
-                    self.catch_up(&committed, deadline).await;
+                    self.catch_up(&committed, deadline + self.allowance(PROPOSE_COMMITS)).await;
                     return Ok(committed);
                 }
                 Err(NotCommitted::Overloaded(why)) if !maybe_appended => return Err(NotCommitted::Overloaded(why)),
@@ -298,9 +305,43 @@ impl Forwarder {
         Ok(())
     }
 
+    fn allowance(&self, commits: u32) -> Duration {
+        commits * self.view.commit_allowance()
+    }
+
+    /// Makes one attempt. The time for slow commits is granted only while that node still leads.
+    async fn call_leader(
+        &self,
+        id: NodeId,
+        info: &NodeInfo,
+        rpc: &RpcRequest,
+        commits: u32,
+    ) -> Result<RpcResponse, CallError> {
+        let allowance = self.allowance(commits);
+        let replaced = async {
+            sleep(ATTEMPT).await;
+            if let Some(core) = self.view.core() {
+                self.view.leader_changed(core, Some(id)).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            response = self.node.call(id, &info.peer_address, rpc, ATTEMPT + allowance) => response,
+            () = replaced, if !allowance.is_zero() => Err(CallError::Timeout),
+        }
+    }
+
+    /// On a database, the timeout grows with the longest TTL among the sessions.
+    fn renewal_timeout(&self, renewals: &[Renewal]) -> Duration {
+        let Some(database) = self.node.database() else { return ATTEMPT };
+        let state = self.view.state();
+        let ttl_ms = renewals.iter().filter_map(|renewal| Some(state.session(renewal.session)?.ttl_ms)).max();
+        ATTEMPT + CONFIRM_COMMITS * allowance(database, ttl_ms.map(Duration::from_millis))
+    }
+
     async fn propose_at(&self, id: NodeId, info: &NodeInfo, request: Request) -> Result<Committed, NotCommitted> {
         let rpc = RpcRequest::Propose(request);
-        match self.node.call(id, &info.peer_address, &rpc, ATTEMPT).await {
+        match self.call_leader(id, info, &rpc, PROPOSE_COMMITS).await {
             Ok(RpcResponse::Proposed(outcome)) => Outcome::into(outcome),
             // The connection was refused, so the request was not sent.
             Err(CallError::Refused { .. }) => Err(NotCommitted::NoLeader),
@@ -340,6 +381,7 @@ impl Forwarder {
 
     pub(crate) async fn renew(&self, renewals: Vec<Renewal>, may_forward: bool) -> Option<Vec<Renewed>> {
         let core = self.view.core().filter(|_| self.health.divergence().is_none())?;
+        let within = self.renewal_timeout(&renewals);
         let asked = async {
             let mut waited = false;
             loop {
@@ -360,7 +402,7 @@ impl Forwarder {
                         let rpc = RpcRequest::Renew(renewals.clone());
                         tokio::select! {
                             biased;
-                            response = self.node.call(id, &info.peer_address, &rpc, ATTEMPT) => {
+                            response = self.node.call(id, &info.peer_address, &rpc, within) => {
                                 return match response {
                                     Ok(RpcResponse::Renewed(renewed)) => renewed,
                                     Ok(_) | Err(_) => None,
@@ -378,7 +420,7 @@ impl Forwarder {
                 }
             }
         };
-        timeout(ATTEMPT, asked).await.ok().flatten()
+        timeout(within, asked).await.ok().flatten()
     }
 
     /// Waits before a retry, until the leader is no longer `asked`. If a leader was asked, waits at most `pause`.
@@ -417,13 +459,13 @@ impl Forwarder {
                 // The core does not respond while its disk stalls, but the next leader will.
                 tokio::select! {
                     biased;
-                    point = timeout(ATTEMPT, asked) => point.ok().flatten(),
+                    point = timeout(ATTEMPT + self.allowance(CONFIRM_COMMITS), asked) => point.ok().flatten(),
                     () = self.view.leader_changed(core, Some(id)) => None,
                 }
             }
             (id, info) if may_forward => {
                 let _turn = timeout(ATTEMPT, self.reads.acquire()).await.ok()?;
-                match self.node.call(id, &info.peer_address, &RpcRequest::ReadPoint, ATTEMPT).await {
+                match self.call_leader(id, &info, &RpcRequest::ReadPoint, CONFIRM_COMMITS).await {
                     Ok(RpcResponse::ReadPoint(point)) => point,
                     Ok(_) | Err(_) => None,
                 }
@@ -434,27 +476,28 @@ impl Forwarder {
 
     /// Returns a state with every write that was acknowledged before this call.
     pub(crate) async fn read(&self) -> Result<Published, NotCommitted> {
-        self.read_within(self.node.settings().propose_within).await
+        // Boxed, so that a long poll needs this memory only while it reads.
+        Box::pin(self.read_with_retries(self.node.settings().propose_within, self.allowance(CONFIRM_COMMITS))).await
     }
 
     pub(crate) async fn read_within(&self, within: Duration) -> Result<Published, NotCommitted> {
-        // Boxed, so that a long poll needs this memory only while it reads.
-        Box::pin(self.read_with_retries(within)).await
+        Box::pin(self.read_with_retries(within, Duration::ZERO)).await
     }
 
-    async fn read_with_retries(&self, within: Duration) -> Result<Published, NotCommitted> {
+    /// The last attempt starts `within` this time, and may exceed it by `allowance`.
+    async fn read_with_retries(&self, within: Duration, allowance: Duration) -> Result<Published, NotCommitted> {
         let deadline = Instant::now() + within;
         let mut pause = PAUSE_FIRST;
         loop {
             self.check_not_quarantined()?;
             let asked = self.view.leader().map(|(id, _)| id);
-            if let Ok(Some(point)) = timeout_at(deadline, self.read_point(true)).await {
+            if let Ok(Some(point)) = timeout_at(deadline + allowance, self.read_point(true)).await {
                 let mut published = self.view.published();
                 let reached = published
                     .wait_for(|published| published.applied.position.map_or(0, |position| position.index) >= point);
                 tokio::select! {
                     biased;
-                    reached = timeout_at(deadline, reached) => {
+                    reached = timeout_at(deadline + allowance, reached) => {
                         if let Ok(Ok(published)) = reached {
                             return Ok(published.clone());
                         }

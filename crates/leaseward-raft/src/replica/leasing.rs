@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use leaseward_postgres::internal::certificate_expiry;
 use leaseward_postgres::{BULK_WITHIN, Database, Tables};
-use leaseward_state::Code;
+use leaseward_state::{Code, UnixMillis};
 
 use crate::database::verify::{Objection, verify};
-use crate::database::{Health, mark, resumes_within};
+use crate::database::{Health, allowance, mark, resumes_within};
 use crate::replica::Replica;
 use crate::replica::local::LocalNode;
 use crate::replica::view::NodeView;
@@ -27,33 +28,54 @@ pub struct LeasingStatus {
     pub schema: Option<String>,
     /// Why this node cannot use the database now.
     pub problem: Option<(Code, String)>,
-    /// Settings of the database that put commits at risk.
+    /// Settings of the database that put commits or servers at risk.
     pub warnings: Vec<String>,
     /// How long after a database outage renewals succeed again, at worst.
     pub resumes_within: Option<Duration>,
+    /// How long each commit of the database may take. Zero with Raft.
+    pub commit_allowance: Duration,
+    /// The first expiry among the certificates that the connection to the database relies on.
+    pub certificate_expires: Option<UnixMillis>,
 }
 
 impl LeasingStatus {
-    fn of(database: Option<&Database>, health: Option<&Health>, settings: &Settings) -> Self {
+    fn of(
+        database: Option<&Database>,
+        health: Option<&Health>,
+        settings: &Settings,
+        commit_allowance: Duration,
+    ) -> Self {
         Self {
             backend: database.map_or(Backend::Raft, |_| Backend::Postgres),
             database: database.map(ToString::to_string),
             schema: database.map(|database| database.schema_name().to_owned()),
             problem: health.and_then(Health::problem),
             warnings: health.map(Health::warnings).unwrap_or_default(),
-            resumes_within: database.map(|database| resumes_within(database, settings.timing)),
+            resumes_within: database.map(|database| resumes_within(database, settings.timing, commit_allowance)),
+            commit_allowance,
+            certificate_expires: database.and_then(certificate_expiry),
         }
     }
 
     pub(super) fn current(node: &LocalNode, view: &NodeView) -> Self {
-        Self::of(node.database(), view.core().and_then(|core| core.log.health()), node.settings())
+        Self::of(
+            node.database(),
+            view.core().and_then(|core| core.log.health()),
+            node.settings(),
+            view.commit_allowance(),
+        )
     }
 
     /// Returns what a node with these settings would find in the database. It only reads, whether or not the node runs.
     pub async fn probe(database: &Database, settings: &Settings) -> Self {
+        Self::probe_for_ttl(database, settings, None).await
+    }
+
+    /// As [`LeasingStatus::probe`], with the timeouts of a cluster whose machines have this TTL.
+    pub async fn probe_for_ttl(database: &Database, settings: &Settings, ttl: Option<Duration>) -> Self {
         let health = Health::default();
         let problem = inspect(database, settings, &health).await.err();
-        Self { problem, ..Self::of(Some(database), Some(&health), settings) }
+        Self { problem, ..Self::of(Some(database), Some(&health), settings, allowance(database, ttl)) }
     }
 }
 
@@ -64,8 +86,10 @@ async fn inspect(database: &Database, settings: &Settings, health: &Health) -> R
         return Err((Code::BackendMismatch, format!("{} belongs to a raft cluster", data.display())));
     }
     let known = cluster.and_then(|cluster| mark::read(data, cluster));
-    let poll = Tables::new(database.clone(), BULK_WITHIN).poll(known.map_or(0, |at| at.index), None).await;
+    let mut tables = Tables::new(database.clone(), BULK_WITHIN);
+    let poll = tables.poll(known.map_or(0, |at| at.index), None).await;
     let poll = poll.map_err(|error| (error.code(), error.to_string()))?;
+    health.survey(&mut tables).await.ok();
     if let Some(poll) = &poll {
         health.verified(database, &poll.head);
     }

@@ -158,6 +158,14 @@ impl NodeView {
         }
     }
 
+    /// Returns how much longer a request may take for each commit of a database that it waits for.
+    pub(crate) fn commit_allowance(&self) -> Duration {
+        match self.core().map(|core| &core.log) {
+            Some(Log::Database(log)) => log.allowance(),
+            _ => Duration::ZERO,
+        }
+    }
+
     pub(crate) fn leading(&self) -> Option<Term> {
         *self.core()?.leadership.borrow()
     }

@@ -15,12 +15,13 @@ pub(super) async fn check(settings: &Settings, config: &Path) -> Vec<Finding> {
         Ok(None) => return Vec::new(),
         Err(error) => return vec![bad("database", State::Failed, error.what(), "correct the [leasing] settings")],
     };
-    let status = LeasingStatus::probe(&database, &settings.replica().0).await;
+    let status =
+        LeasingStatus::probe_for_ttl(&database, &settings.replica().0, Some(settings.timing.lease_ttl.0)).await;
     let mut found = vec![match status.problem {
         Some((code, why)) => bad("database", State::Failed, why, &format!("leaseward explain {code}")),
         None => ok("database", format!("{database}, schema {}", database.schema_name())),
     }];
-    let risk = |warning| bad("database commits", State::Warning, warning, "correct the database's settings");
+    let risk = |warning| bad("database setup", State::Warning, warning, "correct the database's settings or [leasing]");
     found.extend(status.warnings.into_iter().map(risk));
     if let Some(path) = settings.leasing.exposed_file(&database, config) {
         let fact = format!("every user can read {}", path.display());

@@ -165,7 +165,8 @@ impl Manager {
             let session = memory.session();
             let sent = Moment::now();
             let renewal = Renewal { session, known: Revision(0) };
-            if let Ok(Some(answers)) = self.client.renew(vec![renewal], Duration::from_secs(1)).await
+            if let Ok(Some(answers)) =
+                self.client.renew(vec![renewal], crate::limits::resume_timeout(self.config.ttl)).await
                 && matches!(answers.first(), Some(Renewed::Alive { .. }))
             {
                 info!(machine = %self.config.machine, %session, "session resumed");

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fs, io};
 
+use leaseward_postgres::internal::{keep_addresses_in, set_attempt_timeout};
 use leaseward_postgres::{BULK_WITHIN, Database, DatabaseError, Head, Tables};
 use leaseward_state::{Code, Generation, State};
 use tokio::time::{Instant, sleep};
@@ -25,6 +26,9 @@ use crate::stored::Membership;
 
 /// The file that marks an unfinished conversion.
 pub(crate) const CONVERTING: &str = "converting";
+
+/// The file with the last known addresses of the database's hosts.
+const ADDRESSES: &str = "database-addresses";
 
 pub(crate) fn refused(code: Code, why: String) -> StartError {
     StartError::Refused { code: code.into(), why }
@@ -89,6 +93,7 @@ pub(crate) async fn attach(
     settings: &Settings,
 ) -> Result<Identity, StartError> {
     let mut tables = Tables::new(database.clone(), BULK_WITHIN);
+    keep_addresses_in(database, data.join(ADDRESSES));
     if data.is_beginning() {
         tables.create_schema().await?;
         let nodes = BTreeMap::from([(own.node, settings.node_info())]);
@@ -105,7 +110,9 @@ pub(crate) async fn attach(
         return Ok(own);
     }
     // The node also starts during an outage: its agent has servers to adopt.
-    let head = Tables::new(database.clone(), patience(settings.timing)).head().await.ok().flatten();
+    let mut brief = Tables::new(database.clone(), BULK_WITHIN);
+    set_attempt_timeout(&mut brief, patience(settings.timing));
+    let head = brief.head().await.ok().flatten();
     let is_later =
         |head: &Head| ClusterId::of(own.cluster).meets(ClusterId::of(head.reign.cluster)) == ClusterRelation::Later;
     match head.filter(|head| is_later(head) && head.halted.is_none() && !head.is_copy && !head.lacks_rows) {

@@ -307,7 +307,7 @@ impl Members {
             }
         };
         // Under load the target never has the whole log, so new proposals wait for the next leader.
-        let caught_up = timeout(Duration::from_secs(3), async {
+        let caught_up = timeout(Duration::from_secs(3) + 3 * self.view.commit_allowance(), async {
             until(&|| self.view.caught_up(core).contains(&target)).await;
             let paused = core.batcher.pause().await;
             until(&|| positions(&target) >= core.log.metrics().borrow().last_log_index).await;
@@ -330,7 +330,7 @@ impl Members {
         }
         let mut metrics = core.log.metrics();
         let handed_over = timeout(
-            Duration::from_secs(2),
+            Duration::from_secs(2) + 3 * self.view.commit_allowance(),
             metrics.wait_for(|metrics| metrics.state != ServerState::Leader && metrics.current_leader.is_some()),
         )
         .await

@@ -17,7 +17,7 @@ use super::peers::Peer;
 use super::stopped::{StoppedNode, Transition, changed_meanwhile, generation_of, is_converted, next_state};
 use crate::database::mark::read_wait;
 use crate::database::offline::{self, Verdict};
-use crate::database::resumes_within;
+use crate::database::{allowance, resumes_within};
 use crate::replica::error::StartError;
 use crate::replica::health::marker::Divergence;
 use crate::replica::log::attach::{check_backend, refused};
@@ -114,7 +114,8 @@ impl StoppedNode {
 
     /// Gives the other nodes time to notice what happened to the tables.
     async fn ask_until_halted(&self, cluster: u128, memberships: &[&Membership]) -> Vec<(String, Peer)> {
-        let deadline = Instant::now() + resumes_within(&self.database, self.settings.timing);
+        let deadline =
+            Instant::now() + resumes_within(&self.database, self.settings.timing, allowance(&self.database, None));
         loop {
             let peers = self.ask_peers(cluster, memberships).await;
             if Instant::now() >= deadline || peers.iter().all(|(_, peer)| *peer != Peer::Active) {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use leaseward_state::internal::{MachinePoll, Poll, Respond, Topic};
 use leaseward_state::{Code, MachineName, Revision, State};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::net::wire::{MachineView, RpcResponse};
 use crate::replica::rpc::{PeerServer, VIEW_WITHIN, failed};
@@ -19,10 +19,12 @@ pub fn machine_view(state: &State, machine: &MachineName) -> MachineView {
 impl PeerServer {
     /// Waits as the poll requires, and returns the state for its response.
     pub(super) async fn state_for(&self, poll: &dyn Poll) -> Result<Arc<State>, (Code, String)> {
+        // A slow read shortens the wait, so that the response still precedes the client's timeout.
+        let deadline = Instant::now() + VIEW_WITHIN;
         if poll.is_linearizable() && !broken(Rule::View) {
             self.forwarder.read().await.map_err(|error| (Code::Unavailable, error.to_string()))?;
         }
-        match timeout(VIEW_WITHIN, self.view.subscribe(poll.topics()).until(|state| poll.has_news(state))).await {
+        match timeout_at(deadline, self.view.subscribe(poll.topics()).until(|state| poll.has_news(state))).await {
             Ok(None) => Err((Code::Unavailable, "the node is shutting down".to_owned())),
             _ => Ok(self.view.state()),
         }
