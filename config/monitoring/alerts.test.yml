@@ -298,3 +298,35 @@ tests:
               summary: The certificate of m1 expires within 3 days
               runbook_url:
                 https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardcertificateexpiring
+  - interval: 1m
+    input_series:
+      - series: leaseward_ca_expiry_seconds{job="leaseward",subject="CN=ca"}
+        values: 3600+0x30
+      - series: leaseward_ca_expiry_seconds{job="leaseward-ok",subject="CN=ca"}
+        values: 9000000+0x30
+    alert_rule_test:
+      - {alertname: LeasewardCaExpiring, eval_time: 0m, exp_alerts: []}
+      - alertname: LeasewardCaExpiring
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: leaseward, severity: warning, subject: CN=ca}
+            exp_annotations:
+              summary: The CA certificate CN=ca expires within 14 days
+              runbook_url:
+                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardcaexpiring
+  - interval: 1m
+    input_series:
+      - series: leaseward_database_cert_expiry_seconds{job="leaseward",instance="n1"}
+        values: 3600+0x30
+      - series: leaseward_database_cert_expiry_seconds{job="leaseward-ok",instance="n1"}
+        values: 9000000+0x30
+    alert_rule_test:
+      - {alertname: LeasewardDatabaseCertificateExpiring, eval_time: 0m, exp_alerts: []}
+      - alertname: LeasewardDatabaseCertificateExpiring
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: leaseward, severity: warning, instance: n1}
+            exp_annotations:
+              summary: A certificate of the database connection of n1 expires within 3 days
+              runbook_url:
+                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewarddatabasecertificateexpiring

@@ -155,3 +155,19 @@ groups:
           summary: "The certificate of {{ $labels.name }} expires within 3 days"
           runbook_url:
             https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardcertificateexpiring
+      - alert: LeasewardCaExpiring
+        expr: min by (job, subject) (leaseward_ca_expiry_seconds) < 14 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The CA certificate {{ $labels.subject }} expires within 14 days"
+          runbook_url:
+            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardcaexpiring
+      - alert: LeasewardDatabaseCertificateExpiring
+        expr: min by (job, instance) (leaseward_database_cert_expiry_seconds) < 3 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate of the database connection of {{ $labels.instance }} expires within 3 days"
+          runbook_url:
+            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewarddatabasecertificateexpiring

@@ -13,6 +13,7 @@ use leaseward_state::policy::VOTERS_MIN_DEFAULT;
 use leaseward_state::server::{HookStep, ServerKind, ServerSpec};
 use leaseward_state::tls::Enrolment;
 
+use crate::authorities::Authorities;
 use crate::model::Duration;
 
 pub(crate) fn all(replica: &Replica, state: &State, nodes: usize) -> Vec<String> {
@@ -27,6 +28,7 @@ pub(crate) fn all(replica: &Replica, state: &State, nodes: usize) -> Vec<String>
         .chain(hooks)
         .chain(reloads)
         .chain(tls_warnings(replica, state))
+        .chain(Authorities::of(replica, state).warnings(wall_millis()))
         .collect()
 }
 

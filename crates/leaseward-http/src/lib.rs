@@ -20,6 +20,7 @@
 pub mod access;
 mod advice;
 mod api;
+mod authorities;
 mod capabilities;
 mod config;
 mod console;

@@ -45,8 +45,8 @@ pub use policy::{BeginPause, LeasePolicy, Pause, Policy};
 pub use problem::Problem;
 pub use text::{BadDuration, Duration, Time, Wide};
 pub use tls::{
-    CertificateRecord, CreateJoinToken, InitCa, JoinToken, JoinTokenList, OwnCa, RenewCertificates, RequireTls,
-    RevokeCertificate, RotateCa, TlsStatus,
+    CaRecord, CertificateRecord, CreateJoinToken, InitCa, JoinToken, JoinTokenList, OwnCa, RenewCertificates,
+    RequireTls, RevokeCertificate, RotateCa, TlsStatus,
 };
 pub use transaction::{Condition, Outcome, TransactionResult};
 

@@ -19,6 +19,8 @@ pub mod tokens;
 #[cfg(feature = "server")]
 mod certificate;
 #[cfg(feature = "server")]
+mod chain;
+#[cfg(feature = "server")]
 mod config;
 #[cfg(feature = "server")]
 mod files;
@@ -37,3 +39,11 @@ pub use self::{
     issue::{Key, Signer},
     machine::{Tls, is_due},
 };
+
+/// Unstable items for Leaseward's other crates.
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod internal {
+    pub use super::chain::{CaValidity, authority_chain, lacks_root};
+    pub use super::config::presented_chain;
+}

@@ -112,11 +112,30 @@ async fn an_operators_intermediate_issues_certificates_that_curl_accepts() {
     site.init("--ca-cert one.pem --ca-key one.key").await;
     let curl = format!("curl -sSf --cacert root.pem https://{}/livez", site.api("n1"));
     site.works(&curl);
+    site.works("leaseward cert ca 2>&1 | grep partial_chain");
     site.works("leaseward cert rotate-ca --ca-cert two.pem --ca-key two.key; leaseward cert ca | cmp - two.pem");
     site.works("cp two.pem own.pem; leaseward --ca-file own.pem cert ca --to own.pem; cmp own.pem two.pem");
     site.fails("leaseward --ca-file own.pem cert ca >own.pem", "cert ca --to");
     site.works(&format!("{curl}; leaseward lease ls --ca-file one.pem"));
     site.join("m1", "member").await;
+}
+
+#[tokio::test]
+async fn the_expiry_of_a_root_above_the_ca_is_announced_until_a_rotation() {
+    let mut site = Site::new().await;
+    if !make_root(&site) {
+        return;
+    }
+    site.works(&format!(
+        "{REQUEST} -days 2 -subj /CN=Old -keyout old.key -out old.pem
+         {REQUEST} -CA old.pem -CAkey old.key -subj /CN=own -keyout own.key | cat - old.pem >own.pem"
+    ));
+    site.init("--ca-cert own.pem --ca-key own.key").await;
+    let day = site.works(r#"date -ud "$(openssl x509 -in old.pem -noout -enddate | cut -d= -f2)" +%F"#);
+    site.until(&format!("leaseward status | grep 'CN=Old.*{day}'; leaseward cert ls | grep '^n1 .*{day}'")).await;
+    let curl = "curl -sSf --cacert old.pem --oauth2-bearer $(leaseward token create scraper --role metrics)";
+    site.works(&format!("{curl} https://{}/metrics | grep 'ca_expiry_seconds.*CN=Old.. 17'", site.api("n1")));
+    site.works("leaseward cert rotate-ca; ! (leaseward status; leaseward cert ca) 2>&1 | grep -e CN= -e partial_chain");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -136,6 +155,9 @@ async fn nodes_with_an_operators_certificates_form_a_cluster_and_reload_them() {
         site.renumber(name);
         site.works(&issue(name));
     }
+    // Only b's chain has this intermediate.
+    site.works(&format!("{REQUEST} -days 2 -CA root.pem -CAkey root.key -subj /CN=Old -keyout old.key -out old.pem"));
+    site.works(&format!("{}; cat ca.pem >>cert.pem", issue("b").replace("/root.", "/old.")));
     for name in ["a", "b"] {
         let tls = format!("[tls]\nca = 'root.pem'\ncert = 'pki/{name}/cert.pem'\nkey = 'pki/{name}/key.pem'");
         site.configure(name, &["a", "b"], &format!("bootstrap_expect = 2\n{tls}"));
@@ -148,8 +170,10 @@ async fn nodes_with_an_operators_certificates_form_a_cluster_and_reload_them() {
     site.until_three_vote("a").await;
     embedded.lease("job").unwrap().acquire().await.unwrap().release().await.unwrap();
     site.fails(&format!("leaseward lease ls --addr http://{}", site.api("a")), "LW0426");
+    site.until("leaseward status | grep CN=Old").await;
     site.works(&issue("b"));
     let new = site.works("openssl x509 -in pki/b/cert.pem -outform der | sha256sum | cut -c-64");
     site.until(&format!("leaseward cert ls -o wide | grep {new}")).await;
+    site.works("leaseward cert ls 2>cas; grep CN=Root cas; ! grep CN=Old cas");
     embedded.voter().unwrap().stop().await;
 }

@@ -12,6 +12,7 @@ use leaseward_http::model::{
     CertificateRecord, InitCa, OwnCa, RenewCertificates, RequireTls, RevokeCertificate, RotateCa, TlsStatus,
 };
 use leaseward_raft::tls::Signer;
+use leaseward_raft::tls::internal::lacks_root;
 use leaseward_state::Code;
 use reqwest::Method;
 use serde::Serialize;
@@ -39,6 +40,12 @@ pub(crate) async fn run(session: &Session, command: CertCommand) -> Result<(), D
             match to {
                 Some(file) => save_ca(&file, &pem)?,
                 None => printer::content(pem.as_bytes()),
+            }
+            if lacks_root(&pem) {
+                note!(
+                    "note: this is an intermediate CA, so OpenSSL needs -partial_chain, and Python \
+                     VERIFY_X509_PARTIAL_CHAIN; a client that is given the root also trusts the root's other CAs"
+                );
             }
             Ok(())
         }
@@ -127,6 +134,9 @@ fn list(session: &Session, status: &TlsStatus) -> Result<(), Diagnostic> {
         wide("FINGERPRINT", |it| field(it, "fingerprint")),
     ];
     printer::list(&session.output, status, &columns)?;
+    for ca in &status.authorities {
+        note!("CA {}: expires {}", ca.subject, ca.expires);
+    }
     if status.mode != "require" {
         note!("TLS mode: {}", status.mode);
     }

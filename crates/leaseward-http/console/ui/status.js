@@ -9,7 +9,7 @@ const SIGNS = { bad: "✖", moving: "◐", idle: "○", good: "●" };
 /** Any other state is a transition. @type {[Mood, string[]][]} */
 const MOODS = [
   ["bad", ["failed", "unhealthy", "stuck", "unplaced", "fencing", "fenced", "restarting", "lost", "unreachable",
-    "quarantined", "timed-out", "interrupted", "expired", "ongoing"]],
+    "quarantined", "timed-out", "interrupted", "expired", "ca-expired", "ongoing"]],
   ["idle", ["stopped", "inactive", "skipped", "free", "revoked", "superseded", "abandoned"]],
   ["good", ["running", "active", "connected", "held", "scheduled", "succeeded", "valid", "up", "done", "recovered",
     "in sync"]],

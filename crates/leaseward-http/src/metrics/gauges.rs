@@ -12,6 +12,7 @@ use leaseward_state::{Code, MachineName, SetName, State as ClusterState};
 
 use super::Peers;
 use super::page::Page;
+use crate::authorities::Authorities;
 use crate::model::{Leasing, NodeRole, ServicePhase};
 use crate::{config, server, service};
 
@@ -72,6 +73,7 @@ pub(super) fn node(page: &mut Page, replica: &Replica, state: &ClusterState, pee
     let voters = count(&["up", "down"], voters.map(|node| if node.up { "up" } else { "down" }));
     page.gauges("quorum_nodes", "Voters by whether they respond to this node and are in service", ["state"], voters);
     leasing(page, &crate::leasing::local(replica, state));
+    certificates(page, replica, state, wall_millis());
 }
 
 fn leasing(page: &mut Page, leasing: &Leasing) {
@@ -105,7 +107,6 @@ pub(super) fn cluster(page: &mut Page, state: &ClusterState) {
     page.gauge("events_kept", "Events in the event history", state.events_kept() as f64);
     servers(page, state);
     timers(page, state, wall_millis());
-    certificates(page, state, wall_millis());
     config(page, state);
 }
 
@@ -137,12 +138,23 @@ fn timers(page: &mut Page, state: &ClusterState, now_ms: u64) {
     });
 }
 
-fn certificates(page: &mut Page, state: &ClusterState, now_ms: u64) {
+fn certificates(page: &mut Page, replica: &Replica, state: &ClusterState, now_ms: u64) {
     let expiries = crate::advice::certificate_expiries(state);
-    let first = expiries.values().min().map(|ms| ([], (ms / 1_000) as f64));
-    let help = "Earliest expiry of any machine's certificate, as Unix time";
+    // Of two CAs with one name, the earlier expiry stays.
+    let cas: BTreeMap<_, _> =
+        Authorities::of(replica, state).all().into_iter().rev().map(|ca| (ca.subject, ca.expires.0)).collect();
+    let until = |ms: u64| (ms as f64 - now_ms as f64) / 1e3;
+    let left = cas.iter().map(|(subject, ms)| ([subject.as_str()], until(*ms)));
+    page.gauges("ca_expiry_seconds", "Time until the CA certificate expires", ["subject"], left);
+    let leasing = replica.leasing();
+    if leasing.database.is_some() {
+        let help = "Time until a certificate of the connection to the database expires";
+        page.gauges("database_cert_expiry_seconds", help, [], leasing.certificate_expires.map(|at| ([], until(at.0))));
+    }
+    let first = expiries.values().chain(cas.values()).min().map(|ms| ([], (ms / 1_000) as f64));
+    let help = "Earliest expiry of any machine's or CA's certificate, as Unix time";
     page.gauges("certificate_expiry_timestamp_seconds", help, [], first);
-    let left = expiries.into_iter().map(|(name, ms)| ([name], (ms as f64 - now_ms as f64) / 1e3));
+    let left = expiries.into_iter().map(|(name, ms)| ([name], until(ms)));
     page.gauges("cert_expiry_seconds", "Time until the machine's certificate expires", ["name"], left);
 }
 

@@ -25,6 +25,19 @@ pub struct TlsStatus {
     pub plaintext_callers: Vec<String>,
     /// The certificates, sorted by name.
     pub items: Vec<CertificateRecord>,
+    /// The CA certificates above them that the responding node knows, by ascending expiry.
+    #[serde(default)]
+    pub authorities: Vec<CaRecord>,
+}
+
+/// A root or intermediate CA certificate.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct CaRecord {
+    /// Its distinguished name.
+    pub subject: String,
+    /// Expiry time.
+    pub expires: Time,
 }
 
 /// A machine's certificate.
@@ -35,11 +48,11 @@ pub struct CertificateRecord {
     pub name: String,
     /// `voter`, `witness` or `member`.
     pub role: String,
-    /// `valid`, `unused` (its agent has not reported yet), `renewing`, `expired` or `revoked`.
+    /// `valid`, `unused` (its agent has not reported yet), `renewing`, `expired`, `ca-expired` or `revoked`.
     pub state: String,
     /// Whether a CA rotation waits for this machine.
     pub awaited: bool,
-    /// Expiry time.
+    /// Expiry time: its own, or that of a CA above it if that is earlier.
     pub expires: Option<Time>,
     /// The SHA-256 hash of the certificate.
     pub fingerprint: Option<String>,

@@ -11,9 +11,10 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::api::Api;
+use crate::authorities::Authorities;
 use crate::extract::{Body, Freshness, NoParams, OptionalBody, Params, Write, name};
 use crate::model::{
-    CertificateRecord, InitCa, OwnCa, RenewCertificates, RequireTls, RevokeCertificate, RotateCa, TlsStatus,
+    CaRecord, CertificateRecord, InitCa, OwnCa, RenewCertificates, RequireTls, RevokeCertificate, RotateCa, TlsStatus,
 };
 use crate::problem;
 use crate::response::{At, Fault};
@@ -51,7 +52,8 @@ async fn status(api: &Api, state: &ClusterState) -> Status {
     let (trust, own) = (&state.tls().trust, api.replica.tls().and_then(Tls::credentials));
     let is_on = own.is_some() || state.enrolments().next().is_some();
     let mode = is_on.then(|| if api.replica.requires_tls() { TlsMode::Require } else { trust.mode });
-    let mut items: Vec<_> = state.enrolments().map(|enrolment| record(trust, enrolment)).collect();
+    let cas = Authorities::of(&api.replica, state);
+    let mut items: Vec<_> = state.enrolments().map(|enrolment| record(trust, &cas, enrolment)).collect();
     items.sort_by(|a, b| a.name.cmp(&b.name));
     let issued = trust.current.as_ref().map(|_| to_pem(trust.authorities().map(|ca| &ca.certificate)));
     let status = TlsStatus {
@@ -66,17 +68,24 @@ async fn status(api: &Api, state: &ClusterState) -> Status {
             _ => Vec::new(),
         },
         items,
+        authorities: cas
+            .all()
+            .into_iter()
+            .map(|ca| CaRecord { subject: ca.subject, expires: ca.expires.into() })
+            .collect(),
     };
     Ok(At(state.revision(), Json(status)))
 }
 
-fn record(trust: &Trust, enrolment: &Enrolment) -> CertificateRecord {
+fn record(trust: &Trust, cas: &Authorities<'_>, enrolment: &Enrolment) -> CertificateRecord {
     let Enrolment { subject, status, .. } = enrolment;
+    let above = cas.expiry_above(enrolment);
     let state = match status {
         _ if enrolment.revoked => "revoked",
         None => "unused",
         Some(status) if status.expires.0 <= wall_millis() => "expired",
         Some(_) if enrolment.renew => "renewing",
+        Some(_) if above.is_some_and(|at| at.0 <= wall_millis()) => "ca-expired",
         Some(_) => "valid",
     };
     CertificateRecord {
@@ -84,7 +93,7 @@ fn record(trust: &Trust, enrolment: &Enrolment) -> CertificateRecord {
         role: subject.role.to_string(),
         state: state.to_owned(),
         awaited: trust.awaits(enrolment),
-        expires: status.map(|status| status.expires.into()),
+        expires: status.map(|status| above.unwrap_or(status.expires).min(status.expires).into()),
         fingerprint: status.map(|status| status.fingerprint.to_string()),
         issuer: status.and_then(|status| status.issuer).map(|issuer| issuer.to_string()),
     }

@@ -3,13 +3,14 @@
 //! Invariant: a handshake proves only that the client has the key of its certificate. [`Credentials::accept`] verifies
 //! the chain afterwards, so that the refusal can name the cause, which a TLS alert cannot.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use leaseward_state::Code;
 use leaseward_state::config::Digest;
 use leaseward_state::tls::{CertificateStatus, Trust};
+use leaseward_state::{Code, MachineName};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::verify_tls13_signature;
 use rustls::pki_types::pem::PemObject;
@@ -23,6 +24,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, server};
 
 use super::certificate::key_id;
+use super::chain::{CaValidity, issuers};
 use super::client::{PROVIDER, ServerChain, TrustedCas, client_config, from_pem, roots};
 use super::files::Source;
 use super::{Certificate, ClientTls, Port, TlsError};
@@ -39,6 +41,15 @@ pub struct Credentials {
     peer: Arc<ServerConfig>,
     api: Arc<ServerConfig>,
     client_chains: Arc<dyn ClientCertVerifier>,
+    /// See [`presented_chain`].
+    chains: Mutex<BTreeMap<MachineName, (Digest, Vec<CaValidity>)>>,
+}
+
+/// Returns the CAs above a certificate that the operator issued, if it is this machine's or has connected to it. The
+/// cluster's state does not hold them.
+pub fn presented_chain(own: &Credentials, machine: &MachineName, fingerprint: Digest) -> Option<Vec<CaValidity>> {
+    let chains = own.chains.lock().expect("lock is not poisoned");
+    chains.get(machine).filter(|(seen, _)| *seen == fingerprint).map(|(_, chain)| chain.clone())
 }
 
 impl Credentials {
@@ -48,7 +59,7 @@ impl Credentials {
         let issuer = chain.get(1).and_then(|der| key_id(der));
         let key = PrivateKeyDer::from_pem_slice(&source.key)
             .map_err(|_| TlsError::unusable("the key file holds no unencrypted private key in PEM format"))?;
-        let own = CertifiedKey::from_der(chain, key, &PROVIDER)
+        let own = CertifiedKey::from_der(chain.clone(), key, &PROVIDER)
             .map_err(|error| TlsError::unusable(format!("the private key does not fit the certificate: {error}")))?;
         let own = Arc::new(SingleCertAndKey::from(own));
         let roots = roots(from_pem(&source.ca).map_err(|error| error.about("the CA file"))?)?;
@@ -64,7 +75,8 @@ impl Credentials {
         };
         let mut client = client_config(ClusterCas(roots.clone(), certificate.cluster.clone()));
         client.client_auth_cert_resolver = own.clone();
-        Ok(Self {
+        let credentials = Self {
+            chains: Mutex::default(),
             client: ClientTls(Arc::new(client)),
             peer: server(Port::Peer, Arc::new(KeyPossession)),
             api: server(Port::Api, Arc::new(NoClientAuth)),
@@ -75,7 +87,18 @@ impl Credentials {
             certificate,
             issuer,
             source,
-        })
+        };
+        credentials.record_chain(&credentials.certificate, &chain[0], &chain[1..]);
+        Ok(credentials)
+    }
+
+    fn record_chain(&self, certificate: &Certificate, der: &[u8], sent: &[CertificateDer<'_>]) {
+        if self.trust.current.is_none() {
+            let trusted = from_pem(&self.source.ca).unwrap_or_default();
+            let chain = issuers(der, sent.iter().chain(&trusted).map(|der| &der[..]));
+            let mut chains = self.chains.lock().expect("lock is not poisoned");
+            chains.insert(certificate.subject.name.clone(), (certificate.fingerprint, chain));
+        }
     }
 
     /// Returns what this machine reports to the cluster.
@@ -110,7 +133,9 @@ impl Credentials {
         let client = presented.map(|(own, chain)| {
             self.client_chains.verify_client_cert(own, chain, UnixTime::now())?;
             let certificate = Certificate::parse(own)?;
-            check_cluster(&certificate, &self.certificate.cluster).map(|()| certificate)
+            check_cluster(&certificate, &self.certificate.cluster)?;
+            self.record_chain(&certificate, own, chain);
+            Ok(certificate)
         });
         Ok((stream, client))
     }
