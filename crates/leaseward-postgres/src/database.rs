@@ -16,6 +16,8 @@ use crate::target::Target;
 pub struct Database {
     pub(crate) target: Target,
     pub(crate) schema: String,
+    #[cfg(feature = "simulation")]
+    pub(crate) model: Option<std::sync::Arc<dyn Model>>,
     /// Declares that a promoted standby always has every acknowledged commit, so the cluster continues on it.
     pub lossless_failover: bool,
     /// The longest TTL that a session may have. A recovery waits this long for sessions that the database lost.
@@ -23,6 +25,10 @@ pub struct Database {
     /// The longest grace period or lock delay. A recovery waits this long too.
     pub max_grace: Duration,
 }
+
+/// What stands in for the server in the simulation. It is opaque here, because it is built on this type.
+#[cfg(feature = "simulation")]
+pub(crate) trait Model: std::any::Any + fmt::Debug + Send + Sync + std::panic::RefUnwindSafe {}
 
 impl Database {
     /// The default of [`Database::max_ttl`].
@@ -37,6 +43,8 @@ impl Database {
         Ok(Self {
             target: Target::parse(url)?,
             schema: "leaseward".to_owned(),
+            #[cfg(feature = "simulation")]
+            model: None,
             lossless_failover: false,
             max_ttl: Self::DEFAULT_MAX_TTL,
             max_grace: Duration::from_secs(60),

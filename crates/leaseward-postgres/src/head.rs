@@ -146,6 +146,7 @@ impl Tables {
     /// Shows that the leader is alive, and records that its log is durable up to `last_index`, where it must end.
     /// Returns whether it still leads. A read would not do: a primary without its synchronous standby answers reads.
     pub async fn confirm(&mut self, reign: Reign, last_index: u64) -> Result<bool, DatabaseError> {
+        modelled!(self, confirm(reign, last_index));
         let sql = format!(
             "UPDATE @.head SET beat = beat + 1, confirmed_index = $4, {SIGNED} WHERE {} AND last_index = $4 RETURNING 1",
             leads()
@@ -161,6 +162,7 @@ impl Tables {
         node: u64,
         is_invited: bool,
     ) -> Result<Option<Reign>, DatabaseError> {
+        modelled!(self, take_over(seen, node, is_invited));
         let sql = format!(
             "UPDATE @.head SET term = term + 1, leader = $4, beat = beat + 1, timeline = $5,
                  wait_ms = greatest(wait_ms, $8), {SIGNED}
@@ -201,6 +203,7 @@ impl Tables {
         pieces: u64,
         replaces: Option<u128>,
     ) -> Result<bool, DatabaseError> {
+        modelled!(self, install(cluster, index, pieces));
         let columns = "version, cluster, timeline, written_in, written_by, halted, term, leader, beat, first_index, \
                        last_index, confirmed_index, snapshot_index, snapshot_pieces, log_bytes, wait_ms";
         let row = format!(

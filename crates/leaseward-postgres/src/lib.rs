@@ -9,12 +9,24 @@
 //!
 //! This crate is part of the implementation of `leaseward`. Programs should depend on that crate instead.
 
+/// In the simulation, returns the model's result instead of running the statement.
+macro_rules! modelled {
+    ($tables:expr, $method:ident($($argument:expr),*)) => {
+        #[cfg(feature = "simulation")]
+        if let Some(model) = $crate::model::Session::of(&$tables.database, $tables.within) {
+            return Box::pin(model.$method($($argument),*)).await;
+        }
+    };
+}
+
 mod blobs;
 mod database;
 mod error;
 mod head;
 mod lock;
 mod log;
+#[cfg(feature = "simulation")]
+mod model;
 mod schema;
 mod snapshot;
 mod survey;
@@ -34,6 +46,8 @@ pub use self::tables::{BULK_WITHIN, Tables};
 pub mod internal {
     pub use crate::database::{certificate_expiry, inherited_options, keep_addresses_in};
     pub use crate::lock::is_head_locked;
+    #[cfg(feature = "simulation")]
+    pub use crate::model::{DatabaseModel, ModelRoute};
     pub use crate::survey::survey;
     pub use crate::tables::set_attempt_timeout;
     pub use crate::target::complete_url;

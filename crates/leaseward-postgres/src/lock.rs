@@ -15,6 +15,7 @@ use crate::tables::{Tables, number};
 /// # Errors
 /// Also if the row is locked and `is_overdue`. The next connection then prefers another host.
 pub async fn is_head_locked(tables: &mut Tables, is_overdue: bool) -> Result<bool, DatabaseError> {
+    modelled!(tables, is_head_locked());
     let holder = "FROM pg_stat_activity WHERE backend_xid = (SELECT xmax FROM @.head)";
     let rows = match tables.query(&format!("SELECT pid::bigint {holder}"), &[]).await {
         // An administrator has revoked access to the view.

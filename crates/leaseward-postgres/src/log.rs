@@ -28,6 +28,7 @@ pub struct Poll {
 impl Tables {
     /// Appends an entry after `last_index`, which also counts as [`Tables::confirm`]. Returns whether it did.
     pub async fn append(&mut self, reign: Reign, last_index: u64, entry: &[u8]) -> Result<bool, DatabaseError> {
+        modelled!(self, append(reign, last_index, entry));
         let sql = format!(
             "WITH won AS (
                  UPDATE @.head SET beat = beat + 1, confirmed_index = $4, last_index = $4 + 1,
@@ -42,6 +43,7 @@ impl Tables {
     /// Reads the `head` row, the position of the entry `verify`, and some entries after `after` if the log reaches
     /// back that far. Returns `None` if the row or a table is missing.
     pub async fn poll(&mut self, verify: u64, after: Option<u64>) -> Result<Option<Poll>, DatabaseError> {
+        modelled!(self, poll(verify, after));
         let sql = format!(
             "SELECT {}, known.term AS known_term, known.leader AS known_leader, ARRAY(
                  SELECT entry FROM (

@@ -18,6 +18,7 @@ impl Tables {
         piece: u64,
         bytes: &[u8],
     ) -> Result<(), DatabaseError> {
+        modelled!(self, put_piece(piece, bytes));
         let sql = format!(
             "INSERT INTO @.snapshot SELECT $1, $2, $3, $4 WHERE {DURABLE}
              ON CONFLICT (cluster, log_index, piece) DO UPDATE SET bytes = $4"
@@ -27,6 +28,7 @@ impl Tables {
 
     /// Reads a piece of the snapshot that `head` names. Returns `None` if it is gone.
     pub async fn piece(&mut self, head: &Head, piece: u64) -> Result<Option<Vec<u8>>, DatabaseError> {
+        modelled!(self, piece(piece));
         let sql = "SELECT bytes FROM @.snapshot WHERE cluster = $1 AND log_index = $2 AND piece = $3";
         let rows = self.query(sql, &[head.reign.cluster.into(), head.snapshot_index.into(), piece.into()]).await?;
         rows.first().map(|row| column(row, "bytes")).transpose()

@@ -69,7 +69,7 @@ pub(crate) fn number(row: &Row, name: &str) -> Result<u64, DatabaseError> {
 /// Every method fails with [`DatabaseError`]. A dropped call closes the connection, and may still take effect.
 pub struct Tables {
     pub(crate) database: Database,
-    within: Duration,
+    pub(crate) within: Duration,
     /// See [`set_attempt_timeout`].
     is_retried: bool,
     idle: Option<(Connection, Instant)>,
@@ -117,6 +117,7 @@ impl Tables {
 
     /// Runs a statement in which `@` stands for the schema.
     pub(crate) async fn query(&mut self, sql: &str, values: &[Value<'_>]) -> Result<Vec<Row>, DatabaseError> {
+        modelled!(self, query());
         let connection = self.connection().await?;
         let sql = sql.replace('@', &format!("\"{}\"", self.database.schema));
         let values: Vec<_> = values.iter().map(|value| (&*value.0 as &(dyn ToSql + Sync), value.1.clone())).collect();

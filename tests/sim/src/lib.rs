@@ -11,6 +11,7 @@ pub mod agent;
 pub mod chaos;
 pub mod client;
 pub mod clocks;
+mod database;
 pub mod entropy;
 pub mod files;
 pub mod host;

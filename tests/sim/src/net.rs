@@ -154,6 +154,12 @@ impl Net {
         self.lock().links[from][to].cut
     }
 
+    /// Draws how long a packet takes between a host and the last one. Returns `None` if either direction is cut.
+    pub(crate) fn delay_to_last(&self, host: usize) -> Option<At> {
+        let last = self.lock().nodes.len() - 1;
+        (!self.is_cut(host, last) && !self.is_cut(last, host)).then(|| self.lock().delay(host, last))
+    }
+
     /// A host has power from now on, or none. Without it nothing of its streams is left, and nobody is told.
     pub fn power(&self, host: usize, powered: bool) {
         let mut inner = self.lock();

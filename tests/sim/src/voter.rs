@@ -2,19 +2,22 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use leaseward_failover::manager::NodeManager;
 use leaseward_failover::master::{self, LeaderClock};
 use leaseward_raft::net::transport::Transport;
+use leaseward_raft::postgres::internal::DatabaseModel;
 use leaseward_raft::runtime::clock::{GrantClock, KernelClock, Reading};
-use leaseward_raft::{Replica, Settings, Start, Timing};
+use leaseward_raft::{Replica, Settings, Start, StartOptions, Timing};
 use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::order::Order;
 use leaseward_state::{MachineName, UnixMillis};
 use tokio::sync::watch;
 
+use crate::database::Route;
 use crate::host::{Host, Program};
 use crate::mutant::Mutant;
 
@@ -34,6 +37,8 @@ pub enum Backend {
     FastRaft,
     /// Raft with the default profile.
     Raft,
+    /// A model of PostgreSQL, with the default profile.
+    Database(DatabaseModel),
 }
 
 /// Returns the settings of a voter whose release reads this feature level.
@@ -100,7 +105,11 @@ async fn run(
     if !matches!(backend, Backend::FastRaft) {
         settings.timing = Timing::default();
     }
-    let replica = match Replica::start(settings, start).await {
+    let mut options = StartOptions::default();
+    if let Backend::Database(model) = backend {
+        options.database = Some(model.through(Arc::new(Route(AssertUnwindSafe(Arc::clone(&host))))));
+    }
+    let replica = match Replica::start_with(settings, start, options).await {
         Ok(replica) => replica,
         Err(error) => return host.die(&format!("{}: {error}", error.code())),
     };

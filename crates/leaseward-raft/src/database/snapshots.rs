@@ -2,12 +2,13 @@
 //! the leader's beat does not wait for it.
 
 use std::fmt::Display;
+use std::fs::File;
+use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_postgres::{BULK_WITHIN, DatabaseError, Head, PIECE_BYTES, Reign, Tables};
 use leaseward_state::{Code, State};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
@@ -28,6 +29,11 @@ fn file_error(error: impl Display) -> DatabaseError {
     DatabaseError::Setup(format!("cannot copy a snapshot between the database and the data directory: {error}"))
 }
 
+/// Unlike `tokio::fs`, this is deterministic in the simulation.
+async fn file_io<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, DatabaseError> {
+    background::blocking(work).await.map_err(file_error)?.map_err(file_error)
+}
+
 /// Writes a snapshot file, and stores it in the database. Returns the number of pieces.
 pub(super) async fn upload(
     tables: &mut Tables,
@@ -38,11 +44,11 @@ pub(super) async fn upload(
     let (writer, index) = (snapshots.clone(), applied.position.map_or(0, |at| at.index));
     let written = background::blocking(move || writer.write(&state, &applied)).await;
     let written = written.map_err(file_error)?.map_err(file_error)?;
-    let mut file = tokio::fs::File::open(written.path).await.map_err(file_error)?;
+    let file = Arc::new(file_io(move || File::open(written.path)).await?);
     let pieces = written.size.div_ceil(PIECE_BYTES as u64);
     for piece in 0..pieces {
-        let mut bytes = Vec::with_capacity(PIECE_BYTES);
-        (&mut file).take(PIECE_BYTES as u64).read_to_end(&mut bytes).await.map_err(file_error)?;
+        let (file, mut bytes) = (Arc::clone(&file), Vec::with_capacity(PIECE_BYTES));
+        let bytes = file_io(move || file.take(PIECE_BYTES as u64).read_to_end(&mut bytes).map(|_| bytes)).await?;
         tables.put_piece(snapshots.cluster(), index, piece, &bytes).await?;
     }
     Ok(pieces)
@@ -64,12 +70,12 @@ async fn fetch(
     head: &Head,
 ) -> Result<Option<Result<(State, AppliedTo), SnapshotError>>, DatabaseError> {
     let (snapshots, path) = (snapshots.clone(), snapshots.incoming("database"));
-    let mut file = tokio::fs::File::create(&path).await.map_err(file_error)?;
+    let created = path.clone();
+    let mut file = file_io(move || File::create(created)).await?;
     for piece in 0..head.snapshot_pieces {
         let Some(bytes) = tables.piece(head, piece).await? else { return Ok(None) };
-        file.write_all(&bytes).await.map_err(file_error)?;
+        file = file_io(move || file.write_all(&bytes).map(|()| file)).await?;
     }
-    file.flush().await.map_err(file_error)?;
     let read = background::blocking(move || (snapshots.read(&path), std::fs::remove_file(path)).0).await;
     match read.map_err(file_error)? {
         Err(SnapshotError::Io(error)) => Err(file_error(error)),

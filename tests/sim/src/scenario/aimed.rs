@@ -34,6 +34,7 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "upgrade", cast: older, play: upgrade, notices: &[Mutant::Lease(Rule::Upgrade)] },
     super::tolerated::SHORT,
     super::tolerated::LONG,
+    super::tolerated::DATABASE,
     Scenario { name: "crowd", cast: crowd, play: chaos, notices: &[] },
     capabilities::TIMERS,
     capabilities::HOLD_SLEEPS,

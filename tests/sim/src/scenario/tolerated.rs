@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use leaseward::LeaseName;
 use leaseward_raft::net::wire::{MemberChange, RpcRequest};
+use leaseward_raft::postgres::internal::DatabaseModel;
 use leaseward_state::Command;
 use leaseward_test_support::tolerated::{
     Action, BURST, Fault, Kind, LOSS_PERCENT, TTL_LONG, TTL_MIN, beyond_bounds, schedule,
@@ -27,6 +28,14 @@ pub(super) const SHORT: Scenario =
 pub(super) const LONG: Scenario =
     Scenario { name: "tolerated-long", cast: || cast(TTL_LONG, Backend::Raft), play, notices: &[] };
 
+/// The shortest TTL for the PostgreSQL backend.
+pub(super) const DATABASE: Scenario = Scenario {
+    name: "tolerated-database",
+    cast: || cast(TTL_LONG, Backend::Database(DatabaseModel::default())),
+    play,
+    notices: &[],
+};
+
 fn cast(ttl: Duration, backend: Backend) -> Cast {
     let (holds, effects_take) = ((Duration::from_secs(3_600), Duration::from_secs(3_600)), Duration::ZERO);
     Cast { ttl, backend, clients: 1, registers: 0, holds, effects_take, ..everybody() }
@@ -36,7 +45,14 @@ fn play(stage: &mut Stage) {
     let Cast { ttl, servers, leases, .. } = stage.cast;
     stage.until("the lease is held", 20 * SECOND, |stage| stage.judge.holder().is_some());
     let mut kinds = Kind::ALL.to_vec();
-    kinds.retain(|kind| ![Kind::DnsOutage, Kind::DatabaseLatency].contains(kind));
+    let has_database = matches!(stage.cast.backend, Backend::Database(_));
+    kinds.retain(|kind| match kind {
+        Kind::DnsOutage => false,
+        Kind::DatabaseLatency => has_database,
+        // Only the disk of a Raft log is simulated.
+        Kind::DiskStall | Kind::AllDisksStall => !has_database,
+        _ => true,
+    });
     let actions = match stage.mutant {
         Some(Mutant::Bounds) => beyond_bounds(ttl),
         _ => schedule(ttl, &kinds, &mut |below| stage.world.draw(0, below - 1)),
@@ -98,7 +114,11 @@ fn set(stage: &mut Stage, fault: Fault, host: usize, is_on: bool) {
         Kind::Restart if is_on => stage.crash(host, false),
         Kind::Restart => stage.boot(host),
         Kind::Starvation => stage.world.machines[host].hold(is_on),
-        Kind::DatabaseLatency => {}
+        Kind::DatabaseLatency => {
+            if let Backend::Database(model) = &stage.cast.backend {
+                model.set_commit_latency(fault.size * u32::from(is_on));
+            }
+        }
         Kind::DnsOutage => unreachable!("it is not scheduled"),
         _ if !is_on => {}
         Kind::ClockBack | Kind::ClockForward => {
