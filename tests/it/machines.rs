@@ -155,7 +155,7 @@ async fn a_step_of_the_wall_clock_stops_no_server() {
         left_out!("needs {missing}");
         return;
     }
-    let timing = Timing { profile: "wan", ttl: "10s".to_owned() };
+    let timing = Timing { profile: "wan", ttl: "60s".to_owned() };
     let setup = Setup { boot_clocks: vec![90, 9_000_000, 4_000], wall_clocks: true, timing, ..Setup::default() };
     let Some(mut hosts) = Hosts::set_up(setup).await else { return };
     let stamps = Stamps::at(&hosts.dir().join("stamps"));
@@ -180,6 +180,10 @@ async fn a_step_of_the_wall_clock_stops_no_server() {
     for seconds in [7_200, -3_600, 0] {
         hosts.until_some("it executes", async |_| stamps.tail()).await;
         hosts.wall_clock(on).set(seconds, 0);
+        if seconds > 0 {
+            // By then an unconfirmed step has stopped the server, and no regular renewal is due yet.
+            tokio::time::sleep(Duration::from_secs(6)).await;
+        }
         let is_near = |clock: f64, other: f64| (clock - other).abs() < 60.0;
         for host in 0..HOSTS.len() {
             let [wall, others @ ..] = &clocks(&hosts, host)[..] else { panic!("it says nothing") };
