@@ -42,7 +42,12 @@ impl<'a> Authorities<'a> {
 
     /// Returns the CAs in use, by ascending expiry.
     pub(crate) fn all(&self) -> BTreeSet<CaValidity> {
-        let presented = self.state.enrolments().filter(|it| !it.revoked).filter_map(|it| self.presented(it));
+        // A replaced key stays enrolled, so only each machine's newest certificate counts.
+        let mut enrolments: Vec<_> =
+            self.state.enrolments().filter(|it| self.managed.is_empty() && !it.revoked).collect();
+        enrolments.sort_by_key(|it| it.status.map(|status| status.expires));
+        let newest: BTreeMap<_, _> = enrolments.into_iter().map(|it| (&it.subject.name, it)).collect();
+        let presented = newest.into_values().filter_map(|it| self.presented(it));
         self.managed.values().cloned().chain(presented).flatten().collect()
     }
 

@@ -135,7 +135,7 @@ async fn each_sslmode_verifies_what_it_promises() {
         postgres.start().await;
     };
     let scram = "hostssl all app all scram-sha-256";
-    check("disable sslrootcert=./missing keepalives_count=0 tcp_user_timeout=30000", true).await;
+    check("disable sslrootcert=./missing keepalives_count=3 tcp_user_timeout=30000", true).await;
     check("prefer", true).await;
     check("require", false).await;
 

@@ -78,7 +78,7 @@ async fn the_lock_of_an_abandoned_transaction_is_broken() {
     dead.batch_execute("BEGIN; UPDATE leaseward.head SET beat = beat + 1").await.unwrap();
     lab.kill_voter(leader);
     eventually("the transaction is terminated", async || dead.is_closed()).await;
-    request(&lab, "next").acquire().await.unwrap();
+    request(&lab, "next").acquire().await.unwrap().release().await.unwrap();
 }
 
 /// Rules R2 and R6.

@@ -157,7 +157,7 @@ async fn nodes_with_an_operators_certificates_form_a_cluster_and_reload_them() {
     }
     // Only b's chain has this intermediate.
     site.works(&format!("{REQUEST} -days 2 -CA root.pem -CAkey root.key -subj /CN=Old -keyout old.key -out old.pem"));
-    site.works(&format!("{}; cat ca.pem >>cert.pem", issue("b").replace("/root.", "/old.")));
+    site.works(&format!("{} -days 80; cat ca.pem >>cert.pem", issue("b").replace("/root.", "/old.")));
     for name in ["a", "b"] {
         let tls = format!("[tls]\nca = 'root.pem'\ncert = 'pki/{name}/cert.pem'\nkey = 'pki/{name}/key.pem'");
         site.configure(name, &["a", "b"], &format!("bootstrap_expect = 2\n{tls}"));
