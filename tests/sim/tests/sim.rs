@@ -135,6 +135,8 @@ fn a_run_is_the_same_when_its_hosts_log() {
 fn these_seeds_hold_and_a_few_new_ones() {
     let new = RandomState::new().hash_one(std::process::id()) % 1_000_000_000;
     let mut work: Vec<(u64, &str)> = scenario::ALL.iter().map(|scenario| (1, scenario.name)).collect();
+    // The other two cover its faults and its overlaps.
+    work.retain(|(_, scenario)| is_slow_run() || *scenario != "tolerated-long");
     // Seeds that found a defect.
     work.extend([(3, "nobody-leads"), (103, "stalled-leader"), (955_978_229_691, "broken-clocks")]);
     // Together with the seeds above, these inject every kind of fault.
