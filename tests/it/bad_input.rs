@@ -382,15 +382,14 @@ async fn a_machine_with_a_full_disk_keeps_what_runs_and_what_it_cannot_start_goe
     let pid = story.server().await["pid"].as_u64().expect("a process") as u32;
     signal(pid, Signal::KILL);
     story.other_life(&old).await;
-    // What was never here finds no room for its log.
+    // A new server avoids the machine, or fails there if the disk is not reported yet.
     let other = story.path("other.toml");
     fs::write(&other, "command = [\"sleep\", \"100000\"]\ncandidates = [\"m1\", \"m2\"]\n").expect("written");
     assert_eq!(story.operate(&["server", "apply", "-f", other.to_str().expect("text")]), 0);
     let server: Value = story.lab.get("/v1/servers/other").await.expect("it is shown");
     assert_eq!(server["machine"], "m2", "{server}");
-    let events = story.lab.cli(&["events", "--for", "server/other"]);
-    let events = String::from_utf8_lossy(&events.stdout).into_owned();
-    assert!(events.contains("No space left on device"), "{events}");
+    let warns = async |lab: &Lab| Some(lab.status().await?["warnings"].to_string().contains("m1 may be unable"));
+    story.lab.until("status warns of the disk", warns, true).await;
 
     // With room again it is a machine like any other.
     small.free();
