@@ -115,6 +115,8 @@ impl Kind {
         match self {
             // A new process knows no addresses.
             Self::Restart => &[Self::DnsOutage],
+            // Two commits leave only a twentieth of the TTL before a renewal times out.
+            Self::DatabaseLatency => &[Self::Loss, Self::Delay],
             _ => &[],
         }
     }
