@@ -106,6 +106,7 @@ fn a_server_that_does_not_migrate_waits_for_its_machine() {
     check(
         &mut world,
         &expect![[r#"
+            prove a dead: Grace(100)
             a waits: m1: its agent is not connected; m2: the server is waiting for m1: automatic migration is disabled
         "#]],
     );

@@ -90,11 +90,12 @@ fn is_due(round: &mut Round<'_>, due: Duration) -> bool {
 
 fn drain(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineName) {
     let is_overdue = round.state.drain(from).is_some_and(|drain| drain.deadline <= round.state.elapsed());
-    if is_overdue || is_leaving(round.state, from) || plan_moves_from(round.state, &round.plan, from) {
+    if is_leaving(round.state, from) || plan_moves_from(round.state, &round.plan, from) {
         return;
     }
     let ranking = rank(round.state, &round.load, name, server);
     match ranking.choice.fit.first() {
+        Some(_) if is_overdue => {}
         Some(to) => round.relocate((name, server), to, Cause::Drained),
         None => round.wait(name, nowhere(ranking.reasons().filter(|(machine, _)| *machine != from))),
     }
