@@ -26,8 +26,6 @@ pub(crate) struct ClientBudget {
     large: Arc<Semaphore>,
     pub(crate) reads: Arc<Semaphore>,
     pub(crate) requests: Arc<Throttle>,
-    /// Apart from the requests, because a renewal may be waiting for a handshake.
-    pub(crate) handshakes: Arc<Throttle>,
 }
 
 impl Default for ClientBudget {
@@ -45,7 +43,6 @@ impl ClientBudget {
             large: Arc::new(Semaphore::new(CLIENTS_LARGE_QUESTIONS_BYTES_MAX)),
             reads: Arc::new(Semaphore::new(CLIENT_READS_MAX)),
             requests: Arc::default(),
-            handshakes: Arc::default(),
         }
     }
 

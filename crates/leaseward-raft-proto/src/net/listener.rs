@@ -139,9 +139,8 @@ async fn connection<S: Serve>(
         frame::read::<Hello>(&mut stream, frame::HELLO).await.map(|hello| (stream, caller, hello))
     };
     // Boxed, so that an open connection does not keep the memory of its handshake.
-    let (mut stream, mut caller, hello) = timeout(HELLO_TIMEOUT, common.handshakes.run(Box::pin(greeted).as_mut()))
-        .await
-        .map_err(std::io::Error::from)??;
+    let (mut stream, mut caller, hello) =
+        timeout(HELLO_TIMEOUT, Box::pin(greeted)).await.map_err(std::io::Error::from)??;
     let seat = if hello.node.is_none() { client_seat(&common, slot).await } else { None };
     if hello.node.is_none() && seat.is_none() {
         return Ok(());
