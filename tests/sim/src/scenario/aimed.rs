@@ -449,7 +449,15 @@ fn agent_dies(stage: &mut Stage) {
 
 /// The fence: a machine is cut off, and its kernel is late.
 fn machine_cut(stage: &mut Stage) {
-    for _ in 0..6 {
+    // After a session that did not expire, the leader waits a whole TTL. Any seed shows if it cuts that short.
+    let first = runner(stage);
+    stage.isolate(first, stage.voters(), true);
+    stage.ends_session_of(first);
+    moves_on(stage, first);
+    stage.end_faults();
+    stage.forgive();
+    stage.run_for(SECOND);
+    for _ in 0..5 {
         let runner = runner(stage);
         let all: Vec<usize> = (0..stage.ops()).collect();
         stage.isolate(runner, all, true);
