@@ -9,7 +9,7 @@ mod moves;
 use std::time::Duration;
 
 use leaseward_state::command::Assign;
-use leaseward_state::server::{Cause, Destination, FenceProof, Placement, Wanted};
+use leaseward_state::server::{Cause, Destination, FenceProof, HookStep, Placement, Wanted};
 use leaseward_state::{Command, MachineName, ServerName, State, Term};
 
 use super::group::{self, Verdict};
@@ -101,10 +101,11 @@ impl Round<'_> {
     }
 
     /// Leaves a server waiting. The wait may be long, so an elapsed grace period is recorded, and fencing no longer
-    /// looks like the obstacle. A pause or the brake withholds the fence hook, which that record would cancel.
+    /// looks like the obstacle. That record would end the retries of a fence hook, so a server with one does not get it.
     fn hold(&mut self, (name, server): Member<'_>, why: String) {
         if let Placement::Expired(old) = &server.placement
             && old.fence.is_none()
+            && !server.spec.hooks.contains_key(&HookStep::Fence)
             && self.brake.is_none()
             && self.state.pause_of(server).is_none()
             && let Ok(Some(proof)) = self.proof((name, server))

@@ -4,7 +4,7 @@ use leaseward_failover::internal::{Obstacles, default_deadline, end_drains};
 use leaseward_state::internal::DrainCommand;
 use leaseward_state::machine::Cordon;
 use leaseward_state::policy::Pause;
-use leaseward_state::server::FenceLevel;
+use leaseward_state::server::{FenceLevel, Hook, HookStep};
 use leaseward_state::{Command, Reply, Revision, Term};
 
 use crate::world::{World, machine, machines, ms, server};
@@ -142,4 +142,18 @@ fn fencing_is_the_obstacle_only_during_the_grace_period() {
     assert!(world.state.unfenced_since(&server("a")).is_some());
     world.pause("a", None);
     assert!(obstacle(&mut world).ends_with("spare: cordoned: new disk"));
+}
+
+#[test]
+fn fence_hook_is_still_wanted_while_no_machine_fits() {
+    let mut world = running(&[("a", "m1")]);
+    world.server("a", |spec| {
+        (spec.candidates, spec.grace_ms) = (machines(&["m1"]), Some(1_000));
+        spec.hooks.insert(HookStep::Fence, Hook { command: vec!["off".into()], timeout_ms: 1_000 });
+    });
+    world.close("m1");
+    world.carry_out();
+    world.now += ms(60_000);
+    world.carry_out();
+    assert!(world.state.unfenced_since(&server("a")).is_some());
 }
