@@ -102,9 +102,9 @@ pub fn default_deadline(state: &State, machine: &MachineName) -> Duration {
     // Dependents restart with their prerequisite, wherever they run.
     let servers: BTreeMap<_, _> =
         awaited_servers(state, machine).flat_map(|own| state.dependents(own.0).into_iter().chain([own])).collect();
-    let services = state.services().filter_map(|(_, service)| {
-        servers.contains_key(&service.activation.as_ref()?.server).then(|| service.spec.cycle_ms())
-    });
+    let services = state
+        .services()
+        .filter_map(|(_, service)| servers.get(&service.activation.as_ref()?.server).map(|_| service.spec.cycle_ms()));
     let timer = running_timers(state, machine).map(|(_, timer)| timer.spec.timeout_ms + timer.spec.stop_grace_ms).max();
     let cordon = Some(Cordon { why: String::new(), drains: true, quarantine: false, until: None });
     let predicted = foresee(state, &Command::Cordon { machine: machine.clone(), cordon }).unwrap_or_default();

@@ -341,7 +341,7 @@ pub fn last_start_ms(state: &State, name: &ServerName) -> Option<u64> {
     for recorded in state.ledger() {
         match &recorded.event {
             Event::ServerAssigned { server, .. } if server == name => {
-                began = Some(state.age_ms(recorded.at, recorded.revision))
+                began = Some(state.age_ms(recorded.at, recorded.revision));
             }
             Event::ServerReported { server, status: ServerStatus::Running { .. }, .. } if server == name => {
                 took = began
