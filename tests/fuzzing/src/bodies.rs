@@ -3,9 +3,13 @@
 //! A test checks that every body in the API document is listed and that each seed parses as its type. The API rejects
 //! unknown fields, so an outdated seed would be useless.
 
-use leaseward_http::model;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+
+mod model {
+    pub(super) use leaseward_http::internal::DrainMachine;
+    pub(super) use leaseward_http::model::*;
+}
 
 /// A type that the API reads.
 #[derive(Debug, Clone, Copy)]
@@ -36,6 +40,7 @@ pub const BODIES: &[Body] = bodies! {
     ChangeFiles: r#"{"parent":1,"changes":[{"path":"a/b","content":"x","mode":"600"},{"path":"c","base64":"AAE="},{"path":"d","target":"c"},{"path":"e","remove":true},{"path":"f","blob":{"digest":"00","size":7}}]}"#;
     ConfirmDead: r#"{"confirm":"alfa","by":"me"}"#;
     Cordon: r#"{"reason":"disk","for":"10m","quarantine":true}"#;
+    DrainMachine: r#"{"reason":"disk","for":"10m","deadline":"5m"}"#;
     LabelMachine: r#"{"set":{"zone":"a"},"remove":["disk"],"reset":["rack"]}"#;
     LeasePolicy: r#"{"max_ttl":"10m"}"#;
     CreateToken: r#"{"secret_hash":"00","roles":["admin","config:app"],"ttl":"30d","by":"me"}"#;

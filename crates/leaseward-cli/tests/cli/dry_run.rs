@@ -15,6 +15,7 @@ const REFUSED: &[&str] = &[
     "agent",
     "init",
     "join",
+    "cert ca --to",
     "cert export-ca",
     "doctor",
     "machine check",
