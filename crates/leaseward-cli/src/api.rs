@@ -14,6 +14,7 @@ pub(crate) mod target;
 mod token;
 
 use std::collections::BTreeSet;
+use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -303,15 +304,19 @@ impl Api {
         self.check_one_cluster().await?;
         let all = self.target.api.len();
         let first = self.first.load(Ordering::Relaxed);
-        for turn in 0..all {
-            let (address, seeks_leader) =
-                (&self.target.api[(first + turn) % all], self.seeks_leader() && turn + 1 < all);
+        let mut turns: VecDeque<_> = (0..all).map(|turn| (turn, self.seeks_leader() && turn + 1 < all)).collect();
+        while let Some((turn, seeks_leader)) = turns.pop_front() {
+            let address = &self.target.api[(first + turn) % all];
             let timeout = self.target.timeout;
             let (http, host) = self.way_to(address);
             let request = self.send_to(address, http.request(Method::GET, host, path));
             let begun = tokio::select! {
-                            begun = tokio::time::timeout(timeout, request) => begun.ok(),
-                            () = silent(&http, host, share(timeout, all - 1), seeks_leader), if all > 1 => None,
+                begun = tokio::time::timeout(timeout, request) => begun.ok(),
+                () = silent(&http, host, share(timeout, all - 1), seeks_leader), if all > 1 => {
+                    // A node without a leader may be the only one left, and its refusal names the fix.
+                    turns.extend(seeks_leader.then_some((turn, false)));
+                    None
+                }
             };
             let mut response = match begun {
                 Some(Ok(response)) => response,
