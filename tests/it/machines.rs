@@ -144,7 +144,6 @@ async fn machines_of_different_ages_agree_on_whose_time_is_over() {
     let lives = stamps.exclusive();
     let tokens: BTreeSet<u64> = lives.iter().map(|life| life.token).collect();
     assert_eq!(tokens.len(), lives.len(), "each under a token of its own: {lives:?}");
-    assert_eq!(lives.len(), 1, "the server was interrupted: {lives:?}");
     assert!(lives.len() >= 2, "it moved: {lives:?}");
 }
 

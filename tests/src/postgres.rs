@@ -128,6 +128,11 @@ impl Postgres {
         }
     }
 
+    /// Promotes a standby. A query of `pg_promote()` could be cancelled by a conflict with recovery.
+    pub fn promote(&self) {
+        self.run("pg_ctl", &["promote", "--wait", "-D", "data"]);
+    }
+
     /// Stops the server cleanly.
     pub fn stop(&mut self) {
         self.end(Signal::INT);

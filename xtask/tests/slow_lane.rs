@@ -11,6 +11,7 @@ const CARGO: &str = "#!/bin/sh
 case \"$*\" in
     *--peer*) echo 'left out: etcd 3.5.16 never had two holders' ;;
     *--for\\ 10m*--overlap*) echo 'anomalies: exclusive 1'; exit 1 ;;
+    *--exceed*) echo '\"failure\":\"the server on h1 stopped\"'; exit 1 ;;
     +nightly*) exit 1 ;;
     *'xtask sim'*) echo \"$*\" ;;
     *power_cut*) echo 'LEFT OUT: a file system of its own needs root' ;;

@@ -115,7 +115,7 @@ async fn leases_survive_the_promotion_of_a_synchronous_standby() {
     let held = request(&lab, "held").acquire().await.unwrap();
 
     // The old primary stays up, but can no longer commit.
-    assert_eq!(standby.sql("SELECT pg_promote()").await, "t");
+    standby.promote();
     assert!(request(&lab, "next").acquire().await.unwrap().token() > held.token());
     assert!(request(&lab, "held").try_acquire().await.unwrap().is_none());
     held.check().unwrap();

@@ -125,7 +125,7 @@ async fn a_promoted_standby_that_lost_a_grant() {
     survives(&mut postgres, async |postgres, copy, _| {
         copy.run("/usr/bin/touch", &["data/standby.signal"]);
         replace(postgres, copy).await;
-        postgres.sql("SELECT pg_promote()").await;
+        postgres.promote();
     })
     .await;
 }
@@ -186,7 +186,7 @@ async fn a_grant_and_a_recovery_that_only_another_node_saw_are_not_repeated() {
     let lost = grant(&lab, "lost").await;
     lab.kill_voter(0);
     replace(&mut postgres, standby).await;
-    postgres.sql("SELECT pg_promote()").await;
+    postgres.promote();
     lab.start_voter(1);
     stays_halted(&mut lab, &[1]).await;
     refuses(&lab, 1, &[], "LW0606");
@@ -207,7 +207,7 @@ async fn a_grant_and_a_recovery_that_only_another_node_saw_are_not_repeated() {
     assert!(lab.get::<Value>("/v1/servers/hooked").await.unwrap().to_string().contains("lost commits"));
 
     replace(&mut postgres, second).await;
-    postgres.sql("SELECT pg_promote()").await;
+    postgres.promote();
     halts(&lab, 1).await;
     refuses(&lab, 0, &[], "n2 is further ahead");
     lab.start_voter(0);
@@ -226,7 +226,7 @@ async fn a_cluster_that_serves_and_another_clusters_tables_are_left_alone() {
 
     let mut other = postgres.copy(true);
     other.start().await;
-    other.sql("SELECT pg_promote()").await;
+    other.promote();
     let settings = fs::read_to_string(lab.voter_settings(1)).unwrap();
     fs::write(lab.voter_settings(1), settings.replace(&postgres.url(), &other.url())).unwrap();
     refuses(&lab, 1, &["--generation", "1"], "n1 has not stopped serving");
