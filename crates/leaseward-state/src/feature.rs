@@ -6,7 +6,7 @@
 //! - The level only rises, through an entry that the leader proposes after checking every node.
 
 /// The level that this build can read. A new cluster begins with it.
-pub const FEATURE_LEVEL: u32 = 23;
+pub const FEATURE_LEVEL: u32 = 24;
 
 /// From this level on, only a successor of the last agent ([`crate::session::Incarnation::follows`]) supersedes its
 /// session and has its sweep trusted. Earlier releases chose instance numbers at random.
@@ -155,3 +155,8 @@ pub const QUERIES: u32 = 23;
 /// clock stamp, so time stood still after one fast clock.
 #[doc(hidden)]
 pub const CLOCK_STEPS: u32 = 23;
+
+/// From this level on, services may choose their host by position, servers may run once per machine or follow a
+/// service, and the planner revises placements.
+#[doc(hidden)]
+pub const REPLICAS: u32 = 24;
