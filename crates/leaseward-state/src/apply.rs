@@ -31,6 +31,7 @@ use crate::refusal::Refusal;
 use crate::rules::SafetyRule;
 use crate::server::apply::failover_target::{prepare, report_prepared};
 use crate::server::apply::fence::{prove_dead, settle};
+use crate::server::apply::instances::step_instances;
 use crate::server::apply::reports::report_server;
 use crate::server::apply::{
     assign_server, give_up, move_server, pause_server, put_server, relocate, remove_server, restart_server, set_wanted,
@@ -128,6 +129,7 @@ fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<E
         Command::Authorized { .. } => Err(Refusal::Denied("a command has one principal".into())),
         Command::Named(command) => match command.get()? {
             NamedCommand::Disks(report) => report_disks(state, report),
+            NamedCommand::Instances(command) => step_instances(state, command, events),
             NamedCommand::Lease(command) => apply_lease(state, command, events),
             NamedCommand::Drain(command) => apply_drain(state, command, events),
         },

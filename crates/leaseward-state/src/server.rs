@@ -17,10 +17,13 @@
 //! 5. `apply/failover_target.rs` has another machine prepare if the host is suspected. `apply/fence.rs` expires a lost
 //!    assignment and records the fencing proof.
 //! 6. `query.rs` returns the servers, and what blocks a start or stop.
+//!
+//! `instance.rs` and `apply/instances.rs` turn a per-machine server into one ordinary server for each machine.
 
 pub(crate) mod apply;
 pub(crate) mod command;
 pub(crate) mod durations;
+pub(crate) mod instance;
 mod options;
 pub(crate) mod poll;
 mod query;
@@ -449,6 +452,7 @@ pub struct Failure {
 pub(crate) struct Servers {
     all: Table<ServerName, Arc<Server>>,
     extensions: Table<ServerName, Arc<ServerExtension>>,
+    instances: Table<ServerName, Arc<instance::Instance>>,
     /// Not stored: it follows from the specs.
     relations: Relations,
 }

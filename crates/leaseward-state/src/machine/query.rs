@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::Machine;
 use super::disk::DiskFault;
 use super::drain::{DrainOutcome, DrainProgress};
-use crate::config::spec::SetSpec;
+use crate::config::spec::{SetHook, SetSpec};
 use crate::label::LabelSources;
 use crate::name::MachineName;
 use crate::network::{FaultyLink, NetworkReport};
@@ -73,12 +73,21 @@ impl State {
     }
 
     /// Returns a set's policy as it is sent to a member: with the effective labels, if it needs them to render files.
+    /// A reload of a per-machine server names the member's own instance.
     #[must_use]
     pub fn spec_for_member(&self, name: &MachineName, spec: &Arc<SetSpec>) -> Arc<SetSpec> {
-        let Some(sources) = self.machines.labels.get(name).filter(|_| spec.overlays || spec.templates) else {
-            return Arc::clone(spec);
+        let mut spec = match self.machines.labels.get(name).filter(|_| spec.overlays || spec.templates) {
+            Some(sources) => Arc::new(spec.with_ordered_labels(sources.effective())),
+            None => Arc::clone(spec),
         };
-        Arc::new(spec.with_ordered_labels(sources.effective()))
+        let mut action = spec.reload.as_ref().map(SetHook::action).unwrap_or_default();
+        if let Some(local) = action.server.as_ref().and_then(|server| self.instance_on(server, name))
+            && let Some(reload) = &mut Arc::make_mut(&mut spec).reload
+        {
+            action.server = Some(local.clone());
+            reload.command = action.stored();
+        }
+        spec
     }
 
     /// Returns the latest report of each connected machine that has made one.

@@ -3,6 +3,7 @@
 pub(crate) mod failover_target;
 pub(crate) mod fence;
 mod group;
+pub(crate) mod instances;
 pub(crate) mod reports;
 mod validate;
 
@@ -10,7 +11,9 @@ use std::sync::Arc;
 
 use self::failover_target::wake_failover_target;
 use self::fence::{expire_server, free_fenced};
-use self::group::{check_unreferenced, move_group, relations_with, restart_dependents, wake_prerequisites};
+use self::group::{
+    check_unreferenced, indexed_options, move_group, relations_with, restart_dependents, wake_prerequisites,
+};
 use self::validate::{check_addresses, check_spec};
 use super::{
     Assignment, Cause, Destination, FenceEarned, Placement, Server, ServerOptions, ServerSpec, ServerStatus, Servers,
@@ -32,7 +35,7 @@ use crate::state::State;
 use crate::state::capability::{Capability, Hooks};
 use crate::token::FencingToken;
 
-stored!(Servers: all, extensions; relations);
+stored!(Servers: all, extensions, instances; relations);
 
 impl Capability for Servers {
     const HOOKS: Hooks = Hooks {
@@ -69,6 +72,7 @@ pub(crate) fn put_server(
     let known = state.server(name);
     check_version("server", name.as_str(), known.map(|known| known.version), if_version)?;
     let (extension, is_same) = resolve_extension("server", name.as_str(), state.server_extension(name), extension)?;
+    instances::check_definition(state, name, spec, &extension)?;
     check_addresses(state, name, spec, &extension)?;
     let version = known.map_or(1, |server| server.version + 1);
     if is_same && known.is_some_and(|server| server.spec == *spec) {
@@ -80,20 +84,7 @@ pub(crate) fn put_server(
     let relations = relations_with(state, name, spec)?;
     let server = match known {
         Some(server) => Server { spec: spec.clone(), version, modified: state.revision(), ..Server::clone(server) },
-        None => Server {
-            spec: spec.clone(),
-            version,
-            created: state.revision(),
-            modified: state.revision(),
-            wanted: Wanted::Running,
-            paused: None,
-            placement: Placement::Unplaced { next: None },
-            failures: Vec::new(),
-            clients: Vec::new(),
-            heir: None,
-            last_token: None,
-            last_machine: None,
-        },
+        None => new_server(state, spec.clone()),
     };
     let machine = server.assignment().map(|assignment| assignment.machine.clone());
     // A stop may be waiting because of the old relations, or have to wait because of the new ones.
@@ -106,7 +97,25 @@ pub(crate) fn put_server(
         state.machines.orders_changed(&machine, state.revision());
     }
     events.push(Event::ServerDefined { server: name.clone(), version });
+    instances::redefine(state, name, events);
     Ok(Reply::Version(version))
+}
+
+fn new_server(state: &State, spec: ServerSpec) -> Server {
+    Server {
+        spec,
+        version: 1,
+        created: state.revision(),
+        modified: state.revision(),
+        wanted: Wanted::Running,
+        paused: None,
+        placement: Placement::Unplaced { next: None },
+        failures: Vec::new(),
+        clients: Vec::new(),
+        heir: None,
+        last_token: None,
+        last_machine: None,
+    }
 }
 
 pub(crate) fn remove_server(
@@ -117,6 +126,9 @@ pub(crate) fn remove_server(
 ) -> Outcome {
     let server = known_server(state, name)?;
     check_version("server", name.as_str(), Some(server.version), if_version)?;
+    if state.instance(name).is_some() {
+        instances::check_ordinary(state, name)?;
+    }
     check_unreferenced(state, name)?;
     check_not_a_candidate(state, name)?;
     if let Placement::Assigned(_) | Placement::Expired(_) = server.placement {
@@ -126,14 +138,30 @@ pub(crate) fn remove_server(
             why: "the server is running or not yet fenced: stop it first".into(),
         });
     }
+    instances::remove_all(state, name, events)?;
+    delete_server(state, name, events);
+    Ok(Reply::Done)
+}
+
+fn delete_server(state: &mut State, name: &ServerName, events: &mut Vec<Event>) {
+    if let Some(instance) = state.servers.instances.remove(name) {
+        state.machines.orders_changed(&instance.machine, state.revision());
+    }
     state.servers.all.remove(name);
     state.servers.extensions.remove(name);
     state.servers.relations.set(name, &ServerOptions::default());
     events.push(Event::ServerRemoved { server: name.clone() });
-    Ok(Reply::Done)
 }
 
 pub(crate) fn set_wanted(state: &mut State, name: &ServerName, wanted: Wanted, events: &mut Vec<Event>) -> Outcome {
+    match state.instance(name) {
+        Some(_) => instances::want_one(state, name, wanted, events),
+        None if state.is_per_machine(name) => instances::want_all(state, name, wanted, events),
+        None => change_wanted(state, name, wanted, events),
+    }
+}
+
+fn change_wanted(state: &mut State, name: &ServerName, wanted: Wanted, events: &mut Vec<Event>) -> Outcome {
     let server = known_server(state, name)?;
     let failed = matches!(server.placement, Placement::Failed { .. });
     // An operator's request is an operation, so it appears in the event history even if it changes nothing.
@@ -173,6 +201,7 @@ pub(crate) fn move_server(
     events: &mut Vec<Event>,
 ) -> Outcome {
     let server = known_server(state, name)?;
+    instances::check_ordinary(state, name)?;
     let in_use = |why: &str| in_use(name, why);
     let target = state.machine(to).ok_or_else(|| not_found("machine", to))?;
     if target.session.is_none() {
@@ -218,6 +247,9 @@ pub(crate) fn move_server(
 
 /// A restart is a move to the same machine: the instance is proven dead, and the next one has a new token.
 pub(crate) fn restart_server(state: &mut State, name: &ServerName, events: &mut Vec<Event>) -> Outcome {
+    if state.is_per_machine(name) {
+        return instances::restart_all(state, name, events);
+    }
     let mut server = known_server(state, name)?.clone();
     let Placement::Assigned(assignment) = &mut server.placement else {
         return Err(in_use(name, "the server is not running: start it instead"));
@@ -282,8 +314,15 @@ pub(crate) fn assign_server(state: &mut State, assign: &Assign, events: &mut Vec
     if machine.session != Some(assign.session) {
         return Err(outdated("the machine's session has changed"));
     }
-    if let Some(other) =
-        state.start_blocker(&assign.server).or_else(|| state.group_blocker(&assign.server, &assign.machine))
+    if state.is_per_machine(&assign.server)
+        || state.instance(&assign.server).is_some_and(|it| it.machine != assign.machine)
+    {
+        return Err(outdated("the server is per-machine"));
+    }
+    if let Some(other) = state
+        .start_blocker(&assign.server)
+        .or_else(|| state.local_blocker(&assign.server, &assign.machine))
+        .or_else(|| state.group_blocker(&assign.server, &assign.machine))
     {
         return Err(outdated(&format!("the server must wait for {other}")));
     }
@@ -396,6 +435,9 @@ pub(crate) fn pause_server(
     events: &mut Vec<Event>,
 ) -> Outcome {
     check_pause(pause)?;
+    if state.is_per_machine(name) {
+        return instances::pause_all(state, name, pause, events);
+    }
     let server = known_server(state, name)?;
     if server.paused.as_ref() != pause {
         let mut server = server.clone();
@@ -418,12 +460,14 @@ fn check_not_a_candidate(state: &State, server: &ServerName) -> Result<(), Refus
 }
 
 fn index_relations(state: &mut State) {
-    for (name, server) in state.servers.all.iter() {
-        state.servers.relations.set(name, &server.spec.options());
+    for (name, server) in state.servers.all.iter().filter(|(name, _)| !state.servers.instances.contains_key(*name)) {
+        let options = indexed_options(state, &server.spec);
+        state.servers.relations.set(name, &options);
     }
 }
 
 fn check_servers(state: &State) -> Result<(), String> {
+    instances::check_instances(state)?;
     for (name, server) in state.servers() {
         let lease = state.lease(&name.lease()).map(|lease| &lease.state);
         let ok = match (&server.placement, lease) {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::relations::reachable;
 use super::{Cause, Placement, Server, ServerStatus};
 use crate::name::{MachineName, ServerName};
 use crate::policy::Pause;
@@ -11,9 +12,9 @@ use crate::state::State;
 use crate::token::Revision;
 
 impl State {
-    /// Returns the servers by ascending names.
+    /// Returns the servers by ascending names. A per-machine server is represented by its instances.
     pub fn servers(&self) -> impl Iterator<Item = (&ServerName, &Server)> {
-        self.servers.all.iter().map(|(name, found)| (name, &**found))
+        self.servers.all.iter().filter(|(name, _)| !self.is_per_machine(name)).map(|(name, found)| (name, &**found))
     }
 
     /// Returns a server.
@@ -63,13 +64,13 @@ impl State {
         if self.servers.relations.after.names.0.is_empty() {
             return Vec::new();
         }
-        self.resolve(self.servers.relations.after.names.reachable(name))
+        self.resolve(reachable(name, |name| self.direct_prerequisites(name)))
     }
 
     /// Returns the servers that start after this one, directly or not, nearest first.
     #[must_use]
     pub fn dependents(&self, name: &ServerName) -> Vec<(&ServerName, &Server)> {
-        self.resolve(self.servers.relations.after.named_by.reachable(name))
+        self.resolve(reachable(name, |name| self.direct_dependents(name)))
     }
 
     /// Returns a prerequisite that must be running before this server can start.

@@ -1,6 +1,7 @@
 //! Relations between servers: `after` orders them, and `with` joins them into a group that shares a machine.
 //!
-//! Invariants: neither relation has a cycle, and both name only servers that exist.
+//! Invariants: neither relation has a cycle, and both name only servers that exist. An instance has no edges: those of
+//! its per-machine server apply to it.
 
 use std::collections::BTreeSet;
 
@@ -20,14 +21,22 @@ impl Edges {
 
     /// Returns the servers that can be reached from `name`, nearest first.
     pub(super) fn reachable(&self, name: &ServerName) -> Vec<&ServerName> {
-        let mut found: Vec<_> = self.of(name).collect();
-        let (mut seen, mut next): (BTreeSet<_>, _) = (found.iter().copied().collect(), 0);
-        while let Some(name) = found.get(next).copied() {
-            found.extend(self.of(name).filter(|other| seen.insert(*other)));
-            next += 1;
-        }
-        found
+        reachable(name, |name| self.of(name))
     }
+}
+
+/// Returns the servers that repeated steps reach from `name`, nearest first.
+pub(super) fn reachable<'a, I>(name: &ServerName, step: impl Fn(&ServerName) -> I) -> Vec<&'a ServerName>
+where
+    I: IntoIterator<Item = &'a ServerName>,
+{
+    let mut found: Vec<_> = step(name).into_iter().collect();
+    let (mut seen, mut next): (BTreeSet<_>, _) = (found.iter().copied().collect(), 0);
+    while let Some(name) = found.get(next).copied() {
+        found.extend(step(name).into_iter().filter(|other| seen.insert(*other)));
+        next += 1;
+    }
+    found
 }
 
 /// One relation, indexed in both directions.

@@ -345,6 +345,8 @@ document! {
     pub struct ServerExtension {
         /// The floating addresses that are added without a duplicate-address probe.
         pub unprobed: BTreeSet<IpAddr> = since crate::feature::QUERIES,
+        /// Whether one instance runs on each matching machine. Only the leader reads it.
+        pub per_machine: bool = since crate::feature::REPLICAS,
         #[cfg(test)]
         pub(crate) example: bool = since crate::feature::FEATURE_LEVEL,
     }

@@ -18,6 +18,7 @@ use crate::name::{LeaseName, ServerName, ServiceName};
 use crate::record::stored::{DocRow, stored};
 use crate::refusal::{Refusal, check_version, not_found};
 use crate::rules::SafetyRule;
+use crate::server::apply::instances::check_nameable;
 use crate::server::apply::{known_server, restart_server};
 use crate::server::{Cause, Placement, Wanted};
 use crate::service::guard::ServiceGuard;
@@ -124,6 +125,7 @@ fn put_service(
     check_version("service", name.as_str(), state.service(name).map(|service| service.version), if_version)?;
     let (extension, is_same) = resolve_extension("service", name.as_str(), state.service_extension(name), extension)?;
     spec.candidates.iter().try_for_each(|server| known_server(state, server).map(drop))?;
+    spec.candidates.iter().try_for_each(|server| check_nameable(state, "candidates", server))?;
     if state.service(name).is_some() {
         let mut edit = edit_staying(state, name)?;
         edit.redefine(spec, is_same);

@@ -20,7 +20,7 @@ impl State {
     /// [`State::anew_as`] if commits may be lost: a proof for the machine known here says nothing of a later one.
     pub fn pause_servers_without_grace(&mut self) -> Vec<ServerName> {
         let mut paused = Vec::new();
-        for (name, server) in self.servers.all.clone().iter() {
+        for (name, server) in self.clone().servers() {
             let lacks_grace = |machine: &Machine| {
                 let level = machine.profile.fence;
                 let earned = FenceEarned { level, watchdog_ms: machine.profile.watchdog_ms };

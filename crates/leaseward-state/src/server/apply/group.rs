@@ -8,14 +8,22 @@ use crate::limits::GROUP_MEMBERS_MAX;
 use crate::name::ServerName;
 use crate::refusal::Refusal;
 use crate::server::relations::Relations;
-use crate::server::{Cause, Destination, Placement, Server, ServerSpec, Wanted};
+use crate::server::{Cause, Destination, Placement, Server, ServerOptions, ServerSpec, Wanted};
 use crate::state::State;
+
+/// Returns a spec's relations as they are indexed. A per-machine server cannot move with a group, so `with` makes its
+/// local instance a prerequisite, as `after` does.
+pub(super) fn indexed_options(state: &State, spec: &ServerSpec) -> ServerOptions {
+    let mut options = spec.options();
+    options.after.extend(options.with.take_if(|other| state.is_per_machine(other)));
+    options
+}
 
 /// Returns the relations as they would be with this spec, if they are valid.
 pub(super) fn relations_with(state: &State, name: &ServerName, spec: &ServerSpec) -> Result<Relations, Refusal> {
     let invalid = |why| Err(Refusal::Invalid(why));
     let mut relations = state.servers.relations.clone();
-    relations.set(name, &spec.options());
+    relations.set(name, &indexed_options(state, spec));
     for (key, edges) in [("after", &relations.after.names), ("with", &relations.with.names)] {
         for other in edges.of(name) {
             if other == name || edges.reachable(other).contains(&name) {
@@ -44,6 +52,7 @@ pub(super) fn relations_with(state: &State, name: &ServerName, spec: &ServerSpec
 pub(super) fn check_unreferenced(state: &State, name: &ServerName) -> Result<(), Refusal> {
     for (key, relation) in [("after", &state.servers.relations.after), ("with", &state.servers.relations.with)] {
         if let Some(other) = relation.named_by.of(name).next() {
+            let key = if state.is_per_machine(name) { "after` or `with" } else { key };
             return Err(in_use(name, &format!("server/{other} names it in `{key}`: change or remove {other} first")));
         }
     }

@@ -14,6 +14,7 @@ use crate::limits::{CLIENTS_KEPT_MAX, FAILURES_KEPT_MAX, STABLE_AFTER_MS};
 use crate::name::ServerName;
 use crate::refusal::Refusal;
 use crate::server::apply::group::restart_dependents;
+use crate::server::apply::instances::follow_report;
 use crate::server::{
     Assignment, Cause, Certificate, Destination, Failure, FenceProof, HookStep, Placement, Server, ServerStatus,
 };
@@ -41,6 +42,7 @@ pub(crate) fn report_server(
         Placement::Assigned(assignment) if assignment.token == token => {
             let (server, assignment) = (server.clone(), assignment.clone());
             report_assigned(state, name, server, assignment, report, events);
+            follow_report(state, name, token, report, events);
             Ok(Reply::Done)
         }
         Placement::Expired(expired) if expired.token == token => {

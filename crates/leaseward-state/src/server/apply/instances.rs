@@ -1,0 +1,348 @@
+//! Keeps the instances of a per-machine server in line with its spec, and passes operators' commands on to them.
+//!
+//! Invariants:
+//! - A spec that needs a restart reaches an instance only while it is not running, so no agent restarts it in place.
+//! - After an updated instance has failed, no other is updated until an operator acts.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::{
+    change_wanted, delete_server, in_use, known_server, new_server, pause_server, restart_server, store_server,
+};
+use crate::audit::Action;
+use crate::command::{Outcome, Reply, ServerReport};
+use crate::event::Event;
+use crate::limits::{NAME_BYTES_MAX, SERVERS_MAX};
+use crate::name::{MachineName, ServerName};
+use crate::policy::Pause;
+use crate::record::stored::DocRow;
+use crate::refusal::Refusal;
+use crate::server::instance::{Instance, InstanceAction, InstanceCommand, InstanceStatus, instance_name, is_below};
+use crate::server::spec::ServerExtension;
+use crate::server::{Failback, HookStep, Placement, Server, ServerSpec, ServerStatus, Wanted};
+use crate::state::State;
+use crate::token::FencingToken;
+
+impl DocRow for Instance {
+    const TABLE: &str = "instances";
+    type Key = ServerName;
+}
+
+/// Checks the rules of `per_machine` for the spec of any server.
+pub(super) fn check_definition(
+    state: &State,
+    name: &ServerName,
+    spec: &ServerSpec,
+    added: &ServerExtension,
+) -> Result<(), Refusal> {
+    if let Some((owner, _)) = state.per_machine_servers().find(|(owner, _)| is_below(name, owner)) {
+        let fix = format!("apply the spec as {owner}, or choose another name");
+        return Err(in_use(name, &format!("names that begin with `{owner}.` are instances of server/{owner}: {fix}")));
+    }
+    if state.server(name).is_some() && state.is_per_machine(name) != added.per_machine {
+        return Err(in_use(name, "`per_machine` cannot change: stop and remove the server, then apply the spec"));
+    }
+    let options = spec.options();
+    options.after.iter().try_for_each(|other| check_nameable(state, "after", other))?;
+    options.with.iter().try_for_each(|other| check_nameable(state, "with", other))?;
+    if !added.per_machine {
+        return Ok(());
+    }
+    let invalid = |why: &str| Err(Refusal::Invalid(format!("`per_machine` {why}")));
+    if !spec.addresses.is_empty() {
+        return invalid(&format!(
+            "would put `vips` on every machine: move them to a server that has `with = \"{name}\"`"
+        ));
+    }
+    if spec.failback != Failback::Manual {
+        return invalid("instances never move: remove `failback`");
+    }
+    if options.with.is_some_and(|other| !state.is_per_machine(&other)) {
+        return invalid("instances never move, so `with` must name another per-machine server: use `after` instead");
+    }
+    if let Some((other, _)) =
+        state.servers.all.iter().find(|(it, _)| is_below(it, name) && state.instance(it).is_none())
+    {
+        let why =
+            format!("its instances need the names that begin with `{name}.`: rename it, or remove server/{other}");
+        return Err(in_use(name, &why));
+    }
+    let selected = state.machines().map(|(machine, _)| machine).filter(|machine| state.selects(spec, machine));
+    match selected.chain(&spec.candidates).find(|machine| instance_name(name, machine).is_err()) {
+        Some(machine) => invalid(&format!(
+            "needs the name {name}.{machine}, which exceeds {NAME_BYTES_MAX} bytes: use a shorter name"
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Refuses a reference to a single instance, which the leader may remove at any time.
+pub(crate) fn check_nameable(state: &State, key: &str, name: &ServerName) -> Result<(), Refusal> {
+    let Some(Instance { of, .. }) = state.instance(name) else { return Ok(()) };
+    Err(Refusal::Invalid(format!("`{key}` names {name}, one instance of a per-machine server: name {of} instead")))
+}
+
+/// Refuses to move or remove what the leader places by `candidates` and `labels`.
+pub(super) fn check_ordinary(state: &State, name: &ServerName) -> Result<(), Refusal> {
+    let of = state.defined_as(name);
+    if !state.is_per_machine(of) {
+        return Ok(());
+    }
+    let fix = "change its `candidates` or `labels`, or drain the machine";
+    Err(in_use(name, &format!("server/{of} has one instance on each matching machine: {fix}")))
+}
+
+fn names(state: &State, of: &ServerName) -> Vec<ServerName> {
+    state.instances(of).into_iter().map(|(name, ..)| name.clone()).collect()
+}
+
+fn edit(state: &mut State, name: &ServerName, change: impl FnOnce(&mut InstanceStatus)) {
+    if let Some(instance) = state.servers.instances.get_mut(name) {
+        change(&mut Arc::make_mut(instance).status);
+    }
+}
+
+/// Returns the spec that an instance should have.
+fn derive(state: &State, instance: &Instance) -> Option<(ServerSpec, ServerExtension)> {
+    let (spec, added) = (state.server(&instance.of)?.spec.clone(), state.server_extension(&instance.of)?.clone());
+    let spec =
+        ServerSpec { candidates: vec![instance.machine.clone()], labels: BTreeMap::new(), migrates: false, ..spec };
+    Some((spec, ServerExtension { per_machine: false, ..added }))
+}
+
+/// Gives an instance the current spec, and that spec's version.
+fn adopt(state: &mut State, name: &ServerName, events: &mut Vec<Event>) {
+    let Some(version) = state.server(state.defined_as(name)).map(|it| it.version) else { return };
+    let Some(server) = state.server(name).filter(|it| it.version != version).cloned() else { return };
+    let Some((spec, added)) = state.instance(name).and_then(|it| derive(state, it)) else { return };
+    if let Some(at) = server.assignment() {
+        state.machines.orders_changed(&at.machine, state.revision());
+    }
+    state.servers.extensions.set(name, added);
+    store_server(state, name, Server { spec, version, ..server });
+    events.push(Event::ServerDefined { server: name.clone(), version });
+}
+
+/// Updates an instance that is not running. Failures under the previous spec no longer count.
+fn renew(state: &mut State, name: &ServerName, events: &mut Vec<Event>) {
+    adopt(state, name, events);
+    let Some(mut server) = state.server(name).cloned() else { return };
+    server.failures.clear();
+    if matches!(server.placement, Placement::Failed { .. }) {
+        server.placement = Placement::Unplaced { next: None };
+    }
+    store_server(state, name, server);
+    edit(state, name, |it| (it.is_outdated, it.replaces, it.is_on_trial, it.has_failed) = (false, None, true, false));
+}
+
+fn finish(state: &mut State, of: &ServerName, events: &mut Vec<Event>) {
+    for name in names(state, of) {
+        if state.instance(&name).is_some_and(|it| it.status.is_outdated) {
+            if state.server(&name).is_some_and(|it| it.assignment().is_some()) {
+                continue;
+            }
+            renew(state, &name, events);
+        }
+        edit(state, &name, |it| *it = InstanceStatus { is_parked: it.is_parked, ..InstanceStatus::default() });
+    }
+}
+
+fn may_be_alive(server: &Server) -> bool {
+    matches!(server.placement, Placement::Assigned(_) | Placement::Expired(_))
+}
+
+/// Updates all instances at once if none runs, because there is no service to preserve.
+fn finish_if_idle(state: &mut State, of: &ServerName, events: &mut Vec<Event>) {
+    if !state.instances(of).iter().any(|(_, server, _)| may_be_alive(server)) {
+        finish(state, of, events);
+    }
+}
+
+/// Passes a new spec on to the instances that need no restart for it, and queues the others.
+pub(super) fn redefine(state: &mut State, of: &ServerName, events: &mut Vec<Event>) {
+    for name in names(state, of) {
+        let Some((server, instance)) = state.server(&name).zip(state.instance(&name)) else { continue };
+        let (Some((spec, _)), status) = (derive(state, instance), &instance.status) else { continue };
+        // A wrong check kills every instance that gets it, so it goes on trial like a new command.
+        let is_alike = server.spec.runs_alike(&spec) && server.spec.check == spec.check;
+        let is_failing = status.has_failed || matches!(server.placement, Placement::Failed { .. });
+        let is_queued = status.is_outdated && (status.restart.is_some() || is_failing);
+        let is_outdated = !is_alike || is_queued || is_failing && server.spec != spec;
+        // A stuck teardown needs the corrected hook now.
+        let is_stuck = server.assignment().is_some_and(
+            |at| matches!(&at.status, ServerStatus::Stuck { step, .. } if step != HookStep::PreStop.name()),
+        );
+        if !is_outdated || is_stuck {
+            adopt(state, &name, events);
+        }
+        edit(state, &name, |it| {
+            it.is_outdated = is_outdated;
+            it.is_on_trial &= !is_outdated;
+            it.has_failed &= !is_outdated;
+        });
+    }
+    finish_if_idle(state, of, events);
+}
+
+/// Continues or halts a rolling update after an agent's report on the run with this token.
+pub(super) fn follow_report(
+    state: &mut State,
+    name: &ServerName,
+    token: FencingToken,
+    report: &ServerReport,
+    events: &mut Vec<Event>,
+) {
+    let Some(Instance { status, .. }) = state.instance(name) else { return };
+    let is_failure = matches!(
+        report,
+        ServerReport::Crashed { .. } | ServerReport::NotStarted { .. } | ServerReport::Dead { failure: Some(_), .. }
+    );
+    if status.replaces == Some(token) && state.server(name).is_some_and(|it| it.assignment().is_none()) {
+        renew(state, name, events);
+    } else if status.is_on_trial && is_failure {
+        edit(state, name, |it| it.has_failed = true);
+    }
+}
+
+fn is_drained(state: &State, name: &ServerName) -> bool {
+    let cordon = state.instance(name).and_then(|it| state.machine(&it.machine)?.cordoned.as_ref());
+    cordon.is_some_and(|cordon| cordon.drains) && state.server(name).is_some_and(|it| it.wanted == Wanted::Stopped)
+}
+
+/// Starts or stops one instance for an operator.
+pub(super) fn want_one(state: &mut State, name: &ServerName, wanted: Wanted, events: &mut Vec<Event>) -> Outcome {
+    if wanted == Wanted::Running && is_drained(state, name) {
+        return Err(in_use(name, "its machine is drained: resume the machine first"));
+    }
+    edit(state, name, |it| it.is_parked = false);
+    change_wanted(state, name, wanted, events)
+}
+
+/// Starts or stops all instances. A start also resumes a halted update.
+pub(super) fn want_all(state: &mut State, of: &ServerName, wanted: Wanted, events: &mut Vec<Event>) -> Outcome {
+    let reply = change_wanted(state, of, wanted, events)?;
+    for name in names(state, of) {
+        let is_parked = wanted == Wanted::Running && is_drained(state, &name);
+        edit(state, &name, |it| {
+            (it.is_parked, it.has_failed) = (is_parked, it.has_failed && wanted == Wanted::Stopped)
+        });
+        if !is_parked {
+            change_wanted(state, &name, wanted, events)?;
+        }
+    }
+    finish_if_idle(state, of, events);
+    Ok(reply)
+}
+
+/// Queues every instance for a rolling restart.
+pub(super) fn restart_all(state: &mut State, of: &ServerName, events: &mut Vec<Event>) -> Outcome {
+    if !state.instances(of).iter().any(|(_, server, _)| server.is_staying()) {
+        return Err(in_use(of, "no instance is running: start the server instead"));
+    }
+    let (revision, definition) = (state.revision(), known_server(state, of)?.clone());
+    // Voids the steps that the leader has planned before.
+    store_server(state, of, definition);
+    for name in names(state, of) {
+        edit(state, &name, |it| {
+            (it.is_outdated, it.is_on_trial, it.has_failed) = (true, false, false);
+            it.restart.get_or_insert(revision);
+        });
+    }
+    events.push(Event::Requested(Action { action: "restart".into(), object: format!("server/{of}") }));
+    Ok(Reply::Done)
+}
+
+pub(super) fn pause_all(state: &mut State, of: &ServerName, pause: Option<&Pause>, events: &mut Vec<Event>) -> Outcome {
+    names(state, of).iter().try_fold(Reply::Done, |_, name| pause_server(state, name, pause, events))
+}
+
+/// Removes the instances of a server that is being removed.
+pub(super) fn remove_all(state: &mut State, of: &ServerName, events: &mut Vec<Event>) -> Result<(), Refusal> {
+    if let Some((name, ..)) = state.instances(of).iter().find(|(_, server, _)| may_be_alive(server)) {
+        return Err(in_use(of, &format!("its instance {name} is running or not yet fenced: stop {of} first")));
+    }
+    for name in names(state, of) {
+        delete_server(state, &name, events);
+    }
+    Ok(())
+}
+
+fn create(state: &mut State, of: &ServerName, machine: &MachineName, events: &mut Vec<Event>) -> Option<()> {
+    let name = instance_name(of, machine).ok().filter(|name| state.server(name).is_none())?;
+    let definition = state.server(of).filter(|_| state.servers.all.len() < SERVERS_MAX)?;
+    let instance = Instance { of: of.clone(), machine: machine.clone(), status: InstanceStatus::default() };
+    let (spec, added) = derive(state, &instance)?;
+    let server = Server { version: definition.version, wanted: definition.wanted, ..new_server(state, spec) };
+    events.push(Event::ServerDefined { server: name.clone(), version: server.version });
+    state.servers.extensions.set(&name, added);
+    state.servers.instances.insert(name.clone(), Arc::new(instance));
+    store_server(state, &name, server);
+    // Its config sets now reload this instance.
+    state.machines.orders_changed(machine, state.revision());
+    Some(())
+}
+
+/// Applies a step of the leader, unless the facts from which it was decided have changed.
+pub(crate) fn step_instances(state: &mut State, command: &InstanceCommand, events: &mut Vec<Event>) -> Outcome {
+    let InstanceCommand { server: of, action, seen, .. } = command;
+    let outdated = || Refusal::Outdated(format!("server/{of}: the spec, an instance or its service has changed"));
+    let require = |holds: bool| if holds { Ok(()) } else { Err(outdated()) };
+    require(state.is_per_machine(of) && known_server(state, of)?.modified <= *seen)?;
+    let all = state.instances(of);
+    let find = |name: &ServerName| {
+        all.iter().find(|it| it.0 == name).map(|(_, server, it)| (*server, &it.status)).ok_or_else(outdated)
+    };
+    let is_held = all.iter().any(|(_, server, Instance { status, .. })| {
+        status.has_failed
+            || !server.is_staying() && server.assignment().is_some_and(|at| Some(at.token) == status.replaces)
+    });
+    let services_stay = state.services().all(|(_, it)| it.modified <= *seen || !it.spec.candidates.contains(of));
+    match action {
+        InstanceAction::Create(machines) => {
+            require(machines.iter().filter_map(|machine| create(state, of, machine, events)).count() > 0)?;
+        }
+        InstanceAction::Update(name) => {
+            let (server, status) = find(name)?;
+            require(status.is_outdated && !is_held && services_stay && !state.is_paused(name))?;
+            match server.assignment().map(|at| (at.token, at.moving.is_some())) {
+                Some((token, is_restarting)) => {
+                    if !is_restarting {
+                        restart_server(state, name, events)?;
+                    }
+                    edit(state, name, |it| it.replaces = Some(token));
+                }
+                None => renew(state, name, events),
+            }
+        }
+        InstanceAction::Finish => {
+            require(!is_held)?;
+            finish(state, of, events);
+        }
+        InstanceAction::Park(name) => {
+            require(find(name)?.0.wanted == Wanted::Running && services_stay && !state.is_paused(name))?;
+            edit(state, name, |it| it.is_parked = true);
+            change_wanted(state, name, Wanted::Stopped, events)?;
+        }
+        InstanceAction::Unpark(name) => {
+            require(find(name)?.1.is_parked)?;
+            want_one(state, name, Wanted::Running, events)?;
+        }
+        InstanceAction::Remove(name) => {
+            require(!may_be_alive(find(name)?.0))?;
+            delete_server(state, name, events);
+        }
+    }
+    Ok(Reply::Done)
+}
+
+pub(super) fn check_instances(state: &State) -> Result<(), String> {
+    for (name, instance) in state.servers.instances.iter() {
+        let is_home = |server: &Server| server.assignment().is_none_or(|at| at.machine == instance.machine);
+        if !state.is_per_machine(&instance.of) || !state.server(name).is_some_and(is_home) {
+            return Err(format!("server/{name} is not an instance of {} on {}", instance.of, instance.machine));
+        }
+    }
+    let placed = state.per_machine_servers().find(|(_, server)| may_be_alive(server));
+    placed.map_or(Ok(()), |(name, _)| Err(format!("server/{name} is per-machine, but was assigned itself")))
+}
