@@ -1,4 +1,4 @@
-//! Labels, anti-affinity, start slots and priorities, with real agents and servers.
+//! Labels, anti-affinity, start slots, priorities and standby checks, with real agents and servers.
 
 use std::fs;
 
@@ -67,4 +67,35 @@ async fn start_slot_goes_to_the_highest_priority() {
         fs::write(lab.dir().join(format!("{ready}.ready")), "").expect("written");
         until_started(&lab, starts).await;
     }
+}
+
+#[tokio::test]
+async fn standby_check_gates_placement_and_moves() {
+    let Some(lab) = lab(["", "", ""]).await else { return };
+    let set = |machine: &str, script: &str| {
+        fs::write(lab.dir().join("next"), script).expect("written");
+        fs::rename(lab.dir().join("next"), lab.dir().join(format!("{machine}.sh"))).expect("renamed");
+    };
+    let keys = |timeout: &str| {
+        format!(
+            "candidates = ['m1', 'm2']\nenv.DIR = {:?}\n[standby_check]\ninterval = '100ms'\ntimeout = '{timeout}'\n\
+             command = ['/bin/sh', '-c', '. $DIR/$LEASEWARD_MACHINE.sh']",
+            lab.dir()
+        )
+    };
+    let warns = || lab.run(&["status"]).1.contains("web has no fit standby");
+    set("m1", "echo no data for $LEASEWARD_SERVER; exit 4");
+    set("m2", "true");
+    apply(&lab, "web", &keys("20s"));
+    until_started(&lab, "web@m2").await;
+    eventually("status warns", async || warns()).await;
+    let (code, _, error) = lab.run(&["server", "move", "web", "--to", "m1"]);
+    assert!(code != Some(0) && error.contains("no data for web"), "{error}");
+    set("m1", "true");
+    eventually("the warning ends", async || !warns()).await;
+    lab.works(&["server", "move", "web", "--to", "m1"]);
+    set("m2", "sleep 600");
+    apply(&lab, "web", &keys("100ms"));
+    until_explained(&lab, "web", "timed out").await;
+    until_started(&lab, "web@m2 web@m1").await;
 }

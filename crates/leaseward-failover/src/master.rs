@@ -77,6 +77,11 @@ pub async fn run(
                 planned.commands.push(Command::EndPauses { term });
             }
             tick.inspect(|due| planned.look_again(*due - now));
+            match state.standby_wait().map(|left| left.saturating_sub(idle.unwrap_or_default())) {
+                Some(left) if left.is_zero() => planned.commands.push(Command::EndPauses { term }),
+                Some(left) => planned.look_again(left),
+                None => {}
+            }
             match idle {
                 Some(idle) if idle < PERIOD_TICK => planned.look_again(PERIOD_TICK - idle),
                 Some(_) if state.has_running_periods() => planned.commands.push(Command::EndPauses { term }),

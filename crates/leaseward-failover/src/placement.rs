@@ -5,6 +5,7 @@
 
 mod fitness;
 mod ranking;
+pub(crate) mod standby;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

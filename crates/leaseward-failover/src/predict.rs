@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leaseward_state::command::ServerReport;
+use leaseward_state::internal::{ReportStandby, Standby};
 use leaseward_state::order::Action;
 use leaseward_state::server::{Cause, Certificate, Exit, Placement, Server, ServerStatus, Wanted};
 use leaseward_state::service::{ServiceAction, ServiceReport};
@@ -111,6 +112,7 @@ impl DryRun {
 
     /// Runs the planner and the simulated machines until the state stops changing.
     fn settle(&mut self, before: &State) -> Vec<Prediction> {
+        self.pass_new_checks();
         for _ in 0..FORESEEN_ROUNDS_MAX {
             let mut changed = self.services_obey() | self.machines_obey(before);
             // All waits count as elapsed. Their lengths are computed instead.
@@ -133,6 +135,19 @@ impl DryRun {
         let names: std::collections::BTreeSet<_> = names.cloned().collect();
         self.add_related_waits(before);
         names.into_iter().filter_map(|name| self.difference(before, &name)).collect()
+    }
+
+    /// Assumes that the standby checks whose first results are not due yet will pass.
+    fn pass_new_checks(&mut self) {
+        let start = self.state.clone();
+        for (machine, session) in start.machines().filter_map(|(name, machine)| Some((name, machine.session?))) {
+            for order in start.standby_orders(machine) {
+                if start.standby(&order.server, machine) == Some(Standby::Pending) {
+                    let (machine, server, epoch) = (machine.clone(), order.server, order.epoch);
+                    self.apply(ReportStandby { machine, session, server, epoch, failure: None }.into());
+                }
+            }
+        }
     }
 
     /// Lengthens each wait by those for the server's group and prerequisites.

@@ -16,4 +16,5 @@ pub(crate) mod model;
 pub(crate) mod outage;
 pub(crate) mod routes;
 pub(crate) mod spec;
+pub(crate) mod standby;
 pub(crate) mod view;

@@ -28,7 +28,8 @@ use crate::os::process::ProcessId;
 use crate::shim::protocol::Order;
 
 /// The suffixes of the records that lose their meaning in a reboot.
-pub(crate) const RECORDS: [&str; 8] = ["live", "unfenced", "exit", "around", "hook", "prepare", "token", "address"];
+pub(crate) const RECORDS: [&str; 9] =
+    ["live", "unfenced", "exit", "around", "hook", "prepare", "standby", "token", "address"];
 
 /// Written by a shim before the server runs; deleted after the exit is recorded.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -115,6 +116,11 @@ impl Files {
     /// The record of a preparation that is under way.
     pub(crate) fn preparation(&self) -> PathBuf {
         self.path("prepare")
+    }
+
+    /// The record of a standby check that is running.
+    pub(crate) fn standby(&self) -> PathBuf {
+        self.path("standby")
     }
 
     pub(crate) fn live(&self) -> PathBuf {

@@ -299,6 +299,8 @@ impl Program {
                 let code = code.or(status.code()).unwrap_or(1);
                 match HookOutcome::from_exit_with(self.step, code, self.success_codes.as_deref()) {
                     HookOutcome::Done => return Ok(()),
+                    // All failures on a standby have the same effect.
+                    other if self.step == HookStep::Prepare => (other, format!("exit {code}")),
                     other => (other, format!("exit {code} ({other})")),
                 }
             }

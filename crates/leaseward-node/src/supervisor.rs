@@ -16,6 +16,7 @@ mod owner;
 pub(crate) mod prepare;
 pub(crate) mod probe;
 pub(crate) mod restart;
+mod standby;
 pub(crate) mod state_file;
 
 use std::collections::{BTreeMap, BTreeSet};

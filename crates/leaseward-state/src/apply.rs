@@ -39,6 +39,7 @@ use crate::server::apply::{
 use crate::service::ServiceAction;
 use crate::service::apply::apply_service;
 use crate::session::apply::{acquire_opening, close_sessions, end_session, open_session};
+use crate::standby::apply::report_standby;
 use crate::state::{CAPABILITIES, State};
 use crate::timer::TimerCommand;
 use crate::timer::apply::apply_timer;
@@ -130,6 +131,7 @@ fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<E
         Command::Named(command) => match command.get()? {
             NamedCommand::Disks(report) => report_disks(state, report),
             NamedCommand::Instances(command) => step_instances(state, command, events),
+            NamedCommand::Standby(report) => report_standby(state, report, events),
             NamedCommand::Lease(command) => apply_lease(state, command, events),
             NamedCommand::Drain(command) => apply_drain(state, command, events),
         },

@@ -249,7 +249,8 @@ pub enum Event {
         /// Whether the machine is now suspected.
         suspected: bool,
     },
-    /// A failover target began to prepare for a server whose machine is suspected, or reported the result.
+    /// A failover target began to prepare for a server whose machine is suspected, or reported the result. Also a
+    /// change in the result of a standby check.
     ServerPrepared {
         /// The server.
         server: ServerName,

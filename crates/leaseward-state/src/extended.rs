@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::doc::Doc;
 use crate::extension::Extension;
 use crate::legacy::withheld::OrderedSpec;
+use crate::server::spec::ServerExtension;
 use crate::state::State;
 
 /// A response that contains specs.
@@ -37,7 +38,9 @@ pub type Extensions = Vec<(String, Extension)>;
 impl<T: Orders> Extended<T> {
     pub(crate) fn new(state: &State, mut orders: T) -> Self {
         let find = |spec| match spec {
-            OrderedSpec::Server(name, _) => state.server_extension(name).cloned().map(Extension::Server),
+            OrderedSpec::Server(name, _) => {
+                state.server_extension(name).and_then(ServerExtension::for_agent).map(Extension::Server)
+            }
             OrderedSpec::Service(name, _) => state.service_extension(name).cloned().map(Extension::Service),
             OrderedSpec::Timer(name, _) => state.timer_extension(name).cloned().map(Extension::Timer),
             OrderedSpec::Set(name, _) => state.set_extension(name).cloned().map(Extension::Set),

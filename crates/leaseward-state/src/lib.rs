@@ -53,6 +53,7 @@ pub mod rules;
 pub mod server;
 pub mod service;
 pub mod session;
+mod standby;
 pub mod state;
 mod table;
 pub mod text;

@@ -48,6 +48,7 @@ macro_rules! named_polls {
 named_polls! {
     Machine(crate::machine::poll::MachinePoll) = since QUERIES,
     Service(crate::service::poll::ServicePoll) = since QUERIES,
+    Standby(crate::standby::poll::StandbyPoll) = since crate::feature::REPLICAS,
     Teardown(crate::server::poll::TeardownPoll) = since QUERIES,
     Timer(crate::timer::poll::TimerPoll) = since QUERIES,
 }

@@ -69,6 +69,7 @@ capabilities! {
     servers: crate::server::Servers,
     services: crate::service::Services,
     machines: crate::machine::Machines,
+    standbys: crate::standby::Standbys,
     timers: crate::timer::Timers,
     config: crate::config::Config,
     policy: crate::policy::ClusterPolicy,

@@ -45,6 +45,18 @@ impl Client {
         }
     }
 
+    /// Sends a poll once, unless the connected node is too old to decode it.
+    pub(crate) async fn poll_negotiated<P>(&self, negotiator: &mut Negotiator, poll: P) -> Result<P::Response, Error>
+    where
+        P: Respond + Into<Doc<NamedPoll>>,
+    {
+        let connection = negotiator.connection(self).await?;
+        match accepted(self.poll_orders_on(connection, &RpcRequest::Poll(poll.into())).await?)? {
+            RpcResponse::Polled(bytes) => P::decode(bytes.as_slice()).ok_or_else(|| unexpected(&"malformed orders")),
+            other => Err(unexpected(&other)),
+        }
+    }
+
     /// Proposes an idempotent command, through a node that can decode it. The caller retries.
     pub(crate) async fn write_negotiated(&self, command: Command) -> Result<(), Error> {
         let mut negotiator = Negotiator::of_level(command.feature_level());
@@ -62,7 +74,10 @@ impl Client {
     }
 
     async fn poll_orders(&self, request: &RpcRequest) -> Result<RpcResponse, CallError> {
-        let connection = self.connection().await?;
+        self.poll_orders_on(self.connection().await?, request).await
+    }
+
+    async fn poll_orders_on(&self, connection: Connection, request: &RpcRequest) -> Result<RpcResponse, CallError> {
         let before = connection.bytes_heard();
         let response = self.ask_on(&connection, request, Duration::from_secs(12)).await;
         // Also after a failure: a view that made a renewal time out must not do so again.

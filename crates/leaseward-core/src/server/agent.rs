@@ -20,6 +20,7 @@ mod outcomes;
 mod prepare;
 pub(crate) mod reporter;
 mod sets;
+mod standby;
 pub(crate) mod views;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -204,6 +205,9 @@ impl Reconciler<'_> {
             move |extensions| supervisor.set_extensions(&extensions),
         ));
         helpers.spawn(corrections::follow(self.client.another(), self.config.machine.clone(), self.supervisor.clone()));
+        let (machine, session) = (self.config.machine.clone(), self.keeper.session());
+        let reporter = reporter::Reporter { client: self.client.clone(), machine, session };
+        helpers.spawn(standby::follow(reporter, self.supervisor.clone(), views.clone(), self.keeper.standing()));
         let mut client_scans = interval(CLIENTS_EVERY);
         client_scans.set_missed_tick_behavior(MissedTickBehavior::Delay);
         helpers.spawn(extend_deadlines(self.supervisor.clone(), self.keeper.standing()));

@@ -5,11 +5,13 @@
 
 use std::fmt;
 
+use leaseward_state::internal::Standby;
 use leaseward_state::machine::Cordon;
 use leaseward_state::network::Severity;
 use leaseward_state::server::{Placement, Server};
 use leaseward_state::{MachineName, ServerName, State};
 
+use super::standby::PENDING;
 use super::{Load, Member, Unfit, able, awaits_set, candidates, failures_on};
 
 /// Why a machine is unfit, with the text for reasons that [`Unfit`] cannot express.
@@ -108,6 +110,9 @@ impl Request<'_> {
             if let Some(link) = state.link_fault(name, &server.spec).filter(|link| link.fault.severity() > tolerated) {
                 return Err(Rejection { why: Unfit::Cordoned(link.to_string()), detail: Some(link.to_string()) });
             }
+            if let Some(result @ (Standby::Failed(..) | Standby::Silent)) = state.standby(member, name) {
+                return Err(Rejection { why: Unfit::Cordoned(result.to_string()), detail: Some(result.to_string()) });
+            }
             let apart = |other: &&ServerName| {
                 server.spec.apart_from.contains(other)
                     || state.server(other).is_some_and(|other| other.spec.apart_from.contains(member))
@@ -122,6 +127,10 @@ impl Request<'_> {
                 return Err(Unfit::Full { free, weight }.into());
             }
         }
+        self.each(|(member, _)| match state.standby(member, name) {
+            Some(result @ Standby::Pending) => Err(Rejection { why: PENDING, detail: Some(result.to_string()) }),
+            _ => Ok(()),
+        })?;
         self.each(|(_, server)| match failures_on(state, server, name) as u32 {
             failed if failed > server.spec.restart.in_place && !self.forgives(server, name) => {
                 Err(Unfit::FailedThere(failed).into())

@@ -14,7 +14,7 @@ use leaseward_state::{Command, MachineName, ServerName, State, Term};
 
 use super::group::{self, Verdict};
 use super::{Fenced, LeaderObservations, Plan, backoff, cause, exhausted, fenced, nowhere, poison};
-use crate::placement::{Load, Member, Unfit, awaits_set, check_joining, home, rank, should_run};
+use crate::placement::{Load, Member, Unfit, awaits_set, check_joining, home, rank, should_run, standby};
 
 pub(super) struct Round<'a> {
     pub(super) state: &'a State,
@@ -214,6 +214,7 @@ impl Round<'_> {
         if ranking.choice.unfit.values().any(|why| matches!(why, Unfit::Busy(_))) {
             self.plan.look_when_one_is_late(&self.load);
         }
+        standby::awaited(self.state, (name, server), &ranking.choice).map_or(Ok(()), Err)?;
         // A server waits for a machine that was chosen for it. One that only had to leave takes any.
         if let Placement::Unplaced { next: Some(next) } = &server.placement
             && !matches!(next.cause, Cause::Drained | Cause::NetworkLost)

@@ -12,5 +12,6 @@ mod run;
 mod sane;
 mod services;
 mod slots;
+mod standby;
 mod stories;
 mod world;

@@ -118,6 +118,13 @@ fn servers(page: &mut Page, state: &ClusterState) {
         SERVER_PHASES.iter().map(move |phase| ([name.as_str(), *phase], f64::from(*phase == current)))
     });
     page.gauges("server_state", "Whether the server is in this phase", ["server", "state"], servers);
+    let standbys = server::standby::fit_counts(state).into_iter().map(|(name, fit)| ([name.as_str()], fit as f64));
+    page.gauges(
+        "server_fit_standbys",
+        "Machines that could take over a server with a standby check",
+        ["server"],
+        standbys,
+    );
     let services = state.services().flat_map(|(name, service)| {
         let (current, _) = service::view::status(state, name, service);
         SERVICE_PHASES.map(|(phase, label)| ([name.as_str(), label], f64::from(phase == current)))

@@ -94,7 +94,7 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
         explanation.fact(&failure.machine, text);
     }
     relations(&mut explanation, state, name, server);
-    places(&mut explanation, server, &ranking);
+    places(&mut explanation, state, name, server, &ranking);
     server_hints(&mut explanation, state, name, server, choice);
     Some(explanation)
 }
@@ -252,7 +252,7 @@ fn relations(explanation: &mut Explanation, state: &State, name: &ServerName, se
 }
 
 /// Adds each machine's eligibility for the server.
-fn places(explanation: &mut Explanation, server: &Server, ranking: &Ranking) {
+fn places(explanation: &mut Explanation, state: &State, name: &ServerName, server: &Server, ranking: &Ranking) {
     let choice = &ranking.choice;
     let runs_at = match &server.placement {
         Placement::Assigned(assignment) => Some(&assignment.machine),
@@ -264,6 +264,12 @@ fn places(explanation: &mut Explanation, server: &Server, ranking: &Ranking) {
         }
     }
     for (machine, why) in ranking.reasons().filter(|(machine, _)| Some(*machine) != runs_at) {
+        // The planner's reason lacks the check's output.
+        let is_cordoned = state.machine(machine).is_some_and(|machine| machine.cordoned.is_some());
+        let why = match super::standby::objection(state, name, machine) {
+            Some(check) if is_cordoned => format!("{why}; {check}"),
+            check => check.unwrap_or(why),
+        };
         explanation.fact(machine, format!("not eligible: {why}"));
     }
 }

@@ -83,7 +83,10 @@ fn replay(state: &State, obstacles: &Obstacles<'_>, name: &ServerName, events: &
                 continue;
             }
             Event::ServerPrepared { server, .. } if server == name && open.is_none() => {
-                early.push(recorded);
+                // Without a suspicion, this is the result of a standby check.
+                if !early.is_empty() {
+                    early.push(recorded);
+                }
                 continue;
             }
             _ => {}

@@ -107,6 +107,9 @@ pub struct Server {
     pub restarts: u32,
     /// The failover target that is being prepared while the server's machine is unreachable.
     pub heir: Option<Heir>,
+    /// The results of the standby check on the connected, idle candidates. Omitted if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) standbys: Vec<StandbyResult>,
     /// Recorded failures, oldest first.
     pub failures: Vec<ServerFailure>,
     /// The machine where the server last ran.
@@ -131,6 +134,17 @@ pub struct Heir {
     pub readiness: String,
     /// The unmet requirement, if any.
     pub lacking: Option<String>,
+}
+
+/// The result of a server's standby check on one machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub(crate) struct StandbyResult {
+    /// The machine.
+    pub(crate) machine: String,
+    /// False if the check failed, or has no result yet.
+    pub(crate) passed: bool,
+    /// Human-readable details, with the output of a failed check.
+    pub(crate) status: String,
 }
 
 /// A failure of a server.

@@ -218,7 +218,8 @@ async fn relocate(
     let state = api.read_now().await?;
     // The server would stop and then start on another machine than the target. A retry skips this check.
     if api.kept(&write, 0, &state).is_none()
-        && let Some(why) = move_objection(&state, &server, &to)
+        && let Some(why) =
+            super::standby::objection(&state, &server, &to).or_else(|| move_objection(&state, &server, &to))
     {
         let why = format!("{to} is not eligible: {why}");
         return Err(api.refused(&Refusal::InUse { kind: "server".into(), name: server.to_string(), why }));

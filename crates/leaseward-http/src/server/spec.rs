@@ -7,6 +7,7 @@
 pub(crate) mod convert;
 pub(crate) mod options;
 pub(crate) mod resources;
+mod standby;
 #[cfg(test)]
 mod tests;
 
@@ -18,6 +19,7 @@ use utoipa::ToSchema;
 
 use self::options::{ContextFile, OcfFile, ProcessType};
 use self::resources::{HookFile, LimitsFile, MountFile, VipFile};
+use self::standby::StandbyCheckFile;
 use crate::model::{Duration, Fence};
 
 /// A server spec.
@@ -75,6 +77,9 @@ pub struct ServerFile {
     /// The health check. By default a live process counts as healthy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check: Option<CheckFile>,
+    /// The check that an idle machine must pass before it gets the server.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) standby_check: Option<StandbyCheckFile>,
     /// Maximum time until the first successful health check. Default: 60s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_timeout: Option<Duration>,

@@ -123,6 +123,7 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
         since: assignment.map(|assignment| assignment.at.into()),
         restarts: assignment.map_or(0, |assignment| assignment.restarts),
         heir: server.heir().map(heir),
+        standbys: super::standby::results(state, name),
         failures: server.failures.iter().map(failure).collect(),
         last_machine: server.last_machine.as_ref().map(ToString::to_string),
         worst_case: assignment.and_then(|assignment| worst_case(state, server, &assignment.machine)),

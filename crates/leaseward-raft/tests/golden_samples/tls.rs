@@ -150,6 +150,16 @@ pub(crate) fn all_commands() -> Vec<Command> {
             }
             .into(),
         ],
+        vec![
+            leaseward_state::internal::ReportStandby {
+                machine: machine(),
+                session: SessionId(1),
+                server: super::server(),
+                epoch: leaseward_state::Revision(3),
+                failure: Some("exit 1".into()),
+            }
+            .into(),
+        ],
     ]
     .concat()
 }
@@ -258,6 +268,7 @@ pub(crate) fn all_asks() -> Vec<RpcRequest> {
         RpcRequest::Stats,
         RpcRequest::Poll(leaseward_state::internal::ServicePoll(machine(), services::name()).into()),
         RpcRequest::Poll(TeardownPoll(machine(), "web".parse().expect("a name")).into()),
+        RpcRequest::Poll(leaseward_state::internal::StandbyPoll(machine()).into()),
     ];
     [super::asks(), own, timers::queries().into_iter().map(RpcRequest::Timers).collect(), leasing].concat()
 }

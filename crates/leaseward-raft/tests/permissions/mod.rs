@@ -61,7 +61,7 @@ fn allowed(name: &str) -> String {
         "put_timer" | "remove_timer" | "pause_timer" | "run_timer" | "declare_timer" | "offer_timers" => {
             "n1 n2 operator admin"
         }
-        "open_timer_worker" | "report_disks" => "n1 n2 m1",
+        "open_timer_worker" | "report_disks" | "report_standby" => "n1 n2 m1",
         "withdraw_timer_worker" | "finish_timer_runs" => "n1 n2 m1 m2 READERS",
         "ChangeToken" => "n1 n2 admin",
         "Tls" | "Note" => "n1 n2",
@@ -120,7 +120,7 @@ async fn every_command_is_allowed_only_to_its_callers() {
             *machine = "m9".parse().unwrap();
         }
         let name = if matches!(command, Command::Service(_) | Command::Timer(_))
-            || ["end_drain", "report_disks"].contains(&command.name())
+            || ["end_drain", "report_disks", "report_standby"].contains(&command.name())
         {
             command.name().to_owned()
         } else {

@@ -38,6 +38,7 @@ macro_rules! named_commands {
 named_commands! {
     Disks(crate::machine::disk::ReportDisks),
     Instances(crate::server::instance::InstanceCommand),
+    Standby(crate::standby::command::ReportStandby),
     Lease(crate::lease::command::LeaseCommand),
     Drain(crate::machine::drain::DrainCommand),
 }

@@ -14,7 +14,7 @@ use self::fence::{expire_server, free_fenced};
 use self::group::{
     check_unreferenced, indexed_options, move_group, relations_with, restart_dependents, wake_prerequisites,
 };
-use self::validate::{check_addresses, check_spec};
+use self::validate::{check_addresses, check_spec, check_standby};
 use super::{
     Assignment, Cause, Destination, FenceEarned, Placement, Server, ServerOptions, ServerSpec, ServerStatus, Servers,
     Wanted,
@@ -73,6 +73,7 @@ pub(crate) fn put_server(
     check_version("server", name.as_str(), known.map(|known| known.version), if_version)?;
     let (extension, is_same) = resolve_extension("server", name.as_str(), state.server_extension(name), extension)?;
     instances::check_definition(state, name, spec, &extension)?;
+    check_standby(spec, &extension)?;
     check_addresses(state, name, spec, &extension)?;
     let version = known.map_or(1, |server| server.version + 1);
     if is_same && known.is_some_and(|server| server.spec == *spec) {

@@ -347,7 +347,22 @@ document! {
         pub unprobed: BTreeSet<IpAddr> = since crate::feature::QUERIES,
         /// Whether one instance runs on each matching machine. Only the leader reads it.
         pub per_machine: bool = since crate::feature::REPLICAS,
+        /// The check that an idle machine must pass before it gets the server.
+        pub standby_check: Option<crate::standby::spec::StandbyCheck> = since crate::feature::REPLICAS,
         #[cfg(test)]
         pub(crate) example: bool = since crate::feature::FEATURE_LEVEL,
+    }
+}
+
+impl ServerExtension {
+    /// Returns the settings that an agent needs to run the server. Any other would only stop it on an older agent.
+    pub(crate) fn for_agent(&self) -> Option<Self> {
+        let needed = Self {
+            unprobed: self.unprobed.clone(),
+            #[cfg(test)]
+            example: self.example,
+            ..Self::default()
+        };
+        (needed != Self::default()).then_some(needed)
     }
 }

@@ -25,6 +25,7 @@ pub(crate) trait Problems: Clone + Default + PartialEq {
 }
 
 /// Sends the reports of one session.
+#[derive(Clone)]
 pub(crate) struct Reporter {
     pub(crate) client: Client,
     pub(crate) machine: MachineName,

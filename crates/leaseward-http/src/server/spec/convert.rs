@@ -9,6 +9,7 @@ use leaseward_state::server::{
 };
 use leaseward_state::{MachineName, ServerName};
 
+use super::standby::StandbyCheckFile;
 use super::{
     CheckFile, CheckKind, ContextFile, LimitsFile, ManagerFile, MountFile, RestartFile, ServerFile, VipFile, resources,
 };
@@ -49,6 +50,7 @@ impl ServerFile {
         for vip in self.vips.iter().filter(|vip| vip.probe == Some(false)) {
             added.unprobed.insert(vip.parse_ip()?);
         }
+        added.standby_check = self.standby_check.as_ref().map(StandbyCheckFile::to_check).transpose()?;
         Ok((spec, added))
     }
 
@@ -60,6 +62,7 @@ impl ServerFile {
         for vip in &mut file.vips {
             vip.probe = vip.parse_ip().is_ok_and(|ip| added.unprobed.contains(&ip)).then_some(false);
         }
+        file.standby_check = added.standby_check.as_ref().map(StandbyCheckFile::from_check);
         file
     }
 

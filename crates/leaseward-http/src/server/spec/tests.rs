@@ -154,7 +154,7 @@ fn invalid_resources_are_refused_with_the_key() {
 #[test]
 fn the_reference_lists_every_key() {
     let (reference, document) = (include_str!("../../../../../docs/reference/server-spec.md"), crate::document());
-    for schema in ["ServerFile", "CheckFile", "OcfFile", "VipFile"] {
+    for schema in ["ServerFile", "CheckFile", "StandbyCheckFile", "OcfFile", "VipFile"] {
         for key in document["components"]["schemas"][schema]["properties"].as_object().expect("keys").keys() {
             assert!(reference.contains(&format!("| `{key}` |")) || reference.contains(&format!("[{key}]")), "{key}");
         }

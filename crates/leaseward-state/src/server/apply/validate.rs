@@ -4,7 +4,7 @@ use crate::limits::SPEC_BYTES_MAX;
 use crate::name::ServerName;
 use crate::refusal::Refusal;
 use crate::server::spec::ServerExtension;
-use crate::server::{ServerOptions, ServerSpec};
+use crate::server::{ManagerKind, ServerOptions, ServerSpec};
 use crate::state::State;
 
 /// An address follows one server.
@@ -36,6 +36,20 @@ pub(super) fn check_addresses(
         }
     }
     Ok(())
+}
+
+/// A standby check needs an agent to run it, and a server that is free to choose its machine.
+pub(super) fn check_standby(spec: &ServerSpec, added: &ServerExtension) -> Result<(), Refusal> {
+    let Some(check) = &added.standby_check else { return Ok(()) };
+    let conflicts = [
+        (added.per_machine, "with `per_machine`, no machine is a standby: replace `standby_check` with `check`"),
+        (
+            spec.manager == ManagerKind::Ssh,
+            "a control script cannot run `standby_check`: remove it, or `manager = \"ssh\"`",
+        ),
+    ];
+    let conflict = conflicts.into_iter().find_map(|(applies, why)| applies.then_some(why));
+    check.broken_rule().or(conflict).map_or(Ok(()), |why| Err(Refusal::Invalid(why.into())))
 }
 
 pub(super) fn check_spec(spec: &ServerSpec) -> Result<(), Refusal> {

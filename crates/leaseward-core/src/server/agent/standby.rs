@@ -1,0 +1,176 @@
+//! Runs the standby checks of the servers that this machine could take over.
+//!
+//! Invariants:
+//! - A result is reported only while it differs from the one that the cluster has recorded.
+//! - A restarted agent continues from the recorded result.
+//! - The checks are read only after the machine's orders have changed, so an idle agent sends nothing.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use leaseward_node::Supervisor;
+use leaseward_raft::net::wire::MachineView;
+use leaseward_state::feature::REPLICAS;
+use leaseward_state::internal::{ReportStandby, StandbyCheck, StandbyOrder, StandbyPoll};
+use leaseward_state::{Code, Revision, ServerName};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, info, warn};
+
+use super::RETRY_AFTER;
+use super::reporter::Reporter;
+use crate::client::keepalive::SessionStatus;
+use crate::client::negotiate::Negotiator;
+
+/// A report is repeated if the orders do not reflect it after this time.
+const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
+
+/// The task of one check, which ends when this is dropped.
+struct Worker {
+    order: watch::Sender<StandbyOrder>,
+    _task: JoinSet<()>,
+}
+
+/// Keeps one worker for each of the machine's checks, until cancelled.
+pub(super) async fn follow(
+    reporter: Reporter,
+    supervisor: Supervisor,
+    mut views: watch::Receiver<MachineView>,
+    mut standing: watch::Receiver<SessionStatus>,
+) {
+    let (client, mut negotiator) = (reporter.client.sharing(), Negotiator::of_level(REPLICAS));
+    let mut workers = BTreeMap::<ServerName, Worker>::new();
+    let (mut fetched, mut sets) = (Revision(0), BTreeMap::new());
+    loop {
+        // A config publish changes the view of every member. If it hides a change of orders, a renewal shows that.
+        let may_have_changed = tokio::select! {
+            Ok(()) = views.changed() => {
+                let before = std::mem::replace(&mut sets, views.borrow().sets.clone());
+                before == sets || fetched == Revision(0)
+            }
+            Ok(()) = standing.changed() => standing.borrow().orders > fetched,
+            else => return,
+        };
+        let needed = views.borrow().revision;
+        while may_have_changed && fetched < needed {
+            let turn = client.turn();
+            match client.poll_negotiated(&mut negotiator, StandbyPoll(reporter.machine.clone())).await {
+                Ok((revision, orders)) if revision >= needed => {
+                    fetched = revision;
+                    let mut old = std::mem::take(&mut workers);
+                    for order in orders {
+                        let worker = old.remove(&order.server);
+                        workers.insert(order.server.clone(), Worker::update(worker, order, &reporter, &supervisor));
+                    }
+                }
+                // A cluster with such a node has no checks.
+                Err(error) if error.code() == Code::Unsupported && workers.is_empty() => fetched = needed,
+                outcome => {
+                    debug!(error = ?outcome.err(), "failed to read the current standby checks; retrying");
+                    client.rotate(turn).await;
+                    sleep(RETRY_AFTER).await;
+                }
+            }
+        }
+    }
+}
+
+impl Worker {
+    /// Passes an order to the old worker, or starts a new one if the check has changed.
+    fn update(old: Option<Self>, order: StandbyOrder, reporter: &Reporter, supervisor: &Supervisor) -> Self {
+        let is_same = |old: &StandbyOrder| old.epoch == order.epoch && old.check == order.check;
+        if let Some(old) = old.filter(|old| is_same(&old.order.borrow())) {
+            old.order.send_replace(order);
+            return old;
+        }
+        let (reporter, supervisor, mut task) = (reporter.clone(), supervisor.clone(), JoinSet::new());
+        let ((sender, orders), (publish, results)) = (watch::channel(order.clone()), watch::channel(None));
+        task.spawn(async move {
+            tokio::join!(check(&supervisor, &order, publish), report(&reporter, orders, results));
+        });
+        Self { order: sender, _task: task }
+    }
+}
+
+/// The result that counts, once a run has confirmed it.
+type Settled = Option<Result<(), String>>;
+
+async fn check(supervisor: &Supervisor, order: &StandbyOrder, publish: watch::Sender<Settled>) {
+    let mut verdict = Verdict { passed: order.passed, contrary: 0 };
+    loop {
+        let (before, result) = (verdict.passed, supervisor.check_standby(order).await);
+        if verdict.count(result.is_ok(), &order.check) && (before != verdict.passed || publish.borrow().is_none()) {
+            match &result {
+                Ok(()) => info!(server = %order.server, "standby check passed"),
+                Err(why) => warn!(server = %order.server, %why, "standby check failed"),
+            }
+            publish.send_replace(Some(result));
+        }
+        sleep(Duration::from_millis(order.check.interval_ms)).await;
+    }
+}
+
+async fn report(reporter: &Reporter, mut orders: watch::Receiver<StandbyOrder>, mut results: watch::Receiver<Settled>) {
+    loop {
+        let StandbyOrder { server, epoch, passed, .. } = orders.borrow_and_update().clone();
+        let result = results.borrow_and_update().clone();
+        if let Some(result) = result.filter(|result| Some(result.is_ok()) != passed) {
+            let (machine, session) = (reporter.machine.clone(), reporter.session);
+            let command = ReportStandby { machine, session, server, epoch, failure: result.err() };
+            // Reports are rare, so the connection is not kept.
+            if let Err(error) = reporter.client.another_at_same_node().write_negotiated(command.into()).await {
+                debug!(%error, "failed to report a standby check; retrying");
+            }
+            if let Ok(Err(_)) = timeout(CONFIRM_WITHIN, orders.changed()).await {
+                return;
+            }
+        } else {
+            tokio::select! {
+                Ok(()) = orders.changed() => {}
+                Ok(()) = results.changed() => {}
+                else => return,
+            }
+        }
+    }
+}
+
+/// Applies `rise` and `fall`. Without an earlier result, the first run decides.
+struct Verdict {
+    passed: Option<bool>,
+    /// The consecutive runs that contradict `passed`.
+    contrary: u32,
+}
+
+impl Verdict {
+    /// Counts a run, and returns whether the verdict now agrees with it.
+    fn count(&mut self, passed: bool, check: &StandbyCheck) -> bool {
+        self.contrary += 1;
+        let needed = if passed { check.rise } else { check.fall };
+        let agrees = self.passed != Some(!passed) || self.contrary >= needed;
+        if agrees {
+            *self = Self { passed: Some(passed), contrary: 0 };
+        }
+        agrees
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_run_decides_and_only_consecutive_runs_change_the_verdict() {
+        let check = StandbyCheck { command: Vec::new(), user: None, interval_ms: 1, timeout_ms: 1, rise: 2, fall: 3 };
+        for (passed, runs, expected) in
+            [(None, "+--+---+-++", "++++++----+"), (None, "-++", "--+"), (Some(true), "---", "++-")]
+        {
+            let mut verdict = Verdict { passed, contrary: 0 };
+            let verdicts = runs.chars().map(|run| {
+                verdict.count(run == '+', &check);
+                if verdict.passed == Some(true) { '+' } else { '-' }
+            });
+            assert_eq!(verdicts.collect::<String>(), expected);
+        }
+    }
+}
