@@ -12,7 +12,7 @@
 //! 1. `spec.rs` describes how the server runs.
 //! 2. `command.rs` defines the leader's assignment and the agent's reports.
 //! 3. `apply.rs` stores the spec, which `apply/validate.rs` checks, and assigns the server. `apply/group.rs` extends
-//!    changes to related servers.
+//!    changes to related servers, and `apply/companions.rs` ties a server to a service.
 //! 4. `apply/reports.rs` records the instance's status, failures and termination.
 //! 5. `apply/failover_target.rs` has another machine prepare if the host is suspected. `apply/fence.rs` expires a lost
 //!    assignment and records the fencing proof.
@@ -312,7 +312,7 @@ pub enum Cause {
     NetworkLost,
     /// It follows another member of its group.
     Grouped,
-    /// A server that it starts after was interrupted.
+    /// A server that it starts after, or the service that it runs with, was interrupted.
     Dependency,
 }
 

@@ -12,10 +12,11 @@
 //! 2. `command.rs` carries the spec, the leader's grant and the agent's reports.
 //! 3. `apply.rs` stores the service and grants it to a running host.
 //! 4. `apply/activation.rs` follows the activation from claim to end. `guard.rs` halts a service that kills its hosts.
-//! 5. `query.rs` returns the order for the host's agent.
+//! 5. `query.rs` returns the order for the host's agent. `companions.rs` delays `deactivate` for the service's servers.
 
 pub(crate) mod apply;
 mod command;
+mod companions;
 mod guard;
 pub(crate) mod poll;
 mod query;
@@ -110,5 +111,6 @@ pub struct ServiceOrder {
 pub(crate) struct Services {
     all: Table<ServiceName, Arc<Service>>,
     extensions: Table<ServiceName, Arc<ServiceExtension>>,
+    holds: Table<ServiceName, Arc<companions::DeactivationHold>>,
     guards: Table<ServiceName, Arc<ServiceGuard>>,
 }

@@ -1,5 +1,6 @@
 //! Defines, starts, stops, assigns and moves servers.
 
+pub(crate) mod companions;
 pub(crate) mod failover_target;
 pub(crate) mod fence;
 mod group;
@@ -9,6 +10,7 @@ mod validate;
 
 use std::sync::Arc;
 
+use self::companions::{check_companion, check_movable};
 use self::failover_target::wake_failover_target;
 use self::fence::{expire_server, free_fenced};
 use self::group::{
@@ -83,6 +85,7 @@ pub(crate) fn put_server(
         return Err(Refusal::TooMany { what: "servers".into(), max: SERVERS_MAX as u64 });
     }
     let relations = relations_with(state, name, spec)?;
+    check_companion(state, name, spec, &extension, &relations.group(name))?;
     let server = match known {
         Some(server) => Server { spec: spec.clone(), version, modified: state.revision(), ..Server::clone(server) },
         None => new_server(state, spec.clone()),
@@ -91,6 +94,7 @@ pub(crate) fn put_server(
     // A stop may be waiting because of the old relations, or have to wait because of the new ones.
     wake_prerequisites(state, name);
     state.servers.relations = relations;
+    state.servers.relations.set_service(name, extension.with_service.as_ref());
     wake_prerequisites(state, name);
     state.servers.extensions.set(name, extension);
     state.servers.all.insert(name.clone(), Arc::new(server));
@@ -150,6 +154,7 @@ fn delete_server(state: &mut State, name: &ServerName, events: &mut Vec<Event>) 
     }
     state.servers.all.remove(name);
     state.servers.extensions.remove(name);
+    state.servers.relations.set_service(name, None);
     state.servers.relations.set(name, &ServerOptions::default());
     events.push(Event::ServerRemoved { server: name.clone() });
 }
@@ -203,6 +208,7 @@ pub(crate) fn move_server(
 ) -> Outcome {
     let server = known_server(state, name)?;
     instances::check_ordinary(state, name)?;
+    check_movable(state, name)?;
     let in_use = |why: &str| in_use(name, why);
     let target = state.machine(to).ok_or_else(|| not_found("machine", to))?;
     if target.session.is_none() {
@@ -283,6 +289,9 @@ pub(crate) fn relocate(
     if to.cause != Cause::Dependency && state.group(name).iter().any(is_paused) {
         return Err(outdated("a member of its group is paused"));
     }
+    if server.assignment().is_some_and(|at| at.machine != to.machine) {
+        check_movable(state, name)?;
+    }
     let is_there = state.machine(&to.machine).is_some_and(|machine| machine.session.is_some());
     match &mut server.placement {
         Placement::Assigned(assignment) if assignment.token == token && assignment.moving.is_none() && is_there => {
@@ -326,6 +335,11 @@ pub(crate) fn assign_server(state: &mut State, assign: &Assign, events: &mut Vec
         .or_else(|| state.group_blocker(&assign.server, &assign.machine))
     {
         return Err(outdated(&format!("the server must wait for {other}")));
+    }
+    if let Some(service) = state.companion_of(&assign.server)
+        && state.active_machine(service) != Some(&assign.machine)
+    {
+        return Err(outdated(&format!("service/{service} is not active on {}", assign.machine)));
     }
     let earned = FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
     let fence = match &server.placement {
@@ -461,6 +475,9 @@ fn check_not_a_candidate(state: &State, server: &ServerName) -> Result<(), Refus
 }
 
 fn index_relations(state: &mut State) {
+    for (name, added) in state.servers.extensions.iter().filter(|(_, added)| added.with_service.is_some()) {
+        state.servers.relations.set_service(name, added.with_service.as_ref());
+    }
     for (name, server) in state.servers.all.iter().filter(|(name, _)| !state.servers.instances.contains_key(*name)) {
         let options = indexed_options(state, &server.spec);
         state.servers.relations.set(name, &options);

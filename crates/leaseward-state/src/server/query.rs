@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::relations::reachable;
 use super::{Cause, Placement, Server, ServerStatus};
-use crate::name::{MachineName, ServerName};
+use crate::name::{MachineName, ServerName, ServiceName};
 use crate::policy::Pause;
 use crate::rules::SafetyRule;
 use crate::server::spec::ServerExtension;
@@ -56,6 +56,30 @@ impl State {
             return Vec::new();
         }
         self.resolve(self.servers.relations.group(name))
+    }
+
+    /// Returns the service that a server runs with, by its own `with` or that of its group.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn companion_of(&self, name: &ServerName) -> Option<&ServiceName> {
+        if self.servers.relations.companions.is_empty() {
+            return None;
+        }
+        let root = self.servers.relations.with.names.reachable(name).pop();
+        self.server_extension(root.unwrap_or(name))?.with_service.as_ref()
+    }
+
+    /// Returns the servers that run with a service, including the members of their groups.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn companions(&self, service: &ServiceName) -> Vec<(&ServerName, &Server)> {
+        let relations = &self.servers.relations;
+        let roots = relations.companions.get(service).into_iter().flatten();
+        self.resolve(roots.flat_map(|root| [root].into_iter().chain(relations.with.named_by.reachable(root))).collect())
+    }
+
+    pub(crate) fn accompanied_services(&self) -> impl Iterator<Item = &ServiceName> {
+        self.servers.relations.companions.keys()
     }
 
     /// Returns the servers that start before this one, directly or not, nearest first.

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use imbl::{OrdMap, OrdSet};
 
 use super::ServerOptions;
-use crate::name::ServerName;
+use crate::name::{ServerName, ServiceName};
 
 /// Directed edges between servers.
 #[derive(Debug, Clone, Default)]
@@ -66,12 +66,25 @@ impl Relation {
 pub(super) struct Relations {
     pub(super) after: Relation,
     pub(super) with: Relation,
+    /// The servers whose `with` names each service.
+    pub(super) companions: OrdMap<ServiceName, OrdSet<ServerName>>,
 }
 
 impl Relations {
     pub(super) fn set(&mut self, name: &ServerName, options: &ServerOptions) {
         self.after.set(name, &options.after);
         self.with.set(name, options.with.as_slice());
+    }
+
+    pub(super) fn set_service(&mut self, name: &ServerName, service: Option<&ServiceName>) {
+        let old = self.companions.iter().find(|(_, servers)| servers.contains(name));
+        if let Some((old, rest)) = old.map(|(old, servers)| (old.clone(), servers.without(name))) {
+            self.companions.remove(&old);
+            self.companions.extend((!rest.is_empty()).then_some((old, rest)));
+        }
+        if let Some(service) = service {
+            self.companions.entry(service.clone()).or_default().insert(name.clone());
+        }
     }
 
     pub(super) fn group(&self, name: &ServerName) -> Vec<&ServerName> {

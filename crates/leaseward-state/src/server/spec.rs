@@ -349,6 +349,8 @@ document! {
         pub per_machine: bool = since crate::feature::REPLICAS,
         /// The check that an idle machine must pass before it gets the server.
         pub standby_check: Option<crate::standby::spec::StandbyCheck> = since crate::feature::REPLICAS,
+        /// The service on whose machine the server runs, and only while that service is active.
+        pub with_service: Option<crate::name::ServiceName> = since crate::feature::REPLICAS,
         #[cfg(test)]
         pub(crate) example: bool = since crate::feature::FEATURE_LEVEL,
     }

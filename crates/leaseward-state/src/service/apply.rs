@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use self::activation::Edit;
+use super::companions::update_holds;
 use super::{Activation, Service, ServiceAction, ServiceChange, ServiceCommand, ServiceReport, ServiceSpec, Services};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
@@ -18,6 +19,7 @@ use crate::name::{LeaseName, ServerName, ServiceName};
 use crate::record::stored::{DocRow, stored};
 use crate::refusal::{Refusal, check_version, not_found};
 use crate::rules::SafetyRule;
+use crate::server::apply::companions::{check_hosts, stop_companions};
 use crate::server::apply::instances::check_nameable;
 use crate::server::apply::{known_server, restart_server};
 use crate::server::{Cause, Placement, Wanted};
@@ -27,12 +29,12 @@ use crate::state::State;
 use crate::state::capability::{Capability, Hooks, Orphan};
 use crate::token::{FencingToken, Revision};
 
-stored!(Services: all, extensions, guards);
+stored!(Services: all, extensions, holds, guards);
 
 impl Capability for Services {
     const HOOKS: Hooks = Hooks {
         check_invariants: check_services,
-        applied: follow_hosts,
+        applied: follow_servers,
         lease_orphaned: |state, &Orphan { lease, why, .. }, events| {
             state.service_of(lease).inspect(|_| expire_service_lease(state, lease, why, events)).is_some()
         },
@@ -62,6 +64,9 @@ pub(crate) fn apply_service(
         ServiceAction::Remove { if_version } => {
             let mut edit = edit_service(state, name)?;
             check_version("service", name.as_str(), Some(edit.service.version), *if_version)?;
+            if let Some((other, _)) = state.companions(name).first() {
+                return Err(in_use(name, format!("server/{other} names it in `with`: change or remove {other} first")));
+            }
             edit.service.removing = true;
             edit.emit(ServiceChange::Removing);
             edit.deactivate("the service is being removed");
@@ -69,6 +74,12 @@ pub(crate) fn apply_service(
         }
         ServiceAction::Move { to } => move_service(state, name, to)?,
         ServiceAction::Grant { to, seen, .. } => grant_service(state, edit_unchanged(state, name, *seen)?, to, events)?,
+        ServiceAction::TimeOut { seen, .. } if state.deactivation_blocker(name).is_some() => {
+            let mut edit = edit_unchanged(state, name, *seen)?;
+            edit.emit(ServiceChange::Deactivating("its companions did not stop in time".into()));
+            state.services.holds.remove(name);
+            edit
+        }
         ServiceAction::TimeOut { seen, .. } => {
             let mut edit = edit_unchanged(state, name, *seen)?;
             edit.time_out(state.activation(name).is_some_and(|at| state.ready_host(&at.server).is_some()))?;
@@ -127,6 +138,7 @@ fn put_service(
     spec.candidates.iter().try_for_each(|server| known_server(state, server).map(drop))?;
     spec.candidates.iter().try_for_each(|server| check_nameable(state, "candidates", server))?;
     if state.service(name).is_some() {
+        check_hosts(state, name, &spec.candidates)?;
         let mut edit = edit_staying(state, name)?;
         edit.redefine(spec, is_same);
         state.services.extensions.set(name, extension);
@@ -244,6 +256,17 @@ fn store_service(state: &mut State, mut edit: Edit, events: &mut Vec<Event>) {
     } else {
         state.services.guards.set(&name, guard);
         state.services.all.insert(name, Arc::new(Service { modified: state.revision(), ..service }));
+    }
+}
+
+/// Keeps services, their hosts and their companions in line. A companion may itself host another service.
+fn follow_servers(state: &mut State, events: &mut Vec<Event>) {
+    follow_hosts(state, events);
+    if events.iter().any(|event| matches!(event.kind(), "server" | "service")) {
+        while stop_companions(state, events) {
+            follow_hosts(state, events);
+        }
+        update_holds(state);
     }
 }
 

@@ -45,8 +45,8 @@ pub enum ServiceAction {
         /// The leader's term.
         term: Term,
     },
-    /// The leader stops waiting for the agent. It withdraws an unclaimed grant, or has the host of an overdue
-    /// deactivation killed.
+    /// The leader stops waiting for the agent. It withdraws an unclaimed grant, ends the wait for companions, or has
+    /// the host of an overdue deactivation killed.
     TimeOut {
         /// The service's `modified` revision on which the decision rests.
         seen: Revision,

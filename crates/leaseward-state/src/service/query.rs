@@ -49,9 +49,12 @@ impl State {
         self.services.guards.get(name).filter(|guard| guard.is_halted).map(|guard| guard.lost.as_slice())
     }
 
-    /// Returns the order for a service, if it is granted on this machine.
+    /// Returns the order for a service, if it is granted on this machine and does not wait for a companion to stop.
     #[must_use]
     pub fn service_order(&self, machine: &MachineName, name: &ServiceName) -> Option<ServiceOrder> {
+        if self.deactivation_blocker(name).is_some() {
+            return None;
+        }
         let activation = self.activation(name).filter(|at| at.machine == *machine)?.clone();
         Some(ServiceOrder { paused: self.is_paused(&activation.server), activation })
     }

@@ -88,7 +88,13 @@ pub(super) fn restart_dependents(state: &mut State, name: &ServerName, events: &
     }
 }
 
-fn send(state: &mut State, name: &ServerName, mut server: Server, to: &Destination, events: &mut Vec<Event>) {
+pub(super) fn send(
+    state: &mut State,
+    name: &ServerName,
+    mut server: Server,
+    to: &Destination,
+    events: &mut Vec<Event>,
+) {
     let Placement::Assigned(at) = &mut server.placement else { return };
     at.moving = Some(to.clone());
     state.machines.orders_changed(&at.machine, state.revision());

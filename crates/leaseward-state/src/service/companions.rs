@@ -1,0 +1,80 @@
+//! Companions: the servers that run where a service is active. Each has `with = "service/NAME"`, or is in the group of
+//! one that does. This file holds `deactivate` back until they have stopped; `server/apply/companions.rs` stops them.
+//!
+//! Invariants:
+//! - A companion is an ordinary server, so its own lease keeps it from running twice, whatever the service does.
+//! - A hold ends when the companions are gone or stuck, or at the leader's timeout, and does not begin again.
+//! - The end of a hold changes the service's revision, so a late timeout of the hold cannot kill the host.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::doc::document;
+use crate::feature::REPLICAS;
+use crate::name::{MachineName, ServerName, ServiceName};
+use crate::record::stored::DocRow;
+use crate::server::{Assignment, HookStep, ServerStatus};
+use crate::state::State;
+
+document! {
+    /// What a service's `deactivate` has to wait for.
+    pub(super) struct DeactivationHold {
+        /// A companion that runs on the host's machine.
+        companion: Option<ServerName> = since REPLICAS,
+    }
+}
+
+impl DocRow for DeactivationHold {
+    const TABLE: &str = "service_holds";
+    type Key = ServiceName;
+}
+
+impl State {
+    /// Returns the machine on which a service is active and is to stay. Its companions may run only there.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn active_machine(&self, name: &ServiceName) -> Option<&MachineName> {
+        let at = self.activation(name).filter(|at| at.active_since.is_some() && at.ending.is_none())?;
+        self.server(&at.server)?.is_staying().then_some(&at.machine)
+    }
+
+    /// Returns a companion that must stop first, if the service is due to be deactivated.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn deactivation_blocker(&self, name: &ServiceName) -> Option<&ServerName> {
+        self.activation(name)?.ending.as_ref()?;
+        self.services.holds.get(name)?.companion.as_ref()
+    }
+}
+
+/// Brings the holds in line with the companions, and wakes each agent that may now deactivate.
+pub(super) fn update_holds(state: &mut State) {
+    let names: BTreeSet<_> = state.accompanied_services().chain(state.services.holds.keys()).cloned().collect();
+    for name in names {
+        let (at, revision) = (state.activation(&name), state.revision());
+        let old = state.services.holds.get(&name).and_then(|hold| hold.companion.as_ref());
+        let may_hold = at.filter(|at| at.ending.is_none() || old.is_some());
+        let new = may_hold.and_then(|at| live_companion(state, &name, &at.machine));
+        if old == new {
+            continue;
+        }
+        let released = at.filter(|at| at.ending.is_some() && new.is_none()).map(|at| at.machine.clone());
+        let hold = DeactivationHold { companion: new.cloned() };
+        state.services.holds.set(&name, hold);
+        if let Some(machine) = released
+            && let Some(service) = state.services.all.get_mut(&name)
+        {
+            Arc::make_mut(service).modified = revision;
+            state.machines.orders_changed(&machine, revision);
+        }
+    }
+}
+
+fn live_companion<'a>(state: &'a State, name: &ServiceName, machine: &MachineName) -> Option<&'a ServerName> {
+    let is_live = |at: &Assignment| {
+        // A failed `pre_stop` does not halt the stop.
+        at.machine == *machine
+            && !matches!(&at.status, ServerStatus::Stuck { step, .. } if step != HookStep::PreStop.name())
+    };
+    state.companions(name).into_iter().find(|(_, it)| it.assignment().is_some_and(is_live)).map(|(name, _)| name)
+}
