@@ -58,7 +58,7 @@ async fn labels_drive_placement_membership_and_templates_across_a_restart() {
     prints(&site, "leaseward events --for machine/n1", &["set role=web, set zone=east ["]);
 
     let pid = site.works("leaseward server get web -o field=.pid");
-    prints(&site, &format!("{label} zone=west --remove role"), &["server/web keeps running", "leaves config/web"]);
+    prints(&site, &format!("{label} zone=west --remove role"), &["web stays on n1", "leaves config/web"]);
     assert_eq!(rendered(&site), "west");
     assert_eq!(site.works("test -f n1/agent/config/web/zone.tmpl; leaseward server get web -o field=.pid"), pid);
     prints(&site, "leaseward explain machine/n1", &["without the label role=web", "zone=west, set by an operator"]);

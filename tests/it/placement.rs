@@ -99,3 +99,24 @@ async fn standby_check_gates_placement_and_moves() {
     until_explained(&lab, "web", "timed out").await;
     until_started(&lab, "web@m2 web@m1").await;
 }
+
+#[tokio::test]
+async fn apply_shows_and_makes_moves_and_preemptions() {
+    let Some(lab) = lab(["", "", ""]).await else { return };
+    let applies = |name: &str, keys: &str, expected: &str| {
+        let file = lab.dir().join(format!("{name}.toml"));
+        fs::write(&file, format!("command = ['sleep', '600']\n{keys}")).expect("written");
+        let (code, _, notes) = lab.run(&["server", "apply", "--force", "-f", file.to_str().expect("text")]);
+        assert!(code == Some(0) && notes.contains(expected), "{notes}");
+    };
+    let db = |on: &str| format!("candidates = ['{on}']\npriority = 1\nanti_affinity = ['reports']");
+    applies("reports", "candidates = ['m2']\npreemptible = true", "is running");
+    applies("db", &db("m1"), "is running");
+    applies("db", &db("m9"), "warning: db stays on m1");
+    assert!(lab.run(&["status"]).1.contains("server db is misplaced on m1"));
+    applies("db", &db("m2"), "warning: reports stops on m2");
+    until_explained(&lab, "reports", "preempted by db").await;
+    applies("db", &db("m3"), "db moves from m2 to m3");
+    until_explained(&lab, "reports", "made room on m2 for db").await;
+    assert!(lab.run(&["server", "history", "reports"]).1.contains("preempted"));
+}

@@ -25,6 +25,20 @@ impl<'a> Obstacles<'a> {
         Self { state, planned: OnceCell::new() }
     }
 
+    /// Returns each running server that violates a placement rule, with the rule and what keeps the server there.
+    #[must_use]
+    pub fn misplaced(&self) -> BTreeMap<&'a ServerName, String> {
+        let state = self.state;
+        let described = state.misplacements().into_iter().map(|(name, violations)| {
+            let obstacle = match violations.iter().all(|it| state.tolerates(name, it)) {
+                true => Some("this predates feature level 24, so only `leaseward server move` moves it".to_owned()),
+                false => self.of(name),
+            };
+            (name, violations.iter().map(ToString::to_string).chain(obstacle).collect::<Vec<_>>().join("; "))
+        });
+        described.collect()
+    }
+
     /// Returns what blocks a server, or `None` if it is where it should be or makes progress.
     #[must_use]
     pub fn of(&self, name: &ServerName) -> Option<String> {

@@ -4,7 +4,9 @@
 //! the same on every node.
 
 mod fitness;
+mod priority;
 mod ranking;
+pub(crate) mod room;
 pub(crate) mod standby;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,12 +16,13 @@ use std::time::Duration;
 use leaseward_state::config::{MemberSync, SyncState};
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::server::{
-    Failure, FenceLevel, HookStep, ManagerKind, Placement, ResourceLimits, Server, ServerSpec, Wanted,
+    Failure, FenceLevel, HookStep, ManagerKind, Placement, ResourceLimits, Server, ServerSpec, ServerStatus, Wanted,
 };
 use leaseward_state::{MachineName, ServerName, SetName, State, UnixMillis};
 
 pub(crate) use fitness::check_joining;
 pub use ranking::{Ranking, move_objection, rank};
+pub(crate) use ranking::{is_nowhere, rank_among, waiting_dependents};
 
 /// Why a machine cannot run a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -130,6 +133,8 @@ pub struct Load {
     awaiting: BTreeSet<ServerName>,
     /// The time until the first starting server exceeds its start timeout.
     next_late: Option<Duration>,
+    /// The number of servers that are stopping in order to start elsewhere.
+    moving: usize,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -139,6 +144,16 @@ struct MachineLoad {
     starting: BTreeSet<ServerName>,
     /// Servers that are moving here, and are still stopping elsewhere or waiting to start.
     coming: BTreeSet<ServerName>,
+    /// Servers whose lost instances may still be alive here.
+    unfenced: BTreeSet<ServerName>,
+}
+
+impl MachineLoad {
+    fn release(&mut self, (name, server): Member<'_>) {
+        if self.servers.remove(name) {
+            self.weight = self.weight.saturating_sub(server.spec.weight);
+        }
+    }
 }
 
 impl Load {
@@ -155,6 +170,11 @@ impl Load {
         let mut load = Self::default();
         let mut joining = Vec::new();
         for (name, server) in state.servers() {
+            if let Placement::Expired(lost) = &server.placement
+                && lost.fence.is_none()
+            {
+                load.machines.entry(lost.machine.clone()).or_default().unfenced.insert(name.clone());
+            }
             if server.assignment().is_none()
                 && should_run(server)
                 && let Some(home) = home(state, name)
@@ -175,7 +195,9 @@ impl Load {
                         true => load.give(state, &at.machine, name, server),
                         false => load.add(&at.machine, name, server.spec.weight, false),
                     }
-                    at.moving.as_ref().filter(|moving| moving.machine != at.machine)
+                    let next = at.moving.as_ref().filter(|moving| moving.machine != at.machine);
+                    load.moving += usize::from(next.is_some() && !matches!(at.status, ServerStatus::Stuck { .. }));
+                    next
                 }
                 Placement::Unplaced { next } => next.as_ref(),
                 Placement::Expired(_) | Placement::Failed { .. } => None,
@@ -241,12 +263,35 @@ impl Load {
     }
 
     /// Frees the capacity that is reserved for a server.
-    fn release(&mut self, (name, server): Member<'_>) {
-        for carried in self.machines.values_mut() {
-            if carried.servers.remove(name) {
-                carried.weight = carried.weight.saturating_sub(server.spec.weight);
-            }
-        }
+    fn release(&mut self, member: Member<'_>) {
+        self.machines.values_mut().for_each(|carried| carried.release(member));
+    }
+
+    /// Reserves capacity, but no start slot.
+    pub(crate) fn reserve(&mut self, machine: &MachineName, (name, server): Member<'_>) {
+        self.add(machine, name, server.spec.weight, false);
+    }
+
+    pub(crate) fn release_on(&mut self, machine: &MachineName, member: Member<'_>) {
+        self.machines.get_mut(machine).into_iter().for_each(|carried| carried.release(member));
+    }
+
+    /// Returns the servers that are on a machine, or have a reservation there.
+    pub(crate) fn servers_on(&self, machine: &MachineName) -> impl Iterator<Item = &ServerName> {
+        self.machines.get(machine).into_iter().flat_map(|carried| &carried.servers)
+    }
+
+    fn unfenced_on(&self, machine: &MachineName) -> impl Iterator<Item = &ServerName> {
+        self.machines.get(machine).into_iter().flat_map(|carried| &carried.unfenced)
+    }
+
+    fn carries(&self, machine: &MachineName, name: &ServerName) -> bool {
+        self.machines.get(machine).is_some_and(|carried| carried.servers.contains(name))
+    }
+
+    /// Returns how many servers are moving or starting.
+    pub(crate) fn in_transit(&self) -> usize {
+        self.moving + self.starting.len()
     }
 
     /// Returns the weight that a machine carries besides these servers.

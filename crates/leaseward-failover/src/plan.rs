@@ -7,6 +7,7 @@
 mod backoff;
 mod group;
 mod relocate;
+mod retry;
 mod round;
 pub mod service;
 
@@ -86,12 +87,11 @@ pub fn plan(state: &State, observed: &LeaderObservations, now: Duration, term: T
     let mut plan = Plan::default();
     relocate::ends(state, observed, &mut plan, term);
     relocate::quarantine(state, observed, &mut plan, term);
-    let (load, brake) = (Load::at(state, observed.wall), brake(state, observed, now));
-    let mut round = Round { state, observed, now, term, brake, load, plan };
+    let mut round = Round::new(state, observed, now, term, plan);
     let mut servers: Vec<_> = state.servers().collect();
-    // Higher priority first. Then prerequisites, so that a drain interrupts their dependents only once. The sort is
-    // stable and names ascend, so every node plans alike.
-    servers.sort_by_cached_key(|(name, server)| (Reverse(server.spec.priority), state.prerequisites(name).len()));
+    // Higher priority first, and among equals those for which room was made. Then prerequisites, so that a drain
+    // interrupts their dependents only once. The sort is stable and names ascend, so every node plans alike.
+    servers.sort_by_cached_key(|member| (Reverse(round.precedence(*member)), state.prerequisites(member.0).len()));
     let mut planned_groups = BTreeSet::new();
     for (name, server) in servers {
         let group = state.group(name);

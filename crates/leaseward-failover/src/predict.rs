@@ -15,6 +15,7 @@ use leaseward_state::service::{ServiceAction, ServiceReport};
 use leaseward_state::{Command, Entry, Event, MachineName, Reply, ServerName, State, Term};
 
 use crate::limits::FORESEEN_ROUNDS_MAX;
+use crate::obstacle::Obstacles;
 use crate::plan::service::next_step;
 use crate::plan::{LeaderObservations, plan};
 
@@ -133,8 +134,19 @@ impl DryRun {
         }
         let names = before.servers().map(|(name, _)| name).chain(self.state.servers().map(|(name, _)| name));
         let names: std::collections::BTreeSet<_> = names.cloned().collect();
+        self.add_displacement_waits(before);
         self.add_related_waits(before);
-        names.into_iter().filter_map(|name| self.difference(before, &name)).collect()
+        let misplaced = self.newly_misplaced(before);
+        names.into_iter().filter_map(|name| self.difference(before, &name, misplaced.get(&name))).collect()
+    }
+
+    /// Returns the servers that the change leaves on a machine which violates their rules, with the reasons.
+    fn newly_misplaced(&self, before: &State) -> BTreeMap<&ServerName, String> {
+        let (old, new) = (before.misplacements(), self.state.misplacements());
+        let version = |state: &State, name: &ServerName| state.server(name).map(|server| server.version);
+        let mut found = Obstacles::new(&self.state).misplaced();
+        found.retain(|name, _| old.get(*name) != new.get(*name) || version(before, name) != version(&self.state, name));
+        found
     }
 
     /// Assumes that the standby checks whose first results are not due yet will pass.
@@ -146,6 +158,25 @@ impl DryRun {
                     let (machine, server, epoch) = (machine.clone(), order.server, order.epoch);
                     self.apply(ReportStandby { machine, session, server, epoch, failure: None }.into());
                 }
+            }
+        }
+    }
+
+    /// Lengthens the wait of a server that is down by the slowest stop among those that make room for it.
+    fn add_displacement_waits(&mut self, before: &State) {
+        let (state, own) = (&self.state, self.waits.clone());
+        for recorded in state.ledger().rev().take_while(|it| it.revision > before.revision()) {
+            let Event::ServerMoving { server: victim, .. } = &recorded.event else { continue };
+            let Some((name, _)) = state.planned_move(victim, recorded.revision).and_then(|it| it.room_for.as_ref())
+            else {
+                continue;
+            };
+            let machine = before.server(name).and_then(|server| state.machine(&server.assignment()?.machine));
+            if machine.is_none_or(|machine| machine.session.is_none()) {
+                let stop = own.get(victim).copied().flatten().unwrap_or(0);
+                let total = own.get(name).copied().unwrap_or(Some(0)).map(|wait| wait.saturating_add(stop));
+                let wait = self.waits.entry(name.clone()).or_insert(total);
+                *wait = total.max(*wait);
             }
         }
     }
@@ -271,12 +302,12 @@ impl DryRun {
         })
     }
 
-    fn difference(&self, before: &State, name: &ServerName) -> Option<Prediction> {
+    fn difference(&self, before: &State, name: &ServerName, misplaced: Option<&String>) -> Option<Prediction> {
         let (old, new) = (before.server(name), self.state.server(name));
         let place = |server: Option<&Server>| Some(server?.assignment()?.machine.clone());
         let token = |server: Option<&Server>| Some(server?.assignment()?.token);
         // The server should leave its machine, but cannot.
-        if let Some(why) = self.why_not.get(name).filter(|_| self.is_kept(before, name)) {
+        if let Some(why) = self.why_not.get(name).filter(|_| self.is_kept(before, name)).or(misplaced) {
             let (from, to) = (place(old), place(new));
             let why_not = Some(why.clone());
             return Some(Prediction { server: name.clone(), from, to, wait_ms: Some(0), start_ms: None, why_not });

@@ -32,6 +32,7 @@ use crate::rules::SafetyRule;
 use crate::server::apply::failover_target::{prepare, report_prepared};
 use crate::server::apply::fence::{prove_dead, settle};
 use crate::server::apply::instances::step_instances;
+use crate::server::apply::rearrange::rearrange;
 use crate::server::apply::reports::report_server;
 use crate::server::apply::{
     assign_server, give_up, move_server, pause_server, put_server, relocate, remove_server, restart_server, set_wanted,
@@ -132,6 +133,7 @@ fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<E
             NamedCommand::Disks(report) => report_disks(state, report),
             NamedCommand::Instances(command) => step_instances(state, command, events),
             NamedCommand::Standby(report) => report_standby(state, report, events),
+            NamedCommand::Rearrange(command) => rearrange(state, command, events),
             NamedCommand::Lease(command) => apply_lease(state, command, events),
             NamedCommand::Drain(command) => apply_drain(state, command, events),
         },

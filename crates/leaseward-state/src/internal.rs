@@ -17,6 +17,7 @@ pub use crate::rules::SafetyRule;
 pub use crate::server::durations::{DRAIN_BASE, DRAIN_MARGIN, cycle_time, stop_time};
 pub use crate::server::instance::{Instance, InstanceAction, InstanceCommand, InstanceStatus, instance_name};
 pub use crate::server::poll::TeardownPoll;
+pub use crate::server::rearrange::{Departure, PlannedMove, Rearrange, Violation};
 pub use crate::server::spec::ServerExtension;
 pub use crate::service::poll::ServicePoll;
 pub use crate::service::spec::ServiceExtension;

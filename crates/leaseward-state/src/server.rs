@@ -19,6 +19,7 @@
 //! 6. `query.rs` returns the servers, and what blocks a start or stop.
 //!
 //! `instance.rs` and `apply/instances.rs` turn a per-machine server into one ordinary server for each machine.
+//! `rearrange.rs` and `apply/rearrange.rs` displace servers, and move those that violate their placement rules.
 
 pub(crate) mod apply;
 pub(crate) mod command;
@@ -27,6 +28,7 @@ pub(crate) mod instance;
 mod options;
 pub(crate) mod poll;
 mod query;
+pub(crate) mod rearrange;
 mod relations;
 mod signal;
 pub(crate) mod spec;
@@ -298,7 +300,7 @@ pub enum Cause {
     MachineRestarted,
     /// It crashed too often where it was.
     Crashed,
-    /// An operator moved it.
+    /// An operator moved it, or the leader did so for a placement rule or a higher priority.
     Moved,
     /// An operator restarted it.
     Restarted,
@@ -453,6 +455,9 @@ pub(crate) struct Servers {
     all: Table<ServerName, Arc<Server>>,
     extensions: Table<ServerName, Arc<ServerExtension>>,
     instances: Table<ServerName, Arc<instance::Instance>>,
+    planned_moves: Table<(ServerName, Revision), Arc<rearrange::PlannedMove>>,
+    exemptions: Table<ServerName, Arc<rearrange::Exemption>>,
+    tried: Table<ServerName, Arc<rearrange::TriedMachines>>,
     /// Not stored: it follows from the specs.
     relations: Relations,
 }

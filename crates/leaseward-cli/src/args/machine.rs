@@ -38,8 +38,8 @@ pub(crate) enum MachineCommand {
     /// Changes are stored in the cluster and survive agent restarts. They take precedence over `machine.labels` in the
     /// agent's settings until --reset.
     ///
-    /// Running servers stay where they are. The machine joins, leaves and renders config sets at once, without a
-    /// rollout. Use --dry-run to see the effects first.
+    /// Servers that no longer match move if they can. The machine joins, leaves and renders config sets at once,
+    /// without a rollout. Use --dry-run to see the effects first.
     #[command(after_help = "Examples:\n  \
             leaseward machine label m2 zone=east disk=ssd\n  \
             leaseward machine label m2 --remove disk --reset zone --dry-run")]

@@ -1,10 +1,12 @@
 //! `leaseward server`: defines, controls and inspects servers.
 
 mod actions;
+mod moves;
 
 use std::collections::BTreeSet;
 use std::io::{IsTerminal, stdin};
 use std::path::Path;
+use std::time::Duration;
 
 use leaseward::ServerName;
 use leaseward_http::internal::{Server, ServerFile, ServerList, SetPolicy};
@@ -216,21 +218,37 @@ async fn wait_until_running(session: &Session, name: &str, is_new: impl Fn(&Serv
 
 async fn apply(session: &Session, file: &Path, force: bool) -> Result<(), Diagnostic> {
     let (name, spec) = open(file)?;
-    let before = absent(get(session, &name).await)?.filter(|server| is_restarted(server, &spec));
+    let known = absent(get(session, &name).await)?;
     if let Ok(spec) = spec.to_spec() {
         warn_about(session, &name, &spec).await;
     }
-    if before.is_some() && stdin().is_terminal() {
-        session.confirm(&format!("Applying the changed spec restarts {name}."))?;
-    }
     let route = Route::server(&name)?;
     let route = if force { route.with("force", true) } else { route };
+    let moves = moves::announce(session, &route, known.as_ref(), &spec).await;
+    let before = known.filter(|server| is_restarted(server, &spec));
+    let effects = moves.iter().map(|it| format!("{} {}", if it.to.is_some() { "moves" } else { "stops" }, it.server));
+    let effects: Vec<_> = before.iter().map(|_| format!("restarts {name}")).chain(effects).collect();
+    if !effects.is_empty() && stdin().is_terminal() {
+        session.confirm(&format!("Applying the changed spec {}.", effects.join(", ")))?;
+    }
     let server: Server = session.api.call(Method::PUT, route, Some(&spec)).await?;
     note!("✓ {name} version {}", server.version);
     if server.wanted == leaseward_http::model::Wanted::Running {
         let stop = before.as_ref().and_then(|old| old.spec.to_spec().ok()).map(|old| stop_time(&old));
-        let extra = async { Specs::fetch(session).await.restart_time(&name).saturating_add(stop.unwrap_or_default()) };
+        let extra = async {
+            let specs = Specs::fetch(session).await;
+            let names = moves.iter().map(|it| &it.server).filter(|other| **other != name).chain([&name]);
+            names.map(|name| specs.restart_time(name)).fold(stop.unwrap_or_default(), Duration::saturating_add)
+        };
         let session = &session.extended(extra).await;
+        // The prediction may also have moves that were under way before.
+        let is_own = |other: &String| *other == name || spec.anti_affinity.contains(other);
+        for moved in moves.iter().filter(|it| it.to.is_some() && is_own(&it.server)) {
+            wait_until_running(session, &moved.server, |server| server.machine != moved.from).await?;
+        }
+        if moves.iter().any(|it| it.server == name) {
+            return Ok(());
+        }
         // The old process may still be running, and must not end the wait. A control script reports no PID.
         let named = before.filter(|before| before.pid != Some(0));
         let old = named.map(|before| (before.token, before.pid));

@@ -64,6 +64,15 @@ pub(crate) fn check_joining(
     Request { state, load, subject, members: &[subject], by_operator: false }.check(home, |_| true, Severity::Impaired)
 }
 
+/// Returns whether anti-affinity, in either direction, keeps two servers from sharing a machine.
+pub(super) fn are_apart(state: &State, (name, server): Member<'_>, other: &ServerName) -> bool {
+    let avoids = |server: &Server, name: &ServerName| {
+        let listed = &server.spec.apart_from;
+        !listed.is_empty() && (listed.contains(name) || listed.contains(state.defined_as(name)))
+    };
+    other != name && (avoids(server, other) || state.server(other).is_some_and(|other| avoids(other, name)))
+}
+
 /// Returns the only machine for a server that does not migrate.
 fn pin(server: &Server) -> Option<&MachineName> {
     let sent = match &server.placement {
@@ -113,11 +122,8 @@ impl Request<'_> {
             if let Some(result @ (Standby::Failed(..) | Standby::Silent)) = state.standby(member, name) {
                 return Err(Rejection { why: Unfit::Cordoned(result.to_string()), detail: Some(result.to_string()) });
             }
-            let apart = |other: &&ServerName| {
-                server.spec.apart_from.contains(other)
-                    || state.server(other).is_some_and(|other| other.spec.apart_from.contains(member))
-            };
-            let other = carried.and_then(|carried| carried.servers.iter().filter(apart).find(|other| *other != member));
+            let mut there = carried.into_iter().flat_map(|carried| carried.servers.iter().chain(&carried.unfenced));
+            let other = there.find(|other| are_apart(state, (member, server), other));
             other.map_or(Ok(()), |other| Err(Unfit::Apart(other.clone()).into()))
         })?;
         if let Some(capacity) = machine.profile.capacity {

@@ -8,7 +8,9 @@ use leaseward_state::server::{Cause, Placement, Readiness, Server, Wanted};
 use leaseward_state::{MachineName, ServerName, SetName, State};
 
 use super::fitness::{Rejection, Request};
-use super::{Choice, Load, Unfit, comes, failures_on, has_sound_links, lacked_sets, last_failure, members, preferred};
+use super::{
+    Choice, Load, Member, Unfit, comes, failures_on, has_sound_links, lacked_sets, last_failure, members, preferred,
+};
 
 /// A [`Choice`] whose reasons also cover links and groups.
 #[derive(Debug, Clone, Default)]
@@ -29,21 +31,33 @@ impl Ranking {
 /// Returns where a server could go now, together with its group.
 #[must_use]
 pub fn rank(state: &State, load: &Load, name: &ServerName, server: &Server) -> Ranking {
+    rank_among(state, load, (name, server), &|_| true)
+}
+
+/// Selects the machines that a ranking considers.
+type Allowed<'a> = &'a dyn Fn(&MachineName) -> bool;
+
+/// Ranks as if only some machines existed.
+pub(crate) fn rank_among(state: &State, load: &Load, (name, server): Member<'_>, allowed: Allowed<'_>) -> Ranking {
     let members = &members(state, name, server);
     let request = Request { state, load, subject: (name, server), members, by_operator: false };
-    let ranking = rank_request(request);
+    let ranking = rank_request(request, allowed);
     if !is_nowhere(&ranking.choice) {
         return ranking;
     }
-    // Capacity that is reserved for a dependent is useless while this server has none.
-    let mut waiting: Vec<_> = members.iter().flat_map(|(member, _)| state.dependents(member)).collect();
-    waiting.retain(|(_, dependent)| dependent.assignment().is_none());
+    let waiting = waiting_dependents(state, members);
     if waiting.is_empty() {
         return ranking;
     }
     let mut load = load.clone();
     waiting.into_iter().for_each(|dependent| load.release(dependent));
-    rank_request(Request { load: &load, ..request })
+    rank_request(Request { load: &load, ..request }, allowed)
+}
+
+/// Returns the dependents that do not run. Their reservations are useless while these servers have no machine.
+pub(crate) fn waiting_dependents<'a>(state: &'a State, members: &[Member<'_>]) -> Vec<Member<'a>> {
+    let dependents = members.iter().flat_map(|(member, _)| state.dependents(member));
+    dependents.filter(|(_, dependent)| dependent.assignment().is_none()).collect()
 }
 
 /// Returns why an operator's move would stop a server or its group without being able to start it on `to`.
@@ -56,16 +70,18 @@ pub fn move_objection(state: &State, name: &ServerName, to: &MachineName) -> Opt
             && server.assignment().is_some_and(|at| at.machine != *to && at.moving.is_none())
     };
     let subject = [(name, server)].into_iter().chain(members.iter().copied()).find(|(_, server)| would_stop(server))?;
-    let ranking = rank_request(Request { state, load: &Load::of(state), subject, members, by_operator: true });
+    let ranking =
+        rank_request(Request { state, load: &Load::of(state), subject, members, by_operator: true }, &|_| true);
     ranking.choice.unfit.get(to).filter(|why| !why.is_passing() && **why != Unfit::Unknown)?;
     ranking.reasons().find(|(machine, _)| *machine == to).map(|(_, why)| why)
 }
 
-fn is_nowhere(choice: &Choice) -> bool {
+/// Returns whether no machine is fit, or about to become so.
+pub(crate) fn is_nowhere(choice: &Choice) -> bool {
     choice.fit.is_empty() && !choice.unfit.values().any(Unfit::is_passing)
 }
 
-fn rank_request(request: Request<'_>) -> Ranking {
+fn rank_request(request: Request<'_>, allowed: Allowed<'_>) -> Ranking {
     let Request { state, members, subject: (_, server), .. } = request;
     let missing_set = |machine: &MachineName| {
         let mut arriving =
@@ -73,22 +89,26 @@ fn rank_request(request: Request<'_>) -> Ranking {
         arriving
             .find_map(|(_, server)| lacked_sets(state, &server.spec, machine).find(|set| !comes(state, set, machine)))
     };
-    let mut ranking = select(request, &missing_set);
+    let mut ranking = select(request, allowed, &missing_set);
     let lacks_set = || ranking.choice.unfit.values().any(|why| matches!(why, Unfit::Set(_)));
     if is_nowhere(&ranking.choice) && server.assignment().is_none() && lacks_set() {
         // An agent may have a copy that the cluster has forgotten. No running server is stopped on that chance.
-        ranking = select(request, &|_| None);
+        ranking = select(request, allowed, &|_| None);
     }
     order(request, &mut ranking.choice);
     ranking
 }
 
 /// Separates fit from unfit machines. `missing_set` names a config set that a machine lacks and will not get.
-fn select(request: Request<'_>, missing_set: &dyn Fn(&MachineName) -> Option<SetName>) -> Ranking {
+fn select(
+    request: Request<'_>,
+    allowed: Allowed<'_>,
+    missing_set: &dyn Fn(&MachineName) -> Option<SetName>,
+) -> Ranking {
     let Request { state, load, members, subject: (_, server), .. } = request;
     let Ranking { mut choice, mut details } = Ranking::default();
     let listed = preferred(state, members);
-    let names =
+    let names: Vec<_> =
         listed.map_or_else(|| state.machines().map(|(name, _)| name.clone()).collect(), <[MachineName]>::to_vec);
     let stays = |machine: &MachineName| match &server.placement {
         Placement::Unplaced { next: Some(next) } => {
@@ -96,7 +116,7 @@ fn select(request: Request<'_>, missing_set: &dyn Fn(&MachineName) -> Option<Set
         }
         _ => false,
     };
-    for machine in names {
+    for machine in names.into_iter().filter(allowed) {
         let rejection = request.check(&machine, |cordon| stays(&machine) && !cordon.drains, Severity::Unproven).err();
         let set = missing_set(&machine).filter(|_| !rejection.as_ref().is_some_and(Rejection::is_lasting));
         match set.map(|set| Unfit::Set(set).into()).or(rejection) {
@@ -139,7 +159,7 @@ fn select(request: Request<'_>, missing_set: &dyn Fn(&MachineName) -> Option<Set
 
 /// Applies the preferences, weakest first.
 fn order(request: Request<'_>, choice: &mut Choice) {
-    let Request { state, members, subject: (_, server), .. } = request;
+    let Request { state, members, subject: (name, server), .. } = request;
     if members.iter().any(|(_, server)| !server.spec.addresses.is_empty()) {
         choice.fit.sort_by_cached_key(|machine| !has_sound_links(state, members, machine));
     }
@@ -149,7 +169,9 @@ fn order(request: Request<'_>, choice: &mut Choice) {
     };
     let times = |machine: &MachineName| failures_on(state, server, machine);
     if sent.is_none() && last_failure(server).is_some_and(|last| times(&last.machine) > 0) {
-        choice.fit.sort_by_key(times);
+        // The failure history is bounded, and would make the earliest machines look untried.
+        let turns: BTreeMap<_, _> = state.tried_machines(name).iter().zip(0_u32..).collect();
+        choice.fit.sort_by_key(|machine| (times(machine), turns.get(machine).copied()));
         if server.spec.restart.cluster == 0 {
             // It never gives up, so it tries the machines in turn.
             let latest = |machine: &MachineName| {

@@ -2,10 +2,11 @@
 //!
 //! Invariant: running members are stopped only for a machine that suits the whole group.
 
+use leaseward_state::feature::REPLICAS;
 use leaseward_state::server::{Cause, Placement, Server, Wanted};
 use leaseward_state::{MachineName, State};
 
-use super::{exhausted, nowhere};
+use super::{exhausted, nowhere, retry};
 use crate::placement::{Load, Member, Unfit, check_joining, failures_on, last_failure, rank, should_run};
 
 /// What a group needs.
@@ -50,8 +51,20 @@ pub(super) fn judge<'a>(state: &State, load: &Load, group: &[Member<'a>]) -> Ver
     }
     let others = || fit.iter().filter(|machine| *machine != home);
     for &(name, server) in group.iter().filter(|(_, server)| is_pending(server)) {
+        if retry::is_spent(state, (name, server)) {
+            let untried = retry::rank_remaining(state, load, (name, server)).choice;
+            let may_stay = untried.fit.contains(home) || untried.unfit.get(home).is_some_and(Unfit::is_passing);
+            match untried.fit.first().filter(|_| !may_stay) {
+                Some(to) => return Verdict::Move(first, to.clone(), Cause::Grouped),
+                None => continue,
+            }
+        }
         let (to, cause) = match &server.placement {
-            Placement::Unplaced { next: None } if exhausted(state, server).is_some() => continue,
+            Placement::Unplaced { next: None }
+                if state.feature_level() < REPLICAS && exhausted(state, server).is_some() =>
+            {
+                continue;
+            }
             Placement::Unplaced { next: Some(next) }
                 if next.cause == Cause::RolledBack
                     && next.machine != *home

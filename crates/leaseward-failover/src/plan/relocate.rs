@@ -20,7 +20,7 @@ pub(super) fn look(observed: &mut LeaderObservations, state: &State, now: Durati
         .servers()
         .filter_map(|(name, server)| {
             let machine = match (outage(state, server), server.spec.failback) {
-                (Some(_), _) if has_better_link(state, &load, name, server) => server.assignment()?.machine.clone(),
+                (Some(_), _) if has_better_link(state, name, server) => server.assignment()?.machine.clone(),
                 (None, Failback::AutoAfter(_)) => better_place(state, &load, name, server)?,
                 _ => return None,
             };
@@ -117,9 +117,9 @@ pub(super) fn outage(state: &State, server: &Server) -> Option<Severity> {
     Some(link.fault.severity()).filter(|severity| *severity > Severity::Unproven)
 }
 
-/// Returns whether a machine with sound links could take a server, at the latest when it has a free start slot.
-fn has_better_link(state: &State, load: &Load, name: &ServerName, server: &Server) -> bool {
-    let (choice, members) = (choose(state, load, name, server), members(state, name, server));
+/// Returns whether a machine with sound links could take a server, at the latest when it has room and a start slot.
+fn has_better_link(state: &State, name: &ServerName, server: &Server) -> bool {
+    let (choice, members) = (choose(state, &Load::default(), name, server), members(state, name, server));
     let busy = choice.unfit.iter().filter(|(_, why)| matches!(why, Unfit::Busy(_))).map(|(machine, _)| machine);
     choice.fit.iter().chain(busy).any(|machine| has_sound_links(state, &members, machine))
 }

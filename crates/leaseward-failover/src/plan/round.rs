@@ -4,17 +4,23 @@
 //! - A server starts only while its prerequisites run.
 //! - A member of a group starts only when no other member can be alive on another machine.
 
+mod displace;
 mod moves;
+mod revise;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use leaseward_state::command::Assign;
+use leaseward_state::feature::REPLICAS;
+use leaseward_state::internal::Violation;
 use leaseward_state::server::{Cause, Destination, FenceProof, HookStep, Placement, Wanted};
 use leaseward_state::{Command, MachineName, ServerName, State, Term};
 
 use super::group::{self, Verdict};
-use super::{Fenced, LeaderObservations, Plan, backoff, cause, exhausted, fenced, nowhere, poison};
-use crate::placement::{Load, Member, Unfit, awaits_set, check_joining, home, rank, should_run, standby};
+use super::{Fenced, LeaderObservations, Plan, backoff, brake, cause, exhausted, fenced, nowhere, poison, retry};
+use crate::placement::room::RoomSearch;
+use crate::placement::{Load, Member, Unfit, awaits_set, check_joining, home, is_nowhere, should_run, standby};
 
 pub(super) struct Round<'a> {
     pub(super) state: &'a State,
@@ -24,10 +30,44 @@ pub(super) struct Round<'a> {
     pub(super) brake: Option<(String, Duration)>,
     pub(super) load: Load,
     pub(super) plan: Plan,
+    rooms: RoomSearch<'a>,
+    /// The servers for which earlier rounds made room.
+    claimants: BTreeSet<&'a ServerName>,
+    /// The result of each search for room, by the first member of the group.
+    awaited_rooms: BTreeMap<ServerName, Option<String>>,
+    misplaced: BTreeMap<&'a ServerName, BTreeSet<Violation>>,
 }
 
-impl Round<'_> {
+impl<'a> Round<'a> {
+    pub(super) fn new(
+        state: &'a State,
+        observed: &'a LeaderObservations,
+        now: Duration,
+        term: Term,
+        plan: Plan,
+    ) -> Self {
+        let (load, brake) = (Load::at(state, observed.wall), brake(state, observed, now));
+        let (rooms, misplaced) = (RoomSearch::new(state), state.misplacements());
+        let (claimants, awaited_rooms) = (BTreeSet::new(), BTreeMap::new());
+        let mut round =
+            Self { state, observed, now, term, brake, load, plan, rooms, claimants, awaited_rooms, misplaced };
+        displace::restore_claims(&mut round);
+        round
+    }
+
+    pub(super) fn precedence(&self, member: Member<'_>) -> (i32, bool) {
+        (self.rooms.priorities.of(member), self.claimants.contains(member.0))
+    }
+
+    /// Returns whether this round has already displaced one of these servers, or revised its placement.
+    fn has_rearranged(&self, members: &[Member<'_>]) -> bool {
+        members.iter().any(|(name, _)| self.rooms.has_departed(name))
+    }
+
     pub(super) fn single(&mut self, member: Member<'_>) {
+        if self.has_rearranged(&[member]) {
+            return;
+        }
         if member.1.assignment().is_none() {
             self.unassigned(member, &mut None);
         } else if !self.order_stop(member) {
@@ -36,15 +76,23 @@ impl Round<'_> {
     }
 
     pub(super) fn group(&mut self, members: &[Member<'_>]) {
+        if self.has_rearranged(members) {
+            return;
+        }
         let held = match group::judge(self.state, &self.load, members) {
             Verdict::Move(member, to, cause) => return self.relocate(member, &to, cause),
-            Verdict::Wait(why) => Some(why),
+            Verdict::Wait(why) => {
+                let running = members.iter().find(|(_, server)| server.is_staying());
+                running.and_then(|member| displace::make_room(self, *member)).or(Some(why))
+            }
             Verdict::Stay => None,
         };
         let before = self.plan.commands.len();
         for member in members {
             moves::of_assigned(self, *member);
-            if matches!(self.plan.commands[before..].last(), Some(Command::Relocate { .. })) {
+            if matches!(self.plan.commands[before..].last(), Some(Command::Relocate { .. }))
+                || self.has_rearranged(members)
+            {
                 return;
             }
         }
@@ -143,7 +191,9 @@ impl Round<'_> {
             self.plan.look_again(*left);
             return Err(why.clone());
         }
-        if let Some(why) = exhausted(state, server).or_else(|| poison(state, server)).filter(|_| !is_sent) {
+        if let Some(why) =
+            self.out_of_attempts((name, server), is_sent).or_else(|| poison(state, server).filter(|_| !is_sent))
+        {
             self.plan.commands.push(settle().unwrap_or(Command::GiveUp { server: name.clone(), why, term }));
             return Ok(());
         }
@@ -153,6 +203,7 @@ impl Round<'_> {
         for member in state.group(name) {
             self.proof(member).map_err(|why| format!("{} in its group: {why}", member.0))?;
         }
+        self.await_room((name, server), home.as_ref())?;
         let machine = self.pick((name, server), home.as_ref())?;
         if let Some(member) = state.group_blocker(name, &machine) {
             return Err(format!("waiting for {member} in its group to stop"));
@@ -177,6 +228,36 @@ impl Round<'_> {
         Ok(())
     }
 
+    /// Returns why a server is given up: it has failed too often, and no eligible machine is left to try.
+    fn out_of_attempts(&mut self, member: Member<'_>, is_sent: bool) -> Option<String> {
+        let state = self.state;
+        let why = exhausted(state, member.1)?;
+        if state.feature_level() < REPLICAS {
+            return (!is_sent).then_some(why);
+        }
+        let is_over = retry::is_spent(state, member)
+            && is_nowhere(&retry::rank_remaining(state, &self.load, member).choice)
+            && (state.start_blocker(member.0).is_some() || displace::make_room(self, member).is_none());
+        is_over.then_some(why)
+    }
+
+    /// Fails while other servers make room for this one, or while its group moves on to an untried machine.
+    fn await_room(&mut self, member: Member<'_>, home: Option<&MachineName>) -> Result<(), String> {
+        let state = self.state;
+        let must_move_on = home.is_some_and(|home| retry::barred(state, &[member]).contains(home));
+        let is_kept_out = |to| check_joining(state, &self.load, member, to).is_err_and(|why| why.is_lasting());
+        let is_expected = matches!(&member.1.placement, Placement::Unplaced { next: Some(next) }
+            if state.machine(&next.machine).is_some_and(|machine| machine.suspected.is_some()));
+        if must_move_on || home.map_or(!is_expected, is_kept_out) {
+            displace::make_room(self, member).map_or(Ok(()), Err)?;
+        }
+        if must_move_on {
+            self.plan.look_when_one_is_late(&self.load);
+            return Err("waiting for its group to move to a machine that it has not tried".into());
+        }
+        Ok(())
+    }
+
     /// Returns the proof that an expired instance is dead, or why there is none yet.
     fn proof(&mut self, (name, server): Member<'_>) -> Result<Option<FenceProof>, String> {
         let Placement::Expired(expired) = &server.placement else { return Ok(None) };
@@ -194,7 +275,7 @@ impl Round<'_> {
 
     /// Returns the machine on which a server can start now.
     fn pick(&mut self, (name, server): Member<'_>, home: Option<&MachineName>) -> Result<MachineName, String> {
-        let ranking = rank(self.state, &self.load, name, server);
+        let ranking = retry::rank_remaining(self.state, &self.load, (name, server));
         let best = home.or(ranking.choice.fit.first());
         let awaits = best.is_some_and(|machine| awaits_set(self.state, &server.spec, machine));
         let most = self.state.policy().concurrent_starts;
@@ -222,7 +303,10 @@ impl Round<'_> {
         {
             return Err(format!("{}: {why}", next.machine));
         }
-        best.cloned().ok_or_else(|| nowhere(ranking.reasons()))
+        best.cloned().ok_or_else(|| match self.state.preempted_by(name) {
+            Some(other) => format!("preempted by {other}; {}", nowhere(ranking.reasons())),
+            None => nowhere(ranking.reasons()),
+        })
     }
 
     fn back_off(&mut self, (name, server): Member<'_>, machine: &MachineName) -> Result<(), String> {

@@ -113,6 +113,11 @@ pub(super) fn cluster(page: &mut Page, state: &ClusterState) {
 fn servers(page: &mut Page, state: &ClusterState) {
     let phases = state.servers().map(|(_, server)| server::view::label(server));
     page.gauges("servers", "Servers by phase", ["phase"], count(SERVER_PHASES, phases));
+    page.gauge(
+        "servers_misplaced",
+        "Running servers that violate a placement rule",
+        state.misplacements().len() as f64,
+    );
     let servers = state.servers().flat_map(|(name, server)| {
         let current = server::view::label(server);
         SERVER_PHASES.iter().map(move |phase| ([name.as_str(), *phase], f64::from(*phase == current)))

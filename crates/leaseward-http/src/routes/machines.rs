@@ -98,8 +98,8 @@ async fn labels(
 
 /// Sets, removes or resets labels of a machine.
 ///
-/// These overrides take precedence over the agent's settings until they are reset. Running servers stay where they are.
-/// Config sets follow the new labels at once.
+/// These overrides take precedence over the agent's settings until they are reset. Servers that no longer match move
+/// if they can. Config sets follow the new labels at once.
 #[utoipa::path(
     post, path = "/v1/machines/{name}/labels", params(("name" = String, Path)), request_body = LabelMachine,
     responses((status = 200, body = LabelReport))
@@ -113,8 +113,12 @@ async fn label(
 ) -> Result<At<Response>, Fault> {
     let machine: MachineName = name(&machine)?;
     let change = LabelChange { set, remove: remove.into_iter().collect(), reset: reset.into_iter().collect() };
-    let effects = view::label::effects(&*api.read_now().await?, &machine, &change);
+    let state = api.read_now().await?;
+    let mut effects = view::label::effects(&state, &machine, &change);
     let command = Command::LabelMachine { machine: machine.clone(), change: Box::new(change) };
+    if !write.dry_run {
+        effects.extend(view::label::moves(&state, &command));
+    }
     match api.commit(&write, 0, if_match(&write, &machine), command).await {
         Ok((revision, _)) => shown_labels(&*api.after(revision, "the change")?, &machine, effects),
         Err(Fault::Foreseen(mut prediction)) => {

@@ -1,7 +1,8 @@
 //! Describes the events of servers.
 
-use leaseward_state::Event;
+use leaseward_state::event::RecordedEvent;
 use leaseward_state::server::{Cause, FenceProof, Readiness};
+use leaseward_state::{Event, State};
 use serde_json::{Value, json};
 
 use super::view;
@@ -89,6 +90,17 @@ pub(crate) fn describe(event: &Event) -> (String, Value) {
         }
         _ => Default::default(),
     }
+}
+
+/// Returns the cause and the text of an event in which the leader displaced a server or revised its placement.
+pub(crate) fn planned_move(state: &State, recorded: &RecordedEvent) -> Option<(&'static str, String)> {
+    let Event::ServerMoving { server, to, .. } = &recorded.event else { return None };
+    let planned = state.planned_move(server, recorded.revision)?;
+    Some(match &planned.room_for {
+        Some((other, _)) if planned.stops => ("preempted", format!("{server} is stopping to make room for {other}")),
+        Some((other, _)) => ("displaced", format!("{server} is moving to {to} to make room for {other}")),
+        None => ("misplaced", format!("{server} is moving to {to} to satisfy candidates, labels or anti-affinity")),
+    })
 }
 
 /// Returns why a server was placed or is moved, as one word.

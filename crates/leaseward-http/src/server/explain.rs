@@ -3,7 +3,7 @@
 use leaseward_failover::internal::Obstacles;
 use leaseward_failover::placement::{Choice, Load, Ranking, rank};
 use leaseward_state::server::{Cause, Expired, Placement, Readiness, Server, ServerStatus, Wanted};
-use leaseward_state::{ServerName, State};
+use leaseward_state::{Event, ServerName, State};
 
 use super::events::proof;
 use super::outage::is_unreachable;
@@ -16,13 +16,16 @@ use crate::view::explain::begin;
 pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) -> Option<Explanation> {
     let server = state.server(name)?;
     let ranking = rank(state, &Load::of(state), name, server);
-    let (choice, wait) = (&ranking.choice, Obstacles::new(state).of(name));
+    let obstacles = Obstacles::new(state);
+    let misplaced = obstacles.misplaced().remove(name).map(|why| format!("the server is misplaced: {why}"));
+    let (choice, wait) = (&ranking.choice, obstacles.of(name));
     let summary = wait.as_ref().and_then(|why| blocked(state, name, server, choice, why));
     let summary = summary.unwrap_or_else(|| sentence(name, server, choice));
     let mut explanation = begin(state, "server", name.as_str(), summary);
     match &server.placement {
         Placement::Assigned(assignment) => {
-            explanation.because(match assignment.cause {
+            let planned = planned_cause(state, name, assignment.cause);
+            explanation.because(planned.as_deref().unwrap_or(match assignment.cause {
                 Cause::Started => "the server was started by an operator, or for the first time",
                 Cause::MachineLost => "the session of its previous machine expired",
                 Cause::MachineRestarted => "the agent on its machine restarted",
@@ -35,7 +38,7 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
                 Cause::NetworkLost => "its previous machine lost a service network",
                 Cause::Grouped => "the server moved with its group",
                 Cause::Dependency => "a server that it starts after was interrupted",
-            });
+            }));
             match &assignment.status {
                 status if status.is_suspended() => explanation.because("an operator suspended the server"),
                 ServerStatus::Unhealthy { why, .. } => explanation.because(format!("health check failed: {why}")),
@@ -47,7 +50,7 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
             if let Some((machine, link)) = view::link_outage(state, server) {
                 explanation.because(format!("clients may not reach it on {machine}: {link}"));
             }
-            match wait {
+            match misplaced.or(wait) {
                 Some(why) if server.is_staying() && cordon.is_some_and(|cordon| cordon.drains) => {
                     explanation
                         .because(format!("{} is draining, but the server cannot move: {why}", assignment.machine));
@@ -67,6 +70,7 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
             Some(why) if leader.is_some() && state.pause_of(server).is_none() && !choice.fit.is_empty() => {
                 explanation.because(why);
             }
+            Some(why) if has_room_dispute(state, name) => explanation.because(why),
             _ => unplaced(&mut explanation, choice, leader),
         },
         Placement::Expired(expired) => ended(&mut explanation, server, expired, leader),
@@ -97,6 +101,28 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
     places(&mut explanation, state, name, server, &ranking);
     server_hints(&mut explanation, state, name, server, choice);
     Some(explanation)
+}
+
+/// Returns why the leader ended the previous instance, where the assignment's cause would blame an operator.
+fn planned_cause(state: &State, name: &ServerName, cause: Cause) -> Option<String> {
+    if !matches!(cause, Cause::Moved | Cause::Started) {
+        return None;
+    }
+    let assigned = state.server(name)?.last_token?.revision();
+    let last = state.ledger().rev().filter(|it| it.revision < assigned).find(|it| {
+        matches!(&it.event, Event::ServerMoving { server, .. } | Event::ServerWanted { server, .. }
+            | Event::ServerAssigned { server, .. } if server == name)
+    });
+    let Some(last) = last else { return (cause == Cause::Moved).then(|| "the server was moved".to_owned()) };
+    Some(match &state.planned_move(name, last.revision)?.room_for {
+        Some((other, machine)) => format!("the server made room on {machine} for {other}, which has a higher priority"),
+        None => "its previous machine violated candidates, labels or anti-affinity".to_owned(),
+    })
+}
+
+/// Returns whether a server has lost its machine to another one, or is about to take another's.
+fn has_room_dispute(state: &State, name: &ServerName) -> bool {
+    state.preempted_by(name).is_some() || state.room_claims().any(|(claimant, _)| claimant == name)
 }
 
 /// Returns the summary for a server whose obstacle says more than its phase.

@@ -11,10 +11,10 @@ use leaseward_state::event::RecordedEvent;
 use leaseward_state::server::{Cause, FenceProof, ServerStatus, Wanted};
 use leaseward_state::{Event, MachineName, ServerName, State, UnixMillis};
 
-use super::events::{cause_word, proof};
+use super::events::{cause_word, planned_move, proof};
 use super::view;
 use crate::model::{Duration, History, Incident, IncidentOutcome, Phase, Timeline};
-use crate::view::describe::describe;
+use crate::view::describe::{describe, describe_with_reason};
 use crate::view::position::{Position, steady_time};
 
 /// Returns a server's incidents in the event history, oldest first.
@@ -174,7 +174,7 @@ impl<'a> OpenIncident<'a> {
                 silent = Some(*silent_ms).filter(|silent| *silent > 0);
                 "machine_lost"
             }
-            Event::ServerMoving { cause, .. } => cause_word(*cause),
+            Event::ServerMoving { cause, .. } => planned_move(state, recorded).map_or(cause_word(*cause), |it| it.0),
             Event::ServerReported { status: ServerStatus::Restarting { .. }, .. } => "crashed",
             Event::ServerReported { status, .. } if status.is_suspended() => "suspended",
             Event::ServerReported { status: ServerStatus::Unhealthy { .. }, .. } => "unhealthy",
@@ -257,7 +257,7 @@ impl<'a> OpenIncident<'a> {
     /// Adds the next event. Returns whether the incident is over.
     fn take(&mut self, recorded: &'a RecordedEvent) -> bool {
         self.machine = machine_of(&recorded.event);
-        let (at, text) = (self.time(recorded), describe(recorded).text);
+        let (at, text) = (self.time(recorded), describe_with_reason(self.state, recorded).text);
         match &recorded.event {
             Event::ServerExpired { .. } => self.phase("expired", at, text),
             Event::ServerMoving { .. } => self.phase("asked", at, text),

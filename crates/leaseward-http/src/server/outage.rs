@@ -1,4 +1,4 @@
-//! Warns of servers that should run and may not, with the obstacle of each.
+//! Warns of servers that should run and may not, or that run on the wrong machine, with the obstacle of each.
 
 use leaseward_failover::internal::Obstacles;
 use leaseward_state::server::{Server, Wanted};
@@ -26,7 +26,10 @@ pub(crate) fn warnings(state: &State) -> Vec<String> {
     };
     let mut all: Vec<_> = state.servers().filter_map(warning).collect();
     all.sort();
-    all.into_iter().map(|(_, text)| text).collect()
+    let misplaced = obstacles.misplaced().into_iter().filter_map(|(name, why)| {
+        Some(format!("server {name} is misplaced on {}: {why}", state.server(name)?.assignment()?.machine))
+    });
+    all.into_iter().map(|(_, text)| text).chain(misplaced).collect()
 }
 
 /// Returns whether a server's machine has stopped renewing, so that its last report may be out of date.

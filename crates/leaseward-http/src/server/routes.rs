@@ -102,7 +102,8 @@ fn shown(api: &Api, server: &ServerName, committed: Revision, status: StatusCode
 
 /// Defines a server, or replaces its spec.
 ///
-/// A running server continues under the new spec.
+/// A running server continues under the new spec. It moves if its machine no longer satisfies `candidates`, `labels` or
+/// `anti_affinity`, and another machine can take it.
 #[utoipa::path(
     put, path = "/v1/servers/{name}", params(("name" = String, Path), DefineParams), request_body = ServerFile,
     responses((status = 200, body = Server), (status = 201, body = Server, description = "The server was created"))

@@ -89,9 +89,12 @@ pub struct ServerFile {
     /// The restart policy after a crash.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restart: Option<RestartFile>,
-    /// Placement priority. Higher values are placed first.
+    /// Placement priority. Higher values are placed first, and displace lower ones if they have no other machine.
     #[serde(default)]
     pub priority: i32,
+    /// Whether a server of higher priority may stop this one although no other machine can take it. Default: false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) preemptible: bool,
     /// Config sets that must be on the machine's disk before the server starts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub config: Vec<String>,
@@ -203,7 +206,8 @@ pub struct RestartFile {
     /// The time window for `in_place`. Default: 10m.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub per: Option<Duration>,
-    /// Failures across the cluster within `cluster_per` after which the server is marked as failed. Default: 6.
+    /// Failures across the cluster within `cluster_per` after which the server goes only to untried machines, and
+    /// is then marked as failed. Default: 6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<u32>,
     /// The time window for `cluster`. Default: 1h.

@@ -78,9 +78,18 @@ pub fn describe(recorded: &RecordedEvent) -> EventRecord {
     }
 }
 
-/// As [`describe`], with the principal of an administrative write.
-pub(crate) fn describe_in(state: &State, recorded: &RecordedEvent) -> EventRecord {
+/// As [`describe`], with the reason for a planned move, which the event itself cannot hold.
+pub(crate) fn describe_with_reason(state: &State, recorded: &RecordedEvent) -> EventRecord {
     let mut event = describe(recorded);
+    if let Some((cause, text)) = server::events::planned_move(state, recorded) {
+        (event.data["cause"], event.text) = (cause.into(), text);
+    }
+    event
+}
+
+/// As [`describe_with_reason`], with the principal of an administrative write.
+pub(crate) fn describe_in(state: &State, recorded: &RecordedEvent) -> EventRecord {
+    let mut event = describe_with_reason(state, recorded);
     if let Some(principal) = state.principal_at(recorded.revision) {
         event.data["principal"] = principal.to_string().into();
     }

@@ -19,7 +19,7 @@ pub(crate) use self::machine::machine;
 pub(crate) use self::node::node;
 use crate::limits::EXPLAINED_EVENTS;
 use crate::model::Explanation;
-use crate::view::describe::describe;
+use crate::view::describe::describe_with_reason;
 
 /// Starts an explanation with its summary and the recent events of the object.
 pub(crate) fn begin(state: &State, kind: &str, name: &str, sentence: String) -> Explanation {
@@ -34,7 +34,7 @@ pub(crate) fn begin(state: &State, kind: &str, name: &str, sentence: String) -> 
         .rev()
         .filter(|recorded| concerns(&recorded.event))
         .take(EXPLAINED_EVENTS)
-        .map(describe)
+        .map(|recorded| describe_with_reason(state, recorded))
         .collect();
     events.reverse();
     Explanation {

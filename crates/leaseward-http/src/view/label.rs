@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use leaseward_failover::predict::foresee;
 use leaseward_state::label::LabelChange;
-use leaseward_state::{MachineName, State};
+use leaseward_state::{Command, MachineName, State};
 use serde_json::{Value, json};
 
 use crate::model::LabelReport;
+use crate::view::prediction::prediction;
 
 type Labels = BTreeMap<String, String>;
 
@@ -36,8 +38,9 @@ pub(crate) fn effects(state: &State, name: &MachineName, change: &LabelChange) -
     let mut effects = Vec::new();
     for (server, found) in state.servers() {
         let sets = found.spec.needs_sets.iter().filter_map(|set| state.set(&set.parse().ok()?));
-        let mut selectors = sets.map(|set| &set.spec.members).chain([&found.spec.labels]);
+        let mut selectors = sets.map(|set| &set.spec.members);
         if found.assignment().is_some_and(|at| at.machine == *name)
+            && matches(&found.spec.labels).1
             && selectors.any(|required| matches(required) == (true, false))
         {
             effects.push(format!("server/{server} keeps running on {name}, but cannot be placed there again"));
@@ -64,6 +67,16 @@ pub(crate) fn effects(state: &State, name: &MachineName, change: &LabelChange) -
         });
     }
     effects
+}
+
+/// Returns what a change of labels does to running servers.
+pub(crate) fn moves(state: &State, command: &Command) -> Vec<String> {
+    if state.servers().all(|(_, server)| server.spec.labels.is_empty()) {
+        return Vec::new();
+    }
+    let mut foreseen = foresee(state, command).unwrap_or_default();
+    foreseen.retain(|it| it.from.is_some() && (it.to != it.from || it.why_not.is_some()));
+    prediction(state, String::new(), &foreseen).servers.into_iter().map(|it| it.sentence).collect()
 }
 
 pub(crate) fn event(name: &MachineName, change: &LabelChange) -> (String, Value) {

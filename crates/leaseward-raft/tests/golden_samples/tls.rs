@@ -8,7 +8,8 @@ use leaseward_state::access::Credential;
 use leaseward_state::audit::{Action, AuditRecord, Principal};
 use leaseward_state::config::Digest;
 use leaseward_state::internal::{
-    DiskFault, Doc, DrainCommand, Extension, LeaseCommand, ReportDisks, TeardownPoll, TimerExtension,
+    Departure, DiskFault, Doc, DrainCommand, Extension, LeaseCommand, Rearrange, ReportDisks, TeardownPoll,
+    TimerExtension,
 };
 use leaseward_state::label::{LabelChange, LabelSources};
 use leaseward_state::network::{LinkFault, NetworkReport, Route};
@@ -157,6 +158,19 @@ pub(crate) fn all_commands() -> Vec<Command> {
                 server: super::server(),
                 epoch: leaseward_state::Revision(3),
                 failure: Some("exit 1".into()),
+            }
+            .into(),
+        ],
+        vec![
+            Rearrange {
+                room_for: Some((super::server(), machine())),
+                departures: vec![Departure {
+                    server: super::server(),
+                    token: Some(super::TOKEN),
+                    version: 3,
+                    to: Some(machine()),
+                }],
+                term: leaseward_state::Term(2),
             }
             .into(),
         ],

@@ -39,6 +39,7 @@ named_commands! {
     Disks(crate::machine::disk::ReportDisks),
     Instances(crate::server::instance::InstanceCommand),
     Standby(crate::standby::command::ReportStandby),
+    Rearrange(crate::server::rearrange::Rearrange),
     Lease(crate::lease::command::LeaseCommand),
     Drain(crate::machine::drain::DrainCommand),
 }

@@ -3,12 +3,13 @@
 use super::{ClusterPolicy, Pause, Policy, VOTERS_MIN_DEFAULT};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
-use crate::feature::SAFE_DEFAULTS;
+use crate::feature::{REPLICAS, SAFE_DEFAULTS};
 use crate::lease::apply::restore_wait::follow_restore_wait;
 use crate::limits::{NAMES_MAX, VOTER_SILENCE_MS_MIN, VOTERS_MAX};
 use crate::machine::apply::{all_orders_changed, set_cordon};
 use crate::record::stored::stored;
 use crate::refusal::Refusal;
+use crate::server::apply::rearrange::exempt_misplaced;
 use crate::server::apply::{check_pause, pause_server};
 use crate::state::State;
 use crate::state::capability::{Capability, Hooks};
@@ -123,6 +124,9 @@ pub(crate) fn raise_feature_level(state: &mut State, to: u32, events: &mut Vec<E
     if state.revision() == Revision(1) && to >= SAFE_DEFAULTS {
         state.policy.initial_level.insert((), to);
         state.policy.current.edit().voters_min = VOTERS_MIN_DEFAULT;
+    }
+    if state.feature_level() < REPLICAS && to >= REPLICAS {
+        exempt_misplaced(state);
     }
     if to > state.feature_level() {
         state.raise_level(to);

@@ -5,6 +5,7 @@ pub(crate) mod failover_target;
 pub(crate) mod fence;
 mod group;
 pub(crate) mod instances;
+pub(crate) mod rearrange;
 pub(crate) mod reports;
 mod validate;
 
@@ -16,7 +17,7 @@ use self::fence::{expire_server, free_fenced};
 use self::group::{
     check_unreferenced, indexed_options, move_group, relations_with, restart_dependents, wake_prerequisites,
 };
-use self::validate::{check_addresses, check_spec, check_standby};
+use self::validate::{check_addresses, check_preemptible, check_spec, check_standby};
 use super::{
     Assignment, Cause, Destination, FenceEarned, Placement, Server, ServerOptions, ServerSpec, ServerStatus, Servers,
     Wanted,
@@ -37,7 +38,7 @@ use crate::state::State;
 use crate::state::capability::{Capability, Hooks};
 use crate::token::FencingToken;
 
-stored!(Servers: all, extensions, instances; relations);
+stored!(Servers: all, extensions, instances, planned_moves, exemptions, tried; relations);
 
 impl Capability for Servers {
     const HOOKS: Hooks = Hooks {
@@ -75,6 +76,7 @@ pub(crate) fn put_server(
     check_version("server", name.as_str(), known.map(|known| known.version), if_version)?;
     let (extension, is_same) = resolve_extension("server", name.as_str(), state.server_extension(name), extension)?;
     instances::check_definition(state, name, spec, &extension)?;
+    check_preemptible(&extension)?;
     check_standby(spec, &extension)?;
     check_addresses(state, name, spec, &extension)?;
     let version = known.map_or(1, |server| server.version + 1);
@@ -96,6 +98,7 @@ pub(crate) fn put_server(
     state.servers.relations = relations;
     state.servers.relations.set_service(name, extension.with_service.as_ref());
     wake_prerequisites(state, name);
+    rearrange::review_exemption(state, name, spec);
     state.servers.extensions.set(name, extension);
     state.servers.all.insert(name.clone(), Arc::new(server));
     if let Some(machine) = machine {
@@ -154,6 +157,8 @@ fn delete_server(state: &mut State, name: &ServerName, events: &mut Vec<Event>) 
     }
     state.servers.all.remove(name);
     state.servers.extensions.remove(name);
+    state.servers.exemptions.remove(name);
+    state.servers.tried.remove(name);
     state.servers.relations.set_service(name, None);
     state.servers.relations.set(name, &ServerOptions::default());
     events.push(Event::ServerRemoved { server: name.clone() });
@@ -183,6 +188,7 @@ fn change_wanted(state: &mut State, name: &ServerName, wanted: Wanted, events: &
     }
     if failed || started_again {
         server.failures.clear();
+        state.servers.tried.remove(name);
     }
     if let Placement::Assigned(assignment) = &mut server.placement
         && wanted == Wanted::Stopped

@@ -23,6 +23,13 @@ impl State {
         self.servers.all.get(name).map(|found| &**found)
     }
 
+    /// Returns a server with the state's own copy of its name.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn named_server(&self, name: &ServerName) -> Option<(&ServerName, &Server)> {
+        self.servers.all.get_key_value(name).map(|(name, found)| (name, &**found))
+    }
+
     /// Returns the added settings of a server, unless all have their defaults.
     #[doc(hidden)]
     #[must_use]

@@ -53,7 +53,7 @@ pub struct ServerSpec {
     pub stop_grace_ms: u64,
     /// The restart policy after a crash.
     pub restart: RestartPolicy,
-    /// Higher is placed first.
+    /// Higher is placed first, and displaces lower.
     pub priority: i32,
     /// Addresses that follow it.
     pub addresses: Vec<FloatingAddress>,
@@ -322,7 +322,7 @@ pub struct RestartPolicy {
     pub per_ms: u64,
     /// Waits before the restarts, in milliseconds; the last one repeats.
     pub backoff_ms: Vec<u64>,
-    /// Failures in the whole cluster within `cluster_per_ms`; after them it is failed.
+    /// Failures in the whole cluster within `cluster_per_ms`; after them it goes only to untried machines, and then fails.
     pub cluster: u32,
     /// The window of `cluster`, in milliseconds.
     pub cluster_per_ms: u64,
@@ -351,6 +351,8 @@ document! {
         pub standby_check: Option<crate::standby::spec::StandbyCheck> = since crate::feature::REPLICAS,
         /// The service on whose machine the server runs, and only while that service is active.
         pub with_service: Option<crate::name::ServiceName> = since crate::feature::REPLICAS,
+        /// Whether a server of higher priority may stop it although no other machine can take it.
+        pub preemptible: bool = since crate::feature::REPLICAS,
         #[cfg(test)]
         pub(crate) example: bool = since crate::feature::FEATURE_LEVEL,
     }

@@ -10,6 +10,8 @@ use leaseward_state::server::{Assignment, Cause, Failback, FailoverTarget, Place
 use leaseward_state::{Command, MachineName, State};
 
 use super::Round;
+use super::displace::make_room;
+use super::revise::{revise, violations};
 use crate::limits::{IMPAIRED_SETTLE, LINK_SETTLE};
 use crate::placement::{Member, choose, has_sound_links, members, rank};
 use crate::plan::relocate::{could_go, outage};
@@ -58,9 +60,10 @@ pub(super) fn of_assigned(round: &mut Round<'_>, member: Member<'_>) {
     let is_draining = machine.and_then(|machine| machine.cordoned.as_ref()).is_some_and(|cordon| cordon.drains);
     let outage = outage(state, server);
     let must_leave = is_draining || outage.is_some();
+    let is_misplaced = !violations(round, name).is_empty();
     let pause = state.pause_of(server).map(|pause| format!("paused: {}", pause.why));
     if let Some(why) = pause.or_else(|| group::pause(state, &state.group(name))) {
-        if must_leave {
+        if must_leave || is_misplaced {
             round.wait(name, why);
         }
     } else if machine.is_some_and(|machine| machine.suspected.is_some()) {
@@ -71,6 +74,10 @@ pub(super) fn of_assigned(round: &mut Round<'_>, member: Member<'_>) {
         leave_link(round, member, &at.machine, severity);
     } else if is_draining {
         drain(round, member, &at.machine);
+    } else if is_misplaced {
+        if let Err(why) = revise(round, member, &at.machine) {
+            round.wait(name, why);
+        }
     } else if let Failback::AutoAfter(stable_ms) = server.spec.failback
         && let Some((to, since)) = round.observed.could_return.get(name)
         && is_due(round, *since + Duration::from_millis(stable_ms))
@@ -90,7 +97,14 @@ fn is_due(round: &mut Round<'_>, due: Duration) -> bool {
 
 fn drain(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineName) {
     let is_overdue = round.state.drain(from).is_some_and(|drain| drain.deadline <= round.state.elapsed());
-    if is_leaving(round.state, from) || plan_moves_from(round.state, &round.plan, from) {
+    let is_queued = is_leaving(round.state, from) || plan_moves_from(round.state, &round.plan, from);
+    if !is_overdue
+        && (!is_queued || round.claimants.contains(name))
+        && let Some(why) = make_room(round, (name, server))
+    {
+        return round.wait(name, why);
+    }
+    if is_queued {
         return;
     }
     let ranking = rank(round.state, &round.load, name, server);
@@ -103,6 +117,14 @@ fn drain(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineName) 
 
 fn leave_link(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineName, severity: Severity) {
     let state = round.state;
+    let settle = if severity == Severity::Unusable { LINK_SETTLE } else { IMPAIRED_SETTLE };
+    let since = round.observed.could_return.get(name).map(|(_, since)| *since);
+    if round.rooms.priorities.is_raised(name)
+        && (round.claimants.contains(name) || since.is_some_and(|since| is_due(round, since + settle)))
+        && let Some(why) = make_room(round, (name, server))
+    {
+        return round.wait(name, why);
+    }
     let (ranking, members) = (rank(state, &round.load, name, server), members(state, name, server));
     let Some(to) = ranking.choice.fit.iter().find(|machine| has_sound_links(state, &members, machine)) else {
         let recovering = ranking.choice.fit.iter().map(|machine| (machine, "its link has just recovered".to_owned()));
@@ -110,8 +132,8 @@ fn leave_link(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineN
         round.plan.look_when_one_is_late(&round.load);
         return round.wait(name, format!("no machine is better: {}", nowhere(others)));
     };
-    let since = round.observed.could_return.get(name).map_or(round.now, |(_, since)| *since);
-    if is_due(round, since + if severity == Severity::Unusable { LINK_SETTLE } else { IMPAIRED_SETTLE }) {
+    let due = since.unwrap_or(round.now) + settle;
+    if is_due(round, due) {
         round.relocate((name, server), to, Cause::NetworkLost);
     }
 }

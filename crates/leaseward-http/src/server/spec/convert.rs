@@ -47,6 +47,7 @@ impl ServerFile {
     /// As [`Self::to_spec`].
     pub fn to_stored(&self) -> Result<(ServerSpec, ServerExtension), Box<Problem>> {
         let (spec, mut added) = (self.to_spec()?, ServerExtension::default());
+        added.preemptible = self.preemptible;
         for vip in self.vips.iter().filter(|vip| vip.probe == Some(false)) {
             added.unprobed.insert(vip.parse_ip()?);
         }
@@ -59,6 +60,7 @@ impl ServerFile {
     pub fn from_stored(name: &str, spec: &ServerSpec, added: Option<&ServerExtension>) -> Self {
         let mut file = Self::from_spec(name, spec);
         let Some(added) = added else { return file };
+        file.preemptible = added.preemptible;
         for vip in &mut file.vips {
             vip.probe = vip.parse_ip().is_ok_and(|ip| added.unprobed.contains(&ip)).then_some(false);
         }

@@ -69,7 +69,7 @@ pub(super) fn expire_server(
     let stood_ms = state.age_ms(assignment.at, assignment.token.revision());
     if why == GrantEnd::Expired && stood_ms < state.policy().poison_within_ms {
         let why = format!("the machine was lost {stood_ms} ms after the server was placed on it");
-        count_failure(state, &mut server, &assignment, assignment.restarts, &why, true);
+        count_failure(state, name, &mut server, &assignment, assignment.restarts, &why, true);
     }
     server.placement = Placement::Expired(expired);
     store_server(state, name, server);

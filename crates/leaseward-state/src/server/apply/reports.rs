@@ -15,6 +15,7 @@ use crate::name::ServerName;
 use crate::refusal::Refusal;
 use crate::server::apply::group::restart_dependents;
 use crate::server::apply::instances::follow_report;
+use crate::server::apply::rearrange::record_try;
 use crate::server::{
     Assignment, Cause, Certificate, Destination, Failure, FenceProof, HookStep, Placement, Server, ServerStatus,
 };
@@ -113,14 +114,14 @@ fn report_assigned(
             }
             events.push(reported(&status));
             restart_dependents(state, name, events);
-            count_failure(state, &mut server, &assignment, restarts.saturating_sub(1), why, false);
+            count_failure(state, name, &mut server, &assignment, restarts.saturating_sub(1), why, false);
             assignment.status = status;
             assignment.restarts = *restarts;
             server.placement = Placement::Assigned(assignment);
         }
         ServerReport::Dead { certificate, failure } => {
             if let Some(why) = failure {
-                count_failure(state, &mut server, &assignment, assignment.restarts, why, false);
+                count_failure(state, name, &mut server, &assignment, assignment.restarts, why, false);
             }
             record_stop(state, name, server, assignment, failure.as_deref(), Some(certificate), events);
             return;
@@ -138,7 +139,7 @@ fn report_assigned(
             return;
         }
         ServerReport::NotStarted { why } => {
-            count_failure(state, &mut server, &assignment, assignment.restarts, why, false);
+            count_failure(state, name, &mut server, &assignment, assignment.restarts, why, false);
             record_stop(state, name, server, assignment, Some(why), None, events);
             return;
         }
@@ -159,7 +160,9 @@ fn record_stop(
     // A server that cannot start after a move returns to the machine where it worked.
     let back = assignment.back_to.clone().filter(|_| why.is_some());
     let back = back.map(|machine| Destination { machine, cause: Cause::RolledBack, back_to: None });
-    server.placement = Placement::Unplaced { next: assignment.moving.clone().or(back) };
+    // A preempted server has no claim to its machine.
+    let next = assignment.moving.clone().or(back).filter(|_| state.preempted_by(name).is_none());
+    server.placement = Placement::Unplaced { next };
     store_server(state, name, server);
     state.sessions.remove_lease(&name.lease(), assignment.session, state.revision());
     state.leases.free(&name.lease());
@@ -179,7 +182,8 @@ fn record_stop(
 
 /// Counts a failure once per token and restart, however often it is reported.
 pub(super) fn count_failure(
-    state: &State,
+    state: &mut State,
+    name: &ServerName,
     server: &mut Server,
     assignment: &Assignment,
     attempt: u32,
@@ -189,6 +193,9 @@ pub(super) fn count_failure(
     let counted = |failure: &Failure| failure.token == assignment.token && failure.attempt == attempt;
     if server.failures.iter().any(counted) {
         return;
+    }
+    if !machine_lost {
+        record_try(state, name, server, &assignment.machine);
     }
     server.failures.push(Failure {
         token: assignment.token,

@@ -52,6 +52,15 @@ pub(super) fn check_standby(spec: &ServerSpec, added: &ServerExtension) -> Resul
     check.broken_rule().or(conflict).map_or(Ok(()), |why| Err(Refusal::Invalid(why.into())))
 }
 
+/// Only a server that is free to choose its machine is ever displaced.
+pub(super) fn check_preemptible(added: &ServerExtension) -> Result<(), Refusal> {
+    if added.preemptible && (added.per_machine || added.with_service.is_some()) {
+        let why = "a server that is `per_machine` or runs `with` a service is never displaced: remove `preemptible`";
+        return Err(Refusal::Invalid(why.into()));
+    }
+    Ok(())
+}
+
 pub(super) fn check_spec(spec: &ServerSpec) -> Result<(), Refusal> {
     let options = ServerOptions::read(&spec.environment).map_err(Refusal::Invalid)?;
     if options.kind.has_command() && spec.command.first().is_none_or(String::is_empty) {

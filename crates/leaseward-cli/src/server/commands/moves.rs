@@ -1,0 +1,45 @@
+//! Shows which running servers a new spec moves, stops or leaves misplaced.
+//!
+//! The prediction is advisory: if it fails, the real request reports the error.
+
+use leaseward_http::internal::{Server, ServerFile};
+use leaseward_http::model::Predicted;
+use reqwest::Method;
+
+use crate::api::route::Route;
+use crate::output::printer::note;
+use crate::session::Session;
+
+/// Prints the effects of applying `new` at `route`, and returns the servers that would leave their machines.
+pub(super) async fn announce(
+    session: &Session,
+    route: &Route,
+    old: Option<&Server>,
+    new: &ServerFile,
+) -> Vec<Predicted> {
+    if session.api.is_dry_run() || !affects_placement(old.map(|old| &old.spec), new) {
+        return Vec::new();
+    }
+    let Ok(prediction) = session.api.foresee(Method::PUT, route, Some(new), &[]).await else { return Vec::new() };
+    let mut servers = prediction.servers;
+    servers.retain(|it| it.from.is_some());
+    for server in &servers {
+        if server.why_not.is_some() {
+            note!("warning: {}", server.sentence);
+        } else if server.to != server.from {
+            note!("{}", server.sentence);
+        }
+    }
+    servers.retain(|it| it.to != it.from);
+    servers
+}
+
+/// A prediction runs the planner many times, so other changes do without one.
+fn affects_placement(old: Option<&ServerFile>, new: &ServerFile) -> bool {
+    let rules = |file: &ServerFile| {
+        let (spec, added) = file.to_stored().ok()?;
+        let standing = (spec.priority, spec.weight, spec.migrates, added.preemptible, spec.options().with);
+        Some((standing, spec.candidates, spec.labels, spec.apart_from))
+    };
+    old.map_or(new.priority != 0 || !new.anti_affinity.is_empty(), |old| rules(old) != rules(new))
+}

@@ -1,0 +1,118 @@
+//! Makes room for a server that has no machine to go to.
+//!
+//! Invariants:
+//! - Servers are planned by falling priority, and each round reserves the room again. No later server can take it.
+//! - A victim counts on its machine until it is proven dead, so the ordinary checks keep the new server waiting.
+
+use std::collections::BTreeSet;
+
+use leaseward_state::internal::{Departure, Rearrange};
+use leaseward_state::server::Placement;
+use leaseward_state::{MachineName, ServerName};
+
+use super::Round;
+use crate::placement::room::{Claim, Room, admit, has_sets};
+use crate::placement::{
+    Load, Member, Unfit, has_sound_links, home, members, rank_among, should_run, waiting_dependents,
+};
+use crate::plan::relocate::outage;
+use crate::plan::retry;
+
+/// Finds the servers that are waiting for the room that was made for them. A member of a less important group that
+/// never had that room loses its reservation on it.
+pub(super) fn restore_claims(round: &mut Round<'_>) {
+    let state = round.state;
+    for (name, machine) in state.room_claims().collect::<BTreeSet<_>>() {
+        let Some(server) = state.server(name).filter(|server| should_run(server)) else { continue };
+        round.claimants.extend(members(state, name, server).into_iter().map(|(member, _)| member));
+        let priorities = &round.rooms.priorities;
+        let there: Vec<_> = round.load.servers_on(machine).filter_map(|other| state.named_server(other)).collect();
+        for other in there.into_iter().filter(|other| priorities.of(*other) < priorities.of((name, server))) {
+            if matches!(other.1.placement, Placement::Unplaced { next: None } | Placement::Expired(_)) {
+                round.load.release_on(machine, other);
+            }
+        }
+    }
+}
+
+/// Displaces servers for this one and its group, if it needs that. Returns what it then waits for.
+pub(super) fn make_room(round: &mut Round<'_>, (name, server): Member<'_>) -> Option<String> {
+    if !round.rooms.priorities.is_raised(name) {
+        return None;
+    }
+    let members = members(round.state, name, server);
+    let root = members[0].0;
+    if let Some(known) = round.awaited_rooms.get(root) {
+        return known.clone();
+    }
+    let awaited = find_room(round, (name, server), &members).map(|Room { machine, victims, leaving }| {
+        members.iter().for_each(|member| round.load.reserve(&machine, *member));
+        if !victims.is_empty() {
+            send_away(round, &machine, &victims, Some(name));
+        }
+        let names: Vec<_> = victims.iter().map(|(member, _)| member.0).chain(leaving).map(ServerName::as_str).collect();
+        match names.is_empty() {
+            true => format!("waiting for room on {machine}"),
+            false => format!("waiting for {} to leave {machine}", names.join(", ")),
+        }
+    });
+    round.awaited_rooms.insert(root.clone(), awaited.clone());
+    awaited
+}
+
+fn find_room<'a>(round: &mut Round<'a>, subject: Member<'_>, members: &[Member<'_>]) -> Option<Room<'a>> {
+    let state = round.state;
+    if members.iter().any(|(_, server)| state.pause_of(server).is_some()) {
+        return None;
+    }
+    let barred = retry::barred(state, members);
+    let needs_link = members.iter().any(|(_, server)| outage(state, server).is_some());
+    let allowed = |to: &MachineName| !barred.contains(to) && (!needs_link || has_sound_links(state, members, to));
+    let choice = rank_among(state, &round.load, subject, &allowed).choice;
+    let busy = choice.unfit.iter().filter(|(_, why)| matches!(why, Unfit::Busy(_))).map(|(machine, _)| machine);
+    let mut open =
+        choice.fit.iter().filter(|to| !matches!(choice.unfit.get(*to), Some(Unfit::FailedThere(_)))).chain(busy);
+    if let Some(only) = open.next() {
+        // The server may have to wait for its turn, and its victims must not return meanwhile.
+        if open.next().is_none() && round.claimants.contains(subject.0) {
+            members.iter().for_each(|member| round.load.reserve(only, *member));
+        }
+        return None;
+    }
+    // A server that could retry where it failed displaces others only for a machine that it has not tried.
+    let (failed, ignored) = match choice.fit.is_empty() {
+        true => (Vec::new(), waiting_dependents(state, members)),
+        false => (members.iter().flat_map(|member| retry::failed_on(state, *member)).collect(), Vec::new()),
+    };
+    let empty = Load::default();
+    let mut machines = rank_among(state, &empty, subject, &allowed).choice.fit;
+    machines.retain(|to| {
+        !failed.contains(&to) && has_sets(state, members, to) && admit(state, &empty, members, to).is_ok()
+    });
+    let own = subject.1.assignment().map(|at| &at.machine).or_else(|| home(state, subject.0));
+    machines.sort_by_key(|machine| Some(machine) != own);
+    let claim = Claim { members, priority: round.rooms.priorities.of(subject), ignored: &ignored };
+    round.rooms.find(&mut round.load, claim, &machines)
+}
+
+/// Proposes that servers leave a machine, and reserves their destinations.
+pub(super) fn send_away(
+    round: &mut Round<'_>,
+    from: &MachineName,
+    servers: &[(Member<'_>, Option<&MachineName>)],
+    room_for: Option<&ServerName>,
+) {
+    let mut departures = Vec::new();
+    for &((name, server), to) in servers {
+        round.rooms.depart(name, from);
+        to.inspect(|to| round.load.reserve(to, (name, server)));
+        departures.push(Departure {
+            server: name.clone(),
+            token: server.last_token,
+            version: server.version,
+            to: to.cloned(),
+        });
+    }
+    let room_for = room_for.map(|name| (name.clone(), from.clone()));
+    round.plan.commands.push(Rearrange { room_for, departures, term: round.term }.into());
+}

@@ -1,0 +1,85 @@
+//! Moves a running server that violates its candidates, labels or anti-affinity.
+//!
+//! Invariants:
+//! - The server stops only for a machine that satisfies every rule, so one move ends the violation.
+//! - Of two servers that must be apart, only one moves.
+
+use std::cmp::Reverse;
+
+use leaseward_state::internal::Violation;
+use leaseward_state::{MachineName, ServerName};
+
+use super::Round;
+use super::displace::{make_room, send_away};
+use crate::placement::room::are_movable;
+use crate::placement::{Choice, Member, Unfit, members, rank};
+use crate::plan::nowhere;
+
+/// Returns the violations that a server must resolve, and that this round has not resolved yet.
+pub(super) fn violations(round: &Round<'_>, name: &ServerName) -> Vec<Violation> {
+    let is_open = |it: &&Violation| {
+        !round.state.tolerates(name, it)
+            && !matches!(it, Violation::AntiAffinity(other) if round.rooms.has_departed(other))
+    };
+    round.misplaced.get(name).into_iter().flatten().filter(is_open).cloned().collect()
+}
+
+/// Moves a misplaced server with its group, or returns why it stays for now.
+pub(super) fn revise(round: &mut Round<'_>, member: Member<'_>, from: &MachineName) -> Result<(), String> {
+    let (state, (name, server)) = (round.state, member);
+    let violations = violations(round, name);
+    let others: Option<Vec<_>> = violations.iter().map(|it| gives_way(round, member, it)).collect();
+    if let Some(others) = others {
+        return Err(format!("waiting for {} to move", others.join(", ")));
+    }
+    let members = members(state, name, server);
+    let most = state.policy().concurrent_starts;
+    let is_queued = most > 0 && round.load.in_transit() >= most as usize;
+    let awaited = if is_queued && !round.claimants.contains(name) { None } else { make_room(round, member) };
+    if let Some(awaited) = awaited {
+        return Err(awaited);
+    }
+    if !server.spec.migrates {
+        return Err("automatic migration is disabled: move or stop the server".into());
+    }
+    round.plan.look_when_one_is_late(&round.load);
+    if is_queued {
+        return Err(format!("the limit of {most} concurrent starts has been reached"));
+    }
+    if !are_movable(state, &members) {
+        return Err("waiting for a member of its group to stop".into());
+    }
+    let ranking = rank(state, &round.load, name, server);
+    let Some(to) = target(&ranking.choice) else {
+        let others = ranking.reasons().filter(|(machine, _)| *machine != from);
+        return Err(format!("no other machine can take it: {}", nowhere(others)));
+    };
+    let elsewhere = members.iter().filter(|(_, server)| server.assignment().is_none_or(|at| at.machine != *to));
+    send_away(round, from, &elsewhere.map(|member| (*member, Some(to))).collect::<Vec<_>>(), None);
+    round.load.give(state, to, name, server);
+    Ok(())
+}
+
+/// Returns the best machine that is no last resort.
+fn target(choice: &Choice) -> Option<&MachineName> {
+    choice.fit.iter().find(|machine| !choice.unfit.contains_key(*machine))
+}
+
+/// Returns the other server of a conflict if that one will move: it can, and it has the lower priority or, among
+/// equals, declared the anti-affinity.
+fn gives_way<'v>(round: &Round<'_>, member: Member<'_>, violation: &'v Violation) -> Option<&'v str> {
+    let (state, Violation::AntiAffinity(name)) = (round.state, violation) else { return None };
+    let other = (name, state.server(name)?);
+    let standing = |own: Member<'_>, rival: Member<'_>| {
+        (round.rooms.priorities.of(own), !own.1.spec.apart_from.contains(rival.0), Reverse(own.0.clone()))
+    };
+    if standing(other, member) > standing(member, other)
+        || state.tolerates(name, &Violation::AntiAffinity(member.0.clone()))
+        || !are_movable(state, &members(state, name, other.1))
+    {
+        return None;
+    }
+    let choice = rank(state, &round.load, name, other.1).choice;
+    let can_move = target(&choice).is_some() || choice.unfit.values().any(|why| matches!(why, Unfit::Busy(_)));
+    can_move.then_some(name.as_str())
+}

@@ -1,0 +1,204 @@
+//! Tests that servers make room for those of higher priority.
+
+use leaseward_failover::predict::foresee_deaths;
+use leaseward_state::internal::ServerExtension;
+use leaseward_state::network::LinkFault;
+use leaseward_state::policy::Pause;
+use leaseward_state::server::{ServerSpec, Wanted};
+use leaseward_state::{Command, Reply, Term};
+
+use crate::run::{add_address, relate};
+use crate::world::{World, machines, server};
+
+impl World {
+    /// Returns a cluster whose machines m1 to m3 have these capacities, and no limit on starts.
+    pub(crate) fn sized(capacities: [u32; 3]) -> Self {
+        let mut world = Self::three();
+        for (name, capacity) in ["m1", "m2", "m3"].into_iter().zip(capacities) {
+            world.machine_with(name, |profile| (profile.capacity, profile.start_slots) = (Some(capacity), 0));
+        }
+        world
+    }
+
+    /// Changes a server's spec, or defines the server.
+    pub(crate) fn edit(&mut self, name: &str, change: impl FnOnce(&mut ServerSpec, &mut ServerExtension)) {
+        let name = server(name);
+        let mut spec = self.state.server(&name).map_or_else(|| ServerSpec::new(["serve"]), |it| it.spec.clone());
+        let known = self.state.server_extension(&name).cloned();
+        let mut added = known.clone().unwrap_or_default();
+        change(&mut spec, &mut added);
+        self.apply(
+            Command::PutServer { server: name, spec: spec.into(), if_version: None }.extended(added, known.as_ref()),
+        );
+    }
+
+    /// Defines a server, and returns the steps that follow.
+    pub(crate) fn add(&mut self, name: &str, priority: i32, weight: u32, on: &[&str]) -> String {
+        self.edit(name, |spec, _| (spec.priority, spec.weight, spec.candidates) = (priority, weight, machines(on)));
+        self.converge()
+    }
+
+    pub(crate) fn separate(&mut self, name: &str, other: &str) {
+        self.edit(name, |spec, _| spec.apart_from = vec![server(other)]);
+    }
+
+    pub(crate) fn opt_in(&mut self, name: &str) {
+        self.edit(name, |_, added| added.preemptible = true);
+    }
+}
+
+pub(crate) fn pause() -> Option<Pause> {
+    Some(Pause { why: "debugging".into(), until: None })
+}
+
+/// Runs `db` on m3 and `minor` on m2, the only other machine for `db`.
+fn pair(capacity: u32, minor_on: &[&str]) -> World {
+    let mut world = World::sized([capacity; 3]);
+    world.add("db", 9, 1, &["m3", "m2"]);
+    world.add("minor", 0, 1, minor_on);
+    world
+}
+
+#[test]
+fn capacity_and_anti_affinity_yield_to_a_failover() {
+    for (capacity, name, other) in [(1, "db", "nobody"), (9, "db", "minor"), (9, "minor", "db")] {
+        let mut world = pair(capacity, &["m2", "m1"]);
+        world.separate(name, other);
+        let predicted = foresee_deaths(&world.state, &machines(&["m3"]));
+        assert_eq!(predicted.iter().flat_map(|it| it.to.clone()).collect::<Vec<_>>(), machines(&["m2", "m1"]));
+        assert_eq!(predicted[0].wait_ms, predicted[1].wait_ms.map(|stop| stop + 3_106));
+        world.close("m3");
+        assert_eq!(world.converge(), "-minor +minor@m1&+db@m2");
+    }
+}
+
+#[test]
+fn a_stop_needs_the_opt_in_and_ends_when_there_is_room() {
+    let mut world = pair(1, &["m2", "m3"]);
+    world.drain("m3", "repair");
+    assert_eq!(world.converge(), "");
+    world.opt_in("minor");
+    assert_eq!(world.converge(), "-minor -db +db@m2");
+    world.copy().assert_plan("minor waits: preempted by db");
+    world.uncordon("m3");
+    assert_eq!(world.converge(), "+minor@m3");
+}
+
+#[test]
+fn a_lost_link_displaces() {
+    let mut world = pair(1, &["m2", "m1"]);
+    world.edit("db", |spec, _| add_address(spec, "10.1.0.50"));
+    world.link("m3", Some(LinkFault::Down));
+    assert_eq!(world.converge(), "-minor +minor@m1&-db +db@m2");
+}
+
+#[test]
+fn nothing_is_displaced_in_vain_or_against_a_pause() {
+    let obstacles: [fn(&mut World); 9] = [
+        |world| world.pause("minor", pause()),
+        |world| world.pause("db", pause()),
+        |world| world.cordon("m2", "repair"),
+        |world| world.edit("minor", |spec, _| spec.priority = 9),
+        |world| world.edit("minor", |spec, _| spec.migrates = false),
+        |world| world.edit("db", |spec, _| spec.weight = 2),
+        |world| world.edit("db", |spec, _| spec.needs_sets = vec!["app".into()]),
+        |world| world.edit("db", |spec, _| relate(spec, &["minor"], None)),
+        |world| {
+            world.server("disk", |spec| spec.candidates = machines(&["m3"]));
+            world.edit("db", |spec, _| relate(spec, &["disk"], None));
+        },
+    ];
+    for (number, obstacle) in obstacles.into_iter().enumerate() {
+        let mut world = pair(1, &["m2", "m1"]);
+        world.close("m3");
+        obstacle(&mut world);
+        assert_eq!(world.converge(), "", "{number}");
+    }
+}
+
+#[test]
+fn the_lowest_and_fewest_servers_move() {
+    for (weight, victims) in [(1, "-a "), (2, "-c "), (3, "-a&-c "), (5, "-c&-d ")] {
+        let mut world = World::sized([7, 9, 7]);
+        for (name, priority, weight) in [("a", 0, 1), ("b", 0, 1), ("c", 0, 2), ("d", 1, 3)] {
+            world.add(name, priority, weight, &["m1", "m2"]);
+        }
+        world.add("e", 2, 7, &["m3", "m2"]);
+        let steps = world.add("db", 9, weight, &["m3", "m1"]);
+        assert!(steps.starts_with(victims) && steps.contains("+db@m1"), "{steps}");
+    }
+}
+
+#[test]
+fn victims_do_not_count_on_the_same_free_place() {
+    let mut world = World::sized([2, 1, 0]);
+    world.add("a", 0, 1, &["m1", "m2"]);
+    world.add("b", 0, 1, &["m1", "m2"]);
+    assert_eq!(world.add("db", 9, 2, &["m1"]), "");
+    world.opt_in("a");
+    assert_eq!(world.converge(), "-a&-b +db@m1&+b@m2");
+}
+
+#[test]
+fn room_is_held_while_victims_stop_one_by_one() {
+    let mut world = World::sized([2, 0, 0]);
+    for name in ["x", "y"] {
+        world.opt_in(name);
+        world.converge();
+    }
+    world.server("db", |spec| (spec.priority, spec.weight) = (9, 2));
+    world.carry_out();
+    world.dead("x", None);
+    world.server("a", |spec| spec.priority = 9);
+    world.new_master();
+    world.assert_plan("db waits: waiting for y to leave m1");
+    assert_eq!(world.converge(), "-y +db@m1");
+}
+
+#[test]
+fn an_unfenced_victim_still_keeps_its_opponent_out() {
+    let mut world = pair(9, &["m2", "m1"]);
+    world.separate("minor", "db");
+    world.close("m3");
+    world.confirm_dead("m3");
+    world.carry_out();
+    world.machine_back("m2", false);
+    world.carry_out();
+    assert_eq!(world.at("db"), None);
+    world.dead("minor", None);
+    assert_eq!(world.converge(), "+minor@m1&+db@m2");
+}
+
+#[test]
+fn groups_displace_and_are_displaced_as_a_whole() {
+    let mut world = World::sized([2, 0, 0]);
+    world.opt_in("x");
+    world.server("y", |spec| relate(spec, &["x"], Some("x")));
+    world.converge();
+    world.server("db", |_| ());
+    world.server("app", |spec| relate(spec, &["db"], Some("db")));
+    assert_eq!(world.add("app", 9, 1, &[]), "");
+    world.opt_in("y");
+    assert_eq!(world.converge(), "-y -x +db@m1 +app@m1");
+    world.wanted("app", Wanted::Stopped);
+    world.wanted("db", Wanted::Stopped);
+    assert_eq!(world.converge(), "-app -db +x@m1 +y@m1");
+}
+
+#[test]
+fn an_outdated_displacement_is_refused() {
+    let changes: [fn(&mut World); 4] = [
+        |world| world.pause("minor", pause()),
+        |world| world.edit("minor", |spec, _| spec.priority = 99),
+        |world| world.wanted("db", Wanted::Stopped),
+        |world| world.close("m1"),
+    ];
+    for change in changes {
+        let mut world = pair(1, &["m2", "m1"]);
+        world.drain("m3", "repair");
+        let command = world.plan(Term(1)).commands.remove(0);
+        change(&mut world);
+        assert!(matches!(world.apply(command), Reply::Refused(_)));
+        assert!(world.state.server(&server("minor")).unwrap().is_staying());
+    }
+}

@@ -1,0 +1,128 @@
+//! Applies the leader's revisions of placements, and keeps the records that they depend on.
+//!
+//! Invariant: a running server is stopped without a destination only if it is `preemptible`.
+
+use std::sync::Arc;
+
+use super::group::send;
+use super::{known_server, set_placement};
+use crate::command::{Outcome, Reply};
+use crate::event::Event;
+use crate::feature::REPLICAS;
+use crate::limits::FAILURES_KEPT_MAX;
+use crate::name::{MachineName, ServerName};
+use crate::record::stored::DocRow;
+use crate::refusal::Refusal;
+use crate::server::rearrange::{Departure, Exemption, PlannedMove, Rearrange, TriedMachines};
+use crate::server::{Cause, Destination, Placement, Server, ServerSpec, Wanted};
+use crate::state::State;
+use crate::token::Revision;
+
+impl DocRow for PlannedMove {
+    const TABLE: &str = "planned_moves";
+    type Key = (ServerName, Revision);
+}
+
+impl DocRow for Exemption {
+    const TABLE: &str = "placement_exemptions";
+    type Key = ServerName;
+}
+
+impl DocRow for TriedMachines {
+    const TABLE: &str = "tried_machines";
+    type Key = ServerName;
+}
+
+pub(crate) fn rearrange(state: &mut State, command: &Rearrange, events: &mut Vec<Event>) -> Outcome {
+    let Rearrange { room_for, departures, .. } = command;
+    if let Some((name, machine)) = room_for {
+        check_wanted(state, name, Some(machine))?;
+    }
+    departures.iter().try_for_each(|departure| check_departure(state, departure))?;
+    for key @ (name, revision) in state.servers.planned_moves.clone().keys() {
+        if *revision <= state.compacted() && !state.has_not_started_since(name, *revision) {
+            state.servers.planned_moves.remove(key);
+        }
+    }
+    for Departure { server: name, to, .. } in departures {
+        let Some(server) = state.server(name).cloned() else { continue };
+        let next = to.clone().map(|machine| Destination { machine, cause: Cause::Moved, back_to: None });
+        if let Some(machine) = server.assignment().map(|at| at.machine.clone()) {
+            let key = (name.clone(), state.revision());
+            let planned = PlannedMove { room_for: room_for.clone(), stops: to.is_none() };
+            state.servers.planned_moves.insert(key, Arc::new(planned));
+            let next = next.unwrap_or(Destination { machine, cause: Cause::Dependency, back_to: None });
+            send(state, name, server, &next, events);
+        } else if matches!(server.placement, Placement::Unplaced { .. }) {
+            set_placement(state, name, Placement::Unplaced { next });
+        }
+    }
+    Ok(Reply::Done)
+}
+
+fn outdated(name: &ServerName, why: &str) -> Refusal {
+    Refusal::Outdated(format!("server/{name}: {why}"))
+}
+
+fn check_wanted<'a>(state: &'a State, name: &ServerName, to: Option<&MachineName>) -> Result<&'a Server, Refusal> {
+    let server = known_server(state, name)?;
+    if server.wanted != Wanted::Running || state.pause_of(server).is_some() {
+        return Err(outdated(name, "the server is stopped or paused"));
+    }
+    if to.is_some_and(|to| state.machine(to).is_none_or(|machine| machine.session.is_none())) {
+        return Err(outdated(name, "the target machine is not connected"));
+    }
+    Ok(server)
+}
+
+fn check_departure(state: &State, Departure { server: name, token, version, to }: &Departure) -> Result<(), Refusal> {
+    let server = check_wanted(state, name, to.as_ref())?;
+    let is_assigned = server.assignment().is_some();
+    if (server.last_token, server.version) != (*token, *version) || is_assigned && !server.is_staying() {
+        return Err(outdated(name, "its assignment or its spec has changed"));
+    }
+    if is_assigned && to.is_none() && !state.server_extension(name).is_some_and(|added| added.preemptible) {
+        return Err(outdated(name, "the server is not preemptible"));
+    }
+    Ok(())
+}
+
+/// Exempts the present violations, as the cluster reaches [`REPLICAS`].
+pub(crate) fn exempt_misplaced(state: &mut State) {
+    let found: Vec<_> = state.misplacements().into_iter().map(|(name, rules)| (name.clone(), rules)).collect();
+    for (name, violations) in found {
+        let token = state.server(&name).and_then(|server| server.last_token);
+        state.servers.exemptions.set(&name, Exemption { token, violations });
+    }
+}
+
+/// Ends a server's exemption if this new spec changes its placement rules.
+pub(super) fn review_exemption(state: &mut State, name: &ServerName, new: &ServerSpec) {
+    let Some(old) = state.server(name).map(|server| &server.spec) else { return };
+    if old.candidates != new.candidates || old.labels != new.labels || old.apart_from != new.apart_from {
+        state.servers.exemptions.remove(name);
+    }
+}
+
+/// Records the machine of a failure that `server` does not list yet. A series is long once it has used up
+/// `restart.cluster`, or has filled the history. Until then, the history has all its machines.
+pub(super) fn record_try(state: &mut State, name: &ServerName, server: &Server, machine: &MachineName) {
+    let policy = &server.spec.restart;
+    let has_limit = (1..=FAILURES_KEPT_MAX).contains(&(policy.cluster as usize));
+    let since = if has_limit { state.now().0.saturating_sub(policy.cluster_per_ms) } else { 0 };
+    let series = || server.failures.iter().filter(|failure| failure.at.0 >= since && !failure.machine_lost);
+    let is_long = if has_limit {
+        series().count() >= policy.cluster as usize
+    } else {
+        server.failures.len() >= FAILURES_KEPT_MAX
+    };
+    let mut machines = Vec::new();
+    if is_long && state.feature_level() >= REPLICAS {
+        machines.extend(state.tried_machines(name).iter().filter(|known| state.machine(known).is_some()).cloned());
+        for latest in series().map(|failure| &failure.machine).chain([machine]) {
+            machines.retain(|other| other != latest);
+            machines.push(latest.clone());
+        }
+    }
+    state.servers.tried.set(name, TriedMachines { machines });
+}
