@@ -247,3 +247,29 @@ async fn example_runs_in_a_secure_cluster_that_audits_writes_and_hides_secrets()
         site.fails("leaseward service apply -f bad.toml", error);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replicas_follow_and_the_highest_position_is_promoted() {
+    let scene = Scene::start("10s", "exactly-once").await;
+    let token = scene.active_on("a", 0).await;
+    scene.write("at-a", "1 5");
+    scene.write("at-b", "1 5");
+    scene.write("follow", "echo $LEASEWARD_PRIMARY $LEASEWARD_PRIMARY_ADDRESS $LEASEWARD_TOKEN.; exit 1");
+    scene.apply(
+        "candidates = ['a', 'b']\nfollow = ['sh', 'follow']\nposition = ['sh', '-c', 'cat at-$LEASEWARD_SERVER']",
+    );
+    scene.until("explain service/queue", &format!("a 127.0.0.1 {token}.")).await;
+    assert!(scene.run("service move queue --to b").expect_err("refused").contains("does not follow"));
+    scene.write("follow", "test $LEASEWARD_SERVER = b || sleep 600");
+    scene.until("explain service/queue", "follows the primary").await;
+    scene.works("service move queue --to b");
+    let token = scene.active_on("b", token).await;
+
+    // The round has to cancel `follow` in a.
+    scene.write("at-a", "1 4");
+    scene.works("server kill b");
+    scene.until("explain service/queue", "at position 1:4").await;
+    scene.until("explain service/queue", "--to a --force").await;
+    scene.works("service move queue --to a --force");
+    scene.active_on("a", token).await;
+}

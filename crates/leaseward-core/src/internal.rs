@@ -3,7 +3,7 @@
 use crate::client::Client;
 use crate::cluster::{self, Cluster};
 pub use crate::service::agent::run_services;
-pub use crate::service::hosts::{HostCommand, HostPhase, ServiceHosts};
+pub use crate::service::hosts::{HostCommand, HostPhase, ServiceHost, ServiceHosts};
 pub use crate::timer::leader::run_timers;
 pub use crate::voter::backup::recover::back_up;
 

@@ -11,6 +11,9 @@
 //! 4. `leaseward-node/src/supervisor/owner/actions.rs` runs `activate` and the checks inside the server.
 //! 5. `service/agent.rs` reports the results. The planner grants the service again only after `deactivate` has
 //!    succeeded or the server is fenced.
+//!
+//! `service/agent/replicas.rs` runs `follow` and `position` in the candidates.
 
 pub(crate) mod agent;
 pub(crate) mod hosts;
+pub(crate) mod step_down;

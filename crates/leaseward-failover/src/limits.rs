@@ -50,6 +50,12 @@ pub const SERVICE_CLAIM_WITHIN: Duration = Duration::from_secs(10);
 /// How long the leader waits for a deactivation beyond the spec's timeouts. It covers an agent restart.
 pub const SERVICE_REPORT_MARGIN: Duration = Duration::from_secs(30);
 
+/// How long a round waits for the positions that it may do without. It covers a quick restart of an instance or agent.
+pub(crate) const POSITIONS_WITHIN: Duration = Duration::from_secs(10);
+
+/// How long a planned move waits for its target, unless `position_timeout` is longer. No write is accepted meanwhile.
+pub(crate) const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
+
 /// The wait before a service returns to a server on which it failed. It doubles with each failure.
 pub const SERVICE_BACKOFF: Duration = Duration::from_secs(1);
 

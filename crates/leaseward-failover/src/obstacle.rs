@@ -64,6 +64,10 @@ impl<'a> Obstacles<'a> {
                 {
                     return Some(format!("waiting for service {service} to be deactivated"));
                 }
+                let mut services = state.services().filter(|_| !server.is_staying());
+                if let Some((service, _)) = services.find(|(it, _)| state.service_holder(it) == Some(name)) {
+                    return Some(format!("waiting for a replica of service {service} to catch up"));
+                }
             }
             _ => {}
         }

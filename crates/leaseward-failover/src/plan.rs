@@ -101,6 +101,7 @@ pub fn plan(state: &State, observed: &LeaderObservations, now: Duration, term: T
             Some(_) => {}
         }
     }
+    service::drain_services(&mut round.plan, state, term);
     service::fence_hosts(&mut round.plan, state, observed, now, term);
     round.plan
 }

@@ -8,11 +8,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leaseward_state::command::ServerReport;
+use leaseward_state::internal::{Duty, DutyResult, Position, ReplicaAction};
 use leaseward_state::internal::{ReportStandby, Standby};
 use leaseward_state::order::Action;
 use leaseward_state::server::{Cause, Certificate, Exit, Placement, Server, ServerStatus, Wanted};
 use leaseward_state::service::{ServiceAction, ServiceReport};
-use leaseward_state::{Command, Entry, Event, MachineName, Reply, ServerName, State, Term};
+use leaseward_state::{Command, Entry, Event, MachineName, Reply, ServerName, ServiceName, State, Term};
 
 use crate::limits::FORESEEN_ROUNDS_MAX;
 use crate::obstacle::Obstacles;
@@ -215,11 +216,13 @@ impl DryRun {
                             Some(_) if at.ending.is_some() => Some(ServiceReport::Deactivated),
                             Some(_) => at.active_since.is_none().then_some(ServiceReport::Activated),
                         };
-                        let (token, attempt) = (at.token, at.claim.unwrap_or(0));
-                        report.map(|report| ServiceAction::Report { token, attempt, report })
+                        let restarts = self.state.ready_host(&at.server).map_or(0, |host| host.restarts);
+                        let (token, attempt) = (at.token, at.claim.unwrap_or(restarts));
+                        report.map(|report| ServiceAction::Report { token, attempt, report }.on(name))
                     }
                 };
-                if action.is_none_or(|action| matches!(self.apply(action.on(name)), Reply::Refused(_))) {
+                let action = replica_report(&self.state, name).or(action);
+                if action.is_none_or(|action| matches!(self.apply(action), Reply::Refused(_))) {
                     break;
                 }
                 changed = true;
@@ -341,6 +344,20 @@ impl DryRun {
             to,
         })
     }
+}
+
+/// Returns the next report of a service's candidates. Each has every write, unless it is known not to follow.
+fn replica_report(state: &State, name: &ServiceName) -> Option<Command> {
+    let record = state.replication(name)?;
+    let newest = record.replicas.values().filter_map(|it| it.bound).fold(record.needed(), Position::max);
+    record.replicas.iter().filter(|(_, it)| it.error.is_none() && it.position.is_none()).find_map(|(server, it)| {
+        let is_current = state.is_following(name, server) || record.primary.iter().all(|it| it.run.server == *server);
+        let result = match it.duty? {
+            Duty::Follow(_) => DutyResult::Followed,
+            _ => DutyResult::At(if is_current { newest } else { Position::default() }),
+        };
+        Some(ReplicaAction::Report(it.run.clone()?, it.duty?, result).on(name))
+    })
 }
 
 /// Returns whether time alone would cause the command, so that it is not an effect of the predicted change.

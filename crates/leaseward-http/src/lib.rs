@@ -67,6 +67,6 @@ pub mod internal {
     pub use crate::model::problem::{ProblemBody, Reason};
     pub use crate::server::model::{Server, ServerList};
     pub use crate::server::spec::ServerFile;
-    pub use crate::service::model::{Service, ServiceList};
+    pub use crate::service::model::{ReplicaPhase, Service, ServiceList, ServiceReplica};
     pub use crate::service::spec::ServiceFile;
 }

@@ -10,6 +10,7 @@
 pub(crate) mod events;
 pub(crate) mod explain;
 pub(crate) mod model;
+pub(crate) mod replicas;
 pub(crate) mod routes;
 pub(crate) mod spec;
 pub(crate) mod view;

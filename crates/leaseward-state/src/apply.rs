@@ -39,6 +39,7 @@ use crate::server::apply::{
 };
 use crate::service::ServiceAction;
 use crate::service::apply::apply_service;
+use crate::service::apply::rounds::apply_replica;
 use crate::session::apply::{acquire_opening, close_sessions, end_session, open_session};
 use crate::standby::apply::report_standby;
 use crate::state::{CAPABILITIES, State};
@@ -134,6 +135,7 @@ fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<E
             NamedCommand::Instances(command) => step_instances(state, command, events),
             NamedCommand::Standby(report) => report_standby(state, report, events),
             NamedCommand::Rearrange(command) => rearrange(state, command, events),
+            NamedCommand::Replica(command) => apply_replica(state, command, events),
             NamedCommand::Lease(command) => apply_lease(state, command, events),
             NamedCommand::Drain(command) => apply_drain(state, command, events),
         },

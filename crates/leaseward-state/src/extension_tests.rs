@@ -41,7 +41,7 @@ fn puts(example: bool) -> [(Command, Extension); 4] {
     let set = Command::PutSet { set: "a".parse().unwrap(), spec: Box::default(), if_version };
     [
         (server, Extension::Server(ServerExtension { example, ..ServerExtension::default() })),
-        (service, Extension::Service(ServiceExtension { example })),
+        (service, Extension::Service(ServiceExtension { example, ..ServiceExtension::default() })),
         (timer.into(), Extension::Timer(TimerExtension { example })),
         (set, Extension::Set(SetExtension { example })),
     ]

@@ -176,6 +176,9 @@ pub const SERVICE_CANDIDATES_MAX: usize = 32;
 /// The shortest timeout or check interval of a service, in milliseconds. Each command starts a process.
 pub const SERVICE_TIME_MS_MIN: u64 = 100;
 
+/// The longest time limit of `follow`, in milliseconds. It may have to copy a whole database.
+pub(crate) const FOLLOW_MS_MAX: u64 = 24 * 3_600_000;
+
 /// An activation that was healthy for this long ends a series of failures, in milliseconds.
 pub const SERVICE_STABLE_MS: u64 = 60_000;
 

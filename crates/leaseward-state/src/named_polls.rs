@@ -47,6 +47,7 @@ macro_rules! named_polls {
 
 named_polls! {
     Machine(crate::machine::poll::MachinePoll) = since QUERIES,
+    Replica(crate::service::replication::poll::ReplicaPoll) = since crate::feature::REPLICAS,
     Service(crate::service::poll::ServicePoll) = since QUERIES,
     Standby(crate::standby::poll::StandbyPoll) = since crate::feature::REPLICAS,
     Teardown(crate::server::poll::TeardownPoll) = since QUERIES,

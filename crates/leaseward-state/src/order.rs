@@ -71,12 +71,14 @@ impl State {
                     // A server stops after its services, and is killed if one cannot be deactivated.
                     // Without its network it is out of service, and a `deactivate` that hangs must not prolong that.
                     let is_cut_off = assignment.moving.as_ref().is_some_and(|to| to.cause == Cause::NetworkLost);
+                    let is_idle = || services().next().is_none() && !self.feeds_switchover(name);
                     let action = if services().any(|(_, at)| at.fencing) {
                         Action::Kill
-                    } else if stop && self.stop_blocker(name).is_none() && (is_cut_off || services().next().is_none()) {
+                    } else if stop && self.stop_blocker(name).is_none() && (is_cut_off || is_idle()) {
                         Action::Stop { grace_ms: server.spec.stop_grace_ms }
                     } else {
-                        let (version, spec) = (server.version, Box::new(server.spec.clone()));
+                        let spec = stop.then(|| self.held_spec(name)).flatten().unwrap_or(&server.spec);
+                        let (version, spec) = (server.version, Box::new(spec.clone()));
                         let (paused, clients) = (self.pause_of(server).is_some(), server.clients.clone());
                         Action::Run { version, spec, paused, clients }
                     };

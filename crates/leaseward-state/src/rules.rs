@@ -38,6 +38,20 @@ pub enum SafetyRule {
     RestoreLeases,
     /// A restore waits for the server instances that its backup does not know.
     RestoreServers,
+    /// The winner of a round reaches every reported position.
+    PromoteHighest,
+    /// A round waits for the candidates that may have writes.
+    RoundAwaits,
+    /// Positions are read only after the old primary is deactivated or fenced.
+    RoundAfterFence,
+    /// A restart voids an instance's position, its grant and its activation.
+    RestartVoids,
+    /// The winner of a round reaches the position that was recorded for the last primary.
+    PositionFloor,
+    /// A planned move waits for the old primary's position.
+    MoveCatchUp,
+    /// A round does without a stopped candidate only if the winner reaches that candidate's bound.
+    ExcuseBound,
 }
 
 #[cfg(feature = "mutants")]

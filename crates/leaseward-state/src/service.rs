@@ -13,6 +13,9 @@
 //! 3. `apply.rs` stores the service and grants it to a running host.
 //! 4. `apply/activation.rs` follows the activation from claim to end. `guard.rs` halts a service that kills its hosts.
 //! 5. `query.rs` returns the order for the host's agent. `companions.rs` delays `deactivate` for the service's servers.
+//!
+//! With `position` or `follow`, `apply/tracking.rs` keeps the record in `replication.rs` current, and `apply/rounds.rs`
+//! grants the service only to the winner of a round.
 
 pub(crate) mod apply;
 mod command;
@@ -20,6 +23,7 @@ mod companions;
 mod guard;
 pub(crate) mod poll;
 mod query;
+pub(crate) mod replication;
 pub(crate) mod spec;
 
 use std::collections::BTreeMap;
@@ -28,6 +32,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use self::guard::ServiceGuard;
+use self::replication::Replication;
 use self::spec::ServiceExtension;
 use crate::name::{MachineName, ServerName, ServiceName};
 use crate::table::Table;
@@ -113,4 +118,5 @@ pub(crate) struct Services {
     extensions: Table<ServiceName, Arc<ServiceExtension>>,
     holds: Table<ServiceName, Arc<companions::DeactivationHold>>,
     guards: Table<ServiceName, Arc<ServiceGuard>>,
+    replication: Table<ServiceName, Arc<Replication>>,
 }

@@ -29,7 +29,8 @@ pub(crate) enum ServiceCommand {
     },
     /// Move a service to another running server.
     ///
-    /// If the service's deactivate command fails, its current host server is killed and restarted.
+    /// If the service's deactivate command fails, its current host server is killed and restarted. A service with
+    /// a position command moves only if the target catches up, and otherwise returns to its host.
     #[command(after_help = "Examples:\n  \
             leaseward service move queue --to pay-1 --dry-run\n  \
             leaseward service move queue --to pay-1 --yes")]
@@ -39,6 +40,9 @@ pub(crate) enum ServiceCommand {
         /// Server to move the service to.
         #[arg(long)]
         to: String,
+        /// Promote the server whatever its position, and lose the writes that it lacks.
+        #[arg(long)]
+        force: bool,
     },
     /// Show a service's activations, moves and failures.
     #[command(after_help = "Examples:\n  leaseward service history queue\n  leaseward service history queue -o json")]

@@ -4,7 +4,7 @@ use std::io::{IsTerminal, stdin};
 use std::path::Path;
 use std::time::Duration;
 
-use leaseward_http::internal::{Service, ServiceFile, ServiceList};
+use leaseward_http::internal::{ReplicaPhase, Service, ServiceFile, ServiceList};
 use leaseward_http::model::{EventList, ServicePhase};
 use leaseward_state::Code;
 use reqwest::Method;
@@ -46,10 +46,19 @@ pub(crate) async fn run(session: &Session, command: ServiceCommand) -> Result<()
             }
             Ok(())
         }
-        ServiceCommand::Move { name, to } => {
+        ServiceCommand::Move { name, to, force } => {
             let before = get(session, &name).await?;
-            session.confirm(&format!("This deactivates {name} and activates it on {to}."))?;
-            let route = Route::service(&name)?.then("move").with("to", &to);
+            let loss = if force { " Writes that have not reached that server are lost." } else { "" };
+            session.confirm(&format!("This deactivates {name} and activates it on {to}.{loss}"))?;
+            let is_joining = |service: &Service| {
+                service.spec.position.is_some()
+                    && service.replicas.iter().any(|it| it.server == to && it.phase == ReplicaPhase::Joining)
+            };
+            if is_joining(&before) && !force && !session.global.no_wait {
+                let has_joined = async || Ok(!is_joining(&get(session, &name).await?));
+                session.until(&format!("{to} to follow the primary"), has_joined).await?;
+            }
+            let route = Route::service(&name)?.then("move").with("to", &to).forced(force);
             let service = api.call(Method::POST, route, None::<&()>).await?;
             wait_until_active(session, Some(&before), service, Some(&to)).await
         }
@@ -70,8 +79,8 @@ fn open(file: &Path) -> Result<(String, ServiceFile), Diagnostic> {
 async fn apply(session: &Session, name: &str, spec: &ServiceFile) -> Result<(), Diagnostic> {
     let before = absent(get(session, name).await)?;
     if let Some(Service { server: Some(host), spec: old, .. }) = &before
-        && let (Ok((old, old_added)), Ok((new, new_added))) = (old.to_stored(), spec.to_stored())
-        && !(old.activates_alike(&new) && old_added == new_added && spec.candidates.contains(host))
+        && let (Ok(old), Ok(new)) = (old.to_spec(), spec.to_spec())
+        && !(old.activates_alike(&new) && (spec.candidates.contains(host) || old.candidates == new.candidates))
         && stdin().is_terminal()
     {
         session.confirm(&format!("Applying the changed spec deactivates {name} and activates it again."))?;
@@ -104,7 +113,8 @@ async fn wait_until_active(
     if session.global.no_wait {
         return printer::object(&session.output, &service, &columns());
     }
-    let attempts = if target.is_some() { 1 } else { service.spec.candidates.len() as u32 + 1 };
+    let attempts =
+        if target.is_some() { 1 } else { service.spec.candidates.len().max(service.replicas.len()) as u32 + 1 };
     let time = before.map_or(Duration::ZERO, cycle_time) + cycle_time(&service) * attempts;
     let (session, name) = (&session.extended(async { time }).await, service.name.clone());
     let mut reported = before.map(|before| before.failures.clone()).unwrap_or_default();
@@ -119,11 +129,15 @@ async fn wait_until_active(
         Ok(has_failed || matches!(service.phase, ServicePhase::Active | ServicePhase::Inactive))
     };
     session.until(&format!("{name} to be active"), is_settled).await.map_err(|error| with_history(error, &name))?;
+    for replica in service.replicas.iter().filter(|replica| replica.phase == ReplicaPhase::Failing) {
+        note!("warning: {name} on {}: {}", replica.server, replica.status);
+    }
+    let is_failing = service.replicas.iter().any(|replica| replica.phase == ReplicaPhase::Failing);
     match service.phase {
         ServicePhase::Active if target.is_none() || target == service.server.as_deref() => {
             note!("✓ {name} is {}", service.status);
         }
-        ServicePhase::Inactive if target.is_none() && service.failures.is_empty() => {
+        ServicePhase::Inactive if target.is_none() && service.failures.is_empty() && !is_failing => {
             note!("warning: {name} is inactive: {}", service.status);
         }
         _ => {
@@ -136,7 +150,8 @@ async fn wait_until_active(
 }
 
 fn cycle_time(service: &Service) -> Duration {
-    Duration::from_millis(service.spec.to_spec().map_or(0, |spec| spec.cycle_ms()))
+    let round_ms = service.spec.position_timeout.map_or(0, leaseward_http::model::Duration::millis);
+    Duration::from_millis(service.spec.to_spec().map_or(0, |spec| spec.cycle_ms()) + round_ms)
 }
 
 fn with_history(error: Diagnostic, name: &str) -> Diagnostic {

@@ -1,5 +1,7 @@
 //! Builds the machine agent's configuration from the settings.
 
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::PathBuf;
 
 use leaseward::agent::AgentConfig;
@@ -10,7 +12,7 @@ use leaseward_sync::format::secret::{Key, Keys};
 use leaseward_sync::member::template::Filler;
 
 use crate::output::diagnostic::Diagnostic;
-use crate::settings::Settings;
+use crate::settings::{Role, Settings};
 
 pub(crate) fn agent_config(settings: &Settings) -> Result<AgentConfig, Diagnostic> {
     let name = MachineName::new(settings.node.name.clone())
@@ -41,6 +43,30 @@ pub(crate) fn agent_config(settings: &Settings) -> Result<AgentConfig, Diagnosti
     config.watchdog = settings.machine.watchdog.clone().map(|device| (device, timeout));
     config.capacity = settings.machine.capacity;
     config.start_slots = settings.machine.start_slots.unwrap_or(config.start_slots);
-    config.address = settings.node.advertise.clone().unwrap_or_else(|| settings.node.listen.ip().to_string());
+    config.address = machine_address(settings);
     Ok(config)
+}
+
+/// Returns the host name or IP address at which other machines reach this one.
+fn machine_address(settings: &Settings) -> String {
+    let listen = settings.node.listen.ip();
+    // A member listens nowhere, so it usually has the default, which is a loopback address.
+    let is_unknown = settings.node.role == Role::Member && (listen.is_loopback() || listen.is_unspecified());
+    let detected = || is_unknown.then(|| own_address(settings.cluster.join.first().map(String::as_str))).flatten();
+    settings.node.advertise.clone().unwrap_or_else(|| detected().unwrap_or(listen).to_string())
+}
+
+/// Returns the source address of the route to `peer`, or else of the first route. No packet is sent.
+pub(crate) fn own_address(peer: Option<&str>) -> Option<IpAddr> {
+    let table = fs::read_to_string("/proc/net/route").unwrap_or_default();
+    let routed = table.lines().filter_map(|line| {
+        let field = |at| u32::from_str_radix(line.split_whitespace().nth(at)?, 16).ok().map(u32::from_be);
+        let (network, gateway) = (field(1)?, field(2)?);
+        Some(SocketAddr::from((Ipv4Addr::from_bits(if gateway == 0 { network | 1 } else { gateway }), 7421)))
+    });
+    peer.and_then(|peer| peer.to_socket_addrs().ok()).into_iter().flatten().chain(routed).find_map(|to| {
+        let any = if to.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
+        let socket = UdpSocket::bind((any, 0)).ok()?;
+        socket.connect(to).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
+    })
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 use leaseward_raft_proto::codec::encoded_len;
 use leaseward_raft_proto::net::connection::{CallError, Connection};
 use leaseward_raft_proto::net::wire::{AgentQuery, AgentQueryResult, MachineView, RpcRequest, RpcResponse};
-use leaseward_state::internal::{Doc, Extended, Extensions, NamedPoll, Orders, Respond};
+use leaseward_state::internal::{Doc, Extended, Extensions, NamedPoll, Orders, ReplicaPoll, ReplicaView, Respond};
 use leaseward_state::propose::{Committed, NotCommitted};
-use leaseward_state::{Command, MachineName, Request, Revision};
+use leaseward_state::{Code, Command, MachineName, Request, Revision};
 
 use crate::client::Client;
 use crate::client::negotiate::{Negotiator, accepted, unexpected};
@@ -54,6 +54,33 @@ impl Client {
         match accepted(self.poll_orders_on(connection, &RpcRequest::Poll(poll.into())).await?)? {
             RpcResponse::Polled(bytes) => P::decode(bytes.as_slice()).ok_or_else(|| unexpected(&"malformed orders")),
             other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Reads a machine's duties in replicas. Returns `None` if the node is too old, so that the cluster has no replicas.
+    pub(crate) async fn replica_view(
+        &self,
+        negotiator: &mut Negotiator,
+        poll: ReplicaPoll,
+    ) -> Result<Option<ReplicaView>, Error> {
+        let turn = self.turn();
+        let read = async {
+            let connection = negotiator.connection(self).await?;
+            accepted(self.ask_on(&connection, &RpcRequest::Poll(poll.into()), ATTEMPT).await?.0)
+        };
+        match read.await {
+            Ok(RpcResponse::Polled(bytes)) => {
+                if bytes.as_slice().len() > SHARED_BYTES_MAX {
+                    self.detour(self.turn());
+                }
+                ReplicaPoll::decode(bytes.as_slice()).map(Some).ok_or_else(|| unexpected(&"malformed orders"))
+            }
+            Ok(other) => Err(unexpected(&other)),
+            Err(error) if error.code() == Code::Unsupported => Ok(None),
+            Err(error) => {
+                self.rotate(turn).await;
+                Err(error)
+            }
         }
     }
 

@@ -40,7 +40,8 @@ pub(crate) fn start(
     member.filler = config.filler.clone();
     let gate = Arc::new(DrainSlots::new(client.another(), config.machine.clone(), Arc::clone(&config.readiness)));
     let source = Arc::new(FromVoters::of(client).spread().beside(config.blobs.clone()));
-    let servers = Arc::new(Reloader { supervisor: supervisor.clone(), stop: stop.clone() });
+    let (client, machine) = (client.sharing(), config.machine.clone());
+    let servers = Arc::new(Reloader { client, machine, supervisor: supervisor.clone(), stop: stop.clone() });
     (Member::spawn_with_servers(member, wanted, source, gate, servers, report), want, reports)
 }
 

@@ -53,7 +53,7 @@ pub struct AgentConfig {
     /// Interfaces for floating addresses, by subnet such as `10.0.0.0/24`. Other addresses are matched against the
     /// interfaces' own subnets.
     pub interfaces: BTreeMap<String, String>,
-    /// The machine's address, for operators and fence hooks.
+    /// The machine's address, without a port: for operators, fence hooks and the replicas of a service.
     pub address: String,
     /// Keys that decrypt config sets on this machine.
     pub keys: Keys,

@@ -4,13 +4,15 @@
 //! - A worker exists only for a lease and token that a renewal confirmed.
 //! - Each step follows from a linearizable read of the activation, so the next agent can continue at any point.
 //! - `activate` runs only after its claim is committed, and only in the host's start attempt that the claim names.
-//! - The commands of one service run one at a time.
+//! - The commands of one service run one at a time in each server.
 //!
 //! After a failed `deactivate`, the host is killed through its ordinary order.
 
+mod replicas;
+
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use leaseward_node::ExecFailure;
@@ -18,10 +20,11 @@ use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::feature::TIMERS_AND_SERVICES;
 use leaseward_state::internal::ServicePoll;
 use leaseward_state::service::{Activation, ServiceAction, ServiceCheck, ServiceOrder, ServiceReport};
-use leaseward_state::{FencingToken, MachineName, ServiceName};
+use leaseward_state::{FencingToken, MachineName, ServerName, ServiceName};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use crate::client::Client;
@@ -29,7 +32,7 @@ use crate::client::keepalive::SessionStatus;
 use crate::error::Error;
 use crate::limits::REPORTED_AGAIN_AFTER;
 use crate::machine::AgentContext;
-use crate::service::hosts::{HostCommand, HostPhase, ServiceHosts};
+use crate::service::hosts::{HostCommand, HostPhase, ServiceHost, ServiceHosts};
 
 /// How often a worker checks its host. It bounds the delay of an activation after a restart in place.
 const HOST_POLL: Duration = Duration::from_millis(100);
@@ -39,7 +42,7 @@ const READ_WITHIN: Duration = Duration::from_secs(2);
 
 /// Runs the services of one session, until it ends or the future is dropped.
 pub(crate) fn run(session: &AgentContext<'_>) -> impl Future<Output = ()> + use<> {
-    let (client, machine) = (session.client.another(), session.config.machine.clone());
+    let (client, machine) = (session.client.sharing(), session.config.machine.clone());
     run_services(client, machine, session.supervisor.clone(), session.keeper.standing())
 }
 
@@ -50,21 +53,43 @@ pub async fn run_services(
     hosts: impl ServiceHosts,
     status: watch::Receiver<SessionStatus>,
 ) {
-    Services { client, machine, hosts, status }.run().await;
+    let (own, locks) = (Mutex::default(), Mutex::default());
+    let services = Arc::new(Services { polls: client, own, machine, hosts, status, locks });
+    tokio::join!(replicas::run(&services), Services::run(Arc::clone(&services)));
 }
+
+/// Held while a command of one service runs in one server. It keeps the token of the last activation there.
+type CommandLock = Arc<tokio::sync::Mutex<Option<FencingToken>>>;
 
 /// The services of one session.
 struct Services<H> {
-    client: Client,
+    /// It may share the connection of the renewals, so it carries one small request at a time.
+    polls: Client,
+    /// The workers' client, with the turn of `polls` at which it was made.
+    own: Mutex<Option<(usize, Client)>>,
+    locks: Mutex<BTreeMap<(ServiceName, ServerName), CommandLock>>,
     machine: MachineName,
     hosts: H,
     status: watch::Receiver<SessionStatus>,
 }
 
 impl<H: ServiceHosts> Services<H> {
+    /// Returns the workers' client. It leaves a node together with the renewals, so that a failover does not wait for a
+    /// request to the machine that was lost.
+    fn client(&self) -> Client {
+        let (mut own, turn) = (self.own.lock().expect("the lock is not poisoned"), self.polls.turn());
+        own.take_if(|(made_at, _)| *made_at != turn);
+        own.get_or_insert_with(|| (turn, self.polls.another_at_same_node())).1.clone()
+    }
+
+    fn lock(&self, service: &ServiceName, server: &ServerName) -> CommandLock {
+        let mut locks = self.locks.lock().expect("the lock is not poisoned");
+        Arc::clone(locks.entry((service.clone(), server.clone())).or_default())
+    }
+
     /// Keeps one worker for each service lease of the session. Cancelling kills their running commands.
-    async fn run(self) {
-        let (mut status, shared) = (self.status.clone(), Arc::new(self));
+    async fn run(shared: Arc<Self>) {
+        let mut status = shared.status.clone();
         let mut workers: BTreeMap<(ServiceName, FencingToken), JoinSet<Infallible>> = BTreeMap::new();
         loop {
             let held = Arc::clone(&status.borrow_and_update().held);
@@ -121,10 +146,11 @@ impl<H: ServiceHosts> Worker<H> {
 
     /// Returns `None` if there is nothing to do under this token.
     async fn read_order(&self) -> Option<ServiceOrder> {
-        let Services { client, machine, .. } = &*self.shared;
+        let machine = &self.shared.machine;
         let request = RpcRequest::ServiceOrder { machine: machine.clone(), service: self.name.clone() };
         let poll = ServicePoll(machine.clone(), self.name.clone());
         loop {
+            let client = self.shared.client();
             let turn = client.turn();
             if let Ok(RpcResponse::Status(node)) = client.ask_once(&RpcRequest::Status, READ_WITHIN).await {
                 // This node cannot decode the request. So the cluster has no services, and the lease is ordinary.
@@ -150,7 +176,7 @@ impl<H: ServiceHosts> Worker<H> {
     /// Does what is due. Returns whether that has outdated the order.
     async fn step(&mut self, order: &ServiceOrder) -> bool {
         let at = &order.activation;
-        let (attempt, report) = match self.shared.hosts.phase(at, at.claim).await {
+        let (attempt, report) = match self.shared.hosts.phase(&host_of(at), at.claim).await {
             HostPhase::Unavailable => return false,
             HostPhase::Exited(attempt) => (attempt, Some(ServiceReport::HostExited)),
             HostPhase::Running(attempt) if at.claim.is_none() => (attempt, self.activate(at, attempt).await),
@@ -217,11 +243,17 @@ impl<H: ServiceHosts> Worker<H> {
         attempt: u32,
         command: HostCommand<'_>,
     ) -> Option<Result<(), ExecFailure>> {
-        let result = self.shared.hosts.run_command(&self.name, at, attempt, command).await;
+        let host = host_of(at);
+        let mut env = variables(&self.name, &host, &at.spec.environment);
+        env.insert("LEASEWARD_TOKEN".to_owned(), at.token.to_string());
+        let mut activated = self.shared.lock(&self.name, &at.server).lock_owned().await;
+        *activated = Some(at.token);
+        let result = self.shared.hosts.run_command(&host, attempt, HostCommand { env, ..command }).await.map(drop);
+        drop(activated);
         if let Err(error) = &result {
             // The supervisor learns of an exit a little later than the command's caller.
             sleep(HOST_POLL).await;
-            if self.shared.hosts.phase(at, Some(attempt)).await != HostPhase::Running(attempt) {
+            if self.shared.hosts.phase(&host, Some(attempt)).await != HostPhase::Running(attempt) {
                 return None;
             }
             warn!(service = %self.name, server = %at.server, %error, "a command of the service failed");
@@ -232,7 +264,7 @@ impl<H: ServiceHosts> Worker<H> {
     /// Repeats a report until it is committed. Returns whether it was accepted.
     async fn report(&self, attempt: u32, report: ServiceReport) -> bool {
         let command = ServiceAction::Report { token: self.token, attempt, report }.on(&self.name);
-        while let Err(error) = self.shared.client.write(command.clone()).await {
+        while let Err(error) = self.shared.client().write(command.clone()).await {
             debug!(service = %self.name, %error, "the service report was not accepted");
             sleep(REPORTED_AGAIN_AFTER).await;
             if matches!(error, Error::Refused(_)) {
@@ -244,5 +276,23 @@ impl<H: ServiceHosts> Worker<H> {
 }
 
 fn command(argv: &[String], timeout_ms: u64) -> HostCommand<'_> {
-    HostCommand { argv, timeout: Duration::from_millis(timeout_ms), is_check: false }
+    let timeout = Duration::from_millis(timeout_ms);
+    HostCommand { argv, timeout, is_check: false, env: BTreeMap::new(), cancel: CancellationToken::new() }
+}
+
+fn host_of(at: &Activation) -> ServiceHost {
+    ServiceHost { server: at.server.clone(), token: at.server_token }
+}
+
+/// Returns the variables that every command of a service gets.
+fn variables(
+    service: &ServiceName,
+    host: &ServiceHost,
+    of_spec: &BTreeMap<String, String>,
+) -> BTreeMap<String, String> {
+    let mut all = of_spec.clone();
+    all.insert("LEASEWARD_SERVICE".to_owned(), service.to_string());
+    all.insert("LEASEWARD_LEASE".to_owned(), service.lease().to_string());
+    all.insert("LEASEWARD_SERVER_TOKEN".to_owned(), host.token.to_string());
+    all
 }

@@ -1,13 +1,24 @@
 //! Runs the commands of services inside a machine's servers. The simulation replaces the supervisor here.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leaseward_node::supervisor::Phase;
 use leaseward_node::{Exec, ExecFailure, Supervisor};
-use leaseward_state::ServiceName;
-use leaseward_state::service::Activation;
+use leaseward_state::{FencingToken, ServerName};
+use tokio_util::sync::CancellationToken;
 
-/// The host of an activation, as the supervisor sees it.
+/// A server on this machine.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct ServiceHost {
+    /// Its name.
+    pub server: ServerName,
+    /// Its fencing token.
+    pub token: FencingToken,
+}
+
+/// A host, as the supervisor sees it.
 #[derive(Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum HostPhase {
@@ -27,29 +38,32 @@ pub struct HostCommand<'a> {
     pub argv: &'a [String],
     /// Its time limit.
     pub timeout: Duration,
-    /// Whether it is the health check.
+    /// Whether it only inspects the host: the health check, or `position`.
     pub is_check: bool,
+    /// The variables that are added to the host's.
+    pub env: BTreeMap<String, String>,
+    /// Kills the command. The call returns once the command has exited.
+    pub cancel: CancellationToken,
 }
 
 /// The servers of one machine, as hosts of services.
 pub trait ServiceHosts: Send + Sync + 'static {
-    /// Returns the phase of an activation's host. `claim` is the start attempt that was claimed, if any.
-    fn phase(&self, at: &Activation, claim: Option<u32>) -> impl Future<Output = HostPhase> + Send;
+    /// Returns the phase of a host. `claim` is the start attempt that was claimed, if any.
+    fn phase(&self, at: &ServiceHost, claim: Option<u32>) -> impl Future<Output = HostPhase> + Send;
 
-    /// Runs a command in one start attempt of the host. Dropping the future kills the command.
+    /// Runs a command in one start attempt of the host, and returns its standard output. Dropping the future kills it.
     fn run_command(
         &self,
-        service: &ServiceName,
-        at: &Activation,
+        at: &ServiceHost,
         attempt: u32,
         command: HostCommand<'_>,
-    ) -> impl Future<Output = Result<(), ExecFailure>> + Send;
+    ) -> impl Future<Output = Result<Vec<u8>, ExecFailure>> + Send;
 }
 
 impl ServiceHosts for Supervisor {
-    async fn phase(&self, at: &Activation, claim: Option<u32>) -> HostPhase {
+    async fn phase(&self, at: &ServiceHost, claim: Option<u32>) -> HostPhase {
         let servers = self.status().await.unwrap_or_default();
-        let Some(host) = servers.iter().find(|it| it.server == at.server && it.token == at.server_token) else {
+        let Some(host) = servers.iter().find(|it| it.server == at.server && it.token == at.token) else {
             return HostPhase::Unavailable;
         };
         match (claim, host.phase) {
@@ -64,20 +78,12 @@ impl ServiceHosts for Supervisor {
 
     async fn run_command(
         &self,
-        service: &ServiceName,
-        at: &Activation,
+        at: &ServiceHost,
         attempt: u32,
         command: HostCommand<'_>,
-    ) -> Result<(), ExecFailure> {
-        let own = [
-            ("LEASEWARD_SERVICE", service.to_string()),
-            ("LEASEWARD_LEASE", service.lease().to_string()),
-            ("LEASEWARD_TOKEN", at.token.to_string()),
-            ("LEASEWARD_SERVER_TOKEN", at.server_token.to_string()),
-        ];
-        let exec = Exec::new(command.argv.to_vec(), command.timeout);
+    ) -> Result<Vec<u8>, ExecFailure> {
+        let exec = Exec::new(command.argv.to_vec(), command.timeout).env(command.env);
         let exec = if command.is_check { exec.health_check() } else { exec };
-        let exec = exec.env(at.spec.environment.clone()).env(own.map(|(key, it)| (key.to_owned(), it)).into());
-        self.exec_in_attempt(&at.server, at.server_token, attempt, exec).await
+        self.output_in_attempt(&at.server, at.token, attempt, exec, command.cancel.cancelled()).await
     }
 }

@@ -3,15 +3,22 @@
 //! Invariant: safety depends only on the grace period of a lost host, which is the same as for the server itself. The
 //! state machine refuses a grant while the service may be active.
 
+mod moves;
+mod promotion;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use leaseward_state::feature::REPLICAS;
+use leaseward_state::limits::SERVICE_STABLE_MS;
 use leaseward_state::server::{Placement, Wanted};
 use leaseward_state::service::{MigrationPolicy, Service, ServiceAction};
 use leaseward_state::{Command, Revision, ServerName, ServiceName, State, Term};
 
 use super::{Fenced, LeaderObservations, Plan, brake, fenced};
 use crate::limits::{SERVICE_BACKOFF, SERVICE_BACKOFF_MAX, SERVICE_CLAIM_WITHIN, SERVICE_REPORT_MARGIN};
+
+pub(crate) use self::moves::{HandOver, drain_obstacle, drain_services, hand_over, hand_over_where};
 
 /// The planner of services, for one term. It remembers when it first saw each service's latest change.
 #[derive(Debug, Clone, Default)]
@@ -20,12 +27,22 @@ pub struct ServicePlanner(BTreeMap<ServiceName, (Revision, Duration)>);
 impl ServicePlanner {
     /// Adds the commands for services to a plan. `now` is the leader's clock.
     pub fn extend(&mut self, plan: &mut Plan, state: &State, now: Duration, term: Term) {
-        self.0.retain(|name, (seen, _)| state.service(name).is_some_and(|service| service.modified == *seen));
+        let changed = |name: &ServiceName, service: &Service| {
+            let round = state.replication(name).filter(|it| it.is_open);
+            round.map_or(service.modified, |round| round.epoch.max(service.modified))
+        };
+        self.0.retain(|name, (seen, _)| state.service(name).is_some_and(|service| changed(name, service) == *seen));
         for (name, service) in state.services() {
-            let Some((wait, action)) = next_step(state, name, service, term) else { continue };
-            let (_, since) = *self.0.entry(name.clone()).or_insert((service.modified, now));
+            let Some((wait, command)) = next_step(state, name, service, term) else { continue };
+            let (_, since) = *self.0.entry(name.clone()).or_insert((changed(name, service), now));
             match (since + wait).saturating_sub(now) {
-                Duration::ZERO => plan.commands.push(action.on(name)),
+                Duration::ZERO => {
+                    // This one leaves the service unchanged, so the wait must be restarted here.
+                    if matches!(command, Command::EndPauses { .. }) {
+                        self.0.remove(name);
+                    }
+                    plan.commands.push(command);
+                }
                 left => plan.look_again(left),
             }
         }
@@ -38,13 +55,16 @@ pub(crate) fn next_step(
     name: &ServiceName,
     service: &Service,
     term: Term,
-) -> Option<(Duration, ServiceAction)> {
+) -> Option<(Duration, Command)> {
     let seen = service.modified;
     let Some(at) = &service.activation else {
-        let to = next_host(state, name, service).ok()?.clone();
+        let (wait, to) = match choose_next(state, name, service) {
+            Ok(next) => next,
+            Err(why) => return promotion::roll_back(state, name, service, why, term),
+        };
         let failures = service.failures.get(&to).filter(|_| service.recovering).map_or(0, |failure| failure.count);
         let backoff = failures.checked_sub(1).map_or(Duration::ZERO, |n| SERVICE_BACKOFF * 2_u32.saturating_pow(n));
-        return Some((backoff.min(SERVICE_BACKOFF_MAX), ServiceAction::Grant { to, seen, term }));
+        return Some((backoff.min(SERVICE_BACKOFF_MAX).max(wait), ServiceAction::Grant { to, seen, term }.on(name)));
     };
     let is_connected = state.server(&at.server)?.assignment().is_some();
     let wait = match at.claim {
@@ -52,9 +72,14 @@ pub(crate) fn next_step(
         Some(_) if is_connected && at.ending.is_some() && !at.fencing => {
             Duration::from_millis(at.spec.cycle_ms()) + SERVICE_REPORT_MARGIN
         }
-        Some(_) => return None,
+        // A planned move avoids a failed target for a while. Cluster time advances only with entries.
+        Some(_) => {
+            let is_stable = state.elapsed().0 >= at.active_since?.0 + SERVICE_STABLE_MS;
+            let avoids = state.feature_level() >= REPLICAS && !is_stable && !service.failures.is_empty();
+            return avoids.then(|| (Duration::from_millis(SERVICE_STABLE_MS + 1_000), Command::EndPauses { term }));
+        }
     };
-    Some((wait, ServiceAction::TimeOut { seen, term }))
+    Some((wait, ServiceAction::TimeOut { seen, term }.on(name)))
 }
 
 /// Returns the next host of an inactive service, unless it is halted.
@@ -62,52 +87,73 @@ pub(crate) fn next_step(
 /// # Errors
 /// Why it has to wait.
 #[doc(hidden)]
-pub fn next_host<'a>(state: &State, name: &ServiceName, service: &'a Service) -> Result<&'a ServerName, String> {
-    let Some(hosts) = state.service_halt(name) else { return choose_host(state, service) };
-    let hosts = hosts.iter().map(ServerName::as_str).collect::<Vec<_>>().join(" and ");
-    Err(format!(
-        "halted, because it brought down {hosts}: apply a corrected spec, or retry with `leaseward service move {name} \
-         --to SERVER`"
-    ))
+pub fn next_host(state: &State, name: &ServiceName, service: &Service) -> Result<ServerName, String> {
+    choose_next(state, name, service).map(|(_, host)| host)
 }
 
-/// Returns the best host for an inactive service.
+/// As [`next_host`], with the time for which the leader waits for further positions.
+fn choose_next(state: &State, name: &ServiceName, service: &Service) -> Result<(Duration, ServerName), String> {
+    if let Some(hosts) = state.service_halt(name) {
+        let hosts = hosts.iter().map(ServerName::as_str).collect::<Vec<_>>().join(" and ");
+        return Err(format!(
+            "halted, because it brought down {hosts}: apply a corrected spec, or retry with `leaseward service move \
+             {name} --to SERVER`"
+        ));
+    }
+    let candidates = state.service_candidates(&service.spec);
+    match state.replication(name).filter(|it| it.is_open) {
+        Some(round) => promotion::choose_winner(state, name, service, round, &candidates),
+        None => choose_among(state, service, &candidates, |_| None).map(|host| (Duration::ZERO, host.clone())),
+    }
+}
+
+/// Returns the best host for an inactive service, among the servers that its spec names. It ignores positions.
 ///
 /// # Errors
 /// Why it has to wait.
 pub fn choose_host<'a>(state: &State, service: &'a Service) -> Result<&'a ServerName, String> {
+    choose_among(state, service, &service.spec.candidates, |_| None)
+}
+
+/// Returns the best of the candidates. `outranked` says why a running one cannot win the round, if so.
+fn choose_among<'a>(
+    state: &State,
+    service: &Service,
+    candidates: &'a [ServerName],
+    outranked: impl Fn(&ServerName) -> Option<String>,
+) -> Result<&'a ServerName, String> {
     if let Some((server, ..)) = state.unfenced_hosts(service).next() {
         return Err(format!("waiting until {server} is fenced"));
     }
-    let home = &service.home;
+    let home = candidates.iter().find(|server| **server == service.home).or(candidates.first());
+    let home = home.ok_or("no machine has an instance of its candidates")?;
     let is_blocked = |server| service.failures.get(server).is_some_and(|failure| failure.blocked);
     let obstacle = |server| match state.ready_host(server) {
         _ if is_blocked(server) => Some(format!("{server} is blocked after a failed deactivate")),
         None => Some(format!("{server} is not running")),
         Some(_) if server != home && state.is_paused(server) => Some(format!("{server} is paused")),
-        Some(_) => None,
+        Some(_) => outranked(server),
     };
-    if let Some(why) = reason_to_stay(state, service) {
+    if let Some(why) = reason_to_stay(state, service, state.ready_host(home).is_some() && outranked(home).is_some()) {
         return obstacle(home).map_or(Ok(home), |obstacle| Err(format!("{obstacle}, and {why}")));
     }
     if !service.recovering && obstacle(home).is_none() {
         return Ok(home);
     }
-    let candidates = service.spec.candidates.iter();
     let failures = |server: &ServerName| service.failures.get(server).map_or(0, |failure| failure.count);
-    let usable = candidates.clone().filter(|server| obstacle(server).is_none());
+    let usable = candidates.iter().filter(|server| obstacle(server).is_none());
     usable
-        .min_by_key(|server| (failures(server), *server == home))
-        .ok_or_else(|| candidates.filter_map(obstacle).collect::<Vec<_>>().join(", "))
+        .min_by_key(|server| (failures(server), state.is_on_draining_machine(server), *server == home))
+        .ok_or_else(|| candidates.iter().filter_map(obstacle).collect::<Vec<_>>().join(", "))
 }
 
-fn reason_to_stay(state: &State, service: &Service) -> Option<&'static str> {
+fn reason_to_stay(state: &State, service: &Service, is_outranked: bool) -> Option<&'static str> {
     let home = state.server(&service.home)?;
     let has_failed =
         home.wanted == Wanted::Running && matches!(home.placement, Placement::Expired(_) | Placement::Failed { .. });
     match service.spec.policy {
         MigrationPolicy::Manual => Some("the policy is manual"),
-        MigrationPolicy::FailureRecovery if !service.recovering && !has_failed => {
+        MigrationPolicy::FailureRecovery if !service.recovering && !has_failed && !is_outranked => {
             Some("the policy moves the service only after a failure")
         }
         _ => state.pause_of(home).map(|_| "a pause or maintenance suspends automatic moves"),
@@ -123,7 +169,15 @@ pub(super) fn fence_hosts(plan: &mut Plan, state: &State, observed: &LeaderObser
         _ => None,
     };
     let mut planned: BTreeSet<_> = plan.commands.iter().filter_map(proves_death).collect();
-    for (name, server, expired) in state.services().flat_map(|(_, service)| state.unfenced_hosts(service)) {
+    // A round can do without a lost replica only once that is proven stopped.
+    let replicas = state.services().filter_map(|(name, _)| state.replication(name)).flat_map(|it| it.replicas.keys());
+    let replicas = replicas.filter_map(|name| {
+        let server = state.server(name)?;
+        let Placement::Expired(expired) = &server.placement else { return None };
+        expired.fence.is_none().then_some((name, server, expired))
+    });
+    let hosts = state.services().flat_map(|(_, service)| state.unfenced_hosts(service));
+    for (name, server, expired) in hosts.chain(replicas) {
         if !planned.insert(name.clone()) {
             continue;
         }

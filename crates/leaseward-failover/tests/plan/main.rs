@@ -10,6 +10,7 @@ mod groups;
 mod network;
 mod random_groups;
 mod random_placement;
+mod replicas;
 mod retries;
 mod revision;
 mod run;

@@ -70,8 +70,9 @@ export function machineActions({ name, cordon }) {
  * @param {Api.Service} service
  * @returns {Content}
  */
-export function serviceActions({ name, server, spec }) {
-  const [path, choices] = [pathOf("services", name), spec.candidates.filter((other) => other !== server)];
+export function serviceActions({ name, server, spec, replicas }) {
+  const candidates = replicas?.map((replica) => replica.server) ?? spec.candidates;
+  const [path, choices] = [pathOf("services", name), candidates.filter((other) => other !== server)];
   return choices.length > 0 && actionButton({
     verb: "Move", subject: `service/${name}`, input: { label: "to server", choices },
     danger: "The service is deactivated first. If that fails, its host server is killed.",

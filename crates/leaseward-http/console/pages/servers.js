@@ -60,6 +60,20 @@ export function serverList(servers) {
 }
 
 /**
+ * @param {Api.ServiceReplica[]} replicas
+ * @returns {Content}
+ */
+function replicaList(replicas) {
+  const rows = replicas.map((replica) => [
+    link("server", replica.server),
+    status(replica.phase, replica.phase === "failing" || replica.phase === "down" ? "bad" : "good"),
+    replica.position,
+    replica.awaited ? `the round waits for it: ${replica.status}` : replica.status,
+  ]);
+  return list([["server"], ["state"], ["position"], ["details", "text"]], rows, "Replicas");
+}
+
+/**
  * @param {Api.Service[]} services
  * @returns {Content}
  */
@@ -131,6 +145,7 @@ export async function servicePage([name]) {
     }),
     h("h2", {}, "State and placement"),
     explanation(why, serviceMood(service), { server: service.spec.candidates, machine: [service.machine] }),
+    service.replicas && [h("h2", {}, "Replicas"), replicaList(service.replicas)],
     host && [h("h2", {}, "Logs of ", link("server", host.name)), logs(host, [])],
     recent(why.events),
     spec(service.spec),

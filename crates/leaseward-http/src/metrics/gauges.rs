@@ -135,6 +135,14 @@ fn servers(page: &mut Page, state: &ClusterState) {
         SERVICE_PHASES.map(|(phase, label)| ([name.as_str(), label], f64::from(phase == current)))
     });
     page.gauges("service_state", "Whether the service is in this phase", ["service", "state"], services);
+    let following = state.services().filter(|(name, _)| state.replication(name).is_some()).map(|(name, _)| {
+        let replicas = service::replicas::replicas(state, name);
+        (
+            [name.as_str()],
+            replicas.iter().filter(|it| it.phase == service::model::ReplicaPhase::Following).count() as f64,
+        )
+    });
+    page.gauges("service_replicas_following", "Replicas that follow the service's primary", ["service"], following);
 }
 
 fn timers(page: &mut Page, state: &ClusterState, now_ms: u64) {

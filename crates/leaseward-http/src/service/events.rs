@@ -26,6 +26,7 @@ pub(crate) fn describe(event: &ServiceEvent) -> (String, Value) {
         ServiceChange::HostExited => ("host_exited", format!("its host {host} exited")),
         ServiceChange::Deactivating(why) => ("deactivating", format!("deactivating on {host}: {why}")),
         ServiceChange::Fencing(why) => ("fencing", format!("killing {host}: {why}")),
+        ServiceChange::Inactive(outcome) if server.is_none() => ("round", outcome.clone()),
         ServiceChange::Inactive(why) => ("inactive", format!("inactive on {host}: {why}")),
     };
     data["event"] = json!(kind);

@@ -4,7 +4,7 @@ use leaseward_state::service::{MigrationPolicy, Service, ServiceChange};
 use leaseward_state::{Event, ServiceName, State};
 
 use super::model::ServicePhase;
-use super::view;
+use super::{replicas, view};
 use crate::model::{Explanation, Time};
 use crate::view::explain::begin;
 
@@ -41,6 +41,16 @@ pub(crate) fn explain(name: &ServiceName, state: &State) -> Option<Explanation> 
         MigrationPolicy::Manual => "its policy is manual: only an operator moves it",
     });
     candidates(&mut explanation, state, name, service, shown.phase);
+    if let Some(record) = state.replication(name).filter(|_| state.has_position(name)) {
+        explanation.because(format!("the next primary must have reached position {}", record.needed()));
+    }
+    for replica in shown.replicas {
+        let awaited = if replica.awaited { "the round waits for it" } else { "replication" };
+        explanation.fact(format!("server/{}", replica.server), format!("{awaited}: {}", replica.status));
+    }
+    if let Some(force) = replicas::force_command(state, name, service) {
+        explanation.hint(force, "promote it, and lose the writes that it lacks");
+    }
     explanation.hint(format!("leaseward service history {name}"), "show the service's activations");
     Some(explanation)
 }
@@ -62,7 +72,7 @@ fn candidates(
     phase: ServicePhase,
 ) {
     let host = service.activation.as_ref().map(|at| &at.server);
-    for candidate in &service.spec.candidates {
+    for candidate in &state.service_candidates(&service.spec) {
         let subject = format!("server/{candidate}");
         let Some(server) = state.server(candidate) else {
             explanation.fact(subject, "not eligible: no such server is defined");
@@ -70,11 +80,12 @@ fn candidates(
         };
         let (failure, is_ready) = (service.failures.get(candidate), state.ready_host(candidate).is_some());
         let is_blocked = failure.is_some_and(|failure| failure.blocked);
+        let may_win = state.replication(name).is_none_or(|it| !it.is_open || it.may_promote(candidate, 0));
         let role = if host == Some(candidate) {
             "the host"
         } else if is_blocked {
             "blocked after a failed deactivate"
-        } else if !is_ready || state.is_paused(candidate) && *candidate != service.home {
+        } else if !is_ready || !may_win || state.is_paused(candidate) && *candidate != service.home {
             "not eligible"
         } else {
             "eligible"
@@ -87,7 +98,7 @@ fn candidates(
         }
         if !is_ready && phase != ServicePhase::Active {
             explanation.hint(format!("leaseward explain {subject}"), "see why this candidate is not running");
-        } else if is_ready && (phase == ServicePhase::Inactive || is_blocked && host != Some(candidate)) {
+        } else if is_ready && may_win && (phase == ServicePhase::Inactive || is_blocked && host != Some(candidate)) {
             let why =
                 if is_blocked { "try this candidate again, after you fixed `deactivate`" } else { "activate it there" };
             explanation.hint(format!("leaseward service move {name} --to {candidate}"), why);

@@ -50,6 +50,44 @@ pub struct Service {
     pub failures: Vec<ServiceFailure>,
     /// The spec, with all defaults.
     pub spec: ServiceFile,
+    /// The candidates, if the service has `position` or `follow`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replicas: Vec<ServiceReplica>,
+}
+
+/// A candidate of a service that has a primary and replicas.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ServiceReplica {
+    /// The server.
+    pub server: String,
+    /// Its state.
+    pub phase: ReplicaPhase,
+    /// The state and its reason, in words.
+    pub status: String,
+    /// Its position in the open round, as `OFFSET` or `HISTORY:OFFSET`.
+    pub position: Option<String>,
+    /// Whether the open round waits for its position.
+    pub awaited: bool,
+}
+
+/// The state of a replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ReplicaPhase {
+    /// It hosts the service.
+    Primary,
+    /// `follow` is due or running.
+    Joining,
+    /// `follow` succeeded.
+    Following,
+    /// It has no primary to follow.
+    Waiting,
+    /// `follow` or `position` failed, and is retried.
+    Failing,
+    /// The server is not running.
+    Down,
 }
 
 /// The last failure of a service on one server.

@@ -4,6 +4,7 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
+use leaseward_state::internal::ReplicaAction;
 use leaseward_state::service::ServiceAction;
 use leaseward_state::{Code, Event, Revision, ServiceName};
 use serde::Deserialize;
@@ -118,6 +119,9 @@ async fn remove(
 struct MoveParams {
     /// The target server: a running candidate.
     to: String,
+    /// Promote the target whatever its position, and lose the writes that it lacks.
+    #[serde(default)]
+    force: bool,
 }
 
 /// Moves a service: deactivates it, then activates it on the target server.
@@ -133,7 +137,9 @@ async fn relocate(
 ) -> Result<At<Response>, Fault> {
     write.without_version()?;
     let service: ServiceName = name(&service)?;
-    let command = ServiceAction::Move { to: name(&params.to)? }.on(&service);
+    let to = name(&params.to)?;
+    let command =
+        if params.force { ReplicaAction::Force { to }.on(&service) } else { ServiceAction::Move { to }.on(&service) };
     let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
     changed(&api, &service, revision, StatusCode::ACCEPTED)
 }

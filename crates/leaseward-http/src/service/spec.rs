@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use leaseward_state::ServerName;
-use leaseward_state::internal::ServiceExtension;
+use leaseward_state::internal::{ReplicaHook, ServiceExtension};
 use leaseward_state::service::{MigrationPolicy, ServiceCheck, ServiceSpec};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -12,6 +12,9 @@ use crate::model::toml_file::read_spec;
 use crate::model::{Duration, Problem};
 use crate::problem::invalid;
 use crate::server::spec::convert::{CHECK_INTERVAL, CHECK_MISSES, CHECK_TIMEOUT, START_TIMEOUT, STOP_GRACE};
+
+const POSITION_TIMEOUT: Duration = Duration::from_millis(10_000);
+const FOLLOW_TIMEOUT: Duration = Duration::from_millis(3_600_000);
 
 /// A service's spec, as written in TOML or JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -38,6 +41,21 @@ pub struct ServiceFile {
     pub env: BTreeMap<String, String>,
     /// The health check.
     pub check: Option<ServiceCheckFile>,
+    /// The command that prints how much data a candidate has, as one or two integers. The highest is promoted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub position: Option<Vec<String>>,
+    /// The time limit of `position`. Default: 10s.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub position_timeout: Option<Duration>,
+    /// The command that makes a candidate replicate from the primary.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub follow: Option<Vec<String>>,
+    /// The time limit of `follow`. Default: 1h.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub follow_timeout: Option<Duration>,
+    /// The number of missing positions that a promotion accepts after 10s. Default: 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub may_miss: Option<u32>,
 }
 
 /// When a service moves by itself.
@@ -81,7 +99,18 @@ impl ServiceFile {
     /// # Errors
     /// As [`Self::to_spec`].
     pub fn to_stored(&self) -> Result<(ServiceSpec, ServiceExtension), Box<Problem>> {
-        Ok((self.to_spec()?, ServiceExtension::default()))
+        let hook = |key: &str, command: &Option<Vec<String>>, timeout: Option<Duration>, default: Duration| {
+            if command.is_none() && timeout.is_some() {
+                return Err(invalid(format!("`{key}_timeout` needs `{key}`: add that, or remove the time limit")));
+            }
+            Ok(command.clone().map(|command| ReplicaHook { command, timeout_ms: timeout.unwrap_or(default).millis() }))
+        };
+        let (spec, mut added) = (self.to_spec()?, ServiceExtension::default());
+        added.position = hook("position", &self.position, self.position_timeout, POSITION_TIMEOUT)?;
+        added.follow = hook("follow", &self.follow, self.follow_timeout, FOLLOW_TIMEOUT)?;
+        added.may_miss = self.may_miss.unwrap_or(0);
+        added.validate(&spec).map_err(invalid)?;
+        Ok((spec, added))
     }
 
     /// Returns the stored spec without its extension, with every default filled in.
@@ -114,8 +143,16 @@ impl ServiceFile {
     }
 
     /// Returns the written form of a stored spec and its extension.
-    pub(crate) fn from_stored(name: &str, spec: &ServiceSpec, _added: Option<&ServiceExtension>) -> Self {
+    pub(crate) fn from_stored(name: &str, spec: &ServiceSpec, added: Option<&ServiceExtension>) -> Self {
+        let written = |hook: &ReplicaHook| (hook.command.clone(), Duration::from_millis(hook.timeout_ms));
+        let (position, position_timeout) = added.and_then(|added| added.position.as_ref()).map(written).unzip();
+        let (follow, follow_timeout) = added.and_then(|added| added.follow.as_ref()).map(written).unzip();
         Self {
+            may_miss: added.filter(|_| position.is_some()).map(|added| added.may_miss),
+            position,
+            position_timeout,
+            follow,
+            follow_timeout,
             name: Some(name.to_owned()),
             candidates: spec.candidates.iter().map(ToString::to_string).collect(),
             policy: match spec.policy {

@@ -10,6 +10,7 @@ use leaseward_state::service::Service;
 use leaseward_state::{Command, ServiceName, State};
 
 use super::model::{self, ServiceFailure, ServicePhase};
+use super::replicas;
 use super::spec::ServiceFile;
 use crate::model::Prediction;
 
@@ -35,17 +36,22 @@ pub(crate) fn service(state: &State, name: &ServiceName, service: &Service) -> m
         since: at.map(|at| at.at.into()),
         removing: service.removing,
         failures: failures.collect(),
+        replicas: replicas::replicas(state, name),
         spec: ServiceFile::from_stored(name.as_str(), &service.spec, state.service_extension(name)),
     }
 }
 
-/// Returns a warning for each service that is down because of a failure.
+/// Returns a warning for each service that is down because of a failure or a blocked round, and for failing replicas.
 pub(crate) fn warnings(state: &State) -> impl Iterator<Item = String> {
-    state.services().filter_map(|(name, service)| {
+    state.services().flat_map(|(name, service)| {
         let (phase, why) = status(state, name, service);
-        let has_failed = service.recovering || service.failures.contains_key(&service.home);
-        (phase == ServicePhase::Fencing || phase != ServicePhase::Active && has_failed)
-            .then(|| format!("service {name} is not active: {why}"))
+        let force = replicas::force_command(state, name, service);
+        let has_failed = service.recovering || service.failures.contains_key(&service.home) || force.is_some();
+        let force = force.filter(|_| phase == ServicePhase::Inactive);
+        let fix = force.map_or_else(String::new, |force| format!("; to accept a loss of writes, run `{force}`"));
+        let down = (phase == ServicePhase::Fencing || phase != ServicePhase::Active && has_failed)
+            .then(|| format!("service {name} is not active: {why}{fix}"));
+        down.into_iter().chain(replicas::warnings(state, name, service))
     })
 }
 
@@ -54,8 +60,10 @@ pub(crate) fn status(state: &State, name: &ServiceName, service: &Service) -> (S
         return (ServicePhase::Fencing, format!("waiting until {server} is fenced"));
     }
     let Some(at) = &service.activation else {
+        let round = state.replication(name).filter(|it| it.is_open && state.service_halt(name).is_none());
         return match next_host(state, name, service) {
             Ok(server) => (ServicePhase::Pending, format!("the next attempt is on {server}")),
+            Err(why) if round.is_some_and(replicas::makes_progress) => (ServicePhase::Pending, why),
             Err(why) => (ServicePhase::Inactive, why),
         };
     };

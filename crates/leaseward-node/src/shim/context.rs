@@ -133,7 +133,7 @@ pub(crate) struct Context {
 impl Context {
     /// Makes a call once the server has finished starting. The caller bounds the time. Cancel safe.
     pub(crate) async fn call<T: DeserializeOwned>(&self, call: Call) -> Result<T, CallError> {
-        self.exchange(self.connect().await?, call).await?.map_err(CallError::Failed)
+        self.exchange(self.connect().await?, call, std::future::pending()).await?.map_err(CallError::Failed)
     }
 
     /// Connects to the current start attempt. The connection cannot reach a later one.
@@ -141,18 +141,26 @@ impl Context {
         UnixStream::connect(&self.socket).await.map_err(|error| self.error(&error))
     }
 
-    /// Sends a call, and returns the runner's response.
+    /// Sends a call, and returns the runner's response. After `cancel`, the runner kills the command and then responds.
     pub(crate) async fn exchange<T: DeserializeOwned>(
         &self,
         mut stream: UnixStream,
         call: Call,
+        cancel: impl Future<Output = ()>,
     ) -> Result<Result<T, String>, CallError> {
         let exchange = async {
             let mut line = serde_json::to_vec(&(self.token, call))?;
             line.push(b'\n');
             stream.write_all(&line).await?;
             line.clear();
-            BufReader::new(stream).read_until(b'\n', &mut line).await?;
+            let mut stream = BufReader::new(stream);
+            tokio::select! {
+                read = stream.read_until(b'\n', &mut line) => read?,
+                () = cancel => {
+                    stream.get_mut().shutdown().await?;
+                    stream.read_until(b'\n', &mut line).await?
+                }
+            };
             Ok::<Result<T, String>, std::io::Error>(serde_json::from_slice(&line)?)
         };
         exchange.await.map_err(|error| self.error(&error))

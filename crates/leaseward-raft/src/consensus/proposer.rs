@@ -103,6 +103,7 @@ pub(crate) fn has_priority(command: &Command) -> bool {
     match command {
         Command::As { command, .. } | Command::Authorized { command, .. } => has_priority(command),
         Command::Service(service) if service.is_report() => true,
+        _ if leaseward_state::internal::ReplicaAction::is_report(command) => true,
         _ => command.is_internal() || matches!(command, Command::ReportServer { .. }),
     }
 }

@@ -1,5 +1,6 @@
 //! Samples of the types for services.
 
+use leaseward_state::internal::{Duty, DutyResult, HostRun, Position, ReplicaAction};
 use leaseward_state::service::*;
 use leaseward_state::{ClusterMillis, FencingToken, Revision, ServiceName, Term, UnixMillis};
 
@@ -79,4 +80,19 @@ pub(crate) fn changes() -> Vec<ServiceChange> {
 
 pub(crate) fn event() -> ServiceEvent {
     ServiceEvent { service: name(), host: Some((server(), FencingToken(1))), change: ServiceChange::Granted }
+}
+
+pub(super) fn replica_commands() -> Vec<leaseward_state::Command> {
+    let run = HostRun { server: super::server(), machine: super::machine(), token: super::TOKEN, attempt: 1 };
+    let (seen, term) = (leaseward_state::Revision(3), leaseward_state::Term(2));
+    let actions = [
+        ReplicaAction::Force { to: super::server() },
+        ReplicaAction::HandOver { to: super::server(), seen, term },
+        ReplicaAction::RollBack { why: "w".into(), seen, term },
+        ReplicaAction::StepDown(run.clone()),
+        ReplicaAction::Report(run.clone(), Duty::Follow(seen), DutyResult::Followed),
+        ReplicaAction::Report(run.clone(), Duty::Record(seen), DutyResult::At(Position(4, 5))),
+        ReplicaAction::Report(run, Duty::Compete(seen), DutyResult::Failed("w".into())),
+    ];
+    actions.map(|action| action.on(&name())).into()
 }

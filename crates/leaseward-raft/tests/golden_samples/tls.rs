@@ -174,6 +174,7 @@ pub(crate) fn all_commands() -> Vec<Command> {
             }
             .into(),
         ],
+        services::replica_commands(),
     ]
     .concat()
 }
@@ -283,6 +284,7 @@ pub(crate) fn all_asks() -> Vec<RpcRequest> {
         RpcRequest::Poll(leaseward_state::internal::ServicePoll(machine(), services::name()).into()),
         RpcRequest::Poll(TeardownPoll(machine(), "web".parse().expect("a name")).into()),
         RpcRequest::Poll(leaseward_state::internal::StandbyPoll(machine()).into()),
+        RpcRequest::Poll(leaseward_state::internal::ReplicaPoll(machine(), Revision(3)).into()),
     ];
     [super::asks(), own, timers::queries().into_iter().map(RpcRequest::Timers).collect(), leasing].concat()
 }

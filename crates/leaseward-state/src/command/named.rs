@@ -5,6 +5,8 @@ use serde::{Deserialize, Serialize};
 use super::Command;
 use crate::command::info::CommandInfo;
 use crate::doc::{Doc, Document};
+use crate::name::ServiceName;
+use crate::service::replication::command::{ReplicaAction, ReplicaCommand};
 
 macro_rules! named_commands {
     ($($name:ident($type:ty),)*) => {
@@ -40,6 +42,22 @@ named_commands! {
     Instances(crate::server::instance::InstanceCommand),
     Standby(crate::standby::command::ReportStandby),
     Rearrange(crate::server::rearrange::Rearrange),
+    Replica(ReplicaCommand),
     Lease(crate::lease::command::LeaseCommand),
     Drain(crate::machine::drain::DrainCommand),
+}
+
+impl ReplicaAction {
+    /// Returns the command that applies this action to a service.
+    #[must_use]
+    pub fn on(self, service: &ServiceName) -> Command {
+        ReplicaCommand { service: service.clone(), action: self }.into()
+    }
+
+    /// Returns whether a command is an agent's report, for which a failover may be waiting.
+    #[must_use]
+    pub fn is_report(command: &Command) -> bool {
+        let Command::Named(named) = command else { return false };
+        matches!(named.get(), Ok(NamedCommand::Replica(ReplicaCommand { action: Self::Report(..), .. })))
+    }
 }

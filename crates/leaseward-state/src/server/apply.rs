@@ -93,6 +93,7 @@ pub(crate) fn put_server(
         None => new_server(state, spec.clone()),
     };
     let machine = server.assignment().map(|assignment| assignment.machine.clone());
+    let is_held = state.hold_spec(name, spec);
     // A stop may be waiting because of the old relations, or have to wait because of the new ones.
     wake_prerequisites(state, name);
     state.servers.relations = relations;
@@ -105,6 +106,10 @@ pub(crate) fn put_server(
         state.machines.orders_changed(&machine, state.revision());
     }
     events.push(Event::ServerDefined { server: name.clone(), version });
+    if is_held {
+        // It is refused if the server is due to stop anyway.
+        drop(restart_server(state, name, events));
+    }
     instances::redefine(state, name, events);
     Ok(Reply::Version(version))
 }

@@ -180,7 +180,7 @@ impl State {
         spec.candidates.iter().flat_map(|name| self.expand(name)).cloned().collect()
     }
 
-    fn expand<'a>(&'a self, name: &'a ServerName) -> Vec<&'a ServerName> {
+    pub(crate) fn expand<'a>(&'a self, name: &'a ServerName) -> Vec<&'a ServerName> {
         if !self.is_per_machine(name) {
             return vec![name];
         }

@@ -1,6 +1,8 @@
 //! Defines, moves, grants and removes services, and keeps ordinary lease commands away from their leases.
 
 mod activation;
+pub(crate) mod rounds;
+mod tracking;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +31,7 @@ use crate::state::State;
 use crate::state::capability::{Capability, Hooks, Orphan};
 use crate::token::{FencingToken, Revision};
 
-stored!(Services: all, extensions, holds, guards);
+stored!(Services: all, extensions, holds, guards, replication);
 
 impl Capability for Services {
     const HOOKS: Hooks = Hooks {
@@ -38,6 +40,7 @@ impl Capability for Services {
         lease_orphaned: |state, &Orphan { lease, why, .. }, events| {
             state.service_of(lease).inspect(|_| expire_service_lease(state, lease, why, events)).is_some()
         },
+        restored: |state, _, _| rounds::restored(state),
         ..Hooks::NONE
     };
 }
@@ -72,7 +75,14 @@ pub(crate) fn apply_service(
             edit.deactivate("the service is being removed");
             edit
         }
-        ServiceAction::Move { to } => move_service(state, name, to)?,
+        ServiceAction::Move { to } => {
+            let edit = move_service(state, name, to)?;
+            check_following(state, name, to)?;
+            if let Some(record) = state.services.replication.get_mut(name) {
+                Arc::make_mut(record).forced.take_if(|run| run.server != *to);
+            }
+            edit
+        }
         ServiceAction::Grant { to, seen, .. } => grant_service(state, edit_unchanged(state, name, *seen)?, to, events)?,
         ServiceAction::TimeOut { seen, .. } if state.deactivation_blocker(name).is_some() => {
             let mut edit = edit_unchanged(state, name, *seen)?;
@@ -94,10 +104,18 @@ pub(crate) fn apply_service(
                 || is_active
                     && state.feature_level() >= SAFEGUARDS
                     && matches!(report, ServiceReport::ActivateFailed(_));
-            if is_paused && is_of_check {
+            let is_first_claim =
+                *report == ServiceReport::Claim && state.activation(name).is_some_and(|at| at.claim.is_none());
+            if is_paused && is_of_check || is_first_claim && !rounds::may_claim(state, name, *attempt) {
                 return Err(edit.outdated());
             }
             edit.report(*attempt, report)?;
+            // The next instance may have lost its data, so it must win a round.
+            let is_unclaimed = edit.service.activation.as_ref().is_some_and(|at| at.claim.is_none());
+            if is_unclaimed && state.has_position(name) && !SafetyRule::RestartVoids.is_disabled() {
+                edit.service.recovering = true;
+                edit.finish("its host exited");
+            }
             edit
         }
     };
@@ -132,7 +150,7 @@ fn put_service(
     extension: Option<&ServiceExtension>,
     if_version: Option<u64>,
 ) -> Result<Edit, Refusal> {
-    spec.validate().map_err(Refusal::Invalid)?;
+    extension.map_or_else(|| spec.validate(), |added| added.validate(spec)).map_err(Refusal::Invalid)?;
     check_version("service", name.as_str(), state.service(name).map(|service| service.version), if_version)?;
     let (extension, is_same) = resolve_extension("service", name.as_str(), state.service_extension(name), extension)?;
     spec.candidates.iter().try_for_each(|server| known_server(state, server).map(drop))?;
@@ -140,7 +158,8 @@ fn put_service(
     if state.service(name).is_some() {
         check_hosts(state, name, &spec.candidates)?;
         let mut edit = edit_staying(state, name)?;
-        edit.redefine(spec, is_same);
+        edit.redefine(spec, &state.service_candidates(spec), is_same);
+        rounds::redefine(state, name, &extension);
         state.services.extensions.set(name, extension);
         return Ok(edit);
     }
@@ -157,7 +176,7 @@ fn put_service(
         version: 1,
         created: state.revision(),
         modified: state.revision(),
-        home: spec.candidates[0].clone(),
+        home: state.service_candidates(spec).first().unwrap_or(&spec.candidates[0]).clone(),
         recovering: false,
         removing: false,
         activation: None,
@@ -171,7 +190,7 @@ fn put_service(
 
 fn move_service(state: &State, name: &ServiceName, to: &ServerName) -> Result<Edit, Refusal> {
     let mut edit = edit_staying(state, name)?;
-    if !edit.service.spec.candidates.contains(to) {
+    if !state.service_candidates(&edit.service.spec).contains(to) {
         return Err(in_use(name, format!("{to} is not a candidate: add the server to `candidates` first")));
     }
     if state.ready_host(to).is_none() {
@@ -187,12 +206,24 @@ fn move_service(state: &State, name: &ServiceName, to: &ServerName) -> Result<Ed
     Ok(edit)
 }
 
+/// Refuses to interrupt a primary for a target that could not catch up with it.
+fn check_following(state: &State, name: &ServiceName, to: &ServerName) -> Result<(), Refusal> {
+    let interrupts = |at: &Activation| at.server != *to && at.ending.is_none() && at.claim.is_some();
+    if state.has_position(name) && state.activation(name).is_some_and(interrupts) && !state.is_following(name, to) {
+        let fix =
+            format!("wait until `follow` has succeeded there; `leaseward explain service/{name}` shows its state");
+        return Err(in_use(name, format!("{to} does not follow the primary: {fix}")));
+    }
+    Ok(())
+}
+
 fn grant_service(state: &mut State, mut edit: Edit, to: &ServerName, events: &mut Vec<Event>) -> Result<Edit, Refusal> {
     let is_inactive = edit.service.activation.is_none() && state.unfenced_hosts(&edit.service).next().is_none();
     let host = state
         .ready_host(to)
-        .filter(|_| is_inactive && !edit.guard.is_halted && edit.service.spec.candidates.contains(to));
+        .filter(|_| is_inactive && !edit.guard.is_halted && state.service_candidates(&edit.service.spec).contains(to));
     let host = host.ok_or_else(|| edit.outdated())?.clone();
+    rounds::promote(state, &mut edit, to)?;
     let holder = Waiter {
         session: host.session,
         holder: to.to_string(),
@@ -266,6 +297,7 @@ fn follow_servers(state: &mut State, events: &mut Vec<Event>) {
         while stop_companions(state, events) {
             follow_hosts(state, events);
         }
+        rounds::follow_replicas(state, events);
         update_holds(state);
     }
 }
@@ -346,6 +378,11 @@ fn check_services(state: &State) -> Result<(), String> {
             return Err(format!("service/{name}, its host and its lease contradict each other"));
         }
     }
-    let orphan = state.services.guards.keys().find(|name| state.service(name).is_none());
-    orphan.map_or(Ok(()), |name| Err(format!("service/{name} has a guard, but does not exist")))
+    let orphan = state
+        .services
+        .guards
+        .keys()
+        .chain(state.services.replication.keys())
+        .find(|name| state.service(name).is_none());
+    orphan.map_or(Ok(()), |name| Err(format!("service/{name} has a side record, but does not exist")))
 }

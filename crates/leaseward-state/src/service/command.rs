@@ -139,6 +139,6 @@ pub enum ServiceChange {
     Deactivating(String),
     /// Its host must be killed.
     Fencing(String),
-    /// It is known to be inactive.
+    /// It is known to be inactive. Without a host, the text is the outcome of a round.
     Inactive(String),
 }

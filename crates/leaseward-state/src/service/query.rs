@@ -79,7 +79,8 @@ impl State {
         service: &'a Service,
     ) -> impl Iterator<Item = (&'a ServerName, &'a Server, &'a Expired)> {
         let host = service.activation.as_ref().map(|at| &at.server);
-        let others = service.spec.candidates.iter().filter(move |name| Some(*name) != host);
+        let others =
+            service.spec.candidates.iter().flat_map(|name| self.expand(name)).filter(move |name| Some(*name) != host);
         host.into_iter().chain(others).filter_map(move |name| {
             let server = self.server(name)?;
             let Placement::Expired(expired) = &server.placement else { return None };

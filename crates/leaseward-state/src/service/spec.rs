@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::doc::document;
-use crate::limits::{HOOK_MS_MAX, SERVICE_CANDIDATES_MAX, SERVICE_TIME_MS_MIN, SPEC_BYTES_MAX};
+use crate::feature::REPLICAS;
+use crate::limits::{FOLLOW_MS_MAX, HOOK_MS_MAX, SERVICE_CANDIDATES_MAX, SERVICE_TIME_MS_MIN, SPEC_BYTES_MAX};
 use crate::name::ServerName;
 
 /// When a service moves without an operator. Stored by position.
@@ -71,6 +72,10 @@ impl ServiceSpec {
     /// # Errors
     /// A sentence that names the key and its rule.
     pub fn validate(&self) -> Result<(), String> {
+        self.validate_with(&ServiceExtension::default())
+    }
+
+    fn validate_with(&self, added: &ServiceExtension) -> Result<(), String> {
         let distinct = self.candidates.iter().collect::<BTreeSet<_>>().len();
         if distinct != self.candidates.len() || !(1..=SERVICE_CANDIDATES_MAX).contains(&distinct) {
             return Err(format!("`candidates` must list 1 to {SERVICE_CANDIDATES_MAX} servers, each once"));
@@ -83,6 +88,17 @@ impl ServiceSpec {
             times.extend([("check.interval", check.interval_ms), ("check.timeout", check.timeout_ms)]);
             if check.misses == 0 {
                 return Err("`check.misses` must be at least 1".into());
+            }
+        }
+        if let Some(position) = &added.position {
+            commands.push(("position", &position.command));
+            times.push(("position_timeout", position.timeout_ms));
+        }
+        if let Some(follow) = &added.follow {
+            commands.push(("follow", &follow.command));
+            if !(SERVICE_TIME_MS_MIN..=FOLLOW_MS_MAX).contains(&follow.timeout_ms) {
+                let hours = FOLLOW_MS_MAX / 3_600_000;
+                return Err(format!("`follow_timeout` must be between {SERVICE_TIME_MS_MIN}ms and {hours}h"));
             }
         }
         if let Some((key, _)) = commands.iter().find(|(_, argv)| argv.first().is_none_or(String::is_empty)) {
@@ -109,7 +125,35 @@ impl ServiceSpec {
 document! {
     /// The settings that [`ServiceSpec`] cannot gain, because its layout is released. Add new ones here.
     pub struct ServiceExtension {
+        /// The command that prints how much data a candidate has.
+        pub position: Option<ReplicaHook> = since REPLICAS,
+        /// The command that makes a candidate replicate from the primary.
+        pub follow: Option<ReplicaHook> = since REPLICAS,
+        /// How many candidates' positions a round may do without.
+        pub may_miss: u32 = since REPLICAS,
         #[cfg(test)]
         pub(crate) example: bool = since crate::feature::FEATURE_LEVEL,
     }
+}
+
+impl ServiceExtension {
+    /// Validates these settings together with their spec.
+    ///
+    /// # Errors
+    /// A sentence that names the key and its rule.
+    pub fn validate(&self, spec: &ServiceSpec) -> Result<(), String> {
+        if self.may_miss > 0 && self.position.is_none() {
+            return Err("`may_miss` needs `position`: add that, or remove `may_miss`".into());
+        }
+        spec.validate_with(self)
+    }
+}
+
+/// A command that runs in a candidate.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaHook {
+    /// The program and its arguments.
+    pub command: Vec<String>,
+    /// Its time limit, in milliseconds.
+    pub timeout_ms: u64,
 }

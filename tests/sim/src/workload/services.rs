@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use leaseward::{ServerName, ServiceName};
-use leaseward_core::internal::{HostCommand, HostPhase, ServiceHosts};
+use leaseward::{FencingToken, ServerName};
+use leaseward_core::internal::{HostCommand, HostPhase, ServiceHost, ServiceHosts};
 use leaseward_node::ExecFailure;
 use leaseward_state::Command;
-use leaseward_state::service::{Activation, MigrationPolicy, ServiceAction, ServiceSpec};
+use leaseward_state::service::{MigrationPolicy, ServiceAction, ServiceSpec};
 
 use super::{name, pause};
 use crate::host::Host;
@@ -39,36 +39,29 @@ pub(crate) struct Instances {
 }
 
 impl Instances {
-    fn find(&self, at: &Activation) -> Option<u64> {
+    fn find(&self, at: &ServiceHost) -> Option<u64> {
         let mut found = self.judge.found_on(self.host.id(), self.host.now()).into_iter();
-        found
-            .find(|(_, it)| it.executes && it.server == at.server && it.token == at.server_token)
-            .map(|(number, _)| number)
+        found.find(|(_, it)| it.executes && it.server == at.server && it.token == at.token).map(|(number, _)| number)
     }
 }
 
 impl ServiceHosts for Instances {
-    async fn phase(&self, at: &Activation, _: Option<u32>) -> HostPhase {
+    async fn phase(&self, at: &ServiceHost, _: Option<u32>) -> HostPhase {
         self.find(at).map_or(HostPhase::Unavailable, |_| HostPhase::Running(0))
     }
 
     /// The service is active from the start of `activate` to the end of `deactivate`.
-    async fn run_command(
-        &self,
-        _: &ServiceName,
-        at: &Activation,
-        _: u32,
-        command: HostCommand<'_>,
-    ) -> Result<(), ExecFailure> {
+    async fn run_command(&self, at: &ServiceHost, _: u32, command: HostCommand<'_>) -> Result<Vec<u8>, ExecFailure> {
         let instance = self.find(at).ok_or_else(|| ExecFailure::NotStarted("the server has exited".into()))?;
-        self.host.say(&format!("runs {} in {} under {}", command.argv.join(" "), at.server, at.token));
-        let activates = command.argv == at.spec.activate;
+        let token = FencingToken(command.env["LEASEWARD_TOKEN"].parse().expect("a token"));
+        self.host.say(&format!("runs {} in {} under {token}", command.argv.join(" "), at.server));
+        let activates = command.argv == ["activate"];
         if activates {
-            self.judge.activate(self.host.now(), instance, at.token);
+            self.judge.activate(self.host.now(), instance, token);
         }
         pause(10, 150).await;
         if activates || self.judge.deactivate(instance) {
-            Ok(())
+            Ok(Vec::new())
         } else {
             Err(ExecFailure::Failed("it is stuck".into()))
         }

@@ -43,6 +43,12 @@ pub(super) async fn run(arguments: RemoteAgent) -> Result<(), Diagnostic> {
     let far = Far::greet(File::from_std(input.into()), File::from_std(output.into())).await?;
     settings.node.name = far.machine().to_string();
     let mut config = agent_config(&settings)?;
+    // The third field is the address at which the near side has reached this machine.
+    if let (None, Ok(connection)) = (&settings.node.advertise, std::env::var("SSH_CONNECTION"))
+        && let Some(address) = connection.split(' ').nth(2)
+    {
+        address.clone_into(&mut config.address);
+    }
     config.labels.insert(MANAGER_LABEL.0.into(), MANAGER_LABEL.1.into());
     // Without the near side nothing is renewed.
     config.renewed_while_stopping = Duration::ZERO;

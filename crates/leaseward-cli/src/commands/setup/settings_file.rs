@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
@@ -13,6 +12,7 @@ use toml_edit::{DocumentMut, Value};
 
 use crate::args::SetupArguments;
 use crate::output::diagnostic::Diagnostic;
+use crate::settings::agent::own_address;
 use crate::settings::{Role, Settings};
 
 /// The longest path of a UNIX socket, in bytes.
@@ -186,19 +186,4 @@ fn failed(verb: &str, path: &Path, error: &io::Error) -> Diagnostic {
 pub(super) fn absolute(path: &Path) -> Result<String, Diagnostic> {
     let text = std::path::absolute(path).ok().and_then(|path| path.into_os_string().into_string().ok());
     text.ok_or_else(|| Diagnostic::new(Code::BadValue, format!("{} is not a valid UTF-8 path", path.display())))
-}
-
-/// Returns the source address of the route to `peer`, or else of the first route. No packet is sent.
-fn own_address(peer: Option<&str>) -> Option<IpAddr> {
-    let table = fs::read_to_string("/proc/net/route").unwrap_or_default();
-    let routed = table.lines().filter_map(|line| {
-        let field = |at| u32::from_str_radix(line.split_whitespace().nth(at)?, 16).ok().map(u32::from_be);
-        let (network, gateway) = (field(1)?, field(2)?);
-        Some(SocketAddr::from((Ipv4Addr::from_bits(if gateway == 0 { network | 1 } else { gateway }), 7421)))
-    });
-    peer.and_then(|peer| peer.to_socket_addrs().ok()).into_iter().flatten().chain(routed).find_map(|to| {
-        let any = if to.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
-        let socket = UdpSocket::bind((any, 0)).ok()?;
-        socket.connect(to).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
-    })
 }

@@ -8,20 +8,29 @@ use leaseward_node::supervisor::Phase;
 use leaseward_node::{Error, Exec, ExecOutput, Supervisor};
 use leaseward_state::internal::join_hook_output;
 use leaseward_state::server::{Exit, Reload};
-use leaseward_state::{FencingToken, ServerName};
+use leaseward_state::{FencingToken, MachineName, ServerName};
 use leaseward_sync::limits::OUTPUT_BYTES_MAX;
 use leaseward_sync::member::servers::{Reloading, ServerReload, Servers};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::client::Client;
 use crate::limits::{RELOAD_POLL_INTERVAL, RELOAD_START_WAIT_MAX};
+use crate::service::step_down::step_down;
 
 /// Reloads the servers of this machine's supervisor.
-#[derive(Debug)]
 pub(super) struct Reloader {
+    pub(super) client: Client,
+    pub(super) machine: MachineName,
     pub(super) supervisor: Supervisor,
     /// Cancelled when the agent stops.
     pub(super) stop: CancellationToken,
+}
+
+impl std::fmt::Debug for Reloader {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Reloader").finish_non_exhaustive()
+    }
 }
 
 impl Servers for Reloader {
@@ -35,6 +44,7 @@ impl Servers for Reloader {
                 return Err("the server is suspended; resume it, then run `leaseward config sync`".to_owned());
             }
             let outcome = if action.restart {
+                self.bounded(step_down(&self.client, &self.machine, &server)).await?;
                 self.bounded(self.supervisor.restart_in_place(&server, token)).await?
             } else if action.argv.is_empty() {
                 self.supervisor.reload(&server, token, action.signal.map(Reload::Signal), timeout).await

@@ -96,6 +96,9 @@ fn is_due(round: &mut Round<'_>, due: Duration) -> bool {
 }
 
 fn drain(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineName) {
+    if let Some(why) = crate::plan::service::drain_obstacle(round.state, name) {
+        return round.wait(name, why);
+    }
     let is_overdue = round.state.drain(from).is_some_and(|drain| drain.deadline <= round.state.elapsed());
     let is_queued = is_leaving(round.state, from) || plan_moves_from(round.state, &round.plan, from);
     if !is_overdue

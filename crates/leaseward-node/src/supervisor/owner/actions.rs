@@ -71,6 +71,23 @@ impl Supervisor {
         attempt: u32,
         command: Exec,
     ) -> Result<(), ExecFailure> {
+        self.output_in_attempt(server, token, attempt, command, std::future::pending()).await.map(drop)
+    }
+
+    /// As [`Self::exec_in_attempt`], and returns the standard output. After `cancel`, it kills the command and waits
+    /// until that has exited.
+    ///
+    /// # Errors
+    /// [`ExecFailure`], unless the command exits with 0.
+    #[doc(hidden)]
+    pub async fn output_in_attempt(
+        &self,
+        server: &ServerName,
+        token: FencingToken,
+        attempt: u32,
+        command: Exec,
+        cancel: impl Future<Output = ()>,
+    ) -> Result<Vec<u8>, ExecFailure> {
         let inspect = || async {
             let running = self.act(server, token, Action::Inspect).await.ok().filter(|it| it.attempt == attempt);
             running.ok_or_else(|| ExecFailure::NotStarted("the server has exited".to_owned()))
@@ -81,10 +98,12 @@ impl Supervisor {
         inspect().await?;
         let program = command.argv.first().cloned().unwrap_or_default();
         let limit = command.timeout.saturating_add(CONTEXT_CALL_MARGIN);
-        let response = timeout(limit, context.exchange::<ExecOutput>(stream, Call::Exec(command))).await;
+        let response = timeout(limit, context.exchange::<ExecOutput>(stream, Call::Exec(command), cancel)).await;
         let response = response.map_err(|_| ExecFailure::Failed(format!("{program}: timed out")))?;
         let output = response.map_err(|error| ExecFailure::Failed(error.to_string()))?;
-        output.map_err(ExecFailure::NotStarted)?.require_success(&program).map_err(ExecFailure::Failed)
+        let output = output.map_err(ExecFailure::NotStarted)?;
+        output.require_success(&program).map_err(ExecFailure::Failed)?;
+        Ok(output.stdout)
     }
 
     /// Reloads a server as `how` says, or else as its spec says, or else with the OCF `reload` action.

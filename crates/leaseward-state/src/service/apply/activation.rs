@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::event::Event;
 use crate::limits::{SERVICE_BLOCKED_AFTER, SERVICE_STABLE_MS, STABLE_AFTER_MS};
-use crate::name::ServiceName;
+use crate::name::{ServerName, ServiceName};
 use crate::refusal::Refusal;
 use crate::rules::SafetyRule;
 use crate::server::apply::cut;
@@ -46,11 +46,16 @@ impl Edit {
         self.events.push(Event::Service(Box::new(ServiceEvent { service: self.name.clone(), host, change })));
     }
 
+    /// Adds the outcome of a round to the history. The service has no activation then.
+    pub(super) fn note(&mut self, outcome: &str) {
+        self.emit(ServiceChange::Inactive(cut(outcome)));
+    }
+
     pub(super) fn outdated(&self) -> Refusal {
         Refusal::Outdated(format!("service/{} or its host has changed", self.name))
     }
 
-    pub(super) fn redefine(&mut self, spec: &ServiceSpec, is_same_extension: bool) {
+    pub(super) fn redefine(&mut self, spec: &ServiceSpec, candidates: &[ServerName], is_same_extension: bool) {
         if is_same_extension && *self.service.spec == *spec {
             return;
         }
@@ -58,13 +63,13 @@ impl Edit {
         self.service.version += 1;
         self.service.failures.clear();
         self.guard = ServiceGuard::of_new_spec();
-        if !spec.candidates.contains(&self.service.home) {
-            self.service.home = spec.candidates[0].clone();
+        if !candidates.contains(&self.service.home) {
+            self.service.home = candidates.first().unwrap_or(&spec.candidates[0]).clone();
         }
         self.emit(ServiceChange::Defined(self.service.version));
         match &mut self.service.activation {
-            Some(at) if !spec.candidates.contains(&at.server) => self.deactivate("its host is no longer a candidate"),
-            Some(at) if is_same_extension && at.spec.activates_alike(spec) => at.spec = Arc::clone(&self.service.spec),
+            Some(at) if !candidates.contains(&at.server) => self.deactivate("its host is no longer a candidate"),
+            Some(at) if at.spec.activates_alike(spec) => at.spec = Arc::clone(&self.service.spec),
             _ => self.deactivate("its spec changed"),
         }
     }

@@ -1,0 +1,46 @@
+//! Moves the primaries out of a server that its agent is about to restart.
+
+use std::time::Duration;
+
+use leaseward_state::feature::REPLICAS;
+use leaseward_state::internal::{ReplicaAction, ReplicaPoll};
+use leaseward_state::{MachineName, Revision, ServerName};
+use tokio::time::{sleep, timeout};
+use tracing::debug;
+
+use crate::client::Client;
+use crate::client::negotiate::Negotiator;
+
+/// Covers `deactivate` and the wait for the target, with their default limits.
+const STEP_DOWN_WITHIN: Duration = Duration::from_secs(60);
+
+const CHECK_EVERY: Duration = Duration::from_millis(100);
+
+/// Failed reads after which the restart goes ahead without the cluster.
+const FAILURES_MAX: u32 = 3;
+
+/// Waits until no planned move off the server is possible or in progress. If a primary remains, the restart is handled
+/// like a crash. Cancel safe.
+pub(crate) async fn step_down(client: &Client, machine: &MachineName, server: &ServerName) {
+    let (mut negotiator, mut failures) = (Negotiator::of_level(REPLICAS), 0);
+    let moves = async {
+        while failures < FAILURES_MAX {
+            match client.replica_view(&mut negotiator, ReplicaPoll(machine.clone(), Revision(0))).await {
+                Ok(view) => {
+                    let view = view.unwrap_or_default();
+                    match view.movable.into_iter().find(|(_, run)| run.server == *server) {
+                        Some((service, run)) => drop(client.write(ReplicaAction::StepDown(run).on(&service)).await),
+                        None if view.busy.contains(server) => {}
+                        None => return,
+                    }
+                }
+                Err(error) => {
+                    debug!(%server, %error, "cannot read whether the server is a primary");
+                    failures += 1;
+                }
+            }
+            sleep(CHECK_EVERY).await;
+        }
+    };
+    timeout(STEP_DOWN_WITHIN, moves).await.ok();
+}

@@ -1,0 +1,89 @@
+//! The leader's planned moves of services, such as those of a drain.
+//!
+//! Invariant: an active service is interrupted only for a target that can take it now.
+
+use leaseward_state::feature::REPLICAS;
+use leaseward_state::internal::{Duty, ReplicaAction};
+use leaseward_state::server::Server;
+use leaseward_state::service::MigrationPolicy;
+use leaseward_state::{Command, ServerName, ServiceName, State, Term};
+
+use crate::plan::Plan;
+
+/// The next step in moving a service off its host.
+#[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "it is only returned")]
+pub(crate) enum HandOver {
+    Propose(Command),
+    /// The service is changing its state, or a target is running `follow`.
+    InProgress,
+    /// The reason, which contains no output of a command.
+    Impossible(String),
+}
+
+/// Plans a move off the current host that loses no write. It is rolled back if the target does not catch up.
+pub(crate) fn hand_over(state: &State, service: &ServiceName, term: Term) -> HandOver {
+    hand_over_where(state, service, term, |_| true)
+}
+
+/// As [`hand_over`], to a server that `suits` accepts.
+pub(crate) fn hand_over_where(
+    state: &State,
+    name: &ServiceName,
+    term: Term,
+    suits: impl Fn(&ServerName) -> bool,
+) -> HandOver {
+    let Some(service) = state.service(name).filter(|_| state.service_holder(name).is_some()) else {
+        return HandOver::Impossible("it is not active".into());
+    };
+    if service.activation.as_ref().is_none_or(|at| at.active_since.is_none() || at.ending.is_some()) {
+        return HandOver::InProgress;
+    }
+    let mut replicas = state.replication(name).into_iter().flat_map(|it| &it.replicas);
+    let is_joining =
+        replicas.any(|(server, it)| matches!(it.duty, Some(Duty::Follow(_))) && it.error.is_none() && suits(server));
+    match state.successor(name, suits) {
+        Ok(to) => HandOver::Propose(ReplicaAction::HandOver { to, seen: service.modified, term }.on(name)),
+        Err(_) if is_joining => HandOver::InProgress,
+        Err(why) => HandOver::Impossible(why),
+    }
+}
+
+/// Returns why a drain must not move a server yet: it is a primary, and a replica should take over first.
+pub(crate) fn drain_obstacle(state: &State, server: &ServerName) -> Option<String> {
+    let is_replica = |other: &ServerName| state.ready_host(other).is_some() && !state.is_on_draining_machine(other);
+    let (name, _) = state.services().find(|(name, service)| {
+        let origin = state.replication(name).and_then(|it| Some(&it.switchover.as_ref()?.from.server));
+        state.has_position(name)
+            && origin.or_else(|| state.service_holder(name)) == Some(server)
+            && service.spec.policy != MigrationPolicy::Manual
+            && state.service_candidates(&service.spec).iter().any(is_replica)
+    })?;
+    Some(match hand_over(state, name, Term(0)) {
+        HandOver::Impossible(why) => format!("service {name} cannot leave it: {why}"),
+        _ => format!("waiting for service {name} to leave it"),
+    })
+}
+
+/// Moves services off draining machines. Call it after the servers are planned.
+pub(crate) fn drain_services(plan: &mut Plan, state: &State, term: Term) {
+    for (name, service) in state.services().filter(|_| state.feature_level() >= REPLICAS) {
+        let Some(at) = service.activation.as_ref().filter(|at| state.is_on_draining_machine(&at.server)) else {
+            continue;
+        };
+        // That move may take the host along, and then deactivates the service itself.
+        let leaves_machine = |command: &Command| {
+            let Command::Relocate { server, .. } = command else { return false };
+            state.server(server).and_then(Server::assignment).is_some_and(|from| from.machine == at.machine)
+        };
+        // The other policies wait for a host that can move.
+        let moves = service.spec.policy == MigrationPolicy::ExactlyOnce || plan.waiting.contains_key(&at.server);
+        if moves
+            && !plan.commands.iter().any(leaves_machine)
+            && let HandOver::Propose(command) = hand_over(state, name, term)
+            && !plan.commands.contains(&command)
+        {
+            plan.commands.push(command);
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Chooses the winner of a round, and bounds the wait of a planned move.
+//!
+//! Invariant: the state machine decides who may win. This file only chooses among those, and decides when.
+
+use std::time::Duration;
+
+use leaseward_state::internal::{ReplicaAction, Replication};
+use leaseward_state::server::Server;
+use leaseward_state::service::Service;
+use leaseward_state::{Command, ServerName, ServiceName, State, Term};
+
+use super::{choose_among, reason_to_stay};
+use crate::limits::{CATCH_UP_WITHIN, POSITIONS_WITHIN};
+
+/// Returns how long to wait for further positions and who wins then, or else what the round waits for.
+pub(super) fn choose_winner(
+    state: &State,
+    name: &ServiceName,
+    service: &Service,
+    round: &Replication,
+    candidates: &[ServerName],
+) -> Result<(Duration, ServerName), String> {
+    let can_host = |server: &ServerName| candidates.contains(server) && state.ready_host(server).is_some();
+    if let Some(forced) = round.forced.as_ref().filter(|run| can_host(&run.server)) {
+        return Ok((Duration::ZERO, forced.server.clone()));
+    }
+    let may_miss = state.service_extension(name).map_or(0, |added| added.may_miss);
+    let missing: Vec<_> = round.missing().map(|(server, _)| server.as_str()).collect();
+    if !missing.is_empty() && !candidates.iter().any(|server| round.may_promote(server, may_miss)) {
+        return Err(format!("waiting for the position of {} ({})", missing.join(" and "), round.describe_positions()));
+    }
+    let outranked = |server: &ServerName| match round.position(server) {
+        _ if round.may_promote(server, may_miss) => None,
+        Some(position) => Some(format!("{server} is at position {position} and has not reached {}", round.needed())),
+        None => Some(format!("{server} has not reported its position")),
+    };
+    let candidates = target(state, service, round).map_or(candidates, std::slice::from_ref);
+    let winner = choose_among(state, service, candidates, outranked)?;
+    // A last primary that still runs is about to report, and may have writes that reached no replica.
+    let is_due = |server: &ServerName| {
+        state.ready_host(server).is_some()
+            && round.replicas.get(server).is_some_and(|it| it.bound.is_none() && it.error.is_none())
+    };
+    let is_complete = round.may_promote(winner, 0) && !round.primary.as_ref().is_some_and(|it| is_due(&it.run.server));
+    Ok((if is_complete { Duration::ZERO } else { POSITIONS_WITHIN }, winner.clone()))
+}
+
+/// Returns the one server for which a planned move waits. If the old primary cannot stay, any candidate will do.
+fn target<'a>(state: &State, service: &'a Service, round: &Replication) -> Option<&'a ServerName> {
+    let (from, candidates) = (&round.leaving()?.server, state.service_candidates(&service.spec));
+    let can_stay = candidates.contains(from) && state.server(from).is_some_and(Server::is_staying);
+    (can_stay && !service.recovering && candidates.contains(&service.home)).then_some(&service.home)
+}
+
+/// Returns when to give up a planned move that has no winner yet, for the reason `why`.
+pub(super) fn roll_back(
+    state: &State,
+    name: &ServiceName,
+    service: &Service,
+    why: String,
+    term: Term,
+) -> Option<(Duration, Command)> {
+    let round = state.replication(name).filter(|it| it.is_open)?;
+    let from = &round.leaving()?.server;
+    let is_ready = |server: &ServerName| state.ready_host(server).is_some();
+    let is_futile = round.position(from).is_some()
+        && match target(state, service, round) {
+            Some(target) => target != from && !is_ready(target),
+            None => {
+                // Even if the service waits for its host, a replica should have every write before that host stops.
+                let stays = reason_to_stay(state, service, false).is_some();
+                let mut others = state.service_candidates(&service.spec);
+                others.retain(|server| server != from && is_ready(server));
+                others.is_empty() || stays && others.iter().any(|server| round.may_promote(server, 0))
+            }
+        };
+    let limit = Duration::from_millis(state.service_extension(name)?.position.as_ref()?.timeout_ms);
+    let wait = if is_futile { Duration::ZERO } else { CATCH_UP_WITHIN.max(limit) };
+    Some((wait, ReplicaAction::RollBack { why, seen: service.modified, term }.on(name)))
+}

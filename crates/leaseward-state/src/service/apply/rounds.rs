@@ -1,0 +1,199 @@
+//! Applies the reports of replicas and the commands of planned moves, and checks each grant against the open round.
+
+use super::activation::Edit;
+use super::tracking::track;
+use super::{edit_service, edit_unchanged, move_service, store_service};
+use crate::command::{Outcome, Reply};
+use crate::event::Event;
+use crate::name::{ServerName, ServiceName};
+use crate::record::stored::DocRow;
+use crate::refusal::Refusal;
+use crate::rules::SafetyRule;
+use crate::server::apply::cut;
+use crate::service::replication::command::{DutyResult, ReplicaAction, ReplicaCommand};
+use crate::service::replication::{Duty, HostRun, Position, Replication};
+use crate::service::spec::ServiceExtension;
+use crate::state::State;
+
+impl DocRow for Replication {
+    const TABLE: &str = "service_replication";
+    type Key = ServiceName;
+}
+
+pub(crate) fn apply_replica(state: &mut State, command: &ReplicaCommand, events: &mut Vec<Event>) -> Outcome {
+    let name = &command.service;
+    let mut record = state.replication(name).cloned().unwrap_or_default();
+    let outdated = || Refusal::Outdated(format!("service/{name} or its candidates have changed"));
+    let edit = match &command.action {
+        ReplicaAction::Force { to } => {
+            let edit = move_service(state, name, to)?;
+            let stays = state.activation(name).is_some_and(|at| at.server == *to && at.ending.is_none());
+            if state.has_position(name) && !stays {
+                record.forced = record.replicas.get(to).and_then(|it| it.run.clone());
+                record.winner = None;
+            }
+            edit
+        }
+        ReplicaAction::HandOver { to, seen, .. } => {
+            edit_unchanged(state, name, *seen)?;
+            move_service(state, name, &state.successor(name, |server| server == to).map_err(|_| outdated())?)?
+        }
+        ReplicaAction::StepDown(run) => {
+            let is_host = state.activation(name).is_some_and(|at| at.server == run.server && at.ending.is_none());
+            let to = state.successor(name, |_| true).ok().filter(|_| is_host && record.is_running(run));
+            move_service(state, name, &to.ok_or_else(outdated)?)?
+        }
+        ReplicaAction::RollBack { why, seen, .. } => {
+            let mut edit = edit_unchanged(state, name, *seen)?;
+            roll_back(&mut record, &mut edit, why).ok_or_else(outdated)?;
+            edit
+        }
+        ReplicaAction::Report(run, duty, result) => {
+            report(&mut record, run, *duty, result).ok_or_else(outdated)?;
+            edit_service(state, name)?
+        }
+    };
+    store_service(state, edit, events);
+    store(state, name, record);
+    Ok(Reply::Done)
+}
+
+fn roll_back(record: &mut Replication, edit: &mut Edit, why: &str) -> Option<()> {
+    let switchover = record.switchover.as_mut().filter(|it| record.is_open && !it.is_abandoned)?;
+    switchover.is_abandoned = true;
+    // The old primary has not failed, so no replica stands in for it, even after it stops.
+    let token = record.primary.take().map(|it| it.token);
+    let target = std::mem::replace(&mut edit.service.home, switchover.from.server.clone());
+    if target != edit.service.home {
+        let failure = edit.service.failures.entry(target).or_default();
+        (failure.count, failure.token, failure.why) = (failure.count.saturating_add(1), token, cut(why));
+    }
+    edit.note(&format!("stopped waiting for a new primary: {why}"));
+    Some(())
+}
+
+fn report(record: &mut Replication, run: &HostRun, duty: Duty, result: &DutyResult) -> Option<()> {
+    let replica = record.replicas.get_mut(&run.server);
+    let replica = replica.filter(|it| it.run.as_ref() == Some(run) && it.duty == Some(duty))?;
+    replica.error = None;
+    match (duty, result) {
+        (_, DutyResult::Failed(why)) => (replica.error, replica.position) = (Some(cut(why)), None),
+        (Duty::Follow(_), DutyResult::Followed) => replica.has_followed = true,
+        (Duty::Record(_), &DutyResult::At(position)) => {
+            if !record.is_recorded {
+                (record.floor, record.is_recorded) = (position, true);
+            }
+            for stopped in record.replicas.values_mut().filter(|it| it.is_stopped) {
+                (stopped.bound, stopped.is_stale) = (Some(lowest(position, stopped.bound)), true);
+            }
+        }
+        (Duty::Compete(_), &DutyResult::At(position)) => {
+            let position = lowest(position, replica.won_with);
+            (replica.position, replica.bound) = (Some(position), Some(position));
+            // The old primary of a planned move has every write, so the other candidates need not report.
+            if record.switchover.as_ref().is_some_and(|it| it.from == *run) && position >= record.floor {
+                record.floor = position;
+                record.replicas.values_mut().for_each(|it| it.bound = Some(lowest(position, it.bound)));
+            }
+        }
+        _ => return None,
+    }
+    Some(())
+}
+
+fn lowest(position: Position, limit: Option<Position>) -> Position {
+    limit.map_or(position, |limit| limit.min(position))
+}
+
+/// Records the winner of the round, if the service has one.
+pub(super) fn promote(state: &mut State, edit: &mut Edit, to: &ServerName) -> Result<(), Refusal> {
+    let Some(added) = state.service_extension(&edit.name).filter(|it| it.position.is_some()) else { return Ok(()) };
+    let record = state.replication(&edit.name).filter(|it| it.may_promote(to, added.may_miss));
+    let mut record = record.ok_or_else(|| edit.outdated())?.clone();
+    record.forced.take_if(|run| run.server != *to);
+    let how = if record.forced.is_some() { "is promoted by force" } else { "wins the round" };
+    let missing = record.missing().flat_map(|(name, _)| [", without ", name.as_str()]).collect::<String>();
+    edit.note(&format!("{to} {how}: {}{missing}", record.describe_positions()));
+    if let Some(winner) = record.replicas.get_mut(to) {
+        (record.winner, winner.won_with) = (winner.run.clone(), winner.position);
+    }
+    state.services.replication.set(&edit.name, record);
+    Ok(())
+}
+
+/// Returns whether a start attempt of the host may claim the grant.
+pub(super) fn may_claim(state: &State, name: &ServiceName, attempt: u32) -> bool {
+    let is_winner =
+        |it: &Replication| it.winner.as_ref().is_some_and(|run| run.attempt == attempt && it.is_running(run));
+    !state.has_position(name)
+        || SafetyRule::RestartVoids.is_disabled()
+        || state.replication(name).is_some_and(is_winner)
+}
+
+/// Has changed commands run again. Call it before the new extension is stored.
+pub(super) fn redefine(state: &mut State, name: &ServiceName, new: &ServiceExtension) {
+    let (Some(mut record), Some(old)) = (state.replication(name).cloned(), state.service_extension(name)) else {
+        return;
+    };
+    if old.position.as_ref().map(|it| &it.command) != new.position.as_ref().map(|it| &it.command) {
+        (record.is_recorded, record.epoch) = (false, state.revision());
+        record.replicas.values_mut().for_each(|it| (it.position, it.bound, it.won_with) = (None, None, None));
+    }
+    if old.follow.as_ref().map(|it| &it.command) != new.follow.as_ref().map(|it| &it.command) {
+        record.primary.iter_mut().for_each(|it| it.since = state.revision());
+        record.replicas.values_mut().for_each(|it| it.has_followed = false);
+    }
+    for run in record.replicas.values().filter_map(|it| it.run.as_ref()) {
+        state.machines.orders_changed(&run.machine, state.revision());
+    }
+    state.services.replication.set(name, record);
+}
+
+/// Drops all but the floors, because every candidate may have advanced after the backup.
+pub(super) fn restored(state: &mut State) {
+    for (name, old) in state.services.replication.clone().iter() {
+        store(state, name, Replication { floor: old.floor, ..Replication::default() });
+    }
+}
+
+/// Updates the records after a change of servers or services, and withdraws the grants whose winner has restarted.
+pub(super) fn follow_replicas(state: &mut State, events: &mut Vec<Event>) {
+    let services = &state.services;
+    let new = services.extensions.keys().filter(|name| !services.replication.contains_key(*name));
+    for name in &services.replication.keys().chain(new).cloned().collect::<Vec<_>>() {
+        refresh(state, name);
+        let unclaimed = state.activation(name).filter(|at| at.claim.is_none());
+        if let Some(host) = unclaimed.and_then(|at| state.server(&at.server)?.assignment())
+            && !may_claim(state, name, host.restarts)
+            && let Ok(mut edit) = edit_service(state, name)
+        {
+            edit.finish("its host must report its position again");
+            store_service(state, edit, events);
+            refresh(state, name);
+        }
+    }
+}
+
+fn refresh(state: &mut State, name: &ServiceName) {
+    let record = state.replication(name).cloned().unwrap_or_default();
+    store(state, name, record);
+}
+
+/// Completes and stores a record, and wakes the agents whose orders that changes.
+fn store(state: &mut State, name: &ServiceName, record: Replication) {
+    let old = state.services.replication.get(name).cloned().unwrap_or_default();
+    let new = track(state, name, record).unwrap_or_default();
+    if *old == new {
+        return;
+    }
+    for (one, other) in [(&*old, &new), (&new, &*old)] {
+        let changed = one.replicas.iter().filter(|(server, it)| {
+            other.replicas.get(*server).is_none_or(|was| (was.duty, &was.run) != (it.duty, &it.run))
+        });
+        let leaving = one.leaving().filter(|_| other.leaving().is_none());
+        for run in changed.filter_map(|(_, it)| it.run.as_ref()).chain(leaving) {
+            state.machines.orders_changed(&run.machine, state.revision());
+        }
+    }
+    state.services.replication.set(name, new);
+}

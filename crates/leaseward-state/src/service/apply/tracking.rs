@@ -1,0 +1,192 @@
+//! Brings a service's replication record in line with its activation and its servers. Repeating that changes nothing.
+//!
+//! Invariants:
+//! - A round opens only when no instance can still be the primary.
+//! - A running server loses its bound as soon as an `activate` may run, because it may then receive writes.
+//! - A stopped server gets a bound only from a position that was read after it was proven stopped.
+
+use crate::name::{ServerName, ServiceName};
+use crate::rules::SafetyRule;
+use crate::server::{Cause, Server, ServerStatus};
+use crate::service::replication::{Duty, HostRun, Primary, Replication, Switchover};
+use crate::service::spec::ServiceExtension;
+use crate::service::{Activation, Service};
+use crate::state::State;
+
+/// Returns the record as it should be now, or `None` if the service needs none.
+pub(super) fn track(state: &State, name: &ServiceName, mut record: Replication) -> Option<Replication> {
+    let service = state.service(name)?;
+    let added = state.service_extension(name).filter(|it| it.position.is_some() || it.follow.is_some())?;
+    // After a restore, the service may have moved since the activation that the backup knows.
+    let at = service.activation.as_ref().filter(|at| at.token.generation() == state.generation());
+    let claimed = at.and_then(|at| {
+        let (server, machine) = (at.server.clone(), at.machine.clone());
+        Some((at, HostRun { server, machine, token: at.server_token, attempt: at.claim? }))
+    });
+    let tracker = Tracker { state, service, added, candidates: state.service_candidates(&service.spec), claimed };
+    tracker.instances(&mut record);
+    tracker.primary(&mut record);
+    tracker.bounds(&mut record);
+    tracker.switchover(&mut record);
+    tracker.round(&mut record);
+    tracker.duties(&mut record);
+    Some(record)
+}
+
+struct Tracker<'a> {
+    state: &'a State,
+    service: &'a Service,
+    added: &'a ServiceExtension,
+    candidates: Vec<ServerName>,
+    /// The activation and its instance, from the claim on.
+    claimed: Option<(&'a Activation, HostRun)>,
+}
+
+impl Tracker<'_> {
+    fn activated(&self) -> Option<&(&Activation, HostRun)> {
+        self.claimed.as_ref().filter(|(at, _)| at.active_since.is_some())
+    }
+
+    fn may_run(&self, server: &ServerName) -> bool {
+        self.state.server(server).and_then(Server::assignment).is_some() || self.state.unfenced_since(server).is_some()
+    }
+
+    /// Adds the new candidates, and voids what was reported for an instance that has ended.
+    fn instances(&self, record: &mut Replication) {
+        for name in &self.candidates {
+            record.replicas.entry(name.clone()).or_default().may_have_data |= record.primary.is_none();
+        }
+        for (name, replica) in &mut record.replicas {
+            let run = self.state.server(name).and_then(Server::assignment).and_then(|at| {
+                let run = HostRun {
+                    server: name.clone(),
+                    machine: at.machine.clone(),
+                    token: at.token,
+                    attempt: at.restarts,
+                };
+                match at.status {
+                    ServerStatus::Running { .. } | ServerStatus::Unhealthy { .. } => Some(run),
+                    // An agent that adopts a server reports it as starting.
+                    ServerStatus::Starting { .. } if replica.run.as_ref() == Some(&run) => Some(run),
+                    _ => None,
+                }
+            });
+            if replica.run != run {
+                (replica.run, replica.error, replica.has_followed) = (run, None, false);
+                replica.position.take_if(|_| !SafetyRule::RestartVoids.is_disabled());
+            }
+        }
+        record.forced = record.forced.take().filter(|run| record.is_running(run));
+    }
+
+    /// Starts over under a new primary.
+    fn primary(&self, record: &mut Replication) {
+        let Some((at, run)) = self.activated() else { return };
+        if record.primary.as_ref().is_some_and(|it| it.token == at.token && it.run == *run) {
+            return;
+        }
+        let won_with = record.replicas.get(&run.server).and_then(|it| it.won_with);
+        if record.forced.take_if(|forced| forced == run).is_some() || won_with.is_some() {
+            record.floor = won_with.unwrap_or_default();
+        }
+        // A former candidate is not told of another primary, so it receives nothing more.
+        let has_moved = record.primary.as_ref().is_none_or(|it| it.run.server != run.server);
+        record.replicas.retain(|name, _| !has_moved || *name == run.server || self.candidates.contains(name));
+        for replica in record.replicas.values_mut() {
+            (replica.has_followed, replica.won_with) = (false, None);
+        }
+        record.primary = Some(Primary { run: run.clone(), token: at.token, since: self.state.revision() });
+        (record.is_recorded, record.epoch) = (false, self.state.revision());
+    }
+
+    /// Tracks which servers may receive writes, and drops the former candidates that need no more waiting for.
+    fn bounds(&self, record: &mut Replication) {
+        let is_active = self.activated().is_some();
+        for (name, replica) in &mut record.replicas {
+            let Some((at, _)) = &self.claimed else { break };
+            if self.may_run(name) {
+                replica.may_have_data |= replica.run.is_some() || self.added.follow.is_none();
+                replica.is_stopped = false;
+                replica.is_stale &= !is_active || replica.run.is_none();
+                // Like a last primary, a winner that dies during `activate` is not awaited for its own writes.
+                replica.bound.take_if(|_| is_active || *name != at.server);
+            } else if is_active && !replica.is_stopped {
+                (replica.is_stopped, record.epoch) = (true, self.state.revision());
+            }
+        }
+        record.replicas.retain(|name, replica| match replica.bound {
+            _ if self.candidates.contains(name) => true,
+            _ if !replica.may_have_data || self.added.position.is_none() => false,
+            Some(bound) if !self.may_run(name) => {
+                record.floor = record.floor.max(bound);
+                false
+            }
+            _ => true,
+        });
+    }
+
+    /// Begins a planned move when a sound primary is deactivated, and ends it with the next claim or with its host.
+    fn switchover(&self, record: &mut Replication) {
+        let assigned = |server: &ServerName, token| {
+            self.state.server(server).and_then(Server::assignment).filter(|host| host.token == token)
+        };
+        if let Some((at, run)) = &self.claimed {
+            let cause = assigned(&run.server, run.token).and_then(|host| Some(host.moving.as_ref()?.cause));
+            let is_sound = !self.service.recovering || cause == Some(Cause::Dependency);
+            let is_planned = is_sound && at.active_since.is_some() && at.ending.is_some() && !at.fencing;
+            record.switchover = is_planned.then(|| Switchover { from: run.clone(), is_abandoned: false });
+        }
+        record.switchover = record.switchover.take().filter(|Switchover { from, is_abandoned }| {
+            let lasts = assigned(&from.server, from.token).is_some() && (!is_abandoned || record.is_running(from));
+            lasts && self.added.position.is_some() && !SafetyRule::MoveCatchUp.is_disabled()
+        });
+        record.held_spec.take_if(|(server, token, _)| {
+            assigned(server, *token).is_none() || self.state.server(server).is_some_and(Server::is_staying)
+        });
+    }
+
+    fn round(&self, record: &mut Replication) {
+        let is_fenced = self.state.unfenced_hosts(self.service).next().is_none();
+        let is_inactive = match &self.service.activation {
+            None => is_fenced,
+            Some(at) => SafetyRule::RoundAfterFence.is_disabled() && (at.ending.is_some() || !is_fenced),
+        };
+        let is_open = is_inactive && self.added.position.is_some();
+        if record.is_open == is_open {
+            return;
+        }
+        (record.is_open, record.epoch) = (is_open, self.state.revision());
+        record.replicas.values_mut().for_each(|replica| replica.position = None);
+        // An operator accepts a loss for one attempt.
+        if is_open && record.winner.take() == record.forced {
+            record.forced = None;
+        }
+    }
+
+    fn duties(&self, record: &mut Replication) {
+        let activated = self.activated().filter(|(_, run)| record.is_running(run));
+        let lacks_bound = record.replicas.values().any(|it| it.is_stopped && it.may_have_data && it.bound.is_none());
+        let must_record = self.added.position.is_some() && (!record.is_recorded || lacks_bound);
+        let recorder = activated.filter(|(at, _)| must_record && at.ending.is_none()).map(|(at, _)| &at.server);
+        // A replica that has only just started must still connect to the old primary, or it could not catch up.
+        let is_feeding = record.is_open && record.leaving().is_some_and(|from| record.is_running(from));
+        for (name, replica) in &mut record.replicas {
+            let must_follow = self.added.follow.is_some() && !replica.has_followed && self.candidates.contains(name);
+            let primary = record.primary.as_ref().filter(|it| must_follow && it.run.server != *name);
+            let follow = primary.map(|it| Duty::Follow(it.since));
+            let duty = if replica.run.is_none() {
+                None
+            } else if record.is_open {
+                let unfinished = follow.filter(|_| is_feeding && replica.duty == follow && replica.error.is_none());
+                unfinished.or(Some(Duty::Compete(record.epoch)))
+            } else if recorder == Some(name) {
+                Some(Duty::Record(record.epoch))
+            } else {
+                follow.filter(|_| activated.is_some())
+            };
+            if replica.duty != duty {
+                (replica.duty, replica.error) = (duty, None);
+            }
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! Services with a primary and replicas: what each candidate is known to hold, and which one may be promoted.
+//!
+//! While such a service is certainly inactive, a round is open, in which the candidates report their positions.
+//!
+//! Invariants:
+//! - A position counts only for the epoch and the instance in which it was read.
+//! - Unless an operator forces it, the winner reaches the floor and every reported position.
+//! - A round does without a candidate only if the winner reaches that candidate's bound, or it is the last primary, or
+//!   `may_miss` allows it.
+
+pub(crate) mod command;
+pub(crate) mod poll;
+mod query;
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::doc::document;
+use crate::feature::REPLICAS;
+use crate::name::{MachineName, ServerName};
+use crate::rules::SafetyRule;
+use crate::server::ServerSpec;
+use crate::token::{FencingToken, Revision};
+
+/// How much data an instance has: its history, then its offset.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Position(pub u64, pub u64);
+
+impl Position {
+    /// Reads the output of `position`: an offset, or a history and an offset.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        match text.split_whitespace().map(|word| word.parse().ok()).collect::<Option<Vec<u64>>>()?[..] {
+            [offset] => Some(Self(0, offset)),
+            [history, offset] => Some(Self(history, offset)),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self(0, offset) => write!(f, "{offset}"),
+            Self(history, offset) => write!(f, "{history}:{offset}"),
+        }
+    }
+}
+
+/// One start of a server. Every restart gives another.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostRun {
+    /// The server.
+    pub server: ServerName,
+    /// Its machine.
+    pub machine: MachineName,
+    /// Its fencing token.
+    pub token: FencingToken,
+    /// The start attempt under that token.
+    pub attempt: u32,
+}
+
+/// What an agent must run in a candidate. The revision tells one such request from the next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Duty {
+    /// Run `follow` until it succeeds.
+    Follow(Revision),
+    /// Run `position` in the primary until it succeeds.
+    Record(Revision),
+    /// Run `position` repeatedly, and report each change.
+    Compete(Revision),
+}
+
+/// An activation whose `activate` succeeded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Primary {
+    /// Its host.
+    pub run: HostRun,
+    /// The service's fencing token.
+    pub token: FencingToken,
+    /// The entry from which the others must follow it.
+    pub since: Revision,
+}
+
+/// A planned move, from the request to deactivate until the next claim.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Switchover {
+    /// The old primary, which has every write.
+    pub from: HostRun,
+    /// Whether the leader has stopped waiting for a target.
+    pub is_abandoned: bool,
+}
+
+document! {
+    /// A candidate, or a former one that may still have writes.
+    pub struct ReplicaRecord {
+        /// Its instance, once that has finished starting.
+        pub run: Option<HostRun> = since REPLICAS,
+        /// What the agent must run in that instance.
+        pub duty: Option<Duty> = since REPLICAS,
+        /// Why the duty's command failed last.
+        pub error: Option<String> = since REPLICAS,
+        /// Whether `follow` succeeded in that instance, for the last primary.
+        pub has_followed: bool = since REPLICAS,
+        /// The position of that instance in the open round.
+        pub position: Option<Position> = since REPLICAS,
+        /// Whether it may have data. A candidate that was added later has none until it follows a primary.
+        pub may_have_data: bool = since REPLICAS,
+        /// A position beyond which it has acknowledged no write, if one is known.
+        pub bound: Option<Position> = since REPLICAS,
+        /// Whether it was proven stopped while the primary was active.
+        pub(crate) is_stopped: bool = since REPLICAS,
+        /// Whether the primary is known to have continued without it.
+        pub(crate) is_stale: bool = since REPLICAS,
+        /// The position with which it won, until an `activate` succeeds. A failed one may have raised its history.
+        pub(crate) won_with: Option<Position> = since REPLICAS,
+    }
+}
+
+document! {
+    /// The state of a service that has `position` or `follow`.
+    pub struct Replication {
+        /// Whether a round is open.
+        pub is_open: bool = since REPLICAS,
+        /// The entry after which a position must have been read.
+        pub epoch: Revision = since REPLICAS,
+        /// The lowest position that may be promoted.
+        pub floor: Position = since REPLICAS,
+        /// The current or last primary. `None` if a round must wait for it as for any other candidate.
+        pub primary: Option<Primary> = since REPLICAS,
+        /// Whether the floor is the position of that primary after `activate`.
+        pub(crate) is_recorded: bool = since REPLICAS,
+        /// The candidates.
+        pub replicas: BTreeMap<ServerName, ReplicaRecord> = since REPLICAS,
+        /// The planned move, if any.
+        pub switchover: Option<Switchover> = since REPLICAS,
+        /// The instance that an operator chose, whatever its position.
+        pub forced: Option<HostRun> = since REPLICAS,
+        /// The only instance that may claim the grant.
+        pub winner: Option<HostRun> = since REPLICAS,
+        /// The spec with which the primary's host keeps running until the service has left it.
+        pub(crate) held_spec: Option<(ServerName, FencingToken, ServerSpec)> = since REPLICAS,
+    }
+}
+
+impl Replication {
+    /// Returns the old primary, while a planned move waits for a target.
+    #[must_use]
+    pub fn leaving(&self) -> Option<&HostRun> {
+        self.switchover.as_ref().filter(|it| !it.is_abandoned).map(|it| &it.from)
+    }
+
+    /// Returns a server's position in the open round.
+    #[must_use]
+    pub fn position(&self, server: &ServerName) -> Option<Position> {
+        self.replicas.get(server)?.position
+    }
+
+    /// Returns the position that the winner must reach.
+    #[must_use]
+    pub fn needed(&self) -> Position {
+        let floor = if SafetyRule::PositionFloor.is_disabled() { Position::default() } else { self.floor };
+        let reported = self.replicas.values().filter_map(|it| it.position);
+        reported.filter(|_| !SafetyRule::PromoteHighest.is_disabled()).fold(floor, Position::max)
+    }
+
+    /// Returns the servers that have not reported, and may have writes beyond [`Self::needed`].
+    pub fn missing(&self) -> impl Iterator<Item = (&ServerName, &ReplicaRecord)> {
+        let needed = self.needed();
+        // Only a replica that ran until the end stands in for the primary.
+        let is_current = |it: &ReplicaRecord| {
+            it.may_have_data && !it.is_stale && it.position.is_some_and(|at| at >= self.floor.min(needed))
+        };
+        let is_replaced = self.switchover.is_none() && self.replicas.values().any(is_current);
+        let replaced = self.primary.as_ref().filter(|_| is_replaced).map(|it| &it.run.server);
+        self.replicas.iter().filter(move |(name, it)| {
+            let is_covered = it.bound.is_some_and(|bound| bound <= needed || SafetyRule::ExcuseBound.is_disabled());
+            let is_excused = is_covered || Some(*name) == replaced || SafetyRule::RoundAwaits.is_disabled();
+            it.may_have_data && it.position.is_none() && !is_excused
+        })
+    }
+
+    /// Returns whether a server may win the round, if that does without `may_miss` reports.
+    #[must_use]
+    pub fn may_promote(&self, server: &ServerName, may_miss: u32) -> bool {
+        let run = self.replicas.get(server).and_then(|it| it.run.as_ref());
+        let Some(run) = run.filter(|_| self.is_open) else { return false };
+        if self.forced.as_ref() == Some(run) {
+            return true;
+        }
+        match &self.switchover {
+            // Without the old primary's position, only that instance is known to have every write.
+            Some(Switchover { from, is_abandoned }) if self.missing().any(|(name, _)| *name == from.server) => {
+                *is_abandoned && from == run
+            }
+            _ => self.position(server) >= Some(self.needed()) && self.missing().count() <= may_miss as usize,
+        }
+    }
+
+    /// Lists the reported positions.
+    #[must_use]
+    pub fn describe_positions(&self) -> String {
+        let reported = self.replicas.iter().filter_map(|(name, it)| Some(format!("{name} at {}", it.position?)));
+        let reported: Vec<_> = reported.collect();
+        if reported.is_empty() { "no position reported".to_owned() } else { reported.join(", ") }
+    }
+
+    pub(super) fn is_running(&self, run: &HostRun) -> bool {
+        self.replicas.get(&run.server).is_some_and(|it| it.run.as_ref() == Some(run))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn position_is_one_or_two_integers_with_the_history_first() {
+        assert_eq!(Position::parse(" 7\r\n"), Some(Position(0, 7)));
+        assert!(Position::parse("2 0") > Position::parse("1 18446744073709551615"));
+        for text in ["", "-1", "1 2 3", "1.5", "0/16B3748", "18446744073709551616", "ERR 1"] {
+            assert_eq!(Position::parse(text), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! What the planner and the rules of servers need to know about replicas and planned moves.
+
+use std::sync::Arc;
+
+use super::Replication;
+use crate::limits::SERVICE_STABLE_MS;
+use crate::name::{ServerName, ServiceName};
+use crate::server::ServerSpec;
+use crate::service::MigrationPolicy;
+use crate::state::State;
+
+impl State {
+    /// Returns the replicas of a service that has `position` or `follow`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn replication(&self, name: &ServiceName) -> Option<&Replication> {
+        self.services.replication.get(name).map(Arc::as_ref)
+    }
+
+    /// Returns whether a service is promoted by position.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_position(&self, name: &ServiceName) -> bool {
+        self.service_extension(name).is_some_and(|added| added.position.is_some())
+    }
+
+    /// Returns a service's host or, between two hosts, the old primary of a planned move.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn service_holder(&self, name: &ServiceName) -> Option<&ServerName> {
+        self.activation(name).map(|at| &at.server).or_else(|| Some(&self.replication(name)?.leaving()?.server))
+    }
+
+    /// Returns whether `follow` succeeded in a server's instance for the last primary, or the service has no `follow`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_following(&self, name: &ServiceName, server: &ServerName) -> bool {
+        self.service_extension(name).is_none_or(|added| added.follow.is_none())
+            || self.replication(name).and_then(|it| it.replicas.get(server)).is_some_and(|it| it.has_followed)
+    }
+
+    /// Returns whether a server is on a machine that is being drained.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_on_draining_machine(&self, server: &ServerName) -> bool {
+        let machine = self.server(server).and_then(|it| self.machine(&it.assignment()?.machine));
+        machine.and_then(|it| it.cordoned.as_ref()).is_some_and(|cordon| cordon.drains)
+    }
+
+    /// Returns the target for an automatic planned move of an active service, among the servers that `suits` accepts.
+    ///
+    /// # Errors
+    /// Why there is none. The text contains no output of a command.
+    #[doc(hidden)]
+    pub fn successor(&self, name: &ServiceName, suits: impl Fn(&ServerName) -> bool) -> Result<ServerName, String> {
+        let (service, at) = self.service(name).zip(self.activation(name)).ok_or("it is not active")?;
+        if service.spec.policy == MigrationPolicy::Manual {
+            return Err("its policy is manual".into());
+        }
+        if self.is_paused(&at.server) {
+            return Err("a pause or maintenance suspends automatic moves".into());
+        }
+        let is_stable = at.active_since.is_some_and(|since| self.elapsed().0 >= since.0 + SERVICE_STABLE_MS);
+        let mut obstacles = Vec::new();
+        for server in self.service_candidates(&service.spec).into_iter().filter(|server| *server != at.server) {
+            let machine = self.ready_host(&server).and_then(|host| self.machine(&host.machine));
+            let obstacle = match (machine, service.failures.get(&server)) {
+                (None, _) => "is not running",
+                (Some(machine), _) if machine.suspected.is_some() => "is unreachable",
+                (_, Some(failure)) if failure.blocked => "is blocked after a failed deactivate",
+                // Each attempt interrupts the service.
+                (_, Some(_)) if !is_stable => "failed to take it less than a minute ago",
+                _ if self.is_paused(&server) => "is paused",
+                _ if self.is_on_draining_machine(&server) => "is being drained",
+                _ if !suits(&server) => "is on an unsuitable machine",
+                _ if !self.is_following(name, &server) => "does not follow the primary",
+                _ => return Ok(server),
+            };
+            obstacles.push(format!("{server} {obstacle}"));
+        }
+        Err(if obstacles.is_empty() { "it has no other candidate".into() } else { obstacles.join(", ") })
+    }
+
+    /// Returns whether a server must keep running, so that the target of a planned move can catch up with it.
+    pub(crate) fn feeds_switchover(&self, server: &ServerName) -> bool {
+        self.services.replication.values().any(|it| it.leaving().is_some_and(|from| from.server == *server))
+    }
+
+    /// Keeps the current spec in the orders of a primary's host, if the new one would restart it. Returns whether it did;
+    /// the caller then orders the restart, which waits for a planned move.
+    pub(crate) fn hold_spec(&mut self, name: &ServerName, new: &ServerSpec) -> bool {
+        let server = self.server(name).filter(|it| !it.spec.runs_alike(new) && self.held_spec(name).is_none());
+        let Some((server, at)) = server.and_then(|it| Some((it, it.assignment()?))) else { return false };
+        let held = Some((name.clone(), at.token, server.spec.clone()));
+        let is_primary = |it: &&ServiceName| self.has_position(it) && self.service_holder(it) == Some(name);
+        let services: Vec<_> = self.services.replication.keys().filter(is_primary).cloned().collect();
+        for service in &services {
+            if let Some(record) = self.services.replication.get_mut(service) {
+                Arc::make_mut(record).held_spec.clone_from(&held);
+            }
+        }
+        !services.is_empty()
+    }
+
+    /// Returns the replaced spec of a server that is waiting for its restart.
+    pub(crate) fn held_spec(&self, server: &ServerName) -> Option<&ServerSpec> {
+        let mut held = self.services.replication.values().filter_map(|it| it.held_spec.as_ref());
+        held.find(|(host, ..)| host == server).map(|(.., spec)| spec)
+    }
+}
