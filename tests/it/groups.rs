@@ -65,3 +65,30 @@ async fn order_holds_across_machines() {
         async |lab: &Lab| fs::read_to_string(lab.dir().join("order")).ok().filter(|log| log.ends_with("+web@m2\n"));
     assert!(lab.until_some("web restarts", read).await.contains("+db@m1"));
 }
+
+#[tokio::test]
+async fn per_machine_server_is_operated_by_its_name() {
+    let lab = Lab::start(Plan { voters: 1, machines: 2, ttl: "10s", ..Plan::default() }).await;
+    let file = lab.dir().join("proxy.toml").to_string_lossy().into_owned();
+    let write = |script: &str| {
+        let spec = format!("per_machine = true\nreload = ['/bin/true']\ncommand = ['/bin/sh', '-c', '{script}']");
+        fs::write(&file, spec).expect("written");
+    };
+    write("echo hello; exec sleep 600");
+    lab.works(&["server", "apply", "-f", &file]);
+    assert!(lab.works(&["server", "ls"]).contains("2 instances"));
+    let logs = async |lab: &Lab| lab.works(&["server", "logs", "proxy"]).find("m2: hello");
+    lab.until_some("the logs of an instance", logs).await;
+    lab.works(&["server", "reload", "proxy"]);
+    lab.works(&["machine", "drain", "m2", "-m", "repair"]);
+    assert!(!lab.run(&["status"]).1.contains("server proxy"));
+    lab.works(&["machine", "resume", "m2"]);
+    lab.works(&["wait", "server/proxy.m2=running"]);
+    write("exit 3");
+    assert!(lab.run(&["server", "apply", "-f", &file]).2.contains("because proxy.m1 failed"));
+    assert!(lab.run(&["status"]).1.contains("the rollout of server proxy is halted"));
+    assert!(lab.works(&["explain", "server/proxy"]).contains("version 1, to be updated; running"));
+    assert!(lab.run(&["server", "restart", "proxy"]).2.contains("because proxy.m1 failed"));
+    lab.works(&["server", "stop", "proxy"]);
+    lab.works(&["server", "rm", "proxy"]);
+}

@@ -20,6 +20,7 @@ use tracing::{info, warn};
 use crate::drain::end_drains;
 use crate::limits::{PERIOD_TICK, PLAN_AGAIN, PROPOSALS_AT_ONCE, PUBLISHED_WITHIN, RESTORE_WAIT_TICK};
 use crate::manager::NodeManager;
+use crate::plan::instances::InstancePlanner;
 use crate::plan::service::ServicePlanner;
 use crate::plan::{LeaderObservations, plan};
 
@@ -48,6 +49,7 @@ pub async fn run(
 ) {
     let mut observed = LeaderObservations::default();
     let mut services = ServicePlanner::default();
+    let mut instances = InstancePlanner::default();
     let (mut reigned, mut tick) = (None, None);
     let mut last_entry = (states.borrow().elapsed(), clock.now());
     loop {
@@ -57,6 +59,7 @@ pub async fn run(
             // A new leader restarts every grace period.
             observed = LeaderObservations::default();
             services = ServicePlanner::default();
+            instances = InstancePlanner::default();
             reigned = term;
         }
         if last_entry.0 != state.elapsed() {
@@ -71,6 +74,7 @@ pub async fn run(
             let mut planned = plan(&state, &observed, now, term);
             end_drains(&mut planned, &state, idle.unwrap_or_default(), term);
             services.extend(&mut planned, &state, now, term);
+            instances.extend(&mut planned, &state, now, term);
             // Cluster time advances only with entries, and an idle cluster has none.
             tick = state.restore_wait().map(|left| tick.unwrap_or(now + left.min(RESTORE_WAIT_TICK)));
             if tick.take_if(|due| *due <= now).is_some() {

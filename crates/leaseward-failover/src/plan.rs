@@ -6,6 +6,7 @@
 
 mod backoff;
 mod group;
+pub(crate) mod instances;
 mod relocate;
 mod retry;
 mod round;

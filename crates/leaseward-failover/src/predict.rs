@@ -17,6 +17,7 @@ use leaseward_state::{Command, Entry, Event, MachineName, Reply, ServerName, Ser
 
 use crate::limits::FORESEEN_ROUNDS_MAX;
 use crate::obstacle::Obstacles;
+use crate::plan::instances::steps_without_waits;
 use crate::plan::service::next_step;
 use crate::plan::{LeaderObservations, plan};
 
@@ -123,7 +124,7 @@ impl DryRun {
             let late = Duration::from_secs(366 * 86_400);
             let planned = plan(&self.state, &observed, late, TERM);
             self.why_not = planned.waiting;
-            for command in planned.commands {
+            for command in planned.commands.into_iter().chain(steps_without_waits(&self.state, TERM)) {
                 if is_brought_by_time(&command) {
                     continue;
                 }

@@ -17,7 +17,7 @@ declare namespace Api {
   }
   interface Server {
     name: string; version: number; wanted: string; phase: string; status: string; paused: { reason: string } | null;
-    suspended?: boolean;
+    suspended?: boolean; instances?: string[]; instance_of?: string;
     machine: string | null; last_machine: string | null; moving_to: string | null; token: string | null;
     since: string | null; restarts: number; worst_case: string | null; failures: { machine: string }[];
     spec: { candidates?: string[]; config?: string[] };

@@ -17,8 +17,13 @@ use crate::authorities::Authorities;
 use crate::model::Duration;
 
 pub(crate) fn all(replica: &Replica, state: &State, nodes: usize) -> Vec<String> {
-    let hooks = state.servers().filter_map(|(name, server)| fence_hook_warning(name.as_str(), &server.spec));
-    let servers = || state.servers().map(|(name, server)| (name.as_str(), &server.spec));
+    let defined = || state.servers().filter(|(name, _)| state.instance(name).is_none());
+    let hooks = state
+        .per_machine_servers()
+        .chain(defined())
+        .filter_map(|(name, server)| fence_hook_warning(name.as_str(), &server.spec));
+    let servers =
+        || state.per_machine_servers().chain(state.servers()).map(|(name, server)| (name.as_str(), &server.spec));
     let reloads = state.sets().filter_map(|(name, set)| reload_warning(name.as_str(), &set.spec, servers()));
     restore_wait(state)
         .filter(|_| !blocks_clients(state))

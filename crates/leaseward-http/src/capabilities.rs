@@ -57,5 +57,8 @@ pub(crate) async fn explain(
 
 /// Returns warnings for the cluster status.
 pub(crate) fn warnings(state: &State) -> impl Iterator<Item = String> {
-    service::view::warnings(state).chain(timer::view::warning(state)).chain(server::standby::warnings(state))
+    service::view::warnings(state)
+        .chain(server::instances::warnings(state))
+        .chain(timer::view::warning(state))
+        .chain(server::standby::warnings(state))
 }

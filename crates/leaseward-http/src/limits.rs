@@ -122,3 +122,6 @@ pub(crate) const DRAIN_WITHIN: Duration = Duration::from_secs(1);
 
 /// For how long a successful readiness check serves further probes.
 pub(crate) const READY_FOR: Duration = Duration::from_secs(1);
+
+/// Instances whose logs one response may contain, at up to 256 KiB each.
+pub(crate) const LOGGED_INSTANCES_MAX: usize = 16;

@@ -12,6 +12,7 @@
 pub(crate) mod events;
 pub(crate) mod explain;
 mod history;
+pub(crate) mod instances;
 pub(crate) mod model;
 pub(crate) mod outage;
 pub(crate) mod routes;

@@ -14,7 +14,7 @@ pub use crate::machine::poll::{MachinePoll, MachineView, SetOrder, VersionOrder}
 pub use crate::named_polls::NamedPoll;
 pub use crate::poll::{Poll, Respond, Topic};
 pub use crate::rules::SafetyRule;
-pub use crate::server::durations::{DRAIN_BASE, DRAIN_MARGIN, cycle_time, stop_time};
+pub use crate::server::durations::{DRAIN_BASE, DRAIN_MARGIN, INSTANCE_SOAK, cycle_time, stop_time};
 pub use crate::server::instance::{Instance, InstanceAction, InstanceCommand, InstanceStatus, instance_name};
 pub use crate::server::poll::TeardownPoll;
 pub use crate::server::rearrange::{Departure, PlannedMove, Rearrange, Violation};

@@ -1,6 +1,7 @@
 //! `leaseward server`: defines, controls and inspects servers.
 
 mod actions;
+mod instances;
 mod moves;
 
 use std::collections::BTreeSet;
@@ -13,7 +14,7 @@ use leaseward_http::internal::{Server, ServerFile, ServerList, SetPolicy};
 use leaseward_http::model::{BeginPause, History, ServerOutput, ServerPhase, toml_file};
 use leaseward_state::Code;
 use leaseward_state::config::spec::SetSpec;
-use leaseward_state::internal::stop_time;
+use leaseward_state::internal::{instance_name, stop_time};
 use leaseward_state::server::ServerSpec;
 use reqwest::Method;
 use serde_json::Value;
@@ -37,7 +38,9 @@ pub(crate) async fn run(session: &Session, command: ServerCommand) -> Result<(),
         ServerCommand::Ls => {
             session
                 .show(|| async {
-                    let servers: ServerList = api.list("/v1/servers").await?;
+                    let mut servers: ServerList = api.list("/v1/servers").await?;
+                    servers.items.append(&mut servers.per_machine);
+                    servers.items.sort_by(|a, b| a.name.cmp(&b.name));
                     printer::list(&session.output, &servers, &columns())
                 })
                 .await
@@ -135,7 +138,14 @@ async fn logs(session: &Session, name: &str, lines: u32, machine: Option<&str>) 
 fn logs_here(name: &str, lines: u32, config: &Path) -> Result<(), Diagnostic> {
     let agent = agent_config(&Settings::read(config)?)?;
     let server = ServerName::new(name).map_err(|error| Diagnostic::new(Code::Invalid, error.to_string()))?;
-    match leaseward_node::logs(&agent.log_dir, &server, usize::try_from(lines).unwrap_or(usize::MAX)) {
+    let read = |server: &ServerName| {
+        leaseward_node::logs(&agent.log_dir, server, usize::try_from(lines).unwrap_or(usize::MAX))
+    };
+    let found = match (read(&server), instance_name(&server, &agent.machine)) {
+        (Err(leaseward_node::Error::NotHere { .. }), Ok(instance)) => read(&instance),
+        (found, _) => found,
+    };
+    match found {
         Ok(printed) => {
             printed.iter().for_each(|text| content_line(text));
             Ok(())
@@ -234,6 +244,9 @@ async fn apply(session: &Session, file: &Path, force: bool) -> Result<(), Diagno
     let server: Server = session.api.call(Method::PUT, route, Some(&spec)).await?;
     note!("✓ {name} version {}", server.version);
     if server.wanted == leaseward_http::model::Wanted::Running {
+        if spec.per_machine {
+            return instances::wait_for_rollout(session, &server).await;
+        }
         let stop = before.as_ref().and_then(|old| old.spec.to_spec().ok()).map(|old| stop_time(&old));
         let extra = async {
             let specs = Specs::fetch(session).await;
@@ -275,11 +288,12 @@ async fn warn_about(session: &Session, name: &str, spec: &ServerSpec) {
 /// Returns whether applying the spec restarts a running server. No setting of its extension does.
 fn is_restarted(server: &Server, new: &ServerFile) -> bool {
     let alike = match (server.spec.to_spec(), new.to_spec()) {
-        (Ok(old), Ok(new)) => old.runs_alike(&new),
+        (Ok(old), Ok(new)) => old.runs_alike(&new) && (!server.spec.per_machine || old.check == new.check),
         // The cluster will report the invalid spec.
         _ => true,
     };
-    server.pid.is_some() && !alike
+    let has_instances = !server.instances.is_empty() && server.phase != ServerPhase::Stopped;
+    (server.pid.is_some() || has_instances) && !alike
 }
 
 /// Reads a spec file, and returns the server's name with it.

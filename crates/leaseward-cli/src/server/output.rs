@@ -1,6 +1,7 @@
 //! Formats the output of `leaseward server`.
 
 use leaseward_http::model::History;
+use leaseward_state::text::counted;
 use serde_json::Value;
 
 use crate::output::printer::{Column, column, field, wide};
@@ -12,7 +13,10 @@ pub(super) fn columns() -> Vec<Column> {
             let state = if server["suspended"] == true { "suspended".to_owned() } else { field(server, "phase") };
             format!("{} {state}", sign(&state))
         }),
-        column("MACHINE", |server| field(server, "machine")),
+        column("MACHINE", |server| match server["instances"].as_array() {
+            Some(all) => counted(all.len(), "instance"),
+            None => field(server, "machine"),
+        }),
         column("TOKEN", |server| field(server, "token")),
         column("SINCE", |server| field(server, "since")),
         column("RESTARTS", |server| field(server, "restarts")),

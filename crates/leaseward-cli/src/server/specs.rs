@@ -8,24 +8,23 @@ use std::time::Duration;
 use leaseward_http::internal::{ServerList, SetPolicy};
 use leaseward_http::model::Operation;
 use leaseward_state::config::spec::SetSpec;
-use leaseward_state::internal::{DRAIN_BASE, DRAIN_MARGIN, cycle_time, stop_time};
+use leaseward_state::internal::{DRAIN_BASE, DRAIN_MARGIN, INSTANCE_SOAK, cycle_time, stop_time};
 use leaseward_state::server::ServerSpec;
 
 use crate::output::printer::note;
 use crate::session::Session;
 
-/// The spec and the machine of each server, by name.
+/// The spec and the machine of each server, and the number of instances of each per-machine server, by name.
 #[derive(Default)]
-pub(crate) struct Specs(BTreeMap<String, (ServerSpec, Option<String>)>);
+pub(crate) struct Specs(BTreeMap<String, (ServerSpec, Option<String>)>, BTreeMap<String, u32>);
 
 impl Specs {
     pub(crate) async fn fetch(session: &Session) -> Self {
-        let servers = session.api.list::<ServerList>("/v1/servers").await.into_iter().flat_map(|list| list.items);
-        Self(
-            servers
-                .filter_map(|it| Some((it.name, (it.spec.to_spec().ok()?, it.machine.or(it.last_machine)))))
-                .collect(),
-        )
+        let Ok(list) = session.api.list::<ServerList>("/v1/servers").await else { return Self::default() };
+        let counts = list.per_machine.iter().map(|it| (it.name.clone(), it.instances.len() as u32)).collect();
+        let servers = list.items.into_iter().chain(list.per_machine);
+        let specs = servers.filter_map(|it| Some((it.name, (it.spec.to_spec().ok()?, it.machine.or(it.last_machine)))));
+        Self(specs.collect(), counts)
     }
 
     /// Returns how long an operation may take within the specs' timeouts.
@@ -46,7 +45,9 @@ impl Specs {
 
     /// Returns how long it may take to stop and start a server and those linked to it.
     pub(crate) fn restart_time(&self, name: &str) -> Duration {
-        self.total([name], cycle_time)
+        let once = self.total([name], cycle_time);
+        // A rollout has one step for each instance, and one for the hand-over.
+        self.1.get(name).map_or(once, |count| once.saturating_add(INSTANCE_SOAK).saturating_mul(count + 1))
     }
 
     /// Returns how long a rollout may show no progress. A failed reload runs again for the previous version.
@@ -97,10 +98,13 @@ mod tests {
             ("web", "after = ['app']"),
             ("other", ""),
         ];
-        let specs = Specs(BTreeMap::from(servers.map(|(name, more)| {
-            let text = format!("command = ['true']\nstart_timeout = '10s'\nstop_grace = '1s'\n{more}");
-            (name.to_owned(), (ServerFile::from_toml(&text).unwrap().to_spec().unwrap(), None))
-        })));
+        let specs = Specs(
+            BTreeMap::from(servers.map(|(name, more)| {
+                let text = format!("command = ['true']\nstart_timeout = '10s'\nstop_grace = '1s'\n{more}");
+                (name.to_owned(), (ServerFile::from_toml(&text).unwrap().to_spec().unwrap(), None))
+            })),
+            BTreeMap::new(),
+        );
         assert_eq!(["db", "web", "other"].map(|name| specs.restart_time(name).as_secs()), [34, 34, 11]);
         assert_eq!(specs.total(["app"], stop_time).as_secs(), 4);
         let policy = SetPolicy::from_toml("reload = { server = 'other', restart = true, timeout = '5s' }").unwrap();

@@ -116,6 +116,12 @@ impl Request<'_> {
         let carried = load.machines.get(name);
         self.each(|(member, server)| {
             able(&server.spec, &machine.profile)?;
+            if let Some(other) = state.local_blocker(member, name) {
+                return Err(Rejection {
+                    why: Unfit::NotCandidate,
+                    detail: Some(format!("no healthy instance of {other}")),
+                });
+            }
             if let Some(link) = state.link_fault(name, &server.spec).filter(|link| link.fault.severity() > tolerated) {
                 return Err(Rejection { why: Unfit::Cordoned(link.to_string()), detail: Some(link.to_string()) });
             }

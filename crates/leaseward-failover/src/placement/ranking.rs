@@ -110,7 +110,9 @@ fn select(
     let listed = preferred(state, members);
     let names: Vec<_> =
         listed.map_or_else(|| state.machines().map(|(name, _)| name.clone()).collect(), <[MachineName]>::to_vec);
+    let is_instance = state.instance(request.subject.0).is_some();
     let stays = |machine: &MachineName| match &server.placement {
+        _ if is_instance => true,
         Placement::Unplaced { next: Some(next) } => {
             next.machine == *machine && matches!(next.cause, Cause::Restarted | Cause::RolledBack | Cause::Dependency)
         }
@@ -128,6 +130,7 @@ fn select(
         }
     }
     match listed {
+        Some(_) if is_instance => {}
         Some(listed) => {
             for (machine, _) in state.machines().filter(|(machine, _)| !listed.contains(machine)) {
                 choice.unfit.insert(machine.clone(), Unfit::NotCandidate);

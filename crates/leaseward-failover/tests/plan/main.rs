@@ -7,6 +7,7 @@ mod clock_steps;
 mod displacement;
 mod drains;
 mod groups;
+mod instances;
 mod network;
 mod random_groups;
 mod random_placement;

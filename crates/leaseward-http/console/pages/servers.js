@@ -29,8 +29,9 @@ function serviceMood({ phase, failures, spec: { policy } }) {
 
 /** @returns {Promise<Content>} */
 export async function serversPage() {
-  /** @type {[Api.Server[], Api.Service[]]} */
-  const [servers, services] = await Promise.all([readAll("/v1/servers"), readAll("/v1/services")]);
+  /** @type {[Api.Server[], Api.Service[], { per_machine?: Api.Server[] }]} */
+  const [placed, services, first] = await Promise.all([readAll("/v1/servers"), readAll("/v1/services"), read("/v1/servers?limit=1")]);
+  const servers = [...placed, ...first.per_machine ?? []].sort((a, b) => (a.name < b.name ? -1 : 1));
   return [
     h("h1", {}, "Servers"),
     filter(),
@@ -103,6 +104,8 @@ export async function serverPage([name]) {
   return [
     heading(`server/${name}`, serverState(server), serverActions(server, machines)),
     properties({
+      ...server.instances && { instances: links("server", server.instances) },
+      ...server.instance_of && { "instance of": link("server", server.instance_of) },
       machine: link("machine", server.machine),
       "fencing token": server.token && link("lease", `server/${name}`, server.token),
       since: time(server.since),
@@ -115,7 +118,7 @@ export async function serverPage([name]) {
     h("h2", {}, "State and placement"),
     explanation(why, moodOf(server.phase), { machine: machines.map((machine) => machine.name) }),
     h("h2", {}, "Logs"),
-    logs(server, incidents.items.map(({ incident }) => incident.from)),
+    server.instances ? h("p", {}, links("server", server.instances)) : logs(server, incidents.items.map(({ incident }) => incident.from)),
     h("h2", {}, "Recent incidents"),
     incidentList(incidents.items),
     recent(why.events),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use leaseward_failover::internal::{InstanceRollout, InstanceSet};
 use leaseward_raft::Replica;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::config::SyncState;
@@ -123,6 +124,17 @@ fn servers(page: &mut Page, state: &ClusterState) {
         SERVER_PHASES.iter().map(move |phase| ([name.as_str(), *phase], f64::from(*phase == current)))
     });
     page.gauges("server_state", "Whether the server is in this phase", ["server", "state"], servers);
+    let sets: Vec<_> = InstanceSet::all(state).collect();
+    let mut each = |name, help, value: &dyn Fn(&InstanceSet<'_>) -> usize| {
+        page.gauges(name, help, ["server"], sets.iter().map(|set| ([set.name.as_str()], value(set) as f64)));
+    };
+    each("server_instances", "Instances of the per-machine server", &|set| set.rows.len());
+    each("server_instances_outdated", "Instances that wait for an update", &|set| {
+        set.rows.iter().filter(|row| row.2.status.is_outdated).count()
+    });
+    each("server_rollout_halted", "Whether the rollout needs an operator", &|set| {
+        matches!(set.rollout(), InstanceRollout::Halted(_) | InstanceRollout::Blocked(_)).into()
+    });
     let standbys = server::standby::fit_counts(state).into_iter().map(|(name, fit)| ([name.as_str()], fit as f64));
     page.gauges(
         "server_fit_standbys",

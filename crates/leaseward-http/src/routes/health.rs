@@ -23,7 +23,7 @@ use crate::problem;
 use crate::response::{At, Fault};
 use crate::routes::check_not_quarantined;
 use crate::routes::nodes::nodes;
-use crate::server::view;
+use crate::server::{instances, view};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(livez)).routes(routes!(readyz)).routes(routes!(server)).routes(routes!(metrics))
@@ -103,6 +103,7 @@ async fn server(
     check_not_quarantined(&api, fresh.consistency() == Consistency::Stale)?;
     let fresh = fresh.or(Consistency::Stale);
     let state = api.read(&fresh).await?;
+    let server = instances::probed(&state, &server, params.machine.as_deref()).cloned().unwrap_or(server);
     let found = state.server(&server).ok_or_else(|| not_found("server", &server))?;
     let object = view::server(&state, &server, found);
     if object.phase == ServerPhase::Running {

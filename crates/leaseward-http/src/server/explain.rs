@@ -14,6 +14,9 @@ use crate::view::explain::begin;
 
 /// Explains a server: why it is where it is, or why it does not run.
 pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) -> Option<Explanation> {
+    if state.is_per_machine(name) {
+        return super::instances::explain(state, name);
+    }
     let server = state.server(name)?;
     let ranking = rank(state, &Load::of(state), name, server);
     let obstacles = Obstacles::new(state);
@@ -31,6 +34,7 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
                 Cause::MachineRestarted => "the agent on its machine restarted",
                 Cause::Crashed => "the server failed on its previous machine",
                 Cause::Moved => "an operator moved the server",
+                Cause::Restarted if state.instance(name).is_some() => "a rollout or an operator restarted the server",
                 Cause::Restarted => "an operator restarted the server",
                 Cause::Drained => "its previous machine was drained",
                 Cause::FailedBack => "its first candidate was available long enough for failback",
@@ -62,6 +66,7 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
                 explanation.because(format!("in-place restarts under this token: {}", assignment.restarts));
             }
         }
+        Placement::Unplaced { .. } if view::is_parked(state, name) => explanation.because("its machine was drained"),
         Placement::Unplaced { .. } if server.wanted == Wanted::Stopped => {
             explanation.because("an operator stopped the server");
         }
@@ -301,6 +306,13 @@ fn places(explanation: &mut Explanation, state: &State, name: &ServerName, serve
 }
 
 fn server_hints(explanation: &mut Explanation, state: &State, name: &ServerName, server: &Server, choice: &Choice) {
+    if let Some(instance) = state.instance(name) {
+        explanation.hint(format!("leaseward explain server/{}", instance.of), "show all instances");
+        if instance.status.is_parked {
+            return explanation
+                .hint(format!("leaseward machine resume {}", instance.machine), "start the instance again");
+        }
+    }
     match &server.placement {
         Placement::Failed { .. } => {
             explanation.hint(format!("leaseward server start {name}"), "clear its failures and retry");

@@ -117,6 +117,12 @@ pub struct Server {
     /// Maximum time from the machine's last renewal until another machine may start the server. Null if the server has
     /// no machine, or if its fence level needs a `grace` that is not set.
     pub worst_case: Option<Duration>,
+    /// The instances of a per-machine server. Omitted if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub instances: Vec<String>,
+    /// The per-machine server of which this is an instance. Omitted for other servers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance_of: Option<String>,
     /// The server's spec.
     pub spec: ServerFile,
     /// The revision at which the object was created.
@@ -173,6 +179,9 @@ pub struct ServerList {
     pub revision: Wide,
     /// The servers.
     pub items: Vec<Server>,
+    /// On the first page, all per-machine servers. Their instances are in `items`. Omitted if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub per_machine: Vec<Server>,
     /// The `page` value for the next page, if there is one.
     pub next_page: Option<String>,
 }

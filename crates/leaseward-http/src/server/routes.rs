@@ -21,7 +21,7 @@ use utoipa_axum::routes;
 
 use super::model::{Server, ServerList};
 use super::spec::ServerFile;
-use super::{history, view};
+use super::{history, instances, view};
 use crate::access::reader::Reader;
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
@@ -73,7 +73,14 @@ async fn list(
     let (servers, next_page) = page.take(&api, all, |(name, _)| name.to_string());
     let items =
         servers.into_iter().map(|(name, server)| redact(&reader, view::server(&page.state, name, server))).collect();
-    Ok(At(page.revision, Json(ServerList { revision: page.revision.into(), items, next_page })))
+    // They are apart from `items`, because released clients cannot read their specs.
+    let per_machine = page
+        .state
+        .per_machine_servers()
+        .filter(|(name, _)| params.page.is_none() && name.as_str().starts_with(&params.prefix))
+        .map(|(name, server)| redact(&reader, instances::server(&page.state, name, server)))
+        .collect();
+    Ok(At(page.revision, Json(ServerList { revision: page.revision.into(), items, per_machine, next_page })))
 }
 
 /// Returns a server.
@@ -90,14 +97,14 @@ async fn get(
     let server: ServerName = name(&server)?;
     let state = api.read(&fresh).await?;
     let found = state.server(&server).ok_or_else(|| not_found("server", &server))?;
-    let object = redact(&reader, view::server(&state, &server, found));
+    let object = redact(&reader, instances::server(&state, &server, found));
     Ok(At(state.revision(), tagged(StatusCode::OK, found.version, object)))
 }
 
 fn shown(api: &Api, server: &ServerName, committed: Revision, status: StatusCode) -> Result<At<Response>, Fault> {
     let state = api.after(committed, "the change")?;
     let found = state.server(server).ok_or_else(|| not_found("server", server))?;
-    Ok(At(state.revision(), tagged(status, found.version, view::server(&state, server, found))))
+    Ok(At(state.revision(), tagged(status, found.version, instances::server(&state, server, found))))
 }
 
 /// Defines a server, or replaces its spec.
@@ -123,7 +130,12 @@ async fn put(
     let state = api.read_now().await?;
     // A retry must not be refused because of its own effect.
     if !how.force && api.kept(&write, 0, &state).is_none() {
-        check_satisfiable(&state, &server, &spec)?;
+        // Instances need no spare capacity, because they do not fail over.
+        check_satisfiable(
+            &state,
+            &server,
+            &ServerSpec { migrates: spec.migrates && !added.per_machine, ..spec.clone() },
+        )?;
     }
     let command = Command::PutServer { server: server.clone(), spec: spec.into(), if_version: write.version() }
         .extended(added, state.server_extension(&server));
@@ -219,6 +231,7 @@ async fn relocate(
     let state = api.read_now().await?;
     // The server would stop and then start on another machine than the target. A retry skips this check.
     if api.kept(&write, 0, &state).is_none()
+        && state.instance(&server).is_none()
         && let Some(why) =
             super::standby::objection(&state, &server, &to).or_else(|| move_objection(&state, &server, &to))
     {
@@ -231,6 +244,8 @@ async fn relocate(
 }
 
 /// Restarts a server on its machine, with a new fencing token.
+///
+/// The instances of a per-machine server restart one at a time.
 #[utoipa::path(
     post, path = "/v1/servers/{name}/restart", params(("name" = String, Path)),
     responses((status = 202, body = Operation))
@@ -342,7 +357,12 @@ async fn incidents(
     let server: ServerName = name(&server)?;
     let state = api.read(&fresh).await?;
     state.server(&server).ok_or_else(|| not_found("server", &server))?;
-    Ok(At(state.revision(), Json(history::of(&state, &server))))
+    let mut history = history::of(&state, &server);
+    if state.is_per_machine(&server) {
+        history.items = state.instances(&server).iter().flat_map(|row| history::of(&state, row.0).items).collect();
+        history.items.sort_by_key(|incident| incident.revision.0);
+    }
+    Ok(At(state.revision(), Json(history)))
 }
 
 /// Hides the values that may be secrets from a restricted reader.

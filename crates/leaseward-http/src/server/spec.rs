@@ -50,6 +50,9 @@ pub struct ServerFile {
     /// Machines that may run the server, best first. Empty: the cluster policy's `candidates`, or else every machine.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub candidates: Vec<String>,
+    /// Whether one instance, named `NAME.MACHINE`, runs on each machine that matches `candidates` and `labels`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub per_machine: bool,
     /// Labels that a machine must have, such as `disk = "ssd"`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,

@@ -38,6 +38,11 @@ pub fn phase(server: &Server) -> ServerPhase {
     }
 }
 
+/// Returns whether a server is an instance that the leader has stopped.
+pub(crate) fn is_parked(state: &State, name: &ServerName) -> bool {
+    state.instance(name).is_some_and(|instance| instance.status.is_parked)
+}
+
 pub(crate) fn is_suspended(server: &Server) -> bool {
     server.assignment().is_some_and(|at| at.status.is_suspended())
 }
@@ -86,6 +91,7 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
     };
     let (words, pid) = match &server.placement {
         Placement::Assigned(assignment) => status(&assignment.status),
+        Placement::Unplaced { .. } if is_parked(state, name) => ("stopped until its machine is resumed".into(), None),
         Placement::Unplaced { next: Some(next) } => (format!("to be placed on {}", next.machine), None),
         Placement::Unplaced { next: None } => ("not running".into(), None),
         Placement::Expired(expired) if expired.fence.is_some() => {
@@ -127,6 +133,8 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
         failures: server.failures.iter().map(failure).collect(),
         last_machine: server.last_machine.as_ref().map(ToString::to_string),
         worst_case: assignment.and_then(|assignment| worst_case(state, server, &assignment.machine)),
+        instances: Vec::new(),
+        instance_of: state.instance(name).map(|instance| instance.of.to_string()),
         spec: ServerFile::from_stored(name.as_str(), &server.spec, state.server_extension(name)),
         created: server.created.into(),
         modified: server.modified.into(),

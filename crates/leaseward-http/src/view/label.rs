@@ -46,6 +46,13 @@ pub(crate) fn effects(state: &State, name: &MachineName, change: &LabelChange) -
             effects.push(format!("server/{server} keeps running on {name}, but cannot be placed there again"));
         }
     }
+    for (server, found) in state.per_machine_servers() {
+        if matches(&found.spec.labels) == (true, false)
+            && let Some(instance) = state.instance_on(server, name)
+        {
+            effects.push(format!("server/{instance} is stopped and removed"));
+        }
+    }
     for (set, found) in state.sets() {
         effects.push(match matches(&found.spec.members) {
             (false, true) => format!("{name} joins config/{set}"),

@@ -4,6 +4,8 @@
 //! progress, a leader change loses none, and nothing is stored twice. An operation's ID is the revision of the entry
 //! that requested it. The operation disappears when that entry's events are compacted.
 
+mod instances;
+
 use std::collections::BTreeSet;
 
 use leaseward_failover::internal::{Obstacles, awaited_servers, running_timers};
@@ -92,9 +94,23 @@ fn waits(state: &State, obstacles: &Obstacles<'_>, asked: Action<'_>, pending: &
 
 /// Returns an operation, if the ledger remembers it. An entry that asked for several things is named by the first.
 fn find(state: &State, id: Revision, obstacles: Option<&Obstacles<'_>>) -> Option<Operation> {
+    if let found @ Some(_) = instances::find(state, id, obstacles) {
+        return found;
+    }
     let before = Revision(id.0.checked_sub(1)?);
     let mut events = state.events_after(before)?.take_while(|recorded| recorded.revision == id);
     let (request, asked) = events.find_map(|recorded| Some((recorded, Action::of(&recorded.event)?)))?;
+    track(state, request, asked, obstacles)
+}
+
+/// Returns the progress of one request.
+fn track(
+    state: &State,
+    request: &RecordedEvent,
+    asked: Action<'_>,
+    obstacles: Option<&Obstacles<'_>>,
+) -> Option<Operation> {
+    let (id, before) = (request.revision, Revision(request.revision.0.checked_sub(1)?));
     let mut story = Progress { steps: vec![step(request)], ..Progress::default() };
     // Later events say nothing about a request that changed nothing.
     let was_so = match asked {
@@ -181,6 +197,9 @@ fn find(state: &State, id: Revision, obstacles: Option<&Obstacles<'_>>) -> Optio
 
 /// Returns whether an operation goes on. What is as it was asked to be is not looked at any further.
 pub(crate) fn runs(state: &State, id: Revision) -> bool {
+    if let Some(operation) = instances::find(state, id, None) {
+        return operation.phase == OperationPhase::Running;
+    }
     let Some(kept) = id.0.checked_sub(1).and_then(|before| state.events_after(Revision(before))) else { return false };
     let asked = kept.take_while(|recorded| recorded.revision == id).find_map(|recorded| Action::of(&recorded.event));
     asked.is_some_and(|asked| matches!(asked, Action::Drain(_)) || !is_so(state, asked))
@@ -190,11 +209,14 @@ pub(crate) fn runs(state: &State, id: Revision) -> bool {
 /// Returns the ids of all operations that the ledger remembers, ascending.
 pub(crate) fn ids(state: &State) -> impl Iterator<Item = Revision> {
     let mut last = Revision(0);
-    state.ledger().filter(|recorded| Action::of(&recorded.event).is_some()).filter_map(move |recorded| {
-        let is_new = recorded.revision != last;
-        last = recorded.revision;
-        is_new.then_some(last)
-    })
+    state
+        .ledger()
+        .filter(|it| Action::of(&it.event).is_some() || instances::request(state, &it.event).is_some())
+        .filter_map(move |recorded| {
+            let is_new = recorded.revision != last;
+            last = recorded.revision;
+            is_new.then_some(last)
+        })
 }
 
 /// An operation's progress, accumulated from the events after its request.
@@ -275,6 +297,12 @@ impl Progress {
                 self.leaving.push(server.clone());
                 self.pending.retain(|other| other != server);
                 self.pending.push(server.clone());
+                self.steps.push(step(recorded));
+            }
+            Event::ServerWanted { server, wanted: Wanted::Stopped }
+                if state.instance(server).is_some_and(|it| it.machine == *machine) =>
+            {
+                self.leaving.push(server.clone());
                 self.steps.push(step(recorded));
             }
             event

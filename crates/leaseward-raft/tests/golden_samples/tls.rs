@@ -8,8 +8,8 @@ use leaseward_state::access::Credential;
 use leaseward_state::audit::{Action, AuditRecord, Principal};
 use leaseward_state::config::Digest;
 use leaseward_state::internal::{
-    Departure, DiskFault, Doc, DrainCommand, Extension, LeaseCommand, Rearrange, ReportDisks, TeardownPoll,
-    TimerExtension,
+    Departure, DiskFault, Doc, DrainCommand, Extension, InstanceAction, InstanceCommand, LeaseCommand, Rearrange,
+    ReportDisks, TeardownPoll, TimerExtension,
 };
 use leaseward_state::label::{LabelChange, LabelSources};
 use leaseward_state::network::{LinkFault, NetworkReport, Route};
@@ -175,6 +175,7 @@ pub(crate) fn all_commands() -> Vec<Command> {
             .into(),
         ],
         services::replica_commands(),
+        instance_commands(),
     ]
     .concat()
 }
@@ -318,4 +319,11 @@ pub(crate) fn all_answers() -> Vec<RpcResponse> {
         ],
     ]
     .concat()
+}
+
+fn instance_commands() -> Vec<Command> {
+    use InstanceAction::{Create, Finish, Park, Remove, Unpark, Update};
+    let (name, term) = (|| leaseward_state::ServerName::new("db").expect("a name"), leaseward_state::Term(2));
+    let actions = [Create(vec![machine()]), Update(name()), Finish, Park(name()), Unpark(name()), Remove(name())];
+    actions.map(|action| Command::from(InstanceCommand { server: name(), action, seen: Revision(3), term })).into()
 }

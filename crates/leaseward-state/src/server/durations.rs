@@ -10,6 +10,10 @@ pub const DRAIN_BASE: Duration = Duration::from_secs(10);
 /// Added to that deadline if a server can leave. It covers the 60 s for connections to close, and busy start slots.
 pub const DRAIN_MARGIN: Duration = Duration::from_secs(300);
 
+/// How long updated instances of a per-machine server must stay healthy before each further step of the rollout. It
+/// catches a program that exits just after its start.
+pub const INSTANCE_SOAK: Duration = Duration::from_secs(5);
+
 /// Returns how long a graceful stop may take.
 #[must_use]
 pub fn stop_time(spec: &ServerSpec) -> Duration {

@@ -6,14 +6,17 @@
 use std::time::Duration;
 
 use leaseward_state::network::Severity;
-use leaseward_state::server::{Assignment, Cause, Failback, FailoverTarget, Placement, Readiness, Server, Wanted};
-use leaseward_state::{Command, MachineName, State};
+use leaseward_state::server::{
+    Assignment, Cause, Failback, FailoverTarget, Placement, Readiness, Server, ServerStatus, Wanted,
+};
+use leaseward_state::{Command, MachineName, ServerName, State};
 
 use super::Round;
 use super::displace::make_room;
 use super::revise::{revise, violations};
 use crate::limits::{IMPAIRED_SETTLE, LINK_SETTLE};
 use crate::placement::{Member, choose, has_sound_links, members, rank};
+use crate::plan::instances::InstanceSet;
 use crate::plan::relocate::{could_go, outage};
 use crate::plan::{Plan, group, nowhere};
 
@@ -68,6 +71,11 @@ pub(super) fn of_assigned(round: &mut Round<'_>, member: Member<'_>) {
         }
     } else if machine.is_some_and(|machine| machine.suspected.is_some()) {
         prepare(round, member, at);
+    } else if let Some(instance) = state.instance(name) {
+        if is_draining && let Some(why) = InstanceSet::of(state, &instance.of).and_then(|set| set.drain_obstacle(name))
+        {
+            round.wait(name, why);
+        }
     } else if must_leave && !server.spec.migrates {
         round.wait(name, "automatic migration is disabled: move or stop the server".into());
     } else if let Some(severity) = outage {
@@ -78,6 +86,15 @@ pub(super) fn of_assigned(round: &mut Round<'_>, member: Member<'_>) {
         if let Err(why) = revise(round, member, &at.machine) {
             round.wait(name, why);
         }
+    } else if let Some(other) = state.local_prerequisites(name).find(|other| lacks_instance(state, other, &at.machine))
+    {
+        match choose(state, &round.load, name, server).fit.first() {
+            Some(to) => round.relocate(member, to, Cause::Dependency),
+            None => {
+                round
+                    .wait(name, format!("{} has no healthy instance of {other}, and no machine is better", at.machine));
+            }
+        }
     } else if let Failback::AutoAfter(stable_ms) = server.spec.failback
         && let Some((to, since)) = round.observed.could_return.get(name)
         && is_due(round, *since + Duration::from_millis(stable_ms))
@@ -86,6 +103,12 @@ pub(super) fn of_assigned(round: &mut Round<'_>, member: Member<'_>) {
     {
         round.relocate(member, to, Cause::FailedBack);
     }
+}
+
+/// Returns whether a per-machine server's local instance is missing or unhealthy. One that ends stops its dependents.
+fn lacks_instance(state: &State, of: &ServerName, machine: &MachineName) -> bool {
+    let local = state.instance_on(of, machine).and_then(|name| state.server(name));
+    local.is_none_or(|it| it.assignment().is_some_and(|at| matches!(at.status, ServerStatus::Unhealthy { .. })))
 }
 
 fn is_due(round: &mut Round<'_>, due: Duration) -> bool {

@@ -29,6 +29,7 @@ use crate::problem;
 use crate::response::{At, Fault};
 use crate::routes::operations::accepted;
 use crate::routes::policy::from_now;
+use crate::server::instances::check_single;
 use crate::server::model::{ExecCommand, ExecResult, Server};
 
 pub(super) fn routes() -> OpenApiRouter<Api> {
@@ -100,6 +101,8 @@ struct ReloadParams {
 }
 
 /// Reloads a server with its `reload` command, its `reload_signal` or its OCF agent.
+///
+/// The instances of a per-machine server reload one at a time, until one fails.
 #[utoipa::path(
     post, path = "/v1/servers/{name}/reload", params(("name" = String, Path), ReloadParams),
     responses((status = 200, body = Server))
@@ -113,10 +116,17 @@ async fn reload(
     write.without_condition()?;
     let (server, timeout_ms) = (name(&server)?, timeout_ms(params.timeout)?);
     let state = api.read_now().await?;
-    let instance = Instance::find(&api, &write, &state, &server, "reload").await?;
+    let running: Vec<_> =
+        state.instances(&server).into_iter().filter(|row| row.1.is_staying()).map(|row| row.0).collect();
+    let mut instances = Vec::new();
+    for name in if running.is_empty() { vec![&server] } else { running } {
+        instances.push(Instance::find(&api, &write, &state, name, "reload").await?);
+    }
     drop(state);
-    let ticket = instance.record(&write).await?;
-    instance.run(ticket, ServerAction::Reload { timeout_ms }).await?;
+    let ticket = instances[0].record_for(&write, &server).await?;
+    for instance in &instances {
+        instance.run(ticket, ServerAction::Reload { timeout_ms }).await?;
+    }
     shown(&api, &server, ticket.id, StatusCode::OK)
 }
 
@@ -134,6 +144,7 @@ async fn kill(
 ) -> Result<At<Response>, Fault> {
     write.without_condition()?;
     let (server, state): (ServerName, _) = (name(&server)?, api.read_now().await?);
+    check_single(&state, &server, "kill").map_err(|refusal| api.refused(&refusal))?;
     let stop =
         || api.commit(&write, 1, Vec::new(), Command::SetWanted { server: server.clone(), wanted: Wanted::Stopped });
     // A repeated request must spare a server that was started again.

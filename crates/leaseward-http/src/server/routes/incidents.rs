@@ -47,6 +47,9 @@ async fn list(
     let server: Option<ServerName> = params.server.as_deref().map(name).transpose()?;
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
     let mut all = match &server {
+        Some(server) if page.state.is_per_machine(server) => {
+            page.state.instances(server).iter().flat_map(|row| history::timelines(&page.state, row.0)).collect()
+        }
         Some(server) => history::timelines(&page.state, server),
         None => history::all_timelines(&page.state),
     };

@@ -2,9 +2,11 @@
 
 use axum::Json;
 use axum::extract::{Path, State};
+use futures_util::future::join_all;
 use leaseward_raft::limits::PRINTED_WITHIN;
 use leaseward_raft::net::wire::{AgentQueryKind, AgentQueryResult};
-use leaseward_state::{Code, MachineName, ServerName};
+use leaseward_state::internal::instance_name;
+use leaseward_state::{Code, MachineName, ServerName, State as ClusterState};
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
@@ -13,7 +15,8 @@ use utoipa_axum::routes;
 use crate::access::reader::Reader;
 use crate::api::Api;
 use crate::extract::{Freshness, Params, name, not_found};
-use crate::limits::LINES_USUAL;
+use crate::limits::{LINES_USUAL, LOGGED_INSTANCES_MAX};
+use crate::model::Problem;
 use crate::problem;
 use crate::response::{At, Fault};
 use crate::server::model::ServerOutput;
@@ -26,7 +29,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct LogParams {
-    /// The machine to read from. Default: the one where the server runs or last ran.
+    /// The machine to read from. Default: the one where the server runs or last ran, or all of a per-machine server.
     #[serde(default)]
     machine: Option<String>,
     /// Number of lines from the end. Default: 200. The output is limited to 256 KiB.
@@ -52,26 +55,56 @@ async fn printed(
     let server: ServerName = name(&server)?;
     let state = api.read(&fresh).await?;
     let found = state.server(&server).ok_or_else(|| not_found("server", &server))?;
+    let lines = which.lines.unwrap_or(LINES_USUAL);
     let machine: MachineName = match &which.machine {
         Some(machine) => name(machine)?,
+        None if state.is_per_machine(&server) => {
+            return Ok(At(state.revision(), Json(of_instances(&api, &state, &server, lines).await?)));
+        }
         None => {
             let at = found.assignment().map(|at| at.machine.clone()).or_else(|| found.last_machine.clone());
             at.ok_or_else(|| problem::of(Code::NotFound, format!("{server} has not run anywhere yet")))?
         }
     };
-    let at = state.machine(&machine).ok_or_else(|| not_found("machine", &machine))?;
+    state.machine(&machine).ok_or_else(|| not_found("machine", &machine))?;
+    let lines = fetch(&api, &state, &server, &machine, lines).await?;
+    Ok(At(state.revision(), Json(ServerOutput { server: server.to_string(), machine: machine.to_string(), lines })))
+}
+
+/// Returns the logs of each instance in turn, with its machine before each line.
+async fn of_instances(api: &Api, state: &ClusterState, server: &ServerName, lines: u32) -> Result<ServerOutput, Fault> {
+    let machines: Vec<_> = state.instances(server).into_iter().map(|row| &row.2.machine).collect();
+    if !(1..=LOGGED_INSTANCES_MAX).contains(&machines.len()) {
+        let why = format!("{server} has {} instances: choose the machine whose logs to read", machines.len());
+        return Err(problem::of(Code::Invalid, why).into());
+    }
+    let requests: Vec<_> = machines.iter().map(|machine| fetch(api, state, server, machine, lines)).collect();
+    let logs = join_all(requests).await;
+    let lines = machines.iter().zip(logs).flat_map(|(machine, log)| {
+        let log = log.unwrap_or_else(|problem| vec![format!("({})", problem.detail)]);
+        log.into_iter().map(move |line| format!("{machine}: {line}"))
+    });
+    let machine = machines.iter().map(|machine| machine.as_str()).collect::<Vec<_>>().join(", ");
+    Ok(ServerOutput { server: server.to_string(), machine, lines: lines.collect() })
+}
+
+async fn fetch(
+    api: &Api,
+    state: &ClusterState,
+    server: &ServerName,
+    machine: &MachineName,
+    lines: u32,
+) -> Result<Vec<String>, Box<Problem>> {
+    let instance = instance_name(server, machine).ok().filter(|_| state.is_per_machine(server));
+    let server = instance.as_ref().unwrap_or(server);
     let unheard = |why: String| {
         problem::of(Code::AgentUnreachable, format!("cannot read the logs of {server} from {machine}: {why}"))
     };
-    if at.session.is_none() {
+    if state.machine(machine).is_none_or(|at| at.session.is_none()) {
         return Err(unheard("its agent is not connected".into()).into());
     }
-    let lines = which.lines.unwrap_or(LINES_USUAL);
     match api.replica.told(machine.clone(), AgentQueryKind::Printed { server: server.clone(), lines }).await {
-        Some(AgentQueryResult::Lines(lines)) => {
-            let output = ServerOutput { server: server.to_string(), machine: machine.to_string(), lines };
-            Ok(At(state.revision(), Json(output)))
-        }
+        Some(AgentQueryResult::Lines(lines)) => Ok(lines),
         Some(AgentQueryResult::Failed { code, why }) => {
             Err(problem::with_code(&code, format!("{machine}: {why}")).into())
         }

@@ -48,6 +48,7 @@ impl ServerFile {
     pub fn to_stored(&self) -> Result<(ServerSpec, ServerExtension), Box<Problem>> {
         let (spec, mut added) = (self.to_spec()?, ServerExtension::default());
         added.preemptible = self.preemptible;
+        added.per_machine = self.per_machine;
         for vip in self.vips.iter().filter(|vip| vip.probe == Some(false)) {
             added.unprobed.insert(vip.parse_ip()?);
         }
@@ -61,6 +62,7 @@ impl ServerFile {
         let mut file = Self::from_spec(name, spec);
         let Some(added) = added else { return file };
         file.preemptible = added.preemptible;
+        file.per_machine = added.per_machine;
         for vip in &mut file.vips {
             vip.probe = vip.parse_ip().is_ok_and(|ip| added.unprobed.contains(&ip)).then_some(false);
         }

@@ -173,13 +173,14 @@ pub(super) fn redefine(state: &mut State, of: &ServerName, events: &mut Vec<Even
         let is_stuck = server.assignment().is_some_and(
             |at| matches!(&at.status, ServerStatus::Stuck { step, .. } if step != HookStep::PreStop.name()),
         );
+        let is_selected = state.server(of).is_some_and(|it| state.selects(&it.spec, &instance.machine));
         if !is_outdated || is_stuck {
             adopt(state, &name, events);
         }
         edit(state, &name, |it| {
             it.is_outdated = is_outdated;
-            it.is_on_trial &= !is_outdated;
-            it.has_failed &= !is_outdated;
+            it.is_on_trial &= is_selected && !is_outdated;
+            it.has_failed &= it.is_on_trial;
         });
     }
     finish_if_idle(state, of, events);

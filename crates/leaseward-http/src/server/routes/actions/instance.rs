@@ -18,6 +18,7 @@ use crate::extract::{Write, not_found};
 use crate::model::Prediction;
 use crate::problem;
 use crate::response::Fault;
+use crate::server::instances::check_single;
 use crate::view::prediction::prediction;
 
 /// One instance of a server, as the target of a request.
@@ -48,6 +49,7 @@ impl<'a> Instance<'a> {
         verb: &'static str,
     ) -> Result<Self, Fault> {
         let found = state.server(server).ok_or_else(|| not_found("server", server))?;
+        check_single(state, server, verb).map_err(|refusal| api.refused(&refusal))?;
         if state.feature_level() < SERVER_OPTIONS {
             return Err(api.refused(&Refusal::FeatureLevel { needs: SERVER_OPTIONS, level: state.feature_level() }));
         }
@@ -71,12 +73,17 @@ impl<'a> Instance<'a> {
 
     /// Commits the audit record, as step 0 of the request.
     pub(super) async fn record(&self, write: &Write) -> Result<Ticket, Fault> {
+        self.record_for(write, &self.server).await
+    }
+
+    /// The same for a request that named `server`, which may stand for several instances.
+    pub(super) async fn record_for(&self, write: &Write, server: &ServerName) -> Result<Ticket, Fault> {
         let state = self.api.read_now().await?;
         let may_start = self.api.kept(write, 0, &state).is_none();
         if state.token(&self.server.lease()) != Some(self.token) {
             return Err(self.failed(Code::OutdatedView.as_str(), "the server has just stopped or moved"));
         }
-        let note = Command::Note(Action { action: self.verb.to_owned(), object: format!("server/{}", self.server) });
+        let note = Command::Note(Action { action: self.verb.to_owned(), object: format!("server/{server}") });
         Ok(Ticket { id: self.api.commit(write, 0, Vec::new(), note).await?.0, may_start })
     }
 

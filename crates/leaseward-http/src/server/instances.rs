@@ -1,0 +1,131 @@
+//! Describes a per-machine server by its instances: its phase, its warnings and its explanation.
+
+use leaseward_failover::internal::{InstanceRollout, InstanceSet};
+use leaseward_state::server::{Server, Wanted};
+use leaseward_state::text::counted;
+use leaseward_state::{Refusal, ServerName, State};
+
+use super::model::{self, ServerPhase};
+use super::view;
+use crate::model::Explanation;
+use crate::view::explain::begin;
+
+/// Returns any server as the API shows it. A per-machine server sums up its instances.
+pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model::Server {
+    let shown = view::server(state, name, server);
+    let Some(set) = InstanceSet::of(state, name) else { return shown };
+    let (phase, status) = summary(state, &set);
+    let pauses: Option<Vec<_>> = set.rows.iter().map(|row| state.pause_of(row.1)).collect();
+    model::Server {
+        phase,
+        status,
+        paused: pauses.and_then(|all| all.first().copied()).map(Into::into).or(shown.paused),
+        restarts: set.rows.iter().filter_map(|row| Some(row.1.assignment()?.restarts)).fold(0, u32::saturating_add),
+        instances: set.rows.iter().map(|row| row.0.to_string()).collect(),
+        ..shown
+    }
+}
+
+fn summary(state: &State, set: &InstanceSet<'_>) -> (ServerPhase, String) {
+    let is_wanted = state.server(set.name).is_some_and(|it| it.wanted == Wanted::Running);
+    let is_off = !is_wanted && set.rows.iter().all(|row| row.1.wanted == Wanted::Stopped);
+    let worst =
+        set.live().filter(|row| view::phase(row.1) != ServerPhase::Running).max_by_key(|row| view::phase(row.1));
+    let (phase, detail) = match (set.rollout(), worst) {
+        _ if is_off && set.rows.iter().all(|row| view::phase(row.1) == ServerPhase::Stopped) => {
+            (ServerPhase::Stopped, None)
+        }
+        _ if is_off => (ServerPhase::Stopping, None),
+        (InstanceRollout::Halted(at), _) => (ServerPhase::Failed, Some(format!("the rollout is {}", halt(state, &at)))),
+        (InstanceRollout::Running(step) | InstanceRollout::Blocked(step), _) => (ServerPhase::Restarting, Some(step)),
+        (_, Some((name, server, _))) => {
+            (view::phase(server), Some(format!("{name}: {}", view::server(state, name, server).status)))
+        }
+        _ if set.missing().iter().any(|(_, why)| why.is_none()) => (ServerPhase::Starting, None),
+        _ if set.live().next().is_none() => (ServerPhase::Unplaced, None),
+        _ => (ServerPhase::Running, None),
+    };
+    let running = set.rows.iter().filter(|row| state.ready_host(row.0).is_some()).count();
+    let outdated = set.rows.iter().filter(|row| row.2.status.is_outdated).count();
+    let mut parts = vec![format!("{running} of {} running", counted(set.rows.len(), "instance"))];
+    parts.extend((outdated > 0).then(|| format!("{outdated} to update")).into_iter().chain(detail));
+    (phase, parts.join("; "))
+}
+
+/// Describes a halt. The failure comes last, because a restricted reader's copy is cut at a hook's output.
+pub(crate) fn halt(state: &State, at: &ServerName) -> String {
+    let failure = state.server(at).and_then(|server| server.failures.last());
+    let why = failure.map_or_else(String::new, |failure| format!(": {}", failure.why));
+    format!("halted until you correct or revert the spec, because {at} failed{why}")
+}
+
+/// Returns warnings for the cluster status. Each instance also has those of an ordinary server.
+pub(crate) fn warnings(state: &State) -> Vec<String> {
+    let mut all = Vec::new();
+    let is_wanted = |set: &InstanceSet<'_>| state.server(set.name).is_some_and(|it| it.wanted == Wanted::Running);
+    for set in InstanceSet::all(state).filter(is_wanted) {
+        let (name, missing) = (set.name, set.missing());
+        match set.rollout() {
+            InstanceRollout::Halted(at) => all.push(format!("the rollout of server {name} is {}", halt(state, &at))),
+            InstanceRollout::Blocked(why) => all.push(format!("the rollout of server {name} is blocked: {why}")),
+            InstanceRollout::Idle | InstanceRollout::Running(_) => {}
+        }
+        if set.rows.is_empty() && missing.is_empty() {
+            all.push(format!("server {name} has no instance: no machine in service matches it"));
+        }
+        all.extend(
+            missing
+                .into_iter()
+                .filter_map(|(on, why)| Some(format!("server {name} has no instance on {on}: {}", why?))),
+        );
+    }
+    all
+}
+
+/// Explains a per-machine server. `None` for any other.
+pub(crate) fn explain(state: &State, name: &ServerName) -> Option<Explanation> {
+    let set = InstanceSet::of(state, name)?;
+    let (phase, status) = summary(state, &set);
+    let mut explanation = begin(state, "server", name.as_str(), format!("{name} runs once per machine: {status}."));
+    for (name, server, instance) in &set.rows {
+        let queued = if instance.status.is_outdated { ", to be updated" } else { "" };
+        explanation
+            .fact(name, format!("version {}{queued}; {}", server.version, view::server(state, name, server).status));
+    }
+    for (machine, why) in set.missing() {
+        explanation.fact(machine, why.map_or_else(|| "no instance yet".into(), |why| format!("not eligible: {why}")));
+    }
+    match set.rollout() {
+        _ if phase == ServerPhase::Stopped => {
+            explanation.hint(format!("leaseward server start {name}"), "start all instances")
+        }
+        InstanceRollout::Halted(at) => {
+            explanation.hint(format!("leaseward server logs {at}"), "see why the instance failed");
+            explanation.hint("leaseward server apply -f FILE", "roll out a corrected spec, or the previous one");
+            explanation.hint(format!("leaseward server start {name}"), "continue with this spec");
+        }
+        InstanceRollout::Blocked(_) => {
+            explanation.hint("leaseward service move SERVICE --to SERVER", "move the service")
+        }
+        InstanceRollout::Running(_) => {
+            explanation.hint(format!("leaseward server stop {name}.MACHINE"), "skip an instance that does not recover");
+        }
+        InstanceRollout::Idle => {}
+    }
+    explanation.hint(format!("leaseward explain server/{name}.MACHINE"), "explain one instance");
+    Some(explanation)
+}
+
+/// Returns the instance that answers a health probe of a per-machine server: that of `machine`, or else a healthy one.
+pub(crate) fn probed<'a>(state: &'a State, name: &ServerName, machine: Option<&str>) -> Option<&'a ServerName> {
+    let all = state.instances(name).into_iter();
+    Some(all.min_by_key(|row| (Some(row.2.machine.as_str()) != machine, state.ready_host(row.0).is_none()))?.0)
+}
+
+/// Refuses an action on a per-machine server that applies to one process only.
+pub(crate) fn check_single(state: &State, name: &ServerName, verb: &str) -> Result<(), Refusal> {
+    if !state.is_per_machine(name) {
+        return Ok(());
+    }
+    Err(Refusal::Invalid(format!("{verb} needs one running instance of the per-machine server: name {name}.MACHINE")))
+}

@@ -1,0 +1,84 @@
+//! Tracks a start, stop or rolling restart of a per-machine server, by combining the operations of its instances.
+
+use std::collections::BTreeSet;
+
+use leaseward_failover::internal::{InstanceRollout, InstanceSet, Obstacles};
+use leaseward_state::event::RecordedEvent;
+use leaseward_state::{Event, Revision, ServerName, State};
+
+use super::{Action, step, track};
+use crate::model::{Operation, OperationPhase, OperationWait};
+use crate::server::instances::halt;
+
+/// Returns the per-machine server and the action, if the event requests one. A rolling restart has no [`Action`].
+pub(super) fn request<'a>(state: &'a State, event: &'a Event) -> Option<(&'a ServerName, Option<Action<'a>>)> {
+    match event {
+        Event::ServerWanted { server, .. } if state.is_per_machine(server) => Some((server, Action::of(event))),
+        Event::Requested(it) if it.action == "restart" => state
+            .per_machine_servers()
+            .find(|(name, _)| it.object == format!("server/{name}"))
+            .map(|(name, _)| (name, None)),
+        _ => None,
+    }
+}
+
+pub(super) fn find(state: &State, id: Revision, obstacles: Option<&Obstacles<'_>>) -> Option<Operation> {
+    let mut events = state.events_after(Revision(id.0.checked_sub(1)?))?;
+    let first = events.next().filter(|first| first.revision == id)?;
+    let (name, asked) = request(state, &first.event)?;
+    let set = InstanceSet::of(state, name)?;
+    let is_own = |it: &&RecordedEvent| match asked {
+        Some(_) => it.revision == id,
+        None => request(state, &it.event).is_none_or(|(other, _)| other != name),
+    };
+    let mut seen = BTreeSet::new();
+    let parts = events.take_while(is_own).filter_map(|recorded| {
+        let action = Action::of(&recorded.event).filter(|it| asked.is_some() || matches!(it, Action::Restart(..)))?;
+        let instance = action.server().filter(|it| state.defined_as(it) == name && seen.insert(*it))?;
+        let is_awaited = matches!(action, Action::Stop(_)) || set.live().any(|row| row.0 == instance);
+        track(state, recorded, action, obstacles).filter(|part| is_awaited || part.phase != OperationPhase::Running)
+    });
+    let parts: Vec<_> = parts.collect();
+    let mut waits: Vec<_> = parts.iter().flat_map(|part| part.waits.clone()).collect();
+    let unfinished = [OperationPhase::Failed, OperationPhase::Running, OperationPhase::Superseded];
+    let (phase, why) = match asked {
+        Some(Action::Start(_)) if parts.is_empty() => {
+            (OperationPhase::Failed, "no matching machine is in service".into())
+        }
+        Some(_) => match unfinished.iter().find_map(|phase| parts.iter().find(|part| part.phase == *phase)) {
+            Some(part) => (part.phase, part.sentence.clone()),
+            None => (OperationPhase::Done, String::new()),
+        },
+        None if !set.rows.iter().any(|row| row.2.status.restart.is_some_and(|since| since <= id)) => {
+            (OperationPhase::Done, String::new())
+        }
+        None => match set.rollout() {
+            InstanceRollout::Idle => (OperationPhase::Superseded, "its instances were stopped or lost".into()),
+            InstanceRollout::Halted(at) => (OperationPhase::Failed, format!("the rollout is {}", halt(state, &at))),
+            InstanceRollout::Running(why) | InstanceRollout::Blocked(why) => {
+                waits.push(OperationWait { server: name.to_string(), why });
+                (OperationPhase::Running, String::new())
+            }
+        },
+    };
+    let goal = asked.map_or_else(|| format!("the instances of {name} have restarted"), |asked| asked.goal(state));
+    let mut steps: Vec<_> = [step(first)].into_iter().chain(parts.into_iter().flat_map(|part| part.steps)).collect();
+    steps.sort_by_key(|step| step.revision.0);
+    Some(Operation {
+        id: id.into(),
+        verb: asked.map_or("restart", Action::verb).to_owned(),
+        subject: format!("server/{name}"),
+        to: None,
+        phase,
+        sentence: match phase {
+            OperationPhase::Running => format!("waiting until {goal}"),
+            OperationPhase::Done => goal,
+            OperationPhase::Failed | OperationPhase::Superseded => format!("{name}: {why}"),
+        },
+        asked: first.at.into(),
+        ended: steps.last().filter(|_| phase != OperationPhase::Running).map(|last| last.at),
+        out_of_service: None,
+        steps,
+        waits,
+    })
+}
