@@ -64,6 +64,33 @@ async fn address_leaves_a_failed_link_until_no_machine_is_better() {
 }
 
 #[tokio::test]
+async fn address_follows_its_service_and_takes_it_off_a_failed_link() {
+    let Some(hosts) = hosts(&[]).await else { return };
+    let define = |kind: &str, name: &str, text: String| {
+        let file = hosts.dir().join(format!("{name}.toml"));
+        fs::write(&file, text).expect("written");
+        hosts.must(&[kind, "apply", "-f", &file.to_string_lossy()]);
+    };
+    for (name, host) in [("a", "h1"), ("b", "h2")] {
+        let command = format!("[{:?}, 'stamp', {:?}, '--greet', '7000']", victim(), hosts.dir().join(name));
+        define("server", name, format!("command = {command}\ncandidates = ['{host}']"));
+    }
+    let seen = hosts.dir().join("seen");
+    let hook = format!("['sh', '-c', 'grep -cF {FLOATING} /proc/net/fib_trie >>{seen:?}; true']");
+    define("service", "db", format!("candidates = ['a', 'b']\nactivate = {hook}\ndeactivate = {hook}"));
+    define("server", "ip", format!("with = 'service/db'\nvips = [{{ ip = '{FLOATING}' }}]"));
+    answers_from(&hosts, FLOATING, "h1").await;
+    hosts.must(&["service", "move", "db", "--to", "b", "--yes"]);
+    answers_from(&hosts, FLOATING, "h2").await;
+    hosts.network().set_service_port("h2", "down");
+    answers_from(&hosts, FLOATING, "h1").await;
+    shows(&hosts, "server history ip", "from h2 to h1: network lost").await;
+    let refusal = hosts.cli(&["service", "move", "db", "--to", "b", "--yes"]).stderr;
+    assert!(String::from_utf8_lossy(&refusal).contains("ip cannot run on h2: eth1 has no carrier"));
+    assert_eq!(fs::read_to_string(seen).unwrap(), "0\n".repeat(5), "no command ran beside the address");
+}
+
+#[tokio::test]
 async fn gateway_probe_notices_a_dead_path_behind_a_live_carrier() {
     let Some(mut hosts) = hosts(&[]).await else { return };
     apply(&hosts, &[FLOATING], "");

@@ -24,6 +24,7 @@ pub mod validate;
 pub mod internal {
     pub use crate::drain::{awaited_servers, default_deadline, drain_obstacles, end_drains, running_timers};
     pub use crate::obstacle::Obstacles;
+    pub use crate::placement::companions::companion_obstacle;
     pub use crate::plan::instances::{InstancePlanner, InstanceRollout, InstanceSet};
 }
 

@@ -56,6 +56,9 @@ pub(crate) const POSITIONS_WITHIN: Duration = Duration::from_secs(10);
 /// How long a planned move waits for its target, unless `position_timeout` is longer. No write is accepted meanwhile.
 pub(crate) const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
 
+/// How long `deactivate` waits for companions beyond their specs' timeouts. It covers an election.
+pub(crate) const COMPANION_STOP_MARGIN: Duration = Duration::from_secs(10);
+
 /// The wait before a service returns to a server on which it failed. It doubles with each failure.
 pub const SERVICE_BACKOFF: Duration = Duration::from_secs(1);
 

@@ -3,6 +3,7 @@
 //! Invariant: the result is a pure function of the state and of the current plan's earlier assignments, so it is
 //! the same on every node.
 
+pub(crate) mod companions;
 mod fitness;
 mod priority;
 mod ranking;
@@ -203,8 +204,9 @@ impl Load {
                 Placement::Expired(_) | Placement::Failed { .. } => None,
             };
             // A moving server reserves capacity but no start slot. Otherwise servers could wait for each other and
-            // deadlock.
-            if let Some(next) = next.filter(|_| server.wanted == Wanted::Running) {
+            // deadlock. A companion reserves nothing, because its service's host may need the room first.
+            if let Some(next) = next.filter(|_| server.wanted == Wanted::Running && state.companion_of(name).is_none())
+            {
                 load.add(&next.machine, name, server.spec.weight, false);
                 // Its prerequisite may need the start slot, or never start.
                 if state.start_blocker(name).is_none() {

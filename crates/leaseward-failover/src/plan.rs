@@ -5,6 +5,7 @@
 //! end, and a new leader starts over. Policy limits can only lengthen the wait.
 
 mod backoff;
+mod companions;
 mod group;
 pub(crate) mod instances;
 mod relocate;
@@ -32,7 +33,7 @@ pub struct LeaderObservations {
     /// When the leader first saw each expired assignment.
     pub expired: BTreeMap<(ServerName, FencingToken), Duration>,
     /// Since when a server could return to the first of its candidates. An entry with the server's own machine says
-    /// since when it could leave a faulty link.
+    /// since when it could leave a faulty link, or, for a companion, since when its service could move.
     pub could_return: BTreeMap<ServerName, (MachineName, Duration)>,
     /// The present, on the scale of [`State::now`].
     pub wall: UnixMillis,
@@ -95,6 +96,10 @@ pub fn plan(state: &State, observed: &LeaderObservations, now: Duration, term: T
     servers.sort_by_cached_key(|member| (Reverse(round.precedence(*member)), state.prerequisites(member.0).len()));
     let mut planned_groups = BTreeSet::new();
     for (name, server) in servers {
+        if let Some(service) = state.companion_of(name) {
+            round::companions::plan(&mut round, service, (name, server));
+            continue;
+        }
         let group = state.group(name);
         match group.first() {
             None => round.single((name, server)),

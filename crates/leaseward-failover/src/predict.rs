@@ -183,7 +183,7 @@ impl DryRun {
         }
     }
 
-    /// Lengthens each wait by those for the server's group and prerequisites.
+    /// Lengthens each wait by those for the server's group, its prerequisites and its service's lost host.
     fn add_related_waits(&mut self, before: &State) {
         let own = self.waits.clone();
         let mut names: Vec<_> = own.keys().collect();
@@ -198,6 +198,10 @@ impl DryRun {
                 let start = last_start_ms(before, other).unwrap_or(server.spec.start_timeout_ms);
                 Some(wait.map(|wait| wait.saturating_add(start).saturating_add(stop)))
             });
+            let service = self.state.companion_of(name).and_then(|service| before.service(service));
+            let is_lost = |machine| self.state.machine(machine).is_some_and(|it| it.session.is_none());
+            let host = service.and_then(|it| it.activation.as_ref()).filter(|at| is_lost(&at.machine));
+            let group = group.chain(host.and_then(|at| own.get(&at.server).copied()));
             let longest =
                 group.chain(prerequisites).chain([own[name]]).try_fold(0, |longest, wait| Some(wait?.max(longest)));
             self.waits.insert(name.clone(), longest);

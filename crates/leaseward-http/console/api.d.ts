@@ -20,7 +20,7 @@ declare namespace Api {
     suspended?: boolean; instances?: string[]; instance_of?: string;
     machine: string | null; last_machine: string | null; moving_to: string | null; token: string | null;
     since: string | null; restarts: number; worst_case: string | null; failures: { machine: string }[];
-    spec: { candidates?: string[]; config?: string[] };
+    spec: { candidates?: string[]; config?: string[]; with?: string };
   }
   interface Service {
     name: string; phase: string; status: string; server: string | null; machine: string | null; token: string | null;

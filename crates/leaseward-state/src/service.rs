@@ -34,6 +34,7 @@ use serde::{Deserialize, Serialize};
 use self::guard::ServiceGuard;
 use self::replication::Replication;
 use self::spec::ServiceExtension;
+use crate::doc::document;
 use crate::name::{MachineName, ServerName, ServiceName};
 use crate::table::Table;
 use crate::token::{ClusterMillis, FencingToken, Revision, UnixMillis};
@@ -111,12 +112,20 @@ pub struct ServiceOrder {
     pub paused: bool,
 }
 
+document! {
+    /// What a service's `deactivate` has to wait for.
+    struct DeactivationHold {
+        /// A companion that runs on the host's machine.
+        companion: Option<ServerName> = since crate::feature::REPLICAS,
+    }
+}
+
 /// The defined services.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Services {
     all: Table<ServiceName, Arc<Service>>,
     extensions: Table<ServiceName, Arc<ServiceExtension>>,
-    holds: Table<ServiceName, Arc<companions::DeactivationHold>>,
+    holds: Table<ServiceName, Arc<DeactivationHold>>,
     guards: Table<ServiceName, Arc<ServiceGuard>>,
     replication: Table<ServiceName, Arc<Replication>>,
 }

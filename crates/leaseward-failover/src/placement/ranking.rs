@@ -63,7 +63,8 @@ pub(crate) fn waiting_dependents<'a>(state: &'a State, members: &[Member<'_>]) -
 /// Returns why an operator's move would stop a server or its group without being able to start it on `to`.
 #[must_use]
 pub fn move_objection(state: &State, name: &ServerName, to: &MachineName) -> Option<String> {
-    let server = state.server(name)?;
+    // The move of a companion is refused whatever the target.
+    let server = state.server(name).filter(|_| state.companion_of(name).is_none())?;
     let members = &members(state, name, server);
     let would_stop = |server: &Server| {
         server.wanted == Wanted::Running

@@ -9,6 +9,7 @@ use leaseward_state::network::Severity;
 use leaseward_state::server::{Failback, Server};
 use leaseward_state::{Command, MachineName, ServerName, State, Term, UnixMillis};
 
+use super::companions::could_leave;
 use super::{LeaderObservations, Plan, was_lost_with_most};
 use crate::limits::{CLOCK_AGAIN, QUARANTINED_PERCENT_MAX};
 use crate::placement::{Load, Member, Unfit, choose, has_sound_links, members, preferred};
@@ -19,6 +20,9 @@ pub(super) fn look(observed: &mut LeaderObservations, state: &State, now: Durati
     let could: Vec<_> = state
         .servers()
         .filter_map(|(name, server)| {
+            if let Some(service) = state.companion_of(name) {
+                return Some((name.clone(), could_leave(state, service, (name, server))?));
+            }
             let machine = match (outage(state, server), server.spec.failback) {
                 (Some(_), _) if has_better_link(state, name, server) => server.assignment()?.machine.clone(),
                 (None, Failback::AutoAfter(_)) => better_place(state, &load, name, server)?,

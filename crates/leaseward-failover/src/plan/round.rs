@@ -4,6 +4,7 @@
 //! - A server starts only while its prerequisites run.
 //! - A member of a group starts only when no other member can be alive on another machine.
 
+pub(super) mod companions;
 mod displace;
 mod moves;
 mod revise;
@@ -197,24 +198,42 @@ impl<'a> Round<'a> {
             self.plan.commands.push(settle().unwrap_or(Command::GiveUp { server: name.clone(), why, term }));
             return Ok(());
         }
-        if let Some(prerequisite) = state.start_blocker(name) {
-            return Err(format!("waiting for {prerequisite} to run first"));
-        }
-        for member in state.group(name) {
-            self.proof(member).map_err(|why| format!("{} in its group: {why}", member.0))?;
-        }
+        self.await_related(name)?;
         self.await_room((name, server), home.as_ref())?;
         let machine = self.pick((name, server), home.as_ref())?;
         if let Some(member) = state.group_blocker(name, &machine) {
             return Err(format!("waiting for {member} in its group to stop"));
         }
         self.back_off((name, server), &machine)?;
-        let session = state.machine(&machine).and_then(|machine| machine.session);
-        let session = session.ok_or_else(|| format!("{machine}: {}", Unfit::NotConnected))?;
-        self.load.give(state, &machine, name, server);
+        self.assign((name, server), machine.clone(), fence)?;
         if home.replace(machine.clone()).is_none() {
             self.load.reserve_group(state, &machine, name);
         }
+        Ok(())
+    }
+
+    /// Fails until a server's prerequisites run, and the lost members of its group are fenced.
+    fn await_related(&mut self, name: &ServerName) -> Result<(), String> {
+        let state = self.state;
+        if let Some(prerequisite) = state.start_blocker(name) {
+            return Err(format!("waiting for {prerequisite} to run first"));
+        }
+        for member in state.group(name) {
+            self.proof(member).map_err(|why| format!("{} in its group: {why}", member.0))?;
+        }
+        Ok(())
+    }
+
+    fn assign(
+        &mut self,
+        (name, server): Member<'_>,
+        machine: MachineName,
+        fence: Option<FenceProof>,
+    ) -> Result<(), String> {
+        let (state, term) = (self.state, self.term);
+        let session = state.machine(&machine).and_then(|machine| machine.session);
+        let session = session.ok_or_else(|| format!("{machine}: {}", Unfit::NotConnected))?;
+        self.load.give(state, &machine, name, server);
         let (after, cause) = (server.last_token, cause(server));
         self.plan.commands.push(Command::Assign(Assign {
             server: name.clone(),

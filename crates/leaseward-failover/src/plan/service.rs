@@ -10,13 +10,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use leaseward_state::feature::REPLICAS;
+use leaseward_state::internal::stop_time;
 use leaseward_state::limits::SERVICE_STABLE_MS;
 use leaseward_state::server::{Placement, Wanted};
 use leaseward_state::service::{MigrationPolicy, Service, ServiceAction};
 use leaseward_state::{Command, Revision, ServerName, ServiceName, State, Term};
 
 use super::{Fenced, LeaderObservations, Plan, brake, fenced};
-use crate::limits::{SERVICE_BACKOFF, SERVICE_BACKOFF_MAX, SERVICE_CLAIM_WITHIN, SERVICE_REPORT_MARGIN};
+use crate::limits::{
+    COMPANION_STOP_MARGIN, SERVICE_BACKOFF, SERVICE_BACKOFF_MAX, SERVICE_CLAIM_WITHIN, SERVICE_REPORT_MARGIN,
+};
+use crate::placement::companions::companion_fit;
 
 pub(crate) use self::moves::{HandOver, drain_obstacle, drain_services, hand_over, hand_over_where};
 
@@ -69,6 +73,15 @@ pub(crate) fn next_step(
     let is_connected = state.server(&at.server)?.assignment().is_some();
     let wait = match at.claim {
         None => SERVICE_CLAIM_WITHIN,
+        Some(_) if state.deactivation_blocker(name).is_some() => {
+            let companions = state.companions(name).into_iter();
+            let stopping: BTreeMap<_, _> =
+                companions.flat_map(|own| state.dependents(own.0).into_iter().chain([own])).collect();
+            stopping
+                .values()
+                .map(|server| stop_time(&server.spec))
+                .fold(COMPANION_STOP_MARGIN, Duration::saturating_add)
+        }
         Some(_) if is_connected && at.ending.is_some() && !at.fencing => {
             Duration::from_millis(at.spec.cycle_ms()) + SERVICE_REPORT_MARGIN
         }
@@ -103,21 +116,25 @@ fn choose_next(state: &State, name: &ServiceName, service: &Service) -> Result<(
     let candidates = state.service_candidates(&service.spec);
     match state.replication(name).filter(|it| it.is_open) {
         Some(round) => promotion::choose_winner(state, name, service, round, &candidates),
-        None => choose_among(state, service, &candidates, |_| None).map(|host| (Duration::ZERO, host.clone())),
+        None => {
+            choose_among(state, Some(name), service, &candidates, |_| None).map(|host| (Duration::ZERO, host.clone()))
+        }
     }
 }
 
-/// Returns the best host for an inactive service, among the servers that its spec names. It ignores positions.
+/// Returns the best host for an inactive service, among the servers that its spec names. It ignores positions and
+/// companions.
 ///
 /// # Errors
 /// Why it has to wait.
 pub fn choose_host<'a>(state: &State, service: &'a Service) -> Result<&'a ServerName, String> {
-    choose_among(state, service, &service.spec.candidates, |_| None)
+    choose_among(state, None, service, &service.spec.candidates, |_| None)
 }
 
 /// Returns the best of the candidates. `outranked` says why a running one cannot win the round, if so.
 fn choose_among<'a>(
     state: &State,
+    name: Option<&ServiceName>,
     service: &Service,
     candidates: &'a [ServerName],
     outranked: impl Fn(&ServerName) -> Option<String>,
@@ -141,9 +158,10 @@ fn choose_among<'a>(
         return Ok(home);
     }
     let failures = |server: &ServerName| service.failures.get(server).map_or(0, |failure| failure.count);
+    let fit = |server: &ServerName| name.map(|name| companion_fit(state, name, server));
     let usable = candidates.iter().filter(|server| obstacle(server).is_none());
     usable
-        .min_by_key(|server| (failures(server), state.is_on_draining_machine(server), *server == home))
+        .min_by_key(|server| (failures(server), fit(server), state.is_on_draining_machine(server), *server == home))
         .ok_or_else(|| candidates.iter().filter_map(obstacle).collect::<Vec<_>>().join(", "))
 }
 

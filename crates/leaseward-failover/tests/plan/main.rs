@@ -4,6 +4,7 @@ mod backoff;
 mod brakes;
 mod care;
 mod clock_steps;
+mod companions;
 mod displacement;
 mod drains;
 mod groups;

@@ -32,7 +32,7 @@ export function serverActions(server, machines) {
     .filter((name) => name !== server.machine && (candidates.length === 0 || candidates.includes(name)));
   const danger = "The server stops before it starts again, and its clients lose their connections.";
   const isWanted = server.wanted === "running";
-  const isPlaced = isWanted && server.machine !== null && !server.instance_of;
+  const isPlaced = isWanted && server.machine !== null && !server.spec.with?.startsWith("service/") && !server.instance_of;
   return [
     (!isWanted || server.phase === "failed") && actionButton({ verb: "Start", subject, plan: () => plan("start") }),
     isPlaced && choices.length > 0 && actionButton({

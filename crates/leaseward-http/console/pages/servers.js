@@ -112,6 +112,7 @@ export async function serverPage([name]) {
       restarts: String(server.restarts),
       "failover bound": duration(server.worst_case),
       candidates: links("machine", server.spec.candidates),
+      "runs with": server.spec.with?.startsWith("service/") ? link("service", server.spec.with.split("/")[1]) : link("server", server.spec.with),
       "config sets": links("config", server.spec.config),
       services: links("service", services.filter((service) => service.server === name).map((service) => service.name)),
     }),

@@ -58,7 +58,7 @@ pub(crate) fn describe(event: &Event) -> (String, Value) {
                 Cause::Drained => format!("{server} is moving to {to} because its machine is draining"),
                 Cause::NetworkLost => format!("{server} is moving to {to} because its machine lost a service network"),
                 Cause::Grouped => format!("{server} is moving to {to} with its group"),
-                Cause::Dependency => format!("{server} is stopping until the servers in its `after` run again"),
+                Cause::Dependency => format!("{server} is stopping until what it depends on runs again"),
                 Cause::FailedBack => format!("{server} is failing back to {to}"),
                 _ => format!("{server} is moving to {to}"),
             };

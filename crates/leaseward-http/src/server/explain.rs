@@ -40,6 +40,9 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
                 Cause::FailedBack => "its first candidate was available long enough for failback",
                 Cause::RolledBack => "the server failed to start on the target of a move",
                 Cause::NetworkLost => "its previous machine lost a service network",
+                Cause::Grouped | Cause::Dependency if state.companion_of(name).is_some() => {
+                    "its service or a prerequisite was interrupted or moved"
+                }
                 Cause::Grouped => "the server moved with its group",
                 Cause::Dependency => "a server that it starts after was interrupted",
             }));
@@ -103,7 +106,13 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
         explanation.fact(&failure.machine, text);
     }
     relations(&mut explanation, state, name, server);
-    places(&mut explanation, state, name, server, &ranking);
+    match state.companion_of(name) {
+        Some(service) => {
+            explanation.because(format!("the server runs only where service {service} is active"));
+            explanation.hint(format!("leaseward explain service/{service}"), "see where the service is and can go");
+        }
+        None => places(&mut explanation, state, name, server, &ranking),
+    }
     server_hints(&mut explanation, state, name, server, choice);
     Some(explanation)
 }
@@ -133,7 +142,10 @@ fn has_room_dispute(state: &State, name: &ServerName) -> bool {
 /// Returns the summary for a server whose obstacle says more than its phase.
 fn blocked(state: &State, name: &ServerName, server: &Server, choice: &Choice, why: &str) -> Option<String> {
     let is_paused = state.pause_of(server).is_some();
-    let is_nowhere = choice.fit.is_empty() && !is_paused && state.start_blocker(name).is_none();
+    let is_nowhere = choice.fit.is_empty()
+        && !is_paused
+        && state.start_blocker(name).is_none()
+        && state.companion_of(name).is_none();
     match &server.placement {
         Placement::Assigned(_) => is_unreachable(state, server).then(|| format!("{name} may be DOWN: {why}.")),
         _ if server.wanted == Wanted::Stopped => None,

@@ -147,7 +147,7 @@ pub struct ServerFile {
     /// Servers that start before this one and stop after it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) after: Vec<String>,
-    /// A server with which this one shares a machine and moves.
+    /// A server with which this one shares a machine and moves, or `service/NAME` to run where that service is active.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) with: Option<String>,
 }

@@ -103,7 +103,10 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
     let words = match (link_outage(state, server), state.start_blocker(name)) {
         (Some((_, link)), _) => format!("{words}, but {link}"),
         (_, Some(other)) if phase(server) == ServerPhase::Unplaced => format!("waiting for {other} to run first"),
-        _ => words,
+        _ => match state.companion_of(name).filter(|_| phase(server) == ServerPhase::Unplaced) {
+            Some(service) => format!("waiting to start where service {service} is active"),
+            None => words,
+        },
     };
     let target = match &server.placement {
         Placement::Unplaced { next } => next.as_ref(),

@@ -1,5 +1,6 @@
 //! Explains where a service is active, or what keeps each candidate from hosting it.
 
+use leaseward_failover::internal::companion_obstacle;
 use leaseward_state::service::{MigrationPolicy, Service, ServiceChange};
 use leaseward_state::{Event, ServiceName, State};
 
@@ -51,6 +52,11 @@ pub(crate) fn explain(name: &ServiceName, state: &State) -> Option<Explanation> 
     if let Some(force) = replicas::force_command(state, name, service) {
         explanation.hint(force, "promote it, and lose the writes that it lacks");
     }
+    for (companion, server) in state.companions(name) {
+        let place = server.assignment().map_or_else(String::new, |at| format!(" on {}", at.machine));
+        let phase = crate::server::view::phase(server);
+        explanation.fact(format!("server/{companion}"), format!("runs with the service: {}{place}", phase.as_str()));
+    }
     explanation.hint(format!("leaseward service history {name}"), "show the service's activations");
     Some(explanation)
 }
@@ -93,6 +99,9 @@ fn candidates(
         let place = server.assignment().map_or_else(String::new, |at| format!(" on {}", at.machine));
         let paused = if state.is_paused(candidate) { ", paused" } else { "" };
         explanation.fact(&subject, format!("{role}: {}{place}{paused}", crate::server::view::phase(server).as_str()));
+        if let Some(why) = companion_obstacle(state, name, candidate) {
+            explanation.fact(&subject, why);
+        }
         if let Some(failure) = failure {
             explanation.fact(&subject, format!("recent failures: {}; the last: {}", failure.count, failure.why));
         }

@@ -4,9 +4,10 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
+use leaseward_failover::internal::companion_obstacle;
 use leaseward_state::internal::ReplicaAction;
 use leaseward_state::service::ServiceAction;
-use leaseward_state::{Code, Event, Revision, ServiceName};
+use leaseward_state::{Code, Event, Refusal, Revision, ServiceName};
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
@@ -138,6 +139,16 @@ async fn relocate(
     write.without_version()?;
     let service: ServiceName = name(&service)?;
     let to = name(&params.to)?;
+    let state = api.read_now().await?;
+    // The move would take the companions down, and the leader would undo it. A retry skips this check.
+    if !params.force
+        && api.kept(&write, 0, &state).is_none()
+        && state.active_machine(&service).is_some()
+        && let Some(why) = companion_obstacle(&state, &service, &to)
+    {
+        let why = format!("{why}; correct that, or stop that server first");
+        return Err(api.refused(&Refusal::InUse { kind: "service".into(), name: service.to_string(), why }));
+    }
     let command =
         if params.force { ReplicaAction::Force { to }.on(&service) } else { ServiceAction::Move { to }.on(&service) };
     let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;

@@ -70,7 +70,10 @@ pub(crate) fn status(state: &State, name: &ServiceName, service: &Service) -> (S
     let server = &at.server;
     match &at.ending {
         _ if at.fencing => (ServicePhase::Fencing, format!("killing {server} because deactivate failed")),
-        Some(why) => (ServicePhase::Deactivating, format!("deactivating on {server}: {why}")),
+        Some(why) => {
+            let wait = state.deactivation_blocker(name).map(|companion| format!(" once {companion} has stopped"));
+            (ServicePhase::Deactivating, format!("deactivating on {server}{}: {why}", wait.unwrap_or_default()))
+        }
         None if at.claim.is_none() => (ServicePhase::Pending, format!("waiting for {server} and its agent")),
         None if at.active_since.is_none() => (ServicePhase::Activating, format!("activating on {server}")),
         None => (ServicePhase::Active, format!("active on {server}")),

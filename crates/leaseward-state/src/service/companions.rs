@@ -9,20 +9,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::doc::document;
-use crate::feature::REPLICAS;
+use super::DeactivationHold;
 use crate::name::{MachineName, ServerName, ServiceName};
 use crate::record::stored::DocRow;
 use crate::server::{Assignment, HookStep, ServerStatus};
 use crate::state::State;
-
-document! {
-    /// What a service's `deactivate` has to wait for.
-    pub(super) struct DeactivationHold {
-        /// A companion that runs on the host's machine.
-        companion: Option<ServerName> = since REPLICAS,
-    }
-}
 
 impl DocRow for DeactivationHold {
     const TABLE: &str = "service_holds";

@@ -67,7 +67,11 @@ fn find_room<'a>(round: &mut Round<'a>, subject: Member<'_>, members: &[Member<'
     }
     let barred = retry::barred(state, members);
     let needs_link = members.iter().any(|(_, server)| outage(state, server).is_some());
-    let allowed = |to: &MachineName| !barred.contains(to) && (!needs_link || has_sound_links(state, members, to));
+    let service = state.companion_of(subject.0);
+    let is_beside = |to: &MachineName| service.is_none_or(|service| state.active_machine(service) == Some(to));
+    let allowed = |to: &MachineName| {
+        is_beside(to) && !barred.contains(to) && (!needs_link || has_sound_links(state, members, to))
+    };
     let choice = rank_among(state, &round.load, subject, &allowed).choice;
     let busy = choice.unfit.iter().filter(|(_, why)| matches!(why, Unfit::Busy(_))).map(|(machine, _)| machine);
     let mut open =

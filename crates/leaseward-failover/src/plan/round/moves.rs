@@ -111,7 +111,7 @@ fn lacks_instance(state: &State, of: &ServerName, machine: &MachineName) -> bool
     local.is_none_or(|it| it.assignment().is_some_and(|at| matches!(at.status, ServerStatus::Unhealthy { .. })))
 }
 
-fn is_due(round: &mut Round<'_>, due: Duration) -> bool {
+pub(super) fn is_due(round: &mut Round<'_>, due: Duration) -> bool {
     if round.now < due {
         round.plan.look_again(due - round.now);
     }

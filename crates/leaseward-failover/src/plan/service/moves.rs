@@ -8,6 +8,7 @@ use leaseward_state::server::Server;
 use leaseward_state::service::MigrationPolicy;
 use leaseward_state::{Command, ServerName, ServiceName, State, Term};
 
+use crate::placement::companions::{CompanionFit, companion_fit, wanted_companions};
 use crate::plan::Plan;
 
 /// The next step in moving a service off its host.
@@ -23,7 +24,15 @@ pub(crate) enum HandOver {
 
 /// Plans a move off the current host that loses no write. It is rolled back if the target does not catch up.
 pub(crate) fn hand_over(state: &State, service: &ServiceName, term: Term) -> HandOver {
-    hand_over_where(state, service, term, |_| true)
+    let fit = |host: &ServerName| companion_fit(state, service, host);
+    match hand_over_where(state, service, term, |host| fit(host) == CompanionFit::Sound) {
+        // The move must not take down companions that can run where they are.
+        HandOver::Impossible(_) => {
+            let worst = state.service_holder(service).map(fit).max(Some(CompanionFit::Degraded));
+            hand_over_where(state, service, term, |host| Some(fit(host)) <= worst)
+        }
+        step => step,
+    }
 }
 
 /// As [`hand_over`], to a server that `suits` accepts.
@@ -38,6 +47,9 @@ pub(crate) fn hand_over_where(
     };
     if service.activation.as_ref().is_none_or(|at| at.active_since.is_none() || at.ending.is_some()) {
         return HandOver::InProgress;
+    }
+    if let Some((companion, _)) = wanted_companions(state, name).iter().find(|(_, it)| it.paused.is_some()) {
+        return HandOver::Impossible(format!("its companion {companion} is paused"));
     }
     let mut replicas = state.replication(name).into_iter().flat_map(|it| &it.replicas);
     let is_joining =

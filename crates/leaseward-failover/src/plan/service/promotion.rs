@@ -35,7 +35,7 @@ pub(super) fn choose_winner(
         None => Some(format!("{server} has not reported its position")),
     };
     let candidates = target(state, service, round).map_or(candidates, std::slice::from_ref);
-    let winner = choose_among(state, service, candidates, outranked)?;
+    let winner = choose_among(state, Some(name), service, candidates, outranked)?;
     // A last primary that still runs is about to report, and may have writes that reached no replica.
     let is_due = |server: &ServerName| {
         state.ready_host(server).is_some()

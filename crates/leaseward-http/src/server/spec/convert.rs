@@ -53,6 +53,7 @@ impl ServerFile {
             added.unprobed.insert(vip.parse_ip()?);
         }
         added.standby_check = self.standby_check.as_ref().map(StandbyCheckFile::to_check).transpose()?;
+        added.with_service = self.with_service().map_err(invalid)?;
         Ok((spec, added))
     }
 
@@ -63,6 +64,7 @@ impl ServerFile {
         let Some(added) = added else { return file };
         file.preemptible = added.preemptible;
         file.per_machine = added.per_machine;
+        file.with = added.with_service.as_ref().map(|service| format!("service/{service}")).or(file.with);
         for vip in &mut file.vips {
             vip.probe = vip.parse_ip().is_ok_and(|ip| added.unprobed.contains(&ip)).then_some(false);
         }

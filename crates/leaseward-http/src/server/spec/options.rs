@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use leaseward_state::ServerName;
 use leaseward_state::server::{OcfResource, Reload, ServerKind, ServerOptions};
+use leaseward_state::{ServerName, ServiceName};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use utoipa::ToSchema;
 
@@ -130,13 +130,20 @@ impl ServerFile {
     fn validated(mut self) -> Result<Self, String> {
         conflict(&self).map_or(Ok(()), Err)?;
         self.ocf.iter().try_for_each(OcfFile::validate)?;
-        for (key, names) in [("after", self.after.as_slice()), ("with", self.with.as_slice())] {
+        let with = if self.with_service()?.is_some() { &[] } else { self.with.as_slice() };
+        for (key, names) in [("after", self.after.as_slice()), ("with", with)] {
             for name in names {
                 ServerName::new(name).map_err(|error| format!("`{key}`: {error}"))?;
             }
         }
         self.kind = self.kind.filter(|kind| *kind != ProcessType::Simple);
         Ok(self)
+    }
+
+    /// Returns the service that `with` names, if it names one.
+    pub(super) fn with_service(&self) -> Result<Option<ServiceName>, String> {
+        let name = self.with.as_deref().and_then(|with| with.strip_prefix("service/"));
+        name.map(ServiceName::new).transpose().map_err(|error| format!("`with`: {error}"))
     }
 
     pub(crate) fn options(&self) -> ServerOptions {

@@ -183,9 +183,17 @@ fn options_are_shown_as_they_were_written() {
 }
 
 #[test]
+fn with_may_name_a_service() {
+    let (spec, added) = ServerFile::from_toml("command = ['a']\nwith = 'service/db'").unwrap().to_stored().unwrap();
+    assert_eq!((spec.options().with, &added.with_service), (None, &"db".parse().ok()));
+    assert_eq!(ServerFile::from_stored("web", &spec, Some(&added)).with.as_deref(), Some("service/db"));
+}
+
+#[test]
 fn contradictory_options_are_refused_with_the_key() {
     for (text, why) in [
         ("user = 'a'", "`command` needs a program"),
+        ("command = ['a']\nwith = 'service/'", "`with`"),
         ("command = ['a']\npid_file = '/p'", "`pid_file` needs"),
         ("command = ['a']\ntype = 'forking'\npid_file = 'p'", "absolute"),
         ("command = ['a']\nenv_file = '-e'", "absolute"),

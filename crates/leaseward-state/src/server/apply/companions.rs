@@ -129,7 +129,7 @@ pub(crate) fn stop_companions(state: &mut State, events: &mut Vec<Event>) -> boo
     is_any
 }
 
-/// Returns where a companion is expected next. It reserves capacity there, but starts wherever the service does.
+/// Returns where a companion is expected next, for its status and history. It starts wherever the service does.
 fn destination(state: &State, service: &ServiceName, server: &Server, from: &MachineName) -> Destination {
     let home = state.service(service).and_then(|service| state.server(&service.home)?.assignment());
     let machine = home.map_or(from, |at| at.moving.as_ref().map_or(&at.machine, |to| &to.machine)).clone();

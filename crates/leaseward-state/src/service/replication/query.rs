@@ -72,7 +72,7 @@ impl State {
                 (_, Some(_)) if !is_stable => "failed to take it less than a minute ago",
                 _ if self.is_paused(&server) => "is paused",
                 _ if self.is_on_draining_machine(&server) => "is being drained",
-                _ if !suits(&server) => "is on an unsuitable machine",
+                _ if !suits(&server) => "is on a machine that does not suit the service's companions",
                 _ if !self.is_following(name, &server) => "does not follow the primary",
                 _ => return Ok(server),
             };

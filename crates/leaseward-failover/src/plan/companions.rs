@@ -1,0 +1,52 @@
+//! Decides when a service must move for the sake of a companion. `round/companions.rs` starts the companions.
+//!
+//! Invariant: the service moves only to a machine that suits all its companions and has sound links, so it comes to rest.
+
+use std::time::Duration;
+
+use leaseward_state::internal::Standby;
+use leaseward_state::network::Severity;
+use leaseward_state::{MachineName, ServerName, ServiceName, State, Term};
+
+use super::service::{HandOver, hand_over_where};
+use crate::limits::{IMPAIRED_SETTLE, LINK_SETTLE};
+use crate::placement::companions::{CompanionFit, companion_fit};
+use crate::placement::{Load, Member, Unfit, able, candidates, check_joining, should_run};
+
+/// If the service's machine does not suit this companion, returns the move and how long it must have been possible.
+pub(super) fn needed_move(
+    state: &State,
+    service: &ServiceName,
+    member: Member<'_>,
+    term: Term,
+) -> Option<(HandOver, Duration)> {
+    let machine = state.active_machine(service).filter(|_| should_run(member.1))?;
+    let settle = match state.link_fault(machine, &member.1.spec).map(|link| link.fault.severity()) {
+        Some(Severity::Unusable) => LINK_SETTLE,
+        Some(Severity::Impaired) => IMPAIRED_SETTLE,
+        _ if is_kept_out(state, member, machine) => IMPAIRED_SETTLE,
+        _ => return None,
+    };
+    let is_sound = |host: &ServerName| companion_fit(state, service, host) == CompanionFit::Sound;
+    Some((hand_over_where(state, service, term, is_sound), settle))
+}
+
+/// Returns the service's machine, if the service could now leave it for this companion.
+pub(super) fn could_leave(state: &State, service: &ServiceName, member: Member<'_>) -> Option<MachineName> {
+    let (HandOver::Propose(_), _) = needed_move(state, service, member, Term(0))? else { return None };
+    state.active_machine(service).cloned()
+}
+
+/// Returns whether the companion's spec or standby check rules the machine out, or it finds no room there.
+fn is_kept_out(state: &State, (name, server): Member<'_>, machine: &MachineName) -> bool {
+    let is_waiting = server.assignment().is_none();
+    let unable = state.machine(machine).and_then(|found| able(&server.spec, &found.profile).err());
+    let lacks_room = || {
+        let checked = check_joining(state, &Load::of(state), (name, server), machine);
+        checked.is_err_and(|it| matches!(it.why, Unfit::Full { .. } | Unfit::Apart(_)))
+    };
+    candidates(state, server).is_some_and(|listed| !listed.contains(machine))
+        || unable.is_some_and(|why| is_waiting || matches!(why, Unfit::Label { .. }))
+        || matches!(state.standby(name, machine), Some(Standby::Failed(..)))
+        || is_waiting && lacks_room()
+}

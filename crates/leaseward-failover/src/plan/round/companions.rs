@@ -1,0 +1,102 @@
+//! Plans the companions of services. They never choose a machine, and the state machine stops them.
+//!
+//! Invariant: a companion waits for fencing like any server. It waits for no start slot, brake or earlier backoff,
+//! because its service is already active, and may be unreachable without it.
+
+use leaseward_state::internal::Standby;
+use leaseward_state::server::{Placement, Server, ServerKind, Wanted};
+use leaseward_state::{Command, ServiceName};
+
+use super::moves::is_due;
+use super::{Round, displace};
+use crate::placement::companions::{CompanionFit, companion_fit};
+use crate::placement::{Member, Unfit, check_joining};
+use crate::plan::companions::needed_move;
+use crate::plan::service::{HandOver, hand_over};
+use crate::plan::{exhausted, poison};
+
+pub(in crate::plan) fn plan(round: &mut Round<'_>, service: &ServiceName, member: Member<'_>) {
+    if member.1.assignment().is_some() {
+        round.order_stop(member);
+        prepare(round, service, member);
+    } else if let Err(why) = try_start(round, service, member) {
+        round.hold(member, why);
+    }
+    if let Some(why) = move_service(round, service, member) {
+        let before = round.plan.waiting.get(member.0).map_or_else(String::new, |before| format!("{before}; "));
+        round.wait(member.0, format!("{before}service {service} cannot move: {why}"));
+    }
+}
+
+fn try_start(round: &mut Round<'_>, service: &ServiceName, member: Member<'_>) -> Result<(), String> {
+    let (state, term, (name, server)) = (round.state, round.term, member);
+    if server.wanted == Wanted::Stopped || matches!(server.placement, Placement::Failed { .. }) {
+        return round.try_start(member, &mut None);
+    }
+    let fence = round.proof(member)?;
+    if !matches!(server.placement, Placement::Unplaced { next: Some(_) }) {
+        if let Some(pause) = state.pause_of(server) {
+            return Err(format!("paused: {}", pause.why));
+        }
+        // An address cannot have brought down the machines to which it followed its service.
+        let is_harmless = server.spec.options().kind == ServerKind::ResourcesOnly && server.spec.mounts.is_empty();
+        if let Some(why) = exhausted(state, server).or_else(|| poison(state, server).filter(|_| !is_harmless)) {
+            round.plan.commands.push(match &server.placement {
+                Placement::Expired(old) => Command::Settle { server: name.clone(), token: old.token, fence, term },
+                _ => Command::GiveUp { server: name.clone(), why, term },
+            });
+            return Ok(());
+        }
+    }
+    let machine = state.active_machine(service).ok_or_else(|| format!("waiting for service {service} to be active"))?;
+    round.await_related(name)?;
+    if let Some(other) = state.group_blocker(name, machine) {
+        return Err(format!("waiting for {other} in its group to stop"));
+    }
+    if let Err(why) = check_joining(state, &round.load, member, machine)
+        && (why.is_lasting() || why.why == Unfit::Suspected || state.standby(name, machine) == Some(Standby::Pending))
+    {
+        let room = displace::make_room(round, member);
+        return Err(room.unwrap_or_else(|| format!("service {service} is active on {machine}: {why}")));
+    }
+    let activation = state.service(service).and_then(|service| service.activation.as_ref());
+    if server.last_token > activation.map(|at| at.token) {
+        round.back_off(member, machine)?;
+    }
+    round.assign(member, machine.clone(), fence)
+}
+
+/// Has the service's likely next machine prepare, so that it probes the addresses while the old lease runs out.
+fn prepare(round: &mut Round<'_>, service: &ServiceName, (name, server): Member<'_>) {
+    let (state, term) = (round.state, round.term);
+    if let Some(at) = server.assignment().filter(|_| server.is_staying() && server.heir().is_none())
+        && state.machine(&at.machine).is_some_and(|machine| machine.suspected.is_some())
+        && state.pause_of(server).is_none()
+        && let Ok(host) = state.successor(service, |host| companion_fit(state, service, host) == CompanionFit::Sound)
+        && let Some(machine) = state.server(&host).and_then(Server::assignment).map(|to| to.machine.clone())
+    {
+        round.plan.commands.push(Command::Prepare { server: name.clone(), token: at.token, machine, term });
+    }
+}
+
+/// Moves the service if its machine does not suit this companion. Returns why it stays, if it should leave.
+fn move_service(round: &mut Round<'_>, service: &ServiceName, member: Member<'_>) -> Option<String> {
+    let (state, term) = (round.state, round.term);
+    // The companion may only be waiting for a displaced server to leave.
+    let awaits_room = member.1.assignment().is_none() && round.claimants.contains(member.0);
+    match needed_move(state, service, member, term).filter(|_| !awaits_room) {
+        Some((HandOver::Propose(command), settle)) => {
+            let since = round.observed.could_return.get(member.0).map_or(round.now, |(_, since)| *since);
+            if is_due(round, since + settle) && !round.plan.commands.contains(&command) {
+                round.plan.commands.push(command);
+            }
+            None
+        }
+        Some((HandOver::Impossible(why), _)) => Some(why),
+        _ if member.1.is_staying() && state.is_on_draining_machine(member.0) => {
+            let HandOver::Impossible(why) = hand_over(state, service, term) else { return None };
+            Some(why)
+        }
+        _ => None,
+    }
+}
