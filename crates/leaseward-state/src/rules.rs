@@ -52,6 +52,16 @@ pub enum SafetyRule {
     MoveCatchUp,
     /// A round does without a stopped candidate only if the winner reaches that candidate's bound.
     ExcuseBound,
+    /// A companion starts after `activate` has succeeded.
+    CompanionStart,
+    /// `deactivate` waits until the companions have stopped.
+    CompanionStop,
+    /// A rolling update waits for one instance before it takes the next.
+    RolloutWaits,
+    /// A machine that fails a server's standby check does not get the server.
+    StandbyFit,
+    /// A server does not start beside one that anti-affinity keeps apart from it.
+    AntiAffinity,
 }
 
 #[cfg(feature = "mutants")]

@@ -3,7 +3,7 @@
 //! It follows the real agent's rules. An order is only a hint. An instance starts only under an acknowledged renewal
 //! that names its token. Its timer is armed before it executes and is extended by renewals that name the token. Its end
 //! is reported once nothing of it remains. Nothing starts under a token that may already have been reported as gone.
-//! Only mutants break these rules. Server crashes are not modelled.
+//! Only mutants break these rules. Only the replicated store's instances crash, and they restart in place.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,7 +32,10 @@ use crate::host::{Host, Program};
 use crate::judge::{Judge, Shim};
 use crate::member;
 use crate::mutant::Mutant;
+use crate::workload::Workload;
+use crate::workload::placement::check_standby;
 use crate::workload::services::Instances;
+use crate::workload::store::StoreHosts;
 
 /// The kernel kills so late at most after a deadline: less than the grace of its level.
 const LATE_MAX: Duration = Duration::from_millis(80);
@@ -56,8 +59,8 @@ pub struct Habits {
     pub ttl: Duration,
     /// Servers that have a file system of their own. Then each machine has a watchdog.
     pub mounts: BTreeSet<ServerName>,
-    /// Whether it runs the real service agent.
-    pub has_services: bool,
+    /// The optional workloads. Those with a service run the real service agent.
+    pub workloads: &'static [Workload],
     /// What it forgets.
     pub mutant: Option<Mutant>,
 }
@@ -236,10 +239,19 @@ impl Agent {
         let mut helpers = JoinSet::new();
         let (publish, mut views) = watch::channel(MachineView::default());
         helpers.spawn(follow_views(self.client.another(), self.machine.clone(), publish));
-        if self.habits.has_services {
-            let instances = Instances { host: Arc::clone(&self.host), judge: self.judge.clone() };
+        let instances = Instances { host: Arc::clone(&self.host), judge: self.judge.clone() };
+        let has_store = self.habits.workloads.contains(&Workload::Store);
+        if has_store {
+            let hosts = StoreHosts::new(instances);
+            helpers.spawn(run_services(self.client.another(), self.machine.clone(), hosts, keeper.standing()));
+        } else if self.habits.workloads.contains(&Workload::Services) {
             helpers.spawn(run_services(self.client.another(), self.machine.clone(), instances, keeper.standing()));
         }
+        if self.habits.workloads.contains(&Workload::Placement) {
+            let (host, judge) = (Arc::clone(&self.host), self.judge.clone());
+            helpers.spawn(check_standby(host, judge, self.client.another(), keeper.session(), views.clone()));
+        }
+        let (mut reported, mut seen) = (BTreeMap::new(), Revision(0));
         let mut standing = keeper.standing();
         loop {
             let now = standing.borrow_and_update().clone();
@@ -257,6 +269,13 @@ impl Agent {
                 self.kill(&server, number, token).await;
             }
             let view = views.borrow_and_update().clone();
+            if has_store {
+                self.report_attempts(&mut reported);
+                // The workers of services learn of a change from a renewal.
+                if std::mem::replace(&mut seen, view.revision) < view.revision {
+                    keeper.renew_now();
+                }
+            }
             self.reconcile(&view, &now, keeper).await;
             let live = view.sets.iter().filter_map(|(set, order)| Some((set.clone(), order.live?.number))).collect();
             let deaf = self.habits.mutant == Some(Mutant::Newest);
@@ -273,6 +292,19 @@ impl Agent {
                 _ = views.changed() => {}
                 Some(Ok(start)) = self.starts.join_next() => self.execute(start).await,
                 () = sleep(Duration::from_millis(100)) => {}
+            }
+        }
+    }
+
+    /// Reports the instances that were adopted, have crashed or have restarted in place.
+    fn report_attempts(&self, reported: &mut BTreeMap<u64, (u32, bool)>) {
+        for (server, &(number, token)) in &self.running {
+            let (restarts, is_ready) = self.judge.attempt(self.host.now(), self.host.id(), number);
+            let before = reported.insert(number, (restarts, is_ready)).unwrap_or_default();
+            let crashed = (before.0 < restarts).then(|| ServerReport::Crashed { restarts, why: "signal 9".into() });
+            let running = ServerReport::Status { status: ServerStatus::Running { pid: 1 }, restarts };
+            for report in crashed.into_iter().chain((is_ready && before != (restarts, true)).then_some(running)) {
+                self.reports.try_send(Command::ReportServer { server: server.clone(), token, report }).ok();
             }
         }
     }
@@ -321,6 +353,7 @@ impl Agent {
                 (action, Some((number, token))) => {
                     if matches!(action, Action::Stop { .. }) && token == order.token {
                         self.judge.check_stop(self.host.now(), self.host.id(), &order.server, token);
+                        self.judge.told_to_stop(self.host.id(), &order.server);
                     }
                     self.running.remove(&order.server);
                     self.kill(&order.server, number, token).await;

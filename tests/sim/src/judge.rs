@@ -7,9 +7,12 @@
 mod believers;
 mod executions;
 mod groups;
+mod placement;
 mod registers;
+mod rollouts;
 mod services;
 mod stops;
+mod store;
 mod tokens;
 mod work;
 
@@ -26,6 +29,7 @@ use crate::trace::Trace;
 pub use believers::{Hold, Write};
 pub use executions::{Found, Shim};
 pub use registers::Answered;
+pub(crate) use store::{ADDRESS, STORE, StoreFaults};
 
 /// Sees and judges. Clones are the same judge.
 #[derive(Clone)]
@@ -64,6 +68,9 @@ struct Inner {
     members: BTreeMap<(usize, SetName), u64>,
     groups: groups::Groups,
     service: services::Service,
+    store: store::Store,
+    rollout: rollouts::Rollout,
+    standbys: placement::Standbys,
     tokens: tokens::Tokens,
     work: work::Work,
     reigns: BTreeMap<Term, usize>,

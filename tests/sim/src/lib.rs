@@ -5,7 +5,7 @@
 //!
 //! `host` and `net` model the machines, and `world` steps them. `voter`, `client` and `agent` run on the hosts. `stage`
 //! assembles a cluster, `judge` checks it, and `scenario` and `chaos` supply the faults. `workload` adds timers,
-//! services, groups and access tokens.
+//! services, groups, access tokens, a replicated store and competing servers.
 
 pub mod agent;
 pub mod chaos;

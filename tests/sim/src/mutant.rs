@@ -8,7 +8,7 @@ use leaseward_state::internal::SafetyRule;
 pub enum Mutant {
     /// One of the rules of leases, reads, retries, deposed leaders, changes of voters, old disks and upgrades, in the code that ships.
     Lease(Rule),
-    /// A rule of timers, services, groups, access tokens or restores, in the code that ships.
+    /// A rule of timers, services, placement, groups, access tokens or restores, in the code that ships.
     Capability(SafetyRule),
     /// R7: what a lease guards refuses a smaller token. In the model of a receiver.
     Receiver,
@@ -95,6 +95,18 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("timer-retry", Mutant::Capability(SafetyRule::TimerRetry)),
     ("service-deactivate", Mutant::Capability(SafetyRule::ServiceDeactivate)),
     ("service-fence", Mutant::Capability(SafetyRule::ServiceFence)),
+    ("round-highest", Mutant::Capability(SafetyRule::PromoteHighest)),
+    ("round-awaits", Mutant::Capability(SafetyRule::RoundAwaits)),
+    ("round-fence", Mutant::Capability(SafetyRule::RoundAfterFence)),
+    ("round-restart", Mutant::Capability(SafetyRule::RestartVoids)),
+    ("round-floor", Mutant::Capability(SafetyRule::PositionFloor)),
+    ("round-bound", Mutant::Capability(SafetyRule::ExcuseBound)),
+    ("move-catch-up", Mutant::Capability(SafetyRule::MoveCatchUp)),
+    ("companion-start", Mutant::Capability(SafetyRule::CompanionStart)),
+    ("companion-stop", Mutant::Capability(SafetyRule::CompanionStop)),
+    ("rollout-waits", Mutant::Capability(SafetyRule::RolloutWaits)),
+    ("standby-fit", Mutant::Capability(SafetyRule::StandbyFit)),
+    ("anti-affinity", Mutant::Capability(SafetyRule::AntiAffinity)),
     ("group-with", Mutant::Capability(SafetyRule::GroupWith)),
     ("group-start", Mutant::Capability(SafetyRule::GroupStart)),
     ("group-stop", Mutant::Capability(SafetyRule::GroupStop)),

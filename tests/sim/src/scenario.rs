@@ -2,9 +2,11 @@
 
 mod aimed;
 mod capabilities;
+mod churn;
 mod disks;
 mod divergence;
 mod elections;
+mod replicas;
 mod tolerated;
 mod voters;
 

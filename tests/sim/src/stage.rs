@@ -3,6 +3,7 @@
 mod heal;
 mod operator;
 mod restore;
+mod store;
 mod workloads;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -30,7 +31,7 @@ use crate::clocks::{At, MS, SECOND};
 use crate::host::{AT_NETWORK, Lost};
 use crate::judge::Judge;
 use crate::mutant::Mutant;
-use crate::workload::Workload;
+use crate::workload::{Workload, placement};
 use crate::world::{World, address};
 use crate::{agent, client, panics, voter};
 
@@ -143,7 +144,8 @@ impl Stage {
         let servers: Vec<ServerName> =
             (0..self.cast.servers).filter_map(|i| ServerName::new(format!("s{i}")).ok()).collect();
         let mounts: BTreeSet<ServerName> = servers.iter().take(self.cast.mounts).cloned().collect();
-        for server in servers.iter().cloned() {
+        let competes = self.has(Workload::Placement);
+        for server in servers.iter().filter(|_| !competes).cloned() {
             // Only a machine that is reset has certainly nothing mounted any more.
             let mut spec = Box::new(self.server_spec(&server));
             if mounts.contains(&server) {
@@ -151,13 +153,13 @@ impl Stage {
             }
             self.errand(Errand::Write(Command::PutServer { server, spec, if_version: None }));
         }
-        self.define_service(servers);
+        self.define_service(servers.clone());
         for id in self.agents() {
             let habits = agent::Habits {
                 voters: voters.clone(),
                 ttl: self.cast.ttl,
                 mounts: mounts.clone(),
-                has_services: self.has(Workload::Services),
+                workloads: self.cast.workloads,
                 mutant: self.mutant,
             };
             self.world.install(id, agent::program(habits, self.judge.clone()));
@@ -177,7 +179,16 @@ impl Stage {
             self.world.install(id, client::program(habits.clone(), self.judge.clone()));
             self.world.boot(id);
         }
-        let servers = self.cast.servers;
+        if competes {
+            self.until("all machines are connected", 60 * SECOND, |stage| {
+                stage.leader_state().is_some_and(|state| state.machines().count() == stage.cast.agents)
+            });
+            servers.into_iter().for_each(|server| self.errand(Errand::Write(placement::define(server))));
+        }
+        if self.has(Workload::Store) {
+            self.define_store();
+        }
+        let servers = self.all_servers();
         self.until("servers run", 60 * SECOND, |stage| stage.judge.executing() == servers);
     }
 

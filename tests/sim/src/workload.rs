@@ -1,6 +1,8 @@
 //! Workloads that a scenario can add to its leases, registers and servers. They report what they observe to the judge.
 
+pub(crate) mod placement;
 pub(crate) mod services;
+pub(crate) mod store;
 pub(crate) mod tokens;
 pub(crate) mod work;
 
@@ -24,6 +26,10 @@ pub enum Workload {
     Groups,
     /// Access control is on, and a token is used, revoked and replaced in a loop. Clients cannot write registers then.
     Tokens,
+    /// A replicated store runs on every machine, with a service for its primary and an address beside that.
+    Store,
+    /// The servers have priorities, anti-affinity and a standby check.
+    Placement,
 }
 
 /// Each server, and the one whose machine it shares.

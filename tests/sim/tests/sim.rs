@@ -147,7 +147,7 @@ fn these_seeds_hold_and_a_few_new_ones() {
         work.extend([4, 15, 25, 32, 38, 645_095_702_901].map(|seed| (seed, "nobody-leads")));
         work.extend((2..=4).flat_map(|seed| [(seed, "broken-clocks"), (seed, "upgrade"), (seed, "stalled-leader")]));
         work.extend((9..=12).chain(new + 1..new + 4).map(|seed| (seed, "chaos")));
-        work.extend((2..=4).map(|seed| (seed, "all-workloads")));
+        work.extend((2..=4).flat_map(|seed| [(seed, "all-workloads"), (seed, "store-chaos"), (seed, "store-churn")]));
         work.extend([(2, "crowd"), (3, "crowd")]);
     }
     let (began, all, known) = (Instant::now(), Mutex::default(), Mutex::default());

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use leaseward_state::internal::Standby;
+use leaseward_state::internal::{SafetyRule, Standby};
 use leaseward_state::machine::Cordon;
 use leaseward_state::network::Severity;
 use leaseward_state::server::{Placement, Server};
@@ -125,11 +125,14 @@ impl Request<'_> {
             if let Some(link) = state.link_fault(name, &server.spec).filter(|link| link.fault.severity() > tolerated) {
                 return Err(Rejection { why: Unfit::Cordoned(link.to_string()), detail: Some(link.to_string()) });
             }
-            if let Some(result @ (Standby::Failed(..) | Standby::Silent)) = state.standby(member, name) {
+            if let Some(result @ (Standby::Failed(..) | Standby::Silent)) = state.standby(member, name)
+                && !SafetyRule::StandbyFit.is_disabled()
+            {
                 return Err(Rejection { why: Unfit::Cordoned(result.to_string()), detail: Some(result.to_string()) });
             }
             let mut there = carried.into_iter().flat_map(|carried| carried.servers.iter().chain(&carried.unfenced));
             let other = there.find(|other| are_apart(state, (member, server), other));
+            let other = other.filter(|_| !SafetyRule::AntiAffinity.is_disabled());
             other.map_or(Ok(()), |other| Err(Unfit::Apart(other.clone()).into()))
         })?;
         if let Some(capacity) = machine.profile.capacity {

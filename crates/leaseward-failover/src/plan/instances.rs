@@ -8,7 +8,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leaseward_state::internal::{Duty, INSTANCE_SOAK, Instance, InstanceAction, InstanceCommand, instance_name};
+use leaseward_state::internal::{
+    Duty, INSTANCE_SOAK, Instance, InstanceAction, InstanceCommand, SafetyRule, instance_name,
+};
 use leaseward_state::limits::SERVERS_MAX;
 use leaseward_state::machine::Machine;
 use leaseward_state::server::{Placement, Server, Wanted};
@@ -30,7 +32,7 @@ impl InstancePlanner {
         for set in InstanceSet::all(state) {
             plan.commands.extend(set.upkeep(term));
             let Ok((command, _)) = set.next_step(term) else { continue };
-            if let Some(changed) = set.last_change_on_trial() {
+            if let Some(changed) = set.last_change_on_trial().filter(|_| !SafetyRule::RolloutWaits.is_disabled()) {
                 let since = before.get(set.name).filter(|(seen, _)| *seen == changed).map_or(now, |(_, since)| *since);
                 self.0.insert(set.name.clone(), (changed, since));
                 if now < since + INSTANCE_SOAK {
@@ -256,7 +258,7 @@ impl<'a> InstanceSet<'a> {
         wait_for(self.state.pause_of(server).map(|pause| format!("{name} is paused: {}", pause.why)))?;
         if self.is_broken(name) {
             wait_for(on_trial().filter(|row| row.0 != name).find_map(unhealthy))?;
-        } else {
+        } else if !SafetyRule::RolloutWaits.is_disabled() {
             let others = || self.live().filter(|row| row.0 != name);
             wait_for(self.arriving().first().map(|machine| format!("waiting for an instance on {machine}")))?;
             wait_for(others().find_map(unhealthy).or_else(|| self.awaited_primary()))?;

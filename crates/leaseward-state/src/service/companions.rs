@@ -12,6 +12,7 @@ use std::sync::Arc;
 use super::DeactivationHold;
 use crate::name::{MachineName, ServerName, ServiceName};
 use crate::record::stored::DocRow;
+use crate::rules::SafetyRule;
 use crate::server::{Assignment, HookStep, ServerStatus};
 use crate::state::State;
 
@@ -25,7 +26,8 @@ impl State {
     #[doc(hidden)]
     #[must_use]
     pub fn active_machine(&self, name: &ServiceName) -> Option<&MachineName> {
-        let at = self.activation(name).filter(|at| at.active_since.is_some() && at.ending.is_none())?;
+        let is_early = SafetyRule::CompanionStart.is_disabled();
+        let at = self.activation(name).filter(|at| (at.active_since.is_some() || is_early) && at.ending.is_none())?;
         self.server(&at.server)?.is_staying().then_some(&at.machine)
     }
 
@@ -33,7 +35,7 @@ impl State {
     #[doc(hidden)]
     #[must_use]
     pub fn deactivation_blocker(&self, name: &ServiceName) -> Option<&ServerName> {
-        self.activation(name)?.ending.as_ref()?;
+        self.activation(name)?.ending.as_ref().filter(|_| !SafetyRule::CompanionStop.is_disabled())?;
         self.services.holds.get(name)?.companion.as_ref()
     }
 }

@@ -10,7 +10,7 @@ use crate::clocks::At;
 #[derive(Default)]
 pub(super) struct Service {
     /// The instances in which `activate` has begun, and `deactivate` has not succeeded.
-    instances: BTreeSet<u64>,
+    pub(super) instances: BTreeSet<u64>,
     token: Option<FencingToken>,
 }
 

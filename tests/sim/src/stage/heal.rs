@@ -9,6 +9,7 @@ use leaseward_state::server::Wanted;
 use super::{Errand, Stage};
 use crate::clocks::{At, MS, SECOND};
 use crate::host::Lost;
+use crate::judge::StoreFaults;
 
 /// How often an operator looks whether the servers run, once all faults have ended: a minute, all in all.
 const OPERATOR_LOOKS: usize = 12;
@@ -31,6 +32,7 @@ impl Stage {
                 });
             }
         }
+        self.agents().for_each(|id| self.judge.store_faults(id, |it| *it = StoreFaults::default()));
         let now = self.world.now;
         for id in 0..count {
             let machine = &mut self.world.machines[id];
@@ -43,6 +45,7 @@ impl Stage {
             machine.host.disk().keep_power();
             machine.host.forgive_writes();
             self.judge.stick(id, false);
+            self.judge.set_fit(id, true);
             // Its process may live on, where it has written nothing since that it must die of.
             if let Some(lost) = machine.host.take_end_at_disk() {
                 self.crash(id, lost == Lost::Power);
@@ -70,7 +73,7 @@ impl Stage {
         let (leases, publishes) = (self.judge.counted("leases taken"), self.judge.counted("publishes"));
         let clients = if self.cast.leases == 0 { 0 } else { self.cast.clients as u64 };
         let writers = if self.cast.registers == 0 { 0 } else { self.cast.clients as u64 };
-        let servers = self.cast.servers;
+        let servers = self.all_servers();
         self.until("a leader", 30 * SECOND, |stage| stage.leader().is_some());
         // An operator looks again: the master may judge what was lost only now.
         for _ in 0..OPERATOR_LOOKS {

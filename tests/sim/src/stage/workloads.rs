@@ -13,11 +13,16 @@ use super::Stage;
 use super::operator::{Errand, operator, with_token};
 use crate::clocks::{MS, SECOND};
 use crate::voter::Tasks;
-use crate::workload::{AFTER, WITH, Workload, name, services, tokens, work};
+use crate::workload::{AFTER, WITH, Workload, name, placement, services, tokens, work};
 
 impl Stage {
     pub(super) fn has(&self, workload: Workload) -> bool {
         self.cast.workloads.contains(&workload)
+    }
+
+    /// Returns how many servers should execute, with the store's instances and its address.
+    pub(super) fn all_servers(&self) -> usize {
+        self.cast.servers + if self.has(Workload::Store) { self.cast.agents + 1 } else { 0 }
     }
 
     pub(crate) fn leader_state(&self) -> Option<Arc<State>> {
@@ -84,6 +89,11 @@ impl Stage {
             match workload {
                 Workload::Groups => self.judge.look_at_groups(now),
                 Workload::Services => self.judge.look_at_service(now),
+                Workload::Store => self.look_at_store(),
+                Workload::Placement => {
+                    self.judge.look_at_standbys(now, placement::CHECKED);
+                    self.judge.look_at_anti_affinity(now, placement::APART);
+                }
                 Workload::Timers if now.is_multiple_of(100 * MS) => {
                     if let Some(state) = self.leader_state() {
                         self.judge.read_timer_history(&state);
@@ -104,6 +114,8 @@ impl Stage {
                     self.run_for(100 * MS);
                     self.judge.check_due_runs(self.world.now, work::EVERY_MS);
                 }
+                Workload::Store => self.settle_store(300 * MS),
+                Workload::Placement => {}
                 Workload::Holds => self.until_counted(&["holds completed"]),
                 Workload::Services => self.until("the service is active", 90 * SECOND, |stage| {
                     // Only an operator ends a halt.

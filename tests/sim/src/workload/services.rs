@@ -12,10 +12,10 @@ use super::{name, pause};
 use crate::host::Host;
 use crate::judge::Judge;
 
-const SERVICE: &str = "role";
+pub(crate) const SERVICE: &str = "role";
 
-pub(crate) fn define(candidates: Vec<ServerName>) -> Command {
-    let spec = ServiceSpec {
+pub(crate) fn spec(candidates: Vec<ServerName>) -> ServiceSpec {
+    ServiceSpec {
         candidates,
         policy: MigrationPolicy::ExactlyOnce,
         activate: vec!["activate".into()],
@@ -24,8 +24,11 @@ pub(crate) fn define(candidates: Vec<ServerName>) -> Command {
         deactivate_timeout_ms: 1_000,
         environment: [].into(),
         check: None,
-    };
-    ServiceAction::Put { spec, if_version: None }.on(&name(SERVICE))
+    }
+}
+
+pub(crate) fn define(candidates: Vec<ServerName>) -> Command {
+    ServiceAction::Put { spec: spec(candidates), if_version: None }.on(&name(SERVICE))
 }
 
 pub(crate) fn move_to(server: &str) -> Command {
@@ -39,7 +42,7 @@ pub(crate) struct Instances {
 }
 
 impl Instances {
-    fn find(&self, at: &ServiceHost) -> Option<u64> {
+    pub(super) fn find(&self, at: &ServiceHost) -> Option<u64> {
         let mut found = self.judge.found_on(self.host.id(), self.host.now()).into_iter();
         found.find(|(_, it)| it.executes && it.server == at.server && it.token == at.token).map(|(number, _)| number)
     }

@@ -1,0 +1,59 @@
+//! Checks anti-affinity and standby checks against the instances that execute.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use leaseward_state::Revision;
+
+use super::Judge;
+use crate::clocks::At;
+
+#[derive(Default)]
+pub(super) struct Standbys {
+    /// The hosts on which the check fails.
+    unfit: BTreeSet<usize>,
+    /// The revision from which the leader has known that of each.
+    known_since: BTreeMap<usize, Revision>,
+}
+
+impl Judge {
+    pub(crate) fn set_fit(&self, host: usize, is_fit: bool) {
+        let standbys = &mut self.lock().standbys;
+        if is_fit {
+            standbys.unfit.remove(&host);
+            standbys.known_since.remove(&host);
+        } else {
+            standbys.unfit.insert(host);
+        }
+    }
+
+    pub(crate) fn is_fit(&self, host: usize) -> bool {
+        !self.lock().standbys.unfit.contains(&host)
+    }
+
+    pub(crate) fn known_unfit(&self, host: usize, since: Revision) {
+        self.count("unfit standbys");
+        self.lock().standbys.known_since.entry(host).or_insert(since);
+    }
+
+    /// Checks that `server` was not assigned to a machine that was known to be unfit.
+    pub(crate) fn look_at_standbys(&self, now: At, server: &str) {
+        let inner = self.lock();
+        let misplaced =
+            inner.shims.values().filter(|it| it.server.as_str() == server).find(|it| {
+                inner.standbys.known_since.get(&it.host.id()).is_some_and(|since| *since < it.token.revision())
+            });
+        let what = misplaced.map(|it| format!("{server} starts on {}, which failed its standby check", it.host.name()));
+        drop(inner);
+        if let Some(what) = what {
+            self.violated(now, &what);
+        }
+    }
+
+    pub(crate) fn look_at_anti_affinity(&self, now: At, pairs: &[(&str, &str)]) {
+        for (one, other) in pairs {
+            if let Some(host) = self.host_of(now, one).filter(|host| self.host_of(now, other) == Some(*host)) {
+                self.violated(now, &format!("{one} and {other} must be apart, but both execute on host {host}"));
+            }
+        }
+    }
+}

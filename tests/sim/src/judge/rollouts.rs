@@ -1,0 +1,48 @@
+//! Checks that a rolling update takes a working instance only after the previous one works again.
+//!
+//! An order does not say why an instance stops, so that comes from the leader's state. Whether it works comes from the model.
+
+use leaseward::{FencingToken, ServerName};
+use leaseward_state::server::Wanted;
+use leaseward_state::{Revision, SessionId, State};
+
+use super::Judge;
+use crate::clocks::At;
+
+#[derive(Default)]
+pub(super) struct Rollout {
+    seen: Revision,
+    /// The instance that it took last, with the token and the session that this had.
+    away: Option<(ServerName, FencingToken, SessionId)>,
+}
+
+impl Judge {
+    /// `instances` gives each host and the name of its instance.
+    pub(crate) fn look_at_rollout(&self, now: At, state: &State, instances: impl Iterator<Item = (usize, ServerName)>) {
+        if state.revision() <= self.lock().rollout.seen {
+            return;
+        }
+        let (mut away, mut taken) = (self.lock().rollout.away.take(), None);
+        for (host, name) in instances {
+            let instance = state.instance(&name);
+            let server = state.server(&name).filter(|it| it.wanted == Wanted::Running);
+            let session = server.and(instance).and_then(|it| state.machine(&it.machine)?.session);
+            let working = self.working_instance(host);
+            // A rollout skips an instance that was stopped, or whose machine was lost.
+            away.take_if(|(other, token, old)| *other == name && (working > Some(*token) || session != Some(*old)));
+            if let Some(at) = server.and_then(|it| it.assignment()).filter(|at| working == Some(at.token))
+                && instance.is_some_and(|it| it.status.replaces == working)
+            {
+                taken = Some((name, at.token, at.session));
+            }
+        }
+        match (&away, &taken) {
+            (Some((one, ..)), Some((other, ..))) if one != other => {
+                self.violated(now, &format!("the rollout takes {other} before {one} works again"));
+            }
+            (None, Some(_)) => self.count("instances updated"),
+            _ => {}
+        }
+        self.lock().rollout = Rollout { seen: state.revision(), away: taken.or(away) };
+    }
+}

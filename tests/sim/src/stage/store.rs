@@ -1,0 +1,120 @@
+//! Runs the replicated store on a stage, and requires it to settle once the faults have ended.
+
+use leaseward::ServerName;
+use leaseward_failover::internal::{InstanceRollout, InstanceSet};
+use leaseward_state::internal::ReplicaAction;
+use leaseward_state::server::{Placement, Wanted};
+use leaseward_state::{Command, Revision, State};
+
+use super::{Errand, Stage};
+use crate::clocks::{At, MS, SECOND};
+use crate::judge::{ADDRESS, STORE};
+use crate::workload::services::{SERVICE, move_to};
+use crate::workload::{Workload, name, placement, store};
+
+/// Covers a whole rolling update, and the minute for which a planned move avoids a target that failed.
+const SETTLES_WITHIN: At = 100 * SECOND;
+
+impl Stage {
+    pub(super) fn define_store(&mut self) {
+        let apart = if self.has(Workload::Placement) { placement::apart_from(ADDRESS) } else { Vec::new() };
+        for command in
+            [store::define_instances(0, Vec::new()), store::define_service(0, 0), store::define_address(apart)]
+        {
+            self.errand(Errand::Write(command));
+        }
+    }
+
+    pub(crate) fn instance_on(&self, host: usize) -> ServerName {
+        name(&format!("{STORE}.{}", self.world.machines[host].host.name()))
+    }
+
+    pub(super) fn look_at_store(&self) {
+        let now = self.world.now;
+        self.judge.look_at_service(now);
+        self.judge.look_at_address(now);
+        if now.is_multiple_of(10 * MS) {
+            self.judge.step_store(now, &self.world.net);
+        }
+        if let Some(state) = self.leader_state() {
+            self.judge.look_at_rollout(now, &state, self.agents().map(|host| (host, self.instance_on(host))));
+        }
+    }
+
+    /// Returns whether there is a primary with its address, and every other instance follows it and has caught up.
+    pub(crate) fn is_store_whole(&self) -> bool {
+        let Some((primary, state)) = self.judge.addressed_primary(self.world.now).zip(self.leader_state()) else {
+            return false;
+        };
+        self.agents().filter(|host| *host != primary).all(|host| {
+            self.judge.position(host) == self.judge.position(primary)
+                && state.is_following(&name(SERVICE), &self.instance_on(host))
+        })
+    }
+
+    /// Waits until the store is whole and up to date, all servers run, and nothing has been committed for `quiet`.
+    pub(crate) fn settle_store(&mut self, quiet: At) {
+        let mut last = (Revision(0), 0);
+        let has_settled = self.happens(SETTLES_WITHIN, |stage| {
+            let now = stage.world.now;
+            let Some(state) = stage.leader_state().filter(|_| now.is_multiple_of(100 * MS)) else { return false };
+            if now.is_multiple_of(SECOND) {
+                stage.attend_store(&state);
+            }
+            let is_done = stage.is_store_whole()
+                && stage.judge.executing() == stage.all_servers()
+                && rollout(&state) == Some(InstanceRollout::Idle);
+            if !is_done || last.0 != state.revision() {
+                last = (state.revision(), now);
+            }
+            now >= last.1 + quiet
+        });
+        if !has_settled && self.goes_on() {
+            if let Some(state) = self.leader_state() {
+                for (name, server) in state.servers() {
+                    self.world.say(&format!("{name}: {:?}, {:?}", server.wanted, server.placement));
+                }
+                let service = name(SERVICE);
+                self.world
+                    .say(&format!("{:?}", (rollout(&state), state.service(&service), state.replication(&service))));
+            }
+            self.judge.violated(self.world.now, "the store does not settle");
+        }
+    }
+
+    /// Does what only an operator can: ends cordons and halts, starts failed servers, and accepts a loss of data.
+    fn attend_store(&mut self, state: &State) {
+        let role = name(SERVICE);
+        let (Some(service), Some(round)) = (state.service(&role), state.replication(&role)) else { return };
+        let cordoned = state.machines().filter(|(_, it)| it.cordoned.is_some());
+        let mut commands: Vec<_> =
+            cordoned.map(|(it, _)| Command::Cordon { machine: it.clone(), cordon: None }).collect();
+        let failed = state.servers().filter(|(_, it)| matches!(it.placement, Placement::Failed { .. }));
+        let halted = matches!(rollout(state), Some(InstanceRollout::Halted(_))).then(|| name(STORE));
+        let down = failed.map(|(server, _)| server.clone()).chain(halted);
+        commands.extend(down.map(|server| Command::SetWanted { server, wanted: Wanted::Running }));
+
+        let best = self.agents().max_by_key(|host| self.judge.position(*host)).unwrap_or_default();
+        let is_blocked = matches!(rollout(state), Some(InstanceRollout::Blocked(_)));
+        if round.is_open && self.judge.position(best) < round.floor && self.judge.counted("store logs lost") > 0 {
+            commands.push(ReplicaAction::Force { to: self.instance_on(best) }.on(&role));
+        } else if state.service_halt(&role).is_some() {
+            commands.push(move_to(self.instance_on(best).as_str()));
+        } else if let Some((server, _)) = service.failures.iter().find(|(_, it)| it.blocked || is_blocked) {
+            commands.push(move_to(server.as_str()));
+        }
+        for command in commands {
+            self.operate(command);
+        }
+    }
+
+    /// Has the operator send a command, and notes it in the trace.
+    pub(crate) fn operate(&mut self, command: Command) {
+        self.world.say(&format!("ops: {:.140}", format!("{command:?}").as_str()));
+        self.errand(Errand::Write(command));
+    }
+}
+
+fn rollout(state: &State) -> Option<InstanceRollout> {
+    InstanceSet::of(state, &name(STORE)).map(|set| set.rollout())
+}

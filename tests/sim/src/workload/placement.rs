@@ -1,0 +1,99 @@
+//! Three servers that compete for three machines, and a model of the agent's standby checks.
+//!
+//! `s0` has the highest priority and a standby check. It displaces `s1`, which can only be moved, and `s2`, which is
+//! preemptible and cannot run on `m0`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use leaseward::client::Client;
+use leaseward::{MachineName, ServerName};
+use leaseward_raft::net::wire::{MachineView, RpcRequest, RpcResponse};
+use leaseward_state::internal::{ReportStandby, Respond, ServerExtension, StandbyCheck, StandbyOrder, StandbyPoll};
+use leaseward_state::server::ServerSpec;
+use leaseward_state::{Command, Revision, SessionId};
+use tokio::sync::watch;
+
+use super::{name, pause};
+use crate::host::Host;
+use crate::judge::{ADDRESS, Judge};
+
+/// The server that has a standby check.
+pub(crate) const CHECKED: &str = "s0";
+
+/// Each server, and the one in its `anti_affinity`.
+pub(crate) const APART: &[(&str, &str)] = &[("s1", "s0"), ("s2", "s0"), (ADDRESS, "s1")];
+
+const WITHIN: Duration = Duration::from_secs(2);
+
+pub(crate) fn apart_from(server: &str) -> Vec<ServerName> {
+    APART.iter().filter(|(own, _)| *own == server).map(|(_, other)| name(other)).collect()
+}
+
+pub(crate) fn define(server: ServerName) -> Command {
+    let (mut spec, mut added) = (Box::new(ServerSpec::new(["true"])), ServerExtension::default());
+    let machines: &[&str] = match server.as_str() {
+        CHECKED => {
+            let command = vec!["/check".into()];
+            added.standby_check =
+                Some(StandbyCheck { command, user: None, interval_ms: 100, timeout_ms: 100, rise: 1, fall: 1 });
+            spec.priority = 10;
+            &["m0", "m1", "m2"]
+        }
+        "s1" => &["m1", "m2", "m0"],
+        _ => {
+            added.preemptible = true;
+            &["m2", "m1"]
+        }
+    };
+    (spec.candidates, spec.apart_from) = (machines.iter().map(|it| name(it)).collect(), apart_from(server.as_str()));
+    Command::PutServer { server, spec, if_version: None }.extended(added, None)
+}
+
+/// Reports the standby check for one session. Like the real agent, it reads the order only after its view has changed.
+pub(crate) async fn check_standby(
+    host: Arc<Host>,
+    judge: Judge,
+    client: Client,
+    session: SessionId,
+    views: watch::Receiver<MachineView>,
+) {
+    let machine: MachineName = name(host.name());
+    let (mut needed, mut fetched, mut orders, mut failures) = (Revision(0), Revision(0), Vec::new(), 0);
+    loop {
+        pause(50, 100).await;
+        needed = needed.max(views.borrow().revision);
+        if fetched < needed {
+            (fetched, orders) = read_orders(&client, &machine, needed).await;
+        }
+        let Some(order) = orders.first() else { continue };
+        let is_fit = judge.is_fit(host.id());
+        if is_fit || order.passed != Some(false) {
+            failures = 0;
+        }
+        // A failure is reported once more after it was recorded. What the leader had planned before is in the log by then.
+        if order.passed != Some(is_fit) || !is_fit && failures == 0 {
+            let (server, failure) = (order.server.clone(), (!is_fit).then(|| "it is unfit".to_owned()));
+            let report = ReportStandby { machine: machine.clone(), session, server, epoch: order.epoch, failure };
+            if let Ok(committed) = client.write_within(report.into(), WITHIN).await {
+                (needed, failures) = (committed.revision, u8::from(order.passed == Some(false) && !is_fit));
+            }
+        } else if failures == 1 {
+            failures += 1;
+            judge.known_unfit(host.id(), fetched);
+        }
+    }
+}
+
+async fn read_orders(client: &Client, machine: &MachineName, needed: Revision) -> (Revision, Vec<StandbyOrder>) {
+    loop {
+        let (turn, request) = (client.turn(), RpcRequest::Poll(StandbyPoll(machine.clone()).into()));
+        if let Ok(RpcResponse::Polled(bytes)) = client.ask_once(&request, WITHIN).await
+            && let Some(response) = StandbyPoll::decode(bytes.as_slice()).filter(|(revision, _)| *revision >= needed)
+        {
+            return response;
+        }
+        client.rotate(turn).await;
+        pause(50, 100).await;
+    }
+}
