@@ -2,6 +2,7 @@
 
 mod hooks;
 mod machines;
+mod replicas;
 
 use leaseward_test_support::system_command;
 use machines::{MACHINES, Machines};

@@ -22,6 +22,9 @@ const PRIVATE_PATHS: &str = "chmod 755 .; cp \"$CONFIG\"/examples/* .
     mount --bind /run/dev /dev
     mkdir -p /etc/leaseward; cp -r \"$CONFIG\"/hooks /etc/leaseward; chmod -R a+rX /etc/leaseward";
 
+const REBOOT: &str = "cd /proc/sys/kernel/random; cat uuid >/run/boot_id; mount --bind /run/boot_id boot_id
+    ip -4 addr flush dev eth0 dynamic";
+
 pub(super) struct Machines {
     pub(super) network: Network,
     pub(super) dir: tempfile::TempDir,
@@ -52,12 +55,17 @@ impl Machines {
                  [machine.targets]\nsites = '/etc/nginx/sites-enabled'"
             );
             machines.write(&format!("{name}.toml"), &settings);
-            let agent = format!("env -u LEASEWARD_ADDR leaseward agent --config {name}.toml >log/{name} 2>&1 &");
-            machines.on(name, &agent);
+            machines.start_agent(name);
         }
         machines.until("leaseward status | grep 'all 3 voters up'").await;
         machines.until("for name in m1 m2 m3; do leaseward machine get $name; done").await;
         Some(machines)
+    }
+
+    /// The IPC namespace frees the shared memory of a killed database.
+    fn start_agent(&self, name: &str) {
+        let agent = format!("unshare --ipc leaseward agent --config {name}.toml");
+        self.on(name, &format!("env -u LEASEWARD_ADDR {agent} >>log/{name} 2>&1 &"));
     }
 
     fn add(&mut self, name: &str, ip: &str) {
@@ -71,7 +79,7 @@ impl Machines {
         fs::write(self.dir.path().join(name), format!("{text}\n")).expect("written");
     }
 
-    fn run(&self, host: &str, script: &str) -> Result<String, String> {
+    pub(super) fn run(&self, host: &str, script: &str) -> Result<String, String> {
         let mut shell = self.network.command(host, Path::new("sh"));
         shell.args(["-ec", &format!("cd; {script}")]).env_clear().env("HOME", self.dir.path());
         shell.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", binary().with_file_name("").display()));
@@ -113,6 +121,13 @@ impl Machines {
     pub(super) fn power_off(&self, machine: &str) {
         self.network.set_cable(machine, false);
         self.network.kill_all(machine);
+    }
+
+    /// Starts a machine with a new boot ID, and without the floating addresses that it had.
+    pub(super) fn power_on(&self, machine: &str) {
+        self.on(machine, REBOOT);
+        self.network.set_cable(machine, true);
+        self.start_agent(machine);
     }
 }
 
