@@ -25,8 +25,9 @@ declare namespace Api {
   interface Service {
     name: string; phase: string; status: string; server: string | null; machine: string | null; token: string | null;
     since: string | null; failures: { server: string; token: string | null; why: string }[];
-    spec: { candidates: string[]; policy: string };
+    spec: { candidates: string[]; policy: string }; replicas?: ServiceReplica[];
   }
+  interface ServiceReplica { server: string; phase: string; status: string; position: string | null; awaited: boolean }
   interface Machine {
     name: string; connected: boolean; since: string; suspected: string | null; fence: string; address: string;
     cordon: { reason: string; drains: boolean; quarantine: boolean } | null;
