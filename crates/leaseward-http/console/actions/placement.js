@@ -68,10 +68,11 @@ export function machineActions({ name, cordon }) {
 
 /**
  * @param {Api.Service} service
+ * @param {Api.Server[]} perMachine
  * @returns {Content}
  */
-export function serviceActions({ name, server, spec, replicas }) {
-  const candidates = replicas?.map((replica) => replica.server) ?? spec.candidates;
+export function serviceActions({ name, server, spec }, perMachine) {
+  const candidates = spec.candidates.flatMap((other) => perMachine.find((one) => one.name === other)?.instances ?? [other]);
   const [path, choices] = [pathOf("services", name), candidates.filter((other) => other !== server)];
   return choices.length > 0 && actionButton({
     verb: "Move", subject: `service/${name}`, input: { label: "to server", choices },

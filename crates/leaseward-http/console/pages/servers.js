@@ -27,11 +27,18 @@ function serviceMood({ phase, failures, spec: { policy } }) {
   return isDown ? "bad" : moodOf(phase);
 }
 
+/** @returns {Promise<Api.Server[]>} */
+async function perMachine() {
+  /** @type {{ per_machine?: Api.Server[] }} */
+  const first = await read("/v1/servers?limit=1");
+  return first.per_machine ?? [];
+}
+
 /** @returns {Promise<Content>} */
 export async function serversPage() {
-  /** @type {[Api.Server[], Api.Service[], { per_machine?: Api.Server[] }]} */
-  const [placed, services, first] = await Promise.all([readAll("/v1/servers"), readAll("/v1/services"), read("/v1/servers?limit=1")]);
-  const servers = [...placed, ...first.per_machine ?? []].sort((a, b) => (a.name < b.name ? -1 : 1));
+  /** @type {[Api.Server[], Api.Service[], Api.Server[]]} */
+  const [placed, services, defined] = await Promise.all([readAll("/v1/servers"), readAll("/v1/services"), perMachine()]);
+  const servers = [...placed, ...defined].sort((a, b) => (a.name < b.name ? -1 : 1));
   return [
     h("h1", {}, "Servers"),
     filter(),
@@ -132,13 +139,13 @@ export async function serverPage([name]) {
  * @returns {Promise<Content>}
  */
 export async function servicePage([name]) {
-  /** @type {[Api.Service, Api.Explanation]} */
-  const [service, why] = await Promise.all([read(pathOf("services", name)), explain("service", name)]);
+  /** @type {[Api.Service, Api.Explanation, Api.Server[]]} */
+  const [service, why, defined] = await Promise.all([read(pathOf("services", name)), explain("service", name), perMachine()]);
   const hostName = service.server ?? service.failures.at(-1)?.server;
   /** A host that failed earlier may have been removed. @type {Api.Server | null} */
   const host = hostName ? await read(pathOf("servers", hostName)).catch(() => null) : null;
   return [
-    heading(`service/${name}`, status(service.phase, serviceMood(service)), serviceActions(service)),
+    heading(`service/${name}`, status(service.phase, serviceMood(service)), serviceActions(service, defined)),
     properties({
       server: link("server", service.server),
       machine: link("machine", service.machine),
