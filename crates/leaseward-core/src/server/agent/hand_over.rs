@@ -16,6 +16,7 @@ use std::time::Duration;
 use leaseward_node::supervisor::Phase;
 use leaseward_node::{StopMode, Supervisor};
 use leaseward_state::command::{OpenMachine, ServerReport};
+use leaseward_state::internal::instance_name;
 use leaseward_state::server::{ServerSpec, ServerStatus};
 use leaseward_state::{Command, FencingToken, ServerName};
 use tokio::task::JoinSet;
@@ -175,9 +176,15 @@ impl<'a> HandOver<'a> {
 
 /// Returns the servers that start before this one, as far as the specs on this machine tell.
 fn prerequisites(specs: &BTreeMap<ServerName, ServerSpec>, server: &ServerName) -> BTreeSet<ServerName> {
+    // The instance of a per-machine server has its machine as its only candidate.
+    let local_instance = |of: &ServerName| {
+        specs.iter().find_map(|(name, spec)| instance_name(of, spec.candidates.first()?).ok().filter(|it| it == name))
+    };
     let (mut found, mut open) = (BTreeSet::new(), vec![server.clone()]);
     while let Some(server) = open.pop() {
-        let after = specs.get(&server).into_iter().flat_map(|spec| spec.options().after);
+        let options = specs.get(&server).map(ServerSpec::options).unwrap_or_default();
+        let instances: Vec<_> = options.after.iter().chain(&options.with).filter_map(local_instance).collect();
+        let after = options.after.into_iter().chain(instances);
         open.extend(after.filter(|other| found.insert(other.clone())));
     }
     found
