@@ -47,6 +47,6 @@ fn is_kept_out(state: &State, (name, server): Member<'_>, machine: &MachineName)
     };
     candidates(state, server).is_some_and(|listed| !listed.contains(machine))
         || unable.is_some_and(|why| is_waiting || matches!(why, Unfit::Label { .. }))
-        || matches!(state.standby(name, machine), Some(Standby::Failed(..)))
+        || matches!(state.standby(name, machine), Some(Standby::Failed(..) | Standby::Silent))
         || is_waiting && lacks_room()
 }

@@ -110,6 +110,9 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
         Some(service) => {
             explanation.because(format!("the server runs only where service {service} is active"));
             explanation.hint(format!("leaseward explain service/{service}"), "see where the service is and can go");
+            for result in super::standby::results(state, name) {
+                explanation.fact(result.machine, result.status);
+            }
         }
         None => places(&mut explanation, state, name, server, &ranking),
     }

@@ -49,8 +49,15 @@ pub(crate) fn fit_counts(state: &State) -> Vec<(&ServerName, usize)> {
         // Without automatic migration, the standbys serve an operator's move.
         server.spec.migrates = true;
         let (own, choice) = (&server.assignment()?.machine, rank(state, &load, name, &server).choice);
+        // A companion can go only where its service can.
+        let hosts =
+            state.companion_of(name).and_then(|it| state.service(it)).map(|it| state.service_candidates(&it.spec));
+        let has_host = |machine: &MachineName| {
+            hosts.iter().flatten().filter_map(|host| state.server(host)?.assignment()).any(|at| at.machine == *machine)
+        };
         let is_fit = |machine: &MachineName| {
             matches!(choice.unfit.get(machine), None | Some(Unfit::Busy(_) | Unfit::FailedThere(_)))
+                && (hosts.is_none() || has_host(machine))
         };
         Some((name, state.machines().filter(|(machine, _)| *machine != own && is_fit(machine)).count()))
     });
