@@ -1,14 +1,15 @@
 //! Tests that servers make room for those of higher priority.
 
 use leaseward_failover::predict::foresee_deaths;
+use leaseward_state::command::Assign;
 use leaseward_state::internal::ServerExtension;
 use leaseward_state::network::LinkFault;
 use leaseward_state::policy::Pause;
-use leaseward_state::server::{ServerSpec, Wanted};
-use leaseward_state::{Command, Reply, Term};
+use leaseward_state::server::{Cause, ServerSpec, Wanted};
+use leaseward_state::{Command, Entry, Reply, Term};
 
 use crate::run::{add_address, relate};
-use crate::world::{World, machines, server};
+use crate::world::{World, machine, machines, ms, server};
 
 impl World {
     /// Returns a cluster whose machines m1 to m3 have these capacities, and no limit on starts.
@@ -201,4 +202,31 @@ fn an_outdated_displacement_is_refused() {
         assert!(matches!(world.apply(command), Reply::Refused(_)));
         assert!(world.state.server(&server("minor")).unwrap().is_staying());
     }
+}
+
+#[test]
+fn a_futile_search_among_thousands_costs_little_more_than_ranking() {
+    let mut world = World::sized([0; 3]);
+    world.policy(|policy| policy.concurrent_starts = 0);
+    (0..100).for_each(|n| world.machine_with(&format!("n{n}"), |profile| profile.capacity = Some(20)));
+    for n in 0..2_000 {
+        let (server, machine, term) = (server(&format!("s{n}")), machine(&format!("n{}", n % 100)), Term(1));
+        let session = world.state.machine(&machine).unwrap().session.unwrap();
+        let put =
+            Command::PutServer { server: server.clone(), spec: ServerSpec::new(["serve"]).into(), if_version: None };
+        let start = Assign { server, machine, session, after: None, fence: None, cause: Cause::Started, term };
+        // `World::apply` would check every server after each entry.
+        for command in [put, Command::Assign(start)] {
+            let (revision, at, elapsed) = (world.state.revision().next(), world.state.now(), world.state.elapsed());
+            world.state.apply(&Entry { revision, term, at, elapsed, request: command.into() });
+        }
+    }
+    let [plain, searching] = [0, 1].map(|priority| {
+        (0..10).for_each(|n| world.server(&format!("w{n}"), |spec| spec.priority = priority));
+        let began = tokio::time::Instant::now();
+        assert_eq!(world.plan(Term(1)).waiting.len(), 10);
+        began.elapsed()
+    });
+    println!("{plain:?} without priorities, {searching:?} with them");
+    assert!(searching < plain * 20 + ms(2_000));
 }
