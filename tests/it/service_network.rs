@@ -80,7 +80,7 @@ async fn address_follows_its_service_and_takes_it_off_a_failed_link() {
     define("service", "db", format!("candidates = ['a', 'b']\nactivate = {hook}\ndeactivate = {hook}"));
     define("server", "ip", format!("with = 'service/db'\nvips = [{{ ip = '{FLOATING}' }}]"));
     answers_from(&hosts, FLOATING, "h1").await;
-    hosts.must(&["service", "move", "db", "--to", "b", "--yes"]);
+    hosts.must(&["service", "move", "db", "--to", "b"]);
     answers_from(&hosts, FLOATING, "h2").await;
     hosts.network().set_service_port("h2", "down");
     answers_from(&hosts, FLOATING, "h1").await;
