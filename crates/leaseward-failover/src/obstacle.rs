@@ -59,9 +59,14 @@ impl<'a> Obstacles<'a> {
                 {
                     return Some(format!("its cleanup on {} is stuck at {step}", at.machine));
                 }
-                if let Some((service, _)) =
+                if let Some((service, on)) =
                     state.activations().find(|(_, on)| on.server == *name && !server.is_staying())
                 {
+                    if let (None, true, Err(why)) =
+                        (&on.ending, state.has_position(service), state.successor(service, |_| true))
+                    {
+                        return Some(format!("waiting until a replica can take over service {service}: {why}"));
+                    }
                     return Some(format!("waiting for service {service} to be deactivated"));
                 }
                 let mut services = state.services().filter(|_| !server.is_staying());

@@ -250,6 +250,7 @@ impl DryRun {
                 let report = match order.action {
                     Action::Prepare { .. } => continue,
                     Action::Run { .. } if self.is_up(&order.server) => continue,
+                    Action::Run { .. } if self.awaits_service(&order.server) => continue,
                     Action::Run { .. } if self.state.stop_blocker(&order.server).is_some() => continue,
                     Action::Run { .. } => {
                         ServerReport::Status { status: ServerStatus::Running { pid: 0 }, restarts: 0 }
@@ -293,6 +294,11 @@ impl DryRun {
         let certificate =
             Certificate { token: order.token, boot_id: String::new(), proven_at_boottime_ns: 0, exit: Exit::Code(0) };
         ServerReport::Dead { certificate, failure: None }
+    }
+
+    fn awaits_service(&self, name: &ServerName) -> bool {
+        !self.state.server(name).is_some_and(Server::is_staying)
+            && self.state.activations().any(|(_, at)| at.server == *name)
     }
 
     fn is_up(&self, name: &ServerName) -> bool {

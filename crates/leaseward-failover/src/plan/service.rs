@@ -147,6 +147,9 @@ fn choose_among<'a>(
     let is_blocked = |server| service.failures.get(server).is_some_and(|failure| failure.blocked);
     let obstacle = |server| match state.ready_host(server) {
         _ if is_blocked(server) => Some(format!("{server} is blocked after a failed deactivate")),
+        None if state.server(server).is_some_and(|it| it.assignment().is_some() && !it.is_staying()) => {
+            Some(format!("{server} is due to stop"))
+        }
         None => Some(format!("{server} is not running")),
         Some(_) if server != home && state.is_paused(server) => Some(format!("{server} is paused")),
         Some(_) => outranked(server),

@@ -327,13 +327,35 @@ fn primarys_host_keeps_running_unchanged_until_a_replica_has_caught_up() {
         change(&mut scene.world);
         scene.report(Deactivated);
         [("a", 30), ("b", 20), ("c", 20)].into_iter().for_each(|(name, offset)| scene.at(name, offset));
-        assert_eq!(scene.host_after(1_000), "");
+        assert_eq!(scene.host_after(10_000), "a");
+        scene.activate(30);
+        scene.restart_in_place("b");
+        scene.host_after(1_000);
+        assert_eq!(scene.activation().unwrap().ending, None);
+        scene.world.clock(60_000);
+        scene.host_after(0);
+        scene.report(Deactivated);
+        scene.at("a", 30);
         assert!(matches!(order(&scene), Action::Run { spec, .. } if spec.command == ["serve"]));
         scene.at("c", 30);
         assert_eq!(scene.host_after(0), "c");
         scene.report(Claim);
         assert!(matches!(order(&scene), Action::Stop { .. }));
     }
+}
+
+#[test]
+fn primarys_stop_waits_for_follow_but_not_for_a_stopped_replica() {
+    let mut scene = Scene::active(&["a", "b"]);
+    scene.restart_in_place("b");
+    scene.world.wanted("a", Wanted::Stopped);
+    scene.host_after(1_000);
+    assert_eq!(scene.activation().unwrap().ending, None);
+    scene.world.wanted("b", Wanted::Stopped);
+    scene.report(Deactivated);
+    scene.at("a", 30);
+    assert_eq!(scene.host_after(0), "");
+    assert_eq!(scene.world.converge(), "-a&-b");
 }
 
 #[test]

@@ -219,8 +219,10 @@ fn check_following(state: &State, name: &ServiceName, to: &ServerName) -> Result
 
 fn grant_service(state: &mut State, mut edit: Edit, to: &ServerName, events: &mut Vec<Event>) -> Result<Edit, Refusal> {
     let is_inactive = edit.service.activation.is_none() && state.unfenced_hosts(&edit.service).next().is_none();
+    let returning = state.replication(&edit.name).and_then(|it| it.returning().filter(|run| run.server == *to));
     let host = state
         .ready_host(to)
+        .or_else(|| state.server(&returning?.server)?.assignment())
         .filter(|_| is_inactive && !edit.guard.is_halted && state.service_candidates(&edit.service.spec).contains(to));
     let host = host.ok_or_else(|| edit.outdated())?.clone();
     rounds::promote(state, &mut edit, to)?;
@@ -319,6 +321,11 @@ fn follow_host(state: &State, name: &ServiceName, at: &Activation) -> Option<Edi
         Placement::Assigned(now) if now.token == at.server_token => {
             let cause = now.moving.as_ref().map(|to| to.cause);
             if at.ending.is_some() || host.wanted == Wanted::Running && cause.is_none() {
+                return None;
+            }
+            // The leader begins the move once a replica can take over.
+            let is_primary = at.claim.is_some() || state.replication(name).is_some_and(|it| it.returning().is_some());
+            if is_primary && state.stop_awaits_replica(name, &at.server) && state.successor(name, |_| true).is_err() {
                 return None;
             }
             let mut edit = edit_service(state, name).ok()?;

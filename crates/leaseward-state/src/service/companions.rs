@@ -28,7 +28,7 @@ impl State {
     pub fn active_machine(&self, name: &ServiceName) -> Option<&MachineName> {
         let is_early = SafetyRule::CompanionStart.is_disabled();
         let at = self.activation(name).filter(|at| (at.active_since.is_some() || is_early) && at.ending.is_none())?;
-        self.server(&at.server)?.is_staying().then_some(&at.machine)
+        (self.server(&at.server)?.is_staying() || self.stop_awaits_replica(name, &at.server)).then_some(&at.machine)
     }
 
     /// Returns a companion that must stop first, if the service is due to be deactivated.

@@ -92,6 +92,8 @@ pub struct Switchover {
     pub from: HostRun,
     /// Whether the leader has stopped waiting for a target.
     pub is_abandoned: bool,
+    /// Whether the service returns to the old primary although that is due to stop, which postpones the stop.
+    pub returns: bool,
 }
 
 document! {
@@ -153,6 +155,12 @@ impl Replication {
         self.switchover.as_ref().filter(|it| !it.is_abandoned).map(|it| &it.from)
     }
 
+    /// Returns the old primary, if the service returns to it although it is due to stop.
+    #[must_use]
+    pub fn returning(&self) -> Option<&HostRun> {
+        self.switchover.as_ref().filter(|it| it.returns).map(|it| &it.from)
+    }
+
     /// Returns a server's position in the open round.
     #[must_use]
     pub fn position(&self, server: &ServerName) -> Option<Position> {
@@ -193,7 +201,7 @@ impl Replication {
         }
         match &self.switchover {
             // Without the old primary's position, only that instance is known to have every write.
-            Some(Switchover { from, is_abandoned }) if self.missing().any(|(name, _)| *name == from.server) => {
+            Some(Switchover { from, is_abandoned, .. }) if self.missing().any(|(name, _)| *name == from.server) => {
                 *is_abandoned && from == run
             }
             _ => self.position(server) >= Some(self.needed()) && self.missing().count() <= may_miss as usize,

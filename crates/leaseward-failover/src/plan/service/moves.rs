@@ -4,7 +4,7 @@
 
 use leaseward_state::feature::REPLICAS;
 use leaseward_state::internal::{Duty, ReplicaAction};
-use leaseward_state::server::Server;
+use leaseward_state::server::{Server, ServerStatus};
 use leaseward_state::service::MigrationPolicy;
 use leaseward_state::{Command, ServerName, ServiceName, State, Term};
 
@@ -77,10 +77,17 @@ pub(crate) fn drain_obstacle(state: &State, server: &ServerName) -> Option<Strin
     })
 }
 
-/// Moves services off draining machines. Call it after the servers are planned.
+/// Moves services off draining machines, and off hosts whose stop waits for that. Call it after the servers are planned.
 pub(crate) fn drain_services(plan: &mut Plan, state: &State, term: Term) {
     for (name, service) in state.services().filter(|_| state.feature_level() >= REPLICAS) {
-        let Some(at) = service.activation.as_ref().filter(|at| state.is_on_draining_machine(&at.server)) else {
+        let must_leave = |host: &ServerName| {
+            let is_stopping = state.has_position(name) && !state.server(host).is_some_and(Server::is_staying);
+            state.server(host).and_then(Server::assignment).is_some_and(|at| {
+                is_stopping && matches!(at.status, ServerStatus::Running { .. } | ServerStatus::Unhealthy { .. })
+                    || state.is_on_draining_machine(host)
+            })
+        };
+        let Some(at) = service.activation.as_ref().filter(|at| must_leave(&at.server)) else {
             continue;
         };
         // That move may take the host along, and then deactivates the service itself.

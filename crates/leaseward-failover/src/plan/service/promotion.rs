@@ -21,8 +21,8 @@ pub(super) fn choose_winner(
     candidates: &[ServerName],
 ) -> Result<(Duration, ServerName), String> {
     let can_host = |server: &ServerName| candidates.contains(server) && state.ready_host(server).is_some();
-    if let Some(forced) = round.forced.as_ref().filter(|run| can_host(&run.server)) {
-        return Ok((Duration::ZERO, forced.server.clone()));
+    if let Some(run) = round.forced.as_ref().filter(|run| can_host(&run.server)).or(round.returning()) {
+        return Ok((Duration::ZERO, run.server.clone()));
     }
     let may_miss = state.service_extension(name).map_or(0, |added| added.may_miss);
     let missing: Vec<_> = round.missing().map(|(server, _)| server.as_str()).collect();

@@ -45,7 +45,7 @@ pub(crate) fn apply_replica(state: &mut State, command: &ReplicaCommand, events:
         }
         ReplicaAction::RollBack { why, seen, .. } => {
             let mut edit = edit_unchanged(state, name, *seen)?;
-            roll_back(&mut record, &mut edit, why).ok_or_else(outdated)?;
+            roll_back(state, &mut record, &mut edit, why).ok_or_else(outdated)?;
             edit
         }
         ReplicaAction::Report(run, duty, result) => {
@@ -58,13 +58,16 @@ pub(crate) fn apply_replica(state: &mut State, command: &ReplicaCommand, events:
     Ok(Reply::Done)
 }
 
-fn roll_back(record: &mut Replication, edit: &mut Edit, why: &str) -> Option<()> {
+fn roll_back(state: &State, record: &mut Replication, edit: &mut Edit, why: &str) -> Option<()> {
     let switchover = record.switchover.as_mut().filter(|it| record.is_open && !it.is_abandoned)?;
     switchover.is_abandoned = true;
+    switchover.returns = state.stop_awaits_replica(&edit.name, &switchover.from.server);
     // The old primary has not failed, so no replica stands in for it, even after it stops.
     let token = record.primary.take().map(|it| it.token);
     let target = std::mem::replace(&mut edit.service.home, switchover.from.server.clone());
-    if target != edit.service.home {
+    // A stop has waited for any candidate.
+    let targets = if switchover.returns { state.service_candidates(&edit.service.spec) } else { vec![target] };
+    for target in targets.into_iter().filter(|target| *target != switchover.from.server) {
         let failure = edit.service.failures.entry(target).or_default();
         (failure.count, failure.token, failure.why) = (failure.count.saturating_add(1), token, cut(why));
     }
@@ -190,7 +193,7 @@ fn store(state: &mut State, name: &ServiceName, record: Replication) {
         let changed = one.replicas.iter().filter(|(server, it)| {
             other.replicas.get(*server).is_none_or(|was| (was.duty, &was.run) != (it.duty, &it.run))
         });
-        let leaving = one.leaving().filter(|_| other.leaving().is_none());
+        let leaving = one.leaving().or(one.returning()).filter(|_| one.switchover != other.switchover);
         for run in changed.filter_map(|(_, it)| it.run.as_ref()).chain(leaving) {
             state.machines.orders_changed(&run.machine, state.revision());
         }

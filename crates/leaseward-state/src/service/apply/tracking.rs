@@ -30,6 +30,11 @@ pub(super) fn track(state: &State, name: &ServiceName, mut record: Replication) 
     tracker.switchover(&mut record);
     tracker.round(&mut record);
     tracker.duties(&mut record);
+    let returns = record.returning().is_some_and(|HostRun { server, .. }| {
+        let can_win = tracker.candidates.contains(server) && (!record.is_open || record.may_promote(server, 0));
+        can_win && !service.recovering && state.stop_awaits_replica(name, server)
+    });
+    record.switchover.iter_mut().for_each(|it| it.returns = returns);
     Some(record)
 }
 
@@ -134,9 +139,10 @@ impl Tracker<'_> {
             let cause = assigned(&run.server, run.token).and_then(|host| Some(host.moving.as_ref()?.cause));
             let is_sound = !self.service.recovering || cause == Some(Cause::Dependency);
             let is_planned = is_sound && at.active_since.is_some() && at.ending.is_some() && !at.fencing;
-            record.switchover = is_planned.then(|| Switchover { from: run.clone(), is_abandoned: false });
+            record.switchover =
+                is_planned.then(|| Switchover { from: run.clone(), is_abandoned: false, returns: false });
         }
-        record.switchover = record.switchover.take().filter(|Switchover { from, is_abandoned }| {
+        record.switchover = record.switchover.take().filter(|Switchover { from, is_abandoned, .. }| {
             let lasts = assigned(&from.server, from.token).is_some() && (!is_abandoned || record.is_running(from));
             lasts && self.added.position.is_some() && !SafetyRule::MoveCatchUp.is_disabled()
         });

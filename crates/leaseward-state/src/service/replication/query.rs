@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::Replication;
 use crate::limits::SERVICE_STABLE_MS;
 use crate::name::{ServerName, ServiceName};
-use crate::server::ServerSpec;
+use crate::server::{Cause, ServerSpec, ServerStatus};
 use crate::service::MigrationPolicy;
 use crate::state::State;
 
@@ -81,9 +81,29 @@ impl State {
         Err(if obstacles.is_empty() { "it has no other candidate".into() } else { obstacles.join(", ") })
     }
 
-    /// Returns whether a server must keep running, so that the target of a planned move can catch up with it.
+    /// Returns whether a primary's host is due for a deliberate stop, which should wait until a replica has taken over.
+    /// The stop could otherwise destroy the only copy of the latest writes.
+    pub(crate) fn stop_awaits_replica(&self, name: &ServiceName, host: &ServerName) -> bool {
+        let (Some(service), Some(server)) = (self.service(name), self.server(host)) else { return false };
+        let at =
+            server.assignment().filter(|at| !matches!(at.status, ServerStatus::Stopping | ServerStatus::Stuck { .. }));
+        let Some(cause) = at.map(|at| at.moving.as_ref().map(|to| to.cause)) else { return false };
+        let is_deliberate = !server.is_staying() && !matches!(cause, Some(Cause::NetworkLost | Cause::Dependency));
+        let moves = service.spec.policy == MigrationPolicy::ExactlyOnce && !self.is_paused(host);
+        let is_target =
+            |it: &ServerName| self.ready_host(it).is_some() && !self.is_paused(it) && !self.is_on_draining_machine(it);
+        self.has_position(name)
+            && is_deliberate
+            && moves
+            && self.service_candidates(&service.spec).iter().any(is_target)
+    }
+
+    /// Returns whether a server must keep running, so that the target of a planned move can catch up or the move be undone.
     pub(crate) fn feeds_switchover(&self, server: &ServerName) -> bool {
-        self.services.replication.values().any(|it| it.leaving().is_some_and(|from| from.server == *server))
+        self.services
+            .replication
+            .values()
+            .any(|it| it.leaving().or(it.returning()).is_some_and(|from| from.server == *server))
     }
 
     /// Keeps the current spec in the orders of a primary's host, if the new one would restart it. Returns whether it did;
