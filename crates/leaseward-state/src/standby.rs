@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A result ends with its machine's session, and with a change of the check's command, user or variables.
 //! - The server's own machine is not checked, so a check never affects a running instance or its restart.
-//! - Each change to what [`crate::State::standby_orders`] returns wakes the machine's agent. The agent reports only
+//! - A change to a machine's checks or results wakes its agent, at the latest when it reports. The agent reports only
 //!   when its result differs from the recorded one, so it also corrects a delayed report.
 //!
 //! `spec.rs` defines the check. `apply.rs` follows the specs and assignments, and records the reports of `command.rs`.

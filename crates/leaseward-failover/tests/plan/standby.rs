@@ -173,6 +173,13 @@ fn restore_and_removal_leave_no_results() {
 }
 
 #[test]
+fn removal_wakes_an_agent_that_has_not_reported_yet() {
+    let mut world = defined();
+    world.apply(Command::RemoveServer { server: server("web"), if_version: None });
+    assert_eq!(world.state.machine(&machine("m1")).unwrap().orders_revision, world.state.revision());
+}
+
+#[test]
 fn group_waits_for_a_new_members_result_and_moves_only_where_it_passes() {
     let mut world = World::three();
     world.server("db", |_| ());

@@ -9,6 +9,7 @@ use super::command::ReportStandby;
 use super::{CheckResult, CheckStatus, Standbys};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
+use crate::machine::apply::all_orders_changed;
 use crate::name::{MachineName, ServerName};
 use crate::record::stored::{DocRow, stored};
 use crate::refusal::Refusal;
@@ -86,7 +87,9 @@ fn follow_spec(state: &mut State, name: &ServerName) {
     let check = state.server_extension(name).and_then(|added| added.standby_check.clone());
     let Some((check, server)) = check.zip(state.server(name)) else {
         if state.standbys.checks.remove(name).is_some() {
-            refresh_all(state, name, true);
+            state.standbys.results.remove_where(|(server, _), _| server == name);
+            // A machine without a result may be in its first run.
+            all_orders_changed(state);
         }
         return;
     };
