@@ -194,7 +194,10 @@ impl DryRun {
             let machine = before.server(name).and_then(|server| self.state.machine(&server.assignment()?.machine));
             let stop = own[name].filter(|_| machine.is_some_and(|machine| machine.session.is_some())).unwrap_or(0);
             let prerequisites = self.state.prerequisites(name).into_iter().filter_map(|(other, server)| {
-                let wait = self.waits.get(other)?;
+                // A server moves only to an instance that is already running.
+                let origin = before.server(name).and_then(|server| server.last_machine.as_ref());
+                let is_awaited = self.state.instance(other).is_none_or(|it| Some(&it.machine) == origin);
+                let wait = self.waits.get(other).filter(|_| is_awaited)?;
                 let start = last_start_ms(before, other).unwrap_or(server.spec.start_timeout_ms);
                 Some(wait.map(|wait| wait.saturating_add(start).saturating_add(stop)))
             });

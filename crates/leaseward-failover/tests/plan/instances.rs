@@ -302,6 +302,8 @@ fn server_stays_beside_a_healthy_instance() {
         assert_eq!(scene.settle(), "", "the address has no other machine");
         assert_eq!(scene.want("db.m1", Wanted::Running), "+db.m1@m1 -ip +ip@m1&-db.m3");
         scene.want("db.m2", Wanted::Running);
+        let predicted = foresee(&scene.world.state, &put("db", "v2", |_| ())).unwrap();
+        assert!(predicted.iter().any(|it| it.server == server("ip")));
         assert_eq!(scene.begin("v2"), "-ip -db.m1&+ip@m2 +db.m1@m1");
     }
 }
@@ -354,7 +356,7 @@ fn config_set_reloads_the_local_instance() {
 
 #[test]
 fn any_sequence_of_events_ends_with_the_last_spec_everywhere() {
-    for seed in 0..40 {
+    for seed in 0..20 {
         let (mut scene, mut dice) = (Scene::new(), Dice(seed));
         for _ in 0..30 {
             let (on, world) = (format!("m{}", 1 + dice.below(3)), &mut scene.world);

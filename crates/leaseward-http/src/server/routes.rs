@@ -282,6 +282,9 @@ async fn failback(
     }
     let found = state.server(&server).ok_or_else(|| not_found("server", &server))?;
     let in_use = |why| api.refused(&Refusal::InUse { kind: "server".into(), name: server.to_string(), why });
+    if state.is_per_machine(state.defined_as(&server)) {
+        return Err(in_use("the instances of a per-machine server never move: move their service instead".into()));
+    }
     let Some(candidates) = candidates(&state, found) else {
         return Err(in_use("failback requires a list of `candidates`".into()));
     };
