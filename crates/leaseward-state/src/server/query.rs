@@ -1,5 +1,7 @@
 //! Read-only queries about servers and their relations.
 
+mod rearrange;
+
 use std::sync::Arc;
 
 use super::relations::reachable;
