@@ -396,3 +396,14 @@ fn round_after_a_restore_waits_for_every_candidate() {
     scene.at("b", 20);
     scene.assert_blocked("position of a");
 }
+
+#[test]
+fn replica_of_the_previous_primary_is_no_target_during_activate() {
+    let mut scene = Scene::active(&ALL);
+    scene.begin_move("b");
+    scene.at("a", 20);
+    scene.at("b", 20);
+    assert_eq!(scene.host_after(0), "b");
+    scene.report(Claim);
+    assert!(!scene.accepts(ServiceAction::Move { to: server("c") }.on(&db())));
+}

@@ -35,8 +35,11 @@ impl State {
     #[doc(hidden)]
     #[must_use]
     pub fn is_following(&self, name: &ServiceName, server: &ServerName) -> bool {
+        // During `activate`, the records still describe the previous primary.
+        let is_activating = self.activation(name).is_some_and(|at| at.claim.is_some() && at.active_since.is_none());
         self.service_extension(name).is_none_or(|added| added.follow.is_none())
-            || self.replication(name).and_then(|it| it.replicas.get(server)).is_some_and(|it| it.has_followed)
+            || !is_activating
+                && self.replication(name).and_then(|it| it.replicas.get(server)).is_some_and(|it| it.has_followed)
     }
 
     /// Returns whether a server is on a machine that is being drained.
