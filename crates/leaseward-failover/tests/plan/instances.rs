@@ -50,7 +50,13 @@ impl Scene {
     }
 
     fn replicated() -> Self {
-        let (mut scene, mut added) = (Self::new(), ServiceExtension::default());
+        let mut scene = Self::new();
+        assert_eq!(scene.define_service(), "*db.m1");
+        scene
+    }
+
+    fn define_service(&mut self) -> String {
+        let mut added = ServiceExtension::default();
         let hook = ReplicaHook { command: vec!["role".into()], timeout_ms: 1_000 };
         (added.position, added.follow) = (Some(hook.clone()), Some(hook));
         let spec = ServiceSpec {
@@ -63,11 +69,7 @@ impl Scene {
             environment: BTreeMap::new(),
             check: None,
         };
-        assert_eq!(
-            scene.after(ServiceAction::Put { spec, if_version: None }.on(&primary()).extended(added, None)),
-            "*db.m1"
-        );
-        scene
+        self.after(ServiceAction::Put { spec, if_version: None }.on(&primary()).extended(added, None))
     }
 
     /// Runs one command of the service. An activation is logged as `*host`.
@@ -387,5 +389,16 @@ fn any_sequence_of_events_ends_with_the_last_spec_everywhere() {
         scene.roll("v9");
         assert_eq!((scene.commands(), scene.rollout()), ("v9 v9 v9".into(), InstanceRollout::Idle), "seed {seed}");
         assert!(scene.world.state.servers().all(|(_, it)| it.is_staying()), "seed {seed}");
+    }
+}
+
+#[test]
+fn first_round_waits_for_a_machine_that_has_no_instance_yet() {
+    for candidates in [&[][..], &["m1", "m2", "unknown"][..]] {
+        let mut scene = Scene { world: World::three(), ..Scene::new() };
+        scene.world.close("m3");
+        scene.after(put("db", "v1", |spec| spec.candidates = machines(candidates)));
+        assert_eq!(scene.define_service(), "");
+        assert_eq!(scene.after(put("db", "v1", |spec| spec.candidates = machines(&["m1", "m2"]))), "*db.m1");
     }
 }

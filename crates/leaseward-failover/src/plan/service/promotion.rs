@@ -4,13 +4,14 @@
 
 use std::time::Duration;
 
-use leaseward_state::internal::{ReplicaAction, Replication};
+use leaseward_state::internal::{Position, ReplicaAction, Replication};
 use leaseward_state::server::Server;
 use leaseward_state::service::Service;
-use leaseward_state::{Command, ServerName, ServiceName, State, Term};
+use leaseward_state::{Command, MachineName, ServerName, ServiceName, State, Term};
 
 use super::{choose_among, reason_to_stay};
 use crate::limits::{CATCH_UP_WITHIN, POSITIONS_WITHIN};
+use crate::placement::able;
 
 /// Returns how long to wait for further positions and who wins then, or else what the round waits for.
 pub(super) fn choose_winner(
@@ -29,6 +30,13 @@ pub(super) fn choose_winner(
     if !missing.is_empty() && !candidates.iter().any(|server| round.may_promote(server, may_miss)) {
         return Err(format!("waiting for the position of {} ({})", missing.join(" and "), round.describe_positions()));
     }
+    let absent = unheard_machines(state, service, round);
+    if let Some(machine) = absent.first().filter(|_| absent.len() + missing.len() > may_miss as usize) {
+        return Err(format!(
+            "waiting for an instance on {machine}, which may have data: connect or resume that machine, or exclude it \
+             with the server's `candidates`"
+        ));
+    }
     let outranked = |server: &ServerName| match round.position(server) {
         _ if round.may_promote(server, may_miss) => None,
         Some(position) => Some(format!("{server} is at position {position} and has not reached {}", round.needed())),
@@ -41,8 +49,29 @@ pub(super) fn choose_winner(
         state.ready_host(server).is_some()
             && round.replicas.get(server).is_some_and(|it| it.bound.is_none() && it.error.is_none())
     };
-    let is_complete = round.may_promote(winner, 0) && !round.primary.as_ref().is_some_and(|it| is_due(&it.run.server));
+    let is_complete = absent.is_empty()
+        && round.may_promote(winner, 0)
+        && !round.primary.as_ref().is_some_and(|it| is_due(&it.run.server));
     Ok((if is_complete { Duration::ZERO } else { POSITIONS_WITHIN }, winner.clone()))
+}
+
+/// Returns, in the first round, the machines that have yet to get their instance of a per-machine candidate. One may hold
+/// the data that the service adopts, which `follow` would discard.
+fn unheard_machines<'a>(state: &'a State, service: &Service, round: &Replication) -> Vec<&'a MachineName> {
+    if round.primary.is_some() || round.switchover.is_some() || round.floor != Position::default() {
+        return Vec::new();
+    }
+    let mut absent = Vec::new();
+    for (name, server) in state.per_machine_servers().filter(|(name, _)| service.spec.candidates.contains(name)) {
+        let needed = || state.local_prerequisites(name).filter_map(|other| state.server(other)).chain([server]);
+        let matching = state.machines().filter(|(machine, known)| {
+            state.instance_on(name, machine).is_none()
+                && needed().all(|it| state.selects(&it.spec, machine) && able(&it.spec, &known.profile).is_ok())
+        });
+        absent.extend(matching.map(|(machine, _)| machine));
+        absent.extend(server.spec.candidates.iter().filter(|machine| state.machine(machine).is_none()));
+    }
+    absent
 }
 
 /// Returns the one server for which a planned move waits. If the old primary cannot stay, any candidate will do.
