@@ -43,7 +43,17 @@ fn store_chaos(stage: &mut Stage) {
 
 fn store_churn(stage: &mut Stage) {
     let (mut churn, pace, until) = (Churn::default(), stage.world.draw(300, 900), stage.world.now + 25 * SECOND);
+    let mut stalls = stage.world.draw(0, 2) == 0;
     while stage.world.now < until && stage.goes_on() {
+        if stalls && stage.world.draw(0, 5) == 0 {
+            stalls = false;
+            churn.stall_replication(stage);
+        }
+        if let Some(state) = stage.leader_state().filter(|_| stage.world.draw(0, 3) == 0) {
+            stage.attend_store(&state);
+            // A forced move must be committed before its target can lose its data.
+            stage.run_for(100 * MS);
+        }
         churn.step(stage);
         let pause = stage.world.draw(1, pace) * MS;
         stage.run_for(pause);
@@ -74,6 +84,23 @@ impl Churn {
         let lasts = stage.world.draw(0, 3_000) * MS;
         let undo = if stage.world.draw(0, 1) == 0 { self.operate(stage, host) } else { fault(stage, host, lasts) };
         self.undo.extend(undo.map(|undo| (now + lasts, undo)));
+    }
+
+    /// Acts on the primary while no replica can catch up, for long enough that a planned move is rolled back.
+    fn stall_replication(&mut self, stage: &mut Stage) {
+        self.undo_until(stage, At::MAX);
+        stage.happens(3 * SECOND, |stage| stage.is_store_whole());
+        let Some(primary) = stage.judge.primary(stage.world.now) else { return };
+        stage.world.say("replication stalls");
+        for host in stage.agents() {
+            stage.judge.store_faults(host, |it| it.lags = true);
+            self.undo.push((0, Undo::Faults(host)));
+        }
+        for _ in 0..2 {
+            let undo = self.operate(stage, primary);
+            self.undo.extend(undo.map(|undo| (0, undo)));
+        }
+        stage.run_for(11 * SECOND);
     }
 
     fn operate(&mut self, stage: &mut Stage, host: usize) -> Option<Undo> {

@@ -59,6 +59,9 @@ impl Stage {
             let now = stage.world.now;
             let Some(state) = stage.leader_state().filter(|_| now.is_multiple_of(100 * MS)) else { return false };
             if now.is_multiple_of(SECOND) {
+                for (machine, _) in state.machines().filter(|(_, it)| it.cordoned.is_some()) {
+                    stage.operate(Command::Cordon { machine: machine.clone(), cordon: None });
+                }
                 stage.attend_store(&state);
             }
             let is_done = stage.is_store_whole()
@@ -82,17 +85,14 @@ impl Stage {
         }
     }
 
-    /// Does what only an operator can: ends cordons and halts, starts failed servers, and accepts a loss of data.
-    fn attend_store(&mut self, state: &State) {
+    /// Does what only an operator can: ends halts, starts failed servers, and accepts a loss of data.
+    pub(crate) fn attend_store(&mut self, state: &State) {
         let role = name(SERVICE);
         let (Some(service), Some(round)) = (state.service(&role), state.replication(&role)) else { return };
-        let cordoned = state.machines().filter(|(_, it)| it.cordoned.is_some());
-        let mut commands: Vec<_> =
-            cordoned.map(|(it, _)| Command::Cordon { machine: it.clone(), cordon: None }).collect();
         let failed = state.servers().filter(|(_, it)| matches!(it.placement, Placement::Failed { .. }));
         let halted = matches!(rollout(state), Some(InstanceRollout::Halted(_))).then(|| name(STORE));
         let down = failed.map(|(server, _)| server.clone()).chain(halted);
-        commands.extend(down.map(|server| Command::SetWanted { server, wanted: Wanted::Running }));
+        let mut commands: Vec<_> = down.map(|server| Command::SetWanted { server, wanted: Wanted::Running }).collect();
 
         let best = self.agents().max_by_key(|host| self.judge.position(*host)).unwrap_or_default();
         let is_blocked = matches!(rollout(state), Some(InstanceRollout::Blocked(_)));
