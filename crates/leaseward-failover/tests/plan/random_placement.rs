@@ -100,7 +100,7 @@ fn random_placements_converge() {
         let (world, dice, has_relations) = (&mut World::three(), &mut Dice(seed), seed % 2 == 0);
         for name in MACHINES {
             world.machine_with(name, |profile| {
-                (profile.capacity, profile.start_slots) = (Some(3), dice.below(2) as u32)
+                (profile.capacity, profile.start_slots) = (Some(3), dice.below(2) as u32);
             });
         }
         world.policy(|policy| {

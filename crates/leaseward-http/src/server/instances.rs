@@ -97,7 +97,7 @@ pub(crate) fn explain(state: &State, name: &ServerName) -> Option<Explanation> {
     }
     match set.rollout() {
         _ if phase == ServerPhase::Stopped => {
-            explanation.hint(format!("leaseward server start {name}"), "start all instances")
+            explanation.hint(format!("leaseward server start {name}"), "start all instances");
         }
         InstanceRollout::Halted(at) => {
             explanation.hint(format!("leaseward server logs {at}"), "see why the instance failed");
@@ -105,7 +105,7 @@ pub(crate) fn explain(state: &State, name: &ServerName) -> Option<Explanation> {
             explanation.hint(format!("leaseward server start {name}"), "continue with this spec");
         }
         InstanceRollout::Blocked(_) => {
-            explanation.hint("leaseward service move SERVICE --to SERVER", "move the service")
+            explanation.hint("leaseward service move SERVICE --to SERVER", "move the service");
         }
         InstanceRollout::Running(_) => {
             explanation.hint(format!("leaseward server stop {name}.MACHINE"), "skip an instance that does not recover");

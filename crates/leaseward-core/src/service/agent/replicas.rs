@@ -95,7 +95,7 @@ async fn carry_out<H: ServiceHosts>(
             }
             match &result {
                 DutyResult::Failed(error) => {
-                    warn!(%service, %server, error, "a command of the service failed; retrying")
+                    warn!(%service, %server, error, "a command of the service failed; retrying");
                 }
                 _ if !is_round => return Some(()),
                 _ => {}

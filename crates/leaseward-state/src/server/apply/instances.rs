@@ -226,7 +226,7 @@ pub(super) fn want_all(state: &mut State, of: &ServerName, wanted: Wanted, event
     for name in names(state, of) {
         let is_parked = wanted == Wanted::Running && is_drained(state, &name);
         edit(state, &name, |it| {
-            (it.is_parked, it.has_failed) = (is_parked, it.has_failed && wanted == Wanted::Stopped)
+            (it.is_parked, it.has_failed) = (is_parked, it.has_failed && wanted == Wanted::Stopped);
         });
         if !is_parked {
             change_wanted(state, &name, wanted, events)?;
