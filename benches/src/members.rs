@@ -35,6 +35,9 @@ const REST: Duration = Duration::from_secs(10);
 /// Members that join at the same time. A new member connects to every voter once.
 const JOINING_MAX: u64 = 200;
 
+/// Members return to a restarted voter within this time. The open file limit is sized for evenly loaded voters.
+const REBALANCED_WITHIN: Duration = Duration::from_secs(40);
+
 /// A publish may be slow, as long as no session is lost.
 const PUBLISHED_WITHIN: Duration = Duration::from_secs(300);
 
@@ -75,7 +78,7 @@ pub(crate) async fn members() -> Value {
         }
         until_opened(count).await;
     };
-    let opened = timeout(PATIENCE + ttl, join).await.is_ok();
+    let opened = timeout(PATIENCE * 4 + ttl, join).await.is_ok();
     let opening_ms = began.elapsed().as_millis() as u64;
 
     sleep(REST / 2).await;
@@ -87,6 +90,7 @@ pub(crate) async fn members() -> Value {
 
     let follower = (lab.leader().await + 1) % 3;
     let without_follower = lose(&mut lab, &mut phases, follower).await;
+    sleep(REBALANCED_WITHIN).await;
     let leader = lab.leader().await;
     let without_leader = lose(&mut lab, &mut phases, leader).await;
 
@@ -169,8 +173,9 @@ impl Phases<'_> {
         let (before, probes) = (std::mem::replace(&mut self.lost, lost), self.generator.take_probes());
         let lag_max = (self.ttl / 8).as_secs_f64() * 1_000.0;
         self.generator_kept_up &= !probes.lacked_files && probes.lag_ms.iter().all(|lag| *lag < lag_max);
+        let ports = [0, 1, 2].map(|voter| lab.peer(voter).port());
         json!({
-            "connections": sockets::to_ports(std::process::id(), [0, 1, 2].map(|voter| lab.peer(voter).port())),
+            "connections": (!probes.lacked_files).then(|| sockets::to_ports(std::process::id(), ports)),
             "voters_rss_mb": (0..3).map(|voter| (dead != Some(voter)).then(|| rss_mb(lab, voter))).collect::<Vec<_>>(),
             "sessions_over": lost[0] - before[0],
             "sessions_lapsed": lost[1] - before[1],

@@ -75,7 +75,7 @@ impl Member {
             }
         };
         self.tally.opened.fetch_add(1, Ordering::Relaxed);
-        let keeper = Keeper::start(self.client.clone(), session, self.ttl, sent);
+        let keeper = simulated::keeper(self.client.clone(), session, self.ttl, sent);
         let follow = async {
             let follow = pin!(self.follow(Polls::start(&self.client, &self.name, &keeper, self.has_load_balancer)));
             match &self.generator {

@@ -262,7 +262,7 @@ impl Client {
                 return Err(CallError::Broken("the client switched to another node".into()));
             }
         };
-        if answer.is_err() {
+        if answer.as_ref().is_err_and(|error| !self.is_overload(ask, error)) {
             self.rotate(turn).await;
         }
         answer.map(|answer| (answer, turn))

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use leaseward_raft::net::wire::{AgentQueryResult, MachineView};
-use leaseward_state::MachineName;
+use leaseward_state::{MachineName, SessionId};
 use leaseward_sync::member::Source;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -12,6 +12,7 @@ use tokio::time::sleep;
 use crate::agent::queries;
 use crate::client::Client;
 use crate::client::balance::Balancer;
+use crate::client::clock::Moment;
 use crate::client::keepalive::Keeper;
 use crate::fetch::FromVoters;
 use crate::server::agent::views::follow_views;
@@ -61,4 +62,11 @@ impl Polls {
 #[must_use]
 pub fn content(client: &Client) -> Box<dyn Source> {
     Box::new(FromVoters::of(client).spread())
+}
+
+/// As [`Keeper::start`], without the frequent checks of the wall clock, which send nothing to the voters.
+#[doc(hidden)]
+#[must_use]
+pub fn keeper(client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Keeper {
+    Keeper::start_in(Duration::ZERO, ttl, client, session, ttl, sent)
 }

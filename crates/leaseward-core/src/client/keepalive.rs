@@ -79,17 +79,25 @@ impl Keeper {
     /// If called outside a Tokio runtime.
     #[must_use]
     pub fn start(client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Self {
-        Self::start_in(Duration::ZERO, client, session, ttl, sent)
+        Self::start_in(Duration::ZERO, CLOCK_STEP_CHECK, client, session, ttl, sent)
     }
 
     /// As [`Keeper::start`], for a holder that already knows its leases. The request that opened the session counts as
     /// its first renewal, so the next one is not sent before it is due.
     pub(crate) fn start_on_schedule(client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Self {
         let due_in = Validity::from_send(sent, ttl).remaining().saturating_sub(ttl - ttl / RENEWALS_PER_TTL);
-        Self::start_in(due_in, client, session, ttl, sent)
+        Self::start_in(due_in, CLOCK_STEP_CHECK, client, session, ttl, sent)
     }
 
-    fn start_in(delay: Duration, client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Self {
+    /// Sends the first renewal after `delay`, and looks for a step of the wall clock at intervals of `check`.
+    pub(crate) fn start_in(
+        delay: Duration,
+        check: Duration,
+        client: Client,
+        session: SessionId,
+        ttl: Duration,
+        sent: Moment,
+    ) -> Self {
         let mut validity = Validity::from_send(sent, ttl);
         let delay = if validity.check_step(&Moment::now()) { Duration::ZERO } else { delay };
         let standing = SessionStatus {
@@ -116,7 +124,7 @@ impl Keeper {
                 tokio::select! {
                     biased;
                     () = renewals => {}
-                    () = watch_clock(&publish, &early) => {}
+                    () = watch_clock(&publish, &early, check) => {}
                 }
             })
             .await;
@@ -174,7 +182,7 @@ impl Keeper {
 }
 
 /// Requests renewals while a forward step of the wall clock is unconfirmed. Never returns.
-async fn watch_clock(publish: &watch::Sender<SessionStatus>, renew: &Notify) {
+async fn watch_clock(publish: &watch::Sender<SessionStatus>, renew: &Notify, interval: Duration) {
     loop {
         publish.send_if_modified(|status| {
             if status.validity.check_step(&Moment::now()) {
@@ -183,7 +191,7 @@ async fn watch_clock(publish: &watch::Sender<SessionStatus>, renew: &Notify) {
             // Subscribers take a change for a renewal.
             false
         });
-        sleep(CLOCK_STEP_CHECK).await;
+        sleep(interval).await;
     }
 }
 

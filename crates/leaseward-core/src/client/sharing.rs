@@ -3,11 +3,15 @@
 //! Invariants:
 //! - A sharing client never makes the owner leave an open connection. If the node fails only that client, as a node
 //!   with a stalled disk does, the client takes a detour: it uses its own connection for a while.
+//! - Overload causes no detour, because thousands of new connections would sustain it.
 //! - When the owner leaves a node, the long polls on that connection end. Renewals thus detect a silent node for all.
 
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 
+use leaseward_raft_proto::net::connection::CallError;
+use leaseward_raft_proto::net::wire::RpcRequest;
+use leaseward_raft_proto::net::wire::timer::TimerQuery;
 use tokio::time::Instant;
 
 use crate::client::Client;
@@ -50,6 +54,17 @@ impl Client {
         }
     }
 
+    /// Returns whether a failure shows only that the owner's node is busy. A node answers these requests on time even
+    /// without a disk or a leader, and the owner's renewals detect a silent one.
+    pub(super) fn is_overload(&self, request: &RpcRequest, error: &CallError) -> bool {
+        let needs_only_cpu = match request {
+            RpcRequest::View { known, .. } => known.0 != 0,
+            RpcRequest::Status | RpcRequest::Questions { .. } | RpcRequest::Timers(TimerQuery::Needed(_)) => true,
+            _ => false,
+        };
+        needs_only_cpu && matches!(error, CallError::Timeout) && self.owner().is_some()
+    }
+
     /// Handles the failure of a request on the owner's connection.
     pub(super) async fn leave(&self, owner: &Self, turn: usize) {
         let connection = owner.shared.connection.lock().await;
@@ -65,10 +80,9 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
-    use leaseward_raft_proto::net::connection::CallError;
     use leaseward_raft_proto::net::listener::{self, Serve};
     use leaseward_raft_proto::net::transport::Transport;
-    use leaseward_raft_proto::net::wire::{AgentQueryResult, Hello, RpcRequest, RpcResponse, Welcome};
+    use leaseward_raft_proto::net::wire::{AgentQueryResult, Hello, RpcResponse, Welcome};
     use tokio::net::TcpListener;
 
     use super::*;
@@ -115,6 +129,10 @@ mod tests {
     async fn a_failed_poll_takes_a_detour_without_moving_the_owner() {
         let (owner, polls) = clients().await;
         let first = node(&owner).await;
+        polls.ask_once(&RpcRequest::Status, Duration::from_millis(10)).await.unwrap_err();
+        let machine = leaseward_state::MachineName::new("m").unwrap();
+        assert!(polls.question(&machine, Duration::from_millis(10)).await.is_err());
+        assert_eq!(node(&polls).await, first, "a busy node is no reason for another connection");
         polls.ask_once(&RpcRequest::Ping, Duration::from_millis(10)).await.unwrap_err();
         assert_eq!((node(&owner).await, node(&polls).await), (first, 1 - first));
         *polls.shared.sharing.get().unwrap().detour_until.lock().unwrap() = Some(Instant::now());

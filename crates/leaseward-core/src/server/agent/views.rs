@@ -32,7 +32,7 @@ pub(crate) async fn follow_views(
     publish: watch::Sender<MachineView>,
     extend: impl Fn(Extensions),
 ) {
-    let mut was_shared = true;
+    let (mut was_shared, mut misses) = (true, 0);
     loop {
         let (known, turn) = (publish.borrow().revision, client.turn());
         let is_shared = client.owner().is_some();
@@ -44,7 +44,8 @@ pub(crate) async fn follow_views(
         };
         let answer = tokio::select! {
             answer = view => answer,
-            () = overdue(&mut standing, known) => {
+            () = overdue(&mut standing, known, patience(ttl, known, misses)) => {
+                misses += 1;
                 debug!("voter has not delivered new orders; trying another");
                 client.rotate(turn).await;
                 continue;
@@ -58,6 +59,7 @@ pub(crate) async fn follow_views(
         match answer {
             // Ignores the older view of a lagging voter.
             Ok((view, extensions)) if view.revision > known => {
+                misses = 0;
                 extend(extensions);
                 publish.send_replace(view);
             }
@@ -86,9 +88,30 @@ async fn silent(client: &Client, ttl: Duration) {
 }
 
 /// Waits until renewals have announced newer orders for a while, which means that the polled voter is stopped or lags.
-async fn overdue(standing: &mut watch::Receiver<SessionStatus>, known: Revision) {
+async fn overdue(standing: &mut watch::Receiver<SessionStatus>, known: Revision, patience: Duration) {
     if standing.wait_for(|standing| standing.orders > known).await.is_err() {
         std::future::pending::<()>().await;
     }
-    sleep(RETRY_AFTER).await;
+    sleep(patience).await;
+}
+
+/// Returns how long a voter may take to deliver announced orders, after `misses` voters in a row were too slow.
+///
+/// If all voters are slow, leaving each in turn delivers nothing and adds load. The first poll gets the longest time,
+/// because it needs the leader, and thousands of agents may start together.
+fn patience(ttl: Duration, known: Revision, misses: u32) -> Duration {
+    let longest = (ttl / 2).max(RETRY_AFTER);
+    if known == Revision(0) { longest } else { RETRY_AFTER.saturating_mul(2_u32.saturating_pow(misses)).min(longest) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_voters_get_more_time_up_to_half_the_ttl() {
+        let millis = |known, misses| patience(Duration::from_secs(3), Revision(known), misses).as_millis();
+        assert_eq!([0, 1, 2, 3, 99].map(|misses| millis(7, misses)), [250, 500, 1_000, 1_500, 1_500]);
+        assert_eq!(millis(0, 0), 1_500);
+    }
 }
