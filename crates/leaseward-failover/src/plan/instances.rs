@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - A rollout stops a working instance only while every other reachable one is healthy and follows its primary.
+//! - A rollout and a drain do not combine to stop every replica, which would block synchronous writes.
 //! - The host of a service is last, and hands the service over first.
 //! - The instance of a lost machine is kept, because it may have the newest data.
 
@@ -58,7 +59,7 @@ pub enum InstanceRollout {
     Idle,
     /// It is at this step.
     Running(String),
-    /// A service cannot leave its host, for this reason.
+    /// The next step would interrupt a service, for this reason.
     Blocked(String),
     /// This instance failed after its update.
     Halted(ServerName),
@@ -145,7 +146,6 @@ impl<'a> InstanceSet<'a> {
         let state = self.state;
         let step = |&(name, server, instance): &Row<'_>| {
             let machine = state.machine(&instance.machine);
-            let is_draining = machine.and_then(|it| it.cordoned.as_ref()).is_some_and(|cordon| cordon.drains);
             let (is_surplus, is_wanted) = (self.is_surplus(instance), server.wanted == Wanted::Running);
             let action: fn(ServerName) -> InstanceAction = match server.placement {
                 _ if state.pause_of(server).is_some() => return None,
@@ -154,7 +154,9 @@ impl<'a> InstanceSet<'a> {
                     InstanceAction::Remove
                 }
                 Placement::Expired(_) if is_surplus && is_wanted => InstanceAction::Park,
-                _ if is_draining && is_wanted && self.drain_obstacle(name).is_none() => InstanceAction::Park,
+                _ if self.is_draining(instance) && is_wanted && self.drain_obstacle(name).is_none() => {
+                    InstanceAction::Park
+                }
                 _ if instance.status.is_parked && !is_surplus && machine.is_some_and(is_in_service) => {
                     InstanceAction::Unpark
                 }
@@ -179,7 +181,33 @@ impl<'a> InstanceSet<'a> {
         let local = dependents.find(|(other, _)| {
             state.instance(other).is_none() && state.local_prerequisites(other).any(|of| of == self.name)
         });
-        local.map(|(other, _)| format!("waiting for {other} to move")).or_else(|| self.awaited_primary())
+        local.map(|(other, _)| format!("waiting for {other} to move")).or_else(|| self.awaited_primary()).or_else(
+            || {
+                let (updating, ..) = self.live().find(|&row| {
+                    let status = &row.2.status;
+                    (status.replaces.is_some() || status.is_on_trial && !status.has_failed)
+                        && self.hosted(row.0).next().is_none()
+                        && !self.is_draining(row.2)
+                })?;
+                self.is_last_replica(name)
+                    .then(|| format!("waiting for {updating} to follow the primary after its update"))
+            },
+        )
+    }
+
+    fn is_draining(&self, instance: &Instance) -> bool {
+        self.state.machine(&instance.machine).and_then(|it| it.cordoned.as_ref()).is_some_and(|cordon| cordon.drains)
+    }
+
+    /// Returns whether stopping an instance leaves a primary without a working replica, once all drains are done.
+    fn is_last_replica(&self, name: &ServerName) -> bool {
+        self.services.iter().filter(|(service, _)| self.is_replicated(service)).any(|(service, _)| {
+            let serves = |row: &Row<'_>| {
+                self.is_healthy(*row)
+                    && (self.state.service_holder(service) == Some(row.0) || self.state.is_following(service, row.0))
+            };
+            self.live().filter(|row| row.0 != name && !self.is_draining(row.2) && serves(row)).count() < 2
+        })
     }
 
     fn hosted(&self, name: &ServerName) -> impl Iterator<Item = (&'a ServiceName, &'a Service)> {
@@ -263,6 +291,12 @@ impl<'a> InstanceSet<'a> {
             wait_for(self.arriving().first().map(|machine| format!("waiting for an instance on {machine}")))?;
             wait_for(others().find_map(unhealthy).or_else(|| self.awaited_primary()))?;
             wait_for(others().find_map(|row| self.awaited_follower(row.0)))?;
+            let drained = self.rows.iter().find(|row| row.0 != name && self.is_draining(row.2));
+            if let Some((.., Instance { machine, .. })) = drained.filter(|_| self.is_last_replica(name)) {
+                return Err(InstanceRollout::Blocked(format!(
+                    "stopping {name} would leave no replica while {machine} is drained: resume or remove that machine"
+                )));
+            }
         }
         let is_surplus = self.is_surplus(instance);
         for service in self.hosted(name) {

@@ -13,7 +13,7 @@ use leaseward_state::internal::{
 use leaseward_state::policy::Pause;
 use leaseward_state::server::{HealthCheck, Probe, ServerSpec, Wanted};
 use leaseward_state::service::{MigrationPolicy, ServiceAction, ServiceReport, ServiceSpec};
-use leaseward_state::{Command, Reply, ServiceName, Term};
+use leaseward_state::{Command, Reply, ServiceName, Term, UnixMillis};
 
 use crate::run::{add_address, relate};
 use crate::world::{Dice, World, machine, machines, ms, server};
@@ -401,4 +401,30 @@ fn first_round_waits_for_a_machine_that_has_no_instance_yet() {
         assert_eq!(scene.define_service(), "");
         assert_eq!(scene.after(put("db", "v1", |spec| spec.candidates = machines(&["m1", "m2"]))), "*db.m1");
     }
+}
+
+#[test]
+fn round_after_a_restore_waits_for_a_machine_that_got_its_instance_after_the_backup() {
+    let mut scene = Scene::replicated();
+    scene.world.machine_with("m4", |_| ());
+    scene.world.state = scene.world.state.anew(UnixMillis(1)).unwrap();
+    ["m1", "m2", "m3"].into_iter().for_each(|name| scene.world.machine_again(name));
+    assert!(!scene.settle().contains('*'));
+    scene.world.machine_again("m4");
+    assert!(scene.settle().contains('*'));
+}
+
+#[test]
+fn rollout_and_drain_leave_one_replica_running() {
+    let mut scene = Scene::replicated();
+    scene.follows = false;
+    assert_eq!(scene.roll("v2"), "-db.m2 +db.m2@m2");
+    scene.world.drain("m3", "repair");
+    assert_eq!(scene.settle(), "");
+    scene.follows = true;
+    assert_eq!(scene.settle(), "-db.m3");
+    assert!(matches!(scene.rollout(), InstanceRollout::Blocked(why) if why.contains("m3 is drained")));
+    scene.world.uncordon("m3");
+    scene.settle();
+    assert_eq!((scene.commands(), scene.rollout()), ("v2 v2 v2".into(), InstanceRollout::Idle));
 }

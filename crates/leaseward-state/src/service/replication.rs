@@ -145,6 +145,8 @@ document! {
         pub winner: Option<HostRun> = since REPLICAS,
         /// The spec with which the primary's host keeps running until the service has left it.
         pub(crate) held_spec: Option<(ServerName, FencingToken, ServerSpec)> = since REPLICAS,
+        /// Whether there has been no primary since a restore. Instances that the backup does not know may have data.
+        pub is_restored: bool = since REPLICAS,
     }
 }
 

@@ -55,10 +55,11 @@ pub(super) fn choose_winner(
     Ok((if is_complete { Duration::ZERO } else { POSITIONS_WITHIN }, winner.clone()))
 }
 
-/// Returns, in the first round, the machines that have yet to get their instance of a per-machine candidate. One may hold
-/// the data that the service adopts, which `follow` would discard.
+/// Returns, in the first round and after a restore, the machines that have yet to get their instance of a per-machine
+/// candidate. One may hold the newest data, which `follow` would discard.
 fn unheard_machines<'a>(state: &'a State, service: &Service, round: &Replication) -> Vec<&'a MachineName> {
-    if round.primary.is_some() || round.switchover.is_some() || round.floor != Position::default() {
+    let is_first = round.primary.is_none() && round.switchover.is_none() && round.floor == Position::default();
+    if !is_first && !round.is_restored {
         return Vec::new();
     }
     let mut absent = Vec::new();

@@ -155,7 +155,7 @@ pub(super) fn redefine(state: &mut State, name: &ServiceName, new: &ServiceExten
 /// Drops all but the floors, because every candidate may have advanced after the backup.
 pub(super) fn restored(state: &mut State) {
     for (name, old) in state.services.replication.clone().iter() {
-        store(state, name, Replication { floor: old.floor, ..Replication::default() });
+        store(state, name, Replication { floor: old.floor, is_restored: true, ..Replication::default() });
     }
 }
 

@@ -101,7 +101,7 @@ impl Tracker<'_> {
             (replica.has_followed, replica.won_with) = (false, None);
         }
         record.primary = Some(Primary { run: run.clone(), token: at.token, since: self.state.revision() });
-        (record.is_recorded, record.epoch) = (false, self.state.revision());
+        (record.is_recorded, record.is_restored, record.epoch) = (false, false, self.state.revision());
     }
 
     /// Tracks which servers may receive writes, and drops the former candidates that need no more waiting for.
