@@ -55,13 +55,15 @@ fn allowed(name: &str) -> String {
         | "Move" | "Restart" | "Pause" | "ConfirmDead" | "PutPolicy" | "RemoveSet" | "PutSet" | "PinSet" => {
             "n1 n2 operator admin"
         }
-        "put_service" | "remove_service" | "move_service" | "Named" | "Extended" => "n1 n2 operator admin",
+        "put_service" | "remove_service" | "move_service" | "Extended" => "n1 n2 operator admin",
+        "set_max_ttl" | "end_restore_wait" | "drain" | "force_service" => "n1 n2 operator admin",
+        "rearrange" | "step_instances" | "hand_over_service" | "roll_back_service" => "",
         "report_service" => "n1 n2 m1 m2",
         "grant_service" | "time_out_service" | "advance_timers" | "end_drain" => "",
         "put_timer" | "remove_timer" | "pause_timer" | "run_timer" | "declare_timer" | "offer_timers" => {
             "n1 n2 operator admin"
         }
-        "open_timer_worker" | "report_disks" | "report_standby" => "n1 n2 m1",
+        "open_timer_worker" | "report_disks" | "report_standby" | "step_down_service" | "report_replica" => "n1 n2 m1",
         "withdraw_timer_worker" | "finish_timer_runs" => "n1 n2 m1 m2 READERS",
         "ChangeToken" => "n1 n2 admin",
         "Tls" | "Note" => "n1 n2",
@@ -119,9 +121,7 @@ async fn every_command_is_allowed_only_to_its_callers() {
         if let Command::RemoveMachine { machine } = &mut command {
             *machine = "m9".parse().unwrap();
         }
-        let name = if matches!(command, Command::Service(_) | Command::Timer(_))
-            || ["end_drain", "report_disks", "report_standby"].contains(&command.name())
-        {
+        let name = if matches!(command, Command::Service(_) | Command::Timer(_) | Command::Named(_)) {
             command.name().to_owned()
         } else {
             variant(&command)
