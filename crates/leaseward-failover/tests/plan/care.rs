@@ -3,7 +3,7 @@
 use expect_test::{Expect, expect};
 use leaseward_state::policy::Pause;
 use leaseward_state::server::{Failback, FenceLevel, ManagerKind, Wanted};
-use leaseward_state::{Reply, ServerName, UnixMillis};
+use leaseward_state::{Command, Reply, ServerName, Term, UnixMillis};
 
 use crate::world::{World, machines, ms};
 
@@ -486,4 +486,14 @@ fn a_change_that_starts_a_server_anew_where_it_is_is_foreseen() {
     assert_eq!(world.foreseen("a", |spec| spec.priority = 7), []);
     let there = || machines(&["m1"]).pop();
     assert_eq!(world.foreseen("a", |spec| spec.command.push("more".into())), [(there(), there(), Some(30_000))]);
+}
+
+#[test]
+fn server_that_was_stopped_meanwhile_is_not_given_up() {
+    let mut world = World::three();
+    world.server("web", |_| ());
+    world.wanted("web", Wanted::Stopped);
+    let reply =
+        world.apply(Command::GiveUp { server: crate::world::server("web"), why: "crashes".into(), term: Term(1) });
+    assert!(matches!(reply, Reply::Refused(_)), "{reply:?}");
 }

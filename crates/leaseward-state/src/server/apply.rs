@@ -25,7 +25,7 @@ use super::{
 use crate::command::{Assign, Outcome, Reply};
 use crate::event::Event;
 use crate::extension::resolve_extension;
-use crate::feature::{PROVEN_DEAD_MOVES, STARTED_AFRESH};
+use crate::feature::{PROVEN_DEAD_MOVES, REPLICAS, STARTED_AFRESH};
 use crate::lease::apply::grant_lease;
 use crate::lease::{LeaseState, Waiter};
 use crate::limits::{SERVERS_MAX, TEXT_BYTES_MAX};
@@ -413,7 +413,9 @@ pub(crate) fn assign_server(state: &mut State, assign: &Assign, events: &mut Vec
 
 pub(crate) fn give_up(state: &mut State, name: &ServerName, why: &str, events: &mut Vec<Event>) -> Outcome {
     let server = known_server(state, name)?;
-    if !matches!(server.placement, Placement::Unplaced { .. }) {
+    // An operator may have stopped it since the leader planned this.
+    let is_stopped = server.wanted == Wanted::Stopped && state.feature_level() >= REPLICAS;
+    if is_stopped || !matches!(server.placement, Placement::Unplaced { .. }) {
         return Err(Refusal::Outdated(format!("server/{name} is no longer waiting for placement")));
     }
     set_placement(state, name, Placement::Failed { why: why.to_owned() });
