@@ -8,8 +8,17 @@ use crate::{cargo, cargo_command, report};
 const BUILDS: [(&str, usize); 2] = [("--features=", 84), ("--features=config", 132)];
 
 /// Crates that only nodes and agents need.
-const BANNED: &[&str] =
-    &["hyper", "leaseward-failover", "leaseward-node", "leaseward-raft", "openraft", "rcgen", "sled", "x509-parser"];
+const BANNED: &[&str] = &[
+    "hyper",
+    "leaseward-failover",
+    "leaseward-node",
+    "leaseward-raft",
+    "openraft",
+    "prost",
+    "rcgen",
+    "sled",
+    "x509-parser",
+];
 
 /// Returns whether each build is small and passes clippy.
 pub(crate) fn check() -> bool {
