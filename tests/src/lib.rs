@@ -5,10 +5,12 @@
 
 mod asking;
 pub mod chaos;
+pub mod etcd;
 pub mod execs;
 pub mod history;
 pub mod hosts;
 pub mod postgres;
+pub mod processes;
 pub mod relay;
 pub mod site;
 pub mod sockets;
@@ -69,6 +71,8 @@ pub struct Plan {
     pub binary: Option<PathBuf>,
     /// The voters' `[leasing]` section, as [`postgres::Postgres::leasing`] returns it. Without it they use Raft.
     pub leasing: Option<String>,
+    /// Whether the voters serve the etcd API, at [`Lab::etcd`].
+    pub etcd: bool,
 }
 
 impl Default for Plan {
@@ -86,6 +90,7 @@ impl Default for Plan {
             voter_settings: "",
             binary: None,
             leasing: None,
+            etcd: false,
         }
     }
 }
@@ -108,6 +113,7 @@ pub struct Lab {
     voter_data: Vec<PathBuf>,
     apis: Vec<SocketAddr>,
     peers: Vec<SocketAddr>,
+    etcd: Vec<SocketAddr>,
     relays: Vec<Relay>,
     http: reqwest::Client,
     _turn: SemaphorePermit<'static>,
@@ -171,7 +177,9 @@ pub fn free_port() -> u16 {
     }
 }
 
-fn local() -> SocketAddr {
+/// Returns a free loopback address.
+#[must_use]
+pub fn local() -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()))
 }
 
@@ -197,6 +205,7 @@ impl Lab {
             voter_data: Vec::new(),
             apis: (0..plan.voters).map(|_| local()).collect(),
             peers: (0..plan.voters).map(|_| local()).collect(),
+            etcd: (0..plan.voters).filter(|_| plan.etcd).map(|_| local()).collect(),
             relays: Vec::new(),
             http,
             dir,
@@ -231,6 +240,9 @@ impl Lab {
         let voters =
             if plan.voters.is_multiple_of(2) && plan.leasing.is_none() { plan.voters - 1 } else { plan.voters };
         lab.until("the expected number of nodes votes", nodes, (voters, plan.voters - voters)).await;
+        for &address in &lab.etcd {
+            lab.until_some("the etcd port is open", async |_| std::net::TcpStream::connect(address).ok()).await;
+        }
         let connected = async |lab: &Self| lab.status().await?["machines"]["connected"].as_u64();
         if plan.machines > 0 {
             lab.until("all machines are connected", connected, plan.machines as u64).await;
@@ -262,7 +274,8 @@ impl Lab {
             plan.log,
             plan.voter_settings,
         );
-        let text = format!("{text}\n{}", plan.leasing.as_deref().unwrap_or_default());
+        let etcd = if plan.etcd { format!("[etcd]\nlisten = \"{}\"\n", self.etcd[i]) } else { String::new() };
+        let text = format!("{text}\n{etcd}{}", plan.leasing.as_deref().unwrap_or_default());
         let process = self.process(name, &text);
         self.voters.push(process);
     }
@@ -432,6 +445,12 @@ impl Lab {
     #[must_use]
     pub fn peer(&self, i: usize) -> SocketAddr {
         self.peers[i]
+    }
+
+    /// Returns the address where a voter serves the etcd API, if the plan enables it.
+    #[must_use]
+    pub fn etcd(&self, i: usize) -> SocketAddr {
+        self.etcd[i]
     }
 
     /// Returns the relays in front of the voters, if the plan wants them.

@@ -1,33 +1,33 @@
-//! The processes of a peer's cluster and their temporary directory. Dropping them kills and removes everything.
+//! The processes of another system's cluster, such as etcd's.
 
 use std::fs::{self, File};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use leaseward_tests::{free_port, print_logs_of};
 use tempfile::TempDir;
 
-use super::system::NODES;
+use crate::print_logs_of;
 
-pub(super) struct Processes {
+/// Processes and their temporary directory. Dropping them kills and removes everything.
+#[derive(Debug)]
+pub struct Processes {
     nodes: Vec<(Child, Command)>,
     dir: TempDir,
 }
 
 impl Processes {
     /// Starts each node with the command made from its index and its data directory.
-    pub(super) fn start(command: impl Fn(usize, &Path) -> io::Result<Command>) -> io::Result<Self> {
+    pub fn start(nodes: usize, command: impl Fn(usize, &Path) -> io::Result<Command>) -> io::Result<Self> {
         let mut processes = Self { nodes: Vec::new(), dir: tempfile::tempdir()? };
         let logs = processes.dir.path().join("log");
         fs::create_dir(&logs)?;
-        for node in 0..NODES {
+        for node in 0..nodes {
             let data = processes.dir.path().join(format!("n{node}"));
             fs::create_dir(&data)?;
             let log = File::create(logs.join(format!("n{node}.log")))?;
             let mut command = command(node, &data)?;
-            // Both peers read settings from the environment, which could turn off fsync.
+            // etcd and ZooKeeper read settings from the environment, which could turn off fsync.
             command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
             command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
             processes.nodes.push((command.spawn()?, command));
@@ -35,19 +35,22 @@ impl Processes {
         Ok(processes)
     }
 
-    pub(super) fn kill(&mut self, node: usize) {
+    /// Sends SIGKILL and waits for the exit.
+    pub fn kill(&mut self, node: usize) {
         let (child, _) = &mut self.nodes[node];
         child.kill().ok();
         child.wait().ok();
     }
 
-    pub(super) fn restart(&mut self, node: usize) -> io::Result<()> {
+    /// Starts a killed node again, with its data.
+    pub fn restart(&mut self, node: usize) -> io::Result<()> {
         let (child, command) = &mut self.nodes[node];
         *child = command.spawn()?;
         Ok(())
     }
 
-    pub(super) fn print_logs(&self) {
+    /// Prints the end of each log.
+    pub fn print_logs(&self) {
         print_logs_of(&self.dir.path().join("log"));
     }
 }
@@ -57,10 +60,8 @@ impl Drop for Processes {
         for node in 0..self.nodes.len() {
             self.kill(node);
         }
+        if std::thread::panicking() {
+            self.print_logs();
+        }
     }
-}
-
-/// Returns a free loopback address for each node.
-pub(super) fn addresses() -> [SocketAddr; NODES] {
-    std::array::from_fn(|_| (Ipv4Addr::LOCALHOST, free_port()).into())
 }
