@@ -14,6 +14,18 @@ pub(crate) fn micros(mut all: Vec<Duration>) -> Value {
     json!({ "count": all.len(), "p50_us": at(0.5), "p99_us": at(0.99), "max_us": at(1.0) })
 }
 
+/// Returns [`micros`] of the requests that completed in `elapsed`, and their rate.
+pub(crate) fn throughput(took: Vec<Duration>, elapsed: Duration) -> Value {
+    let rate = per_second(took.len(), elapsed);
+    let mut figures = micros(took);
+    figures["per_second"] = json!(rate);
+    figures
+}
+
+pub(crate) fn per_second(count: usize, elapsed: Duration) -> u64 {
+    (count as f64 / elapsed.as_secs_f64()).round() as u64
+}
+
 /// Returns count, minimum, p50, p99 and maximum of some milliseconds.
 pub(crate) fn millis(all: &[f64]) -> Value {
     let at = |share: f64| (at_share(all, share) * 100.0).round() / 100.0;

@@ -12,7 +12,6 @@ mod leases;
 mod load;
 mod members;
 mod outage;
-#[cfg(feature = "peers")]
 mod peers;
 mod postgres;
 mod publish;
@@ -60,8 +59,8 @@ const SYNC: &[(&str, Bench)] = &[("sync", |runtime| failover::on_hosts(runtime, 
 const LONG: &[(&str, Bench)] = &[
     ("members", |runtime| runtime.block_on(members::members())),
     ("load", |runtime| runtime.block_on(load::load())),
-    #[cfg(feature = "peers")]
-    ("peers", |runtime| failover::on_hosts(runtime, peers::compare())),
+    ("peers", |runtime| failover::on_hosts(runtime, peers::all())),
+    ("keys", |runtime| failover::on_hosts(runtime, peers::key_value())),
     ("scale", |runtime| failover::on_hosts(runtime, scale::scale())),
     ("tls", |runtime| runtime.block_on(tls::cost())),
     ("postgres", |runtime| runtime.block_on(postgres::leasing())),

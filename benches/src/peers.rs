@@ -1,41 +1,61 @@
-//! Compares leases in Leaseward, etcd and ZooKeeper (`docs/benchmarks.md` gives the method).
+//! Compares leases and keys in Leaseward, etcd and ZooKeeper (`docs/benchmarks.md` gives the method).
 //!
 //! One system runs at a time, as three nodes on loopback that sync their logs to the same disk. The code in `rows`
 //! measures all of them.
 
 mod etcd;
-mod grpc;
+mod keys;
 mod ours;
-mod processes;
 mod rows;
 mod system;
+#[cfg(feature = "peers")]
 mod zookeeper;
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use self::rows::{ROWS, Workload, measure};
+use self::rows::{KEY_ROWS, LEASE_ROWS, SCALE_ROWS, Workload, measure};
 use crate::figures::ratio;
 use crate::floor;
 use crate::holder::{Http, Library, Result};
 
-const OURS: [&str; 2] = ["library", "http"];
+const OURS: [&str; 3] = ["library", "http", "grpc"];
 const PEERS: [&str; 2] = ["etcd", "zookeeper"];
 
 /// The compared figures, by row and key.
-const FIGURES: [(&str, &str); 6] = [
+const FIGURES: [(&str, &str); 16] = [
     ("acquire-rate", "per_second"),
     ("acquire-latency", "p50_us"),
     ("acquire-latency", "p99_us"),
     ("renewal-rate", "per_second"),
     ("leader-kill", "p50_ms"),
     ("leader-kill", "max_ms"),
+    ("put-rate", "per_second"),
+    ("get-rate", "per_second"),
+    ("put-latency", "p50_us"),
+    ("put-latency", "p99_us"),
+    ("watch-delay", "p50_us"),
+    ("watch-delay", "p99_us"),
+    ("follower-watch-delay", "p50_us"),
+    ("follower-watch-delay", "p99_us"),
+    ("put-leader-kill", "p50_ms"),
+    ("put-leader-kill", "max_ms"),
 ];
 
-/// Measures the systems and rows that the environment selects.
-pub(crate) async fn compare() -> Value {
-    let (names, workload) = match settings() {
+/// Measures every row.
+pub(crate) async fn all() -> Value {
+    compare(&[&OURS[..], &PEERS[..]].concat(), &[LEASE_ROWS, KEY_ROWS, SCALE_ROWS].concat(), 7).await
+}
+
+/// Measures only the key-value rows, with fewer leader kills.
+pub(crate) async fn key_value() -> Value {
+    compare(&["grpc", "etcd"], &[KEY_ROWS, SCALE_ROWS].concat(), 5).await
+}
+
+/// Measures those of the systems and rows that the environment selects.
+async fn compare(systems: &[&'static str], rows: &[&'static str], trials: u32) -> Value {
+    let (names, workload) = match settings(systems, rows, trials) {
         Ok(settings) => settings,
         Err(error) => return json!({ "failed": true, "error": error.to_string() }),
     };
@@ -45,8 +65,11 @@ pub(crate) async fn compare() -> Value {
         let figures = match name {
             "library" => measure::<ours::Voters<Library>>(name, &workload).await,
             "http" => measure::<ours::Voters<Http>>(name, &workload).await,
-            "etcd" => measure::<etcd::Etcd>(name, &workload).await,
-            _ => measure::<zookeeper::ZooKeeper>(name, &workload).await,
+            "grpc" => measure::<ours::Voters<etcd::Session>>(name, &workload).await,
+            "etcd" => measure::<etcd::Members>(name, &workload).await,
+            #[cfg(feature = "peers")]
+            "zookeeper" => measure::<zookeeper::ZooKeeper>(name, &workload).await,
+            _ => Ok(json!({ "left_out": format!("{name} needs the Cargo feature `peers`") })),
         };
         failed |= figures.is_err();
         systems[name] = figures.unwrap_or_else(|error| json!({ "error": error.to_string() }));
@@ -76,16 +99,16 @@ fn ratios(systems: &Value) -> Value {
     ratios
 }
 
-fn settings() -> Result<(Vec<&'static str>, Workload)> {
+fn settings(systems: &[&'static str], rows: &[&'static str], trials: u32) -> Result<(Vec<&'static str>, Workload)> {
     let span = duration("LEASEWARD_FOR", Duration::from_secs(4))?;
-    let trials = std::env::var("LEASEWARD_TRIALS").map_or(Some(7), |text| text.parse().ok());
+    let trials = std::env::var("LEASEWARD_TRIALS").map_or(Some(trials), |text| text.parse().ok());
     let workload = Workload {
-        rows: selection("LEASEWARD_ROWS", &ROWS)?,
+        rows: selection("LEASEWARD_ROWS", rows)?,
         span: Some(span).filter(|span| !span.is_zero()).ok_or("LEASEWARD_FOR must be longer than zero")?,
         warm_up: duration("LEASEWARD_WARM_UP", Duration::from_secs(15))?,
         trials: trials.filter(|trials| *trials > 0).ok_or("LEASEWARD_TRIALS must be a positive number")?,
     };
-    Ok((selection("LEASEWARD_SYSTEMS", &[OURS, PEERS].concat())?, workload))
+    Ok((selection("LEASEWARD_SYSTEMS", systems)?, workload))
 }
 
 fn duration(variable: &str, default: Duration) -> Result<Duration> {

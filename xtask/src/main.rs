@@ -36,7 +36,7 @@ const USAGE: &str = "cargo xtask TASK
   fuzz         fuzz the decoders
   upgrade      upgrade a running cluster from each baseline release";
 
-/// Enables the comparison with etcd and ZooKeeper. It changes no other crate's features.
+/// Enables the comparison with ZooKeeper. It changes no other crate's features.
 const PEERS: &str = "--features=leaseward-benches/peers";
 
 fn main() -> ExitCode {

@@ -1,4 +1,4 @@
-//! Leaseward in the comparison, with default timing, through the library or through HTTP.
+//! Leaseward in the comparison, with default timing, through the library, HTTP or the etcd API.
 
 use std::marker::PhantomData;
 use std::net::SocketAddr;
@@ -6,8 +6,9 @@ use std::net::SocketAddr;
 use leaseward::Cluster;
 use leaseward::types::{Command, Renewal, Renewed, Reply, Revision, SessionId};
 use leaseward_http::model;
-use leaseward_tests::{Lab, PATIENCE};
+use leaseward_tests::{Lab, PATIENCE, Plan};
 
+use super::etcd::Session;
 use super::system::{Client, OUTSTANDING, System};
 use crate::holder::{Holder, Http, Library, Result, TTL};
 use crate::leases::quiet;
@@ -25,6 +26,10 @@ impl Api for Http {
     const ADDRESS: fn(&Lab, usize) -> SocketAddr = Lab::api;
 }
 
+impl Api for Session {
+    const ADDRESS: fn(&Lab, usize) -> SocketAddr = Lab::etcd;
+}
+
 pub(super) struct Voters<A> {
     lab: Lab,
     api: PhantomData<A>,
@@ -34,7 +39,7 @@ impl<A: Api> System for Voters<A> {
     type Client = A;
 
     async fn start() -> Result<Self> {
-        Ok(Self { lab: Lab::start(quiet()).await, api: PhantomData })
+        Ok(Self { lab: Lab::start(Plan { etcd: A::IS_GRPC, ..quiet() }).await, api: PhantomData })
     }
 
     fn address(&self, node: usize) -> SocketAddr {

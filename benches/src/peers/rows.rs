@@ -9,14 +9,20 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::system::{Client, NODES, OUTSTANDING, System};
-use crate::figures::{micros, millis};
+use super::keys::{self, Operation, SMALL};
+use super::system::{CLIENTS, Client, NODES, OUTSTANDING, System, in_parallel};
+use crate::figures::{millis, per_second, throughput};
 use crate::holder::{Holder, Result, new_name, timed_acquire};
 
-/// The rows in the order in which they run. The last one restarts nodes, which undoes the warm-up.
-pub(super) const ROWS: [&str; 4] = ["acquire-rate", "acquire-latency", "renewal-rate", "leader-kill"];
+/// The rows that every system has. The last one restarts nodes, which undoes the warm-up.
+pub(super) const LEASE_ROWS: &[&str] = &["acquire-rate", "acquire-latency", "renewal-rate", "leader-kill"];
 
-const CLIENTS: usize = 64;
+/// The rows that need the etcd API.
+pub(super) const KEY_ROWS: &[&str] =
+    &["put-rate", "get-rate", "put-latency", "watch-delay", "follower-watch-delay", "put-leader-kill"];
+
+/// The row that needs the etcd API and an empty store.
+pub(super) const SCALE_ROWS: &[&str] = &["put-scale"];
 
 /// Leases that a client acquires before all are released. The total must stay below Leaseward's session limit.
 const HELD_MAX: usize = 1_500;
@@ -26,49 +32,74 @@ const ATTEMPT_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) struct Workload {
     pub(super) rows: Vec<&'static str>,
-    /// The measured time of each row except `leader-kill`.
+    /// The measured time of each row except the leader kills.
     pub(super) span: Duration,
-    /// How long all clients acquire leases before the first row.
+    /// How long all clients acquire leases before the first lease row.
     pub(super) warm_up: Duration,
     /// The number of leader kills.
     pub(super) trials: u32,
 }
 
-/// Starts a system and returns its figures by row.
+/// Returns a system's figures by row. Each group of rows gets a new cluster.
 pub(super) async fn measure<S: System>(name: &str, workload: &Workload) -> Result<Value> {
     if let Some(package) = S::missing() {
         let why = format!("{name} needs the Debian package {package}");
         eprintln!("left out: {why}");
         return Ok(json!({ "left_out": why }));
     }
-    let mut system = S::start().await?;
-    let limit = (workload.warm_up + workload.span) * 10 + PATIENCE * (1 + workload.trials);
-    let figures = timeout(limit, run(&mut system, name, workload)).await;
-    figures.unwrap_or_else(|_| Err(format!("timed out after {limit:?}").into())).inspect_err(|_| system.print_logs())
+    let groups: &[&[&str]] = if S::Client::IS_GRPC { &[LEASE_ROWS, KEY_ROWS, SCALE_ROWS] } else { &[LEASE_ROWS] };
+    let mut figures = json!({});
+    for group in groups.iter().filter(|group| group.iter().any(|row| workload.rows.contains(row))) {
+        let mut system = S::start().await?;
+        let limit = (workload.warm_up + workload.span) * 10 + PATIENCE * (2 + workload.trials);
+        let ran = timeout(limit, run(&mut system, name, group, workload, &mut figures)).await;
+        ran.unwrap_or_else(|_| Err(format!("timed out after {limit:?}").into()))
+            .inspect_err(|_| system.print_logs())?;
+    }
+    Ok(figures)
 }
 
-async fn run<S: System>(system: &mut S, name: &str, workload: &Workload) -> Result<Value> {
+/// Adds the selected rows of one group to `figures`.
+async fn run<S: System>(
+    system: &mut S,
+    name: &str,
+    group: &[&'static str],
+    workload: &Workload,
+    figures: &mut Value,
+) -> Result<()> {
     let leader = system.address(ready(system).await?);
-    let mut figures = json!({ "version": system.version().await? });
-    check_exclusion::<S::Client>(leader).await?;
-    acquires::<S::Client>(leader, CLIENTS, workload.warm_up).await?;
-    for &row in &workload.rows {
-        let leader = system.address(ready(system).await?);
+    figures["version"] = json!(system.version().await?);
+    if group == LEASE_ROWS {
+        check_exclusion::<S::Client>(leader).await?;
+        acquires::<S::Client>(leader, CLIENTS, workload.warm_up).await?;
+    } else if group == KEY_ROWS {
+        SMALL.create(leader, 0).await?;
+    }
+    for &row in group.iter().filter(|row| workload.rows.contains(row)) {
+        let node = ready(system).await?;
+        let (leader, follower) = (system.address(node), system.address((node + 1) % NODES));
         let load = async |span| match row {
             "acquire-rate" => acquires::<S::Client>(leader, CLIENTS, span).await,
             "acquire-latency" => acquires::<S::Client>(leader, 1, span).await,
+            "put-rate" => SMALL.load(leader, Operation::Put, CLIENTS, span).await,
+            "get-rate" => SMALL.load(leader, Operation::Get, CLIENTS, span).await,
+            "put-latency" => SMALL.load(leader, Operation::Put, 1, span).await,
+            "watch-delay" => keys::watch_delay(leader, leader, span).await,
+            "follower-watch-delay" => keys::watch_delay(leader, follower, span).await,
             _ => renewals::<S::Client>(leader, span).await,
         };
-        figures[row] = if row == "leader-kill" {
-            leader_kills(system, workload.trials).await?
-        } else {
-            // Each row has code paths of its own to warm up.
-            load(workload.warm_up / 15).await?;
-            load(workload.span).await?
+        figures[row] = match row {
+            "leader-kill" | "put-leader-kill" => leader_kills(system, workload.trials).await?,
+            "put-scale" => keys::put_scale(leader, workload.span).await?,
+            _ => {
+                // Each row has code paths of its own to warm up.
+                load(workload.warm_up / 15).await?;
+                load(workload.span).await?
+            }
         };
         eprintln!("{name}: {row}: {}", figures[row]);
     }
-    Ok(figures)
+    Ok(())
 }
 
 /// Waits until a write succeeds through every node, and returns the leader.
@@ -123,10 +154,7 @@ async fn acquires<H: Holder>(address: SocketAddr, clients: usize, span: Duration
         took.extend(samples.concat());
         in_parallel(holders.into_iter().map(H::close)).await?;
     }
-    let rate = per_second(took.len(), elapsed);
-    let mut figures = micros(took);
-    figures["per_second"] = json!(rate);
-    Ok(figures)
+    Ok(throughput(took, elapsed))
 }
 
 async fn renewals<C: Client>(address: SocketAddr, span: Duration) -> Result<Value> {
@@ -182,14 +210,4 @@ async fn first_write<C: Client>(survivors: &[SocketAddr]) {
             return;
         }
     }
-}
-
-async fn in_parallel<T: Send + 'static>(
-    tasks: impl Iterator<Item = impl Future<Output = Result<T>> + Send + 'static>,
-) -> Result<Vec<T>> {
-    tasks.collect::<JoinSet<_>>().join_all().await.into_iter().collect()
-}
-
-fn per_second(count: usize, elapsed: Duration) -> u64 {
-    (count as f64 / elapsed.as_secs_f64()).round() as u64
 }

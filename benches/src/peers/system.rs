@@ -2,9 +2,14 @@
 
 use std::net::SocketAddr;
 
+use tokio::task::JoinSet;
+
 use crate::holder::{Holder, Result};
 
 pub(super) const NODES: usize = 3;
+
+/// The connections of a row that measures a rate.
+pub(super) const CLIENTS: usize = 64;
 
 /// Renewals that a connection sends before it waits for their responses.
 pub(super) const OUTSTANDING: usize = 16;
@@ -38,6 +43,9 @@ pub(super) trait System: Sized {
 
 /// The operations of a client other than acquires.
 pub(super) trait Client: Holder {
+    /// Whether it uses the etcd API, which the key-value rows need.
+    const IS_GRPC: bool = false;
+
     /// A connection and the sessions that it renews.
     type Renewer: Send + 'static;
 
@@ -46,8 +54,15 @@ pub(super) trait Client: Holder {
     /// Sends [`OUTSTANDING`] renewals together, and checks that each succeeded.
     fn renew(renewer: &mut Self::Renewer) -> impl Future<Output = Result<()>> + Send;
 
-    /// Connects and commits one write, which opens a session.
+    /// Connects and commits one write. By default, the write opens a session.
     fn write(address: SocketAddr) -> impl Future<Output = Result<()>> + Send {
         async move { Self::connect(address).await.map(drop) }
     }
+}
+
+/// Runs each client as its own task.
+pub(super) async fn in_parallel<T: Send + 'static>(
+    tasks: impl Iterator<Item = impl Future<Output = Result<T>> + Send + 'static>,
+) -> Result<Vec<T>> {
+    tasks.collect::<JoinSet<_>>().join_all().await.into_iter().collect()
 }

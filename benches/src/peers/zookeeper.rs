@@ -7,10 +7,11 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 
+use leaseward_tests::local;
+use leaseward_tests::processes::Processes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-use super::processes::{Processes, addresses};
 use super::system::{Client, NODES, OUTSTANDING, System};
 use crate::holder::{Holder, Result, TTL};
 use crate::sync::is_installed;
@@ -55,10 +56,11 @@ impl System for ZooKeeper {
     }
 
     async fn start() -> Result<Self> {
+        let addresses = || [(); NODES].map(|()| local());
         let (clients, peers, elections) = (addresses(), addresses(), addresses());
         let member = |i: usize| format!("server.{}={}:{};{}", i + 1, peers[i], elections[i].port(), clients[i]);
         let members = (0..NODES).map(member).collect::<Vec<_>>().join("\n");
-        let processes = Processes::start(|node, data| {
+        let processes = Processes::start(NODES, |node, data| {
             let (file, ttl) = (data.join("zoo.cfg"), TTL.as_millis());
             fs::write(&file, format!("{SETTINGS}maxSessionTimeout={ttl}\ndataDir={}\n{members}\n", data.display()))?;
             fs::write(data.join("myid"), (node + 1).to_string())?;
