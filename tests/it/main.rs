@@ -27,6 +27,7 @@ mod connections;
 mod console;
 mod crash;
 mod demo;
+mod etcd_clients;
 mod etcd_differential;
 mod failover;
 mod forgotten;
