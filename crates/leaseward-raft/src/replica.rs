@@ -149,10 +149,17 @@ impl Replica {
         self.parts.view.published()
     }
 
-    /// Follows everything but leases and sessions, for work that is too costly to repeat after each acquire.
+    /// Follows everything but leases, sessions and keys, for work that is too costly to repeat after each acquire.
     #[must_use]
     pub fn objects(&self) -> Subscription {
         self.parts.view.subscribe([Topic::Objects])
+    }
+
+    /// Follows the key-value store.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn keys(&self) -> Subscription {
+        self.parts.view.subscribe([Topic::Keys])
     }
 
     /// Watches the term in which this node leads and has applied the entries of earlier terms.

@@ -9,18 +9,22 @@
 //! The receiving node checks a request when it arrives. The state machine checks each command again when it applies it.
 
 pub(crate) mod apply;
+pub(crate) mod command;
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::config::Digest;
+use crate::doc::document;
+use crate::feature::KEYS;
 use crate::limits::{ACCESS_TOKENS_MAX, ROLES_MAX, TEXT_BYTES_MAX};
 use crate::name::{LeaseName, SetName, TokenName, check};
 use crate::refusal::Refusal;
-use crate::table::Single;
+use crate::table::{Single, Table};
 use crate::token::UnixMillis;
 
 #[doc(hidden)]
@@ -167,8 +171,12 @@ impl FromStr for Role {
             None if text == "metrics" => Self::Metrics,
             Some(("publisher", sets)) => Self::Publisher(sets.to_owned()),
             Some(("holder", prefix)) => Self::Holder(prefix.to_owned()),
+            Some(("keys", _)) => {
+                let fix = "create the token with `leaseward token create` or `Cluster::create_key_token`";
+                return Err(Refusal::Invalid(format!("the role `{text}` cannot be given here: {fix}")));
+            }
             _ => {
-                let roles = "metrics, viewer, operator, publisher:SET, holder:PREFIX or admin";
+                let roles = "metrics, viewer, operator, publisher:SET, holder:PREFIX, keys:PREFIX or admin";
                 return Err(Refusal::Invalid(format!("unknown role `{text}`: expected {roles}")));
             }
         };
@@ -249,10 +257,18 @@ impl Access {
     }
 }
 
+document! {
+    /// The `keys:PREFIX` roles of one token.
+    struct KeyRoles {
+        prefixes: Vec<String> = since KEYS,
+    }
+}
+
 /// The access tokens' part of the state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AccessTokens {
     current: Single<Access>,
+    keys: Table<TokenName, Arc<KeyRoles>>,
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ pub mod feature;
 use std::collections::BTreeSet;
 
 use crate::access::Permission;
-use crate::access::apply::change_token;
+use crate::access::apply::{change_token, create_key_token};
 use crate::audit::Principal;
 use crate::audit::apply::record_audit;
 use crate::command::info::{CommandInfo, Proposer};
@@ -18,6 +18,7 @@ use crate::config::apply::rollout::{pin_set, put_set, resync, steer_rollout, ste
 use crate::config::apply::{publish_sets, remove_set, report_sync};
 use crate::event::Event;
 use crate::extension::Extension;
+use crate::kv::apply::apply_kv;
 use crate::lease::apply::restore_wait::{is_withheld, withheld};
 use crate::lease::apply::{acquire_lease, apply_lease, end_delay, release, revoke, unavailable, withdraw};
 use crate::limits::{ATOMIC_COMMANDS_MAX, MACHINES_MAX, SESSIONS_MAX};
@@ -71,12 +72,17 @@ pub(crate) fn execute(state: &mut State, entry: &Entry, events: &mut Vec<Event>)
 
 fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<Event>) -> Outcome {
     check_feature_level(state, command)?;
-    // Rule R5: a leader's decision counts only in its own term.
-    if let Proposer::Leader(decided) = command.info().proposer
-        && decided != term
-    {
-        let why = format!("the command was decided in term {decided}, but appended in term {term}");
-        return Err(Refusal::Outdated(why));
+    match command.info().proposer {
+        // Rule R5: a leader's decision counts only in its own term.
+        Proposer::Leader(decided) if decided != term => {
+            let why = format!("the command was decided in term {decided}, but appended in term {term}");
+            return Err(Refusal::Outdated(why));
+        }
+        // The session of a key lease serves only that lease.
+        Proposer::Client(Some(session)) if state.kv.lease_of(session).is_some() => {
+            return Err(Refusal::NoSession { session });
+        }
+        _ => {}
     }
     match command {
         Command::OpenSession { name, ttl_ms } => open_session(state, name, *ttl_ms, events),
@@ -137,6 +143,8 @@ fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<E
             NamedCommand::Rearrange(command) => rearrange(state, command, events),
             NamedCommand::Replica(command) => apply_replica(state, command, events),
             NamedCommand::Lease(command) => apply_lease(state, command, events),
+            NamedCommand::Kv(command) => apply_kv(state, command),
+            NamedCommand::KeyToken(command) => create_key_token(state, command, events),
             NamedCommand::Drain(command) => apply_drain(state, command, events),
         },
         Command::Extended { put, extension } => put_extended(state, put, extension.get()?, events),

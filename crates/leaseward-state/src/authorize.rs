@@ -6,6 +6,7 @@
 //!   that opened it. Only an operator may act on another's.
 //! - A command takes effect only if its caller's credential is valid when the command is applied.
 
+use crate::access::command::CreateKeyToken;
 use crate::access::{Credential, Permission};
 use crate::audit::Principal;
 use crate::command::Command;
@@ -42,6 +43,7 @@ impl State {
             None => denied("the token was revoked"),
             Some(token) if token.is_over(now) => denied("the token has expired"),
             Some(_) if matches!(principal, Principal::Program(_)) => Ok(()),
+            Some(_) if self.key_access_of(principal).judge(command) == Some(true) => Ok(()),
             Some(token) if self.needs(command).iter().all(|need| token.may(need)) => {
                 self.check_owner(principal, command)
             }
@@ -59,6 +61,9 @@ impl State {
     pub fn check_owner(&self, who: &Principal, command: &Command) -> Result<(), Refusal> {
         if let Command::Atomic { commands, .. } = command {
             return commands.iter().try_for_each(|part| self.check_owner(who, part));
+        }
+        if let Some(id) = self.session_of(command).filter(|id| self.kv.lease_of(*id).is_some()) {
+            return Err(Refusal::Denied(format!("session {id} belongs to a key lease: use the etcd API")));
         }
         let Some((id, owner)) = self.session_of(command).and_then(|id| Some((id, self.opener(id)?))) else {
             return Ok(());
@@ -193,7 +198,8 @@ impl State {
                 Proposer::Leader(_) | Proposer::Node => false,
                 Proposer::Agent(machine) => machine.is_some_and(is),
                 Proposer::Client(Some(session)) if !self.may_use(who, session) => false,
-                Proposer::Client(_) | Proposer::Operator => {
+                Proposer::KeyUser if self.key_access_of(who).judge(command) == Some(true) => true,
+                Proposer::Client(_) | Proposer::Operator | Proposer::KeyUser => {
                     self.grants(who, &Permission::Look) && self.needs(command).iter().all(|need| self.grants(who, need))
                 }
             },
@@ -243,7 +249,7 @@ impl State {
         }
     }
 
-    /// Returns the permissions that an access token needs for a command.
+    /// Returns the permissions that an access token needs for a command. A `keys:PREFIX` role may do instead.
     #[must_use]
     pub fn needs(&self, command: &Command) -> Vec<Permission> {
         match command {
@@ -263,13 +269,16 @@ impl State {
                 vec![Permission::Administer]
             }
             Command::Atomic { commands, .. } => commands.iter().flat_map(|part| self.needs(part)).collect(),
+            _ if CreateKeyToken::of(command).is_some() => vec![Permission::Administer],
             _ => vec![Permission::Operate],
         }
     }
 
     fn needs_to_use(&self, id: SessionId) -> Vec<Permission> {
         let leases = match self.session(id) {
-            Some(_) if self.session_machine(id).is_some() => return vec![Permission::Operate],
+            Some(_) if self.session_machine(id).is_some() || self.kv.lease_of(id).is_some() => {
+                return vec![Permission::Operate];
+            }
             Some(session) if !session.leases.is_empty() => Some(&session.leases),
             _ => self.leases.awaited_by(id).filter(|awaited| !awaited.is_empty()),
         };

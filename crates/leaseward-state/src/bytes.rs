@@ -71,7 +71,7 @@ impl<'de> Deserialize<'de> for SharedBytes {
                 Ok(bytes.into())
             }
         }
-        // Borrowed from the message if they can be, and copied once.
-        deserializer.deserialize_bytes(Bytes)
+        // The CBOR decoder lends at most 4 KiB.
+        deserializer.deserialize_byte_buf(Bytes)
     }
 }

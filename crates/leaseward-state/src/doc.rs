@@ -174,6 +174,12 @@ mod tests {
     }
 
     #[test]
+    fn a_large_document_is_read_inside_another() {
+        let large = RawDoc { level: DOCUMENTS, body: vec![0; 10_000].into() };
+        assert_eq!(from_cbor(&to_cbor(&large)), Some(large));
+    }
+
+    #[test]
     fn a_later_field_is_refused_and_passed_on_unchanged() {
         let sent = to_cbor(&RawDoc::new(&New { a: 1, b: Some(false) }));
         let received: Doc<Old> = from_cbor(&sent).unwrap();

@@ -1,6 +1,8 @@
 //! Unstable: items that only Leaseward's other crates need. They may change in any release.
 
+pub use crate::access::command::{CreateKeyToken, KEYS_ROLE};
 pub use crate::code::{CodedError, is_temporary_rejection};
+pub use crate::command::named::{create_token, is_key_traffic};
 pub use crate::config::extension::SetExtension;
 pub use crate::doc::{Doc, Document, RawDoc};
 pub use crate::extended::{Extended, Extensions, Orders};
@@ -30,3 +32,19 @@ pub use crate::standby::query::Standby;
 pub use crate::standby::spec::StandbyCheck;
 pub use crate::timer::poll::TimerPoll;
 pub use crate::timer::spec::TimerExtension;
+
+/// The key-value store.
+pub mod kv {
+    pub use crate::kv::access::KeyAccess;
+    pub use crate::kv::command::{ImportStep, KvCommand, granted_ttl};
+    pub use crate::kv::error::KvError;
+    pub use crate::kv::query::{Changes, KeyEvent, KvUsage, OpResult, RangeResult, TxnResult};
+    pub use crate::kv::reply::{TxnOutcome, number_of};
+    pub use crate::kv::spec::{Bytes, KeyRange, KeyValue};
+    pub use crate::kv::txn::{Compare, Delete, Op, Put, Range, Relation, SortBy, Target, Txn};
+    pub use crate::kv::{KeyLease, KvStore};
+    pub use crate::limits::keys::{
+        HISTORY_BYTES_MAX, HISTORY_REVISIONS_MAX, KEY_LEASES_MAX, KEY_TTL_SECONDS, QUOTA_BYTES, QUOTA_BYTES_MAX,
+        RECORD_OVERHEAD_BYTES, TXN_DEPTH_MAX, TXN_OPS_MAX,
+    };
+}

@@ -1,4 +1,4 @@
-//! Leaseward's replicated state machine: sessions, leases, machines, servers and config sets.
+//! Leaseward's replicated state machine: sessions, leases, machines, servers, config sets and keys.
 //!
 //! [`State`] is a value. [`State::apply`] takes an [`Entry`] with one [`Command`], and returns a [`Reply`] and
 //! [`Event`]s. It uses no clock, disk, network or randomness, so the same entries produce the same state on every
@@ -31,6 +31,7 @@ pub mod feature;
 #[doc(hidden)]
 pub mod internal;
 pub mod invariants;
+mod kv;
 pub mod label;
 pub mod lease;
 mod legacy;

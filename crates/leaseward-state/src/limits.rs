@@ -1,5 +1,7 @@
 //! The limits of the replicated state, each with its unit and reason.
 
+pub(crate) mod keys;
+
 /// Longest name of an object, in bytes: it must fit a file name together with our own suffixes.
 pub const NAME_BYTES_MAX: usize = 128;
 

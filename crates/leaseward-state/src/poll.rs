@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 
 use crate::audit::Principal;
 use crate::doc::from_cbor;
+use crate::kv::is_key_table;
 use crate::name::{LeaseName, MachineName};
 use crate::record::RecordKey;
 use crate::state::State;
@@ -68,7 +69,9 @@ pub enum Topic {
     Tokens,
     /// All documents of the table with this name.
     Table(Box<str>),
-    /// Everything that an acquire or a release leaves unchanged.
+    /// The key-value store.
+    Keys,
+    /// Everything that an acquire, a release or a write of keys leaves unchanged.
     Objects,
 }
 
@@ -85,6 +88,7 @@ impl Topic {
             RecordKey::Set(_) => [Some(Self::Sets), object],
             RecordKey::Timer(_) => [Some(Self::Timers), object],
             RecordKey::Access => [Some(Self::Tokens), object],
+            RecordKey::Doc(table, _) if is_key_table(table) => [Some(Self::Keys), None],
             RecordKey::Doc(table, _) => [Some(Self::Table(table.clone())), object],
             _ => [None, object],
         }

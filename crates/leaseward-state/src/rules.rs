@@ -62,6 +62,16 @@ pub enum SafetyRule {
     StandbyFit,
     /// A server does not start beside one that anti-affinity keeps apart from it.
     AntiAffinity,
+    /// A transaction on keys runs its first branch only if its conditions hold.
+    KeyCompare,
+    /// The end of a lease deletes its keys.
+    KeyLeaseEnd,
+    /// A watch behind the compaction point fails, and skips no change.
+    KeyCompacted,
+    /// The leases of keys outlast a restore by their TTL.
+    KeyRestoreLeases,
+    /// The revisions of keys after a restore exceed all earlier ones.
+    KeyRestoreRevision,
 }
 
 #[cfg(feature = "mutants")]

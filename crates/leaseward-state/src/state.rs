@@ -72,6 +72,7 @@ capabilities! {
     standbys: crate::standby::Standbys,
     timers: crate::timer::Timers,
     config: crate::config::Config,
+    kv: crate::kv::KvStore,
     policy: crate::policy::ClusterPolicy,
     access: crate::access::AccessTokens,
     tls: crate::tls::Certificates,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::{Action, AuditLog, AuditRecord, Principal};
 use crate::command::Command;
+use crate::command::named::is_key_traffic;
 use crate::limits::LEDGER_MAX;
 use crate::record::stored::stored;
 use crate::server::Wanted;
@@ -46,11 +47,11 @@ pub(crate) fn record_audit(state: &mut State, principal: &Principal, actions: Ve
 }
 
 impl Command {
-    /// Returns what the audit log says about the command. Sessions, leases and reports are not audited.
+    /// Returns what the audit log says about the command. Sessions, leases, keys and reports are not audited.
     pub(crate) fn actions(&self) -> Vec<Action> {
         let one = |action: &str, object: String| vec![Action { action: action.to_owned(), object }];
         match self {
-            _ if self.is_of_programs() => Vec::new(),
+            _ if self.is_of_programs() || is_key_traffic(self) => Vec::new(),
             Self::Atomic { commands, .. } => commands.iter().flat_map(Self::actions).collect(),
             Self::Note(action) => vec![action.clone()],
             Self::Publish { sets, .. } => {

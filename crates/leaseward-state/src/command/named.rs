@@ -3,9 +3,11 @@
 use serde::{Deserialize, Serialize};
 
 use super::Command;
-use crate::command::info::CommandInfo;
+use crate::access::AccessToken;
+use crate::access::command::CreateKeyToken;
+use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::{Doc, Document};
-use crate::name::ServiceName;
+use crate::name::{ServiceName, TokenName};
 use crate::service::replication::command::{ReplicaAction, ReplicaCommand};
 
 macro_rules! named_commands {
@@ -45,6 +47,35 @@ named_commands! {
     Replica(ReplicaCommand),
     Lease(crate::lease::command::LeaseCommand),
     Drain(crate::machine::drain::DrainCommand),
+    Kv(crate::kv::command::KvCommand),
+    KeyToken(CreateKeyToken),
+}
+
+/// Returns the command that creates a token, which also has the role `keys:PREFIX` for each of `prefixes`.
+#[must_use]
+pub fn create_token(name: TokenName, token: AccessToken, prefixes: Vec<String>) -> Command {
+    if prefixes.is_empty() {
+        return Command::ChangeToken { name, by: token.by.clone(), token: Some(Box::new(token)) };
+    }
+    CreateKeyToken { name, token, prefixes }.into()
+}
+
+impl CreateKeyToken {
+    /// Returns the command, if it is of this kind.
+    #[must_use]
+    pub fn of(command: &Command) -> Option<&Self> {
+        let Command::Named(named) = command else { return None };
+        if let Ok(NamedCommand::KeyToken(create)) = named.get() { Some(create) } else { None }
+    }
+}
+
+/// Returns whether a command comes from a client of the key-value store. Such commands yield to all others.
+#[must_use]
+pub fn is_key_traffic(command: &Command) -> bool {
+    match command {
+        Command::As { command, .. } | Command::Authorized { command, .. } => is_key_traffic(command),
+        _ => matches!(command.info().proposer, Proposer::KeyUser),
+    }
 }
 
 impl ReplicaAction {

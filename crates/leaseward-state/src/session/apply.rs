@@ -72,10 +72,12 @@ pub(crate) fn finish_sessions(state: &mut State, ids: &[SessionId], why: Session
         let why = if why == SessionEnd::Expired && state.is_session_idle(*id) { SessionEnd::Idle } else { why };
         let Some(session) = state.sessions.all.remove(id) else { continue };
         state.sessions.openers.remove(id);
+        if state.kv.lease_of(*id).is_none() {
+            events.push(Event::SessionEnded { session: *id, owner: session.owner.clone(), why });
+        }
         for capability in CAPABILITIES {
             (capability.session_ended)(state, &session, why);
         }
-        events.push(Event::SessionEnded { session: *id, owner: session.owner.clone(), why });
         ended.push(session);
     }
     remove_waiters(state, ids);

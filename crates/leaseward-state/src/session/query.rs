@@ -9,9 +9,13 @@ use crate::state::State;
 use crate::token::SessionId;
 
 impl State {
-    /// Returns the open sessions by ascending ids.
+    /// Returns the open sessions by ascending ids, except those of key leases.
     pub fn sessions(&self) -> impl Iterator<Item = (&SessionId, &Session)> {
-        self.sessions.all.iter().map(|(name, found)| (name, &**found))
+        self.sessions
+            .all
+            .iter()
+            .filter(|(id, _)| self.kv.lease_of(**id).is_none())
+            .map(|(name, found)| (name, &**found))
     }
 
     /// Returns an open session.
@@ -26,11 +30,11 @@ impl State {
         self.sessions.openers.get(&session).map(Arc::as_ref)
     }
 
-    /// Returns whether the token that opened a session was revoked.
+    /// Returns whether a session must not be renewed: its token was revoked, or it is from before a restore.
     #[doc(hidden)]
     #[must_use]
     pub fn is_session_revoked(&self, id: SessionId) -> bool {
-        matches!(self.opener(id), Some(Principal::RevokedToken(_)))
+        matches!(self.opener(id), Some(Principal::RevokedToken(_))) || self.kv.is_restored(id)
     }
 
     /// Returns whether a client's session has held a lease, and now has no lease, queue entry or other purpose.
@@ -38,6 +42,9 @@ impl State {
     #[must_use]
     pub fn is_session_idle(&self, id: SessionId) -> bool {
         let Some(session) = self.session(id) else { return false };
+        if let Some(lease) = self.kv.lease_of(id) {
+            return self.kv.lease_keys(lease).next().is_none();
+        }
         self.feature_level() >= IDLE_SESSIONS
             && matches!(session.owner, Owner::Client(_))
             && session.leases.is_empty()

@@ -31,7 +31,7 @@ pub(crate) struct Hooks {
     pub(crate) clock_stepped: fn(&mut State, ClockStep),
     /// A command was applied, with these events.
     pub(crate) applied: fn(&mut State, &mut Vec<Event>),
-    /// A new generation begins from the second state, that of a backup. All sessions have ended.
+    /// A new generation begins from the second state, that of a backup. Only the sessions of key leases remain.
     pub(crate) restored: fn(&mut State, &State, &mut Vec<Event>),
 }
 

@@ -4,6 +4,7 @@
 //! - Fencing tokens, revisions, session IDs and version numbers continue above anything that the previous
 //!   generation may have issued after the backup.
 //! - Every session ends, and no lease is granted again before its holder's TTL has passed.
+//!   The session of a key lease stays for one more TTL instead, so that its keys outlast their holder.
 //! - Servers count as lost, and need a fencing proof or a grace period as after any loss.
 //! - The data in the backup is otherwise preserved.
 //!
@@ -40,7 +41,10 @@ impl State {
         let mut events = vec![Event::Restored { from: self.revision, generation: state.generation }];
 
         // Sessions end as if superseded: their leases are withheld for a full TTL.
-        let sessions: Vec<SessionId> = state.sessions().map(|(id, _)| *id).collect();
+        let mut sessions: Vec<SessionId> = state.sessions().map(|(id, _)| *id).collect();
+        if SafetyRule::KeyRestoreLeases.is_disabled() {
+            sessions.extend(self.kv.leases().filter_map(|id| Some(self.kv.lease(id)?.session)));
+        }
         finish_sessions(&mut state, &sessions, SessionEnd::Superseded, &mut events);
         for capability in CAPABILITIES {
             (capability.restored)(&mut state, self, &mut events);

@@ -1,0 +1,35 @@
+//! The command that creates a token with `keys:PREFIX` roles, which the released `Role` cannot hold.
+
+use serde::{Deserialize, Serialize};
+
+use super::AccessToken;
+use crate::command::info::{CommandInfo, Proposer};
+use crate::doc::Document;
+use crate::feature::KEYS;
+use crate::name::TokenName;
+
+/// Precedes the prefix in the text of such a role.
+pub const KEYS_ROLE: &str = "keys:";
+
+/// Creates an access token that reaches keys.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CreateKeyToken {
+    /// The token's name.
+    pub name: TokenName,
+    /// The token, with its other roles.
+    pub token: AccessToken,
+    /// The prefixes of its keys.
+    pub prefixes: Vec<String>,
+}
+
+impl Document for CreateKeyToken {
+    fn level(&self) -> u32 {
+        KEYS
+    }
+}
+
+impl CreateKeyToken {
+    pub(crate) fn info(&self) -> CommandInfo<'_> {
+        Proposer::Operator.command("create_token").on("token", self.name.as_str())
+    }
+}

@@ -1,0 +1,154 @@
+//! The rules of the key-value store. Each command makes all its checks before its first change.
+
+mod compact;
+mod import;
+mod leases;
+
+use std::sync::Arc;
+
+use super::command::KvCommand;
+use super::error::KvError;
+use super::history::END;
+use super::reply::{TxnOutcome, number};
+use super::spec::KeyValue;
+use super::txn::{Op, Put, Txn};
+use super::{ClientUrl, KvStore};
+use crate::command::Outcome;
+use crate::feature::KEYS;
+use crate::limits::keys::QUOTA_BYTES_MAX;
+use crate::limits::{ANEW_REVISIONS, TEXT_BYTES_MAX};
+use crate::refusal::Refusal;
+use crate::rules::SafetyRule;
+use crate::state::State;
+use crate::state::capability::{Capability, Hooks};
+
+impl Capability for KvStore {
+    const HOOKS: Hooks = Hooks {
+        loaded: |state| {
+            state.kv.history.reindex();
+            state.kv.sessions = state.kv.leases.iter().map(|(id, lease)| (lease.session, *id)).collect();
+        },
+        check_invariants: check_store,
+        session_ended: |state, session, _| leases::end(&mut state.kv, session.id),
+        applied: |state, _| compact::follow(state),
+        restored: |state, backup, _| restore(state, backup),
+        ..Hooks::NONE
+    };
+}
+
+pub(crate) fn apply_kv(state: &mut State, command: &KvCommand) -> Outcome {
+    match command {
+        KvCommand::SetQuota { bytes } => {
+            if !(1..=QUOTA_BYTES_MAX).contains(bytes) {
+                return Err(Refusal::Invalid(format!("the quota of keys must be 1 to {QUOTA_BYTES_MAX} bytes")));
+            }
+            state.kv.head.edit().quota = Some(*bytes);
+        }
+        KvCommand::SetClientUrl { node, url } => {
+            let url = url.clone().unwrap_or_default();
+            if url.len() > TEXT_BYTES_MAX {
+                return Err(Refusal::Invalid(format!("a client URL must be at most {TEXT_BYTES_MAX} bytes")));
+            }
+            state.kv.urls.set(node, ClientUrl { url });
+        }
+        KvCommand::BeginImport => return import::begin(state).map(number),
+        KvCommand::Import { id, step } => import::step(state, *id, step)?,
+        _ if state.kv.head.import.is_some() => return Err(KvError::Importing.into()),
+        KvCommand::Txn(txn) => return Ok(transact(&mut state.kv, txn)?.reply()),
+        KvCommand::Grant { id, ttl } => return leases::grant(state, *id, *ttl).map(number),
+        KvCommand::Revoke { id } => leases::revoke(state, *id)?,
+        KvCommand::Compact { revision } => compact::compact(&mut state.kv, *revision)?,
+    }
+    Ok(number(state.kv.revision()))
+}
+
+fn transact(store: &mut KvStore, txn: &Txn) -> Result<TxnOutcome, KvError> {
+    txn.check()?;
+    let (mut ops, mut versions, revision) = (Vec::new(), Vec::new(), store.revision() + 1);
+    let succeeded = store.choose_ops(txn, &mut ops);
+    let (mut written, mut replaced) = (0, 0);
+    for op in &ops {
+        let Op::Put(put) = op else { continue };
+        let old = store.get(&put.key).map(Arc::as_ref);
+        let new = next_version(put, old, revision)?;
+        if put.lease != 0 && store.lease(put.lease).is_none() {
+            return Err(KvError::LeaseNotFound(put.lease));
+        }
+        written += new.size();
+        replaced += old.map_or(0, KeyValue::size);
+        versions.push(new);
+    }
+    store.check_ranges(&ops)?;
+    check_quota(store, u64::saturating_sub(written, replaced))?;
+
+    let mut versions = versions.into_iter();
+    for op in ops {
+        match op {
+            Op::Put(_) => store.history.push(versions.next().expect("each put has a version")),
+            Op::Delete(delete) => {
+                let keys = store.history.scan(&delete.keys, END).map(|kv| kv.key.clone()).collect();
+                store.history.delete(keys, revision);
+            }
+            Op::Range(_) | Op::Txn(_) => {}
+        }
+    }
+    let wrote = store.history.last().0 == revision;
+    if wrote {
+        store.head.edit().changes += 1;
+        compact::make_room(store, written);
+    }
+    Ok(TxnOutcome { revision: store.revision(), succeeded, wrote })
+}
+
+fn next_version(put: &Put, old: Option<&KeyValue>, revision: i64) -> Result<KeyValue, KvError> {
+    let kept = || old.ok_or(KvError::KeyNotFound);
+    Ok(KeyValue {
+        key: old.map_or(&put.key, |old| &old.key).clone(),
+        value: if put.ignore_value { kept()?.value.clone() } else { put.value.clone() },
+        create_revision: old.map_or(revision, |old| old.create_revision),
+        mod_revision: revision,
+        version: old.map_or(1, |old| old.version.saturating_add(1)),
+        lease: if put.ignore_lease { kept()?.lease } else { put.lease },
+    })
+}
+
+/// Only growth is refused, so the holder of a lock can still rewrite its key in a full store.
+fn check_quota(store: &KvStore, growth: u64) -> Result<(), KvError> {
+    let usage = store.usage();
+    if growth > 0 && usage.bytes + growth > usage.quota { Err(KvError::QuotaExceeded(usage.quota)) } else { Ok(()) }
+}
+
+/// Continues above every revision that clients may have seen, and makes watchers list the keys again.
+fn restore(state: &mut State, backup: &State) {
+    if state.feature_level() < KEYS {
+        return;
+    }
+    let (generations, restored) = (i64::from(state.generation().0 - backup.generation().0), state.revision());
+    let head = state.kv.head.edit();
+    if !SafetyRule::KeyRestoreRevision.is_disabled() {
+        head.changes += generations * ANEW_REVISIONS.cast_signed();
+    }
+    (head.compacted, head.restored) = (Some(head.changes + 1), restored);
+    // The nodes of the new generation may reuse IDs.
+    state.kv.urls.remove_where(|_, _| true);
+}
+
+fn check_store(state: &State) -> Result<(), String> {
+    let store = &state.kv;
+    if *store.history.index() != store.history.derive_index() || store.sessions.len() != store.leases.len() {
+        return Err("the indexes of the key-value store differ from its records".into());
+    }
+    if let Some((id, _)) = store.leases.iter().find(|(_, lease)| state.session(lease.session).is_none()) {
+        return Err(format!("key lease {id} has no session"));
+    }
+    if store.head.import.is_some() {
+        return Ok(());
+    }
+    if store.history.last().0.max(store.compacted()) > store.revision() {
+        return Err(format!("the key-value store has history after its revision, {}", store.revision()));
+    }
+    match leases::orphans(store).first() {
+        Some(key) if !SafetyRule::KeyLeaseEnd.is_disabled() => Err(format!("key {key:?} has outlived its lease")),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,70 @@
+//! Compaction moves the oldest revision that clients may read. The sweep then frees the records behind it.
+//!
+//! Invariants:
+//! - The sweep stays behind the settled revision, so that a node can still derive the result of a recent transaction.
+//! - A command sweeps a number of records that is bounded by its own size, and more than it adds.
+
+use std::sync::Arc;
+
+use crate::kv::KvStore;
+use crate::kv::error::KvError;
+use crate::limits::keys::{
+    HISTORY_BYTES_MAX, HISTORY_REVISIONS_MAX, RECORD_OVERHEAD_BYTES, SETTLED_AFTER_BYTES, SETTLED_AFTER_MS,
+    SWEPT_PER_COMMAND,
+};
+use crate::state::State;
+
+pub(super) fn compact(store: &mut KvStore, revision: i64) -> Result<(), KvError> {
+    if revision <= store.head.compacted.unwrap_or(-1) {
+        return Err(KvError::Compacted(store.compacted()));
+    }
+    store.check_revision(revision)?;
+    store.head.edit().compacted = Some(revision);
+    Ok(())
+}
+
+/// Runs after every command, of any capability.
+pub(super) fn follow(state: &mut State) {
+    let (now, store) = (state.elapsed(), &mut state.kv);
+    let (revision, (settling, since)) = (store.revision(), store.head.settling);
+    if revision == 1 || store.head.import.is_some() {
+        return;
+    }
+    if store.head.settled < revision
+        && (now.0.saturating_sub(since.0) >= SETTLED_AFTER_MS || store.head.written >= SETTLED_AFTER_BYTES)
+    {
+        let head = store.head.edit();
+        (head.settled, head.settling, head.written) = (settling, (revision, now), 0);
+    }
+    if revision - HISTORY_REVISIONS_MAX > store.compacted() {
+        store.head.edit().compacted = Some(revision - HISTORY_REVISIONS_MAX);
+    }
+    sweep(store, SWEPT_PER_COMMAND);
+}
+
+/// Runs after a transaction has put this many bytes. Each put may later cause a tombstone, so it pays for two records.
+pub(super) fn make_room(store: &mut KvStore, written: u64) {
+    store.head.edit().written += written;
+    sweep(store, 2 * written / RECORD_OVERHEAD_BYTES);
+}
+
+/// While the history is too large, this also moves the compaction point.
+fn sweep(store: &mut KvStore, records: u64) {
+    for _ in 0..records {
+        let is_too_large = store.history.index().old_bytes > HISTORY_BYTES_MAX;
+        let end = (store.head.settled + 1).min(if is_too_large { store.revision() } else { store.compacted() });
+        if store.head.swept.0 >= end {
+            return;
+        }
+        let next = store.history.records_from(store.head.swept).next().map(|(at, kv)| (*at, Arc::clone(kv)));
+        let head = store.head.edit();
+        let Some((at, kv)) = next.filter(|(at, _)| at.0 < end) else {
+            head.swept = (end, 0);
+            head.compacted = head.compacted.max(Some(end));
+            return;
+        };
+        store.history.sweep(at, &kv);
+        head.swept = (at.0, at.1 + 1);
+        head.compacted = head.compacted.max(Some(at.0 + 1));
+    }
+}

@@ -1,0 +1,51 @@
+//! The limits of the key-value store. `apply` uses most of them, so a change needs a new feature level.
+
+use std::ops::RangeInclusive;
+
+/// Conditions or operations in one list of a transaction, as in etcd. A nested one gets what its parents leave.
+pub const TXN_OPS_MAX: usize = 128;
+
+/// Levels of a transaction. Each takes three of a document's 32 levels.
+pub const TXN_DEPTH_MAX: usize = 8;
+
+/// Conditions and operations in all lists of a transaction. The check for duplicates is quadratic.
+pub(crate) const TXN_PARTS_MAX: usize = 4_096;
+
+/// Keys that the ranges of one transaction return together: all that the default quota allows.
+pub(crate) const RESULT_KEYS_MAX: usize = 1 << 20;
+
+/// Records that one search for changes visits before it returns, so that a watcher holds no thread for long.
+pub(crate) const CHANGES_SCANNED_MAX: usize = 4_096;
+
+/// Leases of keys: half of the sessions, so that agents can always open theirs.
+pub const KEY_LEASES_MAX: usize = super::SESSIONS_MAX / 2;
+
+/// The TTLs of those leases. A shorter one is raised, as in etcd.
+pub const KEY_TTL_SECONDS: RangeInclusive<i64> = 2..=(super::TTL_MS_MAX / 1_000) as i64;
+
+/// The memory that a record and its index entries take beside the key and the value, in bytes.
+pub const RECORD_OVERHEAD_BYTES: u64 = 256;
+
+/// The default limit on the current keys, in bytes. Every node keeps them in memory.
+pub const QUOTA_BYTES: u64 = 256 << 20;
+
+/// The largest quota, in bytes, which is etcd's default. A node reads all keys when it starts.
+pub const QUOTA_BYTES_MAX: u64 = 2 << 30;
+
+/// Bytes of old versions and tombstones beyond which the oldest revisions are compacted.
+pub const HISTORY_BYTES_MAX: u64 = 64 << 20;
+
+/// Revisions of history beyond which the oldest are compacted.
+pub const HISTORY_REVISIONS_MAX: i64 = 100_000;
+
+/// How long the records of a transaction stay in memory, in milliseconds of cluster time: longer than a proposal takes.
+pub(crate) const SETTLED_AFTER_MS: u64 = 15_000;
+
+/// Bytes of later puts that end this wait early, so that memory stays bounded at any rate of writes.
+pub(crate) const SETTLED_AFTER_BYTES: u64 = HISTORY_BYTES_MAX / 2;
+
+/// Compacted records that any command may free. A full log entry then spends under 100 ms on it.
+pub(crate) const SWEPT_PER_COMMAND: u64 = 8;
+
+/// The highest revision that an import may set. It leaves room for all later writes and restores.
+pub(crate) const IMPORTED_REVISION_MAX: i64 = 1 << 62;
