@@ -9,6 +9,7 @@ mod embedded;
 mod nodes;
 
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 
 use leaseward_raft_proto::net::connector::Connector;
 use leaseward_raft_proto::net::transport::Transport;
@@ -19,7 +20,7 @@ use leaseward_state::{LeaseName, TimerName};
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::timer::{TimerRequest, Workers};
-use crate::{Holder, HolderWatch, Singleton, SingletonHandle};
+use crate::{Holder, HolderWatch, Kv, Singleton, SingletonHandle};
 
 #[cfg(feature = "server")]
 pub use self::builder::Builder;
@@ -36,9 +37,10 @@ pub struct Cluster {
     client: Client,
     /// The node inside this program, if there is one.
     #[cfg(feature = "server")]
-    node: Option<std::sync::Arc<crate::voter::embedded::EmbeddedNode>>,
+    node: Option<Arc<crate::voter::embedded::EmbeddedNode>>,
     name: String,
     workers: Workers,
+    kv: Arc<OnceLock<Kv>>,
 }
 
 impl Cluster {
@@ -96,6 +98,7 @@ impl Cluster {
             node: None,
             name: program_name(),
             workers: Workers::default(),
+            kv: Arc::default(),
         }
     }
 
@@ -155,6 +158,12 @@ impl Cluster {
     /// As [`Client::ask`].
     pub async fn timers(&self) -> Result<Vec<TimerName>> {
         crate::timer::names(&self.client).await
+    }
+
+    /// Returns the key-value store, which etcd clients share. It needs feature level 25.
+    #[must_use]
+    pub fn kv(&self) -> Kv {
+        self.kv.get_or_init(|| Kv::new(&self.client)).clone()
     }
 
     /// Returns the underlying client of the peer protocol.

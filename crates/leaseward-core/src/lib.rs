@@ -10,7 +10,7 @@
 //!
 //! | Feature | Provides |
 //! |---|---|
-//! | none | A remote [`Cluster`], with TLS and access tokens: leases, holder watches, singletons and timers |
+//! | none | A remote [`Cluster`], with TLS and access tokens: leases, holder watches, singletons, timers and keys |
 //! | `config` (default) | Watching and publishing config files |
 //! | `server` | `config`, embedded nodes, the agent, config sets on disk and the test kit |
 
@@ -20,6 +20,7 @@ mod background;
 pub mod client;
 pub mod cluster;
 mod error;
+mod kv;
 pub mod limits;
 mod singleton;
 pub mod timer;
@@ -62,6 +63,7 @@ pub use client::holder::{Holder, HolderWatch};
 pub use client::lease::Lease;
 pub use cluster::{Cluster, LeaseRequest, Node};
 pub use error::{Error, LeaseLost, LostReason, Result};
+pub use kv::{KeyChange, KeyValue, KeyWatch, Kv};
 #[cfg(feature = "server")]
 pub use leaseward_raft::{Database, DatabaseError};
 pub use leaseward_state::access::Role;

@@ -7,6 +7,7 @@ pub use crate::config::extension::SetExtension;
 pub use crate::doc::{Doc, Document, RawDoc};
 pub use crate::extended::{Extended, Extensions, Orders};
 pub use crate::extension::Extension;
+pub use crate::kv::poll::{KeyChangesPoll, KeyCursor, KeyPage, KeysPoll};
 pub use crate::lease::command::LeaseCommand;
 pub use crate::legacy::error_text::{join_hook_output, split_hook_output};
 pub use crate::legacy::withheld::OrderedSpec;

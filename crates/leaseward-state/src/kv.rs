@@ -8,13 +8,14 @@
 //!
 //! `spec.rs` defines keys and `txn.rs` transactions. `apply.rs` runs the commands of `command.rs` against the records in
 //! `history.rs`. Its reply holds no values, so `query.rs` derives the full result on the node that serves the client.
-//! `access.rs` decides which keys a token reaches.
+//! `access.rs` decides which keys a token reaches. `poll.rs` serves the library.
 
 pub(crate) mod access;
 pub(crate) mod apply;
 pub(crate) mod command;
 pub(crate) mod error;
 mod history;
+pub(crate) mod poll;
 pub(crate) mod query;
 pub(crate) mod reply;
 pub(crate) mod spec;

@@ -46,6 +46,8 @@ macro_rules! named_polls {
 }
 
 named_polls! {
+    KeyChanges(crate::kv::poll::KeyChangesPoll) = since crate::feature::KEYS,
+    Keys(crate::kv::poll::KeysPoll) = since crate::feature::KEYS,
     Machine(crate::machine::poll::MachinePoll) = since QUERIES,
     Replica(crate::service::replication::poll::ReplicaPoll) = since crate::feature::REPLICAS,
     Service(crate::service::poll::ServicePoll) = since QUERIES,

@@ -22,6 +22,11 @@ pub trait Poll: Send + Sync {
     /// Returns whether any local user may send it without TLS.
     fn is_unprivileged(&self) -> bool;
 
+    /// Returns whether the response may hold secrets. A cluster with access tokens then refuses it without TLS.
+    fn is_secret(&self) -> bool {
+        false
+    }
+
     /// Returns whether the response must reflect every write that was committed before the request.
     fn is_linearizable(&self) -> bool;
 

@@ -98,6 +98,7 @@
 //! |---|---|
 //! | Run a task in one program at a time | [`Singleton`] |
 //! | Run a handler on a schedule | [`Cluster::timer`] |
+//! | Read, write and watch keys | [`Cluster::kv`] |
 //! | Find out who holds a lease | [`Cluster::holder`], [`Cluster::watch_holder`] |
 //! | Publish a config set, or keep one on disk | [`Cluster::publish`], [`Cluster::sync`] |
 //! | Test your program's failover | [`testing`] |
@@ -114,9 +115,10 @@ mod legacy;
 #[doc(inline)]
 pub use leaseward_core::{
     Agent, AgentConfig, Arrivals, BoxError, Builder, CancellationToken, Cluster, Code, ConfigVersion, ConfigWatch,
-    Database, DatabaseError, Error, FencingToken, Holder, HolderWatch, Lease, LeaseLost, LeaseName, LeaseRequest,
-    LostReason, MachineName, Misfire, Node, PublishRequest, Result, Role, ServerName, ServiceName, SetName, SetSync,
-    Singleton, SingletonHandle, SyncRequest, TimerHandle, TimerName, TimerRequest, TimerRun, host, testing, timer,
+    Database, DatabaseError, Error, FencingToken, Holder, HolderWatch, KeyChange, KeyValue, KeyWatch, Kv, Lease,
+    LeaseLost, LeaseName, LeaseRequest, LostReason, MachineName, Misfire, Node, PublishRequest, Result, Role,
+    ServerName, ServiceName, SetName, SetSync, Singleton, SingletonHandle, SyncRequest, TimerHandle, TimerName,
+    TimerRequest, TimerRun, host, testing, timer,
 };
 #[doc(hidden)]
 pub use legacy::*;

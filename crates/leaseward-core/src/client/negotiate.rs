@@ -17,6 +17,7 @@ use crate::error::{Error, Result};
 use crate::limits::{ATTEMPT, RETRY_PAUSE};
 
 /// Remembers the process that was asked last, and the feature level that it can read.
+#[derive(Clone)]
 pub(crate) struct Negotiator {
     needs: u32,
     known: Option<(u128, u32)>,

@@ -270,6 +270,7 @@ impl Builder {
                     node: Some(Arc::clone(&node)),
                     name: name.unwrap_or_else(program_name),
                     workers: Default::default(),
+                    kv: Default::default(),
                 },
                 node,
             ))

@@ -214,7 +214,13 @@ impl PeerServer {
             _ => {}
         }
         request = self.attribute(request, credential, || origin.principal(&self.node.settings().name)).await?;
+        let reads_secrets =
+            matches!(&request, RpcRequest::Poll(poll) if poll.get().is_ok_and(|it| it.rules().is_secret()));
         let response = Arc::clone(&self).answer(from, request).await;
+        // Checked last, because the first token may be created while the poll waits.
+        if reads_secrets && self.view.state().access().is_on() {
+            return Err(denied("access control is enabled: reading keys needs TLS and an access token"));
+        }
         if let (true, RpcResponse::Proposed(Outcome::Committed { revision, .. })) = (opens_session, &response) {
             self.certificates.note_plaintext(origin, Some(SessionId(revision.0)));
         }

@@ -1,0 +1,71 @@
+//! Sends the store's polls on a connection of its own, to a node that can decode them.
+
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+
+use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
+use leaseward_state::feature::KEYS;
+use leaseward_state::internal::kv::KeyRange;
+use leaseward_state::internal::{Doc, KeysPoll, NamedPoll, Respond};
+
+use super::{KeyValue, failed};
+use crate::client::Client;
+use crate::client::negotiate::{Negotiator, unexpected};
+use crate::error::Result;
+use crate::limits::WRITE_WITHIN;
+
+pub(super) struct Reader {
+    client: Client,
+    /// From the last request that succeeded. Each request works on a copy, so that they can run concurrently.
+    negotiated: Mutex<Option<Negotiator>>,
+}
+
+impl Reader {
+    pub(super) fn new(client: &Client) -> Self {
+        Self { client: client.another(), negotiated: Mutex::default() }
+    }
+
+    pub(super) fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// Fails with `LW0107` if every node is too old. Such a node could close the connection instead of refusing a write.
+    pub(super) async fn check_support(&self) -> Result<()> {
+        if self.negotiated().is_none() {
+            self.send(&RpcRequest::Ping, WRITE_WITHIN).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the store's revision, and the keys in a range as of that revision.
+    pub(super) async fn list(&self, keys: KeyRange) -> Result<(i64, Vec<KeyValue>)> {
+        let (mut poll, mut all) = (KeysPoll { keys, revision: 0 }, Vec::new());
+        loop {
+            let page = self.poll(poll.clone(), WRITE_WITHIN).await?.map_err(failed)?;
+            all.extend(page.kvs.iter().map(|stored| KeyValue::of(stored)));
+            let Some(next) = page.next else { return Ok((page.revision, all)) };
+            (poll.keys.key, poll.revision) = (next, page.revision);
+        }
+    }
+
+    pub(super) async fn poll<P>(&self, poll: P, within: Duration) -> Result<P::Response>
+    where
+        P: Respond + Into<Doc<NamedPoll>>,
+    {
+        match self.send(&RpcRequest::Poll(poll.into()), within).await? {
+            RpcResponse::Polled(bytes) => P::decode(bytes.as_slice()).ok_or_else(|| unexpected(&"malformed keys")),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn send(&self, request: &RpcRequest, within: Duration) -> Result<RpcResponse> {
+        let mut negotiator = self.negotiated().clone().unwrap_or_else(|| Negotiator::of_level(KEYS));
+        let response = negotiator.ask(&self.client, request, within).await?;
+        *self.negotiated() = Some(negotiator);
+        Ok(response)
+    }
+
+    fn negotiated(&self) -> MutexGuard<'_, Option<Negotiator>> {
+        self.negotiated.lock().expect("the lock is not poisoned")
+    }
+}
