@@ -15,6 +15,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "content",
             "leader",
             "machine",
+            "kv",
             "timer",
             "service",
             "config",
@@ -28,7 +29,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     ("leaseward-http", &["view", "api", "routes", "listener"]),
-    ("leaseward-cli", &["output", "api", "session", "timer", "service", "server", "config", "commands"]),
+    ("leaseward-cli", &["output", "api", "session", "kv", "timer", "service", "server", "config", "commands"]),
 ];
 
 /// Returns the upward imports in `code`, the product code of the file `name`.

@@ -10,6 +10,8 @@ mod backup;
 mod cert;
 #[path = "config/args.rs"]
 mod config;
+#[path = "kv/args.rs"]
+mod kv;
 #[path = "args/leasing.rs"]
 mod leasing;
 #[path = "args/local.rs"]
@@ -43,6 +45,7 @@ pub(crate) use self::agent::AgentArguments;
 pub(crate) use self::backup::BackupCommand;
 pub(crate) use self::cert::{CertCommand, OwnCaArguments};
 pub(crate) use self::config::{ConfigCommand, PublishArguments, PutArguments, RolloutAction};
+pub(crate) use self::kv::{ImportArguments, KvCommand};
 pub(crate) use self::leasing::{LeasingBackend, LeasingCommand};
 pub(crate) use self::local::{DevArguments, DoctorArguments, RunArguments};
 pub(crate) use self::machine::{CordonArguments, MachineCommand, MaintenanceCommand, PolicyCommand};
@@ -209,6 +212,9 @@ pub(crate) enum Command {
     /// Acquire, renew, release and inspect leases.
     #[command(subcommand, after_help = "Examples:\n  leaseward lease ls\n  leaseward lease get batch/nightly -o yaml")]
     Lease(LeaseCommand),
+    /// Read and write the keys that etcd clients use, or import them from etcd.
+    #[command(subcommand, after_help = "Examples:\n  leaseward kv ls\n  leaseward kv put /app/mode blue")]
+    Kv(KvCommand),
     /// Run commands on a schedule, on one machine at a time.
     #[command(subcommand, after_help = "Examples:\n  leaseward timer ls\n  leaseward timer history report")]
     Timer(TimerCommand),

@@ -84,6 +84,7 @@ fn acts(command: &Command) -> Option<&'static str> {
         | Command::Shim { .. }
         // Everything of these goes through the API.
         | Command::Timer(_) | Command::Lease(_)
+        | Command::Kv(_)
         | Command::Cert(_)
         | Command::Server(_)
         | Command::Service(_)

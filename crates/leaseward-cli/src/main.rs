@@ -3,8 +3,8 @@
 //! This crate parses arguments and settings, starts the daemon, calls the HTTP API and prints the results. Cluster
 //! logic and state live in the library crates.
 //!
-//! Timers, services, servers and config each have a folder with `args.rs`, `commands.rs` and `output.rs`. A new one
-//! adds a variant to `args::Command`; the compiler then requires its arms in this file and in `dry_run.rs`.
+//! Keys, timers, services, servers and config each have a folder with `args.rs`, `commands.rs` and `output.rs`. A new
+//! one adds a variant to `args::Command`; the compiler then requires its arms in this file and in `dry_run.rs`.
 
 // A reader that has gone away would make a panic of them, and a terminal obeys whatever they print.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
@@ -15,6 +15,7 @@ mod commands;
 mod config;
 mod demo_server;
 mod dry_run;
+mod kv;
 mod legacy;
 mod output;
 mod server;
@@ -170,6 +171,7 @@ async fn client(session: &Session, command: Command) -> Result<ExitCode, Diagnos
         Command::Status => commands::status::run(session).await.map(ExitCode::from),
         Command::Events(events) => commands::events::run(session, events).await.map(ok),
         Command::Wait { condition } => commands::wait::run(session, &condition).await.map(ok),
+        Command::Kv(kv) => kv::commands::run(session, kv).await.map(ok),
         Command::Timer(timer) => timer::commands::run(session, timer).await.map(ok),
         Command::Lease(lease) => commands::lease::run(session, lease).await.map(ok),
         Command::Server(server) => server::commands::run(session, server).await.map(ok),

@@ -99,6 +99,8 @@ pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Ne
             let set = request.uri().path().strip_prefix("/v1/configs/").and_then(|rest| rest.split('/').next());
             let to_see = set.and_then(|set| set.parse().ok()).map_or(Permission::Operate, Permission::Publish);
             let hides = state.tls().trust.restricts_reads && request.method().is_safe() && !caller.token.may(&to_see);
+            // A value must arrive unchanged, whatever text it contains.
+            let hides = hides && !request.uri().path().starts_with("/v1/kv/");
             let response = while_allowed(&api, Some(&caller), since, request, next).await;
             if hides { hook_output::hide(response) } else { response }
         }
@@ -211,6 +213,8 @@ pub(crate) fn need(method: &Method, path: &str) -> Option<Permission> {
         (true, "health" | "openapi.json") => return None,
         (true, "backup") | (false, "tls") | (_, "tokens" | "join-tokens") => Permission::Administer,
         (true, _) => Permission::Look,
+        // `kv/request.rs` checks the keys.
+        (false, "kv") if matches!(name, "key" | "keys") => Permission::Look,
         (false, "nodes") => Permission::Administer,
         (false, "cluster") if name != "transfer-leader" => Permission::Administer,
         (false, "blobs") => Permission::PublishSome,

@@ -23,7 +23,7 @@ use crate::api::Api;
 use crate::extract::{Freshness, name, not_found};
 use crate::model::Explanation;
 use crate::response::Fault;
-use crate::{config, server, service, suggest, timer};
+use crate::{config, kv, server, service, suggest, timer};
 
 /// Every kind of object that has an explanation.
 const KINDS: &[&str] = &["server", "service", "timer", "machine", "lease", "node", "config"];
@@ -34,6 +34,8 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .merge(server::routes::routes())
         .merge(service::routes::routes())
         .merge(config::routes::routes())
+        .merge(kv::routes::routes())
+        .merge(kv::import::routes())
 }
 
 /// Explains an object. Its name is validated before the state is read.
@@ -61,4 +63,5 @@ pub(crate) fn warnings(state: &State) -> impl Iterator<Item = String> {
         .chain(server::instances::warnings(state))
         .chain(timer::view::warning(state))
         .chain(server::standby::warnings(state))
+        .chain(kv::view::warning(state))
 }

@@ -367,6 +367,11 @@ impl Write {
     /// Refuses every condition where none can be checked.
     pub(crate) fn without_condition(&self) -> Result<(), Fault> {
         self.without_version()?;
+        self.without_fence()
+    }
+
+    /// Refuses a fence where none can be checked.
+    pub(crate) fn without_fence(&self) -> Result<(), Fault> {
         match self.fence {
             None => Ok(()),
             Some(_) => Err(problem::of(Code::Unsupported, "this route does not support Leaseward-Fence").into()),

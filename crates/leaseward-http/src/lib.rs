@@ -3,8 +3,8 @@
 //! [`serve`] and [`serve_local`] run an [`Api`] on a TCP port and on a UNIX socket. [`model`] has the request and
 //! response types, and [`document`] returns the OpenAPI document.
 //!
-//! Timers, services, servers and config each have a folder; `capabilities.rs` describes its layout. `model`, `view` and
-//! `routes` hold what belongs to the cluster itself, such as leases, machines and nodes.
+//! Keys, timers, services, servers and config each have a folder; `capabilities.rs` describes its layout. `model`,
+//! `view` and `routes` hold what belongs to the cluster itself, such as leases, machines and nodes.
 //!
 //! Invariants:
 //! - Every voter serves every route. A follower forwards to the leader in one hop.
@@ -26,6 +26,7 @@ mod config;
 mod console;
 mod content;
 mod extract;
+mod kv;
 mod leasing;
 mod legacy;
 pub mod limits;
@@ -63,6 +64,12 @@ pub use view::{Remaining, lease, machine, session};
 pub mod internal {
     pub use crate::config::model::{ConfigSet, ConfigSetList};
     pub use crate::config::spec::{SetHookFile, SetPolicy};
+    pub use crate::kv::import::BATCH_LEASES_MAX;
+    pub use crate::kv::model::{
+        Base64, KvBatch, KvFinish, KvImport, KvImportedKey, KvImportedLease, KvKey, KvKeyList, KvPut, KvQuota,
+        KvStatus, KvWritten,
+    };
+    pub use crate::kv::view::key_text;
     pub use crate::model::machine::DrainMachine;
     pub use crate::model::problem::{ProblemBody, Reason};
     pub use crate::server::model::{Server, ServerList};

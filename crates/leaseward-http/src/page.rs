@@ -39,10 +39,7 @@ impl Page {
         limit: Option<u32>,
         page: Option<&str>,
     ) -> Result<Self, Fault> {
-        let limit = limit.map_or(PAGE_USUAL, |limit| limit as usize);
-        if limit == 0 || limit > PAGE_MAX {
-            return Err(problem::of(Code::Invalid, format!("`limit` must be between 1 and {PAGE_MAX}")).into());
-        }
+        let limit = page_limit(limit)?;
         let Some(page) = page else {
             let state = api.read(fresh).await?;
             return Ok(Self { revision: state.revision(), state, as_of: fresh.as_of(), after: None, limit });
@@ -82,6 +79,15 @@ impl Page {
         let next = items.last().map(|last| seal(self.revision, &key(last)));
         (items, next)
     }
+}
+
+/// Validates the `limit` parameter.
+pub(crate) fn page_limit(limit: Option<u32>) -> Result<usize, Fault> {
+    let limit = limit.map_or(PAGE_USUAL, |limit| limit as usize);
+    if limit == 0 || limit > PAGE_MAX {
+        return Err(problem::of(Code::Invalid, format!("`limit` must be between 1 and {PAGE_MAX}")).into());
+    }
+    Ok(limit)
 }
 
 /// Opaque to clients: hexadecimal, so that it needs no escaping.

@@ -7,6 +7,7 @@ mod api_code;
 mod catalog;
 
 use leaseward_state::internal::CodedError;
+use leaseward_state::internal::kv::KvError;
 use leaseward_state::propose::NotCommitted;
 use leaseward_state::{Refusal, ServerName, SetName, State};
 
@@ -76,6 +77,12 @@ pub fn of_refusal(refusal: &Refusal, state: &State) -> Problem {
         Refusal::Exists { kind, name } if kind == "server" => {
             let server = ServerName::new(name.as_str()).ok();
             problem.current_version = server.and_then(|name| state.server(&name)).map(|server| server.version);
+        }
+        Refusal::TooMany { .. } => {
+            if let full @ KvError::QuotaExceeded(_) = KvError::from(refusal.clone()) {
+                problem.detail = full.to_string();
+                "see the store's size: leaseward kv status".clone_into(&mut problem.hint);
+            }
         }
         Refusal::StaleToken { current, .. } => problem.current_token = current.map(Into::into),
         Refusal::Held { holder, token, .. } => {

@@ -235,6 +235,7 @@ fn unknown(path: &str, what: impl Into<String>) -> Diagnostic {
     let shows = match noun {
         "servers" => "server ls",
         "leases" | "sessions" => "lease ls",
+        "kv" => "kv ls",
         "machines" => "machine ls",
         "nodes" => "node ls",
         "configs" | "transaction" => "config ls",

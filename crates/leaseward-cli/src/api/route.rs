@@ -101,16 +101,21 @@ impl Route {
     /// Returns the path with one more segment.
     pub(crate) fn then(mut self, segment: impl Display) -> Self {
         self.0.push('/');
-        self.push(&segment.to_string());
+        self.push(segment.to_string().as_bytes());
         self
     }
 
     /// Asks it with a value.
-    pub(crate) fn with(mut self, key: &'static str, value: impl Display) -> Self {
+    pub(crate) fn with(self, key: &'static str, value: impl Display) -> Self {
+        self.with_bytes(key, value.to_string().as_bytes())
+    }
+
+    /// Adds a parameter whose value need not be UTF-8.
+    pub(crate) fn with_bytes(mut self, key: &'static str, value: &[u8]) -> Self {
         self.0.push(if self.0.contains('?') { '&' } else { '?' });
         self.0.push_str(key);
         self.0.push('=');
-        self.push(&value.to_string());
+        self.push(value);
         self
     }
 
@@ -119,8 +124,8 @@ impl Route {
         if force { self.with("force", true) } else { self }
     }
 
-    fn push(&mut self, text: &str) {
-        for byte in text.bytes() {
+    fn push(&mut self, bytes: &[u8]) {
+        for &byte in bytes {
             match byte {
                 b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => self.0.push(char::from(byte)),
                 byte => write!(self.0, "%{byte:02X}").expect("writing to a String cannot fail"),

@@ -15,7 +15,7 @@ use super::Peers;
 use super::page::Page;
 use crate::authorities::Authorities;
 use crate::model::{Leasing, NodeRole, ServicePhase};
-use crate::{config, server, service};
+use crate::{config, kv, server, service};
 
 const SERVER_PHASES: &[&str] = &[
     "stopped",
@@ -109,6 +109,22 @@ pub(super) fn cluster(page: &mut Page, state: &ClusterState) {
     servers(page, state);
     timers(page, state, wall_millis());
     config(page, state);
+    keys(page, state);
+}
+
+fn keys(page: &mut Page, state: &ClusterState) {
+    let status = kv::view::status(state);
+    for (name, help, value) in [
+        ("kv_keys", "Keys in the key-value store", status.keys),
+        ("kv_leases", "Leases of etcd clients", status.leases),
+        ("kv_bytes", "Size of the keys and their values, with overhead", status.bytes),
+        ("kv_quota_bytes", "Size above which the store refuses to grow", status.quota_bytes),
+        ("kv_history_bytes", "Size of the store's history", status.history_bytes),
+        ("kv_revision", "The store's revision", status.revision.0),
+        ("kv_compact_revision", "The revision before which the history is compacted", status.compact_revision.0),
+    ] {
+        page.gauge(name, help, value as f64);
+    }
 }
 
 fn servers(page: &mut Page, state: &ClusterState) {

@@ -3,12 +3,13 @@
 //! Invariant: generated clients name their modules and functions after these, so released names do not change.
 
 /// Derived IDs that read badly, and their replacements.
-const RENAMED: [(&str, &str); 15] = [
+const RENAMED: [(&str, &str); 16] = [
     ("changes_config", "change_config_files"),
     ("confirm_dead_machine", "confirm_machine_dead"),
     ("finish_upgrade_cluster", "finish_upgrade"),
     ("get_explain", "explain"),
     ("get_health_server", "get_server_health"),
+    ("imports_kv", "begin_kv_import"),
     ("keepalive_leases", "keep_lease_alive"),
     ("missing_blobs", "find_missing_blobs"),
     ("open_sessions", "open_session"),

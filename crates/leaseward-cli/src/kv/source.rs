@@ -1,0 +1,162 @@
+//! Reads all keys and leases of an etcd into memory, at one revision.
+//!
+//! etcd's JSON omits default values, and writes 64-bit numbers as strings.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use leaseward_http::internal::{Base64, KvImportedKey, KvImportedLease, key_text};
+use leaseward_http::model::{Wide, number};
+use leaseward_raft::limits::COMMAND_BYTES_MAX;
+use leaseward_state::Code;
+use leaseward_state::internal::kv::RECORD_OVERHEAD_BYTES;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
+use serde_json::json;
+
+use super::gateway::Gateway;
+use crate::output::diagnostic::Diagnostic;
+
+/// etcd limits a page only by its number of keys. That number adapts, so that a page has about this many bytes.
+const PAGE_BYTES: usize = 4 << 20;
+const PAGE_KEYS_MIN: usize = 8;
+const PAGE_KEYS_MAX: usize = 1_024;
+
+/// Leaves room in a command for its envelope.
+const KEY_BYTES_MAX: usize = COMMAND_BYTES_MAX - 1_024;
+
+/// The content of an etcd.
+#[derive(Default)]
+pub(super) struct Snapshot {
+    pub(super) revision: Wide,
+    pub(super) keys: Vec<KvImportedKey>,
+    /// Longest first, so that the short TTLs start last.
+    pub(super) leases: Vec<KvImportedLease>,
+}
+
+#[derive(Deserialize)]
+struct Page {
+    header: Header,
+    #[serde(default)]
+    kvs: Vec<Key>,
+    #[serde(default)]
+    more: bool,
+}
+
+#[derive(Deserialize)]
+struct Header {
+    revision: Wide,
+}
+
+#[derive(Deserialize)]
+struct Key {
+    key: Base64,
+    #[serde(default)]
+    value: Base64,
+    create_revision: Wide,
+    mod_revision: Wide,
+    version: Wide,
+    #[serde(default, deserialize_with = "signed")]
+    lease: i64,
+}
+
+#[derive(Deserialize)]
+struct Leases {
+    #[serde(default)]
+    leases: Vec<Lease>,
+}
+
+#[derive(Deserialize)]
+struct Lease {
+    #[serde(rename = "ID", deserialize_with = "signed")]
+    id: i64,
+    /// 0 if the lease has ended.
+    #[serde(default, rename = "grantedTTL", deserialize_with = "signed")]
+    granted: i64,
+}
+
+fn signed<'de, D: Deserializer<'de>>(from: D) -> Result<i64, D::Error> {
+    number::text(from)?.parse().map_err(D::Error::custom)
+}
+
+/// Returns how much a key counts towards the quota.
+pub(super) fn size(key: &KvImportedKey) -> usize {
+    RECORD_OVERHEAD_BYTES as usize + key.key.0.len() + key.value.0.len()
+}
+
+impl Snapshot {
+    /// Reads an etcd. Stops as soon as its keys exceed `quota` bytes.
+    pub(super) async fn read(etcd: &mut Gateway, quota: u64) -> Result<Self, Diagnostic> {
+        let mut snapshot = Self { revision: revision(etcd).await?, ..Self::default() };
+        snapshot.read_keys(etcd, quota).await?;
+        snapshot.read_leases(etcd).await?;
+        Ok(snapshot)
+    }
+
+    /// Fails if a key of the etcd has changed since it was read.
+    pub(super) async fn check_current(&self, etcd: &mut Gateway) -> Result<(), Diagnostic> {
+        let now = revision(etcd).await?;
+        if now == self.revision {
+            return Ok(());
+        }
+        let what = format!("etcd changed during the import: its revision went from {} to {now}", self.revision);
+        Err(Diagnostic::new(Code::VersionConflict, what)
+            .hint("stop etcd's clients, let their short leases expire, and import again"))
+    }
+
+    async fn read_keys(&mut self, etcd: &mut Gateway, quota: u64) -> Result<(), Diagnostic> {
+        let (mut limit, mut total) = (PAGE_KEYS_MIN, 0);
+        loop {
+            let mut first = self.keys.last().map(|last| last.key.clone()).unwrap_or_default();
+            first.0.push(0);
+            let range =
+                json!({ "key": first, "range_end": Base64(vec![0]), "limit": limit, "revision": self.revision });
+            let page: Page = etcd.call("kv/range", &range).await?;
+            let mut bytes = 0;
+            for Key { key, value, create_revision, mod_revision, version, lease } in page.kvs {
+                let lease = Wide(lease.cast_unsigned());
+                let key = KvImportedKey { key, value, create_revision, mod_revision, version, lease };
+                if size(&key) > KEY_BYTES_MAX {
+                    let what =
+                        format!("cannot import key `{:.200}`: it exceeds the limit of 1 MiB", key_text(&key.key.0));
+                    return Err(Diagnostic::new(Code::LimitReached, what).hint("shrink or delete the key in etcd"));
+                }
+                bytes += size(&key);
+                self.keys.push(key);
+            }
+            total += bytes as u64;
+            if total > quota {
+                let what = format!("cannot import: etcd's keys exceed the store's quota of {quota} bytes");
+                return Err(Diagnostic::new(Code::LimitReached, what).hint("leaseward kv quota SIZE      raise it"));
+            }
+            if !page.more {
+                return Ok(());
+            }
+            let empty = || Diagnostic::new(Code::MalformedMessage, "etcd sent an empty page that is not the last");
+            let fitting = PAGE_BYTES.saturating_mul(limit).checked_div(bytes).ok_or_else(empty)?;
+            limit = fitting.min(limit * 2).clamp(PAGE_KEYS_MIN, PAGE_KEYS_MAX);
+        }
+    }
+
+    async fn read_leases(&mut self, etcd: &mut Gateway) -> Result<(), Diagnostic> {
+        let listed: Leases = etcd.call("lease/leases", &json!({})).await?;
+        let attached = self.keys.iter().map(|key| key.lease.0.cast_signed()).filter(|id| *id != 0);
+        let ids: BTreeSet<i64> = listed.leases.iter().map(|lease| lease.id).chain(attached).collect();
+        for id in ids {
+            let lease: Lease = etcd.call("lease/timetolive", &json!({ "ID": id.to_string() })).await?;
+            // If a lease that has ended had keys, the revision has changed, and the import fails later.
+            if lease.granted > 0 {
+                self.leases.push(KvImportedLease { id: Wide(id.cast_unsigned()), ttl_seconds: lease.granted });
+            }
+        }
+        self.leases.sort_by_key(|lease| Reverse(lease.ttl_seconds));
+        Ok(())
+    }
+}
+
+/// Returns the etcd's revision, by a linearizable read.
+async fn revision(etcd: &mut Gateway) -> Result<Wide, Diagnostic> {
+    etcd.sign_in().await?;
+    let page: Page = etcd.call("kv/range", &json!({ "key": Base64(vec![0]), "count_only": true })).await?;
+    Ok(page.header.revision)
+}

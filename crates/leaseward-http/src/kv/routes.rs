@@ -1,0 +1,207 @@
+//! Routes to read and write keys. A key is a query parameter, because a path cannot carry `..` or `//`.
+
+use axum::Json;
+use axum::extract::{DefaultBodyLimit, State};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use leaseward_state::Code;
+use leaseward_state::internal::kv::{Compare, Delete, KeyRange, KvCommand, Op, Put, Relation, Target, Txn, TxnOutcome};
+use serde::Deserialize;
+use utoipa::IntoParams;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::model::{KvKey, KvKeyList, KvPut, KvQuota, KvStatus, KvWritten};
+use super::request::KeyRequest;
+use super::view::{self, key_text, wide};
+use crate::api::Api;
+use crate::extract::{Body, Freshness, NoParams, Params, Write};
+use crate::limits::{KV_BODY_BYTES_MAX, KV_PAGE_BYTES};
+use crate::page::page_limit;
+use crate::problem::{self, invalid};
+use crate::response::{At, Fault, tagged};
+use crate::routes::ListParams;
+
+pub(crate) fn routes() -> OpenApiRouter<Api> {
+    OpenApiRouter::new()
+        .routes(routes!(get, put, remove))
+        .layer(DefaultBodyLimit::max(KV_BODY_BYTES_MAX))
+        .routes(routes!(list, remove_prefix))
+        .routes(routes!(status))
+        .routes(routes!(set_quota))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct KeyParams {
+    /// The key: any bytes, percent-encoded.
+    key: String,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct PrefixParams {
+    /// The prefix: any bytes, percent-encoded. An empty one matches every key.
+    #[allow(dead_code, reason = "`KeyRequest` reads its exact bytes")]
+    prefix: String,
+}
+
+/// Returns the size and revision of the key-value store.
+#[utoipa::path(get, path = "/v1/kv", responses((status = 200, body = KvStatus)))]
+async fn status(
+    State(api): State<Api>,
+    Params(NoParams {}): Params<NoParams>,
+    fresh: Freshness,
+) -> Result<At<Json<KvStatus>>, Fault> {
+    let state = api.read(&fresh).await?;
+    Ok(At(state.revision(), Json(view::status(&state))))
+}
+
+/// Sets the quota of the key-value store.
+#[utoipa::path(put, path = "/v1/kv/quota", request_body = KvQuota, responses((status = 200, body = KvStatus)))]
+async fn set_quota(
+    State(api): State<Api>,
+    Params(NoParams {}): Params<NoParams>,
+    write: Write,
+    Body(KvQuota { bytes }): Body<KvQuota>,
+) -> Result<At<Json<KvStatus>>, Fault> {
+    write.without_condition()?;
+    let (revision, _) = api.commit(&write, 0, Vec::new(), KvCommand::SetQuota { bytes }.into()).await?;
+    let state = api.after(revision, "the quota")?;
+    Ok(At(state.revision(), Json(view::status(&state))))
+}
+
+/// Lists keys, without their values.
+///
+/// A page fails with 410 once the first page's revision is compacted.
+#[utoipa::path(get, path = "/v1/kv/keys", params(ListParams), responses((status = 200, body = KvKeyList)))]
+async fn list(
+    State(api): State<Api>,
+    Params(params): Params<ListParams>,
+    request: KeyRequest,
+    fresh: Freshness,
+) -> Result<At<Json<KvKeyList>>, Fault> {
+    let (limit, mut keys, state) = (page_limit(params.limit)?, request.prefix(), api.read(&fresh).await?);
+    request.check(&api, &state, &keys)?;
+    let mut revision = state.kv().revision();
+    if let Some(page) = &params.page {
+        let found = parse_page(page).filter(|(_, first)| keys.contains(first));
+        let (at, first) =
+            found.ok_or_else(|| invalid("`page` must be the `next_page` value of an earlier response"))?;
+        (revision, keys.key) = (at, first.into());
+    }
+    let (mut list, mut bytes) = (KvKeyList { revision: wide(revision), items: Vec::new(), next_page: None }, 0);
+    for stored in state.kv().scan(&keys, revision)? {
+        if list.items.len() == limit || bytes >= KV_PAGE_BYTES {
+            list.next_page = Some(format!("{revision}.{}", BASE64_URL_SAFE_NO_PAD.encode(&*stored.key)));
+            break;
+        }
+        bytes += stored.key.len();
+        list.items.push(view::key(stored));
+    }
+    Ok(At(state.revision(), Json(list)))
+}
+
+/// Returns the revision and the first key of a page.
+fn parse_page(page: &str) -> Option<(i64, Vec<u8>)> {
+    let (revision, first) = page.split_once('.')?;
+    Some((revision.parse().ok()?, BASE64_URL_SAFE_NO_PAD.decode(first).ok()?))
+}
+
+/// Returns a key and its value.
+#[utoipa::path(get, path = "/v1/kv/key", params(KeyParams), responses((status = 200, body = KvKey)))]
+async fn get(
+    State(api): State<Api>,
+    Params(KeyParams { key }): Params<KeyParams>,
+    request: KeyRequest,
+    fresh: Freshness,
+) -> Result<At<Response>, Fault> {
+    let (keys, state) = (request.key()?, api.read(&fresh).await?);
+    request.check(&api, &state, &keys)?;
+    state.kv().check_ready()?;
+    let missing = || problem::of(Code::NotFound, format!("key `{key}` does not exist"));
+    let found = view::key_with_value(state.kv().get(&keys.key).ok_or_else(missing)?);
+    let response = ([(header::CACHE_CONTROL, "no-store")], tagged(StatusCode::OK, found.mod_revision.0, found));
+    Ok(At(state.revision(), response.into_response()))
+}
+
+/// Sets a key, and detaches it from its etcd lease.
+#[utoipa::path(
+    put, path = "/v1/kv/key", params(KeyParams), request_body = KvPut,
+    responses((status = 200, body = KvWritten))
+)]
+async fn put(
+    State(api): State<Api>,
+    _: Params<KeyParams>,
+    request: KeyRequest,
+    write: Write,
+    Body(body): Body<KvPut>,
+) -> Result<At<Json<KvWritten>>, Fault> {
+    let value = match (body.value, body.value_base64) {
+        (Some(text), None) => text.into_bytes(),
+        (None, Some(bytes)) => bytes.0,
+        _ => return Err(invalid("give exactly one of `value` and `value_base64`").into()),
+    };
+    let put = |keys: KeyRange| Op::Put(Put { key: keys.key, value: value.into(), ..Put::default() });
+    commit(&api, &request, &write, request.key()?, put).await
+}
+
+/// Deletes a key, if it exists.
+#[utoipa::path(delete, path = "/v1/kv/key", params(KeyParams), responses((status = 200, body = KvWritten)))]
+async fn remove(
+    State(api): State<Api>,
+    _: Params<KeyParams>,
+    request: KeyRequest,
+    write: Write,
+) -> Result<At<Json<KvWritten>>, Fault> {
+    commit(&api, &request, &write, request.key()?, delete).await
+}
+
+/// Deletes all keys with a prefix, under one revision.
+#[utoipa::path(delete, path = "/v1/kv/keys", params(PrefixParams), responses((status = 200, body = KvWritten)))]
+async fn remove_prefix(
+    State(api): State<Api>,
+    _: Params<PrefixParams>,
+    request: KeyRequest,
+    write: Write,
+) -> Result<At<Json<KvWritten>>, Fault> {
+    write.without_version()?;
+    commit(&api, &request, &write, request.prefix(), delete).await
+}
+
+fn delete(keys: KeyRange) -> Op {
+    Op::Delete(Delete { keys, prev_kv: false })
+}
+
+/// Commits one operation, if the key has the `mod_revision` that the request's precondition names.
+async fn commit(
+    api: &Api,
+    request: &KeyRequest,
+    write: &Write,
+    keys: KeyRange,
+    operation: impl FnOnce(KeyRange) -> Op,
+) -> Result<At<Json<KvWritten>>, Fault> {
+    write.without_fence()?;
+    request.check(api, &api.here(), &keys)?;
+    let mut txn = Txn::from(operation(keys.clone()));
+    let target = write.version().map(|expected| Target::Mod(expected.cast_signed()));
+    txn.compare.extend(target.map(|target| Compare { keys: keys.clone(), relation: Relation::Equal, target }));
+    let (revision, reply) = api.commit(write, 0, Vec::new(), KvCommand::Txn(txn).into()).await?;
+    let outcome = TxnOutcome::of(&reply)?;
+    if outcome.succeeded {
+        return Ok(At(revision, Json(KvWritten { revision: wide(outcome.revision), changed: outcome.wrote })));
+    }
+    let (key, current) = (key_text(&keys.key), api.here().kv().get(&keys.key).map_or(0, |found| found.mod_revision));
+    let mut conflict = match write.version() {
+        Some(expected @ 1..) => {
+            problem::of(Code::VersionConflict, format!("key `{key}` has mod_revision {current}, not {expected}"))
+        }
+        _ => problem::of(Code::AlreadyExists, format!("key `{key}` already exists")),
+    };
+    conflict.current_version = Some(wide(current).0);
+    "read the key, then retry with its current mod_revision".clone_into(&mut conflict.hint);
+    Err(conflict.into())
+}
