@@ -13,6 +13,7 @@
 pub(crate) mod access;
 pub(crate) mod apply;
 pub(crate) mod command;
+mod cost;
 pub(crate) mod error;
 mod history;
 pub(crate) mod poll;

@@ -64,7 +64,7 @@ pub(crate) fn create_key_token(state: &mut State, command: &CreateKeyToken, even
         token.roles.push(Role::Viewer);
     }
     change_token(state, &name, Some(&token), &token.by, events)?;
-    let granted = |prefix| Action { action: format!("grant {KEYS_ROLE}{prefix}"), object: format!("token/{name}") };
+    let granted = |prefix| Action { action: format!("role {KEYS_ROLE}{prefix}"), object: format!("token/{name}") };
     events.extend(prefixes.iter().map(granted).map(Event::Requested));
     state.access.keys.set(&name, KeyRoles { prefixes });
     Ok(Reply::Done)

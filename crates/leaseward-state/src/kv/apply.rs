@@ -65,7 +65,7 @@ pub(crate) fn apply_kv(state: &mut State, command: &KvCommand) -> Outcome {
 fn transact(store: &mut KvStore, txn: &Txn) -> Result<TxnOutcome, KvError> {
     txn.check()?;
     let (mut ops, mut versions, revision) = (Vec::new(), Vec::new(), store.revision() + 1);
-    let succeeded = store.choose_ops(txn, &mut ops);
+    let succeeded = store.choose_ops(txn, &mut ops, &mut 0)?;
     let (mut written, mut replaced) = (0, 0);
     for op in &ops {
         let Op::Put(put) = op else { continue };

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::code::Code;
 use crate::limits::keys::{
-    KEY_LEASES_MAX, KEY_TTL_SECONDS, RESULT_KEYS_MAX, TXN_DEPTH_MAX, TXN_OPS_MAX, TXN_PARTS_MAX,
+    COMPARED_KEYS_MAX, KEY_LEASES_MAX, KEY_TTL_SECONDS, RESULT_KEYS_MAX, TXN_DEPTH_MAX, TXN_OPS_MAX, TXN_PARTS_MAX,
 };
 use crate::refusal::{Refusal, not_found};
 
@@ -16,12 +16,13 @@ pub enum KvError {
     /// A key is empty.
     #[error("a key must not be empty")]
     EmptyKey,
-    /// A transaction is too long, or nested too deeply.
+    /// A transaction is too long, is nested too deeply, or compares too many keys.
     #[error(
-        "a transaction takes {} operations per list, {} in all, and {} levels: split it",
+        "a transaction takes {} operations per list, {} in all, {} levels and {} compared keys: split it",
         TXN_OPS_MAX,
         TXN_PARTS_MAX,
-        TXN_DEPTH_MAX
+        TXN_DEPTH_MAX,
+        COMPARED_KEYS_MAX
     )]
     TooManyOps,
     /// A transaction may change a key twice.
@@ -77,6 +78,7 @@ const LEASES: &str = "key leases";
 const HISTORY: &str = "key-history-before";
 const FUTURE: &str = "key-history-after";
 const QUOTA: &str = "bytes of keys";
+const OPS: &str = "operations per list, or another limit of a transaction,";
 const IMPORT: &str = "key-import";
 
 impl KvError {
@@ -102,6 +104,7 @@ impl From<KvError> for Refusal {
             KvError::FutureRevision(revision) => not_found(FUTURE, revision),
             KvError::LeaseExists(id) => Self::Exists { kind: LEASE.into(), name: id.to_string() },
             KvError::TooManyLeases => Self::TooMany { what: LEASES.into(), max: KEY_LEASES_MAX as u64 },
+            KvError::TooManyOps => Self::TooMany { what: OPS.into(), max: TXN_OPS_MAX as u64 },
             KvError::QuotaExceeded(max) => Self::TooMany { what: QUOTA.into(), max },
             KvError::Importing => Self::InUse { kind: IMPORT.into(), name: "current".into(), why: error.to_string() },
             KvError::Refused(refusal) => refusal,
@@ -123,6 +126,7 @@ impl From<Refusal> for KvError {
             Refusal::Exists { kind, name } if kind == LEASE => name.parse().ok().map(Self::LeaseExists),
             Refusal::TooMany { what, .. } if what == LEASES => Some(Self::TooManyLeases),
             Refusal::TooMany { what, max } if what == QUOTA => Some(Self::QuotaExceeded(*max)),
+            Refusal::TooMany { what, .. } if what == OPS => Some(Self::TooManyOps),
             Refusal::Ttl { .. } => Some(Self::TtlTooLarge),
             Refusal::InUse { kind, .. } if kind == IMPORT => Some(Self::Importing),
             _ => None,

@@ -10,7 +10,7 @@ use super::reply::TxnOutcome;
 use super::spec::{Bytes, KeyRange, KeyValue};
 use super::txn::{Op, Range, SortBy, Txn, check_key};
 use super::{KeyLease, KvStore};
-use crate::limits::keys::{CHANGES_SCANNED_MAX, QUOTA_BYTES, RESULT_KEYS_MAX};
+use crate::limits::keys::{CHANGES_SCANNED_MAX, COMPARED_KEYS_MAX, QUOTA_BYTES, RESULT_KEYS_MAX};
 use crate::refusal::Refusal;
 use crate::rules::SafetyRule;
 use crate::state::State;
@@ -181,7 +181,7 @@ impl KvStore {
             return Err(Refusal::Invalid("a transaction that writes must be proposed".into()).into());
         }
         let mut ops = Vec::new();
-        let succeeded = self.choose_ops(txn, &mut ops);
+        let succeeded = self.choose_ops(txn, &mut ops, &mut 0)?;
         self.check_ranges(&ops)?;
         self.result_of(txn, TxnOutcome { revision: self.revision(), succeeded, wrote: false })
     }
@@ -260,16 +260,21 @@ impl KvStore {
     }
 
     /// Adds the operations that the transaction would run now, without nesting. Returns whether its conditions hold.
-    pub(super) fn choose_ops<'a>(&self, txn: &'a Txn, ops: &mut Vec<&'a Op>) -> bool {
-        let succeeded = self.holds(txn, END);
+    pub(super) fn choose_ops<'a>(
+        &self,
+        txn: &'a Txn,
+        ops: &mut Vec<&'a Op>,
+        compared: &mut usize,
+    ) -> Result<bool, KvError> {
+        let succeeded = self.holds(txn, END, compared)?;
         for op in txn.branch(succeeded) {
             if let Op::Txn(nested) = op {
-                self.choose_ops(nested, ops);
+                self.choose_ops(nested, ops, compared)?;
             } else {
                 ops.push(op);
             }
         }
-        succeeded
+        Ok(succeeded)
     }
 
     pub(super) fn check_ranges(&self, ops: &[&Op]) -> Result<(), KvError> {
@@ -287,15 +292,22 @@ impl KvStore {
         Ok(())
     }
 
-    fn holds(&self, txn: &Txn, at: Position) -> bool {
-        SafetyRule::KeyCompare.is_disabled()
-            || txn.compare.iter().all(|compare| {
-                let mut found = self.history.scan(&compare.keys, at);
-                match found.next() {
-                    None => compare.holds_for(&KeyValue::default()),
-                    Some(first) => compare.holds_for(first) && found.all(|kv| compare.holds_for(kv)),
-                }
-            })
+    fn holds(&self, txn: &Txn, at: Position, compared: &mut usize) -> Result<bool, KvError> {
+        for compare in &txn.compare {
+            let mut found = self.history.scan(&compare.keys, at).inspect(|_| *compared += 1);
+            let holds = match found.next() {
+                None => compare.holds_for(&KeyValue::default()),
+                Some(first) => compare.holds_for(first) && found.all(|kv| compare.holds_for(kv)),
+            };
+            drop(found);
+            if *compared > COMPARED_KEYS_MAX {
+                return Err(KvError::TooManyOps);
+            }
+            if !holds && !SafetyRule::KeyCompare.is_disabled() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     fn start_of(&self, revision: i64) -> Result<Position, KvError> {
@@ -388,7 +400,7 @@ impl Replay<'_> {
                 Ok(OpResult::Delete { revision: self.revision(), deleted: deleted.into(), previous })
             }
             Op::Txn(nested) => {
-                let succeeded = store.holds(nested, self.kept((self.at.0, 0))?);
+                let succeeded = store.holds(nested, self.kept((self.at.0, 0))?, &mut 0)?;
                 self.txn(nested, succeeded).map(OpResult::Txn)
             }
         }

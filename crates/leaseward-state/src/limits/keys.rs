@@ -14,6 +14,9 @@ pub(crate) const TXN_PARTS_MAX: usize = 4_096;
 /// Keys that the ranges of one transaction return together: all that the default quota allows.
 pub(crate) const RESULT_KEYS_MAX: usize = 1 << 20;
 
+/// Keys that the conditions of one transaction may visit together. Every node applies it, and later entries wait.
+pub(crate) const COMPARED_KEYS_MAX: usize = 1 << 20;
+
 /// Records that one search for changes visits before it returns, so that a watcher holds no thread for long.
 pub(crate) const CHANGES_SCANNED_MAX: usize = 4_096;
 
