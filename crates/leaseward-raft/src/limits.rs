@@ -44,6 +44,12 @@ pub const PROPOSAL_WAITS_MAX: Duration = Duration::from_millis(500);
 /// Proposals, and likewise reads, that a follower forwards at a time. The rest of its connection is for renewals.
 pub(crate) const FORWARDED_MAX: usize = REQUESTS_PER_CONNECTION_MAX / 4;
 
+/// Bytes of key writes that a follower forwards at a time. A renewal may have to wait behind them on the connection.
+pub(crate) const FORWARDED_KEY_BYTES: usize = 2 * COMMAND_BYTES_MAX;
+
+/// The least that a key write counts for, so that a quarter of the forwarded proposals is left for other commands.
+pub(crate) const FORWARDED_KEY_BYTES_MIN: usize = FORWARDED_KEY_BYTES / (FORWARDED_MAX * 3 / 4);
+
 /// Entries proposed and not yet applied. Two: one is written while the next one is gathered.
 pub const BATCHES_IN_FLIGHT_MAX: usize = 2;
 
@@ -56,6 +62,12 @@ pub const DEPOSED_ANSWERS_WITHIN: Duration = Duration::from_secs(1);
 
 /// A piece of a snapshot on its way, in bytes.
 pub const SNAPSHOT_PIECE_BYTES: usize = 1 << 20;
+
+/// A snapshot is synced after each this many bytes. One large sync would hold up those of the log.
+pub(crate) const SNAPSHOT_SYNC_BYTES: usize = 8 << 20;
+
+/// Bytes of a snapshot that the slowest node installs in a second. A sender that gives up sends it all again.
+pub(crate) const SNAPSHOT_INSTALL_BYTES_PER_SECOND: u64 = 1 << 20;
 
 /// Renewals that wait for one confirmation round.
 pub const RENEWALS_WAITING_MAX: usize = 262_144;
@@ -129,15 +141,21 @@ pub const STORE_GATHERS_FOR: Duration = Duration::from_millis(500);
 /// The time for which each changed record delays that write: about 100 times the CPU time that the record costs.
 pub(crate) const STORE_DELAY_PER_RECORD: Duration = Duration::from_millis(1);
 
+/// Bytes of keys and values that delay that write as much as one record.
+pub(crate) const STORE_BYTES_PER_RECORD: u64 = 1 << 10;
+
 /// The longest delay of that write. Snapshots, not the store, bound the replay after a crash.
 pub(crate) const STORE_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// How often the planners see a state in which only leases and sessions have changed.
+/// How often the planners see a state in which only leases, sessions and keys have changed.
 pub(crate) const LEASE_CHANGES_EACH: Duration = Duration::from_millis(100);
 
 /// Records in one batch of sled. It keeps every
 /// page that a batch replaces until the batch ends, one for each record: ten kilobytes each, so five megabytes.
 pub const STORE_BATCH_RECORDS: usize = 512;
+
+/// A batch of sled also ends after this many bytes.
+pub(crate) const STORE_BATCH_BYTES: usize = 4 << 20;
 
 /// Changed records whose keys are tracked for the next write. Beyond it, the writer compares the two states.
 pub const STORE_BACKLOG_RECORDS_MAX: usize = 16_384;

@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep};
 use crate::consensus::leader_contact::Ballots;
 use crate::consensus::log_store::Promise;
 use crate::consensus::outgoing_snapshots::Outgoing;
-use crate::limits::{APPENDED_WITHIN, SNAPSHOT_PIECE_BYTES, VOTE_WITHIN};
+use crate::limits::{APPENDED_WITHIN, SNAPSHOT_INSTALL_BYTES_PER_SECOND, SNAPSHOT_PIECE_BYTES, VOTE_WITHIN};
 use crate::net::connection::CallError;
 use crate::net::links::Links;
 use crate::net::wire::{Appended, Purpose, RpcRequest, RpcResponse};
@@ -344,8 +344,8 @@ impl Peer {
             StreamingError::Unreachable(Unreachable::from(openraft::AnyError::error(error.to_string())))
         };
         let piece_within = within.max(Duration::from_secs(5));
-        let call = async |ask: &RpcRequest| {
-            self.links.call(self.node, &self.address, Purpose::Bulk, ask, piece_within).await.map_err(|e| later(&e))
+        let call = async |ask: &RpcRequest, within: Duration| {
+            self.links.call(self.node, &self.address, Purpose::Bulk, ask, within).await.map_err(|e| later(&e))
         };
         let unreadable = |error: std::io::Error| {
             self.outgoing.suspect_damage();
@@ -357,7 +357,7 @@ impl Peer {
         let last_index = snapshot.meta.last_log_id.map_or(0, |last| last.index);
         self.outgoing.goes_on(self.node, last_index);
         let RpcResponse::SnapshotAt(mut at) =
-            call(&RpcRequest::SnapshotBegin { vote, transfer: transfer.clone(), size }).await?
+            call(&RpcRequest::SnapshotBegin { vote, transfer: transfer.clone(), size }, piece_within).await?
         else {
             return Err(later(&UnexpectedResponse("SnapshotBegin".into())));
         };
@@ -365,7 +365,9 @@ impl Peer {
             let mut bytes = vec![0; SNAPSHOT_PIECE_BYTES.min((size - at) as usize)];
             file.read_exact_at(&mut bytes, at).map_err(unreadable)?;
             let length = bytes.len() as u64;
-            match call(&RpcRequest::SnapshotPiece { transfer: transfer.clone(), offset: at, bytes }).await? {
+            match call(&RpcRequest::SnapshotPiece { transfer: transfer.clone(), offset: at, bytes }, piece_within)
+                .await?
+            {
                 RpcResponse::Done => {
                     at += length;
                     self.outgoing.goes_on(self.node, last_index);
@@ -375,7 +377,8 @@ impl Peer {
         }
         let last = snapshot.meta.last_log_id.map(Into::into);
         let membership = StoredMembership::from(&snapshot.meta.last_membership);
-        match call(&RpcRequest::SnapshotEnd { vote, transfer, last, membership }).await? {
+        let installed_within = piece_within + Duration::from_secs(size / SNAPSHOT_INSTALL_BYTES_PER_SECOND);
+        match call(&RpcRequest::SnapshotEnd { vote, transfer, last, membership }, installed_within).await? {
             RpcResponse::SnapshotInstalled { vote } => Ok(SnapshotResponse::new(vote.into())),
             other => {
                 self.outgoing.suspect_damage();

@@ -11,6 +11,7 @@
 
 use std::sync::Arc;
 
+use leaseward_state::internal::is_key_traffic;
 use leaseward_state::propose::{Committed, NotCommitted};
 use leaseward_state::{Command, Request, UnixMillis};
 use openraft::ServerState;
@@ -49,6 +50,7 @@ pub(crate) trait Append: Clone + Send + Sync + 'static {
 pub struct Batcher {
     priority: mpsc::Sender<Proposal>,
     normal: mpsc::Sender<Proposal>,
+    keys: mpsc::Sender<Proposal>,
     slots: Arc<Semaphore>,
     pub(crate) times: CommitTimes,
 }
@@ -61,12 +63,12 @@ impl Batcher {
     }
 
     fn queue() -> (Self, Queue) {
-        let ((priority, priority_queue), (normal, normal_queue)) =
-            (mpsc::channel(PROPOSALS_WAITING_MAX), mpsc::channel(PROPOSALS_WAITING_MAX));
+        let [(priority, priority_queue), (normal, normal_queue), (keys, keys_queue)] =
+            [PROPOSALS_WAITING_MAX; 3].map(mpsc::channel);
         let slots = Arc::new(Semaphore::new(BATCHES_IN_FLIGHT_MAX));
         (
-            Self { priority, normal, slots, times: CommitTimes::default() },
-            Queue { priority: priority_queue, normal: normal_queue, held_back: None },
+            Self { priority, normal, keys, slots, times: CommitTimes::default() },
+            Queue { priority: priority_queue, normal: normal_queue, keys: keys_queue, held_back: None },
         )
     }
 
@@ -81,7 +83,11 @@ impl Batcher {
     pub(crate) async fn submit(&self, request: Request) -> Result<Committed, NotCommitted> {
         let size = codec::encoded_len(&request);
         let (respond, response) = oneshot::channel();
-        let queue = if has_priority(&request.command) { &self.priority } else { &self.normal };
+        let queue = match &request.command {
+            command if is_key_traffic(command) => &self.keys,
+            command if has_priority(command) => &self.priority,
+            _ => &self.normal,
+        };
         let (since, is_acquire) = (Instant::now(), acquires(&request.command));
         queue.try_send(Proposal { request, size, since, respond }).map_err(|_| overloaded())?;
         let _timer = self.times.start(since, is_acquire);
@@ -117,6 +123,8 @@ struct Queue {
     /// See [`has_priority`].
     priority: mpsc::Receiver<Proposal>,
     normal: mpsc::Receiver<Proposal>,
+    /// Served last, so that a flood of writes to keys delays no session, lease or report.
+    keys: mpsc::Receiver<Proposal>,
     /// The next proposal, if it was already received or did not fit the last entry.
     held_back: Option<Proposal>,
 }
@@ -129,6 +137,7 @@ impl Queue {
                 biased;
                 priority = self.priority.recv() => priority,
                 normal = self.normal.recv() => normal,
+                keys = self.keys.recv() => keys,
             };
         }
         self.held_back.is_some()
@@ -139,14 +148,15 @@ impl Queue {
     fn next(&mut self) -> Option<Proposal> {
         loop {
             let next = self.held_back.take().or_else(|| self.priority.try_recv().ok());
-            let next = next.or_else(|| self.normal.try_recv().ok())?;
+            let next = next.or_else(|| self.normal.try_recv().ok()).or_else(|| self.keys.try_recv().ok())?;
             if has_priority(&next.request.command) {
                 return Some(next);
             }
             if next.respond.is_closed() {
                 continue;
             }
-            if self.normal.len() < PROPOSALS_PATIENT_MAX || next.since.elapsed() < PROPOSAL_WAITS_MAX {
+            let queue = if is_key_traffic(&next.request.command) { &self.keys } else { &self.normal };
+            if queue.len() < PROPOSALS_PATIENT_MAX || next.since.elapsed() < PROPOSAL_WAITS_MAX {
                 return Some(next);
             }
             next.respond.send(Err(overloaded())).ok();
@@ -306,6 +316,15 @@ mod tests {
             assert!(matches!(refused.await, Ok(Err(NotCommitted::Overloaded(_)))));
         }
         drop((new, report, expiry));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn writes_to_keys_yield_to_later_commands() {
+        let (batcher, mut queue) = Batcher::queue();
+        let keys = Request::from(Command::from(leaseward_state::internal::kv::KvCommand::Revoke { id: 1 }));
+        let mut all = Box::pin(futures_util::future::join(batcher.submit(keys.clone()), batcher.submit(ordinary(1))));
+        assert!(timeout(Duration::from_millis(1), &mut all).await.is_err());
+        assert!(queue.gather().into_iter().map(|proposal| proposal.request).eq([ordinary(1), keys]));
     }
 
     #[tokio::test(start_paused = true)]

@@ -344,7 +344,9 @@ impl Table {
         let changes = self.seen.timed_changes(state);
         for (id, ttl_ms) in changes.opened {
             let ttl = Duration::from_millis(ttl_ms);
-            self.set_deadline(id, self.first_deadline(id, now, ttl), ttl);
+            // The voters of a restored cluster know nothing of the renewals in the previous one.
+            let deadline = if state.kv().is_restored(id) { now.after(ttl) } else { self.first_deadline(id, now, ttl) };
+            self.set_deadline(id, deadline, ttl);
             if state.session(id).is_some_and(|session| matches!(session.owner, Owner::Machine(_))) {
                 self.checks.schedule(id, now.raw);
             }

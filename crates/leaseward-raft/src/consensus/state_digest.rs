@@ -16,6 +16,7 @@ use crate::limits::DIGESTS_KEPT;
 use crate::stored::LogPosition;
 
 /// The digest of the current state.
+#[derive(Clone, Copy)]
 pub(crate) struct StateDigest(u64);
 
 impl StateDigest {

@@ -5,6 +5,7 @@
 //! - The state is published only at the end of an apply call, so readers never see part of a batch.
 //! - Commits take priority, so the state store may lag. Replaying the log brings it up to date.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -65,6 +66,8 @@ pub struct StateMachine {
     digest: StateDigest,
     digests: DigestHistory,
     pub(crate) store: StoreWriter,
+    /// Makes `apply` finish in one poll, for a caller that may be cancelled.
+    pub(crate) applies_inline: bool,
     snapshots: Snapshots,
     current: Current,
 }
@@ -92,6 +95,7 @@ impl StateMachine {
             digest,
             digests,
             store,
+            applies_inline: false,
             waker: Waker::default(),
             snapshots,
             current,
@@ -119,10 +123,11 @@ impl StateMachine {
         self.store.update(Arc::new(self.state.clone()), self.applied.clone(), None);
     }
 
-    /// Continues from the state of a snapshot.
-    pub(crate) fn replace(&mut self, state: State, applied: AppliedTo) {
+    /// Continues from the state of a snapshot. Cancel safe.
+    pub(crate) async fn replace(&mut self, state: State, applied: AppliedTo) {
+        let copy = state.clone();
+        self.digest = off_thread(move || StateDigest::of(&copy)).await;
         (self.state, self.applied, self.began) = (state, applied, None);
-        self.digest = StateDigest::of(&self.state);
         self.record_digest();
         self.publish();
         self.waker.wake_all();
@@ -139,7 +144,7 @@ impl StateMachine {
         state
     }
 
-    fn apply_one(&mut self, entry: RaftEntry, changes: &mut Vec<RecordKey>) -> BatchReplies {
+    async fn apply_one(&mut self, entry: RaftEntry, changes: &mut Vec<RecordKey>) -> BatchReplies {
         let position = LogPosition::from(entry.log_id);
         if self.applied.position.is_none_or(|before| before.term < position.term) {
             self.began = Some((Term(position.term), self.state.revision()));
@@ -153,10 +158,15 @@ impl StateMachine {
                 BatchReplies::default()
             }
             EntryPayload::Normal(batch) => {
-                let before = self.state.clone();
-                let answers = apply_batch(&mut self.state, Term(position.term), batch);
-                let touched = self.state.take_touched();
-                self.digest.update(&before, &self.state, &touched);
+                let is_slow = batch.requests.iter().any(|request| self.state.kv().may_take_long(&request.command));
+                let (term, digest) = (Term(position.term), self.digest);
+                let (state, digest, answers, touched) = if is_slow && !self.applies_inline {
+                    let before = self.state.clone();
+                    off_thread(move || advance(&before, digest, term, batch)).await
+                } else {
+                    advance(&self.state, digest, term, batch)
+                };
+                (self.state, self.digest) = (state, digest);
                 changes.extend(touched);
                 answers
             }
@@ -164,6 +174,30 @@ impl StateMachine {
         self.record_digest();
         answers
     }
+}
+
+/// Runs work that grows with the state on another thread, so that it delays no heartbeat or renewal.
+async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match background::blocking(work).await {
+        Ok(result) => result,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // The runtime is shutting down.
+        Err(_) => std::future::pending().await,
+    }
+}
+
+/// Returns the state and its digest after a batch, with the replies and the changed records.
+fn advance(
+    before: &State,
+    mut digest: StateDigest,
+    term: Term,
+    batch: Batch,
+) -> (State, StateDigest, BatchReplies, BTreeSet<RecordKey>) {
+    let mut state = before.clone();
+    let replies = apply_batch(&mut state, term, batch);
+    let touched = state.take_touched();
+    digest.update(before, &state, &touched);
+    (state, digest, replies, touched)
 }
 
 /// Applies the requests of one log entry.
@@ -208,8 +242,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         I: IntoIterator<Item = RaftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut changes = Vec::new();
-        let answers = entries.into_iter().map(|entry| self.apply_one(entry, &mut changes)).collect();
+        let (mut changes, mut answers) = (Vec::new(), Vec::new());
+        for entry in entries {
+            answers.push(self.apply_one(entry, &mut changes).await);
+        }
         let state = self.publish();
         self.waker.wake(&changes);
         self.store.update(state, self.applied.clone(), Some(changes));
@@ -246,7 +282,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         );
         info!(revision = %state.revision(), "installed a snapshot");
         self.current.advance(head.applied.clone(), file);
-        self.replace(state, head.applied);
+        self.replace(state, head.applied).await;
         Ok(())
     }
 

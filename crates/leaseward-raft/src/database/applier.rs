@@ -46,11 +46,12 @@ pub(super) struct Applier {
 
 impl Applier {
     pub(super) fn new(
-        machine: StateMachine,
+        mut machine: StateMachine,
         published: watch::Receiver<Published>,
         metrics: watch::Sender<Metrics>,
         mark: Option<LogPosition>,
     ) -> Self {
+        machine.applies_inline = true;
         let (machine, mark) = (tokio::sync::Mutex::new(Some(machine)), watch::Sender::new(mark));
         let applier = Self { machine, published, metrics, recent: Mutex::default(), mark };
         applier.report();
@@ -96,7 +97,7 @@ impl Applier {
         let mut machine = self.machine.lock().await;
         if let Some(machine) = machine.as_mut().filter(|_| applied.position.is_some_and(|at| at.index > self.index())) {
             *self.recent.lock().expect("lock is not poisoned") = Recent::default();
-            machine.replace(state, applied);
+            machine.replace(state, applied).await;
             self.report();
         }
     }

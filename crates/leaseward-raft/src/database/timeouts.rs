@@ -37,7 +37,8 @@ impl ShortestTtl {
 
 fn scan(state: &State) -> Option<u64> {
     if state.machines().next().is_none() {
-        return state.sessions().map(|(_, session)| session.ttl_ms).min();
+        let of_keys = state.kv().leases().filter_map(|id| Some(state.kv().lease(id)?.ttl.cast_unsigned() * 1_000));
+        return state.sessions().map(|(_, session)| session.ttl_ms).chain(of_keys).min();
     }
     state.machines().filter_map(|(_, machine)| Some(state.session(machine.session?)?.ttl_ms)).min()
 }

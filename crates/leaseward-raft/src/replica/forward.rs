@@ -14,16 +14,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use leaseward_state::internal::CodedError;
+use leaseward_state::internal::{CodedError, is_key_traffic};
+use leaseward_state::limits::ANSWERS_KEPT_MAX;
 use leaseward_state::propose::{Committed, NotCommitted, Propose};
-use leaseward_state::{Code, Command, Request, RequestKey, Term};
+use leaseward_state::{Code, Command, Request, RequestKey, Revision, Term};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::consensus::proposer::{has_priority, overloaded};
 use crate::consensus::state_machine::Published;
 use crate::database::allowance;
-use crate::limits::{COMMAND_BYTES_MAX, FORWARDED_MAX, REMOVED_AFTER};
+use crate::limits::{COMMAND_BYTES_MAX, FORWARDED_KEY_BYTES, FORWARDED_KEY_BYTES_MIN, FORWARDED_MAX, REMOVED_AFTER};
 use crate::net::connection::CallError;
 use crate::net::wire::{Outcome, Renewal, Renewed, RpcRequest, RpcResponse};
 use crate::replica::Replica;
@@ -112,6 +113,7 @@ pub(crate) struct Forwarder {
     /// Set before the consensus core becomes visible.
     renewals: OnceLock<RenewalQueue>,
     proposals: Semaphore,
+    key_bytes: Semaphore,
     reads: Semaphore,
     health: Arc<Health>,
     content: Arc<Content>,
@@ -122,7 +124,8 @@ pub(crate) struct Forwarder {
 impl Forwarder {
     pub(super) fn new(node: Arc<LocalNode>, view: Arc<NodeView>, content: Arc<Content>, health: Arc<Health>) -> Self {
         let (proposals, reads) = (Semaphore::new(FORWARDED_MAX), Semaphore::new(FORWARDED_MAX));
-        Self { sequence: AtomicU64::new(1), renewals: OnceLock::new(), proposals, reads, health, content, view, node }
+        let (sequence, key_bytes) = (AtomicU64::new(1), Semaphore::new(FORWARDED_KEY_BYTES));
+        Self { sequence, renewals: OnceLock::new(), proposals, key_bytes, reads, health, content, view, node }
     }
 
     /// Returns once a command of this level may be proposed here. The first command of a cluster sets its level.
@@ -217,7 +220,8 @@ impl Forwarder {
     }
 
     pub(crate) async fn propose(&self, mut request: Request, may_forward: bool) -> Result<Committed, NotCommitted> {
-        if crate::codec::encoded_len(&request) > COMMAND_BYTES_MAX {
+        let (size, is_of_keys) = (crate::codec::encoded_len(&request), is_key_traffic(&request.command));
+        if size > COMMAND_BYTES_MAX {
             let why = format!("the command exceeds the limit of {COMMAND_BYTES_MAX} bytes");
             return Err(CodedError::new(Code::LimitReached, why).into());
         }
@@ -231,9 +235,11 @@ impl Forwarder {
         if request.key.is_none() {
             request.key = Some(self.new_key());
         }
-        let deadline = Instant::now() + self.node.settings().propose_within;
+        let (began, revision) = (Instant::now(), self.view.current().state.revision());
+        let deadline = began + self.node.settings().propose_within;
+        let key_bytes = if is_of_keys { size.max(FORWARDED_KEY_BYTES_MIN) as u32 } else { 0 };
         let is_limited = may_forward && self.view.leading().is_none() && !has_priority(&request.command);
-        let _turn = if is_limited { Some(self.turn_to_forward().await?) } else { None };
+        let _turn = if is_limited { Some(self.turn_to_forward(key_bytes).await?) } else { None };
         let mut maybe_appended = false;
         let unconfirmed = self.unconfirmed();
         tokio::pin!(unconfirmed);
@@ -276,13 +282,29 @@ impl Forwarder {
             if !may_forward || !self.next_try(asked, &mut pause, deadline).await {
                 return Err(if maybe_appended { NotCommitted::Unknown } else { NotCommitted::NoLeader });
             }
+            if maybe_appended
+                && is_of_keys
+                && began.elapsed() >= ATTEMPT
+                && !self.keeps_replies(revision, deadline).await
+            {
+                return Err(NotCommitted::Unknown);
+            }
         }
     }
 
+    /// Returns whether the replies since a revision are far from eviction. Writes to keys can be frequent enough to evict
+    /// one within a proposal's time, and a retry would then be applied again.
+    async fn keeps_replies(&self, since: Revision, deadline: Instant) -> bool {
+        let now = self.read_within(deadline.saturating_duration_since(Instant::now())).await;
+        now.is_ok_and(|now| now.state.revision().0.saturating_sub(since.0) < ANSWERS_KEPT_MAX as u64 / 2)
+    }
+
     /// Waits for at most half of a proposal's time, so that one which gets a turn can still finish.
-    async fn turn_to_forward(&self) -> Result<SemaphorePermit<'_>, NotCommitted> {
-        match timeout(self.node.settings().propose_within / 2, self.proposals.acquire()).await {
-            Ok(Ok(turn)) => Ok(turn),
+    async fn turn_to_forward(&self, key_bytes: u32) -> Result<[SemaphorePermit<'_>; 2], NotCommitted> {
+        let turn =
+            async { Some([self.key_bytes.acquire_many(key_bytes).await.ok()?, self.proposals.acquire().await.ok()?]) };
+        match timeout(self.node.settings().propose_within / 2, turn).await {
+            Ok(Some(turn)) => Ok(turn),
             _ if self.view.heard_leader_ago().is_some_and(|ago| ago < ATTEMPT) => Err(overloaded()),
             _ => Err(NotCommitted::NoLeader),
         }

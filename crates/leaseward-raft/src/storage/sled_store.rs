@@ -24,7 +24,8 @@ use tracing::warn;
 
 use crate::codec::{self, Kind};
 use crate::limits::{
-    SLED_CACHE_BYTES, SLED_CLOSE_WITHIN, SLED_LOCK_RETRY, SLED_LOCK_WITHIN, SLED_VALUE_BYTES_MAX, STORE_BATCH_RECORDS,
+    SLED_CACHE_BYTES, SLED_CLOSE_WITHIN, SLED_LOCK_RETRY, SLED_LOCK_WITHIN, SLED_VALUE_BYTES_MAX, STORE_BATCH_BYTES,
+    STORE_BATCH_RECORDS,
 };
 use crate::runtime::background;
 use crate::storage::store::{AppliedTo, Change, StateStore, Unusable};
@@ -255,6 +256,19 @@ const PARTS_MAX: u8 = 128;
 /// What they hold together.
 const STORED_BYTES_MAX: usize = PARTS_MAX as usize * SLED_VALUE_BYTES_MAX;
 
+/// Splits records into batches, by number and by size.
+fn batches<T: serde::Serialize>(records: &[T]) -> Vec<&[T]> {
+    let (mut all, mut start, mut bytes) = (Vec::new(), 0, 0);
+    for (end, record) in (1..).zip(records) {
+        bytes += codec::encoded_len(record);
+        if end == records.len() || end - start == STORE_BATCH_RECORDS || bytes >= STORE_BATCH_BYTES {
+            all.push(&records[start..end]);
+            (start, bytes) = (end, 0);
+        }
+    }
+    all
+}
+
 fn part_key(name: &[u8], part: u8) -> Vec<u8> {
     let mut key = name.to_vec();
     key.push(part);
@@ -411,12 +425,12 @@ impl StateStore for SledStore {
             Some(sum) => sum,
             None => self.marker()?.map_or_else(Sum::default, |(_, sum)| sum),
         };
-        let is_large = changes.len() > STORE_BATCH_RECORDS;
-        if is_large {
+        let pieces = batches(changes);
+        if pieces.len() > 1 {
             // Without the marker the store counts as empty, so a crash in between costs a snapshot's reading.
             self.alone(|db| db.remove(APPLIED_KEY))?;
         }
-        let mut pieces = changes.chunks(STORE_BATCH_RECORDS).peekable();
+        let mut pieces = pieces.into_iter().peekable();
         let mut is_first = true;
         while is_first || pieces.peek().is_some() {
             is_first = false;
@@ -442,7 +456,7 @@ impl StateStore for SledStore {
         self.long.clear();
         self.sum = None;
         let mut sum = Sum::default();
-        for piece in records.chunks(STORE_BATCH_RECORDS) {
+        for piece in batches(records) {
             let mut some = Changes { sum, ..Changes::default() };
             for (key, record) in piece {
                 self.put(&mut some, key, Some(record))?;

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use crate::codec::{self, CodecError, ENVELOPE_BYTES, Kind};
-use crate::limits::{SNAPSHOTS_KEPT, STATE_RECORD_BYTES_MAX};
+use crate::limits::{SNAPSHOT_SYNC_BYTES, SNAPSHOTS_KEPT, STATE_RECORD_BYTES_MAX};
 use crate::runtime::disk::sync_names;
 use crate::storage::store::AppliedTo;
 
@@ -125,8 +125,15 @@ impl Snapshots {
         let head =
             SnapshotHead { cluster: self.cluster, applied: applied.clone(), records: state.keys().count() as u64 };
         out.write_all(&codec::seal(HEAD, &codec::encode(&head)))?;
+        let mut unsynced = 0;
         for record in state.records() {
-            out.write_all(&codec::seal(RECORD, &codec::encode(&record)))?;
+            let sealed = codec::seal(RECORD, &codec::encode(&record));
+            out.write_all(&sealed)?;
+            unsynced += sealed.len();
+            if unsynced >= SNAPSHOT_SYNC_BYTES {
+                out.get_ref().sync_data()?;
+                unsynced = 0;
+            }
         }
         out.write_all(&codec::seal(END, &codec::encode(&head.records)))?;
         let file = out.into_inner().map_err(io::IntoInnerError::into_error)?;

@@ -17,7 +17,9 @@ use leaseward_state::record::RecordKey;
 use tokio::time::Instant;
 use tracing::error;
 
-use crate::limits::{STORE_BACKLOG_RECORDS_MAX, STORE_DELAY_MAX, STORE_DELAY_PER_RECORD, STORE_GATHERS_FOR};
+use crate::limits::{
+    STORE_BACKLOG_RECORDS_MAX, STORE_BYTES_PER_RECORD, STORE_DELAY_MAX, STORE_DELAY_PER_RECORD, STORE_GATHERS_FOR,
+};
 use crate::runtime::background;
 use crate::storage::store::{AppliedTo, Change, StateStore};
 
@@ -42,6 +44,8 @@ struct Pending {
     state: Arc<State>,
     applied: AppliedTo,
     dirty: Dirty,
+    /// The bytes of keys and values that were written during the wait.
+    key_bytes: u64,
     since: Instant,
     is_urgent: bool,
 }
@@ -122,6 +126,10 @@ impl Shared {
 
 impl Pending {
     fn merge(older: Option<Self>, state: Arc<State>, applied: AppliedTo, touched: Option<Vec<RecordKey>>) -> Self {
+        let key_bytes = older.as_ref().map_or(0, |older| {
+            let written = state.kv().history(older.state.kv().revision() + 1).into_iter().flatten();
+            older.key_bytes + written.take(STORE_BACKLOG_RECORDS_MAX).map(|kv| kv.size()).sum::<u64>()
+        });
         let (dirty, since, was_urgent) = match older {
             Some(older) => (older.dirty, older.since, older.is_urgent),
             None => (Dirty::Keys(BTreeSet::new()), Instant::now(), false),
@@ -131,20 +139,24 @@ impl Pending {
         let is_urgent = was_urgent || touched.iter().flatten().any(is_credential);
         let dirty = match (dirty, touched) {
             (_, None) => Dirty::All,
+            (Dirty::Keys(_), Some(touched)) if touched.len() > 4 * STORE_BACKLOG_RECORDS_MAX => Dirty::Many,
             (Dirty::Keys(mut keys), Some(touched)) => {
                 keys.extend(touched);
                 if keys.len() > STORE_BACKLOG_RECORDS_MAX { Dirty::Many } else { Dirty::Keys(keys) }
             }
             (dirty, Some(_)) => dirty,
         };
-        Self { state, applied, dirty, since, is_urgent }
+        Self { state, applied, dirty, key_bytes, since, is_urgent }
     }
 
     fn delay(&self) -> Duration {
         match &self.dirty {
             Dirty::All => Duration::ZERO,
             _ if self.is_urgent => STORE_GATHERS_FOR,
-            Dirty::Keys(keys) => STORE_GATHERS_FOR.max(STORE_DELAY_PER_RECORD * keys.len() as u32),
+            Dirty::Keys(keys) => {
+                let records = u32::try_from(keys.len() as u64 + self.key_bytes / STORE_BYTES_PER_RECORD);
+                (STORE_DELAY_PER_RECORD * records.unwrap_or(u32::MAX)).clamp(STORE_GATHERS_FOR, STORE_DELAY_MAX)
+            }
             Dirty::Many => STORE_DELAY_MAX,
         }
     }
@@ -206,6 +218,7 @@ async fn run_simulated(shared: Arc<Shared>, mut target: Target) {
 
 #[cfg(test)]
 mod tests {
+    use leaseward_state::internal::kv::{KvCommand, Op, Put};
     use leaseward_state::{ClusterMillis, Command, Entry, SessionId, Term, UnixMillis};
 
     use super::*;
@@ -236,6 +249,23 @@ mod tests {
         assert_eq!(delay(&[many(), Some(sessions(1))]), STORE_DELAY_MAX);
         assert_eq!(delay(&[many(), Some(vec![RecordKey::Access]), many()]), STORE_GATHERS_FOR);
         assert_eq!(delay(&[None, many()]), Duration::ZERO);
+    }
+
+    #[test]
+    fn large_values_delay_the_write_and_are_stored_in_several_batches() {
+        let (dir, mut state, mut pending) = (tempfile::tempdir().unwrap(), State::default(), None);
+        apply(&mut state, Command::RaiseFeatureLevel { to: leaseward_state::feature::KEYS, term: Term(1) });
+        for number in 0..6 {
+            let put = Put { key: "key".into(), value: vec![number; 1 << 20].into(), ..Put::default() };
+            apply(&mut state, KvCommand::Txn(Op::Put(put).into()).into());
+            let touched = Some(Vec::from_iter(state.take_touched()));
+            pending = Some(Pending::merge(pending, Arc::new(state.clone()), AppliedTo::default(), touched));
+        }
+        assert!(pending.as_ref().unwrap().delay() > Duration::from_secs(5));
+        let mut target = Target { store: Box::new(SledStore::open(dir.path()).unwrap()), stored: Arc::default() };
+        assert!(target.write(pending.unwrap()));
+        let loaded = State::restore(target.store.load().unwrap().unwrap().1).unwrap();
+        assert!(loaded.records().eq(state.records()));
     }
 
     #[test]

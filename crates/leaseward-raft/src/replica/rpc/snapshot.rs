@@ -82,12 +82,15 @@ impl PeerServer {
         };
         // The core purges the log during the installation, so the snapshot gets its final name first. Otherwise a crash
         // could leave neither. An outdated snapshot is not adopted, and the core ignores it.
-        let newer = |(_, newest): (_, SnapshotHead)| head.applied.position > newest.applied.position;
-        let adopted = self.snapshots.newest_head().and_then(|newest| match newest.is_none_or(newer) {
-            true => self.snapshots.adopt(&path, &head.applied),
-            false => Ok(SnapshotFile { size: std::fs::metadata(&path)?.len(), path }),
+        let snapshots = self.snapshots.clone();
+        let adopted = background::blocking(move || {
+            let newer = |(_, newest): (_, SnapshotHead)| head.applied.position > newest.applied.position;
+            snapshots.newest_head().and_then(|newest| match newest.is_none_or(newer) {
+                true => snapshots.adopt(&path, &head.applied),
+                false => Ok(SnapshotFile { size: std::fs::metadata(&path)?.len(), path }),
+            })
         });
-        let snapshot = match adopted {
+        let snapshot = match adopted.await.unwrap_or_else(|error| Err(io::Error::other(error))) {
             Ok(snapshot) => snapshot,
             Err(error) => return failed(Code::DiskFull, error.to_string()),
         };
