@@ -44,9 +44,9 @@ pub(crate) enum TokenCommand {
 pub(crate) struct TokenArguments {
     /// Name of the token.
     pub(crate) name: String,
-    /// Role to grant: metrics, viewer, operator, publisher:SET, publisher:PREFIX*, holder:PREFIX or admin; repeat for
-    /// several. With --join, the highest role: voter, witness or member. Default: voter, or with --replace the
-    /// machine's role.
+    /// Role to grant: metrics, viewer, operator, publisher:SET, publisher:PREFIX*, holder:PREFIX, keys:PREFIX or admin;
+    /// repeat for several. With --join, the highest role: voter, witness or member. Default: voter, or with --replace
+    /// the machine's role.
     #[arg(long, required_unless_present = "join")]
     pub(crate) role: Vec<String>,
     /// Expire the token after this duration, such as 30d. Default: never, or 1h with --join.

@@ -19,6 +19,7 @@ use leaseward_raft::tls::{Signer, Tls};
 use leaseward_raft::{Database, Replica, Settings, Start, StartOptions};
 use leaseward_state::access::{AccessToken, Role};
 use leaseward_state::audit::Principal;
+use leaseward_state::internal::create_token;
 use leaseward_state::propose::Propose;
 use leaseward_state::tls::{JoinToken, MachineRole, TlsChange, TlsMode, Trust};
 use leaseward_state::{Code, Command, MachineName, Reply, TokenName, UnixMillis};
@@ -71,12 +72,18 @@ impl Administrator {
             .expect("the number of tokens is limited");
         let secret = Secret::generate();
         save(&spell(&name, &secret.0))?;
-        Ok(self.add_token(name, &secret, vec![Role::Admin]).await?)
+        Ok(self.add_token(name, &secret, vec![Role::Admin], Vec::new()).await?)
     }
 
-    pub(crate) async fn add_token(&self, name: TokenName, secret: &Secret, roles: Vec<Role>) -> Result<()> {
+    pub(crate) async fn add_token(
+        &self,
+        name: TokenName,
+        secret: &Secret,
+        roles: Vec<Role>,
+        key_prefixes: Vec<String>,
+    ) -> Result<()> {
         let token = AccessToken { hash: hash(&secret.0), roles, until: None, by: self.by.clone(), made: UnixMillis(0) };
-        self.commit(Command::ChangeToken { name, token: Some(Box::new(token)), by: self.by.clone() }).await
+        self.commit(create_token(name, token, key_prefixes)).await
     }
 
     pub(crate) async fn revoke_token(&self, name: TokenName) -> Result<()> {

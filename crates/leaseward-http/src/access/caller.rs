@@ -6,6 +6,7 @@ use leaseward_raft::net::origin::Origin;
 use leaseward_state::access::{AccessToken, Permission, Role};
 use leaseward_state::audit::Principal;
 use leaseward_state::config::rollout::Pin;
+use leaseward_state::internal::CreateKeyToken;
 use leaseward_state::{Code, Command, SessionId, State as ClusterState, TokenName};
 
 use crate::problem;
@@ -27,6 +28,14 @@ impl Caller {
 
     pub(crate) fn roles(&self) -> &[Role] {
         &self.token.roles
+    }
+
+    /// Returns all its roles as text, with those for keys.
+    pub(crate) fn role_names(&self, state: &ClusterState) -> Vec<String> {
+        match self.token() {
+            Some((name, _)) => state.role_names(&name, self.roles()),
+            None => self.roles().iter().map(ToString::to_string).collect(),
+        }
     }
 
     /// Returns its token, unless it is a local user without one.
@@ -57,6 +66,15 @@ impl Caller {
 
     /// Refuses a command that the caller may not ask for.
     pub(crate) fn may_all(&self, state: &ClusterState, command: &Command) -> Result<(), Fault> {
+        match self.token().and_then(|(name, _)| state.key_access(&name).judge(command)) {
+            Some(true) => return Ok(()),
+            Some(false) => {
+                let (name, roles) = (&self.name, self.role_names(state).join(", "));
+                let why = format!("these keys need keys:PREFIX, operator or admin; token {name} has only {roles}");
+                return Err(problem::of(Code::PermissionDenied, why).into());
+            }
+            None => {}
+        }
         state.needs(command).iter().try_for_each(|need| self.may(need))?;
         match self.token() {
             Some((name, _)) => state
@@ -82,6 +100,10 @@ impl Caller {
             Command::PinSet { pin: Some(Pin { by, .. }), .. } => self.sign(by),
             Command::Atomic { commands, .. } => commands.iter_mut().for_each(|command| self.signs(command)),
             _ => {}
+        }
+        if let Some(mut create) = CreateKeyToken::of(command).cloned() {
+            self.sign(&mut create.token.by);
+            *command = create.into();
         }
         if let Command::ChangeToken { token: Some(token), by, .. } = command {
             token.by.clone_from(by);

@@ -5,7 +5,8 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::access::{AccessToken, Role};
-use leaseward_state::{Code, Command, TokenName, UnixMillis};
+use leaseward_state::internal::{KEYS_ROLE, create_token};
+use leaseward_state::{Code, Command, State as ClusterState, TokenName, UnixMillis};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -21,10 +22,10 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(list)).routes(routes!(create, revoke))
 }
 
-fn shown(name: &TokenName, token: &AccessToken) -> Token {
+fn shown(state: &ClusterState, name: &TokenName, token: &AccessToken) -> Token {
     Token {
         name: name.to_string(),
-        roles: token.roles.iter().map(ToString::to_string).collect(),
+        roles: state.role_names(name, &token.roles),
         until: token.until.map(Into::into),
         over: token.is_over(UnixMillis(leaseward_raft::runtime::clock::wall_millis())),
         by: token.by.clone(),
@@ -45,7 +46,7 @@ async fn list(
     let access = page.state.access();
     let all = access.tokens.iter().filter(|(name, _)| name.as_str().starts_with(&params.prefix));
     let (tokens, next_page) = page.take(&api, all, |(name, _)| name.to_string());
-    let items = tokens.into_iter().map(|(name, token)| shown(name, token)).collect();
+    let items = tokens.into_iter().map(|(name, token)| shown(&page.state, name, token)).collect();
     Ok(At(page.revision, Json(TokenList { revision: page.revision.into(), on: access.is_on(), items, next_page })))
 }
 
@@ -65,16 +66,18 @@ async fn create(
 ) -> Result<At<(StatusCode, Json<Token>)>, Fault> {
     write.without_condition()?;
     let name: TokenName = name(&token)?;
-    let roles = body.roles.iter().map(|role| role.parse::<Role>()).collect::<Result<_, _>>();
+    let prefixes = body.roles.iter().filter_map(|role| role.strip_prefix(KEYS_ROLE)).map(str::to_owned).collect();
+    let roles = body.roles.iter().filter(|role| !role.starts_with(KEYS_ROLE));
+    let roles = roles.map(|role| role.parse::<Role>()).collect::<Result<_, _>>();
     let token = AccessToken {
         hash: digest(&body.secret_hash)?,
         roles: roles.map_err(|refusal| api.refused(&refusal))?,
         // Whether it is over is looked up on the same clock.
         until: body.ttl.map(|ttl| UnixMillis(wall_millis().saturating_add(ttl.millis()))),
-        by: body.by.clone(),
+        by: body.by,
         made: UnixMillis(0),
     };
-    let command = Command::ChangeToken { name: name.clone(), token: Some(Box::new(token)), by: body.by };
+    let command = create_token(name.clone(), token, prefixes);
     let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
     let state = api.here();
     let found = state.access().tokens.get(&name);
@@ -84,7 +87,7 @@ async fn create(
             "the token was created, but this node has not applied that yet, or the token is already revoked",
         )
     })?;
-    Ok(At(revision, (StatusCode::CREATED, Json(shown(&name, found)))))
+    Ok(At(revision, (StatusCode::CREATED, Json(shown(&state, &name, found)))))
 }
 
 /// Revokes an access token.

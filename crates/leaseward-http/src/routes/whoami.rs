@@ -32,13 +32,13 @@ async fn whoami(
     let state = api.read(&fresh.or(Consistency::Stale)).await?;
     let caller = request.get::<Caller>();
     let roles = match (caller, Source::of(&request).origin()) {
-        (Some(caller), _) => caller.roles().to_vec(),
-        (None, Some(origin)) if !is_trusted(&api, origin) => vec![Role::Holder(String::new())],
-        (None, _) => vec![Role::Admin],
+        (Some(caller), _) => caller.role_names(&state),
+        (None, Some(origin)) if !is_trusted(&api, origin) => vec![Role::Holder(String::new()).to_string()],
+        (None, _) => vec![Role::Admin.to_string()],
     };
     let identity = Identity {
         token: caller.map(|caller| caller.name().to_owned()),
-        roles: roles.iter().map(ToString::to_string).collect(),
+        roles,
         may_read_logs: reader.check_logs().is_ok(),
     };
     Ok(At(state.revision(), Json(identity)))
