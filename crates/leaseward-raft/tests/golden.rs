@@ -89,6 +89,11 @@ macro_rules! check_enum {
 }
 
 #[test]
+fn keys() {
+    check("key_record", &samples::keys::records());
+}
+
+#[test]
 fn services() {
     use leaseward_state::service::{ServiceAction as A, ServiceChange as C, ServiceReport as R};
     check_enum!("service_action", samples::services::actions(), A:

@@ -2,6 +2,7 @@
 //! them.
 
 mod access;
+pub(crate) mod keys;
 mod log;
 mod records;
 mod servers;

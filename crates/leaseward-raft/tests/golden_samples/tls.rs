@@ -176,6 +176,7 @@ pub(crate) fn all_commands() -> Vec<Command> {
         ],
         services::replica_commands(),
         instance_commands(),
+        super::keys::commands(),
     ]
     .concat()
 }

@@ -65,8 +65,10 @@ fn allowed(name: &str) -> String {
         }
         "open_timer_worker" | "report_disks" | "report_standby" | "step_down_service" | "report_replica" => "n1 n2 m1",
         "withdraw_timer_worker" | "finish_timer_runs" => "n1 n2 m1 m2 READERS",
-        "ChangeToken" => "n1 n2 admin",
-        "Tls" | "Note" => "n1 n2",
+        "kv_txn" | "kv_grant" | "kv_revoke" | "kv_compact" | "kv_set_quota" | "kv_begin_import" | "kv_import"
+        | "kv_finish_import" | "kv_abort_import" => "n1 n2 operator admin",
+        "ChangeToken" | "create_token" => "n1 n2 admin",
+        "Tls" | "Note" | "set_client_url" => "n1 n2",
         "As" | "Authorized" | "CloseSessions" | "EndDelay" | "Assign" | "GiveUp" | "Settle" | "RaiseFeatureLevel"
         | "Relocate" | "Quarantine" | "ProveDead" | "EndPauses" | "NoteVoters" | "Suspect" | "Prepare"
         | "StepRollout" => "",

@@ -7,6 +7,7 @@ mod walk_commands;
 mod callers;
 mod herd;
 mod invariants;
+mod keys;
 mod machine_return;
 mod opening;
 mod programs;
