@@ -106,6 +106,7 @@ pub struct Replica {
 /// Only the handle and the startup code see all parts together.
 struct Parts {
     failure: stop::Failure,
+    registry: prometheus::Registry,
     server: Arc<PeerServer>,
     members: Arc<Members>,
     certificates: Arc<Certificates>,
@@ -187,6 +188,17 @@ impl Replica {
     #[must_use]
     pub fn state_age(&self) -> Option<Duration> {
         self.parts.view.state_age()
+    }
+
+    /// Returns whether this node's state has been out of date for three election timeouts, or was never current.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_leaderless(&self) -> bool {
+        let Parts { view, node, .. } = &*self.parts;
+        // A leader that has lost its database reports no age until its statement times out.
+        let confirmed = node.database().and_then(|_| view.freshness().as_of(view.applied()));
+        let age = confirmed.map(|at| at.elapsed()).or_else(|| view.state_age());
+        age.is_none_or(|age| age > 3 * node.settings().timing.election_max)
     }
 
     /// Returns the cluster time that has passed since the entry with this stamp and revision.

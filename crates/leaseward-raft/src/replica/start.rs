@@ -134,7 +134,18 @@ impl Replica {
                 node.spawn(upkeep::run(Arc::downgrade(&certificates), tls.clone()));
             }
             node.spawn(addresses::run(Arc::downgrade(&members), opened.membership.clone(), join.clone()));
-            let parts = Parts { failure, server, members, certificates, forwarder, health, content, view, node };
+            let parts = Parts {
+                failure,
+                registry: prometheus::Registry::new(),
+                server,
+                members,
+                certificates,
+                forwarder,
+                health,
+                content,
+                view,
+                node,
+            };
             let parts = Arc::new(parts);
             let (weak, members) = (Arc::downgrade(&parts), Arc::downgrade(&parts.members));
             parts.node.spawn(async move {

@@ -1,6 +1,6 @@
 //! Reports a node's measurements to its peers and to the metrics endpoint.
 
-use prometheus::Histogram;
+use prometheus::{Histogram, Registry};
 
 use crate::replica::Replica;
 
@@ -13,6 +13,13 @@ impl Replica {
         let (commits, renewals) = times.unwrap_or_default();
         let syncs = self.parts.view.log_store().writer().sync_times.all.clone();
         [syncs, commits.commit, commits.acquire, renewals.renew, renewals.margin]
+    }
+
+    /// Returns the metrics that other listeners add to this node's page.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn registry(&self) -> &Registry {
+        &self.parts.registry
     }
 
     /// Returns the 99th percentile of this node's last 256 disk syncs in microseconds, or `None` before the first.
