@@ -116,7 +116,7 @@ impl Generator {
         self.flags(delete, &[("prev_kv", 60)])
     }
 
-    /// etcd's check for duplicate keys is exact only for a range that ends after its start.
+    /// etcd's check for duplicate keys misses a range without an end.
     fn bounded_delete(&mut self) -> Value {
         let first = self.random.gen_range(0..KEYS.len());
         let end = KEYS.get(first + self.pick(&[1, 2, 3, KEYS.len(), KEYS.len()])).copied().unwrap_or_default();
