@@ -8,6 +8,14 @@ type Mood = "good" | "moving" | "bad" | "idle";
 declare namespace Api {
   interface List<T> { items: T[]; next_page?: string | null }
   interface Identity { token: string | null; roles: string[]; may_read_logs: boolean }
+  interface KvStatus {
+    revision: string; keys: number; leases: number; bytes: number; quota_bytes: number; history_bytes: number;
+    importing: boolean;
+  }
+  interface Key {
+    name: string; name_base64?: string; value?: string; value_base64?: string; size: number; create_revision: string;
+    mod_revision: string; version: number; lease: string | null;
+  }
   interface Event {
     revision: string; at: string; kind: string; subject: string; text: string; data: Record<string, unknown>;
   }

@@ -14,6 +14,7 @@ import { member } from "./member.js";
 import { overview } from "./overview.js";
 import { adminPage, nodePage } from "./pages/admin.js";
 import { failoverPage, incidentPage } from "./pages/failover.js";
+import { keyPage, keysPage } from "./pages/kv.js";
 import { leasePage, leasesPage } from "./pages/leases.js";
 import { machinePage, machinesPage } from "./pages/machines.js";
 import { serverPage, serversPage, servicePage } from "./pages/servers.js";
@@ -42,6 +43,8 @@ const PAGES = [
   [/^#\/machines$/, machinesPage],
   [/^#\/leases$/, leasesPage],
   [/^#\/timers$/, timersPage],
+  [/^#\/keys$/, keysPage],
+  [/^#\/key$/, keyPage],
   [/^#\/failover$/, failoverPage],
   [/^#\/admin$/, adminPage],
   [/^#\/whatif$/, whatIfPage],

@@ -13,6 +13,7 @@ const PAGES = [
   ["m", "#/machines", "machines"],
   ["l", "#/leases", "leases"],
   ["t", "#/timers", "timers"],
+  ["k", "#/keys", "keys"],
   ["s", "#/config", "config sets"],
   ["e", "#/events", "events"],
   ["w", "#/whatif", "what if"],

@@ -43,8 +43,14 @@ async fn every_page_shows_its_objects_with_failures_first() {
     lab.works(&["machine", "cordon", "m3", "-m", HOSTILE]);
     publish(&lab, "app", &[("a", 0o644, "1\n")], &["-m", HOSTILE]);
     publish(&lab, "app", &[("a", 0o644, "2\u{202e}\n")], &[]);
+    lab.works(&["kv", "put", HOSTILE, "hunter2"]);
+    lab.works(&["kv", "put", "/app/a b", &HOSTILE.replace('\n', " ")]);
+    define(&lab, "kv/key?key=%FF", json!({ "value_base64": "/wA=" })).await;
 
-    let pages: [(&str, &[&str]); 19] = [
+    let pages: [(&str, &[&str]); 22] = [
+        ("key?name=/app/a+b", &[r"<img src=x> forged\u{202e}\u{1b}[2J"]),
+        ("keys", &["of 256", "/app/a b", ESCAPED, r"\xff"]),
+        ("key?base64=/w==", &[r"\xff", "Value, in base64", "/wA="]),
         ("overview", &["✖ 1 failed", "● 1 running", "server web-10 failed"]),
         ("servers", &["✖ failed", "● running", "queue", "● active"]),
         ("server/web-2", &["runs on m1", "eligible", "port 80 <img"]),
@@ -72,6 +78,12 @@ async fn every_page_shows_its_objects_with_failures_first() {
         assert_eq!(browser.evaluate("document.images.length"), 0, "{page}");
         browser.pictures(&page.replace(|letter: char| !letter.is_alphanumeric(), "-"));
     }
+
+    browser.open("#/keys?prefix=%3C");
+    let listed = browser.until(&lab, &[ESCAPED, "leaseward kv ls"]).await;
+    assert!(!listed.contains("hunter2") && !listed.contains("/app/"), "{listed}");
+    browser.evaluate("document.querySelector('td a').click()");
+    browser.until(&lab, &[ESCAPED, "hunter2"]).await;
 
     browser.open("#/overview");
     browser.until(&lab, &["Warnings"]).await;

@@ -71,6 +71,7 @@ function formatted(text, other) {
  * @returns {HTMLElement}
  */
 export function warning(text) {
+  if (text.startsWith("the key-value store")) return h("a", { href: "#/keys" }, formatted(text, () => null));
   const about = /^(?:the [a-z ]+? of |non-voting )?(server|service|machine|timer|config|node|voter)[ /]([\w.-]+)/.exec(text);
   const general = /^(maintenance|leases, servers)/.test(text) ? "#/servers" : "#/admin";
   const href = about ? pageOf(about[1] === "voter" ? "node" : about[1], about[2]) : general;
