@@ -256,6 +256,24 @@ tests:
                 https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardtimerfailing
   - interval: 1m
     input_series:
+      - series: leaseward_kv_bytes{job="leaseward",instance="n1"}
+        values: 70+1x30
+      - series: leaseward_kv_quota_bytes{job="leaseward",instance="n1"}
+        values: 100+0x30
+      - series: leaseward_raft_has_leader{job="leaseward",instance="n1"}
+        values: 1+0x30
+    alert_rule_test:
+      - {alertname: LeasewardKeyStoreNearQuota, eval_time: 9m, exp_alerts: []}
+      - alertname: LeasewardKeyStoreNearQuota
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: leaseward, severity: warning}
+            exp_annotations:
+              summary: The key-value store uses at least 80% of its quota
+              runbook_url:
+                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardkeystorenearquota
+  - interval: 1m
+    input_series:
       - series: leaseward_config_members{job="leaseward",instance="n1",set="app",state="rejected"}
         values: 1+0x30
       - series: leaseward_config_members{job="leaseward",instance="n1",set="app",state="applied"}

@@ -131,6 +131,17 @@ groups:
           summary: "Timer {{ $labels.timer }} failed or is overdue"
           runbook_url:
             https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardtimerfailing
+      - alert: LeasewardKeyStoreNearQuota
+        expr: |
+          max by (job) (
+            leaseward_kv_bytes / leaseward_kv_quota_bytes and on (job, instance) leaseward_raft_has_leader == 1
+          ) >= 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The key-value store uses at least 80% of its quota"
+          runbook_url:
+            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardkeystorenearquota
       - alert: LeasewardConfigOutOfSync
         expr: |
           max by (job, set) (
