@@ -63,6 +63,11 @@ async fn other_user_may_only_read_and_hold_leases() {
             (Method::POST, "/v1/tokens", &json!({}), 403),
             (Method::DELETE, &format!("/v1/sessions/{agent}"), &json!({}), 403),
             (Method::GET, "/v1/backup", &json!({}), 403),
+            (Method::GET, "/v1/kv/key?key=a", &json!({}), 403),
+            (Method::GET, "/v1/kv/keys", &json!({}), 403),
+            (Method::PUT, "/v1/kv/key?key=a", &json!({ "value": "1" }), 403),
+            (Method::DELETE, "/v1/kv/keys?prefix=", &json!({}), 403),
+            (Method::POST, "/v1/kv/imports", &json!({}), 403),
             (Method::GET, "/v1/cluster", &json!({}), 200),
             (Method::PUT, "/v1/leases/job", &json!({ "holder": "me" }), 200),
         ] {
@@ -70,6 +75,9 @@ async fn other_user_may_only_read_and_hold_leases() {
         }
 
         let client = lab.client();
+        let kv = Cluster::with_client(client.clone()).kv();
+        assert_eq!(kv.get("a").await.expect_err("refused").code(), "LW0403");
+        assert_eq!(kv.put("a", "1").await.expect_err("refused").code(), "LW0403");
         let nested = Command::Atomic { conditions: Vec::new(), commands: vec![define_server()] };
         for command in [define_server(), nested, Command::EndSession { session: SessionId(agent) }] {
             assert_eq!(client.write(command).await.expect_err("refused").code(), "LW0403");

@@ -37,6 +37,7 @@ mod heir;
 mod hosts;
 mod http_clients;
 mod idle;
+mod kv;
 mod lease_loss;
 mod leases;
 mod library;

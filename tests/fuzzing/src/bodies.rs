@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 mod model {
-    pub(super) use leaseward_http::internal::DrainMachine;
+    pub(super) use leaseward_http::internal::{DrainMachine, KvBatch, KvFinish, KvPut, KvQuota};
     pub(super) use leaseward_http::model::*;
 }
 
@@ -41,6 +41,10 @@ pub const BODIES: &[Body] = bodies! {
     ConfirmDead: r#"{"confirm":"alfa","by":"me"}"#;
     Cordon: r#"{"reason":"disk","for":"10m","quarantine":true}"#;
     DrainMachine: r#"{"reason":"disk","for":"10m","deadline":"5m"}"#;
+    KvBatch: r#"{"keys":[{"key":"YQ==","value":"","create_revision":"2","mod_revision":"5","version":"3","lease":"7"}],"leases":[{"id":"7","ttl_seconds":30}]}"#;
+    KvFinish: r#"{"revision":"9"}"#;
+    KvPut: r#"{"value":"blue"}"#, r#"{"value_base64":"/wA="}"#;
+    KvQuota: r#"{"bytes":1048576}"#, r#"{"bytes":"64MiB"}"#;
     LabelMachine: r#"{"set":{"zone":"a"},"remove":["disk"],"reset":["rack"]}"#;
     LeasePolicy: r#"{"max_ttl":"10m"}"#;
     CreateToken: r#"{"secret_hash":"00","roles":["admin","config:app"],"ttl":"30d","by":"me"}"#;

@@ -41,6 +41,8 @@ const MORE: &[&str] = &[
     "token create ops --role admin --to ops.token",
     "backup create app.lwb",
     "api PUT /v1/servers/x {}",
+    "kv import --from http://127.0.0.1:1",
+    "kv rm /app/mode --if-revision 7",
     "lease renew 7",
     "lease release x --token 7",
 ];

@@ -25,6 +25,8 @@ const BEFORE: &[(&str, &str)] = &[
     ),
     ("leaseward server rm", "leaseward server stop pay-1"),
     ("leaseward config takeover", "leaseward wait config/app=synced"),
+    ("leaseward kv get", "leaseward kv put /app/mode blue"),
+    ("leaseward kv rm", "leaseward kv put /app/mode blue"),
     ("leaseward timer", "leaseward timer apply -f report.toml"),
     ("leaseward service", "leaseward service apply -f queue.toml"),
     ("leaseward machine resume", "leaseward machine cordon m2 -m x"),
@@ -138,7 +140,8 @@ fn every_example_does_what_its_help_says() {
     let mut all: Vec<String> = Vec::new();
     walk(&crate::args::Arguments::command(), "leaseward", &mut |_, command| {
         for line in examples(command) {
-            if !all.contains(&line) && !is_of_setup(&line) && !needs_database(&line) && !LAST.contains(&line.as_str()) {
+            let runs_elsewhere = is_of_setup(&line) || test_with_other_server(&line).is_some();
+            if !all.contains(&line) && !runs_elsewhere && !LAST.contains(&line.as_str()) {
                 all.push(line);
             }
         }
@@ -172,17 +175,21 @@ fn every_example_does_what_its_help_says() {
     assert!(wrong.is_empty(), "{} of {} examples:\n{}", wrong.len(), all.len() + LAST.len(), wrong.join("\n"));
 }
 
-fn needs_database(line: &str) -> bool {
-    line.starts_with("leaseward leasing ") && !line.contains(" ddl")
+/// Returns the integration test that runs an example which needs PostgreSQL or etcd.
+fn test_with_other_server(line: &str) -> Option<&'static str> {
+    if line.starts_with("leaseward leasing ") && !line.contains(" ddl") {
+        return Some("postgres/recovery/conversion.rs");
+    }
+    line.starts_with("leaseward kv import --from").then_some("kv/import.rs")
 }
 
 #[test]
-fn the_postgres_tests_run_every_example_that_needs_a_database() {
-    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/it/postgres/recovery/conversion.rs");
-    let tests = std::fs::read_to_string(file).unwrap();
+fn integration_tests_run_every_example_that_needs_another_server() {
     walk(&crate::args::Arguments::command(), "leaseward", &mut |_, command| {
-        for line in examples(command).iter().filter(|line| needs_database(line)) {
-            assert!(tests.contains(&format!("{line:?}")), "{file} lacks: {line}");
+        for line in examples(command) {
+            let Some(file) = test_with_other_server(&line) else { continue };
+            let tests = std::fs::read_to_string(format!("{}/../../tests/it/{file}", env!("CARGO_MANIFEST_DIR")));
+            assert!(tests.unwrap().contains(&format!("{line:?}")), "{file} lacks: {line}");
         }
     });
 }

@@ -46,6 +46,14 @@ fn writes(Furniture { session, token, manifest }: &Furniture) -> Vec<Asked> {
         ask("POST", "/v1/timers/job/pause", None),
         ask("POST", "/v1/timers/job/resume", None),
         ask("DELETE", "/v1/timers/job", None),
+        ask("PUT", "/v1/kv/key?key=a", Some(json!({ "value": "1" }))),
+        ask("DELETE", "/v1/kv/key?key=a", None),
+        ask("DELETE", "/v1/kv/keys?prefix=a", None),
+        ask("PUT", "/v1/kv/quota", Some(json!({ "bytes": 1_000_000 }))),
+        ask("POST", "/v1/kv/imports", None),
+        ask("POST", "/v1/kv/imports/1/extend", Some(json!({}))),
+        ask("POST", "/v1/kv/imports/1/finish", Some(json!({ "revision": "1" }))),
+        ask("DELETE", "/v1/kv/imports/1", None),
         ask("POST", "/v1/machines/m1/labels", Some(json!({ "set": { "zone": "a" } }))),
         ask("POST", "/v1/machines/m1/cordon", Some(json!({ "reason": "r" }))),
         ask("POST", "/v1/machines/m1/resume", None),
@@ -252,6 +260,7 @@ async fn every_write_heeds_a_version_or_says_that_it_does_not() {
         assert_eq!(code(&both).as_deref(), Some("LW0101"), "{write:?}: {both:?}");
     }
     let expected = [
+        "/v1/kv/key?key=a",
         "/v1/servers/pay",
         "/v1/servers/pay/start",
         "/v1/services/queue",
@@ -365,6 +374,9 @@ async fn every_list_has_pages() {
     cluster.session("other").await;
     cluster.put("/v1/services/queue-2", service()).await.ok(201);
     cluster.put("/v1/timers/job-2", timer()).await.ok(201);
+    for key in ["%00", "a", "%FF"] {
+        cluster.put(&format!("/v1/kv/key?key={key}"), json!({ "value": "" })).await.ok(200);
+    }
     cluster.put("/v1/servers/pay-2", json!({ "command": ["/bin/true"] })).await.ok(201);
     for verb in ["stop", "start"] {
         ask(cluster.request("POST", &format!("/v1/servers/pay-2/{verb}"))).await.ok(202);

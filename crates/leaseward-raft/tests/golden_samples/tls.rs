@@ -7,9 +7,10 @@ use leaseward_raft::tls::tokens::Secret;
 use leaseward_state::access::Credential;
 use leaseward_state::audit::{Action, AuditRecord, Principal};
 use leaseward_state::config::Digest;
+use leaseward_state::internal::kv::KeyRange;
 use leaseward_state::internal::{
-    Departure, DiskFault, Doc, DrainCommand, Extension, InstanceAction, InstanceCommand, LeaseCommand, Rearrange,
-    ReportDisks, TeardownPoll, TimerExtension,
+    Departure, DiskFault, Doc, DrainCommand, Extension, InstanceAction, InstanceCommand, KeyChangesPoll, KeyCursor,
+    KeysPoll, LeaseCommand, Rearrange, ReportDisks, TeardownPoll, TimerExtension,
 };
 use leaseward_state::label::{LabelChange, LabelSources};
 use leaseward_state::network::{LinkFault, NetworkReport, Route};
@@ -287,6 +288,8 @@ pub(crate) fn all_asks() -> Vec<RpcRequest> {
         RpcRequest::Poll(TeardownPoll(machine(), "web".parse().expect("a name")).into()),
         RpcRequest::Poll(leaseward_state::internal::StandbyPoll(machine()).into()),
         RpcRequest::Poll(leaseward_state::internal::ReplicaPoll(machine(), Revision(3)).into()),
+        RpcRequest::Poll(KeysPoll { keys: KeyRange::prefix("a"), revision: 3 }.into()),
+        RpcRequest::Poll(KeyChangesPoll { keys: KeyRange::one("a"), from: KeyCursor::after(3) }.into()),
     ];
     [super::asks(), own, timers::queries().into_iter().map(RpcRequest::Timers).collect(), leasing].concat()
 }
