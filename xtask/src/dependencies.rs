@@ -34,7 +34,7 @@ const FLOORS: &[(&str, &[&str])] = &[
         "leaseward-http",
         &["leaseward-core", "leaseward-state", "leaseward-raft", "leaseward-failover", "leaseward-sync"],
     ),
-    ("leaseward", &["leaseward-core", "leaseward-http"]),
+    ("leaseward", &["leaseward-core", "leaseward-etcd", "leaseward-http"]),
     (
         "leaseward-cli",
         &[

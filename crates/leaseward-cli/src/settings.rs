@@ -6,6 +6,7 @@
 //! - All validation goes through [`Settings::parse`], whose errors name the key and the fix.
 
 pub(crate) mod agent;
+pub(crate) mod etcd;
 pub(crate) mod file;
 pub(crate) mod leasing;
 mod log;
@@ -37,6 +38,7 @@ pub(crate) struct Settings {
     pub(crate) machine: Machine,
     pub(crate) tls: Tls,
     pub(crate) access: Access,
+    pub(crate) etcd: etcd::Etcd,
     pub(crate) log: Log,
     pub(crate) storage: Storage,
 }
@@ -288,6 +290,7 @@ impl Settings {
             ("machine", self.machine != other.machine),
             ("tls", self.tls != other.tls),
             ("access", self.access != other.access),
+            ("etcd", self.etcd != other.etcd),
             ("log", self.log != other.log),
             ("storage", self.storage != other.storage),
         ];
@@ -435,6 +438,7 @@ impl Settings {
                 return bad("machine.targets", error.to_string(), "use the config set's name as the key");
             }
         }
+        self.validate_etcd(may_leave)?;
         self.validate_leasing()
     }
 

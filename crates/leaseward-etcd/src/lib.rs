@@ -1,9 +1,47 @@
 //! The etcd v3 API, over gRPC and JSON, on Leaseward's key-value store.
+//!
+//! A request passes through these files:
+//! 1. `listener.rs` accepts its connection, and `routes.rs` finds its method.
+//! 2. `inbox.rs` receives the message, in one of the two encodings of `format.rs`.
+//! 3. `access.rs` identifies the caller.
+//! 4. `kv.rs`, `lease.rs`, `watch.rs` or `cluster.rs` handles it. They reach the cluster through `node.rs`.
+//! 5. `call.rs` finds memory for the response in a pool of `budget.rs`, and `body.rs` sends it.
+//!
+//! Invariants:
+//! - The rules of the store are in `leaseward-state`. This crate only translates, authorizes and limits.
+//! - A call that waits for its client holds no `State`, which would keep a whole old store alive.
+//!
+//! This crate is part of the implementation of `leaseward`. Programs should depend on that crate instead.
 
+mod access;
+mod advertise;
+mod body;
+mod budget;
+mod call;
+mod cluster;
+mod convert;
+mod format;
+mod hub;
+mod inbox;
 mod json;
+mod kv;
+mod lease;
+mod listener;
+mod metrics;
+mod node;
+mod routes;
+mod status;
+mod watch;
 
 /// Unstable items for the other Leaseward crates.
 #[doc(hidden)]
 pub mod internal {
+    pub mod limits;
     pub mod messages;
+
+    pub use crate::advertise::withdraw_client_url;
+    pub use crate::convert::transaction;
+    pub use crate::format::{Format, Splitter};
+    pub use crate::listener::serve;
+    pub use crate::status::Status;
 }

@@ -70,6 +70,7 @@ pub mod internal {
         KvStatus, KvWritten,
     };
     pub use crate::kv::view::key_text;
+    pub use crate::listener::embedded::serve_beside;
     pub use crate::model::machine::DrainMachine;
     pub use crate::model::problem::{ProblemBody, Reason};
     pub use crate::server::model::{Server, ServerList};

@@ -88,6 +88,7 @@ impl Metrics {
             replica.histograms().iter().for_each(|histogram| page.collect(histogram));
             collectors.iter().for_each(|collector| page.collect(collector.as_ref()));
             page.collect(&requests);
+            replica.registry().gather().into_iter().for_each(|family| page.encode(family));
             page.0
         })
         .await

@@ -104,12 +104,14 @@
 //! | Test your program's failover | [`testing`] |
 //! | Supervise servers and sync config sets on a machine | [`host`], [`Agent`] |
 //! | Serve the HTTP API and the console | [`http::serve`] |
+//! | Serve etcd's clients | [`etcd::serve`] |
 //! | Send a command that has no method of its own | [`client::Client`], [`types`] |
 //! | Answer load balancer health checks | [`agent::readiness`] |
 //!
 //! The other `leaseward-*` crates are the implementation. Paths of earlier releases that these pages do not show still
 //! work, and [`leaseward_core`] documents them.
 
+pub mod etcd;
 mod legacy;
 
 #[doc(inline)]

@@ -24,6 +24,16 @@ pub(crate) struct DevArguments {
     /// First of the consecutive ports to listen on; 0 picks free ports.
     #[arg(long, default_value_t = 0)]
     pub(crate) port: u16,
+    /// Also serve the etcd v3 API: the first node on this loopback address, and the others on the next ports. Without a
+    /// value, the address is 127.0.0.1:2379. Port 0 picks free ports.
+    #[arg(
+        long,
+        value_name = "HOST:PORT",
+        num_args = 0..=1,
+        default_missing_value = "127.0.0.1",
+        value_parser = crate::settings::etcd::parse_listen
+    )]
+    pub(crate) etcd: Option<std::net::SocketAddr>,
 }
 
 #[derive(Debug, Args)]

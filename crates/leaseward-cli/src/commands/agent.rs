@@ -6,6 +6,7 @@ mod notify;
 mod service;
 
 use std::io::{IsTerminal, stderr};
+use std::net::SocketAddr;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use leaseward::agent::{Agent, AgentConfig};
 use leaseward::client::balance::{self, Balancer};
 use leaseward::client::{Client, enrolment};
 use leaseward::voter::Voter;
+use leaseward_etcd::internal as etcd;
 use leaseward_http::Api;
 use leaseward_raft::StartOptions;
 use leaseward_raft::net::connector::Connector;
@@ -23,7 +25,7 @@ use leaseward_state::Code;
 use leaseward_sync::format::secret::Key;
 use rustix::fs::Mode;
 use rustix::process::umask;
-use tokio::net::UnixListener;
+use tokio::net::{TcpListener, UnixListener};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
@@ -83,7 +85,7 @@ pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<
     let service = Service::begin(&settings.node.data, control_socket)?;
     tasks.spawn(reload(settings.clone(), file.to_owned()));
     let voter = match settings.node.role {
-        Role::Voter | Role::Witness => Some(start_voter(&settings, &tls, &mut tasks).await?),
+        Role::Voter | Role::Witness => Some(start_voter(&settings, &tls, &stop, &mut tasks).await?),
         Role::Member => None,
     };
     // Before a watchdog is opened: who is killed beside one has the machine reset.
@@ -163,11 +165,17 @@ pub(crate) fn not_stopped() -> Diagnostic {
         .hint("check for a hung disk, hook or reload; the next agent takes over what is left")
 }
 
-async fn start_voter(settings: &Settings, tls: &Tls, tasks: &mut JoinSet<()>) -> Result<Arc<Voter>, Diagnostic> {
-    let listener = tokio::net::TcpListener::bind(settings.node.listen).await.map_err(|error| {
-        Diagnostic::new(Code::Io, format!("cannot listen on {}: {error}", settings.node.listen))
-            .hint("the port may be in use; change node.listen")
-    })?;
+async fn start_voter(
+    settings: &Settings,
+    tls: &Tls,
+    stop: &CancellationToken,
+    tasks: &mut JoinSet<()>,
+) -> Result<Arc<Voter>, Diagnostic> {
+    let (listener, _) = listen(settings.node.listen, "node.listen").await?;
+    let etcd_port = match settings.etcd.listen {
+        Some(address) => Some(listen(address, "etcd.listen").await?),
+        None => None,
+    };
     let (replica, start) = settings.replica();
     let mut options = StartOptions::default();
     (options.tls, options.form_cluster) = (Some(tls.clone()), settings.cluster.bootstrap_expect.is_some());
@@ -187,7 +195,21 @@ async fn start_voter(settings: &Settings, tls: &Tls, tasks: &mut JoinSet<()>) ->
             error!(%error, "API server failed");
         }
     });
+    let replica = voter.replica().clone();
+    match etcd_port {
+        Some(port) => tasks.spawn(etcd::serve(replica, port, settings.etcd.advertise.clone(), stop.clone())),
+        None => tasks.spawn(etcd::withdraw_client_url(replica)),
+    };
     Ok(voter)
+}
+
+/// Binds the address of the setting `key`, and returns the listener with the port that it got.
+async fn listen(address: SocketAddr, key: &str) -> Result<(TcpListener, SocketAddr), Diagnostic> {
+    let bound = TcpListener::bind(address).await.and_then(|listener| listener.local_addr().map(|at| (listener, at)));
+    bound.map_err(|error| {
+        Diagnostic::new(Code::Io, format!("cannot listen on {address}: {error}"))
+            .hint(format!("the port may be in use; change {key}"))
+    })
 }
 
 async fn warn_of_open_access(replica: leaseward_raft::Replica) {
@@ -240,10 +262,7 @@ async fn answer_load_balancers(
     tasks: &mut JoinSet<()>,
 ) -> Result<(), Diagnostic> {
     let Some(address) = settings.machine.readiness else { return Ok(()) };
-    let listener = tokio::net::TcpListener::bind(address).await.map_err(|error| {
-        Diagnostic::new(Code::Io, format!("cannot listen on {address}: {error}"))
-            .hint("the port may be in use; change machine.readiness")
-    })?;
+    let (listener, _) = listen(address, "machine.readiness").await?;
     info!(%address, "readiness endpoint listening");
     tasks.spawn(Arc::clone(&config.readiness).serve(listener));
     Ok(())

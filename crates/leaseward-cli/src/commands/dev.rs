@@ -38,9 +38,12 @@ pub(crate) async fn run(arguments: DevArguments) -> Result<(), Diagnostic> {
     if !(1..=9).contains(&nodes) {
         return Err(Diagnostic::new(Code::BadValue, "--nodes must be between 1 and 9"));
     }
+    if arguments.etcd.is_some_and(|address| !address.ip().is_loopback()) {
+        return Err(Diagnostic::new(Code::BadValue, "--etcd must be a loopback address: this cluster has no TLS"));
+    }
     let (roles, machines) = (roles(cluster::voters_among(nodes), nodes), counted(nodes, "machine"));
     show!("leaseward dev: {roles} and {machines}, one process each; state in {}", dir.display());
-    let mut cluster = DevCluster::new(dir, nodes, arguments.port)?;
+    let mut cluster = DevCluster::new(dir, nodes, arguments.port, arguments.etcd)?;
     let told = tokio::select! {
         told = tell(&mut cluster, &arguments, began) => told,
         () = interrupted => {
@@ -67,6 +70,9 @@ async fn tell(cluster: &mut DevCluster, arguments: &DevArguments, began: Instant
     write_context(cluster.apis())?;
     show!("  API http://{}       CLI   export LEASEWARD_CONTEXT=dev", cluster.apis()[0]);
     show!("  Console {}", cluster.console());
+    if let Some(endpoints) = cluster.etcd_endpoints() {
+        show!("  etcd    export ETCDCTL_ENDPOINTS={endpoints}");
+    }
     if !arguments.no_demo {
         demo::tell(cluster, began).await?;
     }

@@ -3,7 +3,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use leaseward_core::{Background, Cluster, Code, Error, Result};
+use leaseward_core::voter::Voter;
+use leaseward_core::{Background, CancellationToken, Cluster, Code, Error, Result};
+use leaseward_raft::BoxedFuture;
 use leaseward_raft::net::transport::Transport;
 use tokio::net::TcpListener;
 use tracing::info;
@@ -18,6 +20,22 @@ use crate::listener::serve_until;
 /// [`Error::Start`] with `LW0600` if the address cannot be bound. With `LW0104` if the handle has no embedded node, or
 /// if the address is not a loopback address and the node has neither TLS nor `Builder::plain`.
 pub async fn serve_embedded(cluster: &Cluster, listen: SocketAddr) -> Result<HttpServer> {
+    let started = serve_beside(cluster, listen, |voter, (listener, address), stop| {
+        info!(%address, "API listening");
+        Box::pin(serve_until(listener, Api::new(voter.replica().clone(), Arc::new(voter.content().clone())), stop))
+    });
+    started.await
+}
+
+/// Binds a port, and runs `serve` on it until the embedded node stops.
+///
+/// # Errors
+/// As [`serve_embedded`].
+pub async fn serve_beside(
+    cluster: &Cluster,
+    listen: SocketAddr,
+    serve: fn(&Voter, (TcpListener, SocketAddr), CancellationToken) -> BoxedFuture<'static, ()>,
+) -> Result<HttpServer> {
     let failed = |code: Code, why: &str| Error::Start {
         code: code.into(),
         why: format!("cannot serve the API on {listen}: {why}"),
@@ -34,16 +52,17 @@ pub async fn serve_embedded(cluster: &Cluster, listen: SocketAddr) -> Result<Htt
     }
     let bound = TcpListener::bind(listen).await.and_then(|listener| Ok((listener.local_addr()?, listener)));
     let (address, listener) = bound.map_err(|error| failed(Code::Io, &format!("{error}; choose another address")))?;
-    let api = Api::new(replica.clone(), Arc::new(voter.content().clone()));
-    info!(%address, "API listening");
     let node = cluster.clone();
-    let task = Background::spawn(cluster.client(), |stop| async move {
-        let stop_with_node = async {
-            stop.run_until_cancelled(node.stopped()).await;
-            stop.cancel();
-        };
-        tokio::join!(serve_until(listener, api, stop.clone()), stop_with_node);
-        Ok(())
+    let task = Background::spawn(cluster.client(), |stop| {
+        let served = serve(voter, (listener, address), stop.clone());
+        async move {
+            let stop_with_node = async {
+                stop.run_until_cancelled(node.stopped()).await;
+                stop.cancel();
+            };
+            tokio::join!(served, stop_with_node);
+            Ok(())
+        }
     });
     Ok(HttpServer { address, task })
 }

@@ -60,7 +60,7 @@ impl Page {
         self.encode(family);
     }
 
-    fn encode(&mut self, family: MetricFamily) {
+    pub(super) fn encode(&mut self, family: MetricFamily) {
         if family.get_metric().is_empty() {
             // The library's registry drops a family without series, and its encoder refuses one.
             let (name, kind) = (family.name(), format!("{:?}", family.get_field_type()).to_lowercase());

@@ -40,6 +40,7 @@ pub(super) struct DevCluster {
     voters: Vec<Process>,
     machines: Vec<Process>,
     apis: Vec<String>,
+    etcd: Vec<SocketAddr>,
     server_address: SocketAddr,
 }
 
@@ -47,27 +48,24 @@ fn failed(what: impl std::fmt::Display, error: impl std::fmt::Display) -> Diagno
     Diagnostic::new(Code::Io, format!("{what}: {error}"))
 }
 
-/// Returns ports that nobody listens on now: from the first one on, or any.
-fn ports(first: u16, count: u16) -> Result<Vec<u16>, Diagnostic> {
-    let listen = |port: u16| {
-        let taken = |error| {
-            failed(format!("cannot listen on 127.0.0.1:{port}"), error)
-                .hint(format!("leaseward dev --port N      use {count} free ports starting at N; 0 picks any"))
-        };
-        TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map_err(taken)
-    };
-    let wanted = (0..count).map(|i| if first == 0 { 0 } else { first.saturating_add(i) });
-    // All are held until all are found, so that none is found twice.
-    let listeners: Vec<TcpListener> = wanted.map(listen).collect::<Result<_, _>>()?;
-    listeners
-        .iter()
-        .map(|listener| {
-            listener
-                .local_addr()
-                .map(|address| address.port())
-                .map_err(|error| failed("cannot find a free port", error))
+/// Returns free addresses: from the first one on, or any if its port is 0. They stay bound in `held`, so that none is
+/// found twice.
+fn reserve(
+    first: SocketAddr,
+    count: usize,
+    flag: &str,
+    held: &mut Vec<TcpListener>,
+) -> Result<Vec<SocketAddr>, Diagnostic> {
+    let listen = |i: u16| {
+        let wanted = SocketAddr::new(first.ip(), if first.port() == 0 { 0 } else { first.port().saturating_add(i) });
+        let bound =
+            TcpListener::bind(wanted).and_then(|listener| listener.local_addr().inspect(|_| held.push(listener)));
+        bound.map_err(|error| {
+            failed(format!("cannot listen on {wanted}"), error)
+                .hint(format!("leaseward dev {flag}      use {count} free ports starting at N; 0 picks any"))
         })
-        .collect()
+    };
+    (0..count as u16).map(listen).collect()
 }
 
 /// Returns how many of these nodes vote: the leader keeps that number odd, and within the policy's maximum.
@@ -77,25 +75,33 @@ pub(super) fn voters_among(nodes: usize) -> usize {
 
 impl DevCluster {
     /// Writes the settings of every process.
-    pub(super) fn new(dir: PathBuf, count: usize, first_port: u16) -> Result<Self, Diagnostic> {
-        let ports = ports(first_port, count as u16 * 2 + 1)?;
+    pub(super) fn new(
+        dir: PathBuf,
+        count: usize,
+        first_port: u16,
+        etcd: Option<SocketAddr>,
+    ) -> Result<Self, Diagnostic> {
+        let mut held = Vec::new();
+        let ports = reserve((Ipv4Addr::LOCALHOST, first_port).into(), count * 2 + 1, "--port N", &mut held)?;
+        let etcd = etcd.map_or(Ok(Vec::new()), |first| reserve(first, count, "--etcd 127.0.0.1:N", &mut held))?;
         fs::create_dir_all(dir.join("log")).map_err(|error| failed(dir.display(), error))?;
         let dir = dir.canonicalize().map_err(|error| failed(dir.display(), error))?;
-        let local = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        let peers: Vec<SocketAddr> = (0..count).map(|i| local(ports[i * 2 + 1])).collect();
+        let peers: Vec<SocketAddr> = (0..count).map(|i| ports[i * 2 + 1]).collect();
         let mut cluster = Self {
             voters: Vec::new(),
             machines: Vec::new(),
-            apis: (0..count).map(|i| local(ports[i * 2]).to_string()).collect(),
-            server_address: SocketAddr::from((Ipv4Addr::new(127, 0, 77, 1), ports[count * 2])),
+            apis: (0..count).map(|i| ports[i * 2].to_string()).collect(),
+            server_address: SocketAddr::from((Ipv4Addr::new(127, 0, 77, 1), ports[count * 2].port())),
+            etcd,
             dir,
         };
         for i in 0..count {
             let name = format!("n{}", i + 1);
             let join = if i == 0 { String::new() } else { format!("\"{}\"", peers[0]) };
+            let etcd = cluster.etcd.get(i).map(|at| format!("[etcd]\nlisten = \"{at}\"\n")).unwrap_or_default();
             let text = format!(
                 "[node]\nname = \"{name}\"\nrole = \"voter\"\nlisten = \"{}\"\npeer_listen = \"{}\"\ndata = \"{}\"\n\
-                 [cluster]\njoin = [{join}]\n[machine]\nenabled = false\n[log]\nformat = \"text\"\n",
+                 [cluster]\njoin = [{join}]\n[machine]\nenabled = false\n{etcd}[log]\nformat = \"text\"\n",
                 cluster.apis[i],
                 peers[i],
                 cluster.dir.join(&name).display(),
@@ -198,6 +204,11 @@ impl DevCluster {
     /// Returns the addresses of the APIs.
     pub(super) fn apis(&self) -> Vec<String> {
         self.apis.clone()
+    }
+
+    /// Returns the addresses of the etcd API as etcdctl takes them, if it is on.
+    pub(super) fn etcd_endpoints(&self) -> Option<String> {
+        self.etcd.iter().map(ToString::to_string).reduce(|all, next| format!("{all},{next}"))
     }
 
     /// Returns the URL of the web console.

@@ -1,0 +1,71 @@
+//! Keeps this node's client URL in the cluster's state, from which every node builds the member list.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use leaseward_raft::Replica;
+use leaseward_raft::net::transport::Transport;
+use leaseward_state::internal::kv::{KvCommand, number_of};
+use leaseward_state::propose::Propose;
+use leaseward_state::{Command, feature};
+use tokio::time::sleep;
+
+/// How often a node retries, and checks whether its cluster has moved to TLS.
+const REVIEW_EACH: Duration = Duration::from_secs(1);
+
+/// Where clients reach this node.
+pub(crate) struct Endpoint {
+    pub(crate) listen: SocketAddr,
+    pub(crate) advertise: Option<String>,
+}
+
+impl Endpoint {
+    /// Returns `None` while a node that listens on all addresses has not joined.
+    pub(crate) fn url(&self, replica: &Replica) -> Option<String> {
+        if self.advertise.is_some() {
+            return self.advertise.clone();
+        }
+        let address = if self.listen.ip().is_unspecified() {
+            let own = replica.status().membership.nodes.remove(&replica.node())?;
+            format!("{}:{}", own.peer_address.rsplit_once(':')?.0, self.listen.port())
+        } else {
+            self.listen.to_string()
+        };
+        let scheme = if accepts_plaintext(replica, self.listen.ip().is_loopback()) { "http" } else { "https" };
+        Some(format!("{scheme}://{address}"))
+    }
+
+    pub(crate) async fn keep_recorded(&self, replica: &Replica) {
+        let mut recorded = None;
+        loop {
+            let url = self.url(replica);
+            if url != recorded && record(replica, url.clone()).await {
+                recorded = url;
+            }
+            sleep(REVIEW_EACH).await;
+        }
+    }
+}
+
+pub(crate) fn accepts_plaintext(replica: &Replica, is_loopback: bool) -> bool {
+    (is_loopback || replica.transport() == Transport::PlainAnywhere) && !replica.requires_tls()
+}
+
+/// Removes the client URL that an earlier run of this node has left, if any.
+pub async fn withdraw_client_url(replica: Replica) {
+    while !record(&replica, None).await {
+        sleep(REVIEW_EACH).await;
+    }
+}
+
+/// Returns whether the state now has this URL.
+async fn record(replica: &Replica, url: Option<String>) -> bool {
+    let (node, Ok(now)) = (replica.node(), replica.read().await) else { return false };
+    if now.state.kv().client_url(node) == url.as_deref() {
+        return true;
+    }
+    // A new cluster gets its level with its first command.
+    let is_supported = now.state.feature_level() >= feature::KEYS || now.state.revision().0 == 0;
+    let command = Command::from(KvCommand::SetClientUrl { node, url });
+    is_supported && replica.propose(command.into()).await.is_ok_and(|done| number_of(&done.reply).is_ok())
+}

@@ -1,0 +1,213 @@
+//! The etcd port: HTTP/1.1 and HTTP/2, with or without TLS.
+//!
+//! Invariants:
+//! - A connection and all of its calls are one task. Responses that are ready together leave in one write, and a closed
+//!   connection frees everything at once.
+//! - These tasks take turns on at most half of the worker threads, so consensus and agents' renewals overtake them.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::Poll;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use hyper::body::Incoming;
+use hyper::server::conn::{http1, http2};
+use hyper::service::service_fn;
+use hyper::{Request, Response};
+use hyper_util::rt::TokioIo;
+use leaseward_raft::limits::PLAINTEXT_LISTED_FOR;
+use leaseward_raft::net::caller::starts_handshake;
+use leaseward_raft::net::internal::{Throttle, local_slots};
+use leaseward_raft::net::origin::Origin;
+use leaseward_raft::net::slots::Slot;
+use leaseward_raft::net::transport::Duplex;
+use leaseward_raft::tls::Tls;
+use leaseward_raft::{BoxedFuture, Replica};
+use rustix::net::sockopt;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::task::coop::has_budget_remaining;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info};
+
+use crate::access::Peer;
+use crate::advertise::Endpoint;
+use crate::body::Body;
+use crate::internal::limits::{
+    BATCH_BYTES, CALLS_MAX, CHECK_EACH, CONNECTIONS_MAX, DRAIN_WITHIN, PROBE_EACH, STREAMS_MAX,
+};
+use crate::node::Node;
+use crate::routes::handle;
+
+/// Serves the etcd API until `stop` is cancelled. `listen` is the listener's address, and `advertise` replaces the client
+/// URL that follows from it.
+pub fn serve(
+    replica: Replica,
+    (listener, listen): (TcpListener, SocketAddr),
+    advertise: Option<String>,
+    stop: CancellationToken,
+) -> BoxedFuture<'static, ()> {
+    Box::pin(async move {
+        let (node, mut tasks) = Node::start(replica, Endpoint { listen, advertise }, stop.clone());
+        // The share of file descriptors that a local socket gets, which is a sixth of a port's.
+        let (slots, throttle) = (local_slots(6 * CONNECTIONS_MAX), Arc::new(Throttle::default()));
+        let (mut connections, open) = (JoinSet::new(), node.metrics.in_use.with_label_values(&["connections"]));
+        rustix::net::listen(&listener, CONNECTIONS_MAX as i32).ok();
+        info!(address = %listen, "etcd API listening");
+        loop {
+            open.set(connections.len() as i64);
+            let accepted = tokio::select! {
+                () = stop.cancelled() => break,
+                Some(_) = connections.join_next() => continue,
+                accepted = listener.accept() => accepted,
+            };
+            let Ok((stream, _)) = accepted else {
+                sleep(CHECK_EACH).await;
+                continue;
+            };
+            let Some(slot) = slots.admit().await else { continue };
+            let (node, throttle) = (Arc::clone(&node), Arc::clone(&throttle));
+            connections.spawn(async move {
+                if let Some(Err(error)) = slot.run(throttle.run(pin!(connection(&node, stream, &slot)))).await {
+                    debug!(%error, "a connection of the etcd API failed");
+                }
+            });
+        }
+        drop(listener);
+        timeout(DRAIN_WITHIN, async { while connections.join_next().await.is_some() {} }).await.ok();
+        connections.shutdown().await;
+        tasks.shutdown().await;
+    })
+}
+
+/// Performs the TLS handshake, if the client starts one and this node has a certificate.
+async fn accept(node: &Node, stream: TcpStream) -> io::Result<(Box<dyn Duplex>, Arc<Peer>)> {
+    stream.set_nodelay(true)?;
+    sockopt::set_socket_keepalive(&stream, true)?;
+    sockopt::set_tcp_keepidle(&stream, PROBE_EACH)?;
+    sockopt::set_tcp_keepintvl(&stream, PROBE_EACH)?;
+    let wants_tls = starts_handshake(&stream).await?;
+    let own = node.replica.tls().filter(|_| wants_tls).and_then(Tls::credentials);
+    let peer = Arc::new(Peer { origin: Origin::of(&stream), is_tls: own.is_some(), close: CancellationToken::new() });
+    let stream: Box<dyn Duplex> = match own {
+        Some(own) => Box::new(Box::pin(own.accept_http2(stream)).await?),
+        None => Box::new(stream),
+    };
+    Ok((stream, peer))
+}
+
+async fn connection(node: &Arc<Node>, stream: TcpStream, slot: &Slot) -> io::Result<()> {
+    let (stream, peer) = accept(node, stream).await?;
+    // Later reads are larger, and bypass this buffer.
+    let mut stream = BufReader::with_capacity(4, stream);
+    let is_http2 = match stream.fill_buf().await? {
+        [] => return Ok(()),
+        first => b"PRI ".starts_with(first),
+    };
+    let is_client = AtomicBool::new(is_http2);
+    let served = exchange(node, stream, is_http2, |request| {
+        is_client.store(true, Ordering::Relaxed);
+        let (in_progress, node, peer) = (slot.request(), Arc::clone(node), Arc::clone(&peer));
+        Box::pin(async move { Ok(handle(node, peer, request).await.map(|body| body.holding(in_progress))) })
+    });
+    // etcd's clients keep idle connections, so one is closed only to make room for another.
+    let keep = async {
+        loop {
+            if !peer.is_tls {
+                node.replica.note_plaintext(&peer.origin, None);
+            }
+            sleep(PLAINTEXT_LISTED_FOR * 4 / 5).await;
+            if is_client.load(Ordering::Relaxed) {
+                drop(slot.request());
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        () = peer.close.cancelled() => {
+            node.metrics.stalled.inc();
+            Err(io::Error::other("the client has stalled, and others need the memory that it holds"))
+        }
+        ended = keep => ended,
+        ended = served => ended.map_err(io::Error::other),
+    }
+}
+
+type Responding = BoxedFuture<'static, Result<Response<Body>, Infallible>>;
+type Exchange<'a> = BoxedFuture<'a, hyper::Result<()>>;
+
+fn exchange<'a>(
+    node: &'a Node,
+    stream: BufReader<Box<dyn Duplex>>,
+    is_http2: bool,
+    respond: impl Fn(Request<Incoming>) -> Responding + Send + 'a,
+) -> Exchange<'a> {
+    let (stream, service) = (TokioIo::new(stream), service_fn(respond));
+    if !is_http2 {
+        let http = http1::Builder::new().max_buf_size(BATCH_BYTES).serve_connection(stream, service);
+        return until_stopped(node, http, http1::Connection::graceful_shutdown);
+    }
+    let calls = Calls::default();
+    let http = http2::Builder::new(calls.clone())
+        // Above the port's own limits, which give an error where this one would make the client wait.
+        .max_concurrent_streams((2 * (CALLS_MAX + STREAMS_MAX)) as u32)
+        .max_pending_accept_reset_streams(CALLS_MAX)
+        // A quarter of the connection's window, so a stream that is not read blocks no other.
+        .initial_stream_window_size(256 << 10)
+        .max_send_buf_size(BATCH_BYTES)
+        .auto_date_header(false)
+        .serve_connection(stream, service);
+    calls.run_with(until_stopped(node, http, http2::Connection::graceful_shutdown))
+}
+
+fn until_stopped<'a, C>(node: &'a Node, http: C, shut_down: fn(Pin<&mut C>)) -> Exchange<'a>
+where
+    C: Future<Output = hyper::Result<()>> + Send + 'a,
+{
+    Box::pin(async move {
+        let mut http = pin!(http);
+        if let Some(ended) = node.stop.child_token().run_until_cancelled(http.as_mut()).await {
+            return ended;
+        }
+        shut_down(http.as_mut());
+        http.await
+    })
+}
+
+/// The calls that an HTTP/2 connection has just accepted.
+#[derive(Clone, Default)]
+struct Calls(Arc<Mutex<Vec<BoxedFuture<'static, ()>>>>);
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Calls {
+    fn execute(&self, call: F) {
+        self.0.lock().expect("lock is not poisoned").push(Box::pin(call));
+    }
+}
+
+impl Calls {
+    /// Runs a connection and its calls. A call that has queued data wakes the task again.
+    fn run_with(self, mut connection: Exchange<'_>) -> Exchange<'_> {
+        let mut running = FuturesUnordered::<BoxedFuture<'static, ()>>::new();
+        Box::pin(poll_fn(move |cx| {
+            if let Poll::Ready(ended) = connection.as_mut().poll(cx) {
+                return Poll::Ready(ended);
+            }
+            running.extend(self.0.lock().expect("lock is not poisoned").drain(..));
+            while running.poll_next_unpin(cx) == Poll::Ready(Some(())) {
+                if !has_budget_remaining() {
+                    cx.waker().wake_by_ref();
+                    break;
+                }
+            }
+            Poll::Pending
+        }))
+    }
+}

@@ -1,0 +1,187 @@
+//! Finds the method of a request, admits the call and dispatches it.
+
+use std::sync::Arc;
+
+use hyper::body::{Bytes, Incoming};
+use hyper::header::CONTENT_TYPE;
+use hyper::http::request::Parts;
+use hyper::{Request, Response, StatusCode, Version};
+use tokio::time::Instant;
+
+use crate::access::{Caller, Peer, authenticate, check_not_browser};
+use crate::body::{self, Body, Outbox};
+use crate::call::Call;
+use crate::format::Format;
+use crate::inbox::Inbox;
+use crate::node::Node;
+use crate::status::{Result, Status};
+use crate::{cluster, kv, lease, watch};
+
+/// Defines each method with its gRPC service and its JSON paths.
+macro_rules! methods {
+    ($($method:ident $service:literal $($path:literal)*,)*) => {
+        #[derive(Clone, Copy, PartialEq, Eq)]
+        enum Method {
+            $($method,)*
+        }
+
+        impl Method {
+            fn name(self) -> &'static str {
+                match self {
+                    $(Self::$method => stringify!($method),)*
+                }
+            }
+
+            fn of(format: Format, path: &str) -> Option<Self> {
+                let (first, rest) = path.strip_prefix('/')?.split_once('/')?;
+                match (format, first, rest) {
+                    $((Format::Grpc, $service, stringify!($method)) => Some(Self::$method),)*
+                    $($((Format::Json, "v3" | "v3beta" | "v3alpha", $path) => Some(Self::$method),)*)*
+                    _ => None,
+                }
+            }
+        }
+    };
+}
+
+methods! {
+    Range "etcdserverpb.KV" "kv/range",
+    Put "etcdserverpb.KV" "kv/put",
+    DeleteRange "etcdserverpb.KV" "kv/deleterange",
+    Txn "etcdserverpb.KV" "kv/txn",
+    Compact "etcdserverpb.KV" "kv/compaction",
+    Watch "etcdserverpb.Watch" "watch",
+    LeaseGrant "etcdserverpb.Lease" "lease/grant",
+    LeaseRevoke "etcdserverpb.Lease" "lease/revoke" "kv/lease/revoke",
+    LeaseKeepAlive "etcdserverpb.Lease" "lease/keepalive",
+    LeaseTimeToLive "etcdserverpb.Lease" "lease/timetolive" "kv/lease/timetolive",
+    LeaseLeases "etcdserverpb.Lease" "lease/leases" "kv/lease/leases",
+    MemberList "etcdserverpb.Cluster" "cluster/member/list",
+    Status "etcdserverpb.Maintenance" "maintenance/status",
+    Alarm "etcdserverpb.Maintenance" "maintenance/alarm",
+    Defragment "etcdserverpb.Maintenance" "maintenance/defragment",
+    Authenticate "etcdserverpb.Auth" "auth/authenticate",
+    AuthStatus "etcdserverpb.Auth" "auth/status",
+    Check "grpc.health.v1.Health",
+}
+
+pub(crate) async fn handle(node: Arc<Node>, peer: Arc<Peer>, request: Request<Incoming>) -> Response<Body> {
+    // Bounds the calls that one connection starts in a turn.
+    tokio::task::consume_budget().await;
+    let ((head, body), began) = (request.into_parts(), Instant::now());
+    if head.method != hyper::Method::POST {
+        return page(&node, &peer, &head).await;
+    }
+    let is_grpc = head.headers.get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+    let format = if is_grpc && head.version == Version::HTTP_2 { Format::Grpc } else { Format::Json };
+    let method = Method::of(format, head.uri.path());
+    let is_stream = matches!(method, Some(Method::Watch | Method::LeaseKeepAlive));
+    let has_leader = head.headers.get(if format == Format::Grpc { "hasleader" } else { "grpc-metadata-hasleader" });
+    let needs_leader = has_leader.is_some_and(|value| value == "true");
+    let call = Arc::new(Call { node, caller: Caller::new(peer, &head.headers), format, is_stream, needs_leader });
+    let outcome = serve(&call, method, head, body).await;
+    let (metrics, name) = (&call.node.metrics, method.map_or("unsupported", Method::name));
+    metrics.requests.with_label_values(&[name, outcome.as_ref().err().map_or("OK", |status| status.kind().0)]).inc();
+    if !is_stream {
+        metrics.durations.with_label_values(&[name]).observe(began.elapsed().as_secs_f64());
+    }
+    outcome.unwrap_or_else(|status| body::failure(format, &status, is_stream))
+}
+
+async fn page(node: &Node, peer: &Peer, head: &Parts) -> Response<Body> {
+    if let Err(status) = peer.check_transport(node) {
+        return body::failure(Format::Json, &status, false);
+    }
+    let is_serializable = head.uri.query().is_some_and(|query| query.split('&').any(|it| it == "serializable=true"));
+    match head.uri.path() {
+        "/version" => cluster::version(),
+        "/health" | "/readyz" => cluster::health(node, !is_serializable).await,
+        "/livez" => cluster::health(node, false).await,
+        path => {
+            let code = Method::of(Format::Json, path).map_or(StatusCode::NOT_FOUND, |_| StatusCode::METHOD_NOT_ALLOWED);
+            body::json(code, Status::unsupported(format_args!("{} {path:.200}", head.method)).json(false))
+        }
+    }
+}
+
+async fn serve(call: &Arc<Call>, method: Option<Method>, head: Parts, body: Incoming) -> Result<Response<Body>> {
+    let (Call { node, caller, format, .. }, pools) = (&**call, &call.node.pools);
+    let places = match method {
+        Some(Method::Watch) => &pools.watch_streams,
+        Some(Method::LeaseKeepAlive) => &pools.keepalive_streams,
+        _ => &pools.calls,
+    };
+    let place = places.try_take(1).ok_or(Status::BUSY)?;
+    let mut inbox = Inbox::new(body, *format, place, Arc::clone(&pools.requests), caller.peer.close.clone());
+    let method = match admit(call, method, head).await {
+        Ok(method) => method,
+        Err(refusal) => {
+            inbox.discard().await;
+            return Err(refusal);
+        }
+    };
+    let data: Bytes = match method {
+        Method::Watch | Method::LeaseKeepAlive => return stream(Arc::clone(call), method, inbox).await,
+        Method::Range => kv::range(call, inbox.only().await?).await?,
+        Method::Put => kv::put(call, inbox.only().await?).await?,
+        Method::DeleteRange => kv::delete_range(call, inbox.only().await?).await?,
+        Method::Txn => kv::txn(call, inbox.transaction().await?).await?,
+        Method::Compact => kv::compact(call, inbox.only().await?).await?,
+        Method::LeaseGrant => lease::grant(call, inbox.only().await?).await?,
+        Method::LeaseRevoke => lease::revoke(call, inbox.only().await?).await?,
+        Method::LeaseTimeToLive => lease::time_to_live(call, inbox.only().await?).await?,
+        Method::LeaseLeases => lease::list(call, inbox.only().await?).await?,
+        Method::MemberList => call.reply(cluster::members(node, inbox.only().await?).await?).await?,
+        Method::Status => call.reply(cluster::status(node, inbox.only().await?)).await?,
+        Method::Alarm => call.reply(cluster::alarm(node, inbox.only().await?)?).await?,
+        Method::Defragment => call.reply(cluster::defragment(node, inbox.only().await?)).await?,
+        Method::Authenticate => call.reply(authenticate(node, inbox.only().await?).await?).await?,
+        Method::AuthStatus => call.reply(cluster::auth_status(node, inbox.only().await?).await?).await?,
+        Method::Check => call.reply(cluster::grpc_health(node, inbox.only().await?).await).await?,
+    };
+    Ok(body::unary(*format, data))
+}
+
+async fn admit(call: &Call, method: Option<Method>, head: Parts) -> Result<Method> {
+    let Call { node, caller, .. } = call;
+    call.check_node()?;
+    check_not_browser(node, &caller.peer, &head)?;
+    let method = method.ok_or_else(|| Status::unsupported(format_args!("{:.200}", head.uri.path())))?;
+    if call.needs_leader && node.replica.is_leaderless() {
+        return Err(Status::NO_LEADER);
+    }
+    match method {
+        Method::MemberList
+        | Method::Status
+        | Method::Alarm
+        | Method::Authenticate
+        | Method::AuthStatus
+        | Method::Check => {}
+        // Clients expect the refusal in the response to each watcher.
+        Method::Watch => caller.prepare(node).await?,
+        _ => {
+            caller.prepare(node).await?;
+            caller.access(node, &node.state())?;
+        }
+    }
+    Ok(method)
+}
+
+async fn stream(call: Arc<Call>, method: Method, inbox: Inbox) -> Result<Response<Body>> {
+    let (format, outbox) = (call.format, Outbox::default());
+    let sent = outbox.clone();
+    let handler = Box::pin(async move {
+        let served = async {
+            match method {
+                Method::Watch => watch::serve(&call, inbox, sent).await,
+                _ => lease::keep_alive(&call, inbox, sent).await,
+            }
+        };
+        tokio::select! {
+            biased;
+            end = call.interrupted() => end,
+            end = served => end,
+        }
+    });
+    body::stream(format, outbox, handler).await
+}
