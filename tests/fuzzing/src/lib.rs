@@ -1,10 +1,11 @@
 //! Fuzz targets for the parsers of external input: frames, log entries, snapshots, manifests, deltas, patches, blobs,
-//! backups, HTTP bodies and specifications.
+//! backups, HTTP bodies, etcd requests and specifications.
 //!
 //! A target panics only on a product bug. Accepted input must round-trip, and invalid input must return an error. Log
 //! files need a disk and are left to the storage tests of `leaseward-raft`.
 
 mod bodies;
+mod etcd;
 
 use std::fmt::Debug;
 use std::path::Path;
@@ -51,6 +52,8 @@ pub const TARGETS: &[Target] = &[
     Target { name: "backups", run: backups, seeds: backup_seeds },
     Target { name: "bodies", run: bodies, seeds: body_seeds },
     Target { name: "specifications", run: specifications, seeds: specification_seeds },
+    Target { name: "etcd-grpc", run: etcd::grpc, seeds: etcd::grpc_seeds },
+    Target { name: "etcd-json", run: etcd::json, seeds: etcd::json_seeds },
 ];
 
 /// Runs a target by its name.
