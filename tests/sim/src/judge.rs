@@ -7,6 +7,7 @@
 mod believers;
 mod executions;
 mod groups;
+mod keys;
 mod placement;
 mod registers;
 mod rollouts;
@@ -67,6 +68,7 @@ struct Inner {
     registers: BTreeMap<SetName, registers::Register>,
     members: BTreeMap<(usize, SetName), u64>,
     groups: groups::Groups,
+    keys: keys::Keys,
     service: services::Service,
     store: store::Store,
     rollout: rollouts::Rollout,

@@ -8,7 +8,7 @@ use leaseward_state::internal::SafetyRule;
 pub enum Mutant {
     /// One of the rules of leases, reads, retries, deposed leaders, changes of voters, old disks and upgrades, in the code that ships.
     Lease(Rule),
-    /// A rule of timers, services, placement, groups, access tokens or restores, in the code that ships.
+    /// A rule of timers, services, placement, groups, access tokens, keys or restores, in the code that ships.
     Capability(SafetyRule),
     /// R7: what a lease guards refuses a smaller token. In the model of a receiver.
     Receiver,
@@ -116,6 +116,11 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("restore-tokens", Mutant::Capability(SafetyRule::RestoreTokens)),
     ("restore-leases", Mutant::Capability(SafetyRule::RestoreLeases)),
     ("restore-servers", Mutant::Capability(SafetyRule::RestoreServers)),
+    ("key-compare", Mutant::Capability(SafetyRule::KeyCompare)),
+    ("key-lease-end", Mutant::Capability(SafetyRule::KeyLeaseEnd)),
+    ("key-compacted", Mutant::Capability(SafetyRule::KeyCompacted)),
+    ("key-restore-leases", Mutant::Capability(SafetyRule::KeyRestoreLeases)),
+    ("key-restore-revision", Mutant::Capability(SafetyRule::KeyRestoreRevision)),
     ("sync", Mutant::Sync),
     ("sync-tree", Mutant::Tree),
     ("sync-newest", Mutant::Newest),

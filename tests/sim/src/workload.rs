@@ -1,5 +1,6 @@
 //! Workloads that a scenario can add to its leases, registers and servers. They report what they observe to the judge.
 
+pub(crate) mod keys;
 pub(crate) mod placement;
 pub(crate) mod services;
 pub(crate) mod store;
@@ -30,6 +31,8 @@ pub enum Workload {
     Store,
     /// The servers have priorities, anti-affinity and a standby check.
     Placement,
+    /// Every voter serves transactions, locks and a watcher of the key-value store.
+    Keys,
 }
 
 /// Each server, and the one whose machine it shares.

@@ -13,7 +13,7 @@ use super::Stage;
 use super::operator::{Errand, operator, with_token};
 use crate::clocks::{MS, SECOND};
 use crate::voter::Tasks;
-use crate::workload::{AFTER, WITH, Workload, name, placement, services, tokens, work};
+use crate::workload::{AFTER, WITH, Workload, keys, name, placement, services, tokens, work};
 
 impl Stage {
     pub(super) fn has(&self, workload: Workload) -> bool {
@@ -59,6 +59,9 @@ impl Stage {
                 let replica = replica.clone();
                 tokio::spawn(async move { run_timers(&replica, reign).await });
             }
+            if workloads.contains(&Workload::Keys) {
+                keys::start(host, &judge, replica);
+            }
             if workloads.contains(&Workload::Tokens) {
                 tokio::spawn(with_token(replica.clone(), Arc::clone(&errands)));
                 tokio::spawn(tokens::rotate(Arc::clone(host), judge.clone(), replica.clone()));
@@ -99,7 +102,7 @@ impl Stage {
                         self.judge.read_timer_history(&state);
                     }
                 }
-                Workload::Timers | Workload::Holds | Workload::Tokens => {}
+                Workload::Timers | Workload::Holds | Workload::Tokens | Workload::Keys => {}
             }
         }
     }
@@ -116,6 +119,10 @@ impl Stage {
                 }
                 Workload::Store => self.settle_store(300 * MS),
                 Workload::Placement => {}
+                Workload::Keys => {
+                    self.until_counted(&["key reads", "key writes", "key conflicts", "key locks taken"]);
+                    self.check_keys();
+                }
                 Workload::Holds => self.until_counted(&["holds completed"]),
                 Workload::Services => self.until("the service is active", 90 * SECOND, |stage| {
                     // Only an operator ends a halt.
@@ -132,6 +139,15 @@ impl Stage {
                 Workload::Tokens => self.until_counted(&["writes with tokens", "writes of revoked tokens refused"]),
             }
         }
+    }
+
+    /// Waits until every watcher of keys has the leader's revision, and checks the history.
+    pub(crate) fn check_keys(&mut self) {
+        self.until("the watchers of keys catch up", 60 * SECOND, |stage| {
+            let revision = stage.leader_state().map(|state| state.kv().revision());
+            stage.voters().all(|id| Some(stage.judge.key_cursor(id)) == revision)
+        });
+        self.judge.check_keys(self.world.now);
     }
 
     /// Sets the voters' wall clocks, because timers are on hold while those disagree. None goes back behind the schedule.
