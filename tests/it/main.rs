@@ -29,6 +29,7 @@ mod crash;
 mod demo;
 mod etcd_clients;
 mod etcd_differential;
+mod etcd_faults;
 mod failover;
 mod forgotten;
 mod formation;

@@ -85,7 +85,7 @@ async fn a_voter_with_much_to_do_and_clients_who_never_listen_has_a_bound() {
     let lab = Lab::start(Plan { profile: "default", log: "warn", ..Plan::default() }).await;
     let tally = Arc::<Tally>::default();
     let began = Instant::now();
-    let memory = Memory::watch((0..3).map(|voter| lab.voter_pid(voter)).collect());
+    let memory = Memory::watch((0..3).map(|voter| lab.voter_pid(voter)).collect(), MEMORY_MAX);
 
     let mut silent = Vec::new();
     for number in 0..DEAF {
@@ -165,13 +165,15 @@ async fn all_voters_are_started_again_everybody_comes_at_once_and_nobody_is_ende
 }
 
 /// Looks at what processes have in memory of their own, until it is dropped.
-struct Memory {
+pub(crate) struct Memory {
+    /// The bound, in mebibytes.
+    max: u64,
     peaks: Arc<Vec<AtomicU64>>,
     _looks: JoinSet<()>,
 }
 
 impl Memory {
-    fn watch(pids: Vec<u32>) -> Self {
+    pub(crate) fn watch(pids: Vec<u32>, max: u64) -> Self {
         let peaks: Arc<Vec<AtomicU64>> = Arc::new(pids.iter().map(|_| AtomicU64::new(0)).collect());
         let mut looks = JoinSet::new();
         let seen = Arc::clone(&peaks);
@@ -183,13 +185,13 @@ impl Memory {
                 sleep(Duration::from_millis(50)).await;
             }
         });
-        Self { peaks, _looks: looks }
+        Self { max, peaks, _looks: looks }
     }
 
-    fn holds(&self) {
+    pub(crate) fn holds(&self) {
         let peaks: Vec<u64> = self.peaks.iter().map(|peak| peak.load(Ordering::Relaxed)).collect();
         println!("peak of anonymous memory: {peaks:?} MiB");
-        assert!(peaks.iter().all(|peak| (1..=MEMORY_MAX).contains(peak)), "{peaks:?} MiB, of {MEMORY_MAX}");
+        assert!(peaks.iter().all(|peak| (1..=self.max).contains(peak)), "{peaks:?} MiB, of {}", self.max);
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! `nemesis` derives the schedule from a seed. `faults` injects and heals the faults, using `net` for links, `wall` for
 //! wall clocks, `database` for PostgreSQL and `upgrade` for restarts.
-//! The workloads are `registers`, `publishes`, `lockset`, `servers`,
+//! The workloads are `keys`, `registers`, `publishes`, `lockset`, `servers`,
 //! `services`, `timers` and `watchers`. `well` checks recovery, `ends` checks agent exits, [`crate::history`] checks the
 //! history, and `report` prints the result. `peer` runs the lock-set workload against etcd. `tolerated` is a mode
 //! of its own, in which no server may stop.
@@ -16,6 +16,7 @@ mod database;
 mod ends;
 mod eye;
 mod faults;
+mod keys;
 mod lockset;
 pub mod nemesis;
 mod net;
@@ -49,8 +50,8 @@ use tokio::time::{Instant, sleep};
 use crate::history::judge::{Expected, judge};
 use crate::history::{History, Record, op};
 use crate::hosts::{CLIENT, Hosts, Setup, is_installed};
-use crate::owns_machine;
 use crate::stamps::boot_ns;
+use crate::{SHORT_LOG, owns_machine, snapshots_installed};
 use clients::Api;
 use faults::Faults;
 use nemesis::{Nemesis, schedule};
@@ -84,15 +85,18 @@ pub enum Workload {
     Guarded,
     /// Servers that stamp the time while they execute, as do a service that moves between them and a timer.
     Servers,
+    /// Transactions, leases and watches through the etcd API.
+    Keys,
 }
 
 /// All of them, by name.
-pub const WORKLOADS: [(&str, Workload); 5] = [
+pub const WORKLOADS: [(&str, Workload); 6] = [
     ("registers", Workload::Registers),
     ("publishes", Workload::Publishes),
     ("unguarded", Workload::Unguarded),
     ("guarded", Workload::Guarded),
     ("servers", Workload::Servers),
+    ("keys", Workload::Keys),
 ];
 
 /// What is to be done.
@@ -214,6 +218,10 @@ pub async fn run(plan: &Plan) -> Option<Report> {
     setup.with_database = plan.with_database;
     setup.boot_clocks = (0..plan.hosts).map(|host| boot_clock(plan.seed, host)).collect();
     setup.binary = plan.previous.clone();
+    setup.with_etcd = plan.workloads.contains(&Workload::Keys);
+    // On narrow links, that traffic would leave the other workloads nothing to check.
+    let fills_log = plan.workloads == [Workload::Keys];
+    setup.more_settings = if fills_log { SHORT_LOG } else { "" };
     let mut hosts = Hosts::set_up(setup).await?;
     let history = History::create(&plan.out.join(format!("history-{}.jsonl", plan.seed))).expect("a history");
     let is_over = Arc::<AtomicBool>::default();
@@ -237,7 +245,9 @@ pub async fn run(plan: &Plan) -> Option<Report> {
     let ticker = (servers.is_some() && plan.has_current_features()).then(|| timers::Ticker::define(&hosts));
     let readers = plan.workloads.contains(&Workload::Publishes).then(|| publishes::readers(&scene, &hosts));
     let resources = lockset::resources();
-    let threads = [CLIENT, OTHER_CLIENT].map(|host| clients_of(&scene, plan, &hosts, host, &resources));
+    let keys = keys::Shared::new(hosts.all_etcd(), fills_log);
+    let threads =
+        [CLIENT, OTHER_CLIENT].map(|host| clients_of(&scene, plan, &hosts, host, &resources, Arc::clone(&keys)));
 
     let faults = Faults::new(&mut hosts, history.clone());
     let planned = schedule(plan.seed, &plan.nemeses, plan.hosts, plan.lasting, plan.overlap);
@@ -295,6 +305,7 @@ pub async fn run(plan: &Plan) -> Option<Report> {
         plan.nemeses.iter().filter(|kind| planned.iter().all(|fault| fault.nemesis != **kind)).copied().collect();
     report.clocks_seen = clocks_seen;
     report.shims_hit = shims_hit;
+    report.snapshots = snapshots_installed(&hosts.dir().join("log"));
     report.upgraded = upgraded;
     report.healed_after = healed_after;
     report.ended_by_themselves = expected;
@@ -388,6 +399,7 @@ fn clients_of(
     hosts: &Hosts,
     host: &'static str,
     resources: &lockset::Resources,
+    keys: Arc<keys::Shared>,
 ) -> JoinHandle<()> {
     let (scene, workloads, resources) = (scene.clone(), plan.workloads.clone(), resources.clone());
     let first = if host == CLIENT { 0 } else { 1 };
@@ -421,6 +433,7 @@ fn clients_of(
                     local.spawn_local(services::keep_moving(scene.clone()));
                 }
                 Workload::Servers => {}
+                Workload::Keys => keys::start(&local, &scene, &keys, host, first),
             }
         }
         runtime.block_on(local);

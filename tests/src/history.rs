@@ -90,6 +90,16 @@ pub mod op {
     pub const LIFE: &str = "life";
     /// A reader read a set on a member's disk.
     pub const DISK: &str = "disk";
+    /// Reads keys.
+    pub const KEY_READ: &str = "key-read";
+    /// Runs a transaction on keys.
+    pub const KEY_WRITE: &str = "key-write";
+    /// A watcher of keys received events or progress.
+    pub const KEY_EVENT: &str = "key-event";
+    /// Grants, renews or revokes a lease of keys.
+    pub const KEY_LEASE: &str = "key-lease";
+    /// The object of those four. Their output is a [`leaseward_test_support::keys::Observation`].
+    pub const KEYS: &str = "keys";
     /// Something was broken, from here to there.
     pub const FAULT: &str = "fault";
     /// The object of a fault: a disk went back to what it had before.

@@ -56,6 +56,8 @@ pub const CLIENT: &str = "client";
 /// Where each API listens; peers one above.
 const API_PORT: u16 = 7420;
 
+const ETCD_PORT: u16 = 2379;
+
 /// How long one look at the API may take.
 const LOOK: Duration = Duration::from_secs(2);
 
@@ -84,6 +86,10 @@ pub struct Setup {
     pub with_database: bool,
     /// Whether the agents reach each other and the database through DNS. Needs `wall_clocks`, for an `/etc` of their own.
     pub with_names: bool,
+    /// Whether the agents serve the etcd API.
+    pub with_etcd: bool,
+    /// Further sections of each agent's settings.
+    pub more_settings: &'static str,
 }
 
 impl Default for Setup {
@@ -100,6 +106,8 @@ impl Default for Setup {
             with_agents: true,
             with_database: false,
             with_names: false,
+            with_etcd: false,
+            more_settings: "",
         }
     }
 }
@@ -124,6 +132,8 @@ pub struct Hosts {
     old_among_new: usize,
     timing: Timing,
     fenced: &'static [usize],
+    with_etcd: bool,
+    more_settings: &'static str,
     dir: TempDir,
     _turn: SemaphorePermit<'static>,
 }
@@ -191,6 +201,8 @@ impl Hosts {
             names,
             timing: setup.timing,
             fenced: setup.fenced,
+            with_etcd: setup.with_etcd,
+            more_settings: setup.more_settings,
             dir,
             _turn: turn,
         };
@@ -262,13 +274,15 @@ impl Hosts {
         let own = self.own_dir();
         let own = own.display();
         let leasing = self.database.as_ref().map_or("", |database| &database.leasing);
+        let etcd = if self.with_etcd { format!("[etcd]\nlisten = \"{address}:{ETCD_PORT}\"\n") } else { String::new() };
+        let more = self.more_settings;
         format!(
             "[node]\nname = \"{name}\"\nlisten = \"{address}:{API_PORT}\"\npeer_listen = \"{address}:{}\"\n\
              advertise = \"{advertised}\"\ndata = \"{own}/data\"\n[cluster]\njoin = [{join}]\nreplace = {replace}\n\
              [timing]\nprofile = \"{profile}\"\nlease_ttl = \"{ttl}\"\n\
              [machine]\nrun_dir = \"{own}/run\"\nconfig_dir = \"{own}/sets\"\n\
              network_fence = {network_fence}\n[tls]\nplain = true\n[log]\nformat = \"text\"\nlevel = \"info\"\n\
-             {leasing}",
+             {etcd}{more}{leasing}",
             API_PORT + 1
         )
     }
@@ -298,6 +312,11 @@ impl Hosts {
     #[must_use]
     pub fn all_apis(&self) -> Vec<SocketAddr> {
         (0..self.names.len()).map(|host| SocketAddr::new(self.address(host), API_PORT)).collect()
+    }
+
+    /// Returns the etcd API of each host.
+    pub(crate) fn all_etcd(&self) -> Vec<SocketAddr> {
+        (0..self.names.len()).map(|host| SocketAddr::new(self.address(host), ETCD_PORT)).collect()
     }
 
     /// Returns where each host talks with peers.

@@ -9,6 +9,7 @@ pub mod etcd;
 pub mod execs;
 pub mod history;
 pub mod hosts;
+pub mod key_load;
 pub mod postgres;
 pub mod processes;
 pub mod relay;
@@ -36,6 +37,9 @@ use tokio::time::{Instant, sleep};
 
 /// Whatever is waited for must come within this.
 pub const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Settings with which a node needs a snapshot after it has missed about 2 MiB of the log.
+pub const SHORT_LOG: &str = "[storage]\nsnapshot_after_bytes = 1048576\nlog_bytes_kept = 1048576\n";
 
 /// So many labs at a time: each has up to a dozen processes, and two cores should carry them without being late.
 static LABS: Semaphore = Semaphore::const_new(2);
@@ -463,6 +467,13 @@ impl Lab {
     pub fn print_logs(&self) {
         print_logs_of(&self.dir.path().join("log"));
     }
+}
+
+/// Returns how often the nodes whose logs are in a directory have replaced their state with a snapshot.
+#[must_use]
+pub fn snapshots_installed(dir: &Path) -> usize {
+    let logs = fs::read_dir(dir).into_iter().flatten().flatten().filter_map(|log| fs::read_to_string(log.path()).ok());
+    logs.flat_map(|log| ["installed a snapshot", "loaded the snapshot"].map(|line| log.matches(line).count())).sum()
 }
 
 /// Prints the end of each log in a directory.

@@ -13,7 +13,7 @@ use leaseward_test_support::system_command;
 use leaseward_test_support::tolerated::{TTL_LONG, TTL_MIN};
 use leaseward_tests::chaos::nemesis::{DATABASE_NEMESES, NEMESES, Nemesis};
 use leaseward_tests::chaos::peer::{compare, no_difference, table};
-use leaseward_tests::chaos::{Plan, WORKLOADS, left_out, run, tolerated};
+use leaseward_tests::chaos::{Plan, WORKLOADS, Workload, left_out, run, tolerated};
 use leaseward_tests::is_root;
 use leaseward_tests::stamps::boot_ns;
 use tokio::signal::ctrl_c;
@@ -231,6 +231,13 @@ fn plan(words: &[String]) -> Result<Plan, String> {
                 plan.previous = Some(std::fs::canonicalize(value).map_err(|_| wrong("the path of a binary"))?);
             }
             _ => return Err(format!("`{word}` is not understood")),
+        }
+    }
+    if plan.previous.is_some() {
+        // An earlier release has no key-value store.
+        plan.workloads.retain(|workload| *workload != Workload::Keys);
+        if plan.workloads.is_empty() {
+            return Err("the workload keys cannot be used with --previous".into());
         }
     }
     if plan.previous.is_none() && plan.nemeses.contains(&Nemesis::Upgrade) {

@@ -38,6 +38,8 @@ pub struct Report {
     pub clocks_seen: usize,
     /// Shims that were killed or stopped without anything else on their host.
     pub shims_hit: usize,
+    /// How often a node installed a snapshot.
+    pub snapshots: usize,
     /// What came of the upgrade, if there was to be one.
     pub upgraded: Option<Upgraded>,
     /// Where the history is.
@@ -66,6 +68,7 @@ impl Report {
             ended_by_themselves: BTreeMap::new(),
             clocks_seen: 0,
             shims_hit: 0,
+            snapshots: 0,
             upgraded: None,
             history: PathBuf::new(),
             logs: None,
@@ -99,6 +102,7 @@ impl Report {
             "ended_by_themselves": self.ended_by_themselves,
             "clocks_seen": self.clocks_seen,
             "shims_hit": self.shims_hit,
+            "snapshots": self.snapshots,
             "upgraded": self.upgraded.map(|Upgraded { from, to, old_among_new }| {
                 json!({ "from_level": from, "to_level": to, "old_started_among_new": old_among_new })
             }),
@@ -161,6 +165,9 @@ impl fmt::Display for Report {
         if self.clocks_seen > 0 {
             writeln!(f, "clocks seen   {} agents went by the wall clock that was set for them", self.clocks_seen)?;
         }
+        if self.snapshots > 0 {
+            writeln!(f, "snapshots     {} installed", self.snapshots)?;
+        }
         if self.shims_hit > 0 {
             writeln!(f, "shims hit     {} were killed or stopped, and nothing else on their hosts", self.shims_hit)?;
         }
@@ -206,6 +213,7 @@ pub fn idle(workloads: &[Workload], records: &[Record], since: u64) -> Vec<Strin
             Workload::Unguarded => (&[op::ADD], &[lockset::UNGUARDED]),
             Workload::Guarded => (&[op::ADD, op::EFFECT], &[lockset::GUARDED]),
             Workload::Servers => (&[op::LIFE], &[]),
+            Workload::Keys => (&[op::KEY_READ, op::KEY_WRITE, op::KEY_EVENT, op::KEY_LEASE], &[op::KEYS]),
         };
         let is_about = |record: &&Record| objects.is_empty() || objects.contains(&record.object.as_str());
         for kind in kinds.iter().filter(|kind| since == 0 || ![op::LIFE, op::DISK].contains(*kind)) {

@@ -58,6 +58,8 @@ pub struct Report {
     seconds: u64,
     faults: usize,
     by_kind: BTreeMap<&'static str, usize>,
+    /// The successful requests of `key-load`.
+    key_requests: usize,
     /// The first stop or lost lease.
     pub failure: Option<String>,
     logs: Option<PathBuf>,
@@ -77,6 +79,7 @@ pub async fn run(plan: &Plan) -> Option<Report> {
         disk_bytes: Some(super::DISK_BYTES),
         wall_clocks: true,
         with_names: true,
+        with_etcd: true,
         with_database: plan.with_database,
         ..Setup::default()
     };
@@ -94,12 +97,13 @@ pub async fn run(plan: &Plan) -> Option<Report> {
         why = play(plan, &mut injector, &mut by_kind) => Some(why),
     };
     let seconds = began.elapsed().as_secs();
+    let key_requests = injector.key_requests;
     drop(injector);
     let logs = failure.is_some().then(|| plan.out.join(format!("tolerated-{}.logs", plan.seed)));
     if let Some(to) = &logs {
         super::report::copy_logs(&hosts.dir().join("log"), to);
     }
-    Some(Report { seed: plan.seed, seconds, faults: by_kind.values().sum(), by_kind, failure, logs })
+    Some(Report { seed: plan.seed, seconds, faults: by_kind.values().sum(), by_kind, key_requests, failure, logs })
 }
 
 /// Plays one schedule after another. Returns only if a fault cannot be injected, with the reason.

@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 
 use leaseward_state::FencingToken;
+use leaseward_test_support::keys::{Observation, check_calls, check_watches};
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::converge::{self, Relapse, TreeObservation};
@@ -64,6 +66,8 @@ pub fn judge(records: &[Record], expected: &Expected) -> Vec<Anomaly> {
     let lock_sets = lock_sets.iter().flat_map(|(resource, added)| lease::set_is_wrong(resource, added));
     let (members, healed) = (&expected.members, expected.healed.as_deref());
     let converged = converge::check(&seen(records), &ledger, &relapses(records), members, healed);
+    let keys = records.iter().filter(|record| record.object == op::KEYS);
+    let keys: Vec<_> = keys.map(|record| Observation::deserialize(&record.output).expect("an observation")).collect();
     let found = [
         ("linearizable", sets::check(records, &ledger)),
         ("exclusive", lease::overlaps(&holds)),
@@ -73,6 +77,8 @@ pub fn judge(records: &[Record], expected: &Expected) -> Vec<Anomaly> {
         ("once", once::check(&requests(records), &ledger)),
         ("watch", watch::check(&watchers, &committed(records))),
         ("converge", converged),
+        ("linearizable", Vec::from_iter(check_calls(&keys).err())),
+        ("watch", Vec::from_iter(check_watches(&keys).err())),
     ];
     let each =
         |(checker, found): (&'static str, Vec<String>)| found.into_iter().map(move |what| Anomaly { checker, what });

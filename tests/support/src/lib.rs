@@ -1,5 +1,7 @@
-//! What the tests of every crate share: reporting a skip, finding system programs, and the tolerated faults.
+//! What the tests of every crate share: reporting a skip, finding system programs, the tolerated faults, and the
+//! key-value workload.
 
+pub mod keys;
 pub mod tolerated;
 
 use std::ffi::OsStr;

@@ -17,6 +17,12 @@ pub const LOSS_PERCENT: u8 = 1;
 /// The concurrent writes of [`Kind::Requests`].
 pub const BURST: usize = 200;
 
+/// The clients of [`Kind::KeyLoad`], each with one request at a time.
+pub const KEY_CLIENTS: usize = 50;
+
+/// Their watchers, which match every write and are never read.
+pub const KEY_WATCHERS: usize = 500;
+
 /// The largest clock step that is injected: ten years.
 const STEP_MAX: Duration = Duration::from_secs(3_650 * 86_400);
 
@@ -38,6 +44,7 @@ pub enum Kind {
     Restart,
     Requests,
     Starvation,
+    KeyLoad,
 }
 
 /// The limit of a fault.
@@ -57,7 +64,7 @@ enum Bound {
 
 impl Kind {
     /// Every kind.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::ClockBack,
         Self::ClockForward,
         Self::Loss,
@@ -72,6 +79,7 @@ impl Kind {
         Self::Restart,
         Self::Requests,
         Self::Starvation,
+        Self::KeyLoad,
     ];
 
     /// Returns the name, the description and the bound.
@@ -92,6 +100,7 @@ impl Kind {
             Self::Restart => ("restart", "A voter or agent restarts, including its startup", Lasts(4)),
             Self::Requests => ("requests", "Clients send a burst of writes", Instant),
             Self::Starvation => ("starvation", "A voter or agent gets no CPU time", Lasts(4)),
+            Self::KeyLoad => ("key-load", "etcd clients send requests without pause", Endless),
         }
     }
 
@@ -206,6 +215,7 @@ mod tests {
         let bound = match (kind, bound) {
             (Kind::Loss, _) => format!("{LOSS_PERCENT}%, for any time"),
             (Kind::Requests, _) => format!("{BURST} at once"),
+            (Kind::KeyLoad, _) => format!("{KEY_CLIENTS} clients and {KEY_WATCHERS} watchers, for any time"),
             (_, Bound::Step) => "Any size".to_owned(),
             (_, Bound::Endless) => "For any time".to_owned(),
             (_, Bound::Instant) => "To any voter".to_owned(),

@@ -1,7 +1,7 @@
 //! Injects only the faults of `docs/reference/tolerated-faults.md`, and fails at the first stop or lost lease.
 //!
-//! Every holder is judged by the largest stop budget, a third of the TTL. Hosts have no names, so DNS is left to the chaos
-//! harness.
+//! Every holder is judged by the largest stop budget, a third of the TTL. Hosts have no names and no CPU limit, so DNS and
+//! key-value load are left to the chaos harness.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ fn play(stage: &mut Stage) {
     let mut kinds = Kind::ALL.to_vec();
     let has_database = matches!(stage.cast.backend, Backend::Database(_));
     kinds.retain(|kind| match kind {
-        Kind::DnsOutage => false,
+        Kind::DnsOutage | Kind::KeyLoad => false,
         Kind::DatabaseLatency => has_database,
         // Only the disk of a Raft log is simulated.
         Kind::DiskStall | Kind::AllDisksStall => !has_database,
@@ -119,7 +119,7 @@ fn set(stage: &mut Stage, fault: Fault, host: usize, is_on: bool) {
                 model.set_commit_latency(fault.size * u32::from(is_on));
             }
         }
-        Kind::DnsOutage => unreachable!("it is not scheduled"),
+        Kind::DnsOutage | Kind::KeyLoad => unreachable!("it is not scheduled"),
         _ if !is_on => {}
         Kind::ClockBack | Kind::ClockForward => {
             let by = if fault.kind == Kind::ClockBack { -size.cast_signed() } else { size.cast_signed() };

@@ -15,7 +15,8 @@ use crate::chaos::net::{Line, Lines};
 use crate::hosts::delay::{Delay, Latency};
 use crate::hosts::dns::Mode;
 use crate::hosts::filter::Filter;
-use crate::hosts::{HOSTS, Hosts};
+use crate::hosts::{CLIENT, HOSTS, Hosts};
+use crate::key_load::KeyLoad;
 
 /// Delays each commit that changes the `head` row, which stays locked meanwhile, as it does during a slow sync.
 const SLOW_COMMITS: &str = "
@@ -39,12 +40,25 @@ pub(super) struct Injector<'a> {
     /// The ID in `lines` of each active fault that filters packets.
     filters: BTreeMap<Kind, u64>,
     delay: Option<Delay>,
+    load: Option<KeyLoad>,
+    pub(super) key_requests: usize,
 }
 
 impl<'a> Injector<'a> {
     pub(super) async fn new(hosts: &'a mut Hosts, ttl: Duration, bursts: mpsc::UnboundedSender<usize>) -> Self {
         let (lines, targets, filters) = Default::default();
-        let injector = Self { eye: Eye::open(hosts), hosts, ttl, bursts, lines, targets, filters, delay: None };
+        let injector = Self {
+            eye: Eye::open(hosts),
+            hosts,
+            ttl,
+            bursts,
+            lines,
+            targets,
+            filters,
+            delay: None,
+            load: None,
+            key_requests: 0,
+        };
         injector.sql(SLOW_COMMITS).await;
         injector
     }
@@ -108,6 +122,10 @@ impl<'a> Injector<'a> {
             }
             Kind::Requests => _ = self.bursts.send(host),
             Kind::Starvation => self.hosts.signal_agent(host, Signal::STOP),
+            Kind::KeyLoad => {
+                let node = self.hosts.all_etcd()[host];
+                self.load = Some(self.hosts.network().within(CLIENT, || KeyLoad::start(node)));
+            }
         }
         Duration::ZERO
     }
@@ -130,6 +148,7 @@ impl<'a> Injector<'a> {
                 sleep(fault.size / 2).await;
             }
             Kind::Starvation => self.hosts.signal_agent(host, Signal::CONT),
+            Kind::KeyLoad => self.key_requests += self.load.take().map_or(0, |load| load.served()),
         }
     }
 

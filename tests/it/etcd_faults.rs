@@ -1,0 +1,106 @@
+//! The etcd API under overload and across a snapshot. The chaos workload `keys` covers the other faults.
+
+use std::time::Duration;
+
+use leaseward::Cluster;
+use leaseward_state::internal::kv::KvCommand;
+use leaseward_tests::etcd::{Client, pb};
+use leaseward_tests::key_load::KeyLoad;
+use leaseward_tests::{Lab, PATIENCE, Plan, SHORT_LOG, eventually, is_slow_run, snapshots_installed};
+use rustix::process::Signal;
+use tokio::time::{sleep, timeout};
+
+use crate::backends::on_both_backends;
+use crate::memory::Memory;
+
+/// Ranges of 4 MiB whose responses nobody reads.
+const UNREAD: usize = 300;
+
+/// A voter's anonymous memory, in MiB. Without limits, the unread ranges alone would take 1,200.
+const MEMORY_MAX: u64 = 600;
+
+/// Puts a key, with retries, and returns the revision.
+async fn put(lab: &Lab, voter: usize, key: &str, bytes: usize) -> i64 {
+    let put =
+        async |lab: &Lab| Client::connect(lab.etcd(voter)).await.ok()?.put(key, vec![7; bytes]).await.ok()?.header;
+    lab.until_some("a put succeeds", put).await.revision
+}
+
+on_both_backends!(overload_has_bounded_memory_and_ends_no_session);
+async fn overload_has_bounded_memory_and_ends_no_session(base: Plan) {
+    let lab = Lab::start(Plan { etcd: true, machines: 1, profile: "default", ttl: "5s", ..base }).await;
+    let (leader, ttl) = (lab.leader().await, Duration::from_secs(5));
+    let memory = Memory::watch((0..lab.voter_count()).map(|voter| lab.voter_pid(voter)).collect(), MEMORY_MAX);
+    // The load reaches this quota.
+    lab.client().write(KvCommand::SetQuota { bytes: 9 << 19 }.into()).await.expect("the quota is set");
+    for number in 0..8 {
+        put(&lab, leader, &format!("big/{number}"), 512 << 10).await;
+    }
+    let session = async |lab: &Lab| {
+        lab.get_at(leader, "/v1/machines/m1").await?.get("session").filter(|id| !id.is_null()).cloned()
+    };
+    let before = lab.until_some("the agent has a session", session).await;
+    let cluster = Cluster::with_client(lab.client_of(leader));
+    let lease = cluster.lease("held").expect("a name").ttl(ttl).acquire_timeout(PATIENCE).await.expect("a lease");
+
+    let overload = async {
+        let load = KeyLoad::start(lab.etcd(leader));
+        sleep(ttl * if is_slow_run() { 12 } else { 1 }).await;
+        eventually("the load is served", async || load.served() > 200).await;
+        let range = pb::RangeRequest { key: "big/".into(), range_end: "big0".into(), ..Default::default() };
+        let mut unread = Vec::new();
+        for _ in 0..UNREAD / 30 {
+            let client = Client::connect(lab.etcd(leader)).await.expect("a connection");
+            for _ in 0..30 {
+                let mut stream = client.stream::<_, pb::RangeResponse>("KV/Range").await.expect("a stream");
+                stream.send(&range).ok();
+                stream.close();
+                unread.push(stream);
+            }
+        }
+        sleep(ttl * if is_slow_run() { 4 } else { 1 }).await;
+        println!("{} requests were served", load.served());
+    };
+    tokio::select! {
+        () = overload => {}
+        why = lease.lost() => panic!("{why}"),
+    }
+    put(&lab, leader, "big/0", 1).await;
+    assert_eq!(lab.until_some("the agent has a session", session).await, before);
+    memory.holds();
+}
+
+on_both_backends!(open_watch_continues_through_a_snapshot);
+async fn open_watch_continues_through_a_snapshot(base: Plan) {
+    let lab = Lab::start(Plan { etcd: true, profile: "default", voter_settings: SHORT_LOG, ..base }).await;
+    let (leader, logs) = (lab.leader().await, lab.dir().join("log"));
+    let follower = (leader + 1) % lab.voter_count();
+    let mut next = put(&lab, follower, "key", 1).await;
+    let client = Client::connect(lab.etcd(follower)).await.expect("a connection");
+    let create = pb::WatchCreateRequest { key: "key".into(), start_revision: next, ..Default::default() };
+    let mut watch = client.watch(create).await.expect("a stream");
+    assert!(watch.next().await.expect("a response").created);
+
+    let (before, mut last) = (snapshots_installed(&logs), next);
+    // The leader purges its log in the background, so a short absence may not need a snapshot.
+    for puts in [30, 90, 270] {
+        lab.signal_voter(follower, Signal::STOP);
+        for _ in 0..puts {
+            last = put(&lab, leader, "key", 128 << 10).await;
+            sleep(Duration::from_millis(100)).await;
+        }
+        lab.signal_voter(follower, Signal::CONT);
+        while next <= last {
+            let response = timeout(PATIENCE, watch.next()).await.expect("the watcher wakes").expect("a response");
+            assert!(!response.canceled, "{response:?}");
+            for event in response.events {
+                assert_eq!(event.kv.expect("a key").mod_revision, next);
+                next += 1;
+            }
+        }
+        if snapshots_installed(&logs) > before {
+            return;
+        }
+    }
+    panic!("the follower never needed a snapshot");
+}
