@@ -2,6 +2,7 @@
 
 mod acquire;
 mod config;
+mod etcd;
 mod examples;
 mod hosting;
 mod singleton;
