@@ -242,3 +242,13 @@ async fn revocation_ends_a_wait_an_upload_and_the_renewals_of_a_token() {
     let tokens = ask(bearer(cluster.request("GET", "/v1/tokens"), "root")).await.ok(200);
     assert!(!tokens.to_string().contains("backdoor"), "{tokens}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_token_shows_its_roles_for_keys_and_its_creator() {
+    let (cluster, roles) = (Cluster::of(1).await, ["keys:/service/", "keys:"]);
+    put_token(&cluster, "root", "root", &["admin"], None).await.ok(201);
+    put_token(&cluster, "root", "app", &["keys:a\n"], None).await.problem(422, "LW0101");
+    let token = put_token(&cluster, "root", "app", &roles, None).await.ok(201);
+    assert_eq!((&token["roles"], &token["by"]), (&json!(roles), &json!("ops (root)")));
+    assert_eq!(ask(bearer(cluster.request("GET", "/v1/whoami"), "app")).await.ok(200)["roles"], json!(roles));
+}
