@@ -140,7 +140,7 @@ impl From<KvError> for Status {
 
 impl From<NotCommitted> for Status {
     fn from(error: NotCommitted) -> Self {
-        let CodedError { code, why } = CodedError::from(&error);
+        let CodedError { code, why, .. } = CodedError::from(&error);
         match Code::parse(&code) {
             Some(Code::Unavailable) => Self::NO_LEADER,
             Some(Code::OutcomeUnknown) => Self::TIMED_OUT,
