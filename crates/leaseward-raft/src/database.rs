@@ -104,7 +104,7 @@ pub(crate) struct DatabaseLog {
     node: Node,
     pub(crate) metrics: watch::Sender<Metrics>,
     pub(crate) health: Health,
-    applier: Applier,
+    applier: Arc<Applier>,
     ttl: ShortestTtl,
     /// The queue of the last term in which this node led. It is closed when that term ends.
     jobs: Mutex<Option<mpsc::UnboundedSender<Job>>>,
@@ -119,7 +119,7 @@ impl DatabaseLog {
         let metrics = watch::Sender::new(Metrics::new_initial(node.identity.node));
         let mark = mark::read(&node.settings.data, node.identity.cluster);
         machine.store.write_promptly();
-        let applier = Applier::new(machine, node.published.clone(), metrics.clone(), mark);
+        let applier = Arc::new(Applier::new(machine, node.published.clone(), metrics.clone(), mark));
         Self {
             wait: watch::Sender::new(node.database.recovery_wait()),
             node,

@@ -11,13 +11,14 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use leaseward_state::record::RecordKey;
-use leaseward_state::{Code, Entry, Revision, State, Term};
+use leaseward_state::{Code, Entry, Request, Revision, State, Term};
 use openraft::storage::RaftStateMachine;
 use openraft::{
     AnyError, EntryPayload, ErrorSubject, ErrorVerb, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta,
     StorageError, StorageIOError,
 };
 use tokio::sync::watch;
+use tokio::task::JoinError;
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
@@ -158,7 +159,7 @@ impl StateMachine {
                 BatchReplies::default()
             }
             EntryPayload::Normal(batch) => {
-                let is_slow = batch.requests.iter().any(|request| self.state.kv().may_take_long(&request.command));
+                let is_slow = may_take_long(&self.state, &batch.requests);
                 let (term, digest) = (Term(position.term), self.digest);
                 let (state, digest, answers, touched) = if is_slow && !self.applies_inline {
                     let before = self.state.clone();
@@ -176,9 +177,18 @@ impl StateMachine {
     }
 }
 
+pub(crate) fn may_take_long(state: &State, requests: &[Request]) -> bool {
+    requests.iter().any(|request| state.kv().may_take_long(&request.command))
+}
+
 /// Runs work that grows with the state on another thread, so that it delays no heartbeat or renewal.
 async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match background::blocking(work).await {
+    joined(background::blocking(work)).await
+}
+
+/// Returns the result of a task, and passes on its panic.
+pub(crate) async fn joined<T>(task: impl Future<Output = Result<T, JoinError>>) -> T {
+    match task.await {
         Ok(result) => result,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
         // The runtime is shutting down.

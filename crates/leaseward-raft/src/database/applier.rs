@@ -8,10 +8,10 @@ use openraft::storage::RaftStateMachine;
 use tokio::sync::watch;
 
 use crate::codec::{self, Kind};
-use crate::consensus::state_machine::{Published, StateMachine};
+use crate::consensus::state_machine::{Published, StateMachine, joined, may_take_long};
 use crate::limits::{APPEND_BYTES_MAX, RECORD_BYTES_MAX};
 use crate::storage::store::AppliedTo;
-use crate::stored::{Entry, LogPosition};
+use crate::stored::{Entry, LogPosition, Payload};
 use crate::types::{BatchReplies, Metrics};
 
 const ENTRY: Kind = Kind { name: "database log entry", code: 0x60, version: 1, max: RECORD_BYTES_MAX };
@@ -46,12 +46,11 @@ pub(super) struct Applier {
 
 impl Applier {
     pub(super) fn new(
-        mut machine: StateMachine,
+        machine: StateMachine,
         published: watch::Receiver<Published>,
         metrics: watch::Sender<Metrics>,
         mark: Option<LogPosition>,
     ) -> Self {
-        machine.applies_inline = true;
         let (machine, mark) = (tokio::sync::Mutex::new(Some(machine)), watch::Sender::new(mark));
         let applier = Self { machine, published, metrics, recent: Mutex::default(), mark };
         applier.report();
@@ -71,7 +70,29 @@ impl Applier {
     }
 
     /// Applies those of `entries`, which follow `previous`, that continue this node's log. Returns their replies.
-    pub(super) async fn apply(&self, mut previous: Option<LogPosition>, entries: Vec<Entry>) -> Vec<BatchReplies> {
+    /// Cancel safe: slow entries get a task of their own, and the others are applied in one poll.
+    pub(super) async fn apply(
+        self: &Arc<Self>,
+        previous: Option<LogPosition>,
+        entries: Vec<Entry>,
+    ) -> Vec<BatchReplies> {
+        if !entries.iter().any(|entry| self.is_slow(entry)) {
+            return self.apply_in_order(previous, entries, true).await;
+        }
+        let applier = Arc::clone(self);
+        joined(tokio::spawn(async move { applier.apply_in_order(previous, entries, false).await })).await
+    }
+
+    fn is_slow(&self, entry: &Entry) -> bool {
+        matches!(&entry.payload, Payload::Commands { requests, .. } if may_take_long(&self.published.borrow().state, requests))
+    }
+
+    async fn apply_in_order(
+        &self,
+        mut previous: Option<LogPosition>,
+        entries: Vec<Entry>,
+        is_inline: bool,
+    ) -> Vec<BatchReplies> {
         let mut machine = self.machine.lock().await;
         let (Some(machine), Some(mut last)) = (machine.as_mut(), self.applied()) else { return Vec::new() };
         let (known, mut next) = (self.known(), Vec::new());
@@ -87,6 +108,7 @@ impl Applier {
         if next.is_empty() {
             return Vec::new();
         }
+        machine.applies_inline = is_inline;
         let replies = machine.apply(next).await.expect("applying entries does not fail");
         self.report();
         replies

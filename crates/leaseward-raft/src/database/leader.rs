@@ -5,7 +5,8 @@
 //!   inherited log and the term's first entry are applied.
 //! - R5 and R6: any error or timeout ends the term. The next term fences a statement that is still in flight.
 //! - Renewals wait for the next beat, so an idle cluster's load does not depend on the number of sessions.
-//! - A renewal does not wait behind queued entries: the next one confirms it.
+//! - A renewal does not wait behind queued entries: the next one confirms it. Nor does it wait for an entry that
+//!   is slow to apply. A read does, because a follower may have applied that entry already.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use leaseward_state::propose::NotCommitted;
 use openraft::ServerState;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tracing::info;
 
 use super::applier::encode;
@@ -39,6 +40,8 @@ struct Leader<'a> {
     jobs: mpsc::UnboundedReceiver<Job>,
     /// Jobs that renewals have overtaken. They precede those in `jobs`.
     overtaken: VecDeque<Job>,
+    /// The callers that the next statement confirms.
+    waiting: Vec<Waiter>,
 }
 
 /// Leads in a term that this node has just won, with a log that ends at `last_index`. Returns `Ok` once deposed.
@@ -57,7 +60,7 @@ pub(super) async fn lead(
     let (queue, jobs) = mpsc::unbounded_channel();
     // A statement that lost against the takeover holds the row until it has committed too.
     set_attempt_timeout(tables, log.statement_timeout(2));
-    let mut leader = Leader { log, tables, reign, last, jobs, overtaken: VecDeque::new() };
+    let mut leader = Leader { log, tables, reign, last, jobs, overtaken: VecDeque::new(), waiting: Vec::new() };
     if leader.append(Payload::Blank).await?.is_none() {
         return Ok(());
     }
@@ -78,7 +81,7 @@ pub(super) async fn lead(
 
 impl Leader<'_> {
     async fn serve(&mut self) -> Result<(), DatabaseError> {
-        let (mut waiting, mut was_slow) = (Vec::new(), false);
+        let mut was_slow = false;
         loop {
             set_attempt_timeout(self.tables, self.log.statement_timeout(1));
             let due = Instant::now() + beat(self.log.node.settings.timing);
@@ -91,7 +94,7 @@ impl Leader<'_> {
                 match job {
                     Some(Job::Confirm(waiter)) => {
                         is_urgent = is_urgent || was_slow || self.is_urgent(&waiter);
-                        waiting.push(waiter.done);
+                        self.waiting.push(waiter);
                     }
                     Some(Job::Write(content, done)) => match self.payload(content) {
                         Ok(payload) => write = Some((payload, done)),
@@ -103,12 +106,7 @@ impl Leader<'_> {
                     None => break,
                 }
             }
-            for _ in 0..self.jobs.len() {
-                match self.jobs.try_recv() {
-                    Ok(Job::Confirm(waiter)) => waiting.push(waiter.done),
-                    other => self.overtaken.extend(other.ok()),
-                }
-            }
+            self.gather_waiters();
             let sent = Instant::now();
             if let Some((payload, done)) = write {
                 let Some(replies) = self.append(payload).await? else { return Ok(()) };
@@ -119,7 +117,16 @@ impl Leader<'_> {
             was_slow = sent.elapsed() > beat(self.log.node.settings.timing);
             self.log.node.heard.leader();
             self.log.node.fresh.heard(self.last.index, sent, self.last.index);
-            waiting.drain(..).for_each(|done| _ = done.send(Some(Term(self.reign.term))));
+            self.waiting.drain(..).for_each(|waiter| _ = waiter.done.send(Some(Term(self.reign.term))));
+        }
+    }
+
+    fn gather_waiters(&mut self) {
+        for _ in 0..self.jobs.len() {
+            match self.jobs.try_recv() {
+                Ok(Job::Confirm(waiter)) => self.waiting.push(waiter),
+                other => self.overtaken.extend(other.ok()),
+            }
         }
     }
 
@@ -149,7 +156,21 @@ impl Leader<'_> {
             return Ok(None);
         }
         let previous = std::mem::replace(&mut self.last, position);
-        Ok(self.log.applier.apply(Some(previous), vec![entry]).await.pop())
+        let log = self.log;
+        let mut applying = std::pin::pin!(log.applier.apply(Some(previous), vec![entry]));
+        loop {
+            if let Ok(mut replies) = timeout(beat(log.node.settings.timing), &mut applying).await {
+                return Ok(replies.pop());
+            }
+            self.gather_waiters();
+            if !self.tables.confirm(self.reign, self.last.index).await? {
+                return Ok(None);
+            }
+            log.node.heard.leader();
+            for renewal in self.waiting.extract_if(.., |waiter| !waiter.renewed.is_empty()) {
+                renewal.done.send(Some(Term(self.reign.term))).ok();
+            }
+        }
     }
 }
 
