@@ -31,7 +31,7 @@ pub(crate) struct DevArguments {
         value_name = "HOST:PORT",
         num_args = 0..=1,
         default_missing_value = "127.0.0.1",
-        value_parser = crate::settings::etcd::parse_listen
+        value_parser = |text: &str| leaseward_state::value::listen(text, 2379)
     )]
     pub(crate) etcd: Option<std::net::SocketAddr>,
 }

@@ -25,12 +25,8 @@ pub(crate) struct Etcd {
     pub(crate) advertise: Option<String>,
 }
 
-pub(crate) fn parse_listen(text: &str) -> Result<SocketAddr, value::BadValue> {
-    value::listen(text, PORT)
-}
-
 fn listen<'de, D: Deserializer<'de>>(from: D) -> Result<Option<SocketAddr>, D::Error> {
-    parse_listen(&number::text(from)?).map(Some).map_err(Error::custom)
+    value::listen(&number::text(from)?, PORT).map(Some).map_err(Error::custom)
 }
 
 fn url<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
