@@ -76,7 +76,7 @@ fn play(stage: &mut Stage) {
 
 /// The holder of a lock and a watcher outlive the cluster. The watcher has seen revisions that the backup lacks.
 fn restore(stage: &mut Stage) {
-    let (id, ttl, seen) = (7, 4, 12);
+    let (id, ttl, seen) = (7, 10, 12);
     write(stage, KvCommand::Grant { id, ttl });
     write(stage, KvCommand::Txn(put("lock", "", id).into()));
     until_store(stage, "the lock is taken", |store| store.get(b"lock").is_some());
