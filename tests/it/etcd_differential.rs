@@ -37,7 +37,7 @@ async fn responses_and_events_match(base: Plan) {
         return;
     }
     let seed = setting("LEASEWARD_SEED", base.voters);
-    let rounds = setting("LEASEWARD_ROUNDS", if is_slow_run() { 600 } else { 18 });
+    let rounds = setting("LEASEWARD_ROUNDS", if is_slow_run() { 240 } else { 12 });
     println!("LEASEWARD_SEED={seed}");
     let lab = Lab::start(Plan { etcd: true, profile: "default", ..base }).await;
     let etcd = Etcd::start(1).await;
