@@ -55,7 +55,7 @@ async fn lists_and_revisions_may_exceed_one_response() {
     }
     let (listed, mut watch) = kv.watch_prefix("k").await.unwrap();
     assert!(listed.iter().map(|found| &found.key).eq(&keys));
-    lab.works(&["kv", "rm", "k", "--prefix", "--yes"]);
+    lab.works(&["kv", "rm", "k", "--prefix"]);
     for key in keys {
         let change = next(&mut watch).await.unwrap();
         assert!(change.key == key && change.value.is_none() && change.revision == 9);
