@@ -237,6 +237,7 @@ pub async fn run(plan: &Plan) -> Option<Report> {
     // Whatever happens to this future, clients must not outlive the hosts.
     let _over = Over(Arc::clone(&is_over));
     prepare(&hosts, plan);
+    let initial_snapshots = snapshots_installed(&hosts.dir().join("log"));
     let servers = plan.workloads.contains(&Workload::Servers).then(|| {
         let mut stampers = servers::define(&hosts);
         stampers.extend(plan.has_current_features().then(|| services::define(&hosts)));
@@ -305,7 +306,7 @@ pub async fn run(plan: &Plan) -> Option<Report> {
         plan.nemeses.iter().filter(|kind| planned.iter().all(|fault| fault.nemesis != **kind)).copied().collect();
     report.clocks_seen = clocks_seen;
     report.shims_hit = shims_hit;
-    report.snapshots = snapshots_installed(&hosts.dir().join("log"));
+    report.snapshots = snapshots_installed(&hosts.dir().join("log")) - initial_snapshots;
     report.upgraded = upgraded;
     report.healed_after = healed_after;
     report.ended_by_themselves = expected;
