@@ -4,7 +4,7 @@
 //! key's prefixes. A mark is only a hint: the stream reads the events from the history.
 //!
 //! Invariant: between two calls of [`Subscriber::poll`], a watcher has no event before its mark, and none without one.
-//! A compaction therefore never cancels an idle watcher.
+//! A compaction therefore cancels an idle watcher only if it passes revisions that the hub has not scanned yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -110,6 +110,9 @@ impl Field for Vec<u8> {
 
     fn read(value: &Value, _: Names) -> Result<Self, String> {
         let decode = |text: &str| {
+            if let Ok(bytes) = STANDARD.decode(text) {
+                return Some(bytes);
+            }
             // Several languages' encoders wrap their lines.
             let text = text.replace(['\r', '\n'], "");
             let text = text.trim_end_matches('=');

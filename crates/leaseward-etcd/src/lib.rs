@@ -15,6 +15,7 @@
 
 mod access;
 mod advertise;
+mod authority;
 mod body;
 mod budget;
 mod call;

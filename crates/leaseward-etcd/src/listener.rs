@@ -40,6 +40,7 @@ use tracing::{debug, info};
 
 use crate::access::Peer;
 use crate::advertise::Endpoint;
+use crate::authority::AnyAuthority;
 use crate::body::Body;
 use crate::internal::limits::{
     BATCH_BYTES, CALLS_MAX, CHECK_EACH, CONNECTIONS_MAX, DRAIN_WITHIN, PROBE_EACH, STREAMS_MAX,
@@ -150,9 +151,9 @@ fn exchange<'a>(
     is_http2: bool,
     respond: impl Fn(Request<Incoming>) -> Responding + Send + 'a,
 ) -> Exchange<'a> {
-    let (stream, service) = (TokioIo::new(stream), service_fn(respond));
+    let service = service_fn(respond);
     if !is_http2 {
-        let http = http1::Builder::new().max_buf_size(BATCH_BYTES).serve_connection(stream, service);
+        let http = http1::Builder::new().max_buf_size(BATCH_BYTES).serve_connection(TokioIo::new(stream), service);
         return until_stopped(node, http, http1::Connection::graceful_shutdown);
     }
     let calls = Calls::default();
@@ -164,7 +165,7 @@ fn exchange<'a>(
         .initial_stream_window_size(256 << 10)
         .max_send_buf_size(BATCH_BYTES)
         .auto_date_header(false)
-        .serve_connection(stream, service);
+        .serve_connection(TokioIo::new(AnyAuthority::new(stream)), service);
     calls.run_with(until_stopped(node, http, http2::Connection::graceful_shutdown))
 }
 
