@@ -176,7 +176,10 @@ async fn prometheus_scrapes_a_failover_and_every_dashboard_query_has_data() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn postgres_nodes_export_exactly_the_documented_metrics() {
     let Some(postgres) = Postgres::new().await else { return };
-    let lab = Lab::start(Plan { voters: 2, machines: 1, leasing: Some(postgres.leasing()), ..Plan::default() }).await;
+    let leasing = Some(postgres.leasing());
+    let lab = Lab::start(Plan { voters: 2, machines: 1, leasing, etcd: true, ..Plan::default() }).await;
+    // The etcd API's request metrics appear on first use.
+    leaseward_tests::etcd::Client::connect(lab.etcd(0)).await.unwrap().get("a").await.unwrap();
     for histogram in ["storage_fsync", "raft_commit_latency", "lease_renew", "lease_margin"] {
         let count = format!("{histogram}_seconds_count");
         eventually(&count, async || value(&scrape(&lab, lab.leader().await).await, &count) > Some(0.0)).await;
