@@ -1,7 +1,5 @@
 //! Tests the key-value store: its history against a model, and its limits, leases, roles, restores and imports.
 
-#![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
-
 use std::collections::BTreeMap;
 
 use leaseward_state::access::{AccessToken, Credential, Role};
