@@ -8,6 +8,7 @@
 //! - Messages use this crate's own consensus types, so openraft's layout is not part of the protocol.
 
 mod agent;
+mod block;
 mod security;
 pub mod timer;
 mod views;
@@ -227,6 +228,7 @@ pub enum RpcRequest {
         /// The offset of the chunk in the snapshot, in bytes.
         offset: u64,
         /// The chunk.
+        #[serde(with = "block")]
         bytes: Vec<u8>,
     },
     /// Completes a snapshot transfer and installs the snapshot. The receiver verifies the whole file and stores it
