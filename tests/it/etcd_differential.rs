@@ -6,6 +6,8 @@
 //!
 //! Whatever this test masks or avoids is listed in `docs/reference/etcd-differences.md`.
 
+#![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
+
 mod endpoint;
 mod fixed;
 mod generator;
