@@ -76,7 +76,7 @@ async fn run<M: Message + Serialize + 'static>(
         let header = call.node.header(result.revision);
         Ok(call.draft(response_bytes(&result), move || unwrap(TxnResponse { header, ..response(result) })))
     });
-    answered.await
+    answered.await.map_err(|error| if outcome.is_some_and(|it| it.wrote) { error.after_write() } else { error })
 }
 
 /// A transaction of comparisons alone is linearizable, because clients use one to check that they still hold a lock.

@@ -84,6 +84,14 @@ impl Status {
         }
     }
 
+    /// Returns the error of a call whose writes have committed. A client must not take it for a refusal.
+    pub(crate) fn after_write(self) -> Self {
+        if self == Self::TIMED_OUT {
+            return self;
+        }
+        Self { code: UNAVAILABLE, message: format!("{}; the writes took effect", self.message).into() }
+    }
+
     /// Returns the form in which Go clients recognize the refusal of a watcher.
     pub(crate) fn cancel_reason(&self) -> String {
         format!("rpc error: code = {} desc = {}", self.kind().0, self.message)
@@ -150,6 +158,18 @@ impl From<NotCommitted> for Status {
             Some(Code::ExceedsRecoveryWait) => KvError::TtlTooLarge.into(),
             Some(Code::FeatureLevelTooLow) => Self::own(FAILED_PRECONDITION, code, why),
             _ => Self::own(UNAVAILABLE, code, why),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_after_a_write_is_no_refusal() {
+        for error in [KvError::ResponseTooLarge.into(), Status::BUSY, Status::TIMED_OUT] {
+            assert_eq!(Status::after_write(error).code, Status::TIMED_OUT.code);
         }
     }
 }
