@@ -28,6 +28,7 @@ fn allowed(name: &str) -> String {
         "CheckIn" => "m1 m2",
         "Members" | "AuthorityKey" => "n1 n2",
         "View" | "Drained" | "Questions" | "ServiceOrder" | "Poll" => "n1 n2 m1",
+        "Keys" => "n1 n2 operator admin",
         "Needed" => "n1 n2 m1",
         "Orders" | "Clock" => "n1 n2",
         // This cluster does not restrict reads.
@@ -106,7 +107,11 @@ async fn every_request_is_allowed_only_to_its_callers() {
     let (polls, others): (Vec<_>, Vec<_>) =
         requests.partition(|it| ["View", "Questions", "Set", "Timers"].contains(&&*variant(it)));
     let check = async |request: RpcRequest| {
-        let name = if let RpcRequest::Timers(query) = &request { variant(query) } else { variant(&request) };
+        let name = match &request {
+            RpcRequest::Timers(query) => variant(query),
+            RpcRequest::Poll(poll) if variant(&poll.get().unwrap()).starts_with("Key") => "Keys".to_owned(),
+            _ => variant(&request),
+        };
         assert_eq!(admitted(&cluster, request).await, allowed(&name), "{name}");
     };
     for request in others {
