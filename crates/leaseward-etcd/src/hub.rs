@@ -4,7 +4,7 @@
 //! key's prefixes. A mark is only a hint: the stream reads the events from the history.
 //!
 //! Invariant: between two calls of [`Subscriber::poll`], a watcher has no event before its mark, and none without one.
-//! A compaction therefore cancels an idle watcher only if it passes revisions that the hub has not scanned yet.
+//! A compaction therefore cancels an idle watcher only if it frees records that the hub has not scanned yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -88,7 +88,7 @@ impl Index {
             }
         };
         let (mut unscanned, mut seen) = (Some(from), BTreeSet::new());
-        if let Ok(mut records) = state.kv().history(from) {
+        if let Ok(mut records) = state.kv().live_history(from) {
             for record in records.by_ref().take(SCANNED_MAX) {
                 for stem in lengths.keys().map_while(|length| record.key.get(..*length)) {
                     if let Some(watchers) = by_stem.get(stem).filter(|_| seen.insert(stem)) {
@@ -213,6 +213,13 @@ mod tests {
         apply(KvCommand::Compact { revision: 5 }.into());
         put("c");
         assert_eq!(stream.poll().1, Marks::from([(2, 6)]));
+        // These revisions arrive together with their compaction.
+        ["b", "b"].into_iter().for_each(put);
+        apply(KvCommand::Compact { revision: 8 }.into());
+        let (state, marks) = stream.poll();
+        assert_eq!(marks, Marks::from([(1, 7)]));
+        let events = state.kv().live_changes(&KeyRange::one("b"), 7, true, usize::MAX).unwrap().events;
+        assert!(events.iter().map(|it| it.previous.as_ref().unwrap().mod_revision).eq([4, 7]));
         drop(stream);
         let index = hub.lock();
         assert!(index.streams.is_empty() && index.by_stem.is_empty() && index.lengths.is_empty());

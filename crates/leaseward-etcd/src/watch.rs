@@ -30,6 +30,8 @@ const RESPONSE_BYTES: usize = 128;
 struct Watcher {
     range: KeyRange,
     start: i64,
+    /// The store's revision when the watcher was created.
+    created: i64,
     prev_kv: bool,
     puts: bool,
     deletes: bool,
@@ -165,6 +167,7 @@ impl Stream<'_> {
         let watcher = Watcher {
             range,
             start,
+            created: revision,
             prev_kv: request.prev_kv,
             puts: !request.filters.contains(&WatchCreateRequest::NOPUT),
             deletes: !request.filters.contains(&WatchCreateRequest::NODELETE),
@@ -251,7 +254,8 @@ impl Stream<'_> {
 
     fn read(&self, store: &KvStore, id: i64, from: i64, batch: &mut Batch) -> Result<Cursor> {
         let watcher = &self.watchers[&id];
-        let changes = match store.changes(&watcher.range, from, watcher.prev_kv, BATCH_BYTES) {
+        let read = if from > watcher.created { KvStore::live_changes } else { KvStore::changes };
+        let changes = match read(store, &watcher.range, from, watcher.prev_kv, BATCH_BYTES) {
             Err(KvError::Compacted(compact_revision)) => {
                 let response = WatchResponse { canceled: true, compact_revision, ..self.response(id, self.revision) };
                 batch.push(response, Vec::new(), 0);

@@ -209,19 +209,53 @@ impl KvStore {
     /// # Errors
     /// As [`KvStore::history`].
     pub fn changes(&self, keys: &KeyRange, from: i64, prev_kv: bool, max_bytes: usize) -> Result<Changes, KvError> {
+        let previous_from = prev_kv.then(|| self.compacted() + 1);
+        Ok(self.changes_from(keys, self.start_of(from)?, previous_from, max_bytes))
+    }
+
+    /// As [`KvStore::history`], for a watcher that was open before revision `from`. A node may apply revisions together
+    /// with their compaction, so such a watcher reads compacted records until they are freed.
+    ///
+    /// # Errors
+    /// As [`KvStore::history`].
+    pub fn live_history(&self, from: i64) -> Result<impl Iterator<Item = &Arc<KeyValue>>, KvError> {
+        Ok(self.history.records_from(self.live_start_of(from)?).map(|(_, kv)| kv))
+    }
+
+    /// As [`KvStore::changes`], within [`KvStore::live_history`].
+    ///
+    /// # Errors
+    /// As [`KvStore::history`].
+    pub fn live_changes(
+        &self,
+        keys: &KeyRange,
+        from: i64,
+        prev_kv: bool,
+        max_bytes: usize,
+    ) -> Result<Changes, KvError> {
+        Ok(self.changes_from(keys, self.live_start_of(from)?, prev_kv.then_some(from), max_bytes))
+    }
+
+    fn live_start_of(&self, revision: i64) -> Result<Position, KvError> {
+        self.check_ready()?;
+        if (revision, 0) >= self.head.swept { Ok((revision, 0)) } else { self.start_of(revision) }
+    }
+
+    /// The events from revision `previous_from` on include the versions that they replaced.
+    fn changes_from(&self, keys: &KeyRange, start: Position, previous_from: Option<i64>, max_bytes: usize) -> Changes {
         let (mut events, mut bytes) = (Vec::new(), 0);
-        for (scanned, (at, kv)) in self.history.records_from(self.start_of(from)?).enumerate() {
+        for (scanned, (at, kv)) in self.history.records_from(start).enumerate() {
             if at.1 == 0 && (bytes >= max_bytes.max(1) as u64 || scanned >= CHANGES_SCANNED_MAX) {
-                return Ok(Changes { events, next: at.0 });
+                return Changes { events, next: at.0 };
             }
             if keys.contains(&kv.key) {
-                let has_previous = prev_kv && at.0 > self.compacted();
+                let has_previous = previous_from.is_some_and(|from| at.0 >= from);
                 let previous = if has_previous { self.history.replaced_by(&kv.key, *at).cloned() } else { None };
                 bytes += kv.size() + previous.as_deref().map_or(0, KeyValue::size);
                 events.push(KeyEvent { kv: Arc::clone(kv), previous });
             }
         }
-        Ok(Changes { events, next: from.max(self.revision() + 1) })
+        Changes { events, next: start.0.max(self.revision() + 1) }
     }
 
     /// Returns a lease.

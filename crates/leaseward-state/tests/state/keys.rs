@@ -102,7 +102,7 @@ fn reads_results_and_changes_match_a_model_through_compactions() {
     }
     let store = cluster.state.kv();
     assert_eq!(
-        (store.usage().history_bytes, store.history(revision - 1).err()),
+        (store.usage().history_bytes, store.live_history(revision - 1).err()),
         (0, Some(KvError::Compacted(revision)))
     );
     let old = TxnOutcome { revision: 2, succeeded: true, wrote: true };
