@@ -37,7 +37,7 @@ pub(crate) struct Draft {
 }
 
 impl Call {
-    /// Refuses a call that this node must not serve, whoever sends it.
+    /// Refuses a call that this node must not serve to any client.
     pub(crate) fn check_node(&self) -> Result<()> {
         self.caller.peer.check_transport(&self.node)?;
         self.node.replica.divergence().map_or(Ok(()), |why| Err(Status::own(UNAVAILABLE, Code::Quarantined, why)))
