@@ -28,7 +28,7 @@ use crate::os::file_limit;
 use crate::os::process::Pidfd;
 use crate::shim::launch::{self, CommandInputs, Program, Running};
 use crate::shim::link::Link;
-use crate::shim::protocol::{Order, Request, Status, Work};
+use crate::shim::protocol::{Order, Reply, Request, Status, Work};
 use crate::spawn_error::SpawnError;
 
 /// What to run, and until when at most.
@@ -97,15 +97,20 @@ impl Guarded {
     }
 
     /// As [`Self::spawn`], with the clean environment of a server, no input, and both output streams sent to
-    /// [`Capture::output`]. The command and its variables must be UTF-8.
+    /// [`Capture::output`]. The command and its variables must be UTF-8. [`Self::stop`] signals all its processes.
     ///
     /// # Errors
     /// As [`Self::spawn`].
     pub async fn spawn_captured(order: GuardOrder, capture: Capture) -> Result<Self> {
-        Self::start(order, capture.unfenced, Some(capture)).await.map_err(|failure| failure.error)
+        Self::start(order, capture.unfenced, Some((capture, 0))).await.map_err(|failure| failure.error)
     }
 
-    pub(crate) async fn start(order: GuardOrder, unfenced: bool, capture: Option<Capture>) -> Result<Self, SpawnError> {
+    /// `capture` includes the grace period for background processes, in milliseconds.
+    pub(crate) async fn start(
+        order: GuardOrder,
+        unfenced: bool,
+        capture: Option<(Capture, u64)>,
+    ) -> Result<Self, SpawnError> {
         let server = order.lease.to_string();
         if order.command.is_empty() {
             return Err(Error::BadOrder { server, why: "the command is empty".to_owned() }.into());
@@ -127,10 +132,11 @@ impl Guarded {
             real_time: order.real_time,
             work: Work::Command,
         };
-        let running = if let Some(Capture { user, directory, output, .. }) = capture {
+        let running = if let Some((Capture { user, directory, output, .. }, stop_grace_ms)) = capture {
             let text = |text: &OsString| text.to_string_lossy().into_owned();
             let environment = environment.iter().map(|(name, value)| (text(name), text(value))).collect();
-            let spec = ServerSpec { environment, user, directory, ..ServerSpec::new(command.iter().map(text)) };
+            let spec =
+                ServerSpec { environment, user, directory, stop_grace_ms, ..ServerSpec::new(command.iter().map(text)) };
             let work = Work::Captured { spec: spec.into(), files_open: file_limit::before() };
             launch::captured(&program, &Order { work, ..order }, output).await
         } else {
@@ -175,6 +181,10 @@ impl Guarded {
     pub async fn stop(&self, grace: Duration) -> Result<()> {
         let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
         self.link.ask(Request::Stop { token: self.status.token, grace_ms }).await.map(drop)
+    }
+
+    pub(crate) async fn has_exited(&self) -> bool {
+        matches!(self.link.ask(Request::Status).await, Ok(Reply::Status(status)) if status.has_exited)
     }
 
     /// Kills the command with all its descendants, without the shim's help. Does not wait for it.

@@ -1,6 +1,6 @@
 //! Unstable: items that only Leaseward's other crates need. They may change in any release.
 
-use crate::guarded::{GuardOrder, Guarded};
+use crate::guarded::{Capture, GuardOrder, Guarded};
 pub use crate::os::disk::disk_faults;
 pub use crate::spawn_error::SpawnError;
 
@@ -10,4 +10,17 @@ pub use crate::spawn_error::SpawnError;
 /// The same errors, with the kernel's reason if it did not execute the command.
 pub async fn spawn_guarded(order: GuardOrder, unfenced: bool) -> Result<Guarded, SpawnError> {
     Guarded::start(order, unfenced, None).await
+}
+
+/// As [`Guarded::spawn_captured`]. Processes that outlive the command get `stop_grace_ms` between SIGTERM and SIGKILL.
+///
+/// # Errors
+/// As [`Guarded::spawn`].
+pub async fn spawn_job(order: GuardOrder, capture: Capture, stop_grace_ms: u64) -> crate::Result<Guarded> {
+    Guarded::start(order, capture.unfenced, Some((capture, stop_grace_ms))).await.map_err(|failure| failure.error)
+}
+
+/// Returns whether the command's main process is known to have exited. Its other processes may still run.
+pub async fn has_exited(command: &Guarded) -> bool {
+    command.has_exited().await
 }

@@ -288,3 +288,12 @@ pub const CHECK_OFFSET_HIGH: Duration = Duration::from_secs(2);
 
 /// Wall clock offset above which a check fails, because nodes disagree on when credentials are valid.
 pub const CHECK_OFFSET_MAX: Duration = Duration::from_secs(300);
+
+/// How long a timer's background processes may outlive its command before SIGTERM: enough for `tee` or `logger` to finish.
+pub(crate) const BACKGROUND_WITHIN: Duration = Duration::from_secs(1);
+
+/// Background processes that a run's output names, so that the report fits in one line.
+pub(crate) const BACKGROUND_NAMED_MAX: usize = 5;
+
+/// Process IDs that init skips where it cannot set the next one. Each costs a fork; a prime avoids short cycles.
+pub(crate) const PIDS_SKIPPED_MAX: u32 = 61;

@@ -15,6 +15,7 @@ mod entry;
 mod exec;
 mod init;
 pub(crate) mod isolate;
+mod job;
 mod label;
 pub(crate) mod launch;
 pub(crate) mod link;

@@ -6,6 +6,7 @@ use std::io::{self, Read};
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_node::internal::{has_exited, spawn_job};
 use leaseward_node::{BootInstant, Capture, GuardOrder, Guarded};
 use leaseward_raft::net::wire::timer::{TimerQuery, TimerResponse};
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
@@ -90,7 +91,7 @@ impl Commands {
             output: sender.into_blocking_fd()?,
             unfenced: self.fence == FenceLevel::F0,
         };
-        Ok((Guarded::spawn_captured(order, capture).await.map_err(io::Error::other)?, receiver))
+        Ok((spawn_job(order, capture, spec.stop_grace_ms).await.map_err(io::Error::other)?, receiver))
     }
 }
 
@@ -133,7 +134,9 @@ async fn supervise(assignment: &Assignment, command: &Guarded, mut pipe: Receive
         }
     };
     let stop = async {
-        stopped = Some(assignment.must_stop(Instant::now()).await);
+        let why = assignment.must_stop(Instant::now()).await;
+        // If only background processes remain, the command's own result stands.
+        stopped = (!has_exited(command).await).then_some(why);
         if command.stop(Duration::from_millis(assignment.run.spec.stop_grace_ms)).await.is_ok() {
             assignment.stopping.cancelled().await;
             sleep(STOP_WITHIN).await;

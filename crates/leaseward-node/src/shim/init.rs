@@ -8,6 +8,7 @@
 //! the shim and kills the server itself; see [`super::unfenced`].
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::time::Duration;
 
 use leaseward_state::server::{Exit, ServerKind};
 use nix::errno::Errno;
@@ -19,9 +20,10 @@ use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
 use super::exec::{silence_stdin, silence_stdout};
-use super::protocol::{GO, StartFailure};
-use super::reaper::{Reaper, Workload};
-use super::{daemon, isolate, ocf, unfenced};
+use super::protocol::{GO, StartFailure, Work};
+use super::reaper::{Killed, Reaper, Workload};
+use super::{daemon, isolate, job, ocf, unfenced};
+use crate::os::family;
 
 /// What init says to its shim, one a packet.
 #[derive(Debug, Serialize, Deserialize)]
@@ -34,6 +36,8 @@ pub(super) enum Report {
     Failed(StartFailure),
     /// Its main process ended.
     Exited(Exit),
+    /// Init ends these processes, which a timer's command left behind.
+    Leftovers(String),
 }
 
 /// Runs init; returns its exit code.
@@ -46,8 +50,12 @@ pub(super) fn run(link: &OwnedFd, server: &Workload<'_>, lock_memory: bool) -> i
     if lock_memory {
         super::lock_memory(true);
     }
+    let host_id = family::own_id();
     if let Err(error) = isolate::mount_proc() {
         eprintln!("cannot mount a private /proc; the server sees the host's: {error}");
+    }
+    if let (None, Some(id)) = (server.spec(), host_id) {
+        isolate::number_from(id);
     }
     supervise(link, server, &SigSet::from(Signal::SIGCHLD))
 }
@@ -87,7 +95,12 @@ fn supervise(link: &OwnedFd, server: &Workload<'_>, signals: &SigSet) -> i32 {
     report(link, &Report::Started);
     let _ = (silence_stdin(), silence_stdout());
     let ended = match kind {
-        ServerKind::Simple => daemon::foreground(&mut reaper, first),
+        ServerKind::Simple => match &server.order.work {
+            Work::Captured { spec, .. } => {
+                follow_job(link, &mut reaper, first, Duration::from_millis(spec.stop_grace_ms))
+            }
+            Work::Server { .. } | Work::Command => daemon::foreground(&mut reaper, first),
+        },
         ServerKind::Forking { pid_file } => daemon::forking(&mut reaper, first, pid_file),
         ServerKind::Ocf(_) => ocf::supervise(&mut reaper),
         ServerKind::ResourcesOnly => reaper.serve_until_stopped().map(|()| Exit::Code(0)),
@@ -99,6 +112,15 @@ fn supervise(link: &OwnedFd, server: &Workload<'_>, signals: &SigSet) -> i32 {
         Exit::Signal(signal) => 128 + signal,
         Exit::Unseen => 1,
     }
+}
+
+/// Waits for a timer's command and for its other processes.
+fn follow_job(link: &OwnedFd, reaper: &mut Reaper<'_>, main: Pid, grace: Duration) -> Result<Exit, Killed> {
+    let exit = job::wait(reaper, main)?;
+    report(link, &Report::Exited(exit));
+    // The command's result stands, even if the rest is killed.
+    let _ = job::end_background(reaper, grace, |which| report(link, &Report::Leftovers(which)));
+    Ok(exit)
 }
 
 /// Waits for the shim's word; false if there is no shim any more.

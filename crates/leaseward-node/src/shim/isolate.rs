@@ -7,7 +7,12 @@ use std::ffi::CStr;
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
+use nix::sys::wait::waitpid;
+use nix::unistd::Pid;
 use rustix::fs::{Mode, OFlags, open};
+
+use crate::limits::PIDS_SKIPPED_MAX;
+use crate::os::kernel;
 
 /// How the namespace was had.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,4 +67,16 @@ pub(super) fn mount_proc() -> Result<(), Errno> {
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     mount(Some("proc"), "/proc", Some("proc"), flags, none)
+}
+
+/// Gives init's next child the ID that init has on the host. Otherwise every run would be process 2, and would take
+/// a stale PID file for a live one. On the host, the file then names a process that lives as long as the run.
+pub(super) fn number_from(host_id: u32) {
+    if put(c"/proc/sys/kernel/ns_last_pid", host_id.saturating_sub(1).to_string().as_bytes()).is_ok() {
+        return;
+    }
+    // A container may forbid the write. Skipping some IDs still makes most runs differ.
+    for _ in 0..host_id % PIDS_SKIPPED_MAX {
+        let _ = kernel::fork(|| 0).map(|child| waitpid(Pid::from_raw(child), None));
+    }
 }

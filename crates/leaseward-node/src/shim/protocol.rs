@@ -139,6 +139,9 @@ pub(crate) struct Status {
     pub(crate) server_pid: u32,
     /// Whether the kernel granted the real-time class.
     pub(crate) real_time: bool,
+    /// Whether the main process has exited. Shims of earlier releases omit it.
+    #[serde(default)]
+    pub(crate) has_exited: bool,
 }
 
 /// The handshake byte, which identifies the descriptor passed with it.

@@ -176,7 +176,8 @@ impl<'a> Reaper<'a> {
         }
     }
 
-    fn processes(&self) -> impl Iterator<Item = family::Descendant> {
+    /// Returns the live processes of the server, parents first.
+    pub(super) fn processes(&self) -> impl Iterator<Item = family::Descendant> {
         // A runner's copy of `runners` lacks itself and later ones, which it recognises by name.
         let is_ours = |process: &family::Descendant| {
             self.runners.contains(&process.pid) || process.is_child && runner::is_runner(process.listed)

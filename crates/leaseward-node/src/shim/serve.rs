@@ -7,7 +7,7 @@
 //! - No file is touched before then. SIGKILL does not end a wait for a stalled disk, so the server would outlive its
 //!   deadline.
 
-use std::io::{ErrorKind, IoSliceMut, Read};
+use std::io::{ErrorKind, IoSliceMut, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::time::Duration;
@@ -59,6 +59,8 @@ pub(super) struct Shim {
     pub(super) failed: Option<StartFailure>,
     /// How its main process ended, by init's word.
     pub(super) exit: Option<Exit>,
+    /// Describes the background processes that init ended after a timer's command.
+    pub(super) leftovers: Option<String>,
     /// When a stop's grace is over.
     pub(super) kill_at: Option<BootInstant>,
     /// When to ask the server to stop, unless its deadline is extended first.
@@ -156,6 +158,7 @@ impl Shim {
                 }
                 Ok(Report::Failed(why)) => self.failed = Some(why),
                 Ok(Report::Exited(exit)) => self.exit = Some(exit),
+                Ok(Report::Leftovers(which)) => self.leftovers = Some(which),
                 Err(_) => {}
             }
         }
@@ -257,7 +260,7 @@ impl Shim {
     }
 
     fn status(&self) -> Status {
-        Status { deadline: self.timer.deadline(), ..self.status.clone() }
+        Status { deadline: self.timer.deadline(), has_exited: self.exit.is_some(), ..self.status.clone() }
     }
 
     /// Asks the server to stop. A second stop asks again and may only shorten the grace.
@@ -297,6 +300,10 @@ impl Shim {
                 Ok(()) => files.forget_live(),
                 Err(error) => eprintln!("write {}: {error}", files.exit().display()),
             }
+        }
+        if let Some(which) = &self.leftovers {
+            // Only now, so that this is the last line, and a full pipe delays no kill.
+            let _ = writeln!(std::io::stderr(), "\nleaseward: killed {which}; make the command wait for its work");
         }
         if let (false, Some(why)) = (self.started, self.failed) {
             tell_starter(clients, &Reply::Failed(why));

@@ -124,6 +124,7 @@ impl Shim {
             shim: identify(std::process::id())?,
             init,
             server_pid: 0,
+            has_exited: false,
             real_time,
         };
         if let Some(files) = &files {
@@ -155,6 +156,7 @@ impl Shim {
             started: false,
             failed: None,
             exit: None,
+            leftovers: None,
             kill_at: None,
             stop_at: None,
             lock,
