@@ -10,6 +10,7 @@
 // 2. `timer/leader.rs` checks its clock against a quorum. `timer/leader/plan.rs` finds the due runs with
 //    `timer/calendar.rs`, and picks their workers. Applying its steps grants each attempt a lease.
 // 3. `timer/worker.rs` long-polls a voter for its attempts. `timer/attempt.rs` decides how long each may run.
+//    `timer/stops.rs` delivers an operator's request to stop it.
 // 4. `timer/handlers.rs` calls a program's handler, or `timer/agent.rs` runs the command under
 //    `leaseward-node/src/guarded.rs`.
 // 5. `timer/worker.rs` reports the result, which enters the history in `leaseward-state/src/timer.rs`.
@@ -21,6 +22,7 @@ mod calendar;
 mod handlers;
 #[cfg(feature = "server")]
 pub(crate) mod leader;
+mod stops;
 mod worker;
 
 use std::sync::Arc;
@@ -28,12 +30,13 @@ use std::time::Duration;
 
 use leaseward_raft_proto::net::wire::timer::{TimerQuery, TimerResponse};
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
+use leaseward_state::internal::StopRun;
 use leaseward_state::limits::{TTL_MS_MAX, TTL_MS_MIN};
 use leaseward_state::timer::TimerCommand;
 pub use leaseward_state::timer::{
     Attempt, AttemptResult, HistoryEntry, Misfire, Occurrence, Outcome, Run, Schedule, Skipped, Timer, TimerSpec,
 };
-use leaseward_state::{MachineName, Refusal, Reply, Revision, TimerName};
+use leaseward_state::{Command, MachineName, Refusal, Reply, Revision, TimerName};
 
 pub use self::calendar::{Calendar, run_id};
 pub(crate) use self::handlers::Workers;
@@ -203,6 +206,18 @@ impl TimerRequest {
         Ok(run_id(&self.name.parse()?, Occurrence::Manual(Revision(request))))
     }
 
+    /// Stops the current run without a retry, or else cancels a requested run. Returns whether there was one, and does
+    /// not wait for its end. The schedule continues.
+    ///
+    /// A command gets SIGTERM and its `stop_grace`, and a handler's future is dropped. The history then shows
+    /// [`Outcome::Interrupted`].
+    ///
+    /// # Errors
+    /// See [`TimerRequest`]. `LW0107` below feature level 26.
+    pub async fn stop_run(&self) -> Result<bool> {
+        Ok(self.write(|timer| StopRun { timer }).await? != Reply::Done)
+    }
+
     /// Stops scheduled runs and their retries. An attempt in progress continues.
     ///
     /// # Errors
@@ -250,11 +265,11 @@ impl TimerRequest {
         }
     }
 
-    async fn write(&self, command: impl FnOnce(TimerName) -> TimerCommand) -> Result<Reply> {
-        let command = command(self.name.parse()?);
+    async fn write<C: Into<Command>>(&self, command: impl FnOnce(TimerName) -> C) -> Result<Reply> {
+        let command: Command = command(self.name.parse()?).into();
         // Selects a node that can read the command.
-        Negotiator::default().ask(&self.client, &RpcRequest::Ping, WRITE_WITHIN).await?;
-        self.client.write(command.into()).await
+        Negotiator::of_level(command.feature_level()).ask(&self.client, &RpcRequest::Ping, WRITE_WITHIN).await?;
+        self.client.write(command).await
     }
 }
 

@@ -68,5 +68,5 @@ pub use crate::server::spec::resources::{AnnounceFile, LimitsFile, MountFile};
 pub use crate::server::spec::{CheckKind, ManagerFile, RestartFile};
 pub use crate::service::model::{ServiceFailure, ServicePhase};
 pub use crate::service::spec::{ServiceCheckFile, ServicePolicy};
-pub use crate::timer::model::{RequestedRun, Timer, TimerAttempt, TimerHistory, TimerList};
+pub use crate::timer::model::{RequestedRun, StoppedRun, Timer, TimerAttempt, TimerHistory, TimerList};
 pub use crate::timer::spec::{MisfirePolicy, TimerFile};

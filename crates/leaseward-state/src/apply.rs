@@ -46,6 +46,7 @@ use crate::standby::apply::report_standby;
 use crate::state::{CAPABILITIES, State};
 use crate::timer::TimerCommand;
 use crate::timer::apply::apply_timer;
+use crate::timer::apply::stop::stop_run;
 use crate::tls::apply::change_tls;
 use crate::token::{Revision, SessionId, Term};
 
@@ -143,6 +144,7 @@ fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<E
             NamedCommand::Rearrange(command) => rearrange(state, command, events),
             NamedCommand::Replica(command) => apply_replica(state, command, events),
             NamedCommand::Lease(command) => apply_lease(state, command, events),
+            NamedCommand::StopRun(command) => stop_run(state, &command.timer),
             NamedCommand::Kv(command) => apply_kv(state, command),
             NamedCommand::KeyToken(command) => create_key_token(state, command, events),
             NamedCommand::Drain(command) => apply_drain(state, command, events),

@@ -54,4 +54,5 @@ named_polls! {
     Standby(crate::standby::poll::StandbyPoll) = since crate::feature::REPLICAS,
     Teardown(crate::server::poll::TeardownPoll) = since QUERIES,
     Timer(crate::timer::poll::TimerPoll) = since QUERIES,
+    TimerStops(crate::timer::poll::TimerStopsPoll) = since crate::feature::TEMPLATE_INPUTS,
 }

@@ -13,11 +13,11 @@
 //! 1. `spec.rs` defines and validates the schedule.
 //! 2. `command.rs` carries the spec, the leader's steps and the workers' reports.
 //! 3. `apply.rs` stores the timer and registers its workers.
-//! 4. `apply/runs.rs` advances the schedule, starts an attempt and records its result.
+//! 4. `apply/runs.rs` advances the schedule, starts an attempt and records its result. `apply/stop.rs` ends a run early.
 //! 5. `query.rs` returns the eligible workers and the history.
 
 pub(crate) mod apply;
-mod command;
+pub(crate) mod command;
 pub(crate) mod poll;
 mod query;
 pub(crate) mod spec;
@@ -29,7 +29,10 @@ use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
 
 use self::spec::TimerExtension;
+use crate::doc::document;
+use crate::feature::TEMPLATE_INPUTS;
 use crate::name::{MachineName, TimerName};
+use crate::record::stored::DocRow;
 use crate::server::Exit;
 use crate::table::Table;
 use crate::token::{FencingToken, Revision, SessionId, UnixMillis};
@@ -112,7 +115,7 @@ pub enum Outcome {
     Failed,
     /// The worker stopped it at its timeout.
     TimedOut,
-    /// The worker stopped it, because the worker was stopping or could not renew the lease.
+    /// The worker stopped it, at an operator's request, or because it was stopping or could not renew the lease.
     Interrupted,
     /// Its lease ended without a report that it had stopped. It may have completed.
     Lost,
@@ -213,6 +216,19 @@ pub enum WorkerKind {
     },
 }
 
+document! {
+    /// The runs of a timer that an operator has stopped.
+    pub(crate) struct StoppedRuns {
+        /// The last attempt of each. The next stop removes those that have left the history.
+        attempts: BTreeSet<FencingToken> = since TEMPLATE_INPUTS,
+    }
+}
+
+impl DocRow for StoppedRuns {
+    const TABLE: &str = "timer_stops";
+    type Key = TimerName;
+}
+
 /// The timers' part of the state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Timers {
@@ -222,6 +238,7 @@ pub(crate) struct Timers {
     commands: OrdSet<TimerName>,
     history: Table<(TimerName, u64), Arc<HistoryEntry>>,
     workers: Table<SessionId, Arc<Worker>>,
+    stops: Table<TimerName, Arc<StoppedRuns>>,
 }
 
 impl Timers {

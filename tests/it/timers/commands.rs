@@ -64,7 +64,11 @@ async fn command_has_a_clean_environment_and_leaves_no_process() {
     let script =
         format!("exec 9>{lock}; flock 9; setsid -f sleep 600; echo $A $PWD $LEASEWARD_YES $LEASEWARD_LEASE; cat");
     define(&site, "a", &format!("env.A = 'x'\ncwd = '/usr'\ncommand = ['sh', '-c', '{script}']"));
-    assert_eq!(site.works("leaseward timer run a; flock -n lock true"), "x /usr timer/a");
+    let output = site.works("leaseward timer run a; flock -n lock true");
+    assert!(
+        output.starts_with("x /usr timer/a\n") && output.contains("killed 1 background process (sleep)"),
+        "{output}"
+    );
     site.fails("leaseward lease acquire timer/a", "belongs to a timer");
     site.works("leaseward lease acquire timer/other");
 
@@ -77,6 +81,42 @@ async fn command_has_a_clean_environment_and_leaves_no_process() {
     }
     define(&site, "b", "user = 'nobody'\ncommand = ['sh', '-c', 'id -un >/dev/stderr']");
     assert_eq!(site.works("leaseward timer run b"), "nobody");
+}
+
+#[tokio::test]
+async fn stop_lets_every_process_clean_up_and_is_final() {
+    let site = site().await;
+    let job =
+        "trap 'until test -e end; do sleep 0.1; done; rm began; exit' TERM; : >began; while :; do sleep 0.1; done";
+    std::fs::write(site.path("job"), job).expect("written");
+    let keys = "retries = 3\nstop_grace = '1h'\ncommand = ['sh', '-c', 'setsid sh job; true']";
+    define(&site, "a", &format!("cwd = '{}'\n{keys}", site.path("").display()));
+    site.works("leaseward timer stop a 2>&1 | grep 'no run'; leaseward timer run a --no-wait");
+    site.until("test -e began").await;
+    site.works("leaseward timer stop a --no-wait; leaseward timer get a | grep stopping");
+    site.works("touch end; leaseward timer stop a; test ! -e began; leaseward timer get a | grep scheduled");
+    assert_eq!(site.works("leaseward timer history a -o field=.result"), "stopped");
+
+    define(&site, "unhandled", "");
+    let stop = "until leaseward timer stop unhandled -o json | grep manual; do sleep 0.1; done";
+    site.fails(&format!("({stop}) >/dev/null 2>&1 & leaseward timer run unhandled"), "cancelled before it started");
+}
+
+#[tokio::test]
+async fn background_process_that_outlasts_the_timeout_does_not_fail_the_run() {
+    let site = site().await;
+    define(&site, "a", "timeout = '2s'\nstop_grace = '2s'\ncommand = ['sh', '-c', 'trap \"\" TERM; sleep 600 &']");
+    assert!(site.works("leaseward timer run a").contains("killed 1 background process"));
+}
+
+#[tokio::test]
+async fn stale_pid_file_names_no_process_of_a_later_run() {
+    let site = site().await;
+    let file = site.path("pid").display().to_string();
+    let script = format!("if read pid <{file}; then ! kill -0 $pid; else echo $$ >{file}; fi");
+    define(&site, "a", &format!("command = ['sh', '-c', '{script}']"));
+    site.works("leaseward timer run a; test -s pid");
+    site.until("leaseward timer run a").await;
 }
 
 #[tokio::test]

@@ -68,6 +68,24 @@ async fn isolated_stopped_or_killed_worker_drops_its_attempt_before_the_retry() 
 }
 
 #[tokio::test]
+async fn stopped_run_drops_its_handler_and_is_not_retried() {
+    let (cluster, (sender, mut runs)) = (TestCluster::start(1).await.unwrap(), mpsc::unbounded_channel());
+    let timer = cluster.node(0).timer("job").ttl(PATIENCE).cron(RARELY).retries(3);
+    let handler = timer.clone().spawn(move |run| {
+        sender.send(run).ok();
+        pending()
+    });
+    let _handler = handler.await.unwrap();
+    for count in 1..=2 {
+        timer.trigger().await.unwrap();
+        let run = timeout(PATIENCE, runs.recv()).await.unwrap().unwrap();
+        assert!(timer.stop_run().await.unwrap());
+        eventually("the attempt ended", async || timer.history().await.unwrap().len() == count).await;
+        assert!(run.check().is_err() && !timer.stop_run().await.unwrap());
+    }
+}
+
+#[tokio::test]
 async fn error_panic_and_timeout_are_recorded_and_retried() {
     let cluster = TestCluster::start(1).await.unwrap();
     let timer = cluster.node(0).timer("job").ttl(PATIENCE);

@@ -41,7 +41,7 @@ pub(crate) async fn run(session: &Session, condition: &str) -> Result<(), Diagno
     let route = match (kind, state) {
         ("server", _) if is_phase() => Route::server(name)?,
         ("service", _) if serde_json::from_value::<ServicePhase>(state.into()).is_ok() => Route::service(name)?,
-        ("timer", "scheduled" | "running" | "retrying" | "waiting" | "paused") => Route::timer(name)?,
+        ("timer", "scheduled" | "running" | "stopping" | "retrying" | "waiting" | "paused") => Route::timer(name)?,
         ("lease", "free" | "held") => Route::lease(name)?,
         ("cluster", "healthy") => Route::from("/v1/cluster"),
         _ => return Err(bad()),

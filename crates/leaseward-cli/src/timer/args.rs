@@ -33,6 +33,18 @@ pub(crate) enum TimerCommand {
         /// Name of the timer.
         name: String,
     },
+    /// Stop the current run, and wait until it has ended.
+    ///
+    /// Every process of the job gets SIGTERM, and SIGKILL after `stop_grace`. The run is not retried, and the schedule
+    /// continues. Without a current run, cancels a manual run that has not started yet.
+    #[command(
+        alias = "cancel",
+        after_help = "Examples:\n  leaseward timer stop report\n  leaseward timer stop report --no-wait"
+    )]
+    Stop {
+        /// Name of the timer.
+        name: String,
+    },
     /// Stop scheduled runs. An attempt in progress continues.
     #[command(after_help = "Examples:\n  leaseward timer pause report\n  leaseward timer pause report --dry-run")]
     Pause {

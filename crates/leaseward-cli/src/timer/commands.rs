@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward::timer::{Calendar, TimerSpec};
-use leaseward_http::model::{RequestedRun, Timer, TimerFile, TimerHistory, TimerList};
+use leaseward_http::model::{RequestedRun, StoppedRun, Timer, TimerAttempt, TimerFile, TimerHistory, TimerList};
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::{Code, Refusal, UnixMillis};
 use reqwest::Method;
@@ -34,6 +34,7 @@ pub(crate) async fn run(session: &Session, command: TimerCommand) -> Result<(), 
         TimerCommand::History { name } => watch(session, async || history(session, &name).await).await?,
         TimerCommand::Apply { files } => apply(session, &files).await?,
         TimerCommand::Run { name } => run_now(session, &name).await?,
+        TimerCommand::Stop { name } => stop(session, &name).await?,
         TimerCommand::Pause { name } => {
             let _: Timer = api.call(Method::POST, Route::timer(&name)?.then("pause"), NO_BODY).await?;
             note!("✓ {name} paused");
@@ -120,7 +121,7 @@ fn run_time(spec: &TimerSpec) -> Duration {
 
 async fn run_now(session: &Session, name: &str) -> Result<(), Diagnostic> {
     let (timer, route) = (get(session, name).await?, Route::timer(name)?);
-    let requested: RequestedRun = session.api.call(Method::POST, route.clone().then("run"), NO_BODY).await?;
+    let requested: RequestedRun = session.api.call(Method::POST, route.then("run"), NO_BODY).await?;
     let id = &requested.run_id;
     if let Some(what) = timer.waiting_for.as_deref().or(timer.running.is_some().then_some("the current run")) {
         progress!("{id} waits for {what}");
@@ -131,13 +132,21 @@ async fn run_now(session: &Session, name: &str) -> Result<(), Diagnostic> {
     let extra = timer.spec.into_spec().ok().filter(|_| timer.workers > 0).map(|spec| run_time(&spec));
     let mut ended = None;
     let has_ended = async || {
-        let history: TimerHistory = session.api.get(route.clone().then("history")).await?;
-        ended = history.items.into_iter().find(|entry| entry.run_id == *id && !entry.retried);
-        Ok(ended.is_some())
+        let timer = get(session, name).await?;
+        if timer.requested.as_ref() == Some(id) || is_running(&timer, id) {
+            return Ok(false);
+        }
+        ended = last_attempt(session, name, id).await?;
+        Ok(ended.as_ref().is_none_or(|last| !last.retried))
     };
     let patient = session.extended(async { extra.unwrap_or_default() }).await;
     patient.until(&format!("{id} to end; it is not cancelled"), has_ended).await?;
-    let last = ended.unwrap_or_default();
+    let Some(last) = ended else {
+        let what = format!("{id} was cancelled before it started, or is no longer in the history");
+        return Err(Diagnostic::new(Code::TimerRunFailed, what)
+            .hint(format!("leaseward timer history {name}"))
+            .exit(1));
+    };
     if is_table(session) {
         last.output.iter().flat_map(|output| output.lines()).for_each(printer::content_line);
     } else {
@@ -150,5 +159,47 @@ async fn run_now(session: &Session, name: &str) -> Result<(), Diagnostic> {
         return Err(Diagnostic::new(Code::TimerRunFailed, summary).hint(hint).exit(1));
     }
     note!("✓ {summary}");
+    Ok(())
+}
+
+fn is_running(timer: &Timer, id: &str) -> bool {
+    timer.running.as_ref().is_some_and(|attempt| attempt.run_id == id)
+}
+
+async fn last_attempt(session: &Session, name: &str, id: &str) -> Result<Option<TimerAttempt>, Diagnostic> {
+    let history: TimerHistory = session.api.get(Route::timer(name)?.then("history")).await?;
+    Ok(history.items.into_iter().rfind(|entry| entry.run_id == id))
+}
+
+async fn stop(session: &Session, name: &str) -> Result<(), Diagnostic> {
+    let stopped: StoppedRun = session.api.call(Method::POST, Route::timer(name)?.then("stop"), NO_BODY).await?;
+    match &stopped.run_id {
+        None => note!("{name} has no run to stop; `leaseward timer pause {name}` stops its schedule"),
+        Some(id) if session.global.no_wait => note!("{id} is stopping"),
+        Some(id) => await_stop(session, name, id).await?,
+    }
+    if is_table(session) { Ok(()) } else { printer::object(&session.output, &stopped, &history_columns()[..1]) }
+}
+
+async fn await_stop(session: &Session, name: &str, id: &str) -> Result<(), Diagnostic> {
+    let mut timer = get(session, name).await?;
+    let grace_ms = timer.spec.clone().into_spec().map_or(0, |spec| spec.stop_grace_ms);
+    let has_ended = async || {
+        timer = get(session, name).await?;
+        Ok(!is_running(&timer, id))
+    };
+    let patient = session.extended(async { Duration::from_millis(grace_ms) }).await;
+    let hint = format!("leaseward lease revoke timer/{name}      kill it, also on a worker of an earlier release");
+    let waited = patient.until(&format!("{id} to stop"), has_ended).await;
+    waited.map_err(|error| if error.code == Code::TimedOut { error.hint(hint) } else { error })?;
+    match last_attempt(session, name, id).await?.map(|last| last.result).as_deref() {
+        None => note!("✓ {id} cancelled before it started"),
+        Some("stopped") => note!("✓ {id} stopped"),
+        Some("lost") => note!("✓ {id} will not be retried; its last attempt is lost, and may run until it is fenced"),
+        Some(result) => note!("✓ {id} will not be retried; its last attempt had already ended: {result}"),
+    }
+    if let Some(next) = timer.running.map(|attempt| attempt.run_id).or(timer.requested) {
+        note!("{next} was waiting, and runs next");
+    }
     Ok(())
 }

@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use super::stops::StoppedAttempts;
 use crate::client::keepalive::SessionStatus;
 use crate::client::recheck::until_recheck;
 
@@ -28,6 +29,7 @@ pub(crate) struct Assignment {
     pub(crate) stop_budget: Duration,
     /// Cancelled when the worker stops.
     pub(crate) stopping: CancellationToken,
+    pub(crate) stops: watch::Receiver<StoppedAttempts>,
 }
 
 impl Assignment {
@@ -43,7 +45,7 @@ impl Assignment {
     /// Waits for a renewal if the session has too little time left, and returns whether the attempt may start.
     pub(super) async fn may_start(&self) -> bool {
         let mut status = self.status.clone();
-        while let Some(left) = self.remaining().filter(|_| !self.stopping.is_cancelled()) {
+        while let Some(left) = self.remaining().filter(|_| !self.stopping.is_cancelled() && !self.is_stopped()) {
             if left > self.stop_budget * 2 && !status.borrow().is_in_doubt() {
                 return true;
             }
@@ -64,11 +66,22 @@ impl Assignment {
         }
     }
 
+    fn is_stopped(&self) -> bool {
+        self.stops.borrow().get(&self.timer) == Some(&self.run.attempt.token)
+    }
+
+    /// Waits until an operator has stopped the run, or the worker has ended.
+    pub(crate) async fn stopped(&self) {
+        let mut stops = self.stops.clone();
+        while !self.is_stopped() && stops.changed().await.is_ok() {}
+    }
+
     /// Waits until the attempt must be stopped, and returns why.
     pub(crate) async fn must_stop(&self, started: Instant) -> Outcome {
         let limit = Duration::from_millis(self.run.spec.timeout_ms);
         tokio::select! {
             () = sleep(limit.saturating_sub(started.elapsed())) => Outcome::TimedOut,
+            () = self.stopped() => Outcome::Interrupted,
             () = self.lost() => Outcome::Interrupted,
             () = self.stopping.cancelled() => Outcome::Interrupted,
         }

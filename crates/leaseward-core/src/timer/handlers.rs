@@ -43,7 +43,7 @@ impl TimerRun {
     /// with the handler's future.
     ///
     /// # Errors
-    /// [`LeaseLost`] once the attempt has ended, timed out or lost its lease.
+    /// [`LeaseLost`] once the attempt has ended, timed out, been stopped or lost its lease.
     pub fn check(&self) -> Result<(), LeaseLost> {
         let reason = match self.assignment.remaining() {
             None => LostReason::Revoked,
@@ -213,7 +213,10 @@ async fn call(handler: Handler, assignment: Assignment) -> AttemptResult {
     let must_stop = async {
         let why = assignment.must_stop(Instant::now()).await;
         if why == Outcome::Interrupted {
-            timeout(STOP_WITHIN, assignment.lost()).await.ok();
+            tokio::select! {
+                _ = timeout(STOP_WITHIN, assignment.lost()) => {}
+                () = assignment.stopped() => {}
+            }
         }
         why
     };

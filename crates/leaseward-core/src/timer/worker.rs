@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use super::attempt::{Assignment, STOP_WITHIN, tail};
+use super::stops::StopRequests;
 use crate::client::Client;
 use crate::client::clock::Moment;
 use crate::client::keepalive::Keeper;
@@ -59,10 +60,11 @@ pub(crate) trait Executor: Sync {
 /// Serves one session after another, until `stop` is cancelled.
 pub(crate) async fn run(client: &Client, executor: &impl Executor, ttl: Duration, stop: &CancellationToken) {
     while let Some(keeper) = stop.run_until_cancelled(open(client, executor.opening(), ttl)).await {
-        let worker = Worker { client, keeper, stopping: stop.child_token() };
+        let worker = Worker { client, keeper, stopping: stop.child_token(), stops: StopRequests::default() };
         tokio::select! {
             () = client.closed().cancelled_owned() => return,
             () = worker.serve(executor) => {}
+            never = worker.stops.follow(client, worker.keeper.session()) => match never {},
             never = executor.offer(client, worker.keeper.session()) => match never {},
         }
     }
@@ -101,6 +103,7 @@ struct Worker<'a> {
     client: &'a Client,
     keeper: Keeper,
     stopping: CancellationToken,
+    stops: StopRequests,
 }
 
 impl Worker<'_> {
@@ -129,7 +132,8 @@ impl Worker<'_> {
             for (timer, run) in orders {
                 let (status, stopping) = (self.keeper.standing(), self.stopping.clone());
                 let stop_budget = (self.keeper.ttl() / 4).min(Duration::from_secs(1));
-                let assignment = Assignment { timer, run, status, stop_budget, stopping };
+                let assignment =
+                    Assignment { timer, run, status, stop_budget, stopping, stops: self.stops.subscribe() };
                 let (work, results) = (executor.execute(assignment.clone()), results.clone());
                 attempts.spawn(async move { results.send(attempt(assignment, work).await).ok() });
             }

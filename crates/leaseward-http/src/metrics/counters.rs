@@ -15,8 +15,9 @@ use tokio::time::Instant;
 
 use super::page::{counter, options};
 use super::servers::Servers;
+use crate::timer::view::result_name;
 
-const RESULTS: [&str; 5] = ["succeeded", "failed", "timed-out", "interrupted", "lost"];
+const RESULTS: [&str; 6] = ["succeeded", "failed", "timed-out", "stopped", "interrupted", "lost"];
 
 pub(super) struct Counters {
     /// The last revision that was counted. `None` until the node has caught up.
@@ -147,8 +148,8 @@ impl Counters {
                 continue;
             }
             for entry in state.timer_history(name).rev().take(new as usize) {
-                if let HistoryEntry::Attempt { result, .. } = entry {
-                    series(result.outcome.as_str()).inc();
+                if let HistoryEntry::Attempt { attempt, result, .. } = entry {
+                    series(result_name(state, name, attempt, result.outcome)).inc();
                 }
             }
         }

@@ -16,7 +16,7 @@ pub(crate) fn explain(name: &TimerName, state: &State) -> Option<Explanation> {
     let timer = state.timer(name)?;
     let shown = view::timer(state, name, timer);
     let status = match timer.running().map(|run| &run.attempt) {
-        Some(at) => format!("is running on {}: attempt {}, token {}", at.worker, at.number, at.token),
+        Some(at) => format!("is {} on {}: attempt {}, token {}", shown.state, at.worker, at.number, at.token),
         None if timer.paused => "is PAUSED".to_owned(),
         None if shown.waiting_for.is_some() => "is WAITING: no run can start now".to_owned(),
         None if timer.run.is_some() => "is waiting to retry a run".to_owned(),
@@ -49,6 +49,16 @@ pub(crate) fn explain(name: &TimerName, state: &State) -> Option<Explanation> {
     explanation.hint(format!("leaseward timer history {name} -o wide"), "show its attempts and their output");
     if timer.run.is_none() && !timer.paused && shown.waiting_for.is_none() {
         explanation.hint(format!("leaseward timer run {name}"), "start a run now");
+    }
+    match &timer.run {
+        Some(run) if state.is_attempt_stopped(name, run.attempt.token) => {
+            explanation.because("an operator stopped the run, and its worker has not reported the end yet");
+            explanation.hint(format!("leaseward lease revoke {}", name.lease()), "kill the job within its lease's TTL");
+        }
+        Some(_) => {
+            explanation.hint(format!("leaseward timer stop {name}"), "stop the run");
+        }
+        None => {}
     }
     Some(explanation)
 }

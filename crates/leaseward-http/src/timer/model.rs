@@ -16,7 +16,7 @@ pub struct Timer {
     pub version: u64,
     /// Its spec, with the defaults filled in.
     pub spec: TimerFile,
-    /// `scheduled`, `running`, `retrying`, `waiting` or `paused`.
+    /// `scheduled`, `running`, `stopping`, `retrying`, `waiting` or `paused`.
     pub state: String,
     /// Whether it is paused.
     pub paused: bool,
@@ -42,7 +42,7 @@ pub struct TimerAttempt {
     pub run_id: String,
     /// When that run was due. Null for a manual run.
     pub due: Option<Time>,
-    /// `running`, `succeeded`, `failed`, `timed-out`, `interrupted`, `lost` or `skipped`.
+    /// `running`, `succeeded`, `failed`, `timed-out`, `stopped`, `interrupted`, `lost` or `skipped`.
     pub result: String,
     /// Its number within the run, from 1.
     pub attempt: Option<u32>,
@@ -94,4 +94,12 @@ pub struct TimerHistory {
 pub struct RequestedRun {
     /// The ID under which the run will appear in the history.
     pub run_id: String,
+}
+
+/// The result of a request to stop a run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct StoppedRun {
+    /// The ID of the run, which may still be cleaning up. Null if the timer had no run.
+    pub run_id: Option<String>,
 }

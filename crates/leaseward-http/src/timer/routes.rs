@@ -1,16 +1,17 @@
-//! Routes to define, run, pause and inspect timers. A slash in a timer's name is sent as `%2F`.
+//! Routes to define, run, stop, pause and inspect timers. A slash in a timer's name is sent as `%2F`.
 
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use leaseward_core::timer::run_id;
+use leaseward_state::internal::StopRun;
 use leaseward_state::timer::{Occurrence, TimerCommand};
 use leaseward_state::{Code, Command, Reply, Revision, TimerName};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::model::{RequestedRun, Timer, TimerHistory, TimerList};
+use super::model::{RequestedRun, StoppedRun, Timer, TimerHistory, TimerList};
 use super::spec::TimerFile;
 use super::view;
 use crate::access::reader::Reader;
@@ -26,6 +27,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .routes(routes!(list))
         .routes(routes!(get, put, remove))
         .routes(routes!(run))
+        .routes(routes!(stop))
         .routes(routes!(pause))
         .routes(routes!(resume))
         .routes(routes!(history))
@@ -81,7 +83,7 @@ async fn history(
     let (timer, state) = (name(&timer)?, api.read(&fresh).await?);
     state.timer(&timer).ok_or_else(|| not_found("timer", &timer))?;
     let shows_output = reader.check_logs().is_ok();
-    let items = state.timer_history(&timer).map(|entry| view::entry(&timer, entry, shows_output)).collect();
+    let items = state.timer_history(&timer).map(|entry| view::entry(&state, &timer, entry, shows_output)).collect();
     Ok(At(state.revision(), Json(TimerHistory { items })))
 }
 
@@ -144,6 +146,28 @@ async fn run(
     let (revision, reply) = api.commit(&write, 0, Vec::new(), TimerCommand::Trigger(timer.clone()).into()).await?;
     let request = if let Reply::Version(request) = reply { Revision(request) } else { revision };
     Ok(At(revision, Json(RequestedRun { run_id: run_id(&timer, Occurrence::Manual(request)) })))
+}
+
+/// Stops the current run, or else cancels a requested run.
+///
+/// The job gets SIGTERM and its `stop_grace`, during which the timer is `stopping`. The run is not retried, and the
+/// schedule continues.
+#[utoipa::path(
+    post, path = "/v1/timers/{name}/stop", params(("name" = String, Path)),
+    responses((status = 200, body = StoppedRun))
+)]
+async fn stop(
+    State(api): State<Api>,
+    Path(timer): Path<String>,
+    Params(NoParams {}): Params<NoParams>,
+    write: Write,
+) -> Result<At<Json<StoppedRun>>, Fault> {
+    write.without_version()?;
+    let timer: TimerName = name(&timer)?;
+    let (revision, reply) = api.commit(&write, 0, Vec::new(), StopRun { timer: timer.clone() }.into()).await?;
+    let Reply::Version(began) = reply else { return Ok(At(revision, Json(StoppedRun { run_id: None }))) };
+    let state = api.after(revision, "the stop")?;
+    Ok(At(revision, Json(StoppedRun { run_id: Some(view::run_at(&state, &timer, Revision(began))) })))
 }
 
 /// Pauses a timer.

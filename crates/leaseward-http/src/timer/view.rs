@@ -3,8 +3,8 @@
 use leaseward_core::timer::{Calendar, run_id};
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::server::Exit;
-use leaseward_state::timer::{Attempt, HistoryEntry, Occurrence, Timer};
-use leaseward_state::{State, TimerName, UnixMillis};
+use leaseward_state::timer::{Attempt, HistoryEntry, Occurrence, Outcome, Timer};
+use leaseward_state::{Revision, State, TimerName, UnixMillis};
 
 use super::model::{self, TimerAttempt};
 use super::spec::TimerFile;
@@ -34,6 +34,7 @@ pub(crate) fn timer(state: &State, name: &TimerName, timer: &Timer) -> model::Ti
         _ => None,
     };
     let phase = match &timer.run {
+        Some(run) if state.is_attempt_stopped(name, run.attempt.token) => "stopping",
         Some(run) if run.ended.is_none() => "running",
         _ if timer.paused => "paused",
         _ if waiting_for.is_some() => "waiting",
@@ -53,7 +54,7 @@ pub(crate) fn timer(state: &State, name: &TimerName, timer: &Timer) -> model::Ti
         next_runs: calendar.flat_map(|calendar| calendar.after(now).take(5).map(|due| calendar.local(due))).collect(),
         requested: timer.requested.map(|request| run_id(name, Occurrence::Manual(request))),
         running: timer.running().map(|run| running(name, &run.attempt)),
-        last: last.map(|last| entry(name, last, false)),
+        last: last.map(|last| entry(state, name, last, false)),
     }
 }
 
@@ -84,7 +85,26 @@ fn running(name: &TimerName, attempt: &Attempt) -> TimerAttempt {
     }
 }
 
-pub(crate) fn entry(name: &TimerName, entry: &HistoryEntry, shows_output: bool) -> TimerAttempt {
+/// Returns the ID of the run that a log entry requested, or of which it started an attempt.
+pub(super) fn run_at(state: &State, name: &TimerName, revision: Revision) -> String {
+    let current = state.timer(name).and_then(Timer::running).map(|run| &run.attempt);
+    let ended = state.timer_history(name).filter_map(|entry| match entry {
+        HistoryEntry::Attempt { attempt, .. } => Some(attempt),
+        HistoryEntry::Skipped(_) => None,
+    });
+    let started = ended.chain(current).find(|attempt| attempt.token.revision() == revision);
+    run_id(name, started.map_or(Occurrence::Manual(revision), |attempt| attempt.occurrence))
+}
+
+/// Returns an attempt's result, as the API and the metrics name it.
+pub(crate) fn result_name(state: &State, name: &TimerName, attempt: &Attempt, outcome: Outcome) -> &'static str {
+    match outcome {
+        Outcome::Interrupted if state.is_attempt_stopped(name, attempt.token) => "stopped",
+        other => other.as_str(),
+    }
+}
+
+pub(crate) fn entry(state: &State, name: &TimerName, entry: &HistoryEntry, shows_output: bool) -> TimerAttempt {
     match entry {
         HistoryEntry::Skipped(skipped) => TimerAttempt {
             skipped_until: Some(skipped.last.into()),
@@ -92,7 +112,7 @@ pub(crate) fn entry(name: &TimerName, entry: &HistoryEntry, shows_output: bool) 
             ..of_run(name, Occurrence::Scheduled(skipped.first), "skipped")
         },
         HistoryEntry::Attempt { attempt, result, retried } => TimerAttempt {
-            result: result.outcome.as_str().to_owned(),
+            result: result_name(state, name, attempt, result.outcome).to_owned(),
             duration: result.duration_ms.map(Duration::from_millis),
             exit_code: if let Some(Exit::Code(code)) = result.exit { Some(code) } else { None },
             signal: if let Some(Exit::Signal(signal)) = result.exit { Some(signal) } else { None },

@@ -43,6 +43,7 @@ fn writes(Furniture { session, token, manifest }: &Furniture) -> Vec<Asked> {
         ask("DELETE", "/v1/services/queue", None),
         ask("PUT", "/v1/timers/job", Some(timer())),
         ask("POST", "/v1/timers/job/run", None),
+        ask("POST", "/v1/timers/job/stop", None),
         ask("POST", "/v1/timers/job/pause", None),
         ask("POST", "/v1/timers/job/resume", None),
         ask("DELETE", "/v1/timers/job", None),

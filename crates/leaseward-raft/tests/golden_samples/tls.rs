@@ -178,6 +178,7 @@ pub(crate) fn all_commands() -> Vec<Command> {
         services::replica_commands(),
         instance_commands(),
         super::keys::commands(),
+        vec![leaseward_state::internal::StopRun { timer: timers::name() }.into()],
     ]
     .concat()
 }
@@ -290,6 +291,9 @@ pub(crate) fn all_asks() -> Vec<RpcRequest> {
         RpcRequest::Poll(leaseward_state::internal::ReplicaPoll(machine(), Revision(3)).into()),
         RpcRequest::Poll(KeysPoll { keys: KeyRange::prefix("a"), revision: 3 }.into()),
         RpcRequest::Poll(KeyChangesPoll { keys: KeyRange::one("a"), from: KeyCursor::after(3) }.into()),
+        RpcRequest::Poll(
+            leaseward_state::internal::TimerStopsPoll(SessionId(1), [(timers::name(), super::TOKEN)].into()).into(),
+        ),
     ];
     [super::asks(), own, timers::queries().into_iter().map(RpcRequest::Timers).collect(), leasing].concat()
 }

@@ -61,9 +61,8 @@ fn allowed(name: &str) -> String {
         "rearrange" | "step_instances" | "hand_over_service" | "roll_back_service" => "",
         "report_service" => "n1 n2 m1 m2",
         "grant_service" | "time_out_service" | "advance_timers" | "end_drain" => "",
-        "put_timer" | "remove_timer" | "pause_timer" | "run_timer" | "declare_timer" | "offer_timers" => {
-            "n1 n2 operator admin"
-        }
+        "put_timer" | "remove_timer" | "pause_timer" | "run_timer" | "stop_timer_run" | "declare_timer"
+        | "offer_timers" => "n1 n2 operator admin",
         "open_timer_worker" | "report_disks" | "report_standby" | "step_down_service" | "report_replica" => "n1 n2 m1",
         "withdraw_timer_worker" | "finish_timer_runs" => "n1 n2 m1 m2 READERS",
         "kv_txn" | "kv_grant" | "kv_revoke" | "kv_compact" | "kv_set_quota" | "kv_begin_import" | "kv_import"
@@ -105,9 +104,10 @@ async fn every_request_is_allowed_only_to_its_callers() {
     let cluster = Cluster::start().await;
     let requests = samples::tls::all_asks().into_iter().filter(|request| !matches!(request, RpcRequest::Propose(_)));
     let (polls, others): (Vec<_>, Vec<_>) =
-        requests.partition(|it| ["View", "Questions", "Set", "Timers"].contains(&&*variant(it)));
+        requests.partition(|it| ["View", "Questions", "Set", "Poll", "Timers"].contains(&&*variant(it)));
     let check = async |request: RpcRequest| {
         let name = match &request {
+            RpcRequest::Poll(poll) if variant(&poll.get().unwrap()) == "TimerStops" => "Orders".to_owned(),
             RpcRequest::Timers(query) => variant(query),
             RpcRequest::Poll(poll) if variant(&poll.get().unwrap()).starts_with("Key") => "Keys".to_owned(),
             _ => variant(&request),

@@ -46,6 +46,7 @@ named_commands! {
     Rearrange(crate::server::rearrange::Rearrange),
     Replica(ReplicaCommand),
     Lease(crate::lease::command::LeaseCommand),
+    StopRun(crate::timer::command::StopRun),
     Drain(crate::machine::drain::DrainCommand),
     Kv(crate::kv::command::KvCommand),
     KeyToken(CreateKeyToken),

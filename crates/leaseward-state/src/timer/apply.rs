@@ -1,6 +1,7 @@
 //! Defines timers and registers their workers.
 
 mod runs;
+pub(crate) mod stop;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use crate::state::capability::{Capability, Hooks};
 use crate::timer::spec::TimerExtension;
 use crate::token::{SessionId, UnixMillis};
 
-stored!(Timers: all, extensions, history, workers; commands);
+stored!(Timers: all, extensions, history, workers, stops; commands);
 
 impl Capability for Timers {
     const HOOKS: Hooks = Hooks {
@@ -163,6 +164,7 @@ fn remove_timer(
     state.timers.all.remove(name);
     state.timers.extensions.remove(name);
     state.timers.commands.remove(name);
+    state.timers.stops.remove(name);
     events.push(Event::Timer(name.clone(), TimerEvent::Removed));
     Ok(())
 }

@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{AttemptResult, Occurrence, Outcome, Skipped, TimerSpec};
 use crate::command::info::{CommandInfo, Proposer};
+use crate::doc::Document;
+use crate::feature::TEMPLATE_INPUTS;
 use crate::name::{MachineName, TimerName};
 use crate::token::{FencingToken, Revision, SessionId, Term, UnixMillis};
 
@@ -51,6 +53,27 @@ pub enum TimerCommand {
         /// The leader's term.
         term: Term,
     },
+}
+
+/// Stops a timer's current run for good, or else cancels its requested run.
+///
+/// Replies with the revision that started the run's last attempt or requested the run, or with `Done` if there is no run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StopRun {
+    /// The timer.
+    pub timer: TimerName,
+}
+
+impl Document for StopRun {
+    fn level(&self) -> u32 {
+        TEMPLATE_INPUTS
+    }
+}
+
+impl StopRun {
+    pub(crate) fn info(&self) -> CommandInfo<'_> {
+        Proposer::Operator.command("stop_timer_run").on("timer", self.timer.as_str()).in_transactions()
+    }
 }
 
 /// The leader's decision for one timer.

@@ -1,15 +1,18 @@
-//! The poll with which a worker receives its runs.
+//! The polls with which a worker receives its runs, and the requests to stop them.
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::Run;
+use super::{Run, StoppedRuns};
 use crate::audit::Principal;
 use crate::extended::{Extended, Orders};
 use crate::legacy::withheld::OrderedSpec;
 use crate::name::TimerName;
 use crate::poll::{Poll, Respond, Topic};
+use crate::record::stored::DocRow;
 use crate::state::State;
-use crate::token::{Revision, SessionId};
+use crate::token::{FencingToken, Revision, SessionId};
 
 /// Waits for the attempts that a worker was assigned after the revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,5 +59,45 @@ impl Respond for TimerPoll {
 impl Orders for (Revision, Vec<(TimerName, Run)>) {
     fn specs(&mut self) -> Vec<OrderedSpec<'_>> {
         self.1.iter_mut().map(|(name, run)| OrderedSpec::Timer(name, &mut run.spec)).collect()
+    }
+}
+
+/// Waits until a worker must stop an attempt other than the listed ones.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TimerStopsPoll(pub SessionId, pub BTreeMap<TimerName, FencingToken>);
+
+impl Poll for TimerStopsPoll {
+    fn permits(&self, state: &State, who: &Principal) -> bool {
+        TimerPoll(self.0, Revision(0)).permits(state, who)
+    }
+
+    fn is_unprivileged(&self) -> bool {
+        true
+    }
+
+    fn is_linearizable(&self) -> bool {
+        false
+    }
+
+    fn topics(&self) -> Vec<Topic> {
+        vec![Topic::Table(StoppedRuns::TABLE.into())]
+    }
+
+    fn has_news(&self, state: &State) -> bool {
+        self.respond(state).iter().any(|(name, token)| self.1.get(name) != Some(token))
+    }
+}
+
+impl Respond for TimerStopsPoll {
+    /// All attempts that the worker must stop.
+    type Response = BTreeMap<TimerName, FencingToken>;
+
+    fn respond(&self, state: &State) -> Self::Response {
+        let stopped = state.session(self.0).into_iter().flat_map(|session| &session.leases).filter_map(|lease| {
+            let (name, timer) = state.timer_of(lease)?;
+            let token = timer.running()?.attempt.token;
+            state.is_attempt_stopped(name, token).then(|| (name.clone(), token))
+        });
+        stopped.collect()
     }
 }

@@ -10,7 +10,7 @@ use crate::server::FenceLevel;
 use crate::session::{Owner, Session};
 use crate::state::State;
 use crate::timer::spec::TimerExtension;
-use crate::token::SessionId;
+use crate::token::{FencingToken, SessionId};
 
 impl State {
     /// Returns the timers by ascending names.
@@ -40,6 +40,13 @@ impl State {
     /// Returns the kept history of a timer, oldest first.
     pub fn timer_history(&self, name: &TimerName) -> impl DoubleEndedIterator<Item = &HistoryEntry> {
         self.timers.history.range((name.clone(), 0)..(name.clone(), u64::MAX)).map(|(_, entry)| &**entry)
+    }
+
+    /// Returns whether an operator stopped a run during this attempt, or while the run waited to repeat it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_attempt_stopped(&self, name: &TimerName, token: FencingToken) -> bool {
+        self.timers.stops.get(name).is_some_and(|stopped| stopped.attempts.contains(&token))
     }
 
     /// Returns whether any timer's command may run on a machine.

@@ -92,14 +92,17 @@ pub(super) fn end_attempt(
     let (name, mut timer, outcome) = (name.clone(), timer.clone(), result.outcome);
     let failures = run.failures.saturating_add(outcome.is_failure().into());
     let is_bad = outcome != Outcome::Succeeded;
+    let is_stopped = state.is_attempt_stopped(&name, run.attempt.token);
     let retried = is_bad
+        && !is_stopped
         && failures <= timer.spec.retries
         && run.attempt.number - failures < TIMER_LOSSES_MAX
         && !SafetyRule::TimerRetry.is_disabled();
     let entry = HistoryEntry::Attempt { attempt: run.attempt.clone(), result, retried };
     record_timer_entry(state, &name, &mut timer, entry);
     timer.run = retried.then_some(Run { ended: Some(outcome), failures, ..run });
-    if !retried && std::mem::replace(&mut timer.failing, is_bad) != is_bad {
+    let is_cut_short = is_stopped && matches!(outcome, Outcome::Interrupted | Outcome::Lost);
+    if !retried && !is_cut_short && std::mem::replace(&mut timer.failing, is_bad) != is_bad {
         let event = if is_bad { TimerEvent::Failing(outcome) } else { TimerEvent::Recovered };
         events.push(Event::Timer(name.clone(), event));
     }

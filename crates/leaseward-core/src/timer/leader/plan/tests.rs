@@ -3,6 +3,7 @@
 use leaseward_state::audit::Principal;
 use leaseward_state::command::OpenMachine;
 use leaseward_state::feature::FEATURE_LEVEL;
+use leaseward_state::internal::{Poll, Respond, StopRun, TimerStopsPoll};
 use leaseward_state::lease::LeaseState;
 use leaseward_state::machine::{Cordon, MachineProfile};
 use leaseward_state::record::{Record, RecordKey};
@@ -191,6 +192,42 @@ fn unreported_attempt_is_repeated_only_after_its_worker_is_fenced() {
         world.apply(late);
         assert_eq!(world.running(), Some(second));
     }
+}
+
+#[test]
+fn stopped_run_keeps_its_lease_until_it_ends_and_is_never_retried() {
+    for outcome in [Outcome::Interrupted, Outcome::Lost, Outcome::TimedOut] {
+        let mut world = World::new(|spec| (spec.retries, spec.retry_delay_ms) = (3, 0));
+        let token = world.start(HOUR).unwrap().token;
+        let poll = TimerStopsPoll(world.session(), BTreeMap::new());
+        assert!(!poll.has_news(&world.state));
+        world.apply(StopRun { timer: name() });
+        assert!(poll.has_news(&world.state));
+        assert!(!TimerStopsPoll(poll.0, poll.respond(&world.state)).has_news(&world.state));
+        assert_eq!(world.state.token(&name().lease()), Some(token));
+        world.apply(world.report(outcome));
+        world.apply(Command::EndDelay { lease: name().lease(), token, term: TERM });
+        assert_eq!(world.start(HOUR), None);
+        assert_eq!(world.state.timer(&name()).unwrap().failing, outcome.is_failure());
+        world.run(2 * HOUR, Outcome::Interrupted).unwrap();
+        assert_eq!(world.catch_up(2 * HOUR), [2], "the next run is retried as usual");
+    }
+}
+
+#[test]
+fn stop_cancels_a_planned_retry_and_then_a_requested_run() {
+    let mut world = World::new(|spec| (spec.retries, spec.retry_delay_ms) = (3, 0));
+    let token = world.run(HOUR, Outcome::Failed).unwrap().token;
+    let request = world.apply(TimerCommand::Trigger(name()));
+    for reply in [Reply::Version(token.revision().0), request, Reply::Done] {
+        let planned = world.plan(HOUR);
+        assert_eq!(world.apply(StopRun { timer: name() }), reply);
+        world.apply(planned);
+        assert_eq!(world.running(), None);
+    }
+    assert!(matches!(world.state.timer_history(&name()).next(), Some(HistoryEntry::Attempt { retried: false, .. })));
+    world.apply(TimerCommand::Remove(name(), None));
+    assert!(!world.state.is_attempt_stopped(&name(), token));
 }
 
 #[test]

@@ -1,0 +1,64 @@
+//! Tells a worker's attempts when an operator has stopped their runs. An idle worker does not poll.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use leaseward_state::feature::TEMPLATE_INPUTS;
+use leaseward_state::internal::TimerStopsPoll;
+use leaseward_state::{FencingToken, SessionId, TimerName};
+use tokio::sync::{Notify, watch};
+use tokio::time::sleep;
+use tracing::debug;
+
+use crate::client::Client;
+use crate::client::negotiate::Negotiator;
+use crate::error::Error;
+
+/// The pause after a failed poll, and while the node runs an earlier release.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+
+/// The attempts to stop. One log entry starts attempts of several timers, so a token alone does not identify one.
+pub(crate) type StoppedAttempts = BTreeMap<TimerName, FencingToken>;
+
+/// The stop requests for one session.
+#[derive(Default)]
+pub(super) struct StopRequests {
+    attempts: watch::Sender<StoppedAttempts>,
+    subscribed: Notify,
+}
+
+impl StopRequests {
+    pub(super) fn subscribe(&self) -> watch::Receiver<StoppedAttempts> {
+        let receiver = self.attempts.subscribe();
+        self.subscribed.notify_one();
+        receiver
+    }
+
+    pub(super) async fn follow(&self, client: &Client, session: SessionId) -> Infallible {
+        let mut negotiator = Negotiator::of_level(TEMPLATE_INPUTS);
+        loop {
+            while self.attempts.is_closed() {
+                self.subscribed.notified().await;
+            }
+            let known = self.attempts.borrow().clone();
+            // The node that the worker has left may never hear of a stop.
+            let left = async {
+                client.connection().await?.retired().await;
+                Err(Error::Unavailable("the worker switched to another node".into()))
+            };
+            let response = tokio::select! {
+                biased;
+                response = client.poll_negotiated(&mut negotiator, TimerStopsPoll(session, known)) => response,
+                error = left => error,
+            };
+            match response {
+                Ok(attempts) => drop(self.attempts.send_replace(attempts)),
+                Err(error) => {
+                    debug!(%error, "failed to poll for stopped timer runs; retrying");
+                    sleep(RETRY_AFTER).await;
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! Stops a run at an operator's request.
+//!
+//! Invariant: a stop never ends the attempt's lease. The job keeps it while it cleans up, so no other run overlaps that.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::{find_timer, store_timer};
+use crate::command::{Outcome, Reply};
+use crate::lease::Lease;
+use crate::name::TimerName;
+use crate::state::State;
+use crate::timer::{HistoryEntry, StoppedRuns, Timer};
+use crate::token::FencingToken;
+
+pub(crate) fn stop_run(state: &mut State, name: &TimerName) -> Outcome {
+    let timer = find_timer(state, name)?;
+    let Some(token) = timer.run.as_ref().map(|run| run.attempt.token) else {
+        let Some(request) = timer.requested else { return Ok(Reply::Done) };
+        store_timer(state, name, Timer { requested: None, ..timer });
+        return Ok(Reply::Version(request.0));
+    };
+    let kept = state.timer_history(name).filter_map(token_of).filter(|it| state.is_attempt_stopped(name, *it));
+    let attempts: BTreeSet<_> = kept.chain([token]).collect();
+    state.timers.stops.set(name, StoppedRuns { attempts });
+    if timer.running().is_none() {
+        record_no_retry(state, name, token);
+        store_timer(state, name, Timer { run: None, ..timer });
+    } else if let Some(worker) = state.lease(&name.lease()).and_then(Lease::grant).map(|grant| grant.session) {
+        // Renewals report this revision, so the worker leaves a node that has not applied the stop.
+        state.sessions.add_lease(&name.lease(), worker, state.revision());
+    }
+    Ok(Reply::Version(token.revision().0))
+}
+
+fn record_no_retry(state: &mut State, name: &TimerName, token: FencingToken) {
+    let history = &mut state.timers.history;
+    let key = history
+        .range((name.clone(), 0)..(name.clone(), u64::MAX))
+        .find(|(_, entry)| token_of(entry) == Some(token))
+        .map(|(key, _)| key.clone());
+    if let Some(key) = key
+        && let Some(HistoryEntry::Attempt { retried, .. }) = history.get_mut(&key).map(Arc::make_mut)
+    {
+        *retried = false;
+    }
+}
+
+fn token_of(entry: &HistoryEntry) -> Option<FencingToken> {
+    if let HistoryEntry::Attempt { attempt, .. } = entry { Some(attempt.token) } else { None }
+}
