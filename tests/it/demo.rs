@@ -70,6 +70,12 @@ async fn dev_starts_with_any_accepted_number_of_nodes() {
     site.fails("leaseward dev --nodes 0", "LW0104");
 }
 
+#[tokio::test]
+async fn dev_ignores_what_a_process_with_the_same_id_left_behind() {
+    let site = leaseward_tests::site::Site::new().await;
+    site.works("TMPDIR=$PWD sh -c 'touch leaseward-dev-$$; exec leaseward dev --exit-after-demo --no-demo --nodes 1'");
+}
+
 #[test]
 fn dev_says_at_once_that_a_port_is_taken() {
     let home = tempfile::tempdir().expect("a directory");

@@ -20,8 +20,11 @@ use crate::output::diagnostic::Diagnostic;
 const SWEEP: &str =
     r#"trap '' HUP INT TERM; read -r _; find "$0" -type d ! -perm -700 -exec chmod u+rwx {} \; ; rm -rf "$0""#;
 
-/// Names that are tried for a temporary directory: earlier processes had this one's number.
-const NAMES_TRIED: u32 = 1_000;
+/// Returns a random part for a temporary name. A process ID would repeat, in a container on every start, and so find
+/// what a killed process left behind.
+pub(crate) fn random_suffix() -> String {
+    format!("{:08x}", leaseward_raft::runtime::random::unique() as u32)
+}
 
 /// A file or directory that is deleted on drop or process exit, unless it has been renamed.
 #[derive(Debug)]
@@ -37,12 +40,12 @@ impl TempPath {
         let name = place.file_name().ok_or_else(|| {
             Diagnostic::new(Code::BadValue, format!("{} is not a valid file or directory name", place.display()))
         })?;
-        Ok(Self::at(place.with_file_name(format!(".{}.{}.tmp", name.to_string_lossy(), std::process::id()))))
+        Ok(Self::at(place.with_file_name(format!(".{}.{}.tmp", name.to_string_lossy(), random_suffix()))))
     }
 
     /// Returns where something is made that goes into this directory.
     pub(crate) fn within(dir: &Path) -> Self {
-        Self::at(dir.join(format!(".{}.tmp", std::process::id())))
+        Self::at(dir.join(format!(".{}.tmp", random_suffix())))
     }
 
     /// Makes a directory that never gets a name, for its owner alone.
@@ -81,14 +84,10 @@ impl Drop for TempPath {
 
 /// Makes a new directory among the system's temporary ones, for its owner alone.
 pub(crate) fn private_dir() -> Result<PathBuf, Diagnostic> {
-    let base = std::env::temp_dir();
-    for attempt in 0..NAMES_TRIED {
-        let path = base.join(format!("leaseward-{}-{attempt}", std::process::id()));
-        match DirBuilder::new().mode(0o700).create(&path) {
-            Ok(()) => return Ok(path),
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-            Err(error) => return Err(Diagnostic::new(Code::BadValue, format!("{}: {error}", path.display()))),
-        }
-    }
-    Err(Diagnostic::new(Code::Io, format!("cannot create a temporary directory in {}", base.display())))
+    let path = std::env::temp_dir().join(format!("leaseward-{}", random_suffix()));
+    DirBuilder::new()
+        .mode(0o700)
+        .create(&path)
+        .map_err(|error| Diagnostic::new(Code::BadValue, format!("{}: {error}", path.display())))?;
+    Ok(path)
 }

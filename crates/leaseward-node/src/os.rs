@@ -12,3 +12,8 @@ pub(crate) mod log_pipe;
 pub(crate) mod process;
 pub(crate) mod spawn;
 pub mod watchdog;
+
+/// Returns a random part for a temporary name. A process ID would repeat, and so find what a killed process left behind.
+pub(crate) fn random_suffix() -> u32 {
+    std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), 0_u8) as u32
+}

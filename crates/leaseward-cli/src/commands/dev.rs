@@ -24,6 +24,7 @@ use self::cluster::DevCluster;
 use crate::api::target::{Context, Contexts};
 use crate::args::DevArguments;
 use crate::output::diagnostic::Diagnostic;
+use crate::unfinished::random_suffix;
 
 /// Runs until the demo or the operator ends it.
 pub(crate) async fn run(arguments: DevArguments) -> Result<(), Diagnostic> {
@@ -32,7 +33,7 @@ pub(crate) async fn run(arguments: DevArguments) -> Result<(), Diagnostic> {
     let interrupted = interrupted();
     let (dir, keep) = match arguments.keep.clone() {
         Some(dir) => (dir, true),
-        None => (std::env::temp_dir().join(format!("leaseward-dev-{}", std::process::id())), false),
+        None => (std::env::temp_dir().join(format!("leaseward-dev-{}", random_suffix())), false),
     };
     let nodes = arguments.nodes;
     if !(1..=9).contains(&nodes) {

@@ -79,7 +79,7 @@ pub(super) struct ScratchDir(pub(super) PathBuf);
 
 impl ScratchDir {
     pub(super) fn of(data: &Path) -> io::Result<Self> {
-        let path = data.join(format!(".leaseward-doctor-{}", std::process::id()));
+        let path = data.join(format!(".leaseward-doctor-{}", crate::os::random_suffix()));
         fs::create_dir(&path)?;
         Ok(Self(path))
     }

@@ -13,7 +13,6 @@
 //! Out of scope: cgroup v1.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -82,8 +81,7 @@ pub(crate) async fn remove(server: &str) {
 
 /// Makes a cgroup for one hook. Needs no controller.
 pub(crate) fn make_for_hook() -> Result<PathBuf, String> {
-    static MADE: AtomicU32 = AtomicU32::new(0);
-    let n = MADE.fetch_add(1, Ordering::Relaxed);
+    let n = crate::os::random_suffix();
     let path = here()?.1.join(format!("{HOOK}{}-{n}", std::process::id()));
     make(&path).map_err(|e| format!("create the cgroup {}: {e}", path.display()))?;
     if path.join("cgroup.kill").exists() {

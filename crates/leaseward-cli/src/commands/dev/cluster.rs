@@ -20,6 +20,7 @@ use crate::api::Api;
 use crate::api::route::Route;
 use crate::api::target::Target;
 use crate::output::diagnostic::Diagnostic;
+use crate::unfinished::random_suffix;
 
 /// The cluster must be up within this.
 const UP_WITHIN: Duration = Duration::from_secs(30);
@@ -37,6 +38,7 @@ struct Process {
 /// A cluster of processes on this machine.
 pub(super) struct DevCluster {
     dir: PathBuf,
+    sockets: PathBuf,
     voters: Vec<Process>,
     machines: Vec<Process>,
     apis: Vec<String>,
@@ -87,7 +89,13 @@ impl DevCluster {
         fs::create_dir_all(dir.join("log")).map_err(|error| failed(dir.display(), error))?;
         let dir = dir.canonicalize().map_err(|error| failed(dir.display(), error))?;
         let peers: Vec<SocketAddr> = (0..count).map(|i| ports[i * 2 + 1]).collect();
+        // Sockets have short names, whatever the directory's own.
+        let mut sockets = dir.join("run");
+        if sockets.as_os_str().len() > RUN_DIR_BYTES_MAX {
+            sockets = std::env::temp_dir().join(format!("leaseward-run-{}", random_suffix()));
+        }
         let mut cluster = Self {
+            sockets,
             voters: Vec::new(),
             machines: Vec::new(),
             apis: (0..count).map(|i| ports[i * 2].to_string()).collect(),
@@ -237,14 +245,7 @@ impl DevCluster {
     }
 
     fn run_dir(&self, machine: &str) -> PathBuf {
-        // Sockets have short names, whatever the directory's own.
-        let base = self.dir.join("run");
-        let base = if base.as_os_str().len() > RUN_DIR_BYTES_MAX {
-            std::env::temp_dir().join(format!("leaseward-run-{}", std::process::id()))
-        } else {
-            base
-        };
-        base.join(machine)
+        self.sockets.join(machine)
     }
 
     /// Kills a machine: its agent and everything that runs on it, at once.
@@ -301,7 +302,7 @@ impl DevCluster {
     /// Removes everything that was stored.
     pub(super) fn remove(&self) {
         fs::remove_dir_all(&self.dir).ok();
-        fs::remove_dir_all(self.run_dir("")).ok();
+        fs::remove_dir_all(&self.sockets).ok();
     }
 }
 

@@ -29,6 +29,7 @@ use super::progress::Progress;
 use crate::args::DoctorArguments;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field, note};
+use crate::unfinished::random_suffix;
 
 /// The exit code of a program that was interrupted, as shells have it.
 const INTERRUPTED: u8 = 130;
@@ -276,7 +277,7 @@ struct ScratchDir(PathBuf);
 
 impl ScratchDir {
     fn of(data: &Path) -> Result<Self, Diagnostic> {
-        let path = data.join(format!("leaseward-fence-{}", std::process::id()));
+        let path = data.join(format!("leaseward-fence-{}", random_suffix()));
         let made = std::fs::create_dir_all(data).and_then(|()| std::fs::create_dir(&path));
         made.map_err(|error| broken(format!("cannot create {}: {error}", path.display())))?;
         // Shims and victims have another working directory.

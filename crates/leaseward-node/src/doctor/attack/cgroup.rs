@@ -1,7 +1,6 @@
 //! A temporary v2 cgroup for freezing processes. Dropping it thaws the members and removes the cgroup.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -19,12 +18,11 @@ impl Cgroup {
     /// # Errors
     /// Why this process cannot have one, in words.
     pub fn make() -> Result<Self, String> {
-        static MADE: AtomicU32 = AtomicU32::new(0);
         let read = |path: &str| fs::read_to_string(path).map_err(|e| format!("read {path}: {e}"));
         let root = mounted(&read("/proc/self/mounts")?).ok_or("no cgroup v2 hierarchy is mounted")?;
         let cgroups = read("/proc/self/cgroup")?;
         let own = own(&cgroups).ok_or("this process is not in a v2 cgroup")?;
-        let n = MADE.fetch_add(1, Ordering::Relaxed);
+        let n = crate::os::random_suffix();
         let parent = root.join(own.trim_start_matches('/'));
         let path = parent.join(format!("leaseward-doctor-{}-{n}", std::process::id()));
         fs::create_dir(&path).map_err(|e| format!("create a cgroup in {}: {e}", parent.display()))?;
