@@ -4,6 +4,7 @@ use crate::client::Client;
 use crate::cluster::{self, Cluster};
 pub use crate::service::agent::run_services;
 pub use crate::service::hosts::{HostCommand, HostPhase, ServiceHost, ServiceHosts};
+pub use crate::timer::dialect::{check_zone, make_portable, schedule_warnings};
 pub use crate::timer::leader::run_timers;
 pub use crate::voter::backup::recover::back_up;
 

@@ -19,6 +19,8 @@
 pub(crate) mod agent;
 mod attempt;
 mod calendar;
+#[cfg_attr(not(feature = "server"), allow(unreachable_pub, reason = "`internal` exports its items"))]
+pub(crate) mod dialect;
 mod handlers;
 #[cfg(feature = "server")]
 pub(crate) mod leader;
@@ -81,7 +83,6 @@ struct Options {
 impl Options {
     fn into_spec(self) -> Result<TimerSpec> {
         let mut spec = TimerSpec::new(Schedule::from_keys(self.cron, self.time_zone, self.every.map(millis))?);
-        Calendar::new(&spec.schedule)?;
         spec.misfire = self.misfire.unwrap_or(spec.misfire);
         spec.timeout_ms = self.timeout.map_or(spec.timeout_ms, millis);
         spec.retries = self.retries.unwrap_or(spec.retries);
@@ -181,7 +182,10 @@ impl TimerRequest {
         if !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
             return Err(Refusal::Ttl { ttl_ms, min_ms: TTL_MS_MIN, max_ms: TTL_MS_MAX }.into());
         }
-        let spec = (self.options != Options::default()).then(|| self.options.clone().into_spec()).transpose()?;
+        let mut spec = (self.options != Options::default()).then(|| self.options.clone().into_spec()).transpose()?;
+        if let Some(spec) = &mut spec {
+            self.prepare(&mut spec.schedule).await?;
+        }
         self.write(|name| TimerCommand::Declare(name, spec.map(Box::new))).await?;
         let worker = (&self.client, self.owner, Duration::from_millis(ttl_ms));
         self.workers.register(worker, self.name.parse()?, Arc::new(move |run| Box::pin(handler(run))))
@@ -191,8 +195,8 @@ impl TimerRequest {
     ///
     /// # Errors
     /// [`Error::Refused`] if the spec is invalid.
-    pub async fn apply(&self, spec: TimerSpec) -> Result<()> {
-        Calendar::new(&spec.schedule)?;
+    pub async fn apply(&self, mut spec: TimerSpec) -> Result<()> {
+        self.prepare(&mut spec.schedule).await?;
         self.write(|name| TimerCommand::Put(name, spec.into(), None)).await.map(drop)
     }
 
@@ -218,7 +222,7 @@ impl TimerRequest {
         Ok(self.write(|timer| StopRun { timer }).await? != Reply::Done)
     }
 
-    /// Stops scheduled runs and their retries. An attempt in progress continues.
+    /// Stops scheduled runs and their retries. Overdue runs are recorded as skipped. An attempt in progress continues.
     ///
     /// # Errors
     /// See [`TimerRequest`].
@@ -256,6 +260,24 @@ impl TimerRequest {
     /// See [`TimerRequest`].
     pub async fn history(&self) -> Result<Vec<HistoryEntry>> {
         Ok(self.read().await?.1)
+    }
+
+    /// Validates a schedule, and rewrites it for a leader of any release.
+    async fn prepare(&self, schedule: &mut Schedule) -> Result<()> {
+        Calendar::new(schedule)?;
+        if let Err(refusal) = dialect::check_zone(schedule, None) {
+            match self.get().await {
+                Ok(stored) => dialect::check_zone(schedule, Some(&stored.spec.schedule))?,
+                // A holder may be unable to read the spec, and must still be able to restart.
+                Err(_) if names(&self.client).await?.iter().any(|name| name.as_str() == self.name) => {}
+                Err(_) => return Err(refusal.into()),
+            }
+        }
+        for warning in dialect::schedule_warnings(schedule) {
+            tracing::warn!(timer = %self.name, "{warning}");
+        }
+        dialect::make_portable(schedule);
+        Ok(())
     }
 
     async fn read(&self) -> Result<(Timer, Vec<HistoryEntry>)> {

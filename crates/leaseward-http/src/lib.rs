@@ -62,6 +62,8 @@ pub use view::{Remaining, lease, machine, session};
 /// Unstable types for the CLI. Unlike the released types of the same names in [`model`], these can gain fields.
 #[doc(hidden)]
 pub mod internal {
+    pub use leaseward_core::internal::check_zone;
+
     pub use crate::config::model::{ConfigSet, ConfigSetList};
     pub use crate::config::spec::{SetHookFile, SetPolicy};
     pub use crate::kv::import::BATCH_LEASES_MAX;
@@ -77,4 +79,5 @@ pub mod internal {
     pub use crate::server::spec::ServerFile;
     pub use crate::service::model::{ReplicaPhase, Service, ServiceList, ServiceReplica};
     pub use crate::service::spec::ServiceFile;
+    pub use crate::timer::spec::timer_warnings;
 }

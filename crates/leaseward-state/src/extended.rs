@@ -12,6 +12,7 @@ use crate::extension::Extension;
 use crate::legacy::withheld::OrderedSpec;
 use crate::server::spec::ServerExtension;
 use crate::state::State;
+use crate::timer::spec::TimerExtension;
 
 /// A response that contains specs.
 pub trait Orders {
@@ -42,7 +43,9 @@ impl<T: Orders> Extended<T> {
                 state.server_extension(name).and_then(ServerExtension::for_agent).map(Extension::Server)
             }
             OrderedSpec::Service(name, _) => state.service_extension(name).cloned().map(Extension::Service),
-            OrderedSpec::Timer(name, _) => state.timer_extension(name).cloned().map(Extension::Timer),
+            OrderedSpec::Timer(name, _) => {
+                state.timer_extension(name).and_then(TimerExtension::for_agent).map(Extension::Timer)
+            }
             OrderedSpec::Set(name, _) => state.set_extension(name).cloned().map(Extension::Set),
         };
         let found = orders.specs().into_iter().map(find).enumerate();

@@ -16,6 +16,8 @@ pub enum SafetyRule {
     TimerFence,
     /// A lost attempt is repeated.
     TimerRetry,
+    /// A pause or a new schedule records the overdue runs as skipped, and starts none of them.
+    TimerChange,
     /// A claimed activation ends only after `deactivate`.
     ServiceDeactivate,
     /// The activation in a lost host ends only when that host is fenced.

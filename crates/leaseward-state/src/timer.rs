@@ -12,11 +12,12 @@
 //! The main path through `timer/`:
 //! 1. `spec.rs` defines and validates the schedule.
 //! 2. `command.rs` carries the spec, the leader's steps and the workers' reports.
-//! 3. `apply.rs` stores the timer and registers its workers.
+//! 3. `apply.rs` stores the timer and registers its workers. `apply/changes.rs` ends a paused or replaced schedule.
 //! 4. `apply/runs.rs` advances the schedule, starts an attempt and records its result. `apply/stop.rs` ends a run early.
 //! 5. `query.rs` returns the eligible workers and the history.
 
 pub(crate) mod apply;
+pub(crate) mod change;
 pub(crate) mod command;
 pub(crate) mod poll;
 mod query;
@@ -28,6 +29,7 @@ use std::sync::Arc;
 use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
 
+use self::change::ScheduleChange;
 use self::spec::TimerExtension;
 use crate::doc::document;
 use crate::feature::TEMPLATE_INPUTS;
@@ -57,7 +59,7 @@ pub struct Timer {
     pub next: Option<UnixMillis>,
     /// The leader's wall clock when it set `next`.
     pub planned_at: UnixMillis,
-    /// Whether the schedule has changed since then. `next` still counts if it is overdue.
+    /// Whether the schedule has changed since then. Below feature level 26, `next` still counts if it is overdue.
     pub rescheduled: bool,
     /// The request for a manual run that has not started yet.
     pub requested: Option<Revision>,
@@ -160,7 +162,7 @@ impl From<Outcome> for AttemptResult {
     }
 }
 
-/// Consecutive due times that the misfire policy skipped.
+/// Consecutive due times that were skipped by the misfire policy, a pause or a new schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Skipped {
     /// The first.
@@ -234,6 +236,7 @@ impl DocRow for StoppedRuns {
 pub(crate) struct Timers {
     all: Table<TimerName, Arc<Timer>>,
     extensions: Table<TimerName, Arc<TimerExtension>>,
+    changes: Table<TimerName, Arc<ScheduleChange>>,
     /// The timers with a command. Not stored: it follows from the specs.
     commands: OrdSet<TimerName>,
     history: Table<(TimerName, u64), Arc<HistoryEntry>>,

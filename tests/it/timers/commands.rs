@@ -130,13 +130,42 @@ async fn bad_specs_are_refused_with_the_cause() {
         ("every = '1s'\n\nretrys = 1", "line 3"),
         ("every = '1s'\nrequires_fence = 'F0'", "needs `grace`"),
         ("every = '1s'\nname = 'a b'", "not a valid name"),
+        ("cron = '@daily'\ntime_zone = 'localtime'", "use an IANA name"),
+        ("every = '1h'\nrandom_delay = '367d'", "line 2: `random_delay` must be at most"),
         ("cron = '0 0 31 4 *'", "never matches"),
     ] {
         std::fs::write(site.path("bad.toml"), spec).expect("written");
         site.fails("leaseward timer apply -f bad.toml", cause);
     }
     site.fails(r#"leaseward api PUT /v1/timers/a '{"cron": "soon"}'"#, "LW0101");
+    site.fails(r#"leaseward api PUT /v1/timers/a '{"cron": "@daily", "time_zone": "posixrules"}'"#, "IANA");
     assert_eq!(site.works("leaseward timer ls -o name"), "");
+}
+
+#[tokio::test]
+async fn specs_come_from_standard_input_and_doubtful_ones_get_warnings() {
+    let site = site().await;
+    for (kind, keys, misplaced) in [
+        ("timer", "cron = '5/15 3 */2 * 1'\nrandom_delay = '1h'\ncommand = ['true']", "user"),
+        ("server", "command = ['true']", "cwd"),
+        ("service", "candidates = ['a']\nactivate = ['true']\ndeactivate = ['true']", "policy"),
+    ] {
+        std::fs::write(site.path("spec"), format!("name = 'a'\n{keys}\n[env]\nUSER = 'x'\n{misplaced} = 'x'"))
+            .expect("written");
+        let apply = format!("leaseward {kind} apply --no-wait -f -");
+        site.fails(&format!("tail -n +2 spec | {apply}"), "has no `name`");
+        site.until(&format!("{apply} <spec 2>said")).await;
+        let said = site.works("grep 'is under .env.' said");
+        assert!(said.lines().count() == 1 && said.contains(misplaced), "{said}");
+    }
+    let shown = site.works("leaseward timer get a 2>&1");
+    for text in ["5/15 3", "T03:20:00", "Vixie", "`random_delay` 1h exceeds"] {
+        assert!(shown.contains(text), "{shown}");
+    }
+    site.fails("leaseward service apply -f - -f - <spec", "only once");
+    site.works("echo 'templates = true' | leaseward config policy app -f -");
+    site.fails("true | leaseward config policy app -f -", "is empty");
+    site.works("leaseward config policy app | grep 'templates = true'");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

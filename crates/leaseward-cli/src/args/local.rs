@@ -76,7 +76,7 @@ pub(crate) struct DoctorArguments {
 // No doc comment: it would replace the help of `doctor` and `machine check`.
 #[derive(Debug, Args)]
 pub(crate) struct CheckInputs {
-    /// Server spec to check against this machine; repeat for several.
+    /// Server spec to check against this machine, or `-` for standard input; repeat for several.
     #[arg(short, long, value_name = "FILE", value_parser = crate::value::path_flag())]
     pub(crate) file: Vec<PathBuf>,
     /// Config policy to check, in a file named after its set, such as app.toml; repeat for several.

@@ -179,7 +179,8 @@ pub(crate) enum ConfigCommand {
         /// Policy keys to change; other keys keep their values. An empty VALUE resets the key.
         #[arg(value_name = "KEY=VALUE")]
         values: Vec<String>,
-        /// Replace the entire policy with this TOML file. A file without keys needs confirmation.
+        /// Replace the entire policy with this TOML file, or `-` for standard input.
+        /// A file without keys needs confirmation.
         #[arg(short, long, conflicts_with = "values", value_parser = crate::value::path_flag())]
         file: Option<PathBuf>,
     },

@@ -54,8 +54,8 @@ pub(super) async fn policy(
     let version = known.as_ref().map_or(0, |set| set.policy_version);
     let live = known.as_ref().filter(|set| set.version > 0).map(|set| set.policy.clone());
     let text = match &file {
-        Some(file) => std::fs::read_to_string(file)
-            .map_err(|error| Diagnostic::new(Code::BadValue, format!("{}: {error}", file.display())))?,
+        Some(file) => crate::spec_file::text(file)
+            .map_err(|error| Diagnostic::new(Code::BadValue, format!("{}: {error}", crate::spec_file::origin(file))))?,
         None => {
             let policy = known.map(|set| set.policy).unwrap_or_default();
             let text = policy.to_toml().map_err(diagnostic)?;
@@ -72,7 +72,7 @@ pub(super) async fn policy(
     {
         session.confirm(&format!(
             "{} is empty: this resets the policy of {set}, so every machine gets the set, without hooks or `ignore`.",
-            file.display()
+            crate::spec_file::origin(&file)
         ))?;
     }
     checks::warn_about_selectors(session, set, &policy).await;

@@ -22,7 +22,7 @@ pub(crate) enum ServerCommand {
             leaseward server apply -f pay-1.toml\n  \
             leaseward server apply -f pay-1.toml --dry-run")]
     Apply {
-        /// Server spec file; repeat for several.
+        /// Server spec file, or `-` for standard input; repeat for several.
         #[arg(short, long = "file", required = true, value_parser = crate::value::path_flag())]
         files: Vec<PathBuf>,
         /// Apply even if no machine can run the server, or if it leaves too little capacity to survive a machine
@@ -175,7 +175,7 @@ pub(crate) enum ServerCommand {
         after_help = "Examples:\n  leaseward server diff -f pay-1.toml\n  leaseward server diff -f pay-1.toml -o json"
     )]
     Diff {
-        /// Server spec file to compare.
+        /// Server spec file to compare, or `-` for standard input.
         #[arg(short, long, value_parser = crate::value::path_flag())]
         file: PathBuf,
     },

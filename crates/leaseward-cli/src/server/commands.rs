@@ -303,11 +303,11 @@ pub(crate) fn open(file: &Path) -> Result<(String, ServerFile), Diagnostic> {
         name: Option<String>,
     }
 
-    let (stem, (name, spec)) = spec_file::read(file, |text| {
+    let (name, spec) = spec_file::read(file, toml_file::misplaced_keys::<ServerFile>, |text| {
         let Named { name } = toml_file::read(text, Code::BadValue)?;
         let spec: ServerFile = toml_file::read_except(text, Code::Invalid, &["name"])?;
         spec.to_stored().map_err(|problem| toml_file::locate(text, problem))?;
         Ok((name, spec))
     })?;
-    Ok((name.unwrap_or(stem), spec))
+    Ok((spec_file::name(file, name)?, spec))
 }

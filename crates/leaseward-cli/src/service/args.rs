@@ -23,7 +23,7 @@ pub(crate) enum ServiceCommand {
             leaseward service apply -f queue.toml\n  \
             leaseward service apply -f queue.toml --dry-run")]
     Apply {
-        /// Service spec file; repeat for several.
+        /// Service spec file, or `-` for standard input; repeat for several.
         #[arg(short, long = "file", required = true, value_parser = crate::value::path_flag())]
         files: Vec<PathBuf>,
     },

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use leaseward_http::internal::{ReplicaPhase, Service, ServiceFile, ServiceList};
+use leaseward_http::model::toml_file::misplaced_keys;
 use leaseward_http::model::{EventList, ServicePhase};
 use leaseward_state::Code;
 use reqwest::Method;
@@ -72,8 +73,8 @@ async fn get(session: &Session, name: &str) -> Result<Service, Diagnostic> {
 
 /// Reads a spec file, and returns the service's name with it.
 fn open(file: &Path) -> Result<(String, ServiceFile), Diagnostic> {
-    let (stem, spec) = crate::spec_file::read(file, ServiceFile::from_toml)?;
-    Ok((spec.name.clone().unwrap_or(stem), spec))
+    let spec = crate::spec_file::read(file, misplaced_keys::<ServiceFile>, ServiceFile::from_toml)?;
+    Ok((crate::spec_file::name(file, spec.name.clone())?, spec))
 }
 
 async fn apply(session: &Session, name: &str, spec: &ServiceFile) -> Result<(), Diagnostic> {

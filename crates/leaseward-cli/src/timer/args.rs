@@ -21,7 +21,8 @@ pub(crate) enum TimerCommand {
         after_help = "Examples:\n  leaseward timer apply -f report.toml\n  leaseward timer apply -f report.toml --dry-run"
     )]
     Apply {
-        /// Timer spec file; repeat for several. The name defaults to the file name without its extension.
+        /// Timer spec file, or `-` for standard input; repeat for several.
+        /// The name defaults to the file name without its extension.
         #[arg(short, long = "file", required = true, value_parser = crate::value::path_flag())]
         files: Vec<PathBuf>,
     },

@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use leaseward::timer::{Calendar, TimerSpec};
+use leaseward::timer::{Calendar, Schedule, TimerSpec};
+use leaseward_http::internal::{check_zone, timer_warnings};
+use leaseward_http::model::toml_file::misplaced_keys;
 use leaseward_http::model::{RequestedRun, StoppedRun, Timer, TimerAttempt, TimerFile, TimerHistory, TimerList};
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::{Code, Refusal, UnixMillis};
@@ -11,6 +13,7 @@ use reqwest::Method;
 use serde_json::Value;
 
 use super::output::{columns, history_columns, is_table, show, show_next};
+use crate::api::absent;
 use crate::api::route::Route;
 use crate::args::TimerCommand;
 use crate::output::diagnostic::Diagnostic;
@@ -75,17 +78,32 @@ async fn history(session: &Session, name: &str) -> Result<(), Diagnostic> {
     Ok(())
 }
 
-fn read(path: &Path) -> Result<(String, TimerFile, Calendar), Diagnostic> {
-    let (stem, file) = spec_file::read(path, TimerFile::from_toml)?;
-    let invalid = |refusal: Refusal| Diagnostic::new(refusal.code(), format!("{}: {refusal}", path.display()));
-    let calendar = file.clone().into_spec().and_then(|spec| Calendar::new(&spec.schedule)).map_err(invalid)?;
-    let name = file.name.clone().unwrap_or(stem);
+async fn read(session: &Session, path: &Path) -> Result<(String, TimerFile, Calendar), Diagnostic> {
+    let (origin, file) =
+        (spec_file::origin(path), spec_file::read(path, misplaced_keys::<TimerFile>, TimerFile::from_toml)?);
+    let invalid = |refusal: Refusal| Diagnostic::new(refusal.code(), format!("{origin}: {refusal}"));
+    let schedule = file.clone().into_spec().map_err(invalid)?.schedule;
+    let calendar = Calendar::new(&schedule).map_err(invalid)?;
+    let name = spec_file::name(path, file.name.clone())?;
     Route::timer(&name)?;
+    // Only a zone that would be refused needs the stored timer, so other dry runs work without a cluster.
+    if check_zone(&schedule, None).is_err() {
+        let stored = absent(get(session, &name).await)?
+            .and_then(|timer| Schedule::from_keys(timer.spec.cron, timer.spec.time_zone, None).ok());
+        check_zone(&schedule, stored.as_ref()).map_err(invalid)?;
+    }
+    for warning in timer_warnings(&schedule, file.random_delay) {
+        note!("warning: {origin}: {warning}");
+    }
     Ok((name, file, calendar))
 }
 
 async fn apply(session: &Session, paths: &[PathBuf]) -> Result<(), Diagnostic> {
-    for (name, file, calendar) in paths.iter().map(|path| read(path)).collect::<Result<Vec<_>, _>>()? {
+    let mut timers = Vec::new();
+    for path in paths {
+        timers.push(read(session, path).await?);
+    }
+    for (name, file, calendar) in timers {
         if session.api.is_dry_run() {
             note!("would apply timer {name}");
             let next: Vec<_> =
@@ -108,6 +126,8 @@ async fn apply(session: &Session, paths: &[PathBuf]) -> Result<(), Diagnostic> {
             let waited = session.until_within(WORKER_WITHIN, "a worker", has_worker).await;
             waited.or_else(|error| if error.code == Code::TimedOut { Ok(()) } else { Err(error) })?;
         }
+        // `read` has printed them.
+        timer.warnings.clear();
         show(session, &timer)?;
     }
     Ok(())

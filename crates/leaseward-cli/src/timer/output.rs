@@ -49,6 +49,9 @@ pub(super) fn show(session: &Session, timer: &Timer) -> Result<(), Diagnostic> {
     if is_table(session) {
         show_next(&timer.next_runs);
     }
+    for warning in &timer.warnings {
+        note!("warning: {}: {warning}", timer.name);
+    }
     if let Some(what) = &timer.waiting_for {
         note!("warning: {} waits for {what}", timer.name);
     }

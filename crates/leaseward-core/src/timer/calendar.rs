@@ -13,6 +13,8 @@ use leaseward_raft_proto::runtime::clock::wall_millis;
 use leaseward_state::timer::{Occurrence, Schedule};
 use leaseward_state::{Refusal, TimerName, UnixMillis};
 
+use super::dialect::expand_steps;
+
 /// Cron times are counted one by one, up to this number.
 const COUNTED_MAX: usize = 1_000;
 
@@ -43,10 +45,12 @@ impl Calendar {
             Refusal::Invalid(format!("unknown `time_zone` {zone:?}: use an IANA name such as Europe/Berlin or UTC"))
         })?;
         let parser = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed);
-        let cron = parser.fixed_time_rule(FixedTimeRule::NoWildcard).build().parse(expression).map_err(|error| {
-            let form = "[second] minute hour day month weekday";
-            Refusal::Invalid(format!("`cron` {expression:?} is not of the form `{form}`: {error}"))
-        })?;
+        let cron = parser.fixed_time_rule(FixedTimeRule::NoWildcard).build().parse(&expand_steps(expression)).map_err(
+            |error| {
+                let form = "[second] minute hour day month weekday";
+                Refusal::Invalid(format!("`cron` {expression:?} is not of the form `{form}`: {error}"))
+            },
+        )?;
         let calendar = Self { rule: Rule::Cron(cron.into()), zone };
         let never = || Refusal::Invalid(format!("`cron` {expression:?} never matches: check the day and the month"));
         calendar.after(UnixMillis(wall_millis())).next().ok_or_else(never)?;
@@ -149,6 +153,13 @@ mod tests {
     }
 
     #[test]
+    fn forms_of_other_dialects_are_evaluated() {
+        assert_eq!(runs("35/15 * * * *", "2026-06-01T00:00Z"), "01T02:35+02 01T02:50+02 01T03:35+02");
+        assert_eq!(runs("0 0 3 ? 1/1 wed/2", "2026-06-01T00:00Z"), "03T03:00+02 05T03:00+02 10T03:00+02");
+        assert_eq!(runs("0 3 1-7 * +*/7", "2026-06-01T00:00Z"), "07T03:00+02 05T03:00+02 02T03:00+02");
+    }
+
+    #[test]
     fn unusable_schedules_are_refused() {
         for (expression, zone, why) in [
             ("0 3 * * *", "Mars/Olympus", "IANA"),
@@ -156,6 +167,8 @@ mod tests {
             ("0 0 30 2 *", "UTC", "never matches"),
             ("61 * * * *", "UTC", "not of the form"),
             ("*/0 * * * *", "UTC", "not of the form"),
+            ("5/0 * * * *", "UTC", "not of the form"),
+            ("60/5 * * * *", "UTC", "not of the form"),
             ("* * *", "UTC", "not of the form"),
             ("é ü * * #", "UTC", "not of the form"),
             ("", "UTC", "not of the form"),

@@ -180,10 +180,15 @@ fn timers(page: &mut Page, state: &ClusterState, now_ms: u64) {
     each("timer_paused", "Whether the timer is paused", &|timer| timer.paused.into());
     each("timer_running", "Whether an attempt is in progress", &|timer| timer.running().is_some().into());
     each("timer_failing", "Whether the last finished run did not succeed", &|timer| timer.failing.into());
-    each("timer_overdue_seconds", "How long a run has been due while no attempt is in progress", &|timer| {
-        let next = timer.next.filter(|_| timer.running().is_none());
-        next.map_or(0.0, |next| now_ms.saturating_sub(next.0) as f64 / 1e3)
+    let overdue = state.timers().map(|(name, timer)| {
+        ([name.as_str()], crate::timer::view::overdue_ms(state, name, timer, now_ms) as f64 / 1e3)
     });
+    page.gauges(
+        "timer_overdue_seconds",
+        "How long a run has been due while no attempt is in progress",
+        ["timer"],
+        overdue,
+    );
 }
 
 fn certificates(page: &mut Page, replica: &Replica, state: &ClusterState, now_ms: u64) {

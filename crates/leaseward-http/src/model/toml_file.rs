@@ -70,6 +70,26 @@ pub fn locate(text: &str, mut problem: Box<Problem>) -> Box<Problem> {
     problem
 }
 
+/// Returns a warning for each key of the spec `T` that follows the header `[env]`, and so became a variable.
+#[must_use]
+pub fn misplaced_keys<T: utoipa::PartialSchema>(text: &str) -> Vec<String> {
+    let all = keys(text);
+    let is_header = |key: &Key| text.get(..key.name.start).is_some_and(|before| before.trim_end().ends_with('['));
+    if !all.iter().any(|key| key.path == "env" && is_header(key)) {
+        return Vec::new();
+    }
+    let schema = serde_json::to_value(T::schema()).unwrap_or_default();
+    let warning = |key: &Key| {
+        let name = key.path.strip_prefix("env.").filter(|name| schema["properties"].get(*name).is_some())?;
+        let line = line_at(text, key.name.start);
+        Some(format!(
+            "line {line}: `{name}` is under [env], so it sets an environment variable and not the spec's `{name}`: \
+             move it above the first [table]"
+        ))
+    };
+    all.iter().filter_map(warning).collect()
+}
+
 /// Parses a file.
 ///
 /// # Errors

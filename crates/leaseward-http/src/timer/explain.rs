@@ -45,6 +45,13 @@ pub(crate) fn explain(name: &TimerName, state: &State) -> Option<Explanation> {
     };
     let next = shown.next_runs.first().map_or_else(String::new, |due| format!("; next due at {due}"));
     explanation.fact("schedule", format!("{schedule}{next}"));
+    if let Some(limit) = shown.spec.random_delay {
+        let delay = Duration::from_millis(state.timer_delay_ms(name, timer));
+        explanation.fact("random delay", format!("{delay} for the next run, of up to {limit}"));
+    }
+    for warning in &shown.warnings {
+        explanation.fact("warning", warning.clone());
+    }
     workers(&mut explanation, state, name, &timer.spec);
     explanation.hint(format!("leaseward timer history {name} -o wide"), "show its attempts and their output");
     if timer.run.is_none() && !timer.paused && shown.waiting_for.is_none() {

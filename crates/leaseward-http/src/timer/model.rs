@@ -32,6 +32,9 @@ pub struct Timer {
     pub running: Option<TimerAttempt>,
     /// The last attempt that ended, without its output.
     pub last: Option<TimerAttempt>,
+    /// Why its schedule may not mean what its author expects.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// An attempt of a run, or a series of skipped runs.

@@ -4,7 +4,9 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
+use leaseward_core::internal::{check_zone, make_portable};
 use leaseward_core::timer::run_id;
+use leaseward_state::feature::TEMPLATE_INPUTS;
 use leaseward_state::internal::StopRun;
 use leaseward_state::timer::{Occurrence, TimerCommand};
 use leaseward_state::{Code, Command, Reply, Revision, TimerName};
@@ -104,8 +106,13 @@ async fn put(
     if file.name.as_ref().is_some_and(|name| *name != timer) {
         return Err(problem::of(Code::Invalid, format!("`name` must match the name in the URL, {timer}")).into());
     }
-    let (spec, added) = file.to_stored().map_err(|refusal| api.refused(&refusal))?;
+    let (mut spec, added) = file.to_stored().map_err(|refusal| api.refused(&refusal))?;
     let state = api.read_now().await?;
+    let current = state.timer(&name(&timer)?).map(|current| &current.spec.schedule);
+    check_zone(&spec.schedule, current).map_err(|refusal| api.refused(&refusal))?;
+    if state.feature_level() < TEMPLATE_INPUTS {
+        make_portable(&mut spec.schedule);
+    }
     let put = |timer| {
         let stored = state.timer_extension(&timer);
         Command::from(TimerCommand::Put(timer, spec.into(), write.version())).extended(added, stored)

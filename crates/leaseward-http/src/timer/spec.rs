@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use leaseward_core::internal::schedule_warnings;
 use leaseward_core::timer::Calendar;
+use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::internal::TimerExtension;
 use leaseward_state::timer::{Misfire, Schedule, TimerSpec};
-use leaseward_state::{MachineName, Refusal};
+use leaseward_state::{MachineName, Refusal, UnixMillis};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -30,6 +32,9 @@ pub struct TimerFile {
     /// An interval, instead of `cron`. The timer is due at its multiples since the Unix epoch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub every: Option<Duration>,
+    /// Delays each scheduled run by a random time below this. Default: no delay.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub random_delay: Option<Duration>,
     /// The program and its arguments. Without it, programs that use the library run the timer.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,
@@ -97,15 +102,19 @@ impl TimerFile {
 
     /// Returns the stored spec and its extension. Convert a new key here and in `from_stored`.
     pub(crate) fn to_stored(&self) -> Result<(TimerSpec, TimerExtension), Refusal> {
-        Ok((self.clone().into_spec()?, TimerExtension::default()))
+        let mut added = TimerExtension::default();
+        added.random_delay_ms = self.random_delay.map_or(0, Duration::millis);
+        added.check().map_err(Refusal::Invalid)?;
+        Ok((self.clone().into_spec()?, added))
     }
 
     /// Returns the written form of a stored spec and its extension.
-    pub(crate) fn from_stored(spec: &TimerSpec, _added: Option<&TimerExtension>) -> Self {
-        spec.clone().into()
+    pub(crate) fn from_stored(spec: &TimerSpec, added: Option<&TimerExtension>) -> Self {
+        let delay_ms = added.map(|added| added.random_delay_ms).filter(|delay| *delay > 0);
+        Self { random_delay: delay_ms.map(Duration::from_millis), ..spec.clone().into() }
     }
 
-    /// Returns the spec, with every default filled in.
+    /// Returns the spec, with every default filled in. A [`TimerSpec`] has no `random_delay`.
     ///
     /// # Errors
     /// [`Refusal::Invalid`] with the rule that the file breaks.
@@ -133,6 +142,24 @@ impl TimerFile {
     }
 }
 
+/// Returns the reasons why a timer may not run when its author expects.
+#[must_use]
+pub fn timer_warnings(schedule: &Schedule, random_delay: Option<Duration>) -> Vec<String> {
+    /// The number of due times that are compared with the delay.
+    const COMPARED: usize = 10;
+    let mut warnings = schedule_warnings(schedule);
+    if let Some(delay) = random_delay
+        && let Ok(calendar) = Calendar::new(schedule)
+    {
+        let times: Vec<_> = calendar.after(UnixMillis(wall_millis())).take(COMPARED).collect();
+        let gap = times.windows(2).map(|pair| pair[1].0 - pair[0].0).min().filter(|gap| *gap < delay.millis());
+        warnings.extend(gap.map(Duration::from_millis).map(|gap| {
+            format!("`random_delay` {delay} exceeds the time between runs, so runs can be missed: use at most {gap}")
+        }));
+    }
+    warnings
+}
+
 impl From<TimerSpec> for TimerFile {
     fn from(spec: TimerSpec) -> Self {
         let (cron, time_zone, every) = match spec.schedule {
@@ -144,6 +171,7 @@ impl From<TimerSpec> for TimerFile {
             cron,
             time_zone,
             every,
+            random_delay: None,
             command: spec.command,
             env: spec.environment,
             cwd: spec.directory,

@@ -7,7 +7,7 @@ use leaseward_state::timer::{Attempt, HistoryEntry, Occurrence, Outcome, Timer};
 use leaseward_state::{Revision, State, TimerName, UnixMillis};
 
 use super::model::{self, TimerAttempt};
-use super::spec::TimerFile;
+use super::spec::{TimerFile, timer_warnings};
 use crate::model::Duration;
 
 /// A run that is this many milliseconds late for no other reason points to the leader's clock.
@@ -28,7 +28,7 @@ pub(crate) fn timer(state: &State, name: &TimerName, timer: &Timer) -> model::Ti
             "an upgraded, uncordoned agent that matches `candidates` and `labels`, at fence level {} or above",
             timer.spec.requires_fence
         )),
-        _ if timer.run.is_none() && timer.next.is_some_and(|next| next.0.saturating_add(OVERDUE_MS) < now.0) => {
+        _ if timer.run.is_none() && overdue_ms(state, name, timer, now.0) > OVERDUE_MS => {
             Some("a free worker, or the leader's clock to agree with the other nodes".to_owned())
         }
         _ => None,
@@ -42,28 +42,38 @@ pub(crate) fn timer(state: &State, name: &TimerName, timer: &Timer) -> model::Ti
         None => "scheduled",
     };
     let calendar = calendar.iter().filter(|_| !timer.paused);
+    // A run stays the next one during its random delay.
+    let delayed = timer.next.filter(|next| *next <= now && now.0 - next.0 < state.timer_delay_ms(name, timer));
+    let from = delayed.map_or(now, |due| UnixMillis(due.0.saturating_sub(1)));
     let last = state.timer_history(name).rfind(|entry| matches!(entry, HistoryEntry::Attempt { .. }));
+    let spec = TimerFile::from_stored(&timer.spec, state.timer_extension(name));
     model::Timer {
         name: name.to_string(),
         version: timer.version,
-        spec: TimerFile::from_stored(&timer.spec, state.timer_extension(name)),
+        warnings: timer_warnings(&timer.spec.schedule, spec.random_delay),
+        spec,
         state: phase.to_owned(),
         paused: timer.paused,
         waiting_for,
         workers,
-        next_runs: calendar.flat_map(|calendar| calendar.after(now).take(5).map(|due| calendar.local(due))).collect(),
+        next_runs: calendar.flat_map(|calendar| calendar.after(from).take(5).map(|due| calendar.local(due))).collect(),
         requested: timer.requested.map(|request| run_id(name, Occurrence::Manual(request))),
         running: timer.running().map(|run| running(name, &run.attempt)),
         last: last.map(|last| entry(state, name, last, false)),
     }
 }
 
+/// Returns how long a run has been due, beyond its random delay, while no attempt is in progress.
+pub(crate) fn overdue_ms(state: &State, name: &TimerName, timer: &Timer, now_ms: u64) -> u64 {
+    let next = timer.next.filter(|_| timer.running().is_none());
+    next.map_or(0, |next| now_ms.saturating_sub(next.0).saturating_sub(state.timer_delay_ms(name, timer)))
+}
+
 /// Returns a warning for `status` if timers that are not paused have failed, or are overdue without a run.
 pub(crate) fn warning(state: &State) -> Option<String> {
-    let is_overdue = |timer: &Timer| {
-        timer.running().is_none() && timer.next.is_some_and(|next| next.0 < wall_millis().saturating_sub(OVERDUE_MS))
-    };
-    let mut troubled = state.timers().filter(|(_, timer)| !timer.paused && (timer.failing || is_overdue(timer)));
+    let is_overdue = |name: &TimerName, timer: &Timer| overdue_ms(state, name, timer, wall_millis()) > OVERDUE_MS;
+    let mut troubled =
+        state.timers().filter(|(name, timer)| !timer.paused && (timer.failing || is_overdue(name, timer)));
     let (name, timer) = troubled.next()?;
     let what = if timer.failing { "failed in its last run" } else { "is overdue" };
     let others = if troubled.next().is_some() { ", and other timers need attention" } else { "" };

@@ -1,11 +1,13 @@
 //! Defines timers and registers their workers.
 
+mod changes;
 mod runs;
 pub(crate) mod stop;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use self::changes::end_schedule;
 use self::runs::{advance_timer, end_attempt, finish_attempts};
 use super::{Timer, TimerCommand, TimerEvent, TimerSpec, Timers, Worker, WorkerKind};
 use crate::command::{Outcome, Reply};
@@ -24,7 +26,7 @@ use crate::state::capability::{Capability, Hooks};
 use crate::timer::spec::TimerExtension;
 use crate::token::{SessionId, UnixMillis};
 
-stored!(Timers: all, extensions, history, workers, stops; commands);
+stored!(Timers: all, extensions, changes, history, workers, stops; commands);
 
 impl Capability for Timers {
     const HOOKS: Hooks = Hooks {
@@ -55,8 +57,9 @@ pub(crate) fn apply_timer(
         TimerCommand::Declare(name, spec) => return declare_timer(state, name, spec.as_deref(), events),
         TimerCommand::Remove(name, if_version) => remove_timer(state, name, *if_version, events)?,
         TimerCommand::SetPaused(name, paused) => {
-            let timer = find_timer(state, name)?;
+            let mut timer = find_timer(state, name)?;
             if timer.paused != *paused {
+                end_schedule(state, name, &mut timer);
                 store_timer(state, name, Timer { paused: *paused, next: None, ..timer });
                 let event = if *paused { TimerEvent::Paused } else { TimerEvent::Resumed };
                 events.push(Event::Timer(name.clone(), event));
@@ -100,12 +103,16 @@ fn put_timer(
     check_name(name)?;
     spec.check().map_err(Refusal::Invalid)?;
     let (extension, is_same) = resolve_extension("timer", name.as_str(), state.timer_extension(name), extension)?;
+    extension.check().map_err(Refusal::Invalid)?;
     let spec = Arc::new(spec.clone());
-    let timer = match state.timer(name) {
+    let timer = match state.timer(name).cloned() {
         Some(old) if is_same && old.spec == spec => return Ok(Reply::Version(old.version)),
-        Some(old) => {
-            let rescheduled = old.rescheduled || old.spec.schedule != spec.schedule;
-            Timer { version: old.version + 1, spec, rescheduled, ..old.clone() }
+        Some(mut old) => {
+            if old.spec.schedule != spec.schedule {
+                end_schedule(state, name, &mut old);
+                old.rescheduled = true;
+            }
+            Timer { version: old.version + 1, spec, ..old }
         }
         None if state.timers.all.len() >= TIMERS_MAX => return Err(too_many()),
         None => Timer {
@@ -163,6 +170,7 @@ fn remove_timer(
     }
     state.timers.all.remove(name);
     state.timers.extensions.remove(name);
+    state.timers.changes.remove(name);
     state.timers.commands.remove(name);
     state.timers.stops.remove(name);
     events.push(Event::Timer(name.clone(), TimerEvent::Removed));

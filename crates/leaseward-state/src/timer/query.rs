@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::change::ScheduleChange;
 use super::{HistoryEntry, Timer, TimerCommand, TimerSpec, WorkerKind};
 use crate::access::Permission;
 use crate::audit::Principal;
@@ -29,6 +30,27 @@ impl State {
     #[must_use]
     pub fn timer_extension(&self, name: &TimerName) -> Option<&TimerExtension> {
         self.timers.extensions.get(name).map(Arc::as_ref)
+    }
+
+    /// Returns the changes of a timer that the leader has not processed yet.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn schedule_change(&self, name: &TimerName) -> Option<&ScheduleChange> {
+        self.timers.changes.get(name).map(Arc::as_ref)
+    }
+
+    /// Returns the random delay of a timer's next scheduled run. It follows from the state, so a new leader keeps it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn timer_delay_ms(&self, name: &TimerName, timer: &Timer) -> u64 {
+        let (Some(added), Some(next)) = (self.timer_extension(name), timer.next) else { return 0 };
+        let mix = |hash: u64, word: u64| {
+            let product = (hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            product ^ (product >> 32)
+        };
+        let hash =
+            name.as_str().bytes().map(u64::from).chain([timer.planned_at.0, next.0, timer.created.0]).fold(0, mix);
+        hash.checked_rem(added.random_delay_ms).unwrap_or(0)
     }
 
     /// Returns the timer that uses a lease.

@@ -164,7 +164,29 @@ impl TimerSpec {
 document! {
     /// The settings that [`TimerSpec`] cannot gain, because its layout is released. Add new ones here.
     pub struct TimerExtension {
+        /// The longest random delay of a scheduled run, in milliseconds.
+        pub random_delay_ms: u64 = since crate::feature::TEMPLATE_INPUTS,
         #[cfg(test)]
         pub(crate) example: bool = since crate::feature::FEATURE_LEVEL,
+    }
+}
+
+impl TimerExtension {
+    /// Checks the settings.
+    ///
+    /// # Errors
+    /// The rule that they break.
+    pub fn check(&self) -> Result<(), String> {
+        if self.random_delay_ms > TIMER_DURATION_MS_MAX {
+            return Err("`random_delay` must be at most 366d".into());
+        }
+        Ok(())
+    }
+
+    /// Returns the settings that a worker must obey. The leader applies the delay, so older workers can run the timer.
+    pub(crate) fn for_agent(&self) -> Option<Self> {
+        let mut needed = self.clone();
+        needed.random_delay_ms = 0;
+        (needed != Self::default()).then_some(needed)
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use leaseward::{FencingToken, TimerRun};
 use leaseward_state::limits::TIMER_LOSSES_MAX;
 use leaseward_state::timer::{HistoryEntry, Occurrence};
-use leaseward_state::{Generation, State};
+use leaseward_state::{Generation, Revision, State};
 
 use super::Judge;
 use crate::clocks::At;
@@ -20,8 +20,18 @@ pub(super) struct Work {
     attempts: BTreeSet<(Generation, String, u32)>,
     first_due: Option<u64>,
     completed: BTreeSet<u64>,
-    /// The ranges of due times that the history shows as skipped or given up.
+    /// The ranges of due times that the history shows as skipped, stopped or given up.
     excused: BTreeSet<(u64, u64)>,
+    changes: Vec<Change>,
+}
+
+/// A new schedule, a pause or a resume, which took effect between two wall clock times.
+struct Change {
+    sent: u64,
+    seen: u64,
+    revision: Revision,
+    /// `None` for a pause.
+    every_ms: Option<u64>,
 }
 
 impl Judge {
@@ -49,12 +59,24 @@ impl Judge {
         }
     }
 
+    /// Records a change that `state` has applied.
+    pub(crate) fn timer_changed(&self, sent: u64, state: &State, every_ms: Option<u64>) {
+        self.lock().work.changes.push(Change { sent, seen: state.now().0, revision: state.revision(), every_ms });
+    }
+
     pub(crate) fn attempt_began(&self, now: At, run: &TimerRun, due: Option<u64>) {
         self.count(if run.attempt == 1 { "timer runs started" } else { "timer runs repeated" });
         let mut inner = self.lock();
         inner.work.first_due = inner.work.first_due.or(due);
         let is_new = inner.work.attempts.insert((run.token.generation(), run.id.clone(), run.attempt));
+        let change = inner.work.changes.iter().rfind(|change| change.revision < run.token.revision());
+        let is_outdated = change.zip(due).is_some_and(|(change, due)| {
+            due < change.sent || change.every_ms.is_none_or(|every| !due.is_multiple_of(every))
+        });
         drop(inner);
+        if is_outdated && run.attempt == 1 {
+            self.violated(now, &format!("{} started after its schedule had ended", run.id));
+        }
         if !is_new {
             self.violated(now, &format!("attempt {} of {} started twice", run.attempt, run.id));
         }
@@ -67,11 +89,15 @@ impl Judge {
 
     /// Reads the history before it is trimmed.
     pub(crate) fn read_timer_history(&self, state: &State) {
-        let entries = state.timers().flat_map(|(name, _)| state.timer_history(name));
-        self.lock().work.excused.extend(entries.filter_map(|entry| match entry {
+        let entries = state.timers().flat_map(|(name, _)| state.timer_history(name).map(move |entry| (name, entry)));
+        self.lock().work.excused.extend(entries.filter_map(|(name, entry)| match entry {
             HistoryEntry::Skipped(skipped) => Some((skipped.first.0, skipped.last.0)),
             HistoryEntry::Attempt { attempt, .. } => match attempt.occurrence {
-                Occurrence::Scheduled(due) if attempt.number >= TIMER_LOSSES_MAX => Some((due.0, due.0)),
+                Occurrence::Scheduled(due)
+                    if attempt.number >= TIMER_LOSSES_MAX || state.is_attempt_stopped(name, attempt.token) =>
+                {
+                    Some((due.0, due.0))
+                }
                 _ => None,
             },
         }));
@@ -80,9 +106,15 @@ impl Judge {
     /// Checks every due time up to the newest completed run.
     pub(crate) fn check_due_runs(&self, now: At, every_ms: u64) {
         let inner = self.lock();
-        let Work { first_due, completed, excused, .. } = &inner.work;
+        let Work { first_due, completed, excused, changes, .. } = &inner.work;
         let Some((first, last)) = first_due.zip(completed.last().copied()) else { return };
-        let mut missing = (first..last).step_by(every_ms as usize).filter(|due| !completed.contains(due));
+        let starts = [(first, Some(every_ms))].into_iter().chain(changes.iter().map(|change| {
+            (change.every_ms.map_or(0, |every| (change.seen + 1).next_multiple_of(every)), change.every_ms)
+        }));
+        let ends = changes.iter().map(|change| change.sent.min(last)).chain([last]);
+        let periods =
+            starts.zip(ends).filter_map(|((from, every), until)| Some((from..until).step_by(every? as usize)));
+        let mut missing = periods.flatten().filter(|due| !completed.contains(due));
         let lost = missing.find(|due| !excused.iter().any(|(from, to)| (*from..=*to).contains(due)));
         drop(inner);
         if let Some(due) = lost {

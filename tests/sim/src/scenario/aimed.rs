@@ -37,6 +37,7 @@ pub const ALL: &[Scenario] = &[
     super::tolerated::DATABASE,
     Scenario { name: "crowd", cast: crowd, play: chaos, notices: &[] },
     capabilities::TIMERS,
+    capabilities::TIMER_CHANGES,
     capabilities::HOLD_SLEEPS,
     capabilities::SERVICES,
     capabilities::GROUPS,

@@ -5,12 +5,14 @@
 
 use std::time::Duration;
 
+use leaseward_raft::runtime::clock::ClockKind;
 use leaseward_state::internal::SafetyRule::{
     GroupStart, GroupStop, GroupWith, RestoreLeases, RestoreServers, RestoreTokens, Resume, ServiceDeactivate,
-    ServiceFence, TimerFence, TimerRetry, TokenRevoked, TokenRoles, TokenSessions,
+    ServiceFence, TimerChange, TimerFence, TimerRetry, TokenRevoked, TokenRoles, TokenSessions,
 };
+use leaseward_state::internal::{StopRun, TimerExtension};
 use leaseward_state::server::Wanted;
-use leaseward_state::timer::TimerCommand;
+use leaseward_state::timer::{Schedule, TimerCommand};
 use leaseward_state::{Command, TimerName};
 
 use super::{Scenario, everybody, machines, rivals};
@@ -19,7 +21,7 @@ use crate::clocks::{At, MS, SECOND};
 use crate::mutant::Mutant::Capability;
 use crate::stage::{Cast, Errand, Stage};
 use crate::workload::services::move_to;
-use crate::workload::work::{HELD, TIMER};
+use crate::workload::work::{EVERY_MS, HELD, TIMER};
 use crate::workload::{Workload, name};
 
 pub(super) const TIMERS: Scenario = Scenario {
@@ -28,6 +30,9 @@ pub(super) const TIMERS: Scenario = Scenario {
     play: timers,
     notices: &[Capability(TimerFence), Capability(TimerRetry), Capability(Resume)],
 };
+
+pub(super) const TIMER_CHANGES: Scenario =
+    Scenario { name: "timer-changes", cast: TIMERS.cast, play: timer_changes, notices: &[Capability(TimerChange)] };
 
 pub(super) const HOLD_SLEEPS: Scenario = Scenario {
     name: "hold-sleeps",
@@ -113,7 +118,7 @@ fn suspend_workers(stage: &mut Stage, what: &str) {
     }
 }
 
-/// A worker does not learn that its attempt was revoked. Then workers are suspended, and the leader dies.
+/// A worker does not learn that its attempt was revoked. Workers are suspended, runs are stopped, and the leader dies.
 fn timers(stage: &mut Stage) {
     stage.judge.make_work_endless(true);
     let worker = next_worker(stage, TIMER, None);
@@ -124,9 +129,63 @@ fn timers(stage: &mut Stage) {
     stage.run_for(50 * MS);
     stage.end_faults();
     suspend_workers(stage, TIMER);
+    stop_runs(stage);
     stage.judge.make_work_endless(false);
     stage.crash(stage.leader().unwrap_or_default(), true);
     stage.until_counted(&["timer runs completed"]);
+}
+
+/// Stops an endless run, and then one whose worker is cut off. A retry would never end, so a new run shows the stop.
+fn stop_runs(stage: &mut Stage) {
+    for is_cut in [false, true] {
+        let worker = next_worker(stage, TIMER, None);
+        stage.isolate(worker, stage.voters(), is_cut);
+        write(stage, StopRun { timer: name(TIMER) }.into());
+        stage.until_counted(&["timer runs started"]);
+        stage.run_for(100 * MS);
+    }
+    stage.end_faults();
+}
+
+/// Replaces the schedule, pauses and resumes, each behind a long run. The leader dies right after one of these changes.
+fn timer_changes(stage: &mut Stage) {
+    stage.until_counted(&["timer runs completed"]);
+    // Every program has declared the timer by then.
+    stage.run_for(SECOND);
+    let (timer, fatal) = (name::<TimerName>(TIMER), stage.world.draw(0, 3));
+    let other_ms = stage.world.draw(EVERY_MS + 1, 2 * EVERY_MS - 1);
+    for (step, every_ms) in (0..).zip([Some(other_ms), None, Some(other_ms), Some(EVERY_MS)]) {
+        stage.judge.make_work_endless(true);
+        let wait = stage.world.draw(2_100, 3_000);
+        stage.run_for(wait * MS);
+        stage.until("a leader is elected", WITHIN, |stage| stage.leader_state().is_some());
+        let Some(old) = stage.leader_state().and_then(|state| state.timer(&timer).cloned()) else { return };
+        let command = match every_ms {
+            Some(every_ms) if !old.paused => {
+                let (mut spec, mut added) = (old.spec.as_ref().clone(), TimerExtension::default());
+                (spec.schedule, added.random_delay_ms) = (Schedule::Every(every_ms), stage.world.draw(1, every_ms));
+                Command::from(TimerCommand::Put(timer.clone(), spec.into(), None)).extended(added, None)
+            }
+            _ => TimerCommand::SetPaused(timer.clone(), every_ms.is_none()).into(),
+        };
+        let leader = stage.leader().unwrap_or_default();
+        let sent = stage.world.machines[leader].host.clock_at(ClockKind::Wall, stage.world.now).as_millis() as u64;
+        write(stage, command);
+        stage.until("the timer changes", WITHIN, |stage| {
+            let new = stage.leader_state().and_then(|state| state.timer(&timer).cloned());
+            new.is_some_and(|new| (new.version, new.paused) != (old.version, old.paused))
+        });
+        let Some(state) = stage.leader_state() else { return };
+        stage.judge.timer_changed(sent, &state, every_ms);
+        if step == fatal {
+            stage.crash(leader, true);
+        }
+        stage.run_for(SECOND);
+        if every_ms.is_some() {
+            stage.judge.make_work_endless(false);
+            stage.until_counted(&["timer runs started"]);
+        }
+    }
 }
 
 fn hold_sleeps(stage: &mut Stage) {

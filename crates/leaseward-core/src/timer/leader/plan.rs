@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use leaseward_state::internal::ScheduleChange;
 use leaseward_state::limits::{TIMER_CATCH_UP_MAX, TIMER_RUNS_PER_AGENT_MAX};
 use leaseward_state::timer::{Misfire, Occurrence, Outcome, Run, Schedule, Skipped, Start, Step, Timer};
 use leaseward_state::{FencingToken, SessionId, State, TimerName, UnixMillis};
@@ -51,10 +52,14 @@ impl Planner {
         self.early_at.retain(|(name, next), _| state.timer(name).is_some_and(|timer| timer.next == Some(*next)));
         let mut round = Round { state, now, monotonic_ms, wake: UnixMillis(u64::MAX), assigned: BTreeMap::new() };
         let mut needs_step = |name: &TimerName, timer: &Timer| match planned(timer, now) {
+            _ if state.schedule_change(name).is_some() => true,
+            None if !timer.paused => true,
             _ if timer.running().is_some() => false,
             _ if timer.run.is_some() || timer.requested.is_some() => true,
-            next => next
-                .map_or(!timer.paused, |next| round.is_due(next) || self.is_due_early(&mut round, name, timer, next)),
+            next => next.is_some_and(|next| {
+                round.is_due(UnixMillis(next.0.saturating_add(state.timer_delay_ms(name, timer))))
+                    || self.is_due_early(&mut round, name, timer, next)
+            }),
         };
         let mut waiting: Vec<_> = state.timers().filter(|(name, timer)| needs_step(name, timer)).collect();
         // Workers and log entries are limited, so the order must not starve a timer.
@@ -65,6 +70,9 @@ impl Planner {
 
     fn step(&mut self, round: &mut Round<'_>, name: &TimerName, timer: &Timer) -> Option<Step> {
         let mut step = Step { timer: name.clone(), seen: timer.modified, next: None, skipped: None, start: None };
+        if let Some(change) = round.state.schedule_change(name) {
+            return self.follow_change(step, timer, change, round.now);
+        }
         let first = planned(timer, round.now);
         if first.is_none() && !timer.paused {
             step.next = Some(self.calendar(name, timer)?.after(round.now).next()?);
@@ -81,10 +89,12 @@ impl Planner {
             }
             (None, None) => {
                 let (first, calendar) = (first?, self.calendar(name, timer)?);
-                let due = choose(&calendar, timer.spec.misfire, first, round.now);
-                step.next = Some(calendar.after(due.unwrap_or(round.now)).next()?);
+                // The random delay does not make a run late.
+                let now = UnixMillis(round.now.0.saturating_sub(round.state.timer_delay_ms(name, timer)));
+                let due = choose(&calendar, timer.spec.misfire, first, now);
+                step.next = Some(calendar.after(due.unwrap_or(now)).next()?);
                 step.skipped = (due != Some(first)).then(|| {
-                    let last = calendar.until(due.map_or(round.now, |due| UnixMillis(due.0 - 1))).next();
+                    let last = calendar.until(due.map_or(now, |due| UnixMillis(due.0 - 1))).next();
                     let last = last.map_or(first, |last| last.max(first));
                     Skipped { first, last, count: calendar.count(first, last) }
                 });
@@ -93,6 +103,29 @@ impl Planner {
         };
         *round.assigned.entry(worker).or_default() += usize::from(occurrence.is_some());
         Some(Step { start: occurrence.map(|occurrence| Start { occurrence, worker }), ..step })
+    }
+
+    /// Records the overdue runs of an ended schedule, or else starts the current one. Neither needs a worker.
+    fn follow_change(
+        &mut self,
+        mut step: Step,
+        timer: &Timer,
+        change: &ScheduleChange,
+        now: UnixMillis,
+    ) -> Option<Step> {
+        if let Some(ended) = change.ended.first() {
+            let uncounted = Some(Skipped { first: ended.from, last: ended.until, count: None });
+            step.skipped =
+                Calendar::new(&ended.schedule).map_or(uncounted, |old| due_within(&old, ended.from, ended.until));
+        } else if !timer.paused {
+            let calendar = self.calendar(&step.timer, timer)?;
+            // No quorum has checked the clock that stamped the change, so a distant stamp must not start or hold a run.
+            let is_recent = change.from.0.abs_diff(now.0) <= LATE_MS_MAX;
+            let start = if is_recent { UnixMillis(change.from.0.saturating_sub(1)) } else { now };
+            step.skipped = due_within(&calendar, change.from, start);
+            step.next = Some(calendar.after(start).next()?);
+        }
+        Some(step)
     }
 
     /// Returns whether a timer has waited a whole interval for a due time from which the clock was set back.
@@ -158,6 +191,13 @@ impl Round<'_> {
 /// Returns a timer's next due time, unless it comes from a replaced schedule or a clock that was far ahead.
 fn planned(timer: &Timer, now: UnixMillis) -> Option<UnixMillis> {
     timer.next.filter(|next| (!timer.rescheduled || *next <= now) && timer.planned_at.0 <= now.0 + SET_BACK_MS_MAX)
+}
+
+/// Returns the due times in a period, including both ends.
+fn due_within(calendar: &Calendar, from: UnixMillis, until: UnixMillis) -> Option<Skipped> {
+    let first = calendar.after(UnixMillis(from.0.saturating_sub(1))).next().filter(|first| *first <= until)?;
+    let last = calendar.until(until).next().map_or(first, |last| last.max(first));
+    Some(Skipped { first, last, count: calendar.count(first, last) })
 }
 
 /// Chooses the run to start among the due times from `first` to `now`. Earlier ones are skipped.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::changes::advance_change;
 use super::store_timer;
 use crate::event::Event;
 use crate::lease::apply::{end_grant, grant_lease};
@@ -33,6 +34,7 @@ pub(super) fn advance_timer(state: &mut State, step: &Step, now: UnixMillis) -> 
     if let Some(skipped) = step.skipped {
         record_timer_entry(state, name, &mut timer, HistoryEntry::Skipped(skipped));
     }
+    advance_change(state, name);
     if step.next.is_some() {
         (timer.next, timer.planned_at, timer.rescheduled) = (step.next, now, false);
     }

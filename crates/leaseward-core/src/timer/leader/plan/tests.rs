@@ -2,15 +2,15 @@
 
 use leaseward_state::audit::Principal;
 use leaseward_state::command::OpenMachine;
-use leaseward_state::feature::FEATURE_LEVEL;
-use leaseward_state::internal::{Poll, Respond, StopRun, TimerStopsPoll};
+use leaseward_state::feature::{FEATURE_LEVEL, KEYS};
+use leaseward_state::internal::{Orders, Poll, Respond, StopRun, TimerExtension, TimerPoll, TimerStopsPoll};
 use leaseward_state::lease::LeaseState;
 use leaseward_state::machine::{Cordon, MachineProfile};
 use leaseward_state::record::{Record, RecordKey};
 use leaseward_state::server::FenceLevel;
 use leaseward_state::session::Incarnation;
 use leaseward_state::timer::{Attempt, AttemptReport, HistoryEntry, Schedule, TimerCommand, TimerSpec};
-use leaseward_state::{ClusterMillis, Command, Entry, Reply, Term};
+use leaseward_state::{ClusterMillis, Command, Entry, Reply, Revision, Term};
 
 use super::*;
 
@@ -25,6 +25,8 @@ struct World {
     planner: Planner,
     /// How far the wall clock was stepped.
     step_ms: i64,
+    /// The stamp of the next entry.
+    now: u64,
 }
 
 fn name() -> TimerName {
@@ -33,10 +35,14 @@ fn name() -> TimerName {
 
 impl World {
     fn new(change: impl FnOnce(&mut TimerSpec)) -> Self {
+        Self::at_level(FEATURE_LEVEL, change)
+    }
+
+    fn at_level(level: u32, change: impl FnOnce(&mut TimerSpec)) -> Self {
         let (mut world, mut spec) = (Self::default(), TimerSpec::new(Schedule::Every(HOUR)));
         spec.command = vec!["true".into()];
         change(&mut spec);
-        world.apply(Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: TERM });
+        world.apply(Command::RaiseFeatureLevel { to: level, term: TERM });
         assert_eq!(world.apply(TimerCommand::Put(name(), spec.into(), None)), Reply::Version(1));
         world.join("m1", FenceLevel::F1);
         world.join("m2", FenceLevel::F2);
@@ -59,7 +65,7 @@ impl World {
     /// Applies a command, and continues from the stored records.
     fn apply(&mut self, command: impl Into<Command>) -> Reply {
         let (revision, request) = (self.state.revision().next(), command.into().into());
-        let entry = Entry { revision, term: TERM, at: UnixMillis(0), elapsed: ClusterMillis(0), request };
+        let entry = Entry { revision, term: TERM, at: UnixMillis(self.now), elapsed: ClusterMillis(self.now), request };
         let reply = self.state.apply(&entry).reply;
         for key in self.state.take_touched() {
             self.stored.remove(&key);
@@ -73,6 +79,34 @@ impl World {
     fn plan(&mut self, now: u64) -> TimerCommand {
         let (monotonic_ms, now) = (now, UnixMillis(now.saturating_add_signed(self.step_ms)));
         TimerCommand::Advance { steps: self.planner.plan(&self.state, now, monotonic_ms).0, now, term: TERM }
+    }
+
+    fn put(&self, schedule: Schedule) -> Command {
+        let mut spec = self.state.timer(&name()).unwrap().spec.as_ref().clone();
+        spec.schedule = schedule;
+        TimerCommand::Put(name(), spec.into(), None).into()
+    }
+
+    fn apply_at(&mut self, now: u64, command: impl Into<Command>) {
+        self.now = now;
+        assert!(!matches!(self.apply(command), Reply::Refused(_)));
+    }
+
+    /// Lets the leader process all changes.
+    fn settle(&mut self, now: u64) {
+        for _ in 0..4 {
+            assert_eq!(self.start(now), None);
+        }
+        assert_eq!(self.planner.plan(&self.state, UnixMillis(now), now).0, []);
+    }
+
+    /// Returns the first hour, the last hour and the count of each skip.
+    fn skips(&self) -> Vec<[u64; 3]> {
+        let hours = |entry: &HistoryEntry| match entry {
+            HistoryEntry::Skipped(it) => Some([it.first.0 / HOUR, it.last.0 / HOUR, it.count.unwrap()]),
+            HistoryEntry::Attempt { .. } => None,
+        };
+        self.state.timer_history(&name()).filter_map(hours).collect()
     }
 
     fn running(&self) -> Option<Attempt> {
@@ -259,9 +293,10 @@ fn retries_are_delayed_and_limited_and_never_disable_the_timer() {
 fn pause_allows_manual_runs_and_is_not_caught_up_on() {
     let mut world = World::new(|spec| spec.misfire = Misfire::RunAll);
     world.apply(TimerCommand::SetPaused(name(), true));
+    world.settle(0);
     world.apply(TimerCommand::Trigger(name()));
     assert_eq!(world.catch_up(5 * HOUR), [0]);
-    world.apply(TimerCommand::SetPaused(name(), false));
+    world.apply_at(5 * HOUR, TimerCommand::SetPaused(name(), false));
     assert_eq!((world.catch_up(5 * HOUR), world.catch_up(6 * HOUR)), (vec![], vec![6]));
 }
 
@@ -311,12 +346,10 @@ fn only_its_own_machine_ends_an_attempt_and_programs_define_no_commands() {
 }
 
 #[test]
-fn new_schedule_applies_at_once_but_keeps_an_overdue_run() {
+fn new_schedule_keeps_an_overdue_run_in_an_older_cluster() {
     for (now, runs) in [(HOUR - 1, vec![]), (HOUR + 1, vec![1])] {
-        let mut world = World::new(|_| ());
-        let mut spec = world.state.timer(&name()).unwrap().spec.as_ref().clone();
-        spec.schedule = Schedule::Every(5 * HOUR);
-        world.apply(TimerCommand::Put(name(), spec.into(), None));
+        let mut world = World::at_level(KEYS, |_| ());
+        world.apply(world.put(Schedule::Every(5 * HOUR)));
         assert_eq!([now, 4 * HOUR, 5 * HOUR].map(|now| world.catch_up(now)), [runs, vec![], vec![5]]);
     }
 }
@@ -330,4 +363,62 @@ fn operators_grace_survives_a_programs_restart_and_delays_a_restore() {
     };
     world.apply(TimerCommand::Offer { session, sequence: 0, timers: [name()].into() });
     assert_eq!(crate::voter::backup::restore::copies_end_within(&world.state).as_secs(), 90);
+}
+
+#[test]
+fn new_schedule_during_a_run_starts_nothing_of_the_old_one() {
+    let cron = Schedule::Cron { expression: "0 * * * *".into(), time_zone: "UTC".into() };
+    for (level, hour, skips) in [(KEYS, 1, vec![]), (FEATURE_LEVEL, 1, vec![]), (FEATURE_LEVEL, 4, vec![[2, 4, 3]])] {
+        let mut world = World::at_level(level, |spec| (spec.misfire, spec.schedule) = (Misfire::RunAll, cron.clone()));
+        world.start(HOUR).unwrap();
+        world.apply_at(hour * HOUR + 1, world.put(Schedule::Every(3 * HOUR)));
+        world.settle(hour * HOUR + 1);
+        world.apply(world.report(Outcome::Succeeded));
+        let runs: Vec<_> = [3, 6, 9].into_iter().filter(|due| *due > hour).collect();
+        assert_eq!((world.catch_up(10 * HOUR), world.skips()), (runs, skips));
+    }
+}
+
+#[test]
+fn pause_and_resume_during_a_run_account_for_every_due_time() {
+    for is_prompt in [true, false] {
+        let mut world = World::new(|spec| spec.misfire = Misfire::RunAll);
+        world.start(HOUR).unwrap();
+        for (hour, paused) in [(3, true), (5, false), (6, true), (8, false)] {
+            world.apply_at(hour * HOUR + 1, TimerCommand::SetPaused(name(), paused));
+            if is_prompt || hour == 8 {
+                world.settle(hour * HOUR + 1);
+            }
+        }
+        world.apply(world.report(Outcome::Succeeded));
+        assert_eq!((world.catch_up(10 * HOUR), world.skips()), (vec![9, 10], vec![[2, 3, 2], [6, 6, 1]]));
+    }
+}
+
+#[test]
+fn run_that_is_due_before_the_leader_sees_the_change_is_not_lost() {
+    for (now, runs, skips) in [(2 * HOUR + 5_000, vec![2], vec![]), (5 * HOUR, vec![], vec![[2, 4, 2]])] {
+        let mut world = World::new(|_| ());
+        world.catch_up(HOUR);
+        world.apply_at(2 * HOUR - 1, world.put(Schedule::Every(2 * HOUR)));
+        assert_eq!((world.start(now), world.catch_up(now), world.skips()), (None, runs, skips));
+    }
+}
+
+#[test]
+fn random_delay_spreads_runs_survives_a_leader_change_and_skips_none() {
+    let (mut world, mut added) = (World::new(|spec| spec.misfire = Misfire::Skip), TimerExtension::default());
+    added.random_delay_ms = HOUR;
+    world.apply(world.put(Schedule::Every(HOUR)).extended(added, None));
+    let mut quarters = [0; 4];
+    for hour in 1..=80 {
+        let start = world.planner.plan(&world.state, UnixMillis(hour * HOUR - 1), 0).1.0;
+        quarters[((start - hour * HOUR) * 4 / HOUR) as usize] += 1;
+        world.planner = Planner::default();
+        assert_eq!((world.start(start - 1), world.catch_up(start)), (None, vec![hour]));
+    }
+    assert!(quarters.iter().all(|count| *count >= 10), "{quarters:?}");
+    world.apply(TimerCommand::Trigger(name()));
+    world.start(81 * HOUR).unwrap();
+    assert!(!TimerPoll(world.session(), Revision(0)).respond(&world.state).into_released().has_withheld());
 }
