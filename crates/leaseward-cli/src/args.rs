@@ -194,8 +194,8 @@ pub(crate) enum Command {
             leaseward wait config/app=synced@1 --timeout 1m")]
     Wait {
         /// Condition to wait for: server/NAME=PHASE (such as running or stopped), config/SET=synced[@VERSION],
-        /// service/NAME=PHASE (such as active), timer/NAME=STATE (scheduled, running, retrying, waiting or paused),
-        /// lease/NAME=free, lease/NAME=held, cluster=healthy, or op/ID for the end of an operation.
+        /// service/NAME=PHASE (such as active), timer/NAME=STATE (scheduled, running, stopping, retrying, waiting or
+        /// paused), lease/NAME=free, lease/NAME=held, cluster=healthy, or op/ID for the end of an operation.
         condition: String,
     },
     /// Run a command while holding a lease, and stop it if the lease is lost.

@@ -34,7 +34,6 @@ use self::spec::TimerExtension;
 use crate::doc::document;
 use crate::feature::TEMPLATE_INPUTS;
 use crate::name::{MachineName, TimerName};
-use crate::record::stored::DocRow;
 use crate::server::Exit;
 use crate::table::Table;
 use crate::token::{FencingToken, Revision, SessionId, UnixMillis};
@@ -224,11 +223,6 @@ document! {
         /// The last attempt of each. The next stop removes those that have left the history.
         attempts: BTreeSet<FencingToken> = since TEMPLATE_INPUTS,
     }
-}
-
-impl DocRow for StoppedRuns {
-    const TABLE: &str = "timer_stops";
-    type Key = TimerName;
 }
 
 /// The timers' part of the state.

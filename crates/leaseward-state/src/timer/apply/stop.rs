@@ -9,9 +9,15 @@ use super::{find_timer, store_timer};
 use crate::command::{Outcome, Reply};
 use crate::lease::Lease;
 use crate::name::TimerName;
+use crate::record::stored::DocRow;
 use crate::state::State;
 use crate::timer::{HistoryEntry, StoppedRuns, Timer};
 use crate::token::FencingToken;
+
+impl DocRow for StoppedRuns {
+    const TABLE: &str = "timer_stops";
+    type Key = TimerName;
+}
 
 pub(crate) fn stop_run(state: &mut State, name: &TimerName) -> Outcome {
     let timer = find_timer(state, name)?;
