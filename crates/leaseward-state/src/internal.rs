@@ -33,7 +33,6 @@ pub use crate::standby::query::Standby;
 pub use crate::standby::spec::StandbyCheck;
 pub use crate::timer::change::{EndedSchedule, ScheduleChange};
 pub use crate::timer::command::StopRun;
-pub use crate::timer::poll::TimerPoll;
 pub use crate::timer::poll::{TimerPoll, TimerStopsPoll};
 pub use crate::timer::spec::TimerExtension;
 
