@@ -100,7 +100,9 @@ pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Ne
             let to_see = set.and_then(|set| set.parse().ok()).map_or(Permission::Operate, Permission::Publish);
             let hides = state.tls().trust.restricts_reads && request.method().is_safe() && !caller.token.may(&to_see);
             // A value must arrive unchanged, whatever text it contains.
-            let hides = hides && !request.uri().path().starts_with("/v1/kv/");
+            let path = request.uri().path();
+            let is_inputs = set.is_some() && path.split('/').nth(4) == Some("inputs");
+            let hides = hides && !path.starts_with("/v1/kv/") && !is_inputs;
             let response = while_allowed(&api, Some(&caller), since, request, next).await;
             if hides { hook_output::hide(response) } else { response }
         }

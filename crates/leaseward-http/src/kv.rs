@@ -8,6 +8,6 @@
 
 pub(crate) mod import;
 pub(crate) mod model;
-mod request;
+pub(crate) mod request;
 pub(crate) mod routes;
 pub(crate) mod view;

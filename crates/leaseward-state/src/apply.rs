@@ -16,6 +16,7 @@ use crate::command::{Command, Condition, Entry, Outcome, Reply};
 use crate::config::apply::program::report_program;
 use crate::config::apply::rollout::{pin_set, put_set, resync, steer_rollout, step_rollout};
 use crate::config::apply::{publish_sets, remove_set, report_sync};
+use crate::config::inputs::rights::record_publisher;
 use crate::event::Event;
 use crate::extension::Extension;
 use crate::kv::apply::apply_kv;
@@ -266,6 +267,7 @@ fn apply_as(
     events: &mut Vec<Event>,
 ) -> Outcome {
     state.authorize(principal, command)?;
+    state.check_publisher(principal, command)?;
     let opens_session = matches!(command.info(), CommandInfo { proposer: Proposer::Client(_), ttl_ms: Some(_), .. });
     if opens_session && matches!(principal, Principal::Member(_) | Principal::Program(_)) {
         // Holders leave sessions for machines, and everyone else leaves some for holders.
@@ -285,6 +287,7 @@ fn apply_as(
         Command::Resync { .. } => events.extend(command.actions().into_iter().map(Event::Requested)),
         _ => {}
     }
+    record_publisher(state, principal, command);
     record_audit(state, principal, command.actions());
     Ok(reply)
 }

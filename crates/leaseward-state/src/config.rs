@@ -14,12 +14,15 @@
 //! 4. `apply/rollout.rs` starts, advances or rolls back its rollout.
 //! 5. `query.rs` decides which version each member should have.
 //! 6. `apply.rs` records the members' reports, and `apply/program.rs` those of programs.
+//!
+//! `inputs.rs` gives templates the cluster's machines, servers, services and keys.
 
 pub(crate) mod apply;
 pub(crate) mod command;
 pub mod delta;
 pub(crate) mod extension;
 pub mod hook;
+pub(crate) mod inputs;
 pub mod links;
 pub mod program;
 mod query;
@@ -540,6 +543,7 @@ pub use render_inputs as terms;
 pub(crate) struct Config {
     sets: Sets,
     extensions: Table<SetName, Arc<SetExtension>>,
+    rights: Table<(SetName, Digest), Arc<inputs::rights::PublisherRights>>,
     removed: Table<SetName, ForgottenSet>,
     syncs: Table<(SetName, MachineName), MemberReport>,
     programs: Table<SessionId, Arc<ProgramSync>>,

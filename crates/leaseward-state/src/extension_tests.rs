@@ -43,7 +43,7 @@ fn puts(example: bool) -> [(Command, Extension); 4] {
         (server, Extension::Server(ServerExtension { example, ..ServerExtension::default() })),
         (service, Extension::Service(ServiceExtension { example, ..ServiceExtension::default() })),
         (timer.into(), Extension::Timer(TimerExtension { example, ..TimerExtension::default() })),
-        (set, Extension::Set(SetExtension { example })),
+        (set, Extension::Set(SetExtension { example, ..SetExtension::default() })),
     ]
 }
 

@@ -165,7 +165,6 @@ pub const REPLICAS: u32 = 24;
 #[doc(hidden)]
 pub const KEYS: u32 = 25;
 
-/// From this level on, config sets have variables, their templates may read the cluster, and timer runs can be stopped
-/// and delayed at random.
+/// From this level on, templates may read the cluster, and timer runs can be stopped and delayed at random.
 #[doc(hidden)]
 pub const TEMPLATE_INPUTS: u32 = 26;

@@ -4,6 +4,8 @@ pub use crate::access::command::{CreateKeyToken, KEYS_ROLE};
 pub use crate::code::{CodedError, is_temporary_rejection};
 pub use crate::command::named::{create_token, is_key_traffic};
 pub use crate::config::extension::SetExtension;
+pub use crate::config::inputs::poll::{InputsPoll, InputsView};
+pub use crate::config::inputs::{InputReads, KeysFault, MachineInput, PlacedInput, TableReads, TemplateInputs};
 pub use crate::doc::{Doc, Document, RawDoc};
 pub use crate::extended::{Extended, Extensions, Orders};
 pub use crate::extension::Extension;

@@ -9,7 +9,8 @@ use serde::de::DeserializeOwned;
 use crate::audit::Principal;
 use crate::doc::from_cbor;
 use crate::kv::is_key_table;
-use crate::name::{LeaseName, MachineName};
+use crate::kv::spec::Bytes;
+use crate::name::{LeaseName, MachineName, ServerName, ServiceName};
 use crate::record::RecordKey;
 use crate::state::State;
 use crate::token::SessionId;
@@ -33,6 +34,11 @@ pub trait Poll: Send + Sync {
     /// Returns the parts of the state that it waits on.
     fn topics(&self) -> Vec<Topic> {
         Vec::new()
+    }
+
+    /// Returns fewer topics, if they suffice from this state on until there is news.
+    fn topics_in(&self, _: &State) -> Vec<Topic> {
+        self.topics()
     }
 
     /// Returns whether to respond now. Otherwise the node waits, for ten seconds at most.
@@ -62,6 +68,16 @@ pub trait Respond: Poll {
 pub enum Topic {
     /// One machine.
     Machine(MachineName),
+    /// All machines.
+    Machines,
+    /// One server.
+    Server(ServerName),
+    /// All servers.
+    Servers,
+    /// One service.
+    Service(ServiceName),
+    /// All services.
+    Services,
     /// One session.
     Session(SessionId),
     /// One lease.
@@ -76,6 +92,8 @@ pub enum Topic {
     Table(Box<str>),
     /// The key-value store.
     Keys,
+    /// The keys with this prefix. A record's key does not name them, so [`Topic::of`] never returns it.
+    KeysUnder(Bytes),
     /// Everything that an acquire, a release or a write of keys leaves unchanged.
     Objects,
 }
@@ -83,19 +101,28 @@ pub enum Topic {
 impl Topic {
     /// Returns the topics that contain a record.
     #[must_use]
-    pub fn of(key: &RecordKey) -> [Option<Self>; 2] {
+    pub fn of(key: &RecordKey) -> [Option<Self>; 3] {
         let object = Some(Self::Objects);
-        match key {
+        let table = match key {
+            RecordKey::Machine(_) => Some(Self::Machines),
+            RecordKey::Server(_) => Some(Self::Servers),
+            RecordKey::Service(_) => Some(Self::Services),
+            _ => None,
+        };
+        let [own, object] = match key {
             RecordKey::Meta | RecordKey::Answer(_) | RecordKey::Ledger(..) => [None, None],
             RecordKey::Session(id) => [Some(Self::Session(*id)), None],
             RecordKey::Lease(name) => [Some(Self::Lease(name.clone())), None],
             RecordKey::Machine(name) => [Some(Self::Machine(name.clone())), object],
+            RecordKey::Server(name) => [Some(Self::Server(name.clone())), object],
+            RecordKey::Service(name) => [Some(Self::Service(name.clone())), object],
             RecordKey::Set(_) => [Some(Self::Sets), object],
             RecordKey::Timer(_) => [Some(Self::Timers), object],
             RecordKey::Access => [Some(Self::Tokens), object],
             RecordKey::Doc(table, _) if is_key_table(table) => [Some(Self::Keys), None],
             RecordKey::Doc(table, _) => [Some(Self::Table(table.clone())), object],
             _ => [None, object],
-        }
+        };
+        [own, table, object]
     }
 }

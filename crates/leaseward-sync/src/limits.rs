@@ -228,6 +228,12 @@ pub const SAID_WITHIN: Duration = Duration::from_secs(1);
 /// Maximum bytes of rendered or decrypted files per version. They are held in memory.
 pub const RENDERED_BYTES_MAX: u64 = 256 << 20;
 
+/// The size of a set's variables, in bytes. The agent parses them in its own process.
+pub(crate) const VARS_BYTES_MAX: usize = 1 << 20;
+
+/// Levels of tables and arrays in a variable. It keeps their recursive conversions within the stack.
+pub(crate) const VARS_DEPTH_MAX: usize = 16;
+
 /// Maximum engine instructions per template. An endless loop fails quickly, and identically on all members.
 pub const TEMPLATE_STEPS_MAX: u64 = 1_000_000;
 

@@ -86,3 +86,34 @@ async fn administrative_writes_name_their_principal_once() {
     );
     site.works("for it in machine/n1 lease/job; do leaseward events --for $it | grep -F '[token:ops]'; done");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn templates_read_keys_only_with_the_right_of_their_publisher() {
+    let mut site = Site::new().await;
+    site.init("").await;
+    site.join("m1", "member").await;
+    site.works("leaseward token create ci --role publisher:lb --to ci; leaseward config policy lb templates=true");
+    site.works(
+        "leaseward token create kv --role publisher:lb --role keys:app/ --to kv; leaseward kv put app/a hunter2",
+    );
+    site.works(r#"mkdir t; echo '{{ keys["app/a"] }} {{ vars.n + 1 }}' >t/a.tmpl; echo n=1 >t/@vars.toml"#);
+    site.fails("leaseward --token-file ci config publish lb --from t", "outside the policy");
+    site.works("leaseward config policy lb keys=app/");
+    site.until("leaseward config monitor lb -o json | grep keys:app/").await;
+    for write in ["put lb b --text b", "rollback lb --to 1"] {
+        site.fails(&format!("leaseward --token-file ci config {write}"), "LW0403");
+    }
+    for (token, query, sees) in [("ci", "", false), ("kv", "", true), ("kv", "?version=1", false)] {
+        let inputs = site.works(&format!("leaseward --token-file {token} api GET /v1/configs/lb/inputs{query}"));
+        assert_eq!(inputs.contains("hunter2"), sees, "{inputs}");
+    }
+    for (write, expected) in [
+        ("--token-file kv config rollback lb --to 1", "hunter2 2"),
+        ("kv put app/a next", "next 2"),
+        ("config put lb @vars.toml --text n=5", "next 6"),
+        ("config rollback lb --to 2", "next 2"),
+    ] {
+        site.works(&format!("leaseward {write}"));
+        site.until(&format!("grep -x '{expected}' m1/agent/config/lb/a")).await;
+    }
+}

@@ -6,6 +6,7 @@ mod churn;
 mod disks;
 mod divergence;
 mod elections;
+mod inputs;
 mod keys;
 mod replicas;
 mod tolerated;

@@ -66,6 +66,12 @@ pub(super) async fn policy(
             toml::to_string(&table).map_err(|error| refused(error.to_string()))?
         }
     };
+    if text.parse::<toml::Table>().is_ok_and(|table| table.contains_key("vars")) {
+        let what = "`vars` is not a policy key: variables are versioned with the set, in its file @vars.toml";
+        return Err(
+            Diagnostic::new(Code::UnknownKey, what).hint("write lines such as `port = 8080` there, and publish")
+        );
+    }
     let policy = SetPolicy::from_toml(&text).map_err(diagnostic)?;
     if let Some(file) = file
         && text.parse::<toml::Table>().is_ok_and(|table| table.is_empty())
@@ -112,6 +118,12 @@ fn assign(table: &mut toml::Table, pair: &str) -> Result<(), Diagnostic> {
         // A numeric user ID is a string, like a user name.
         .filter(|value| !matches!(key, "owner" | "check.user" | "reload.user") || !value.is_integer())
         .unwrap_or_else(|| Value::String(text.to_owned()));
+    let value = match value {
+        Value::String(list) if key == "keys" && !list.starts_with('[') => {
+            list.split(',').map(str::trim).collect::<Vec<_>>().into()
+        }
+        other => other,
+    };
     let mut at = table;
     let mut parts = key.split('.').peekable();
     while let Some(part) = parts.next() {

@@ -77,9 +77,13 @@ impl Caller {
         }
         state.needs(command).iter().try_for_each(|need| self.may(need))?;
         match self.token() {
-            Some((name, _)) => state
-                .check_owner(&Principal::Token(name), command)
-                .map_err(|refusal| problem::of_refusal(&refusal, state).into()),
+            Some((name, _)) => {
+                let who = Principal::Token(name);
+                state
+                    .check_owner(&who, command)
+                    .and_then(|()| state.check_publisher(&who, command))
+                    .map_err(|refusal| problem::of_refusal(&refusal, state).into())
+            }
             None if state.disturbs_agents(command) => self.may(&Permission::Operate),
             None => Ok(()),
         }

@@ -3,6 +3,7 @@
 mod adopt;
 mod blobs;
 mod changes;
+mod inputs;
 mod patches;
 mod policy;
 pub(crate) mod publish;
@@ -46,6 +47,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .merge(publish::routes())
         .merge(adopt::routes())
         .merge(changes::routes())
+        .merge(inputs::routes())
         .merge(policy::routes())
         .merge(blobs::routes())
         .merge(patches::routes())

@@ -45,8 +45,11 @@ pub struct SetPolicy {
     pub overlays: bool,
     /// Whether publishing a directory preserves the `user.*` extended attributes of its files.
     pub xattrs: bool,
-    /// Whether `.tmpl` files are rendered with the machine's name and labels.
+    /// Whether `.tmpl` files are rendered on each member, and again when something that they read changes.
     pub templates: bool,
+    /// The prefixes of the keys that templates may read. A publisher needs the right to each.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) keys: Vec<String>,
     /// The fingerprint of the key that every file is encrypted with.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
@@ -257,6 +260,7 @@ impl From<&SetSpec> for SetPolicy {
             links: (Links::of(&spec.ignore) == Links::Any).then_some(LinksWord::Any),
             overlays: spec.overlays,
             templates: spec.templates,
+            keys: Vec::new(),
             key: spec.key.clone(),
             owner: spec.owner.clone(),
             drain: match spec.drain {
@@ -319,12 +323,14 @@ impl From<&SetPolicy> for SetSpec {
 impl SetPolicy {
     /// Returns the stored spec and its extension. Convert a new key here and in `from_stored`.
     pub(crate) fn to_stored(&self) -> (SetSpec, SetExtension) {
-        (self.into(), SetExtension::default())
+        let mut added = SetExtension::default();
+        added.keys.clone_from(&self.keys);
+        (self.into(), added)
     }
 
     /// Returns the written form of a stored spec and its extension.
-    pub(crate) fn from_stored(spec: &SetSpec, _added: Option<&SetExtension>) -> Self {
-        spec.into()
+    pub(crate) fn from_stored(spec: &SetSpec, added: Option<&SetExtension>) -> Self {
+        Self { keys: added.map(|added| added.keys.clone()).unwrap_or_default(), ..spec.into() }
     }
 
     /// Returns where the set's symbolic links may lead.
@@ -362,6 +368,7 @@ impl SetPolicy {
             (self.check.is_none(), r#"check = { command = ["nginx", "-t"], timeout = "30s" }"#),
             (self.reload.is_none(), r#"reload = { server = "web", command = ["nginx", "-s", "reload"] }"#),
             (self.key.is_none(), r#"key = "FINGERPRINT""#),
+            (self.templates && self.keys.is_empty(), r#"keys = ["app/"]"#),
             (self.owner.is_none(), r#"owner = "user:group""#),
             (self.quota.is_none(), "quota = 100000000"),
         ];

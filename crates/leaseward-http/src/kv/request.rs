@@ -18,7 +18,7 @@ use crate::api::Api;
 use crate::problem;
 use crate::response::Fault;
 
-pub(super) struct KeyRequest {
+pub(crate) struct KeyRequest {
     query: String,
     token: Option<TokenName>,
     source: Source,
@@ -56,7 +56,7 @@ impl KeyRequest {
     }
 
     /// Refuses a caller that may not access every key of the range.
-    pub(super) fn check(&self, api: &Api, state: &State, keys: &KeyRange) -> Result<(), Fault> {
+    pub(crate) fn check(&self, api: &Api, state: &State, keys: &KeyRange) -> Result<(), Fault> {
         let why = match (&self.token, self.source.origin()) {
             _ if matches!(self.source, Source::Socket(_)) => return Ok(()),
             (Some(token), _) if !state.key_access(token).covers(keys) => {

@@ -253,11 +253,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         I::IntoIter: OptionalSend,
     {
         let (mut changes, mut answers) = (Vec::new(), Vec::new());
+        let next_key_revision = self.state.kv().revision() + 1;
         for entry in entries {
             answers.push(self.apply_one(entry, &mut changes).await);
         }
         let state = self.publish();
         self.waker.wake(&changes);
+        self.waker.wake_keys(state.kv(), next_key_revision);
         self.store.update(state, self.applied.clone(), Some(changes));
         Ok(answers)
     }

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use leaseward_state::State;
 pub(crate) use leaseward_state::internal::Topic;
+use leaseward_state::internal::kv::{Bytes, KvStore};
 use leaseward_state::record::RecordKey;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
@@ -24,6 +25,24 @@ pub(crate) struct Wakeups(Arc<Mutex<Subscribers>>);
 struct Subscribers {
     last_id: u64,
     all: BTreeMap<(Topic, u64), Arc<Notify>>,
+}
+
+impl Subscribers {
+    fn wake(&self, topic: Topic) {
+        self.all.range((topic.clone(), 0)..(topic, u64::MAX)).for_each(|(_, signal)| signal.notify_one());
+    }
+
+    /// Returns the subscribed prefixes of a key, longest first. Each step skips all others up to a shorter prefix.
+    fn prefixes_of(&self, key: &Bytes) -> Vec<&Bytes> {
+        let (mut found, mut below) = (Vec::new(), (Topic::KeysUnder(key.clone()), u64::MAX));
+        while let Some(((Topic::KeysUnder(nearest), _), _)) = self.all.range(..below).next_back() {
+            let common = nearest.iter().zip(key.iter()).take_while(|(a, b)| a == b).count();
+            let is_prefix = common == nearest.len();
+            found.extend(is_prefix.then_some(nearest));
+            below = (Topic::KeysUnder(Bytes::from(&key[..common])), if is_prefix { 0 } else { u64::MAX });
+        }
+        found
+    }
 }
 
 impl Wakeups {
@@ -49,8 +68,22 @@ impl Waker {
         let topics: BTreeSet<_> = touched.iter().flat_map(Topic::of).flatten().collect();
         let subscribers = self.0.lock();
         for topic in topics {
-            subscribers.all.range((topic.clone(), 0)..(topic, u64::MAX)).for_each(|(_, signal)| signal.notify_one());
+            subscribers.wake(topic);
         }
+    }
+
+    /// Wakes the subscribers of the prefixes under which a key has changed, from this revision of the store on.
+    pub(crate) fn wake_keys(&self, store: &KvStore, from: i64) {
+        if store.revision() < from {
+            return;
+        }
+        let subscribers = self.0.lock();
+        // An import leaves no history of its changes.
+        let Ok(changes) = store.live_history(from) else {
+            return subscribers.all.values().for_each(|signal| signal.notify_one());
+        };
+        let prefixes: BTreeSet<_> = changes.flat_map(|kv| subscribers.prefixes_of(&kv.key)).collect();
+        prefixes.into_iter().for_each(|prefix| subscribers.wake(Topic::KeysUnder(prefix.clone())));
     }
 
     pub(crate) fn wake_all(&self) {
@@ -119,6 +152,20 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
+
+    #[test]
+    fn a_key_finds_exactly_its_subscribed_prefixes() {
+        let prefixes = ["", "a", "a/", "a/a", "a/b", "a/b/c", "ab", "b/"];
+        let topics = prefixes.map(|prefix| Topic::KeysUnder(prefix.into()));
+        let (wakeups, published) = (Wakeups::default(), watch::channel(Published::default()).1);
+        let _held = [Topic::Keys, Topic::Objects]
+            .map(|other| wakeups.subscribe(published.clone(), [&topics[..], &[other]].concat()));
+        for key in ["0", "a", "a/b", "a/b/d", "a/z", "b", "b/x", "z"] {
+            let expected: Vec<_> =
+                prefixes.into_iter().rev().filter(|it| key.starts_with(it)).map(Bytes::from).collect();
+            assert_eq!(wakeups.lock().prefixes_of(&key.into()), expected.iter().collect::<Vec<_>>(), "{key}");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_waiter_checks_only_its_own_changes_and_ends_with_the_node() {

@@ -9,8 +9,8 @@ use leaseward_state::audit::{Action, AuditRecord, Principal};
 use leaseward_state::config::Digest;
 use leaseward_state::internal::kv::KeyRange;
 use leaseward_state::internal::{
-    Departure, DiskFault, Doc, DrainCommand, Extension, InstanceAction, InstanceCommand, KeyChangesPoll, KeyCursor,
-    KeysPoll, LeaseCommand, Rearrange, ReportDisks, TeardownPoll, TimerExtension,
+    Departure, DiskFault, Doc, DrainCommand, Extension, InputReads, InputsPoll, InstanceAction, InstanceCommand,
+    KeyChangesPoll, KeyCursor, KeysPoll, LeaseCommand, Rearrange, ReportDisks, TeardownPoll, TimerExtension,
 };
 use leaseward_state::label::{LabelChange, LabelSources};
 use leaseward_state::network::{LinkFault, NetworkReport, Route};
@@ -293,6 +293,16 @@ pub(crate) fn all_asks() -> Vec<RpcRequest> {
         RpcRequest::Poll(KeyChangesPoll { keys: KeyRange::one("a"), from: KeyCursor::after(3) }.into()),
         RpcRequest::Poll(
             leaseward_state::internal::TimerStopsPoll(SessionId(1), [(timers::name(), super::TOKEN)].into()).into(),
+        ),
+        RpcRequest::Poll(
+            InputsPoll {
+                set: "app".parse().expect("a name"),
+                machine: Some(machine()),
+                version: 2,
+                reads: InputReads::everything(),
+                seen: Some(3),
+            }
+            .into(),
         ),
     ];
     [super::asks(), own, timers::queries().into_iter().map(RpcRequest::Timers).collect(), leasing].concat()

@@ -11,6 +11,7 @@ use self::rollout::{begin_rollout, pin_set, store_set};
 use super::{Config, MemberSync, SyncState, Version};
 use crate::command::{Outcome, PublishSet, Reply};
 use crate::config::extension::SetExtension;
+use crate::config::inputs::rights::prune_rights;
 use crate::config::render_inputs::{RenderInputs, ReportContext};
 use crate::config::set::{ConfigSet, ForgottenSet, MemberReport};
 use crate::event::Event;
@@ -26,7 +27,7 @@ use crate::session::Owner;
 use crate::state::State;
 use crate::state::capability::{Capability, Hooks};
 
-stored!(Config: sets, extensions, removed, syncs, programs; bytes);
+stored!(Config: sets, extensions, rights, removed, syncs, programs; bytes);
 
 impl Capability for Config {
     const HOOKS: Hooks = Hooks {
@@ -148,6 +149,9 @@ fn add_version(state: &mut State, publish: &PublishSet, author: &str, message: &
     begin_rollout(state, &mut set, parent, events, &publish.set);
     prune_versions(state, &publish.set, &mut set);
     store_set(state, &publish.set, set);
+    // The new publisher's rights replace those of an earlier one.
+    state.config.rights.remove(&(publish.set.clone(), publish.manifest));
+    prune_rights(state, &publish.set);
     number
 }
 
@@ -205,6 +209,7 @@ pub(crate) fn remove_set(state: &mut State, name: &SetName, events: &mut Vec<Eve
     state.config.bytes -= set.bytes();
     state.config.sets.changed_versions.extend(set.versions.keys().map(|number| (name.clone(), *number)));
     state.config.extensions.remove(name);
+    prune_rights(state, name);
     state.config.syncs.remove_where(|(set, _), _| set == name);
     state.config.programs.remove_where(|_, program| program.report.set == *name);
     events.push(Event::SetRemoved { set: name.clone() });

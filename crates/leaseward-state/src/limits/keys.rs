@@ -52,3 +52,12 @@ pub(crate) const SWEPT_PER_COMMAND: u64 = 8;
 
 /// The highest revision that an import may set. It leaves room for all later writes and restores.
 pub(crate) const IMPORTED_REVISION_MAX: i64 = 1 << 62;
+
+/// Prefixes in one config policy. Each poll of a member visits them all.
+pub(crate) const TEMPLATE_PREFIXES_MAX: usize = 64;
+
+/// Bytes of the keys that one member reads for one set, as the quota counts them. Each change sends them all again.
+pub(crate) const TEMPLATE_BYTES_MAX: u64 = 2 << 20;
+
+/// The same for a preview, which gets every key that the policy names.
+pub(crate) const PREVIEW_BYTES_MAX: u64 = 16 << 20;

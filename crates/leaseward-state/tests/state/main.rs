@@ -18,4 +18,5 @@ mod restore_wait;
 mod safe_defaults;
 mod scripts;
 mod stored_replies;
+mod template_inputs;
 mod walk;

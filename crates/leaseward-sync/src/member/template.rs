@@ -9,6 +9,7 @@
 mod filler;
 mod preview;
 mod syntax;
+pub(crate) mod vars;
 
 use std::collections::BTreeMap;
 

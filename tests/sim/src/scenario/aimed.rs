@@ -6,12 +6,11 @@ use leaseward_raft::net::wire::{MemberChange, RpcRequest};
 use leaseward_raft::rules::Rule;
 use leaseward_state::Command;
 
-use super::capabilities;
 use super::disks::{behind, lights_out, members_die, old_disk, slow_disks};
 use super::divergence::{corrupt_entry, forked_log, voters_only, wrong_state};
 use super::elections::killed_leader;
 use super::voters::{dies_after_restart, dies_in_change};
-use super::{Cast, Scenario, broken_clocks, calm, chaos, everybody, machines, rivals, upgrade};
+use super::{Cast, Scenario, broken_clocks, calm, capabilities, chaos, everybody, machines, rivals, upgrade};
 use crate::clocks::{At, MS, SECOND};
 use crate::mutant::Mutant;
 use crate::stage::{Errand, Stage};
@@ -45,6 +44,8 @@ pub const ALL: &[Scenario] = &[
     capabilities::RESTORE_LEASES,
     capabilities::RESTORE_SERVERS,
     capabilities::ALL_WORKLOADS,
+    super::inputs::RAFT,
+    super::inputs::DATABASE,
     super::keys::RAFT,
     super::keys::DATABASE,
     super::keys::CHAOS,

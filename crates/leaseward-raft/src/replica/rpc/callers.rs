@@ -219,7 +219,9 @@ impl PeerServer {
         let response = Arc::clone(&self).answer(from, request).await;
         // Checked last, because the first token may be created while the poll waits.
         if reads_secrets && self.view.state().access().is_on() {
-            return Err(denied("access control is enabled: reading keys needs TLS and an access token"));
+            return Err(denied(
+                "access control is enabled: reading keys needs TLS, with an access token or as a member",
+            ));
         }
         if let (true, RpcResponse::Proposed(Outcome::Committed { revision, .. })) = (opens_session, &response) {
             self.certificates.note_plaintext(origin, Some(SessionId(revision.0)));

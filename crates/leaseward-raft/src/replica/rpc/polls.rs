@@ -24,7 +24,8 @@ impl PeerServer {
         if poll.is_linearizable() && !broken(Rule::View) {
             self.forwarder.read().await.map_err(|error| (Code::Unavailable, error.to_string()))?;
         }
-        match timeout_at(deadline, self.view.subscribe(poll.topics()).until(|state| poll.has_news(state))).await {
+        let topics = poll.topics_in(&self.view.state());
+        match timeout_at(deadline, self.view.subscribe(topics).until(|state| poll.has_news(state))).await {
             Ok(None) => Err((Code::Unavailable, "the node is shutting down".to_owned())),
             _ => Ok(self.view.state()),
         }

@@ -45,6 +45,7 @@ pub(crate) fn put_set(
         return Err(Refusal::Version { kind, name: name.to_string(), expected, current: set.spec_version });
     }
     let (extension, _) = resolve_extension("config", name.as_str(), state.set_extension(name), extension)?;
+    extension.check(spec)?;
     state.config.extensions.set(name, extension);
     set.spec = Arc::new(spec.clone());
     set.spec_version += 1;

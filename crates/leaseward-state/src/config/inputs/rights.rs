@@ -1,0 +1,107 @@
+//! Decides which keys the templates of a version may read.
+//!
+//! Invariants:
+//! - A version reads a prefix only if the policy names it, and its publisher could read all of it when it published.
+//!   So a later policy gives no key to a template that was planted earlier.
+//! - Rights belong to a manifest, so an automatic rollback and a restore keep them. A later publish replaces them.
+//! - Rights outlive the token, so that rotating a token stops no rendering.
+
+use std::sync::Arc;
+
+use super::is_under;
+use crate::access::Permission;
+use crate::audit::Principal;
+use crate::command::{Command, PublishSet};
+use crate::config::Digest;
+use crate::doc::Document;
+use crate::feature::TEMPLATE_INPUTS;
+use crate::name::SetName;
+use crate::record::stored::DocRow;
+use crate::refusal::Refusal;
+use crate::state::State;
+
+/// The rights of a publisher that could not read every key. Other publishers have no record.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(crate) struct PublisherRights {
+    prefixes: Vec<String>,
+}
+
+impl Document for PublisherRights {
+    fn level(&self) -> u32 {
+        TEMPLATE_INPUTS
+    }
+}
+
+impl DocRow for PublisherRights {
+    const TABLE: &str = "publisher_rights";
+    type Key = (SetName, Digest);
+}
+
+impl State {
+    pub(super) fn policy_prefixes(&self, set: &SetName) -> &[String] {
+        self.set_extension(set).map(|added| added.keys.as_slice()).unwrap_or_default()
+    }
+
+    /// Returns whether a version is kept, and its publisher could read the keys under a prefix.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn version_may_read(&self, set: &SetName, number: u64, prefix: &str) -> bool {
+        self.set(set).and_then(|set| set.versions.get(&number)).is_some_and(|version| {
+            self.config.rights.get(&(set.clone(), version.manifest)).is_none_or(|it| is_under(prefix, &it.prefixes))
+        })
+    }
+
+    /// Checks that a caller may read the keys of every set to which a command publishes.
+    ///
+    /// # Errors
+    /// [`Refusal::Denied`].
+    #[doc(hidden)]
+    pub fn check_publisher(&self, who: &Principal, command: &Command) -> Result<(), Refusal> {
+        for PublishSet { set, .. } in publications(command) {
+            if let Some(own) = limited_to(self, who)
+                && let Some(prefix) = self.policy_prefixes(set).iter().find(|prefix| !is_under(prefix, own))
+            {
+                return Err(Refusal::Denied(format!(
+                    "{who} may not publish config/{set}, whose templates can read the keys under `{prefix}`: use a \
+                     token that also has keys:{prefix}"
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns a caller's prefixes, or `None` if it reads every key. A caller that may publish without a token does.
+fn limited_to<'a>(state: &'a State, who: &Principal) -> Option<&'a [String]> {
+    let name = who.token()?;
+    let is_operator = state.access().tokens.get(name).is_some_and(|token| token.may(&Permission::Operate));
+    (!is_operator).then(|| state.key_prefixes(name))
+}
+
+fn publications(command: &Command) -> Vec<&PublishSet> {
+    match command {
+        Command::Publish { sets, .. } => sets.iter().collect(),
+        Command::Atomic { commands, .. } => commands.iter().flat_map(publications).collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// Records the rights of the caller whose command has just been applied.
+pub(crate) fn record_publisher(state: &mut State, who: &Principal, command: &Command) {
+    for publish in publications(command) {
+        if let Some(own) = limited_to(state, who).filter(|_| state.feature_level() >= TEMPLATE_INPUTS) {
+            let rights = Arc::new(PublisherRights { prefixes: own.to_vec() });
+            state.config.rights.insert((publish.set.clone(), publish.manifest), rights);
+        }
+    }
+}
+
+/// Deletes the rights of a set's manifests that no version has any more.
+pub(crate) fn prune_rights(state: &mut State, name: &SetName) {
+    let is_kept = |manifest| state.set(name).is_some_and(|set| set.versions.values().any(|it| it.manifest == manifest));
+    let own = state.config.rights.range((name.clone(), Digest([0; 32]))..=(name.clone(), Digest([u8::MAX; 32])));
+    let unused: Vec<_> = own.map(|(key, _)| key).filter(|key| !is_kept(key.1)).cloned().collect();
+    for key in unused {
+        state.config.rights.remove(&key);
+    }
+}
