@@ -234,6 +234,27 @@ pub(crate) const VARS_BYTES_MAX: usize = 1 << 20;
 /// Levels of tables and arrays in a variable. It keeps their recursive conversions within the stack.
 pub(crate) const VARS_DEPTH_MAX: usize = 16;
 
+/// Sustained interval between switches for changed template inputs. Each reload may leave a process behind for a while.
+pub(crate) const RERENDER_EACH: Duration = Duration::from_millis(500);
+
+/// Sustained interval between polls for template inputs, which also limits renders that change nothing.
+pub(crate) const INPUT_POLL_EACH: Duration = Duration::from_millis(100);
+
+/// How far those two may run ahead of their rates, so that the steps of one failover are not delayed.
+pub(crate) const THROTTLE_BURST: Duration = Duration::from_secs(1);
+
+/// Maximum delay before a failed poll for template inputs is repeated.
+pub(crate) const INPUT_RETRY_LONGEST: Duration = Duration::from_secs(1);
+
+/// Requests for single names in one render, after which whole tables are cheaper.
+pub(crate) const INPUT_EXACT_ROUNDS: u32 = 3;
+
+/// Maximum requests in one render. Only keys that are too large to fetch together need many.
+pub(crate) const INPUT_ROUNDS_MAX: u32 = 256;
+
+/// Time for the cluster to learn that a restarted server runs again.
+pub(crate) const RESTART_SETTLES: Duration = Duration::from_secs(1);
+
 /// Maximum engine instructions per template. An endless loop fails quickly, and identically on all members.
 pub const TEMPLATE_STEPS_MAX: u64 = 1_000_000;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::limits::{LASTS_FROM, UNDONE_AT_ONCE};
+use crate::limits::{LASTS_FROM, THROTTLE_BURST, UNDONE_AT_ONCE};
 
 /// The backoff state of a repeated action.
 #[derive(Debug, Default)]
@@ -40,6 +40,26 @@ impl Pace {
     #[must_use]
     pub fn times(&self) -> u32 {
         self.undone
+    }
+}
+
+/// A rate limit that lets a short burst through without delay.
+#[derive(Debug, Default)]
+pub(crate) struct Throttle {
+    /// When all actions so far are paid for.
+    paid_at: Option<Instant>,
+}
+
+impl Throttle {
+    /// Records an action that may, in the long run, happen once per `interval`.
+    pub(crate) fn spend(&mut self, interval: Duration) {
+        let now = Instant::now();
+        self.paid_at = Some(self.paid_at.map_or(now, |at| at.max(now)) + interval);
+    }
+
+    /// Returns when the next action is allowed, unless that is now.
+    pub(crate) fn closed_until(&self) -> Option<Instant> {
+        self.paid_at?.checked_sub(THROTTLE_BURST).filter(|until| *until > Instant::now())
     }
 }
 

@@ -16,6 +16,7 @@ mod disk;
 mod fetch;
 pub(crate) mod hooks;
 mod inotify;
+mod inputs;
 mod open_set;
 mod prepare;
 pub(crate) mod render;
@@ -45,6 +46,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::timeout;
 
 use self::cache::MemoryBudget;
+use self::inputs::{InputSource, Inputs, NoInputs};
 use self::servers::{NoServers, Servers};
 use self::task::{ReloadMarker, SetTask, TaskState};
 use crate::format::secret::Keys;
@@ -53,6 +55,33 @@ use crate::install::files::LIVE;
 use crate::install::tree::{SetDirs, is_record};
 use crate::limits::{FETCHES_PARALLEL, FETCHES_PARALLEL_MAX, RESERVE_BYTES, RESOLVED_WITHIN};
 use crate::member::template::{Facts, Filler};
+
+/// Unstable items for other Leaseward crates.
+#[doc(hidden)]
+pub mod internal {
+    use std::sync::Arc;
+
+    use tokio::sync::{mpsc, oneshot, watch};
+
+    pub use super::inputs::{InputSource, InputsError, Polling};
+    use super::{Gate, Member, MemberConfig, MemoryBudget, Report, Servers, Source, Wanted, run};
+
+    /// As [`Member::spawn_with_servers`], for a member whose templates can read the cluster.
+    pub fn spawn_with_inputs(
+        config: MemberConfig,
+        wanted: watch::Receiver<Wanted>,
+        source: Arc<dyn Source>,
+        gate: Arc<dyn Gate>,
+        servers: Arc<dyn Servers>,
+        inputs: Arc<dyn InputSource>,
+        reports: mpsc::Sender<Report>,
+    ) -> Member {
+        let (stop, stopped) = oneshot::channel();
+        let room = Arc::new(MemoryBudget::default());
+        let running = run(config, wanted, (source, inputs), (gate, servers), reports, stopped, Arc::clone(&room));
+        Member { stop, task: tokio::spawn(running), room }
+    }
+}
 
 /// Below the state's directory: what is known of each set.
 const SETS: &str = "sets";
@@ -361,10 +390,7 @@ impl Member {
         servers: Arc<dyn Servers>,
         reports: mpsc::Sender<Report>,
     ) -> Self {
-        let (stop, stopped) = oneshot::channel();
-        let room = Arc::new(MemoryBudget::default());
-        let task = tokio::spawn(run(config, wanted, source, (gate, servers), reports, stopped, Arc::clone(&room)));
-        Self { stop, task, room }
+        internal::spawn_with_inputs(config, wanted, source, gate, servers, Arc::new(NoInputs), reports)
     }
 
     /// Returns the bytes of blobs that are held in memory, of all sets, because they are in no tree yet.
@@ -385,7 +411,7 @@ impl Member {
 async fn run(
     config: MemberConfig,
     mut wanted: watch::Receiver<Wanted>,
-    source: Arc<dyn Source>,
+    (source, inputs): (Arc<dyn Source>, Arc<dyn InputSource>),
     (gate, servers): (Arc<dyn Gate>, Arc<dyn Servers>),
     reports: mpsc::Sender<Report>,
     mut stopped: oneshot::Receiver<()>,
@@ -415,6 +441,7 @@ async fn run(
                     claims: Arc::clone(&claims),
                     wanted: watching.clone(),
                     source: Arc::clone(&source),
+                    inputs: Arc::new(Inputs::new(set.clone(), Arc::clone(&inputs))),
                     reports: reports.clone(),
                     parallel: config.parallel_fetches.clamp(1, FETCHES_PARALLEL_MAX),
                     reserve: config.reserve_bytes,

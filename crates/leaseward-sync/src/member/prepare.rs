@@ -11,11 +11,13 @@ use std::sync::{Arc, PoisonError};
 use leaseward_state::config::links::Links;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::config::{Digest, ManifestNode, SetStep};
+use leaseward_state::internal::InputReads;
 use leaseward_state::name::SetName;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::fetch::{Failure, Fetch, blocking, fetch_now};
+use super::inputs::Inputs;
 use super::running::Running;
 use super::servers::Servers;
 use super::{Blob, Source, WantedVersion, open_set::OpenSet};
@@ -37,7 +39,7 @@ pub(crate) struct PreparedVersion {
     pub(crate) wanted: Live,
     pub(crate) manifest: Arc<EncodedManifest>,
     /// Chunks that are in no store.
-    made: Arc<DigestMap<Arc<Vec<u8>>>>,
+    pub(crate) made: Arc<DigestMap<Arc<Vec<u8>>>>,
     here: LocalBlobs,
     /// Whether everything is on this machine that it needs.
     pub(crate) is_all_here: bool,
@@ -75,6 +77,7 @@ pub(crate) struct Member {
     pub(crate) set: SetName,
     pub(crate) spec: Arc<SetSpec>,
     pub(crate) facts: Arc<Facts>,
+    pub(crate) inputs: Arc<Inputs>,
     pub(crate) keys: Arc<Keys>,
     pub(crate) filler: Option<Filler>,
     pub(crate) servers: Arc<dyn Servers>,
@@ -110,15 +113,23 @@ impl Member {
             }
         }
         fetch.chunks(sources.into_values().collect()).await?;
-        let (member, cache) = (self.clone(), Arc::clone(&fetch.cache));
-        // The thread goes on when this is dropped; the filler does not.
-        let filler = self.filler.as_ref().filter(|_| self.spec.templates);
-        let (tied, _waits) = filler.map(Filler::tie).transpose()?.unzip();
-        let rendered = blocking(move || {
-            let filling = Filling::new(&member.facts, tied.as_ref());
-            render::render(laid, &member.spec, filling, &member.keys, &mut |digest| Ok(cache.get(digest)?.to_vec()))
-        })
-        .await?;
+        let render = |inputs| {
+            let (member, cache, laid) = (self.clone(), Arc::clone(&fetch.cache), laid.clone());
+            async move {
+                // The thread goes on when this is dropped; the filler does not.
+                let filler = member.filler.as_ref().filter(|_| member.spec.templates);
+                let (tied, _waits) = filler.map(Filler::tie).transpose()?.unzip();
+                blocking(move || {
+                    let mut read = InputReads::default();
+                    let filling = Filling::new(&member.facts, tied.as_ref()).with_inputs(inputs).recording(&mut read);
+                    let mut chunk = |digest| cache.get(digest).map(|bytes| bytes.to_vec());
+                    let rendered = render::render(laid, &member.spec, filling, &member.keys, &mut chunk);
+                    Ok((rendered, read))
+                })
+                .await
+            }
+        };
+        let rendered = self.inputs.render(want, render).await?;
         let made = Arc::new(rendered.made);
         let (disk, tree, held) = (Arc::clone(&fetch.disk), rendered.manifest, Arc::clone(&made));
         let cache = Arc::clone(&fetch.cache);

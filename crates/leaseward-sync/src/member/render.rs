@@ -18,6 +18,7 @@ use crate::error::{Error, Result};
 use crate::format::secret::{Keys, MORE_BYTES, is_sealed};
 use crate::format::tables::DigestMap;
 use crate::limits::{CHUNK_BYTES_MAX, RENDERED_BYTES_MAX};
+use crate::member::template::vars::VARS;
 use crate::member::template::{Facts, Filling};
 
 /// The ending of a file that is filled in.
@@ -32,7 +33,7 @@ pub(crate) struct Rendered {
 }
 
 /// A published manifest with one member's overlays applied.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct OverlaidManifest {
     pub(crate) manifest: Manifest,
     /// Where files of layers were published: a secret is bound to that path.
@@ -126,7 +127,7 @@ fn is_for(layer: &str, facts: &Facts) -> bool {
 pub(crate) fn sources<'a>(laid: &'a Manifest, spec: &'a SetSpec) -> impl Iterator<Item = &'a ManifestEntry> {
     laid.entries.iter().filter(|entry| {
         matches!(entry.node, ManifestNode::File { .. })
-            && (spec.key.is_some() || (spec.templates && entry.path.ends_with(TEMPLATE)))
+            && (spec.key.is_some() || (spec.templates && (entry.path.ends_with(TEMPLATE) || entry.path == VARS)))
     })
 }
 
@@ -146,18 +147,22 @@ pub(crate) fn render(
     let mut tree = BTreeMap::new();
     let (mut given, mut total) = (0, 0);
     let mut xattrs = laid.xattrs;
-    for ManifestEntry { path, node } in laid.entries {
+    let mut entries = laid.entries;
+    // Every template needs the variables.
+    entries.sort_by_key(|entry| entry.path != VARS);
+    for ManifestEntry { path, node } in entries {
         let ManifestNode::File { mode, size, chunks, .. } = &node else {
             put(&mut tree, path, node)?;
             continue;
         };
         let template = spec.templates && path.ends_with(TEMPLATE);
+        let is_vars = spec.templates && path == VARS;
         // A version from before the set had its key may come back. It is no secret.
         let key = match (&spec.key, chunks.first()) {
             (Some(key), Some(first)) if is_sealed(&read(first.digest)?) => Some(key),
             _ => None,
         };
-        if key.is_none() && !template {
+        if key.is_none() && !template && !is_vars {
             put(&mut tree, path, node)?;
             continue;
         }
@@ -171,6 +176,13 @@ pub(crate) fn render(
         if let Some(key) = key {
             bytes = keys.open(key, from.get(&path).unwrap_or(&path), bytes)?;
             mode &= 0o700;
+        }
+        if is_vars {
+            filling.set_vars(&bytes, mode & 0o077 == 0)?;
+            if let Some(all) = &mut xattrs {
+                all.remove(&path);
+            }
+            continue;
         }
         let mut to = path.clone();
         if template {

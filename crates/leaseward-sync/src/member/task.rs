@@ -4,13 +4,14 @@
 //! - A switch that has started always runs to its end. A fetch or check is cancelled when the wanted state changes.
 //! - Failures are retried with capped exponential backoff.
 //! - A version that can never be applied, or that was rolled back, is retried only on an operator's request or when
-//!   the wanted state changes.
+//!   the wanted state or the inputs of its templates change.
 //! - A failed reload causes an immediate rollback.
 
 mod due;
 mod leaving;
 mod opening;
 mod reporting;
+mod rerender;
 mod staging;
 mod staying;
 mod switching;
@@ -33,6 +34,7 @@ use super::cache::MemoryBudget;
 use super::disk::Disk;
 use super::fetch::{Failure, blocking};
 use super::inotify::Watch;
+use super::inputs::Inputs;
 use super::open_set::OpenSet;
 use super::prepare::PreparedVersion;
 use super::servers::Servers;
@@ -46,6 +48,7 @@ use crate::member::backoff::Pace;
 use crate::member::render;
 use crate::member::template::{Facts, Filler};
 pub(super) use due::ReloadMarker;
+use rerender::Following;
 use staying::RejectionState;
 use unignored::IgnoreRecord;
 use upkeep::is_directory;
@@ -56,6 +59,7 @@ pub(crate) struct SetTask {
     pub(crate) claims: Arc<Claims>,
     pub(crate) wanted: watch::Receiver<Wanted>,
     pub(crate) source: Arc<dyn Source>,
+    pub(crate) inputs: Arc<Inputs>,
     pub(crate) gate: Arc<dyn Gate>,
     pub(crate) servers: Arc<dyn Servers>,
     pub(crate) reports: mpsc::Sender<Report>,
@@ -81,6 +85,8 @@ struct FailedReload {
     terms: RenderInputs,
     /// With which command: another one may work.
     reload: Option<SetHook>,
+    /// With which files, if its templates read the cluster.
+    files: Option<Digest>,
     why: String,
 }
 
@@ -97,6 +103,7 @@ pub(crate) struct TaskState {
     /// What he asked for was called off before it was done, as something else was wanted: it is for the next attempt.
     is_asked_still: bool,
     refused: Option<FailedReload>,
+    following: Following,
     last: Option<Report>,
     /// The last attempt failed: what this machine was said to hold may have been the reason.
     has_failed: bool,
@@ -161,6 +168,7 @@ enum Outcome {
 enum WakeReason {
     Again,
     Changed,
+    Inputs,
     Look,
     Ended,
 }
@@ -179,6 +187,7 @@ impl SetTask {
         let mut answered = None;
         loop {
             let want = self.wanted.borrow_and_update().get(&self.set).cloned();
+            self.advance_inputs(want.as_ref());
             let mut again = None;
             let mut look = None;
             let (mut is_refused, mut had_moved) = (false, false);
@@ -234,6 +243,8 @@ impl SetTask {
                     Ok(Outcome::Failed(failure)) | Err(failure) => {
                         self.now.has_failed = true;
                         self.failed(want, &failure).await;
+                        let outdated = self.rerender_what_stays(want).await;
+                        self.now.stays.outdated = outdated.as_ref().map(ToString::to_string);
                         is_refused = matches!(failure, Failure::Local(_));
                         had_moved = matches!(failure, Failure::Local(Error::TargetMoved { .. }));
                         if is_refused || self.now.was_cut_short {
@@ -247,7 +258,9 @@ impl SetTask {
                             answered = Some(want.attempt);
                             look = Some(Duration::from_millis(want.spec.scan_each_ms));
                         }
-                        let for_ever = matches!(&failure, Failure::Local(error) if !error.is_repairable());
+                        let lasts =
+                            |failure: &Failure| matches!(failure, Failure::Local(error) if !error.is_repairable());
+                        let for_ever = lasts(&failure) && outdated.as_ref().is_none_or(lasts);
                         // Other sets need the memory, too, while this one waits.
                         if for_ever || pause > HELD_FOR {
                             self.put_down().await;
@@ -265,6 +278,10 @@ impl SetTask {
                     WakeReason::Changed => {
                         pause = RETRY_FIRST;
                         self.now.stays.nothing_is_refused();
+                        break;
+                    }
+                    WakeReason::Inputs => {
+                        pause = RETRY_FIRST;
                         break;
                     }
                     WakeReason::Ended => return,
@@ -307,7 +324,7 @@ impl SetTask {
 
     /// Waits until something else is wanted, or until it is time to try again or to look.
     async fn wait(&mut self, want: Option<&WantedSet>, again: Option<Instant>, look: Option<Instant>) -> WakeReason {
-        let set = &self.set;
+        let (set, inputs) = (&self.set, self.inputs_changed());
         let changed = self.wanted.wait_for(|wanted| wanted.get(set) != want);
         let again = async {
             match again {
@@ -344,6 +361,7 @@ impl SetTask {
         };
         tokio::select! {
             changed = changed => if changed.is_ok() { WakeReason::Changed } else { WakeReason::Ended },
+            () = inputs => WakeReason::Inputs,
             () = again => WakeReason::Again,
             () = look => WakeReason::Look,
         }
@@ -484,16 +502,27 @@ impl SetTask {
         if !render::is_needed(&want.spec) && self.now.live == Some(plain) {
             return self.settle(want, goal, opened).await;
         }
-        if let Some(refused) = &self.now.refused
-            && (refused.version, &refused.terms) == (goal, &self.terms)
-            && refused.reload == want.spec.reload
-            && !asked
-        {
-            return Err(Error::ReloadFailed { why: refused.why.clone(), stays: false }.into());
+        let refused = self.now.refused.as_ref().filter(|refused| {
+            (refused.version, &refused.terms, &refused.reload) == (goal, &self.terms, &want.spec.reload) && !asked
+        });
+        let refused = refused.map(|it| (it.files, Error::ReloadFailed { why: it.why.clone(), stays: false }));
+        if let Some((None, error)) = refused {
+            return Err(error.into());
+        }
+        if asked && self.inputs.follows(goal) {
+            self.inputs.expire(goal);
+            self.now.settled = None;
         }
         let Some(prepared) = self.fetch(want, goal, opened).await? else { return Ok(Outcome::Superseded) };
+        if let Some((_, error)) = refused.filter(|(files, _)| *files == Some(prepared.wanted.manifest)) {
+            return Err(error.into());
+        }
         if self.now.live == Some(prepared.wanted) {
-            return self.settle(want, goal, opened).await;
+            self.now.refused.take_if(|refused| refused.version == goal && refused.files.is_some());
+            return self.keep_files(want, (goal, &prepared), opened).await;
+        }
+        if self.is_following(goal) && !asked {
+            return self.rerender(want, (goal, prepared), opened).await;
         }
         let is_news = self.is_news(&prepared, opened).await;
         if !self.stage(want, &prepared, opened).await? {
@@ -523,6 +552,7 @@ impl SetTask {
             return Ok(Outcome::Superseded);
         }
         tracing::info!(set = %self.set, version = goal.number, "version applied");
+        self.note_rendered(goal, &prepared);
         // A set that was forgotten and made anew may have the same numbers again: nothing was said of this version.
         self.now.last = None;
         self.now.said = None;

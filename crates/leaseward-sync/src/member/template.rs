@@ -1,4 +1,4 @@
-//! Renders templates with a member's name and labels.
+//! Renders templates with a member's name and labels, the set's variables and what they read of the cluster.
 //!
 //! Invariants:
 //! - An undefined variable is an error, never an empty string.
@@ -6,21 +6,25 @@
 //!
 //! The engine limits only the number of steps. A separate process ([`Filler`]) limits memory, stack and CPU time.
 
+mod context;
 mod filler;
 mod preview;
+pub(crate) mod reads;
 mod syntax;
 pub(crate) mod vars;
 
 use std::collections::BTreeMap;
 
+use leaseward_state::internal::InputReads;
 use minijinja::value::{Rest, StringInput, ValueKind};
-use minijinja::{Environment, ErrorKind, State, UndefinedBehavior, Value, context, escape_formatter, filters};
+use minijinja::{Environment, ErrorKind, State, UndefinedBehavior, Value, escape_formatter, filters};
 
 pub(crate) use filler::Filling;
 pub use filler::{Filler, WORD, main};
 pub use preview::{Preview, PreviewFile};
 pub use syntax::{Source, check_syntax, is_template};
 
+use self::context::{Recorder, Scope};
 use crate::limits::{OUTPUT_BYTES_MAX, TEMPLATE_STEPS_MAX};
 
 /// The properties of a member that overlays and templates can use.
@@ -33,17 +37,28 @@ pub struct Facts {
 }
 
 /// Returns the file, or why there is none. Of a template that `is_secret` that names the line alone: the engine quotes what it cannot read.
-fn fill_in(bytes: &[u8], facts: &Facts, is_secret: bool) -> Result<Vec<u8>, String> {
+/// Adds what it reads of the cluster to `read`, even if it fails.
+fn fill_in(bytes: &[u8], scope: &Scope, is_secret: bool, read: &mut InputReads) -> Result<Vec<u8>, String> {
     let text = std::str::from_utf8(bytes).map_err(|_| "the file is not UTF-8".to_owned())?;
     let environment = environment();
+    let recorder = Recorder::default();
+    let rendered = environment.render_str(text, scope.context(&recorder));
+    let record = recorder.take();
+    reads::add(read, &record.reads);
+    if let Some(why) = record.fault {
+        return Err(why);
+    }
+    // Any value may then derive from a secret, so only the template's own text is quoted.
+    let saw_secret = scope.has_secret_vars || !record.reads.keys.is_empty() || !record.reads.prefixes.is_empty();
+    let absent = record.absent.iter().filter(|(_, name)| !saw_secret || text.contains(name.as_str()));
+    let absent: Vec<_> = absent.map(|(table, name)| format!("{table}[{name:?}]")).collect();
     // The longest text first: a reason is of one line.
     let why = |error: minijinja::Error| match error.kind() {
-        kind if is_secret => format!("line {}: {kind}", error.line().unwrap_or(1)),
-        ErrorKind::UndefinedError => unknown(&environment, text, facts, &error),
+        ErrorKind::UndefinedError if !is_secret => unknown(&environment, text, scope, &absent, &error),
+        kind if is_secret || saw_secret => format!("line {}: {kind}", error.line().unwrap_or(1)),
         _ => format!("{error:#}").lines().next().unwrap_or_default().to_owned(),
     };
-    let known = context! { machine => facts.machine, labels => facts.labels };
-    environment.render_str(text, known).map(String::into_bytes).map_err(|error| {
+    rendered.map(String::into_bytes).map_err(|error| {
         // It goes into the log of every voter, and a template can have anything quoted.
         let why = why(error);
         why[..why.floor_char_boundary(OUTPUT_BYTES_MAX)].to_owned()
@@ -84,14 +99,19 @@ fn has_all_items(state: &State<'_, '_>, value: &Value) -> Result<(), minijinja::
 }
 
 /// Returns which values a template asks for that this machine has not, and which it has: the engine names none.
-fn unknown(environment: &Environment<'_>, text: &str, facts: &Facts, error: &minijinja::Error) -> String {
+fn unknown(
+    environment: &Environment<'_>,
+    text: &str,
+    scope: &Scope,
+    absent: &[String],
+    error: &minijinja::Error,
+) -> String {
     let asked = environment.template_from_str(text).map(|template| template.undeclared_variables(true));
-    let is_known = |name: &str| match name.strip_prefix("labels.") {
-        Some(label) => facts.labels.contains_key(label),
-        None => name == "machine" || name == "labels",
-    };
+    let facts = &scope.facts;
+    let is_known = |name: &str| !scope.lacks(name) || environment.globals().any(|(global, _)| global == name);
     let mut unknown: Vec<String> = asked.unwrap_or_default().into_iter().filter(|name| !is_known(name)).collect();
     unknown.sort_unstable();
+    unknown.extend_from_slice(absent);
     unknown.extend(unknown.is_empty().then(|| "an expression".to_owned()));
     let line = error.line().map_or_else(String::new, |line| format!("line {line}: "));
     let labels: Vec<&str> = facts.labels.keys().map(String::as_str).collect();
@@ -111,6 +131,11 @@ fn parse(bytes: &[u8], is_secret: bool) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn fill_in(bytes: &[u8], facts: &Facts, is_secret: bool) -> Result<Vec<u8>, String> {
+        let scope = Scope { facts: facts.clone(), ..Scope::default() };
+        super::fill_in(bytes, &scope, is_secret, &mut InputReads::default())
+    }
 
     #[test]
     fn a_reason_is_short_whatever_it_quotes() {

@@ -96,8 +96,11 @@ impl SetTask {
         let refused = self.now.last.as_ref().is_some_and(
             |last| matches!(&last.state, SyncState::Rejected { version: refused, .. } if *refused == version),
         );
+        // A version that is rendered again stays applied. Otherwise each change would restart a rollout's bake time.
+        let is_applied = self.now.following.version.is_some_and(|followed| followed.number == version)
+            && self.now.last.as_ref().is_some_and(|last| last.applied == version && last.terms == self.terms);
         // A retry after the source failed does not go back from "on disk".
-        if !refused && !self.is_beside_refusal(version) {
+        if !refused && !is_applied && !self.is_beside_refusal(version) {
             self.report(state).await;
         }
     }

@@ -46,6 +46,10 @@ impl SetTask {
         goal: WantedVersion,
         opened: &OpenSet,
     ) -> Result<Option<PreparedVersion>, Failure> {
+        if !self.is_following(goal) {
+            // Its last values may be older than those of the live files.
+            self.inputs.expire(goal);
+        }
         let keeps = self.now.came_for.replace(goal.manifest).is_some_and(|other| other != goal.manifest);
         let progress = Arc::new(Progress::default());
         let fetch = Fetch {
@@ -110,6 +114,7 @@ impl SetTask {
             set: self.set.clone(),
             spec: Arc::clone(&want.spec),
             facts: Arc::clone(&self.facts),
+            inputs: Arc::clone(&self.inputs),
             keys: Arc::clone(&self.keys),
             filler: self.filler.clone(),
             servers: Arc::clone(&self.servers),

@@ -27,6 +27,8 @@ pub(super) struct RejectionState {
     refusal: Option<(u64, String)>,
     /// What is wrong with the one that stays.
     wrong: Option<String>,
+    /// Why it could not be rendered with the current inputs.
+    pub(super) outdated: Option<String>,
     /// It was put right by half: single files are replaced one by one.
     half: Option<Live>,
     /// The set was forgotten, and nothing of the new one was ever live.
@@ -41,7 +43,7 @@ impl RejectionState {
 
     /// Notes that something else is wanted.
     pub(super) fn nothing_is_refused(&mut self) {
-        (self.refusal, self.wrong) = (None, None);
+        (self.refusal, self.wrong, self.outdated) = (None, None, None);
     }
 
     pub(super) fn is_refused(&self, version: u64) -> bool {
@@ -58,6 +60,10 @@ impl SetTask {
 
     async fn say_refusal(&mut self) {
         let Some((version, why)) = self.now.stays.refusal.clone() else { return };
+        let why = match &self.now.stays.outdated {
+            Some(outdated) => format!("{why}; the live version cannot follow the cluster: {outdated}"),
+            None => why,
+        };
         let why = match &self.now.stays.wrong {
             Some(wrong) => format!("{why}; {wrong}"),
             None => why,

@@ -101,12 +101,13 @@ impl SetTask {
             let Err(why) = load(&member, &disk, goal.number, before) else {
                 return if reloads { due.forget().map(|()| Ok(())) } else { Ok(Ok(())) };
             };
+            let files = disk.live().map(|live| live.manifest);
             let stays = was.as_ref().is_none_or(|(live, _)| disk.live() == Some(*live));
             let back = was.filter(|_| !stays);
             if back.is_some_and(|back| go_back(&member, &mut disk, (&working.cache, &elsewhere), goal.number, back)) {
                 due.forget()?;
             }
-            Ok(Err(Error::ReloadFailed { why, stays }))
+            Ok(Err((Error::ReloadFailed { why, stays }, files)))
         });
         let done = self.telling(&running, goal.number, done).await;
         if std::mem::take(&mut self.now.was_cut_short) || is_out {
@@ -124,11 +125,12 @@ impl SetTask {
         // What could be switched and what not is the disk's to say.
         let live = opened.with(|disk| Ok(disk.live())).await?;
         self.now.live = live;
-        let Err(error) = done? else { return Ok(()) };
+        let Err((error, files)) = done? else { return Ok(()) };
         // What stays is loaded once more; what was taken back is tried again when somebody asks for it.
         if let Error::ReloadFailed { why, stays: false } = &error {
             let (terms, reload) = (self.terms.clone(), want.spec.reload.clone());
-            self.now.refused = Some(FailedReload { version: goal, terms, reload, why: why.clone() });
+            let files = files.filter(|_| self.inputs.follows(goal));
+            self.now.refused = Some(FailedReload { version: goal, terms, reload, files, why: why.clone() });
         }
         self.now.settled = None;
         self.finish(opened, None).await;
@@ -138,8 +140,11 @@ impl SetTask {
     /// Returns where what is not on this machine any more comes from, for the way back. It blocks.
     pub(super) fn elsewhere(&self, want: &WantedSet) -> impl Fn(Digest) -> Result<ChunkBytes> + Send + 'static {
         let (source, handle, is_secret) = (Arc::clone(&self.source), Handle::current(), want.spec.key.is_some());
-        let until = OnceLock::new();
+        let (until, made) = (OnceLock::new(), Arc::clone(&self.now.following.made));
         move |digest| {
+            if let Some(bytes) = made.get(&digest) {
+                return Ok(ChunkBytes::Proven(Arc::clone(bytes)));
+            }
             // What was opened here bears no name that anybody else should hear.
             if is_secret {
                 return Err(Error::BlobMissing { digest });

@@ -29,10 +29,10 @@ use crate::patterns::Patterns;
 use crate::scan::ScanRules;
 
 impl SetTask {
-    /// Lets others go first, unless something else is wanted meanwhile.
+    /// Lets others go first, unless something else is wanted meanwhile, or template inputs change.
     pub(super) async fn rest(&mut self, want: &WantedSet) {
-        let set = &self.set;
-        let _ = timeout(FINISH_AFTER, self.wanted.wait_for(|wanted| wanted.get(set) != Some(want))).await;
+        let rest = timeout(FINISH_AFTER, self.inputs_changed());
+        self.unless_superseded(want, rest).await;
     }
 
     /// Does what a switch left to be done. To end a watch takes time, too.

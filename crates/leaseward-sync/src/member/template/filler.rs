@@ -13,10 +13,13 @@ use std::io::{self, BufReader, PipeReader, PipeWriter, Read, Write};
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::PathBuf;
 use std::process::{Child, ChildStdin, ChildStdout, Command, ExitCode, ExitStatus, Stdio};
+use std::sync::Arc;
 
+use leaseward_state::internal::{InputReads, TemplateInputs};
 use rustix::process::{DumpableBehavior, Resource, Rlimit, Signal, getrlimit, set_dumpable_behavior, setrlimit};
 
-use super::{Facts, fill_in, parse};
+use super::context::Scope;
+use super::{Facts, fill_in, parse, reads, vars};
 use crate::error::{Error, Result};
 use crate::limits::{TEMPLATE_MEMORY_BYTES, TEMPLATE_STACK_BYTES, TEMPLATES_PROCESSOR_SECONDS};
 
@@ -55,12 +58,11 @@ pub(crate) struct TiedFiller {
     lifeline: PipeReader,
 }
 
-/// What goes through the pipes: the machine and each label's name and value, then a template and its answer in turns.
+/// What goes through the pipes: the scope, then in turns a template, and its reads and answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    Machine,
-    Label,
-    Value,
+    Scope,
+    Reads,
     Template,
     Secret,
     Filled,
@@ -70,10 +72,9 @@ enum Kind {
 }
 
 impl Kind {
-    const ALL: [Self; 9] = [
-        Self::Machine,
-        Self::Label,
-        Self::Value,
+    const ALL: [Self; 8] = [
+        Self::Scope,
+        Self::Reads,
         Self::Template,
         Self::Secret,
         Self::Filled,
@@ -105,14 +106,34 @@ fn receive(from: &mut impl Read, will_be: impl Fn(u64) -> io::Result<()>) -> io:
 
 /// The templates of one version being filled in: by a filler, started for the first one, or without one in this process.
 pub(crate) struct Filling<'a> {
-    facts: &'a Facts,
+    scope: Scope,
+    read: Option<&'a mut InputReads>,
     filler: Option<&'a TiedFiller>,
     running: Option<Running>,
 }
 
 impl<'a> Filling<'a> {
     pub(crate) fn new(facts: &'a Facts, filler: Option<&'a TiedFiller>) -> Self {
-        Self { facts, filler, running: None }
+        Self { scope: Scope { facts: facts.clone(), ..Scope::default() }, read: None, filler, running: None }
+    }
+
+    /// Sets what templates see of the cluster.
+    pub(crate) fn with_inputs(mut self, inputs: Arc<TemplateInputs>) -> Self {
+        self.scope.inputs = inputs;
+        self
+    }
+
+    /// Adds what templates read of the cluster to `read`.
+    pub(crate) fn recording(self, read: &'a mut InputReads) -> Self {
+        Self { read: Some(read), ..self }
+    }
+
+    /// Takes this machine's variables from the set's file. Call it before the first template.
+    pub(crate) fn set_vars(&mut self, file: &[u8], is_secret: bool) -> Result<()> {
+        let resolved = vars::resolve(file, &self.scope.facts, is_secret);
+        self.scope.vars = resolved.map_err(|why| Error::unusable(vars::VARS, why))?;
+        self.scope.has_secret_vars = is_secret;
+        Ok(())
     }
 
     /// Returns the file that a template makes. Blocks.
@@ -120,8 +141,9 @@ impl<'a> Filling<'a> {
     /// # Errors
     /// [`Error::Unusable`] if it is the template's fault; [`Error::Io`] if the filler cannot be started, or somebody ended it.
     pub(crate) fn fill_in(&mut self, path: &str, template: &[u8], is_secret: bool) -> Result<Vec<u8>> {
+        let mut unrecorded = InputReads::default();
         let filled = match self.filler {
-            None => fill_in(template, self.facts, is_secret),
+            None => fill_in(template, &self.scope, is_secret, self.read.as_deref_mut().unwrap_or(&mut unrecorded)),
             Some(filler) => {
                 let kind = if is_secret { Kind::Secret } else { Kind::Template };
                 self.ask(filler, template, kind).map_err(|error| Error::io("render template", path, error))?
@@ -137,12 +159,20 @@ impl<'a> Filling<'a> {
     }
 
     fn ask(&mut self, filler: &TiedFiller, template: &[u8], kind: Kind) -> io::Result<Result<Vec<u8>, String>> {
-        let mut running = self.running.take().map_or_else(|| Running::start(filler, self.facts), Ok)?;
-        let asked = send(&mut running.input, kind, template);
-        let answer = match asked.and_then(|()| receive(&mut running.output, |_| Ok(()))) {
-            Ok((Kind::Filled, file)) => Ok(file),
-            Ok((_, why)) => Err(String::from_utf8_lossy(&why).into_owned()),
-            Err(_) => return blame(running.end()?).map(Err),
+        let mut running = self.running.take().map_or_else(|| Running::start(filler, &self.scope), Ok)?;
+        let mut sent = send(&mut running.input, kind, template);
+        let answer = loop {
+            sent = match sent.and_then(|()| receive(&mut running.output, |_| Ok(()))) {
+                Ok((Kind::Reads, more)) => {
+                    if let Some(read) = &mut self.read {
+                        reads::add(read, &serde_json::from_slice(&more)?);
+                    }
+                    Ok(())
+                }
+                Ok((Kind::Filled, file)) => break Ok(file),
+                Ok((_, why)) => break Err(String::from_utf8_lossy(&why).into_owned()),
+                Err(_) => return blame(running.end()?).map(Err),
+            };
         };
         self.running = Some(running);
         Ok(answer)
@@ -173,17 +203,13 @@ struct Running {
 }
 
 impl Running {
-    fn start(TiedFiller { filler, lifeline }: &TiedFiller, facts: &Facts) -> io::Result<Self> {
+    fn start(TiedFiller { filler, lifeline }: &TiedFiller, scope: &Scope) -> io::Result<Self> {
         let mut command = Command::new(&filler.exe);
         command.arg0("leaseward").args(&filler.arguments).env_clear().process_group(0);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(lifeline.try_clone()?).spawn()?;
         let (input, output) = child.stdin.take().zip(child.stdout.take()).ok_or(io::ErrorKind::BrokenPipe)?;
         let mut running = Self { child, input, output: BufReader::new(output) };
-        send(&mut running.input, Kind::Machine, facts.machine.as_bytes())?;
-        for (name, value) in &facts.labels {
-            send(&mut running.input, Kind::Label, name.as_bytes())?;
-            send(&mut running.input, Kind::Value, value.as_bytes())?;
-        }
+        send(&mut running.input, Kind::Scope, &scope.encode()?)?;
         Ok(running)
     }
 
@@ -233,24 +259,26 @@ fn limit(resource: Resource, to: u64) -> io::Result<()> {
 
 fn serve() -> io::Result<()> {
     let (mut input, mut output) = (io::stdin().lock(), io::stdout().lock());
-    let (mut facts, mut label) = (Facts::default(), String::new());
-    let text = |bytes| String::from_utf8(bytes).map_err(io::Error::other);
+    let mut scope = Scope::default();
     loop {
         // The template, and the file, which may be twice too large and is copied when it grows.
         let (kind, bytes) = receive(&mut input, |length| limit(Resource::Data, TEMPLATE_MEMORY_BYTES + 4 * length))?;
         match kind {
-            Kind::Machine => facts.machine = text(bytes)?,
-            Kind::Label => label = text(bytes)?,
-            Kind::Value => drop(facts.labels.insert(std::mem::take(&mut label), text(bytes)?)),
-            Kind::Template | Kind::Secret => match fill_in(&bytes, &facts, kind == Kind::Secret) {
-                Ok(file) => send(&mut output, Kind::Filled, &file)?,
-                Err(why) => send(&mut output, Kind::Refused, why.as_bytes())?,
-            },
+            Kind::Scope => scope = Scope::decode(&bytes)?,
+            Kind::Template | Kind::Secret => {
+                let mut read = InputReads::default();
+                let filled = fill_in(&bytes, &scope, kind == Kind::Secret, &mut read);
+                send(&mut output, Kind::Reads, &serde_json::to_vec(&read)?)?;
+                match filled {
+                    Ok(file) => send(&mut output, Kind::Filled, &file)?,
+                    Err(why) => send(&mut output, Kind::Refused, why.as_bytes())?,
+                }
+            }
             Kind::Check | Kind::CheckSecret => match parse(&bytes, kind == Kind::CheckSecret) {
                 Ok(()) => send(&mut output, Kind::Filled, &[])?,
                 Err(why) => send(&mut output, Kind::Refused, why.as_bytes())?,
             },
-            Kind::Filled | Kind::Refused => return Err(io::ErrorKind::InvalidData.into()),
+            Kind::Reads | Kind::Filled | Kind::Refused => return Err(io::ErrorKind::InvalidData.into()),
         }
     }
 }

@@ -1,0 +1,258 @@
+//! Fetches and follows what a set's templates read of the cluster.
+//!
+//! Only a render shows what templates read, and that depends on the values. The member therefore renders, fetches what
+//! was missing, and renders again. A task then polls for changes to exactly what the last render read.
+//!
+//! Invariants:
+//! - A render counts only if one response answers all its lookups, so files never mix two states of the cluster.
+//! - A version's values change only through [`Inputs::advance`] or [`Inputs::expire`], and only to newer ones. A drift
+//!   repair therefore produces the same files, without the cluster.
+//! - An unreachable cluster delays a render, and never fails it.
+//! - Templates that read nothing of the cluster cause no request.
+
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use leaseward_state::config::Digest;
+use leaseward_state::config::spec::SetSpec;
+use leaseward_state::internal::{InputReads, InputsView, TemplateInputs};
+use leaseward_state::name::SetName;
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, sleep_until};
+
+use super::backoff::Throttle;
+use super::template::reads;
+use super::{Turning, WantedVersion};
+use crate::error::{Error, Result};
+use crate::limits::{INPUT_EXACT_ROUNDS, INPUT_POLL_EACH, INPUT_RETRY_LONGEST, INPUT_ROUNDS_MAX};
+
+/// Why a poll returned no values.
+#[derive(Debug)]
+pub enum InputsError {
+    /// The cluster did not respond.
+    Unavailable(String),
+    /// An operator must act. The text has the cause and the fix.
+    Refused(String),
+}
+
+/// A pending poll. Drop it to cancel.
+pub type Polling<'a> = Pin<Box<dyn Future<Output = Result<InputsView, InputsError>> + Send + 'a>>;
+
+/// The cluster, for a member whose templates read it.
+pub trait InputSource: Send + Sync + 'static {
+    /// Reads linearizably. With the fingerprint `seen`, it first waits a bounded time for the values to differ.
+    fn poll<'a>(&'a self, set: &'a SetName, version: u64, reads: &'a InputReads, seen: Option<u64>) -> Polling<'a>;
+
+    /// Waits until this machine may run a reload that only some machines may run at once. Cancel safe.
+    fn turn<'a>(&'a self, spec: &'a SetSpec) -> Turning<'a>;
+}
+
+/// The source of a program that is not an agent.
+pub(super) struct NoInputs;
+
+impl InputSource for NoInputs {
+    fn poll<'a>(&'a self, _: &'a SetName, _: u64, _: &'a InputReads, _: Option<u64>) -> Polling<'a> {
+        let why = "only an agent can read `machines`, `servers`, `services` and `keys`: install the set with an agent";
+        Box::pin(async move { Err(InputsError::Refused(why.to_owned())) })
+    }
+
+    fn turn<'a>(&'a self, _: &'a SetSpec) -> Turning<'a> {
+        Box::pin(async { None })
+    }
+}
+
+/// The values of one response, or the reason for a refusal.
+type Values = Result<Arc<TemplateInputs>, String>;
+
+/// What one version's templates read.
+struct Followed {
+    reads: InputReads,
+    /// The values to render with.
+    current: Values,
+    /// Whether the next render must read the cluster first.
+    is_expired: bool,
+    latest: watch::Receiver<Values>,
+    _task: JoinSet<()>,
+}
+
+impl Followed {
+    fn has_changed(&self) -> bool {
+        *self.latest.borrow() != self.current
+    }
+}
+
+/// The inputs of one set's versions.
+pub(crate) struct Inputs {
+    set: SetName,
+    pub(crate) source: Arc<dyn InputSource>,
+    versions: Mutex<BTreeMap<(u64, Digest), Followed>>,
+    news: Arc<Notify>,
+}
+
+fn id(version: WantedVersion) -> (u64, Digest) {
+    (version.number, version.manifest)
+}
+
+impl Inputs {
+    pub(crate) fn new(set: SetName, source: Arc<dyn InputSource>) -> Self {
+        Self { set, source, versions: Mutex::default(), news: Arc::default() }
+    }
+
+    fn versions(&self) -> MutexGuard<'_, BTreeMap<(u64, Digest), Followed>> {
+        self.versions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether the last render of a version read the cluster.
+    pub(crate) fn follows(&self, version: WantedVersion) -> bool {
+        self.versions().contains_key(&id(version))
+    }
+
+    /// Makes the next render of a version read the cluster first.
+    pub(crate) fn expire(&self, version: WantedVersion) {
+        if let Some(followed) = self.versions().get_mut(&id(version)) {
+            followed.is_expired = true;
+        }
+    }
+
+    /// Follows only the versions in `kept`, and moves them to their latest values. Returns those that changed.
+    pub(crate) fn advance(&self, kept: &[WantedVersion]) -> Vec<WantedVersion> {
+        let mut changed = Vec::new();
+        self.versions().retain(|&(number, manifest), followed| {
+            let version = WantedVersion { number, manifest };
+            let is_kept = kept.contains(&version);
+            if is_kept && followed.has_changed() {
+                followed.current.clone_from(&followed.latest.borrow());
+                changed.push(version);
+            }
+            is_kept
+        });
+        changed
+    }
+
+    /// Waits until [`Inputs::advance`] would return a version. Cancel safe.
+    pub(crate) async fn changed(&self) {
+        while !self.versions().values().any(Followed::has_changed) {
+            self.news.notified().await;
+        }
+    }
+
+    /// Calls `render` until it has the values for all that it reads, and follows those, even if it fails. Cancel safe.
+    pub(crate) async fn render<T, F>(
+        &self,
+        version: WantedVersion,
+        render: impl Fn(Arc<TemplateInputs>) -> F,
+    ) -> Result<T>
+    where
+        F: Future<Output = Result<(Result<T>, InputReads)>>,
+    {
+        let known = self.versions().get(&id(version)).map(|it| (it.reads.clone(), it.current.clone(), it.is_expired));
+        let (mut fetched, mut values, mut is_new) =
+            known.unwrap_or_else(|| (InputReads::default(), Ok(Arc::default()), false));
+        if is_new {
+            values = self.read(version, &fetched).await;
+        }
+        let (mut rounds, mut may_list_keys) = (0, true);
+        let outcome = loop {
+            let inputs = match &mut values {
+                Ok(inputs) => inputs,
+                Err(why) => break Err(Error::unusable("cannot read the templates' inputs", why.clone())),
+            };
+            let (outcome, read) = render(Arc::clone(inputs)).await?;
+            if reads::covers(&fetched, &read) {
+                // A failure may depend on more than was recorded, such as the size of all keys.
+                if outcome.is_ok() && read != fetched {
+                    reads::narrow(Arc::make_mut(inputs), &read);
+                    (fetched, is_new) = (read, true);
+                }
+                break outcome;
+            }
+            if rounds == INPUT_ROUNDS_MAX {
+                let why = "too many single keys of a large prefix: read them with `keys.under(PREFIX)`";
+                break Err(Error::unusable("cannot read the templates' inputs", why));
+            }
+            (rounds, is_new) = (rounds + 1, true);
+            // A template stops at its first undefined value, so exact requests take one round for each name.
+            let is_slow = rounds > INPUT_EXACT_ROUNDS;
+            let lists_keys = is_slow && may_list_keys && !reads::covers_keys(&fetched, &read);
+            if is_slow {
+                reads::widen_tables(&mut fetched, &read);
+            }
+            reads::add(&mut fetched, &read);
+            if lists_keys {
+                let all = InputReads { prefixes: [String::new()].into(), ..fetched.clone() };
+                values = self.read(version, &all).await;
+                may_list_keys = values.as_ref().is_ok_and(|values| values.keys_fault.is_none());
+                if may_list_keys {
+                    fetched = all;
+                    continue;
+                }
+            }
+            values = self.read(version, &fetched).await;
+        };
+        if is_new {
+            self.follow(version, fetched, values);
+        }
+        outcome
+    }
+
+    async fn read(&self, version: WantedVersion, reads: &InputReads) -> Values {
+        next(&*self.source, &self.set, version.number, reads, &mut None).await
+    }
+
+    /// Replaces the version's task, so that no response to an earlier request can follow `current`.
+    fn follow(&self, version: WantedVersion, reads: InputReads, current: Values) {
+        if reads == InputReads::default() {
+            self.versions().remove(&id(version));
+            return;
+        }
+        let (publish, latest) = watch::channel(current.clone());
+        let (source, news) = (Arc::clone(&self.source), Arc::clone(&self.news));
+        let (set, polled) = (self.set.clone(), reads.clone());
+        let mut task = JoinSet::new();
+        task.spawn(async move {
+            let (mut seen, mut throttle) = (None, Throttle::default());
+            loop {
+                let values = next(&*source, &set, version.number, &polled, &mut seen).await;
+                throttle.spend(if values.is_ok() { INPUT_POLL_EACH } else { INPUT_RETRY_LONGEST });
+                drop(publish.send_replace(values));
+                news.notify_one();
+                if let Some(until) = throttle.closed_until() {
+                    sleep_until(until).await;
+                }
+            }
+        });
+        self.versions().insert(id(version), Followed { reads, current, is_expired: false, latest, _task: task });
+    }
+}
+
+/// Returns the first values that differ from `seen`, and updates it. Waits through outages.
+async fn next(
+    source: &dyn InputSource,
+    set: &SetName,
+    version: u64,
+    reads: &InputReads,
+    seen: &mut Option<u64>,
+) -> Values {
+    let mut pause = Duration::ZERO;
+    loop {
+        match source.poll(set, version, reads, *seen).await {
+            Ok(InputsView { inputs: Some(inputs), fingerprint, .. }) => {
+                *seen = Some(fingerprint);
+                return Ok(Arc::new(inputs));
+            }
+            Ok(_) => pause = Duration::ZERO,
+            Err(InputsError::Refused(why)) => {
+                *seen = None;
+                return Err(why);
+            }
+            Err(InputsError::Unavailable(why)) => {
+                tracing::debug!(%set, why, "cannot read template inputs; keeping the files and retrying");
+                sleep(pause).await;
+                pause = (pause + INPUT_POLL_EACH).min(INPUT_RETRY_LONGEST);
+            }
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! Renders the live version again when something that its templates read has changed.
+//!
+//! Invariants:
+//! - Equal files cause no check, switch, reload or report.
+//! - A change never cancels work in progress, so constant changes cannot keep a member from switching.
+//! - Files whose reload failed are not tried again until the result has differed, or an operator asks.
+//! - A member that waited for its turn renders again, so another member's restart does not cause its own.
+//! - The live version keeps following the cluster while a newer one is rejected.
+
+use std::sync::Arc;
+
+use leaseward_state::config::Digest;
+use leaseward_state::config::spec::SetHook;
+use tokio::time::{sleep, sleep_until};
+
+use super::due::ReloadMarker;
+use super::{OpenSet, Outcome, SetTask};
+use crate::error::Error;
+use crate::format::tables::DigestMap;
+use crate::limits::{LASTS_FROM, REPAIR_PAUSE_MAX, RERENDER_EACH, RESTART_SETTLES};
+use crate::member::backoff::{Pace, Throttle};
+use crate::member::fetch::Failure;
+use crate::member::prepare::PreparedVersion;
+use crate::member::{WantedSet, WantedVersion};
+
+/// The state of a live version whose templates read the cluster.
+#[derive(Default)]
+pub(super) struct Following {
+    /// That version, as published.
+    pub(super) version: Option<WantedVersion>,
+    /// Its rendered chunks, with which drift is repaired while it cannot be rendered.
+    pub(super) made: Arc<DigestMap<Arc<Vec<u8>>>>,
+    /// The files whose reload failed, with the hook and the reason.
+    unloadable: Option<(Digest, Option<SetHook>, String)>,
+    switches: Throttle,
+    restarts: Pace,
+}
+
+impl SetTask {
+    /// Takes the latest inputs for the next attempt.
+    pub(super) fn advance_inputs(&mut self, want: Option<&WantedSet>) {
+        let want = want.filter(|want| want.spec.templates);
+        if want.is_none_or(|want| want.live.is_none()) {
+            self.now.following = Following::default();
+        }
+        let wanted = want.into_iter().flat_map(|want| [want.live, want.staged]);
+        let kept: Vec<_> = wanted.chain([self.now.following.version]).flatten().collect();
+        let changed = self.inputs.advance(&kept);
+        self.now.settled.take_if(|settled| changed.contains(settled));
+    }
+
+    /// Returns a wait that ends when inputs have changed and the next switch is allowed.
+    pub(super) fn inputs_changed(&self) -> impl Future<Output = ()> + use<> {
+        let (inputs, until) = (Arc::clone(&self.inputs), self.now.following.switches.closed_until());
+        async move {
+            if let Some(until) = until {
+                sleep_until(until).await;
+            }
+            inputs.changed().await;
+        }
+    }
+
+    /// Records that these files of a version are live.
+    pub(super) fn note_rendered(&mut self, goal: WantedVersion, prepared: &PreparedVersion) {
+        let version = self.inputs.follows(goal).then_some(goal);
+        let following = &mut self.now.following;
+        if following.version != version {
+            *following = Following { version, ..Following::default() };
+        }
+        if version.is_some() {
+            (following.made, following.unloadable) = (Arc::clone(&prepared.made), None);
+        }
+    }
+
+    /// Returns whether a version is live, and reads the cluster.
+    pub(super) fn is_following(&self, goal: WantedVersion) -> bool {
+        self.now.live.is_some_and(|live| live.version == goal.number) && self.inputs.follows(goal)
+    }
+
+    /// Replaces the files of the live version with `prepared`, which differs from them.
+    pub(super) async fn rerender(
+        &mut self,
+        want: &WantedSet,
+        (goal, mut prepared): (WantedVersion, PreparedVersion),
+        opened: &OpenSet,
+    ) -> Result<Outcome, Failure> {
+        self.now.following.version = Some(goal);
+        if let Some((files, hook, why)) = &self.now.following.unloadable
+            && (*files, hook) == (prepared.wanted.manifest, &want.spec.reload)
+        {
+            return Err(Error::ReloadFailed { why: why.clone(), stays: false }.into());
+        }
+        let restarts = want.spec.reload.as_ref().is_some_and(|hook| hook.action().restart);
+        let pause = self.now.following.restarts.undone(REPAIR_PAUSE_MAX).filter(|_| restarts);
+        if pause.is_some_and(|pause| pause > LASTS_FROM) {
+            let why = "the templates' inputs change after every restart, so the next restart is delayed: read nothing \
+                       that the restart changes, or reload with a signal";
+            return Err(Error::ReloadFailed { why: why.to_owned(), stays: true }.into());
+        }
+        let source = Arc::clone(&self.inputs.source);
+        let turn = async {
+            if let Some(pause) = pause {
+                sleep(pause).await;
+            }
+            source.turn(&want.spec).await
+        };
+        let Some(turn) = self.unless_superseded(want, turn).await else { return Ok(Outcome::Superseded) };
+        if turn.is_some() || pause.is_some() {
+            self.inputs.expire(goal);
+            let Some(newer) = self.fetch(want, goal, opened).await? else { return Ok(Outcome::Superseded) };
+            if self.now.live == Some(newer.wanted) {
+                return self.keep_files(want, (goal, &newer), opened).await;
+            }
+            prepared = newer;
+        }
+        self.now.following.switches.spend(RERENDER_EACH);
+        if !self.stage(want, &prepared, opened).await?
+            || !self.still_wanted(|now| (now.live, &now.spec) == (want.live, &want.spec))
+            || self.drains(want) && !self.leave_for(goal, want).await
+            || self.has_moved().await
+        {
+            return Ok(Outcome::Superseded);
+        }
+        if let Some(turn) = &turn {
+            tokio::select! {
+                biased;
+                () = turn.lost() => return Ok(Outcome::Superseded),
+                () = std::future::ready(()) => {}
+            }
+        }
+        // A failed reload condemns these files, not a version.
+        let refused = self.now.refused.take();
+        let switched = self.switch_or_again(want, (goal, &prepared), opened).await;
+        let failed = std::mem::replace(&mut self.now.refused, refused);
+        self.now.following.unloadable = failed.map(|failed| (prepared.wanted.manifest, failed.reload, failed.why));
+        self.come_back_if_of_use();
+        if restarts && turn.is_some() {
+            // With the turn still held, so that no member acts on the state of a server in mid-restart.
+            self.unless_superseded(want, sleep(RESTART_SETTLES)).await;
+            self.now.following.restarts.done();
+        }
+        drop(turn);
+        if let Outcome::Superseded = switched? {
+            return Ok(Outcome::Superseded);
+        }
+        tracing::info!(set = %self.set, version = goal.number, "template inputs changed; files updated");
+        self.note_rendered(goal, &prepared);
+        (self.now.settled, self.now.said) = (Some(goal), None);
+        (self.now.astray, self.now.not_repaired) = (false, None);
+        let deaf = self.now.watch.take();
+        self.now.seen = Arc::default();
+        self.listen(opened).await;
+        self.rest(want).await;
+        self.finish(opened, deaf).await;
+        if want.live == Some(goal) && want.staged.is_none() {
+            self.clean(want, goal, opened).await;
+        }
+        Ok(Outcome::Settled)
+    }
+
+    /// Settles a version whose rendered files are live already.
+    pub(super) async fn keep_files(
+        &mut self,
+        want: &WantedSet,
+        (goal, prepared): (WantedVersion, &PreparedVersion),
+        opened: &OpenSet,
+    ) -> Result<Outcome, Failure> {
+        let is_watched = self.now.following.version == Some(goal) && self.now.watch.is_some() && !self.now.has_failed;
+        self.note_rendered(goal, prepared);
+        if !is_watched || ReloadMarker::of(&self.dirs).is_noted() {
+            return self.settle(want, goal, opened).await;
+        }
+        // A change that has no effect is not worth a scan.
+        self.now.settled = Some(goal);
+        Ok(Outcome::Settled)
+    }
+
+    /// Updates the live version's files while another version cannot be installed. Returns why that failed.
+    pub(super) async fn rerender_what_stays(&mut self, want: &WantedSet) -> Option<Failure> {
+        let (opened, stays) = (self.now.opened.clone()?, self.now.following.version?);
+        if [want.live, self.now.settled].contains(&Some(stays)) || !self.is_following(stays) || self.has_moved().await {
+            return None;
+        }
+        let outcome = match self.fetch(want, stays, &opened).await.transpose()? {
+            Ok(same) if self.now.live == Some(same.wanted) => self.keep_files(want, (stays, &same), &opened).await,
+            Ok(prepared) => self.rerender(want, (stays, prepared), &opened).await,
+            Err(failure) => Err(failure),
+        };
+        self.end_turn();
+        outcome.err()
+    }
+
+    /// Returns the result of `work`, or `None` as soon as the wanted state changes.
+    pub(super) async fn unless_superseded<T>(&mut self, want: &WantedSet, work: impl Future<Output = T>) -> Option<T> {
+        let (set, wanted) = (&self.set, &mut self.wanted);
+        tokio::select! {
+            done = work => Some(done),
+            () = async { drop(wanted.wait_for(|wanted| wanted.get(set) != Some(want)).await) } => None,
+        }
+    }
+}
