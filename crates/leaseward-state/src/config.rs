@@ -543,7 +543,7 @@ pub use render_inputs as terms;
 pub(crate) struct Config {
     sets: Sets,
     extensions: Table<SetName, Arc<SetExtension>>,
-    rights: Table<(SetName, Digest), Arc<inputs::rights::PublisherRights>>,
+    rights: Table<(SetName, Digest), Arc<inputs::PublisherRights>>,
     removed: Table<SetName, ForgottenSet>,
     syncs: Table<(SetName, MachineName), MemberReport>,
     programs: Table<SessionId, Arc<ProgramSync>>,

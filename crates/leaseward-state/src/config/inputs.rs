@@ -52,6 +52,12 @@ impl InputReads {
     }
 }
 
+/// The rights of a publisher that could not read every key. Other publishers have no record.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PublisherRights {
+    prefixes: Vec<String>,
+}
+
 /// A machine, as templates see it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]

@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use super::is_under;
+use super::{PublisherRights, is_under};
 use crate::access::Permission;
 use crate::audit::Principal;
 use crate::command::{Command, PublishSet};
@@ -19,12 +19,6 @@ use crate::name::SetName;
 use crate::record::stored::DocRow;
 use crate::refusal::Refusal;
 use crate::state::State;
-
-/// The rights of a publisher that could not read every key. Other publishers have no record.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub(crate) struct PublisherRights {
-    prefixes: Vec<String>,
-}
 
 impl Document for PublisherRights {
     fn level(&self) -> u32 {
