@@ -87,3 +87,26 @@ async fn accepted_ignore_patterns_protect_files() {
     let left = site.works(&format!("cd {LIVE}; find * -type f | sort | xargs"));
     assert_eq!(left, "a cache/x d/x.pid top uploads/x");
 }
+
+#[tokio::test]
+async fn source_may_be_a_link_and_hold_ignored_pipes_and_dangling_links() {
+    let site = site().await;
+    encrypted_set(&site);
+    site.works("mkfifo src/ctl; ln -s none src/link; ln -s src current; tar cf src.tar -C src .");
+    site.fails("leaseward config publish app --from current", "pipes");
+    site.works(r#"for set in app secret; do leaseward config policy $set 'ignore=["ctl"]'; done"#);
+    for source in ["app --from current", "app --tar src.tar", "app --from-member n1", "secret --from current --key k"] {
+        let out = site.works(&format!("leaseward config publish {source} 2>&1"));
+        assert!(out.contains("will dangle: link -> none"), "{out}");
+    }
+    let cluster = site.program("program", "publisher:app").await;
+    cluster.publish("app").expect("a name").directory(site.path("current")).await.expect("published");
+    assert_eq!(paths(&site, "app"), "a link");
+    site.works("leaseward config verify app --dir current");
+
+    site.works(
+        "chmod 660 src/a; tar cf acl.tar --format=pax --pax-option SCHILY.acl.access:=group::--- -C src a
+        leaseward config publish app --tar acl.tar",
+    );
+    assert_eq!(site.works(&format!("stat -c %a {LIVE}/a")), "600");
+}

@@ -61,7 +61,7 @@ async fn takeover_shows_differences_asks_and_keeps_a_copy() {
         takeover
         has etc/app/a 1; test ! -e etc/app/local; test "$(stat -c %i etc/app/key)" = "$inode"
         publish 2; publish 3; takeover
-        cd etc/.app.leaseward-original-1
+        cd etc/.app.leaseward-original-1; test "$(stat -c %a .)" = 700
         has a old; has local mine; has key secret; has ../app/key secret; test "$(stat -c %a local)" = 640
     "#)
     .await;
@@ -88,7 +88,7 @@ async fn directory_that_differs_only_in_ignored_files_needs_no_command() {
     run(r#"
         echo 1 >src/a; cp -a src etc/app; echo secret >etc/app/key
         policy 'ignore=["key"]'; publish 1
-        has etc/app/key secret; has etc/.app.leaseward-prev/key secret
+        has etc/app/key secret; has etc/.app.leaseward-prev/tree/key secret
     "#)
     .await;
 }

@@ -15,6 +15,7 @@ mod contents;
 mod edit;
 mod export;
 mod files;
+mod links;
 mod local_files;
 mod monitor;
 mod multi_publish;

@@ -1,6 +1,9 @@
 //! File system access: directory handles, ownership, extended attributes, mounts and free space.
 
+pub(crate) mod access;
+pub(crate) mod acl;
 pub(crate) mod binds;
+pub(crate) mod cwd;
 pub(crate) mod dir;
 pub(crate) mod kernel;
 pub(crate) mod listing;

@@ -54,6 +54,14 @@ pub use store::{BlobStore, stored};
 
 use leaseward_state::config::Digest;
 
+/// Unstable items for Leaseward's other crates.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::fs::acl::Acl;
+    pub use crate::patterns::exclude::skip_ignored_special_files;
+    pub use crate::scan::{paths_with_acl, resolve_source};
+}
+
 /// Returns the digest of the empty manifest, which is the base of a set's first version.
 #[must_use]
 pub fn empty_tree() -> Digest {

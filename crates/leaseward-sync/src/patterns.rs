@@ -5,7 +5,7 @@
 //! - An `ignore` list matches at least what it matches as plain globs, which is how the baseline release reads it.
 //!   Members delete the files that stop matching.
 
-mod exclude;
+pub(crate) mod exclude;
 
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
 use ignore::gitignore::{Gitignore, GitignoreBuilder};

@@ -4,6 +4,7 @@
 //! - Nothing outside the directory is read, whatever links it contains.
 //! - Entries that members cannot reproduce (devices, sockets, setuid files, links out of the tree) are rejected with
 //!   their paths. A directory keeps only its permission bits.
+//! - An ACL is not published, and its mask does not become the permissions of the group.
 //! - If a file changes between [`scan`] and [`Scanned::read`], the result is the original chunk or an error, never a
 //!   wrong chunk.
 //!
@@ -16,7 +17,7 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io::Read as _;
 use std::panic::resume_unwind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -28,6 +29,7 @@ use rustix::fs::Stat;
 use crate::error::{Error, Result, at};
 use crate::format::manifest;
 use crate::format::tables::DigestMap;
+use crate::fs::acl::Acl;
 use crate::fs::dir::{Dir, Kind, Parents, kind, link_target, read_piece};
 use crate::fs::listing;
 use crate::fs::{owner, xattr};
@@ -53,6 +55,25 @@ pub struct Scanned {
     kept: ChunkCache,
     /// The user and group IDs of its entries.
     owners: BTreeSet<(u32, u32)>,
+    /// The entries that have an ACL.
+    with_acl: BTreeSet<usize>,
+}
+
+/// Returns the paths whose ACL the version lacks.
+#[must_use]
+pub fn paths_with_acl(scanned: &Scanned) -> Vec<&str> {
+    scanned.with_acl.iter().map(|entry| scanned.manifest.entries[*entry].path.as_str()).collect()
+}
+
+/// Follows a source directory that is a link. A publisher does so once, because the link may move to another checkout.
+///
+/// # Errors
+/// [`Error::Io`] if the link dangles.
+pub fn resolve_source(directory: &Path) -> Result<PathBuf> {
+    match directory.components().as_path().is_symlink() {
+        true => directory.canonicalize().map_err(at("follow the link", directory)),
+        false => Ok(directory.to_owned()),
+    }
 }
 
 /// Chunks cached during a scan, with the remaining capacity in bytes.
@@ -194,11 +215,30 @@ fn scan_all(
     }
     Error::unless_empty(refused)?;
     let kept = ChunkCache::with_room(keeps);
-    cut_files(&root, &mut manifest.entries, &unread, &kept)?;
+    let mut with_acl = cut_files(&root, &mut manifest.entries, &unread, &kept)?;
+    for (index, ManifestEntry { path, node }) in manifest.entries.iter_mut().enumerate() {
+        if let ManifestNode::Directory { mode } = node
+            && let Some(acl) = Acl::of(root.child(&*path)?, &directory.join(&*path))?
+        {
+            *mode = acl.published_mode(*mode);
+            with_acl.insert(index);
+        }
+    }
+    // The cache does not record ACLs.
+    with_acl.iter().for_each(|entry| looked[*entry] = Stamp::default());
     manifest::check_with(&manifest, links)?;
     let places = places(&manifest);
     let read = unread.into_iter().collect();
-    Ok(Scanned { manifest: Arc::new(EncodedManifest::new(manifest)), root, places, looked, read, kept, owners })
+    Ok(Scanned {
+        manifest: Arc::new(EncodedManifest::new(manifest)),
+        root,
+        places,
+        looked,
+        read,
+        kept,
+        owners,
+        with_acl,
+    })
 }
 
 fn places(manifest: &Manifest) -> DigestMap<Place> {
@@ -241,38 +281,47 @@ fn scan_entry(path: &str, root: &Dir, parents: &mut Parents<'_>, stat: &Stat, li
     }
 }
 
-fn permissions(stat: &Stat, here: impl Fn() -> std::path::PathBuf) -> Result<u32> {
+fn permissions(stat: &Stat, here: impl Fn() -> PathBuf) -> Result<u32> {
     if stat.st_mode & 0o7000 != 0 {
         return Err(Error::illegal(here(), "setuid, setgid and sticky bits are not allowed (skip it with --exclude)"));
     }
     Ok(stat.st_mode & 0o777)
 }
 
-/// Fills in what the files hold.
-fn cut_files(root: &Dir, entries: &mut [ManifestEntry], unread: &[usize], kept: &ChunkCache) -> Result<()> {
+/// Fills in what the files hold, and returns those that have an ACL.
+fn cut_files(
+    root: &Dir,
+    entries: &mut [ManifestEntry],
+    unread: &[usize],
+    kept: &ChunkCache,
+) -> Result<BTreeSet<usize>> {
     let mut unread = unread.iter().copied().peekable();
-    let mut files: Vec<&mut ManifestEntry> =
-        entries.iter_mut().enumerate().filter_map(|(at, entry)| unread.next_if_eq(&at).map(|_| entry)).collect();
-    parallel::map(files.chunks_mut(SCAN_FILES_AT_ONCE), |run| cut_some(root, run, kept)).map(drop)
+    let mut files: Vec<_> = entries.iter_mut().enumerate().filter(|(at, _)| unread.next_if_eq(at).is_some()).collect();
+    let with_acl = parallel::map(files.chunks_mut(SCAN_FILES_AT_ONCE), |run| cut_some(root, run, kept))?;
+    Ok(with_acl.into_iter().flatten().collect())
 }
 
 fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn cut_some(root: &Dir, files: &mut [&mut ManifestEntry], kept: &ChunkCache) -> Result<()> {
-    let mut parents = Parents::new(root);
-    for ManifestEntry { path, node } in files {
+fn cut_some(root: &Dir, files: &mut [(usize, &mut ManifestEntry)], kept: &ChunkCache) -> Result<Vec<usize>> {
+    let (mut parents, mut with_acl) = (Parents::new(root), Vec::new());
+    for (index, ManifestEntry { path, node }) in files {
         let ManifestNode::File { mode, size, digest, chunks } = node else { continue };
         let (dir, name) = parents.of(path)?;
-        (*size, *digest, *chunks) = scan_file(dir, name, *mode, kept)?;
+        let (file, path) = (dir.file(name)?, dir.path().join(name));
+        let acl = Acl::of(&file, &path)?;
+        (*size, *digest, *chunks) = scan_file(file, path, *mode, kept)?;
+        if let Some(acl) = acl {
+            *mode = acl.published_mode(*mode);
+            with_acl.push(*index);
+        }
     }
-    Ok(())
+    Ok(with_acl)
 }
 
-fn scan_file(dir: &Dir, name: &str, mode: u32, kept: &ChunkCache) -> Result<(u64, Digest, Vec<Chunk>)> {
-    let path = dir.path().join(name);
-    let mut file = dir.file(name)?;
+fn scan_file(mut file: File, path: PathBuf, mode: u32, kept: &ChunkCache) -> Result<(u64, Digest, Vec<Chunk>)> {
     let look = |file: &File| rustix::fs::fstat(file).map_err(at("stat", &path));
     let before = look(&file)?;
     if kind(&before) != Kind::File || before.st_mode & 0o7777 != mode {
@@ -350,6 +399,7 @@ impl Scanned {
             read: HashSet::new(),
             kept: ChunkCache::default(),
             owners: BTreeSet::new(),
+            with_acl: BTreeSet::new(),
         }
     }
 

@@ -14,7 +14,9 @@ use std::path::{Component, Path, PathBuf};
 
 use leaseward_state::Code;
 use leaseward_state::config::Xattrs;
+use leaseward_sync::internal::Acl;
 use leaseward_sync::limits::DEPTH_MAX;
+use leaseward_sync::patterns::Patterns;
 use leaseward_sync::write_xattrs;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
@@ -108,10 +110,11 @@ fn decompressed(tar: &Path) -> io::Result<Box<dyn Read>> {
 }
 
 /// Unpacks a tar file into a new directory, with the extended attributes of its files if they are wanted.
-pub(super) fn unpack(tar: &Path, to: &Path, xattrs: bool) -> Result<(), Diagnostic> {
+/// Pipes and devices that match `ignore` are skipped.
+pub(super) fn unpack(tar: &Path, to: &Path, xattrs: bool, ignore: &Patterns) -> Result<(), Diagnostic> {
     let open = || decompressed(tar).map_err(failed(tar));
     let mut seen = Vec::new();
-    validate(open()?, &mut seen).map_err(|error| damaged(tar, error))??;
+    validate(open()?, ignore, &mut seen).map_err(|error| damaged(tar, error))??;
     misread(open()?, seen).map_err(|error| damaged(tar, error))?.map_or(Ok(()), Err)?;
     std::fs::create_dir(to).map_err(failed(to))?;
     write_out(open()?, to).map_err(with_cause).map_err(failed(tar))?;
@@ -131,6 +134,31 @@ pub(super) fn unpack(tar: &Path, to: &Path, xattrs: bool) -> Result<(), Diagnost
         set_mode(&place, mode)?;
     }
     Ok(())
+}
+
+/// Removes the masks of an archive's ACLs from the modes that were unpacked to `to`. Returns the paths that this changed.
+pub(super) fn narrow_modes(tar: &Path, to: &Path) -> Result<Vec<String>, Diagnostic> {
+    let mut acls = BTreeMap::new();
+    let read = each_header(decompressed(tar).map_err(failed(tar))?, |named, _, lines| {
+        let acl = lines.iter().find_map(|(keyword, value)| match keyword.as_slice() {
+            b"SCHILY.acl.access" if !value.is_empty() => Some(Acl::parse(&String::from_utf8_lossy(value))),
+            b"SCHILY.xattr.system.posix_acl_access" => Some(Acl::decode(value)),
+            _ => None,
+        });
+        acls.extend(unpacked(&named.path).filter(|path| !path.is_empty()).zip(acl));
+    });
+    read.map_err(failed(tar))?;
+    let mut changed = Vec::new();
+    for (path, acl) in acls {
+        let place = to.join(&path);
+        let Some(found) = place.symlink_metadata().ok().filter(|found| !found.is_symlink()) else { continue };
+        let mode = found.permissions().mode() & 0o777;
+        if acl.published_mode(mode) != mode {
+            set_mode(&place, acl.published_mode(mode))?;
+            changed.push(path);
+        }
+    }
+    Ok(changed)
 }
 
 /// Returns the error for a truncated, corrupt or unreadable archive.
@@ -203,6 +231,10 @@ struct EntryMetadata {
     size: Option<u64>,
 }
 
+fn is_pipe_or_device(kind: tar::EntryType) -> bool {
+    kind.is_fifo() || kind.is_character_special() || kind.is_block_special()
+}
+
 fn is_regular(kind: tar::EntryType) -> bool {
     kind.is_file() || kind.is_contiguous() || kind.is_gnu_sparse()
 }
@@ -232,7 +264,7 @@ fn write_out(tar: impl Read, to: &Path) -> io::Result<()> {
     for entry in archive.entries()? {
         let mut entry = entry?;
         let (kind, path) = (entry.header().entry_type(), unpacked(&entry.path_bytes()).unwrap_or_default());
-        if kind.is_pax_global_extensions() || path.is_empty() {
+        if kind.is_pax_global_extensions() || is_pipe_or_device(kind) || path.is_empty() {
             continue;
         }
         owners.extend(owner(entry.header()));
@@ -272,7 +304,7 @@ fn write_out(tar: impl Read, to: &Path) -> io::Result<()> {
 }
 
 /// Refuses entries that unpacking would skip or alter, so that an archive is published completely or not at all.
-fn validate(tar: impl Read, seen: &mut Vec<EntryMetadata>) -> io::Result<Result<(), Diagnostic>> {
+fn validate(tar: impl Read, ignore: &Patterns, seen: &mut Vec<EntryMetadata>) -> io::Result<Result<(), Diagnostic>> {
     let mut archive = tar::Archive::new(tar);
     // The entries so far, except directories.
     let mut files = BTreeSet::new();
@@ -286,6 +318,7 @@ fn validate(tar: impl Read, seen: &mut Vec<EntryMetadata>) -> io::Result<Result<
             || kind.is_dir()
             || kind.is_symlink()
             || kind.is_hard_link()
+            || is_pipe_or_device(kind) && unpacked(&path).is_some_and(|path| ignore.ignores(&path))
             || kind.is_pax_global_extensions();
         if !is_known {
             refuse("it is not a regular file, directory or link");

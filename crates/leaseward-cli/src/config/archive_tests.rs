@@ -3,7 +3,11 @@
 use super::*;
 
 fn validate(tar: &[u8]) -> io::Result<Result<(), Diagnostic>> {
-    super::validate(tar, &mut Vec::new())
+    super::validate(tar, &Patterns::default(), &mut Vec::new())
+}
+
+fn unpack(tar: &Path, to: &Path, xattrs: bool) -> Result<(), Diagnostic> {
+    super::unpack(tar, to, xattrs, &Patterns::default())
 }
 
 #[test]
@@ -182,7 +186,7 @@ fn unsupported_sparse_format_and_oversized_path_are_refused() {
         header.set_size(0);
         archive.append_data(&mut header, path, std::io::empty()).unwrap();
         let (tar, mut seen) = (archive.into_inner().unwrap(), Vec::new());
-        let refusal = super::validate(tar.as_slice(), &mut seen).unwrap().err();
+        let refusal = super::validate(tar.as_slice(), &Patterns::default(), &mut seen).unwrap().err();
         refusal.or_else(|| misread(tar.as_slice(), seen).unwrap()).unwrap().to_string()
     };
     assert!(why("a", ("SCHILY.xattr.user.n", b"x\n13 path=evil\nx")).contains("a cannot be"));

@@ -1,6 +1,8 @@
 //! Catches likely mistakes in a new version or policy, especially those that a script would not notice.
 
+use std::borrow::Borrow;
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use leaseward_http::internal::{ConfigSet, SetPolicy};
@@ -9,6 +11,7 @@ use leaseward_sync::format::secret::{Key, MORE_BYTES};
 use leaseward_sync::member::template::{Filler, Source, check_syntax, is_template};
 use leaseward_sync::patterns::{IGNORE_FILE, Patterns};
 
+use super::links::{DanglingLinks, Entry};
 use super::query::listing;
 use super::upload::blocking;
 use crate::api::absent;
@@ -49,7 +52,36 @@ pub(super) fn warn_about_paths<'a>(set: &str, paths: impl Iterator<Item = &'a st
     }
 }
 
-fn named(paths: &[&str]) -> String {
+/// Warns that these paths are published without their ACLs.
+pub(super) fn warn_about_acls(set: &str, paths: &[impl Borrow<str>]) {
+    if !paths.is_empty() {
+        note!(
+            "warning: {set}: ACLs are not published, so only the owner, group and others keep their access: {}; set \
+             the ACLs on the members, which keep them",
+            named(paths)
+        );
+    }
+}
+
+/// Warns about links that may dangle on members. `source` is the published directory, if it is on this machine.
+pub(super) fn warn_about_links(set: &str, entries: &[Entry<'_>], source: Option<&Path>, policy: &SetPolicy) {
+    let DanglingLinks { missing, into_source, outside } = DanglingLinks::of(entries, source, policy);
+    for (links, what, fix) in [
+        (
+            missing,
+            "links to paths that are not in the version will dangle",
+            "publish the targets, or exclude the links",
+        ),
+        (into_source, "absolute links into the source dangle on members without that directory", "make them relative"),
+        (outside, "links that leave the set dangle on members without their targets", "check that members have them"),
+    ] {
+        if !links.is_empty() {
+            note!("warning: {set}: {what}: {}; {fix}", named(&links));
+        }
+    }
+}
+
+fn named(paths: &[impl Borrow<str>]) -> String {
     let (first, rest) = paths.split_at(paths.len().min(NAMED_MAX));
     let first = first.join(", ");
     if rest.is_empty() { first } else { format!("{first} and {} more", rest.len()) }

@@ -239,7 +239,8 @@ pub(super) async fn verify(
     if let Some(key) = &key {
         check_version_key(session, (set, version), &listing.entries, key).await?;
     }
-    let (place, ignored) = (dir.to_owned(), Patterns::new(&policy.stored_ignore()).map_err(refused)?);
+    let place = leaseward_sync::internal::resolve_source(dir).map_err(refused)?;
+    let ignored = Patterns::new(&policy.stored_ignore()).map_err(refused)?;
     let xattrs = listing.entries.iter().any(|entry| entry.xattrs.is_some());
     listing.entries.retain(|entry| !ignored.ignores(&entry.path));
     let excludes = Excludes::of_directory(dir, exclude).map_err(refused)?;

@@ -13,13 +13,14 @@ use leaseward_http::model::{
 use leaseward_state::Code;
 use leaseward_state::text::counted;
 use leaseward_sync::format::secret::{Key, is_sealed};
+use leaseward_sync::internal::Acl;
 use leaseward_sync::patterns::Excludes;
 use reqwest::Method;
 use serde_json::json;
 use similar::TextDiff;
 
 use super::contents::{self, file, key_of};
-use super::local_files::failed;
+use super::local_files::{failed, refused};
 use super::output::version_columns;
 use super::query::{listing, newest, policy};
 use super::secrets::{check_policy_key, check_single_key, seal_change};
@@ -167,7 +168,12 @@ async fn new_file_mode(session: &Session, set: &str, path: &str, from: &Path) ->
             return Ok(None);
         }
     }
-    Ok(Some(format!("{:03o}", source.mode() & 0o777)))
+    let mut mode = source.mode() & 0o777;
+    if let Some(acl) = Acl::of(std::fs::File::open(from).map_err(failed(from))?, from).map_err(refused)? {
+        super::checks::warn_about_acls(set, &[path]);
+        mode = acl.published_mode(mode);
+    }
+    Ok(Some(format!("{mode:03o}")))
 }
 
 /// Warns that a change of single files builds on a version whose rollout was halted by an operator or a rejection.
@@ -220,7 +226,7 @@ pub(super) async fn diff(
     to: Option<u64>,
     exclude: &[String],
 ) -> Result<u8, Diagnostic> {
-    let excludes = Excludes::new(&[], exclude).map_err(super::local_files::refused)?;
+    let excludes = Excludes::new(&[], exclude).map_err(refused)?;
     let to = newest(session, set, to).await?;
     let mut diff: ConfigDiff = session.api.get(Route::set(set)?.then("diff").with("from", from).with("to", to)).await?;
     let is_kept = |entry: &FileEntry| !excludes.matches(&entry.path, entry.kind == FileKind::Directory);

@@ -9,6 +9,7 @@ use leaseward_state::Code;
 use leaseward_state::config::{Manifest, ManifestNode};
 use leaseward_state::text::counted;
 use leaseward_sync::ScanRules;
+use leaseward_sync::internal::{paths_with_acl, resolve_source, skip_ignored_special_files};
 use leaseward_sync::patterns::{Excludes, Patterns};
 use leaseward_sync::publication::encrypt::{TreeEncryptor, refuse_sealed};
 
@@ -49,6 +50,7 @@ pub(super) async fn prepared(
     if_version: Option<u64>,
     options: &Options,
 ) -> Result<Prepared, Diagnostic> {
+    let from = &resolve_source(from).map_err(refused)?;
     let asked = policy(session, set);
     let excludes = Excludes::of_directory(from, &options.exclude).map_err(refused)?;
     let key = key_of(options.key.clone())?;
@@ -59,7 +61,9 @@ pub(super) async fn prepared(
             let policy = policy?;
             check_policy_key(set, &policy, None)?;
             let rules = ScanRules::new(policy.xattrs, &policy.stored_ignore());
-            let tree = if rules != ScanRules::default() { Tree::of(from, rules, excludes).await? } else { tree? };
+            let excludes = skip_ignored_special_files(excludes, &policy.stored_ignore());
+            let is_outdated = rules != ScanRules::default() || tree.is_err() && !policy.ignore.is_empty();
+            let tree = if is_outdated { Tree::of(from, rules, excludes).await? } else { tree? };
             (tree, None, policy)
         }
         Some(key) => {
@@ -67,6 +71,7 @@ pub(super) async fn prepared(
             let policy = asked.await?;
             check_policy_key(set, &policy, Some(key))?;
             let to = temp.path().join("tree");
+            let excludes = skip_ignored_special_files(excludes, &policy.stored_ignore());
             TreeEncryptor::new(key, policy.xattrs, policy.overlays).excluding(excludes).directory(from, &to, "")?;
             (
                 Tree::of(&to, ScanRules::new(policy.xattrs, &policy.stored_ignore()), Excludes::default()).await?,
@@ -75,6 +80,7 @@ pub(super) async fn prepared(
             )
         }
     };
+    checks::warn_about_acls(set, &paths_with_acl(&tree.scanned));
     let prepared = PreparedPublish::of(&session.api, set, tree).await?;
     checks::warn_about_selectors(session, set, &policy).await;
     // A wrong `--if-version` goes on to the commit, which refuses it.
@@ -101,6 +107,11 @@ pub(super) async fn prepared(
     }
     let ignore = Patterns::new(&policy.stored_ignore()).unwrap_or_default();
     checks::warn_about_paths(set, files(prepared.tree()), &ignore);
+    let entries = prepared.tree().entries.iter().map(|entry| match &entry.node {
+        ManifestNode::Symlink { target } => (entry.path.as_str(), Some(target.as_str())),
+        _ => (entry.path.as_str(), None),
+    });
+    checks::warn_about_links(set, &entries.collect::<Vec<_>>(), Some(from), &policy);
     if files(prepared.tree()).next().is_none() {
         confirm_empty(session, set).await?;
     } else {

@@ -33,7 +33,10 @@ pub(super) async fn publish(session: &Session, arguments: PublishArguments) -> R
         (None, Some(tar), _) => {
             let temp = TempPath::temporary()?;
             let (unpacked, tar) = (temp.path().join("tree"), archive::spooled(tar, temp.path())?);
-            archive::unpack(&tar, &unpacked, policy(session, &set).await?.xattrs)?;
+            let policy = policy(session, &set).await?;
+            let ignore = Patterns::new(&policy.stored_ignore()).unwrap_or_default();
+            archive::unpack(&tar, &unpacked, policy.xattrs, &ignore)?;
+            checks::warn_about_acls(&set, &archive::narrow_modes(&tar, &unpacked)?);
             publish_dir(session, &set, &unpacked, &options, message, if_version).await
         }
         (None, None, Some(machine)) => {
@@ -78,6 +81,10 @@ async fn adopt(session: &Session, set: &str, mut ask: AdoptFiles, options: &Opti
     if let Ok(listing) = listing(session, set, version.version).await {
         // A member sends no ignored files.
         checks::warn_about_paths(set, listing.entries.iter().map(|entry| entry.path.as_str()), &Patterns::default());
+        if let Ok(policy) = policy(session, set).await {
+            let entries: Vec<_> = listing.entries.iter().map(|it| (it.path.as_str(), it.target.as_deref())).collect();
+            checks::warn_about_links(set, &entries, None, &policy);
+        }
     }
     published(session, set, &version).await
 }

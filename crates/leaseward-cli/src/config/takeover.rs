@@ -199,7 +199,12 @@ fn keep_copy(dir: &Path, paths: &[&str], copy: &Path) -> Result<(), Diagnostic> 
             false => Err(std::io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned())),
         }
     });
-    let sync = || rustix::fs::syncfs(&handle).map_err(std::io::Error::from);
+    let sync = || {
+        // A copy of the whole directory has its owner and mode, but other users must not reach retired files.
+        rustix::fs::fchown(&handle, Some(rustix::process::geteuid()), None)?;
+        rustix::fs::fchmod(&handle, rustix::fs::Mode::RWXU)?;
+        rustix::fs::syncfs(&handle).map_err(std::io::Error::from)
+    };
     copied.and_then(|()| sync()).and_then(|()| std::fs::rename(&partial, copy)).map_err(|error| {
         std::fs::remove_dir_all(&partial).ok();
         Diagnostic::new(Code::Io, format!("cannot copy {} with cp; nothing was changed", dir.display()))

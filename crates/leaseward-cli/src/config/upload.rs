@@ -79,7 +79,8 @@ fn scan_cache_path(dir: &Path) -> Option<PathBuf> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let cache = cache.or_else(|| std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache")))?;
     let whole = std::fs::canonicalize(dir).ok()?;
-    Some(cache.join("leaseward/published").join(digest_of(whole.as_os_str().as_encoded_bytes()).to_string()))
+    // Caches without the suffix may hold an ACL's mask as a mode.
+    Some(cache.join(format!("leaseward/published/{}.2", digest_of(whole.as_os_str().as_encoded_bytes()))))
 }
 
 fn failed(error: &leaseward_sync::Error) -> Diagnostic {

@@ -13,7 +13,7 @@ use leaseward::ServerName;
 use leaseward_http::internal::{Server, ServerFile, ServerList, SetPolicy};
 use leaseward_http::model::{BeginPause, History, ServerOutput, ServerPhase, toml_file};
 use leaseward_state::Code;
-use leaseward_state::config::spec::SetSpec;
+use leaseward_state::config::spec::{Layout, SetSpec};
 use leaseward_state::internal::{instance_name, stop_time};
 use leaseward_state::server::ServerSpec;
 use reqwest::Method;
@@ -278,11 +278,24 @@ async fn warn_about(session: &Session, name: &str, spec: &ServerSpec) {
         let Ok(route) = Route::set(set) else { continue };
         let Ok(policy) = session.api.get::<SetPolicy>(route.then("policy")).await else { continue };
         let policy = SetSpec::from(&policy);
+        warnings.push(cwd_warning(name, spec, set, &policy));
         if policy.reload.as_ref().and_then(|hook| hook.action().server).is_none_or(|server| server.as_str() == name) {
             warnings.push(leaseward_http::reload_warning(set, &policy, [(name, spec)].into_iter()));
         }
     }
     warnings.iter().flatten().for_each(|warning| note!("warning: {warning}"));
+}
+
+/// Warns if a server seems to run in a tree that each version replaces. Only members know the set's real directory.
+fn cwd_warning(name: &str, spec: &ServerSpec, set: &str, policy: &SetSpec) -> Option<String> {
+    let cwd = spec.directory.as_ref().filter(|cwd| cwd.split('/').any(|part| part == set))?;
+    let is_restarted = policy.reload.as_ref().is_some_and(|hook| hook.action().restart);
+    (policy.layout == Layout::Tree && !is_restarted).then(|| {
+        format!(
+            "if `cwd` ({cwd}) is in the directory of config/{set}, server {name} sees a new version there only after a \
+             restart; run `leaseward config policy {set} layout=files`, or set `reload.server={name} reload.restart=true`"
+        )
+    })
 }
 
 /// Returns whether applying the spec restarts a running server. No setting of its extension does.

@@ -18,6 +18,7 @@ use leaseward_state::config::{Manifest, ManifestNode};
 use leaseward_state::{Code, Command, Refusal, Reply, SetName};
 use leaseward_sync::format::manifest;
 use leaseward_sync::format::secret::Key;
+use leaseward_sync::internal::{resolve_source, skip_ignored_special_files};
 use leaseward_sync::member::template::{Source, check_syntax, is_template};
 use leaseward_sync::patterns::{Excludes, Patterns};
 use leaseward_sync::publication::Rejection;
@@ -176,7 +177,8 @@ impl PublishRequest {
     }
 
     fn scan(&self, from: &Path, spec: &SetSpec) -> Result<(Scanned, Option<TempDir>)> {
-        let excludes = Excludes::of_directory(from, &self.exclude)?;
+        let from = &resolve_source(from)?;
+        let excludes = skip_ignored_special_files(Excludes::of_directory(from, &self.exclude)?, &spec.ignore);
         let Some(key) = &self.key else {
             let scanned =
                 ScanRules::new(spec.xattrs, &spec.ignore).scan(from, None, &|path| excludes.keeps(from, path))?;

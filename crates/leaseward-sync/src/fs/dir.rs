@@ -65,6 +65,8 @@ pub(crate) mod failing {
         static SYNCS: Cell<(usize, Option<usize>)> = const { Cell::new((0, None)) };
         /// Whether every hard link is refused.
         pub(crate) static LINKS: Cell<bool> = const { Cell::new(false) };
+        /// Whether the undo of an in-place switch fails.
+        pub(crate) static UNDO: Cell<bool> = const { Cell::new(false) };
         /// How many files were read for their hash alone.
         pub(crate) static HASHED: Cell<usize> = const { Cell::new(0) };
     }
@@ -390,8 +392,8 @@ impl Dir {
         if kind(&stat) != Kind::Directory {
             return self.unlink(name);
         }
-        // One level more than a tree may have: its root.
-        if depth > DEPTH_MAX + 1 {
+        // Two levels more than a tree may have: its root, and the directory that encloses a retired one.
+        if depth > DEPTH_MAX + 2 {
             return Err(Error::illegal(self.path.join(name), "the directory is nested too deeply to remove"));
         }
         if stat.st_mode & CHANGEABLE != CHANGEABLE && !self.is_across(name)? {

@@ -162,7 +162,7 @@ pub(crate) fn finish_directory(root: &Dir, path: &str, mode: u32, owner: Option<
     if let Some(owner) = owner {
         dir.give_to(owner.user, owner.group)?;
     }
-    dir.set_mode(mode)?;
+    super::access::set_mode(&dir, mode, dir.path())?;
     Ok(dir)
 }
 

@@ -8,6 +8,7 @@
 //! directories and links.
 
 use std::fs::File;
+use std::os::fd::AsFd;
 use std::path::Path;
 
 use leaseward_state::config::Xattrs;
@@ -21,14 +22,34 @@ use crate::limits::{XATTR_BYTES_MAX, XATTR_LIST_BYTES_MAX, XATTRS_MAX};
 /// What every name begins with.
 const USER: &str = "user.";
 
-/// Returns the attributes of a file; none where the file system keeps none.
-pub(crate) fn read(file: &File, path: &Path) -> Result<Xattrs> {
+/// Returns the names of all attributes of an inode, separated by NUL.
+pub(super) fn list(file: impl AsFd, path: &Path) -> Result<Vec<u8>> {
     let mut list = Vec::with_capacity(XATTR_LIST_BYTES_MAX);
     match flistxattr(file, rustix::buffer::spare_capacity(&mut list)) {
-        Ok(_) => {}
-        Err(Errno::NOTSUP) => return Ok(Xattrs::new()),
-        Err(error) => return Err(at("list the attributes of", path)(error)),
+        Ok(_) | Err(Errno::NOTSUP) => Ok(list),
+        Err(error) => Err(at("list the attributes of", path)(error)),
     }
+}
+
+/// Returns one attribute of any size, if the inode has it.
+pub(super) fn get(file: impl AsFd, name: &str, path: &Path) -> Result<Option<Vec<u8>>> {
+    let read = |value: &mut [u8]| fgetxattr(&file, name, value);
+    let value = read(&mut []).and_then(|size| {
+        let mut value = vec![0; size];
+        let size = read(&mut value)?;
+        value.truncate(size);
+        Ok(value)
+    });
+    match value {
+        Err(Errno::NODATA | Errno::NOTSUP) => Ok(None),
+        Err(Errno::RANGE) => Err(Error::Changed { path: path.to_owned() }),
+        value => value.map(Some).map_err(at("read an attribute of", path)),
+    }
+}
+
+/// Returns the attributes of a file; none where the file system keeps none.
+pub(crate) fn read(file: &File, path: &Path) -> Result<Xattrs> {
+    let list = list(file, path)?;
     let mut found = Xattrs::new();
     for name in list.split(|byte| *byte == 0).filter(|name| name.starts_with(USER.as_bytes())) {
         let name =

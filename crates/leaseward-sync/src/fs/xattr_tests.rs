@@ -88,7 +88,11 @@ fn a_changed_attribute_is_a_version_and_gets_an_inode_of_its_own() {
     assert_eq!(world.read("etc/app/a"), one("user.origin", b"two"));
     assert_eq!(world.inode("etc/app/b"), b);
     assert_ne!(world.inode("etc/app/a"), a);
-    assert_eq!(world.read("etc/.app.leaseward-prev/a"), one("user.origin", b"one"), "the version before kept its own");
+    assert_eq!(
+        world.read("etc/.app.leaseward-prev/tree/a"),
+        one("user.origin", b"one"),
+        "the version before kept its own"
+    );
     assert_eq!(applier.verify().unwrap(), vec![]);
 }
 

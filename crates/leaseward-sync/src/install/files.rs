@@ -6,8 +6,9 @@
 //! Invariants:
 //! - All new files and a journal are durable before the first file is replaced. Opening the set after a crash replays
 //!   the journal, which leaves the old or the new version.
-//! - If a step fails, no version is live until one is completely installed. Staged files stay untouched while a journal
-//!   refers to them, and files that the journal may have installed count as managed.
+//! - If a step fails, the earlier ones are undone. If that fails too, no version is live until one is completely
+//!   installed. Staged files stay untouched while a journal refers to them, and files that the journal may have
+//!   installed count as managed.
 //! - Unmanaged files are never replaced or removed.
 //! - If a file changed after it was examined, the version is staged again.
 //! - Drifted files are backed up before a version replaces them.
@@ -18,6 +19,7 @@ mod interrupted;
 mod journal;
 mod plan;
 mod play;
+mod undo;
 pub(crate) mod whole;
 
 use std::collections::{BTreeSet, HashSet};
@@ -32,6 +34,7 @@ use self::journal::{
 };
 use self::plan::{StoredBytes, as_it_was_put, refuse_mounts};
 use self::play::JournalRunner;
+use self::undo::Undo;
 use crate::error::{Error, Result, at};
 use crate::format::frame;
 use crate::format::manifest::{check_with, encode};
@@ -397,7 +400,7 @@ impl InPlace {
     /// Moves the staged files into place.
     ///
     /// # Errors
-    /// [`Error::Io`], [`Error::DiskFull`]: before the journal stands the old version is whole; after it no version is live,
+    /// [`Error::Io`], [`Error::DiskFull`]: the old version is restored. If that fails too, no version is live,
     /// and opening the set again finishes the new one, unless another one is staged. [`Error::Changed`] if nothing is staged, or
     /// if somebody touched a file of the set since, [`Error::OtherFileSystem`] if something is mounted there. Then another
     /// [`InPlace::stage`] looks at every file.
@@ -411,11 +414,9 @@ impl InPlace {
             .and_then(|()| self.leave(left))
             // Last: what was changed while it was copied is staged anew.
             .and_then(|()| refuse_mounts(&root, &ops))
-            .and_then(|()| stood.check(&root));
-        if let Err(error) = looked {
-            self.clear_stage()?;
-            return Err(error);
-        }
+            .and_then(|()| stood.check(&root))
+            .and_then(|()| Undo::prepare(root, &ops));
+        let undo = looked.or_else(|error| self.clear_stage().and(Err(error)))?;
         let begun = SwitchJournal { version, manifest, ops };
         if let Err(error) = write_durably(&self.state_dir, JOURNAL, &journal(&begun)) {
             // It may have its name all the same, and be played by whoever opens the set.
@@ -424,13 +425,28 @@ impl InPlace {
             }
             return Err(error);
         }
-        match self.play(&begun) {
-            Ok(()) => Ok(done),
-            Err(error) => {
-                self.doubt(begun);
-                Err(error)
-            }
+        let Err(error) = self.play(&begun) else { return Ok(done) };
+        let is_undone = self.undo(&undo, &begun).inspect_err(|error| {
+            tracing::error!(target = %self.target.display(), %error,
+                "cannot undo the failed switch; the files are mixed until a version can be installed");
+        });
+        if is_undone.unwrap_or(false) {
+            self.clear_stage()?;
+        } else {
+            self.doubt(begun);
         }
+        Err(error)
+    }
+
+    /// Restores the old version after a failed switch. Returns `false` if the old version was incomplete, or the new one
+    /// is already recorded.
+    fn undo(&mut self, undo: &Undo, begun: &SwitchJournal) -> Result<bool> {
+        let is_recorded = read_version(&self.state_dir, LIVE) != self.live || self.state_dir.stat(JOURNAL)?.is_none();
+        if is_recorded || !self.halves.is_empty() {
+            return Ok(false);
+        }
+        undo.run(&begun.ops)?;
+        self.forget_halves().map(|()| true)
     }
 
     /// Notes what a version leaves alone.

@@ -27,6 +27,7 @@ mod prelink;
 mod preserve;
 mod record;
 mod recover;
+mod retired;
 mod slot;
 mod step;
 mod switch;
@@ -39,7 +40,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestNode};
 
-use self::build::Build;
+use self::build::{Build, ReplacedAccess};
 use self::plan::SourceTree;
 use self::planning::CachedPlan;
 use self::prelink::PrelinkedTree;
@@ -48,7 +49,8 @@ use self::slot::{Phase, Slots, State, TreeId, root_id};
 use self::step::{Step, Steps};
 use crate::error::{Error, Result, Space, at};
 use crate::format::manifest::{check_with, encode};
-use crate::fs::dir::{CHANGEABLE, Dir};
+use crate::fs::access::LocalAccess;
+use crate::fs::dir::{CHANGEABLE, Dir, Kind};
 use crate::fs::owner::Owners;
 use crate::fs::place::{TargetLocation, identity};
 use crate::fs::writeback::Writeback;
@@ -66,6 +68,7 @@ pub(crate) use self::hand_over::refuse_others;
 pub(crate) use self::lock::Lock;
 pub(crate) use self::preserve::is_as_put;
 pub(crate) use self::record::{Record, Stamp, is_name as is_record};
+pub(crate) use self::retired::{remove_unused, stale_process};
 
 /// The directories of one set on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -135,6 +138,7 @@ struct StagedTree {
     wanted: Live,
     manifest: Arc<EncodedManifest>,
     expected: ExpectedTree,
+    replaced: ReplacedAccess,
     exists: bool,
     done: Applied,
     /// Entries that were put out of it for its check, as programs have their own.
@@ -150,6 +154,8 @@ struct Names {
     gone: String,
     /// An old tree that a rollback found bind-mounted.
     held: String,
+    /// The directory of older trees that hold the working directory of a process.
+    in_use: String,
 }
 
 impl Names {
@@ -166,6 +172,7 @@ impl Names {
             previous: ours("prev"),
             gone: ours("gone"),
             held: ours("held"),
+            in_use: ours("in-use"),
         })
     }
 }
@@ -488,14 +495,10 @@ impl Applier {
             // Somebody removed the tree that was begun.
             (plan, lenders, exists) = self.prepare(manifest, &|_| false)?;
         }
-        let root = match &ahead {
-            Some(_) => {
-                let root = self.parent.child(&self.names.next)?;
-                self.dress_root(&root, exists)?;
-                root
-            }
-            None => self.make_root(exists)?,
-        };
+        let root = if ahead.is_some() { self.parent.child(&self.names.next)? } else { self.make_root()? };
+        let live = exists.then(|| self.parent.child(&self.names.live)).transpose()?;
+        let mut replaced = ReplacedAccess::default();
+        self.dress_root(&root, exists, replaced.read(live.as_ref(), ".", Kind::Directory)?)?;
         // That a tree is staged says nothing of it while another one is live, so it need not be whole yet: one wait for the disk
         // makes both durable.
         let next = root_id(&self.parent, &self.names.next)?.ok_or_else(|| self.changed(&self.names.next))?;
@@ -505,6 +508,8 @@ impl Applier {
         let noted = if self.slots.put(staged)? { vec![self.slots.file()?] } else { Vec::new() };
         let mut build = Build {
             root: &root,
+            live: live.as_ref(),
+            replaced: &mut replaced,
             parent: &self.parent,
             state_dir: &self.state_dir,
             record: &record::name(wanted.version, wanted.manifest),
@@ -523,8 +528,15 @@ impl Applier {
         let expected = build.run(manifest)?;
         let done = build.done;
         self.slots.settle(staged);
-        self.ready =
-            Some(StagedTree { wanted, manifest: Arc::clone(manifest), expected, exists, done, aside: Vec::new() });
+        self.ready = Some(StagedTree {
+            wanted,
+            manifest: Arc::clone(manifest),
+            expected,
+            replaced,
+            exists,
+            done,
+            aside: Vec::new(),
+        });
         Ok(())
     }
 
@@ -532,19 +544,17 @@ impl Applier {
         Error::Changed { path: self.parent.path().join(name) }
     }
 
-    /// Makes the empty root of the next tree, with the owner and mode that the live one has.
-    fn make_root(&mut self, exists: bool) -> Result<Dir> {
+    /// Makes the empty root of the next tree, which is private until a version is staged in it.
+    fn make_root(&mut self) -> Result<Dir> {
         self.steps.before(Step::RemoveTree)?;
         self.parent.remove_tree(&self.names.next)?;
         self.steps.before(Step::MakeRoot)?;
-        let root = self.parent.mkdir(&self.names.next)?;
-        self.dress_root(&root, exists)?;
-        Ok(root)
+        self.parent.mkdir(&self.names.next)
     }
 
     /// Gives the root of the next tree the owner and mode of the live one. The mode is whole only at the switch, as something is yet to be
     /// put into it.
-    fn dress_root(&self, root: &Dir, exists: bool) -> Result<()> {
+    fn dress_root(&self, root: &Dir, exists: bool, access: Option<LocalAccess>) -> Result<()> {
         let mut mode = 0o755;
         if exists && let Some(live) = self.parent.stat(&self.names.live)? {
             mode = live.st_mode & 0o777;
@@ -554,6 +564,9 @@ impl Applier {
         }
         if let Some(owner) = self.owners.of("") {
             root.give_to(owner.user, owner.group)?;
+        }
+        if let Some(access) = access {
+            access.give(root, mode | CHANGEABLE, root.path())?;
         }
         root.set_mode(mode | CHANGEABLE)
     }

@@ -9,12 +9,11 @@ use leaseward_state::config::{Digest, Manifest};
 use super::cache::Cache;
 use super::watch_scope::{WatchFilter, WatchScope};
 use crate::error::{Error, Result};
-use crate::fs::binds::Bind;
 use crate::fs::owner::Owners;
 use crate::fs::place::TargetLocation;
 use crate::install::files::whole;
 use crate::install::takeover;
-use crate::install::tree::{Applied, Applier, Drift, Live, Needs, SetDirs, Source};
+use crate::install::tree::{Applied, Applier, Drift, Live, Needs, SetDirs, Source, remove_unused, stale_process};
 use crate::patterns::Patterns;
 use crate::progress::Progress;
 use crate::{EncodedManifest, InPlace, Scanned};
@@ -149,7 +148,7 @@ impl Disk {
         needs
     }
 
-    /// Returns whether even a switch to identical files would leave a bind mount behind.
+    /// Returns whether even a switch to identical files would leave a bind mount or a working directory behind.
     pub(crate) fn is_bound(&self) -> Result<bool> {
         match self {
             Self::Tree(disk) => disk.is_bound(),
@@ -157,12 +156,13 @@ impl Disk {
         }
     }
 
-    /// Returns a bind mount that still shows an earlier version.
-    pub(crate) fn stale_bind(&self) -> Result<Option<Bind>> {
-        match self {
-            Self::Tree(disk) => disk.stale_bind(),
-            Self::Files(disk) => disk.stale_bind(),
-        }
+    /// Describes a bind mount or a working directory that still shows an earlier version.
+    pub(crate) fn stale_reader(&self) -> Result<Option<String>> {
+        let bind = match self {
+            Self::Tree(disk) => disk.stale_bind()?,
+            Self::Files(disk) => disk.stale_bind()?,
+        };
+        bind.map_or_else(|| stale_process(&self.target()), |bind| Ok(Some(bind.stale())))
     }
 
     /// Returns what somebody changed by hand. `deep`: every file is read.
@@ -174,8 +174,9 @@ impl Disk {
         }
     }
 
-    /// Frees the room of what programs have removed of their own since the last switch.
+    /// Frees the room of what programs have removed of their own since the last switch, and of old trees that they left.
     pub(crate) fn release_removed(&mut self) -> Result<()> {
+        remove_unused(&self.target())?;
         match self {
             Self::Tree(disk) => disk.release_removed(),
             Self::Files(_) => Ok(()),

@@ -2,13 +2,14 @@
 //!
 //! Invariant: an ignore file that cannot be used is an error, because skipping it could publish secrets.
 
+use std::fs::FileType;
 use std::io::ErrorKind;
 use std::path::Path;
 
 use ignore::gitignore::Gitignore;
 use leaseward_state::config::{Manifest, ManifestNode};
 
-use super::{add_rule, rule_builder};
+use super::{Patterns, add_rule, rule_builder};
 use crate::error::{Error, Result};
 
 /// The file at the top of a source that lists the patterns to exclude.
@@ -16,7 +17,17 @@ pub const IGNORE_FILE: &str = ".leasewardignore";
 
 /// Gitignore rules for the source of a version. The last match wins. The default excludes nothing.
 #[derive(Debug, Clone, Default)]
-pub struct Excludes(Option<Gitignore>);
+pub struct Excludes {
+    rules: Option<Gitignore>,
+    /// Sockets, pipes and devices at these paths are left out too.
+    special: Patterns,
+}
+
+/// Also leaves out the sockets, pipes and devices that match a policy's `ignore`, as stored.
+#[must_use]
+pub fn skip_ignored_special_files(excludes: Excludes, ignore: &[String]) -> Excludes {
+    Excludes { special: Patterns::new(ignore).unwrap_or_default(), ..excludes }
+}
 
 impl Excludes {
     /// Reads the content of an [`IGNORE_FILE`], and then `patterns`.
@@ -34,7 +45,7 @@ impl Excludes {
         }
         patterns.iter().try_for_each(|pattern| add_rule(&mut rules, pattern))?;
         let rules = rules.build().map_err(|error| Error::unusable("exclude patterns", error.to_string()))?;
-        Ok(Self((!rules.is_empty()).then_some(rules)))
+        Ok(Self { rules: (!rules.is_empty()).then_some(rules), special: Patterns::default() })
     }
 
     /// Reads the [`IGNORE_FILE`] of a directory, if it has one, and then `patterns`.
@@ -54,17 +65,23 @@ impl Excludes {
     /// Returns whether a path, or a directory above it, is excluded.
     #[must_use]
     pub fn matches(&self, path: &str, is_directory: bool) -> bool {
-        let Some(rules) = &self.0 else { return false };
+        let Some(rules) = &self.rules else { return false };
         rules.matched(path, is_directory).is_ignore()
             || path.match_indices('/').any(|(end, _)| rules.matched(&path[..end], true).is_ignore())
+    }
+
+    /// Returns whether a path is an ignored socket, pipe or device.
+    pub(crate) fn skips_special(&self, path: &str, kind: impl FnOnce() -> Option<FileType>) -> bool {
+        self.special.ignores(path) && kind().is_some_and(|kind| !(kind.is_file() || kind.is_dir() || kind.is_symlink()))
     }
 
     /// Returns whether a path below `directory` is published. Looks at the disk only if the path's type decides.
     #[must_use]
     pub fn keeps(&self, directory: &Path, path: &str) -> bool {
         let (as_file, as_directory) = (self.matches(path, false), self.matches(path, true));
-        let is_directory = || directory.join(path).symlink_metadata().is_ok_and(|found| found.is_dir());
-        if as_file != as_directory && is_directory() { !as_directory } else { !as_file }
+        let kind = || directory.join(path).symlink_metadata().ok().map(|found| found.file_type());
+        let is_directory = as_file != as_directory && kind().is_some_and(|kind| kind.is_dir());
+        if is_directory { !as_directory } else { !as_file && !self.skips_special(path, kind) }
     }
 
     /// Returns a tree without its excluded paths.

@@ -92,7 +92,7 @@ impl<'a> TreeEncryptor<'a> {
             let path = if above.is_empty() { name.clone() } else { format!("{above}/{name}") };
             let (here, there) = (entry.path(), to.join(&name));
             let kind = entry.file_type().map_err(failed(&here))?;
-            if self.excludes.matches(&path, kind.is_dir()) {
+            if self.excludes.matches(&path, kind.is_dir()) || self.excludes.skips_special(&path, || Some(kind)) {
                 continue;
             }
             if kind.is_dir() {

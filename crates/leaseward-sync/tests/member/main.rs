@@ -192,7 +192,11 @@ async fn what_somebody_changed_by_hand_is_said_and_put_right_if_the_rule_says_so
         ("42".into(), "x".into()),
         "a program's own files"
     );
-    assert_eq!(fs::read_to_string(world.path(".app.leaseward-prev/d/b")).unwrap(), "by hand", "what was found is kept");
+    assert_eq!(
+        fs::read_to_string(world.path(".app.leaseward-prev/tree/d/b")).unwrap(),
+        "by hand",
+        "what was found is kept"
+    );
     // And the next version takes them along, too.
     world.want("app", world.voter.publish(2, &[("a", "2")]));
     world.applied("app", 2).await;

@@ -275,7 +275,7 @@ async fn who_is_told_of_newer_versions_all_the_time_stays_out_until_its_sessions
     assert!(told.iter().filter(|told| **told == "come back").count() <= 1, "it goes in and out: {told:?}");
 }
 
-/// While it is half of a version it is no worse than it was, and the others must have their turn.
+/// It keeps the old version, and the others must have their turn.
 #[tokio::test]
 async fn a_machine_whose_disk_refuses_a_version_halfway_comes_back_into_its_load_balancer() {
     use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
@@ -291,9 +291,11 @@ async fn a_machine_whose_disk_refuses_a_version_halfway_comes_back_into_its_load
     }
     world.want("app", world.voter.publish(2, &[("a", "2"), ("b", "2")]));
     world.rejected(2).await;
+    let kept = world.read("app/a");
     let came_back = tokio::time::timeout(BOUND, world.gate.opens()).await;
     ioctl_setflags(&file, usual).unwrap();
     came_back.unwrap();
+    assert_eq!(kept, "1");
     world.applied("app", 2).await;
 }
 

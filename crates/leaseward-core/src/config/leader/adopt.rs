@@ -167,7 +167,9 @@ fn drifted(
             // An earlier report describes files with the member's overlay applied or its templates rendered.
             let is_of_published =
                 rendered.get(name).is_none_or(|until| until.is_some_and(|until| sync.reported > until));
-            let is_drift = is_of_published && matches!(sync.state, SyncState::Drifted { .. });
+            // A report about the directory alone, such as of a process in an old version, names nothing to adopt.
+            let is_drift = is_of_published
+                && matches!(&sync.state, SyncState::Drifted { paths, .. } if paths.len() != 1 || !paths[0].path.is_empty());
             let is_now = !deferred.contains_key(&(name.clone(), machine.clone(), set.head));
             if is_now
                 && is_drift

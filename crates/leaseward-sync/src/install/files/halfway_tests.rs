@@ -13,7 +13,7 @@ fn shut(place: &Place) {
     fs::create_dir_all(place.dirs.target.join(SHUT).join("in")).unwrap();
 }
 
-/// Lets a version fail at its second file.
+/// Lets a version fail at its second file, on a disk that also refuses the undo.
 fn fails_halfway(place: &Place, open: &mut InPlace, version: u64, tree: &(Manifest, Chunks)) {
     let mut give = |digest| tree.1.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
     open.stage(version, &tree.0, &mut give, &place.cache()).unwrap();
@@ -21,8 +21,35 @@ fn fails_halfway(place: &Place, open: &mut InPlace, version: u64, tree: &(Manife
     // What came after the last look.
     ready.stood = Baseline::default();
     shut(place);
+    crate::fs::dir::failing::UNDO.set(true);
     open.switch().unwrap_err();
+    crate::fs::dir::failing::UNDO.set(false);
     assert_eq!(open.live(), None, "neither version is wholly there");
+}
+
+#[test]
+fn failed_switch_is_undone() {
+    use crate::fs::dir::failing;
+    let one = published(&[("a", "1"), ("b/c/d", "1"), ("e", "1"), ("gone/f", "1"), ("z", "1")]);
+    let two = published(&[("a", "2"), ("b", "2"), ("e/f", "2"), ("g/h", "2"), (SHUT, "2"), ("z", "2")]);
+    for is_after_all_steps in [false, true] {
+        let place = Place::new();
+        let mut open = place.open();
+        place.apply(&mut open, 1, &one).unwrap();
+        open.stage(2, &two.0, &mut |digest| Ok(two.1[&digest].clone()), &place.cache()).unwrap();
+        open.ready.as_mut().unwrap().stood = Baseline::default();
+        if is_after_all_steps {
+            failing::after(1);
+        } else {
+            shut(&place);
+        }
+        let before = crate::scan_some(&place.dirs.target, false, &|path| path != STAGE).unwrap();
+        open.switch().unwrap_err();
+        assert_eq!(crate::scan(&place.dirs.target).unwrap().manifest(), before.manifest());
+        assert_eq!(open.live().unwrap().version, 1);
+        drop(open);
+        assert_eq!(place.open().live().unwrap().version, 1);
+    }
 }
 
 #[test]

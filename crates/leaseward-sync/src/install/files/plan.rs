@@ -12,13 +12,15 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode};
-use rustix::fs::{Mode, StatVfsMountFlags};
+use rustix::fs::StatVfsMountFlags;
 
 use super::baseline::{Baseline, DriftedFiles, may_be_kept};
 use super::journal::{Op, SwitchJournal};
+use super::undo::refuse_immutable;
 use super::{InPlace, RollbackChunks, StagedFiles, difference};
 use crate::error::{Error, Result, at};
 use crate::format::delta::plain_bytes;
+use crate::fs::access::{self, LocalAccess};
 use crate::fs::dir::{Dir, Kind, Parents, give, is_shut, kind, read_piece};
 use crate::fs::xattr;
 use crate::install::tree::DriftKind;
@@ -169,7 +171,8 @@ impl InPlace {
                     if let Some(xattrs) = manifest.xattrs_of(&entry.path) {
                         xattr::write(&file, xattrs, &path)?;
                     }
-                    rustix::fs::fchmod(&file, Mode::from_raw_mode(*mode)).map_err(at("set the mode of", &path))?;
+                    LocalAccess::for_file(root, &entry.path)?.give(&file, *mode, &path)?;
+                    access::set_mode(&file, *mode, &path)?;
                     if each {
                         file.sync_all().map_err(at("sync", &path))?;
                     }
@@ -206,8 +209,9 @@ impl InPlace {
             stage.sync_file_system()?;
         }
         done.linked = manifest.totals().0.saturating_sub(done.written);
-        self.back = back;
         let ops = [first, puts, last].concat();
+        refuse_immutable(root, &ops)?;
+        self.back = back;
         let by_hand = DriftedFiles { replaced: by_hand, gone: gone_by_hand };
         Ok(StagedFiles { version, manifest: manifest.clone(), ops, done, stood, by_hand, left })
     }

@@ -16,6 +16,7 @@ use rustix::fs::AtFlags;
 use super::journal::Op;
 use super::{STAGE, difference};
 use crate::error::{Error, Result, at};
+use crate::fs::access;
 use crate::fs::dir::{CHANGEABLE, Dir, Kind, Parents, kind};
 use crate::fs::owner::Owners;
 use crate::install::tree::{DriftKind, differs};
@@ -103,7 +104,7 @@ impl<'a> JournalRunner<'a> {
                 if let Some(owner) = self.owners.of(path) {
                     made.give_to(owner.user, owner.group)?;
                 }
-                made.set_mode(mode | CHANGEABLE)?;
+                access::set_mode(&made, mode | CHANGEABLE, made.path())?;
                 self.modes.insert(path.to_owned(), *mode);
                 self.touched.insert(path.to_owned());
             }
@@ -150,9 +151,9 @@ impl<'a> JournalRunner<'a> {
             Err(error) if is_gone(&error) => return Ok(()),
             found => found?,
         };
-        let now = dir.own_stat()?.st_mode & 0o7777;
-        if now == mode || now == mode | CHANGEABLE {
-            dir.set_mode(mode | CHANGEABLE)?;
+        let now = dir.own_stat()?;
+        if [mode, mode | CHANGEABLE].into_iter().any(|mode| access::has_mode((self.root, path.as_ref()), &now, mode)) {
+            access::set_mode(&dir, mode | CHANGEABLE, dir.path())?;
             self.modes.insert(path.to_owned(), mode);
             self.touched.insert(path.to_owned());
         }
@@ -172,7 +173,7 @@ impl<'a> JournalRunner<'a> {
             };
             let dir = dir.as_ref().unwrap_or(self.root);
             if let Some(mode) = self.modes.get(path) {
-                dir.set_mode(*mode)?;
+                access::set_mode(dir, *mode, dir.path())?;
             }
             if each {
                 dir.sync()?;

@@ -17,8 +17,9 @@ impl Applier {
         // An ignored file keeps its inode in every version.
         let is_preserved =
             |path: &std::path::Path| self.ignore.ignores(&path.to_string_lossy()) && !self.target().join(path).is_dir();
+        let roots: Vec<_> = names.iter().map(|name| self.root_of(name)).collect();
         Ok(binds::below(self.parent.path())?.into_iter().find(|bind| {
-            let inside = names.iter().find_map(|name| bind.source.strip_prefix(name).ok());
+            let inside = roots.iter().find_map(|root| bind.source.strip_prefix(root).ok());
             inside.is_some_and(|path| !is_preserved(path)) && (is_report || !bind.is_deleted && !bind.is_foreign)
         }))
     }
@@ -44,6 +45,7 @@ impl Applier {
     pub(super) fn hold_mounted_previous(&mut self) -> Result<()> {
         self.are_old_trees_free.store(false, Ordering::Relaxed);
         if !self.is_going_back {
+            self.keep_if_in_use(&self.names.held)?;
             return self.parent.remove_tree(&self.names.held);
         }
         if self.bind_of(&[&self.names.previous], false)?.is_some() {
@@ -52,9 +54,9 @@ impl Applier {
         Ok(())
     }
 
-    /// Returns whether the live tree is mounted.
+    /// Returns whether the live tree is mounted, or holds a working directory.
     pub(crate) fn is_bound(&self) -> Result<bool> {
-        Ok(self.bind_of(&[&self.names.live], false)?.is_some())
+        Ok(self.bind_of(&[&self.names.live], false)?.is_some() || self.is_in_use(&self.names.live)?)
     }
 
     /// Returns a bind mount of a tree that is no longer live.

@@ -14,7 +14,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode, Xattrs};
-use rustix::fs::Mode;
 
 use super::plan::{Action, Origin, Plan, SourceTree};
 use super::prelink::{PrelinkedEntries, PrelinkedTree};
@@ -24,7 +23,8 @@ use crate::EncodedManifest;
 use crate::digest_of;
 use crate::error::{Error, Result, at};
 use crate::format::delta::plain_bytes;
-use crate::fs::dir::{Dir, Parents, read_piece};
+use crate::fs::access::{self, LocalAccess};
+use crate::fs::dir::{CHANGEABLE, Dir, Kind, Parents, read_piece};
 use crate::fs::owner::{Owners, finish_directory};
 use crate::fs::writeback::Writeback;
 use crate::fs::xattr;
@@ -65,8 +65,32 @@ pub struct Applied {
     pub bytes: u64,
 }
 
+/// The ACLs and security attributes that a staged tree took from the live one.
+#[derive(Debug, Default)]
+pub(crate) struct ReplacedAccess(Vec<(String, Kind, LocalAccess)>);
+
+impl ReplacedAccess {
+    /// Returns and records the attributes at a path of the live tree.
+    pub(crate) fn read(&mut self, live: Option<&Dir>, path: &str, kind: Kind) -> Result<Option<LocalAccess>> {
+        let found = live.map_or(Ok(None), |live| LocalAccess::at(live, path, kind))?;
+        self.0.extend(found.clone().map(|found| (path.to_owned(), kind, found)));
+        Ok(found)
+    }
+
+    /// Fails with [`Error::Changed`] if a switch would undo a change to these attributes.
+    pub(crate) fn check(&self, live: &Dir) -> Result<()> {
+        self.0.iter().try_for_each(|(path, kind, then)| match LocalAccess::at(live, path, *kind)? {
+            Some(now) if now != *then => Err(Error::Changed { path: live.path().join(path) }),
+            _ => Ok(()),
+        })
+    }
+}
+
 pub(crate) struct Build<'a> {
     pub(crate) root: &'a Dir,
+    /// The tree that it will replace.
+    pub(crate) live: Option<&'a Dir>,
+    pub(crate) replaced: &'a mut ReplacedAccess,
     /// The directory that the root stands in.
     pub(crate) parent: &'a Dir,
     /// Where the record of the tree goes, and under which name.
@@ -92,7 +116,7 @@ pub(crate) struct Build<'a> {
 impl Build<'_> {
     /// Builds the tree, durable when this returns, and returns how each file looked when its content was known.
     pub(crate) fn run(&mut self, manifest: &Arc<EncodedManifest>) -> Result<ExpectedTree> {
-        let kept = match self.ahead {
+        let mut kept = match self.ahead {
             Some(ahead) => ahead.clear(self.root, manifest, self.plan, self.lenders, self.steps)?,
             None => PrelinkedEntries::default(),
         };
@@ -109,6 +133,9 @@ impl Build<'_> {
         for (i, entry) in manifest.entries.iter().enumerate() {
             if kept.stands(i) {
                 stood[i] = true;
+                if self.keep_directory_access(entry)? {
+                    kept.mark_changed(&entry.path);
+                }
                 if let Action::Link(origin) = self.plan.actions[i] {
                     let lender = &lenders[origin.tree];
                     // What is not as it was any more is found by the look before the switch.
@@ -126,6 +153,7 @@ impl Build<'_> {
                 ManifestNode::Directory { .. } => {
                     self.steps.before(Step::MakeDirectory)?;
                     dir.mkdir(name)?;
+                    self.keep_directory_access(entry)?;
                 }
                 ManifestNode::Symlink { target } => {
                     self.steps.before(Step::MakeLink)?;
@@ -136,6 +164,9 @@ impl Build<'_> {
                         // Only what stands there already is looked at closely enough in the end.
                         Action::Link(origin) if lenders[origin.tree].assumed[origin.entry] => {
                             return Err(Error::Changed { path: dir.path().join(name) });
+                        }
+                        Action::Link(origin) if !self.has_right_access(origin, dir, &entry.path)? => {
+                            (None, Some(origin))
                         }
                         Action::Link(origin) => {
                             let proven = kept.moved(origin).or(lenders[origin.tree].proven[origin.entry]);
@@ -171,6 +202,29 @@ impl Build<'_> {
         synced?;
         expected.look = look;
         Ok(expected)
+    }
+
+    /// Gives a directory the attributes of the one that it replaces, before new files inherit from it. Returns whether
+    /// that changed it.
+    fn keep_directory_access(&mut self, entry: &ManifestEntry) -> Result<bool> {
+        let ManifestNode::Directory { mode } = entry.node else { return Ok(false) };
+        let Some(access) = self.replaced.read(self.live, &entry.path, Kind::Directory)? else { return Ok(false) };
+        let dir = self.root.child(&entry.path)?;
+        access.give(&dir, mode | CHANGEABLE, dir.path())
+    }
+
+    /// Returns whether a file has the attributes for `path` in `dir`. One from another path or version has its own.
+    fn has_right_access(&mut self, origin: Origin, dir: &Dir, path: &str) -> Result<bool> {
+        let lender = &self.lenders[origin.tree];
+        let from = &lender.record.manifest.entries[origin.entry].path;
+        if from == path && self.live.is_some_and(|live| live.path() == lender.root.path()) {
+            return Ok(true);
+        }
+        let Some(own) = LocalAccess::at(&lender.root, from, Kind::File)? else { return Ok(false) };
+        Ok(match self.replaced.read(self.live, path, Kind::File)? {
+            Some(replaced) => own == replaced,
+            None => !own.has_acl() && !LocalAccess::of(dir, dir.path())?.has_acl(),
+        })
     }
 
     /// Makes the tree durable, and what was written about it.
@@ -294,7 +348,10 @@ impl Build<'_> {
         if let Some(xattrs) = xattrs {
             xattr::write(&file, xattrs, &path)?;
         }
-        rustix::fs::fchmod(&file, Mode::from_raw_mode(*mode)).map_err(at("set the mode of", &path))?;
+        if let Some(access) = self.replaced.read(self.live, &entry.path, Kind::File)? {
+            access.give(&file, *mode, &path)?;
+        }
+        access::set_mode(&file, *mode, &path)?;
         self.done.written += 1;
         let stamp = Stamp::of(&rustix::fs::fstat(&file).map_err(at("stat", &path))?);
         self.is_written(|| Ok(file.into()), &path)?;

@@ -19,6 +19,7 @@ use super::preserve::{below, is_as_put, like, make_parents, named};
 use super::record::Stamp;
 use super::unlocked::unlocked;
 use crate::error::{Result, at};
+use crate::fs::access::LocalAccess;
 use crate::fs::dir::{CHANGEABLE, Dir, Kind, Parents, give, kind, link_target};
 use crate::fs::space::free;
 use crate::limits::{BLOCK_BYTES, LENT_BELOW_MAX, LENT_BYTES_MAX};
@@ -174,7 +175,7 @@ fn copy((dir, name, stat): (&Dir, &OsStr, &Stat), into: &Dir, bytes: &mut u64) -
     match kind(stat) {
         Kind::Directory => {
             let made = into.mkdir(part)?;
-            like(&made, stat)?;
+            like(&made, (dir, part), stat)?;
             // There is more to come, and an ordinary user goes by the mode.
             made.set_mode(stat.st_mode & 0o7777 | CHANGEABLE)?;
         }
@@ -182,9 +183,10 @@ fn copy((dir, name, stat): (&Dir, &OsStr, &Stat), into: &Dir, bytes: &mut u64) -
         Kind::File => {
             let path = into.path().join(part);
             let (file, mut copy) = (dir.file(name)?, into.create(part)?);
-            std::io::copy(&mut file.take(size), &mut copy).map_err(at("copy", &path))?;
+            std::io::copy(&mut (&file).take(size), &mut copy).map_err(at("copy", &path))?;
             // Only root may give it away; others read what they could read before.
             give(&copy, stat.st_uid, stat.st_gid, &path).ok();
+            LocalAccess::of(&file, &path)?.give(&copy, stat.st_mode, &path)?;
             rustix::fs::fchmod(&copy, Mode::from_raw_mode(stat.st_mode & 0o7777))
                 .map_err(at("set the mode of", &path))?;
         }

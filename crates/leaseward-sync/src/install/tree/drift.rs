@@ -18,6 +18,7 @@ use rustix::fs::Stat;
 
 use super::record::Stamp;
 use crate::error::{Error, Result};
+use crate::fs::access::has_mode;
 use crate::fs::dir::{Dir, Kind, hash_file, kind, link_target};
 use crate::fs::owner::{Owner, Owners};
 use crate::fs::xattr;
@@ -165,7 +166,7 @@ pub(crate) fn differs(
     };
     Ok(match mode {
         _ if !same => Some(DriftKind::Content),
-        Some(mode) if stat.st_mode & 0o7777 != mode => Some(DriftKind::Mode),
+        Some(mode) if !has_mode((dir, name), stat, mode) => Some(DriftKind::Mode),
         Some(_) if owner.is_some_and(|owner| (stat.st_uid, stat.st_gid) != (owner.user, owner.group)) => {
             Some(DriftKind::Owner)
         }

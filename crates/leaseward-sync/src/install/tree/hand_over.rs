@@ -47,6 +47,7 @@ impl Applier {
         mounts::refuse_below(&self.parent, &beside)?;
         self.write_state(State::EMPTY)?;
         for name in beside {
+            self.keep_if_in_use(name)?;
             self.parent.remove_tree(name)?;
         }
         self.drop_records()

@@ -16,6 +16,7 @@ use super::Needs;
 use super::record::{Record, Stamp};
 use crate::error::{Result, Space};
 use crate::format::tables::{DigestMap, DigestSet, InodeSet};
+use crate::fs::access::has_mode;
 use crate::fs::dir::{Dir, Kind, Parents, hash_file, kind};
 use crate::fs::owner::{Owner, Owners};
 use crate::fs::xattr;
@@ -161,7 +162,7 @@ fn prove_file(
 ) -> Result<Option<Stamp>> {
     let (dir, name) = parents.of(path)?;
     let Some(stat) = dir.stat(name)? else { return Ok(None) };
-    if kind(&stat) != Kind::File || stat.st_mode & 0o7777 != mode {
+    if kind(&stat) != Kind::File || !has_mode((dir, name.as_ref()), &stat, mode) {
         return Ok(None);
     }
     // A file that is to belong to somebody else needs an inode of its own.

@@ -96,7 +96,7 @@ impl Applier {
         // The kept tree shares inodes that were linked since, so it costs hashing: only for what the live one lacks. And what
         // should have stayed in that one, but was edited, may stand there under another name.
         if planned.fetch.keys().any(|digest| !is_held(*digest)) {
-            lenders.extend(self.lender(&self.slots.state().previous, &self.names.previous)?);
+            lenders.extend(self.lender(&self.slots.state().previous, &self.root_of(&self.names.previous))?);
             let wanted = planned.unmet(manifest);
             lenders.iter_mut().for_each(|lender| lender.prove(&[], &wanted, owners));
             planned = plan(manifest, &lenders, owners);

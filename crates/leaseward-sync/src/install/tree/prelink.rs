@@ -56,6 +56,11 @@ impl PrelinkedEntries {
         self.stands.get(entry).copied().unwrap_or(false)
     }
 
+    /// Records that a directory must get its mode again, and be synced.
+    pub(crate) fn mark_changed(&mut self, path: &str) {
+        self.changed.insert(path.to_owned());
+    }
+
     /// Returns whether a directory that stands there needs no more work.
     pub(crate) fn is_done(&self, entry: usize, path: &str) -> bool {
         self.stands(entry) && !self.changed.contains(path)
@@ -212,7 +217,7 @@ impl Applier {
         manifest: &Arc<EncodedManifest>,
         stamps: &mut [Stamp],
     ) -> Result<PrelinkedTree> {
-        let next = self.make_root(true)?;
+        let next = self.make_root()?;
         let (mut to, mut from) = (Parents::new(&next), Parents::new(root));
         let mut linked = vec![Stamp::default(); stamps.len()];
         for (i, entry) in manifest.entries.iter().enumerate() {

@@ -27,6 +27,7 @@ use super::record::{ExpectedTree, Stamp};
 use super::step::{Step, Steps};
 use super::unlocked::unlocked;
 use crate::error::{Error, Result};
+use crate::fs::access::LocalAccess;
 use crate::fs::dir::{Dir, Inode, Kind, Parents, is_shut, kind, link_target};
 use crate::limits::{CARRY_PASSES_MAX, CARRY_SWAPS_MAX};
 use crate::patterns::Patterns;
@@ -382,7 +383,7 @@ fn make(into: &Dir, part: &str, path: &str, dir: &Dir, name: &OsStr, stat: &Stat
             tracing::warn!(path, "cannot preserve an ignored path in the new version: the name is not UTF-8");
             Ok(false)
         }
-        Kind::Directory => like(&into.mkdir(part)?, stat).map(|()| true),
+        Kind::Directory => like(&into.mkdir(part)?, (dir, part), stat).map(|()| true),
         Kind::Symlink => into.symlink(&link_target(dir, name)?, part).map(|()| true),
         Kind::File | Kind::Special => into.hard_link(name, dir, name),
     }
@@ -468,17 +469,21 @@ pub(super) fn make_parents(from: &Dir, to: &Dir, path: &str) -> Result<()> {
         let (into, part) = parents.of(above)?;
         if into.stat(part)?.is_none() {
             let made = unlocked(to, above, || into.mkdir(part))?;
-            like(&made, &from.child(above)?.own_stat()?)?;
+            like(&made, (from, above), &from.child(above)?.own_stat()?)?;
         }
     }
     Ok(())
 }
 
-pub(super) fn like(made: &Dir, stat: &Stat) -> Result<()> {
+/// Gives a new directory the owner, mode and attributes of the one at `path` in `from`.
+pub(super) fn like(made: &Dir, (from, path): (&Dir, &str), stat: &Stat) -> Result<()> {
     let (owner, group) = (rustix::fs::Uid::from_raw(stat.st_uid), rustix::fs::Gid::from_raw(stat.st_gid));
     // Only root may give a directory away; others keep their own, and give it to a group of theirs.
     let _ = rustix::fs::fchown(made, Some(owner), Some(group)).or_else(|_| rustix::fs::fchown(made, None, Some(group)));
     let mode = stat.st_mode & 0o7777;
+    if let Some(access) = LocalAccess::at(from, path, Kind::Directory)? {
+        access.give(made, mode, made.path())?;
+    }
     // What is made in it would be given to another group than before.
     let is_of_group = made.own_stat()?.st_gid == stat.st_gid;
     made.set_mode(if is_of_group { mode } else { mode & !0o2000 })

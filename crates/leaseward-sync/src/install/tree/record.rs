@@ -20,6 +20,7 @@ use super::slot::TreeId;
 use super::unlocked::unlocked;
 use crate::EncodedManifest;
 use crate::error::{Error, Result, at};
+use crate::fs::access::has_mode;
 use crate::fs::dir::{Dir, Kind, Parents, kind, link_target};
 use crate::fs::owner::Owners;
 use crate::limits::{LOOK_COUNTS_FOR, SETTLE_TRIES, STAMP_OLD_ENOUGH};
@@ -210,7 +211,7 @@ pub(crate) fn check_tree(root: &Dir, tree: &Manifest, expected: &ExpectedTree, o
             }
             let Some(stat) = dir.stat(name)? else { return Ok(false) };
             let is_ours = |mode| {
-                stat.st_mode & 0o7777 == mode
+                has_mode((dir, name.as_ref()), &stat, mode)
                     && owners
                         .of(&entry.path)
                         .is_none_or(|owner| (stat.st_uid, stat.st_gid) == (owner.user, owner.group))

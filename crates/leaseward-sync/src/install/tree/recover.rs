@@ -58,7 +58,7 @@ impl Applier {
         let found = FoundRoots {
             live: root_id(&self.parent, &self.names.live)?,
             next: root_id(&self.parent, &self.names.next)?,
-            previous: root_id(&self.parent, &self.names.previous)?,
+            previous: root_id(&self.parent, &self.root_of(&self.names.previous))?,
         };
         let mut verdict = decide(&state, found);
         // As in a switch, a replaced unmanaged tree is retained for its ignored files.
@@ -84,6 +84,8 @@ impl Applier {
             self.parent.sync()?;
         }
         if !verdict.keep_next && found.next.is_some() {
+            // It may have been live.
+            self.keep_if_in_use(&self.names.next)?;
             match self.shed_next(&state, &verdict) {
                 #[cfg(test)]
                 Err(Error::Killed) => return Err(Error::Killed),
@@ -96,6 +98,7 @@ impl Applier {
         for name in [self.names.next.clone(), self.names.gone.clone()] {
             self.clear(&name)?;
         }
+        self.enclose_exposed()?;
         let (live, previous) = (verdict.live, verdict.previous);
         self.write_state(State { phase: Phase::Idle, live, previous, next: None })?;
         self.drop_records()
@@ -182,6 +185,7 @@ impl Applier {
     /// Takes its name from the older kept tree, so that a half-removed one never counts as the kept one.
     pub(super) fn put_aside_previous(&mut self) -> Result<()> {
         self.clear(&self.names.gone.clone())?;
+        self.keep_if_in_use(&self.names.previous)?;
         if self.parent.stat(&self.names.previous)?.is_some() {
             self.steps.before(Step::RetirePrevious)?;
             self.parent.rename(&self.names.previous, &self.names.gone)?;

@@ -3,6 +3,7 @@
 //! Invariants:
 //! - When the switch succeeds, the new tree is live and durable. Recovery covers the deferred work, so skipping it only
 //!   costs time.
+//! - When it fails after the exchange, the trees are exchanged again.
 //! - Unlinking an older tree changes the ctime of shared files. Their stamps are refreshed only if they matched just
 //!   before the unlink. Otherwise the file loses its stamp and is read again.
 //!
@@ -15,6 +16,7 @@ use leaseward_state::config::ManifestNode;
 
 use super::preserve::{PreservedPaths, Trees};
 use super::record::{self, Record, Stamp, TreeCheck, check_tree, settle_stamps, unlink_shared};
+use super::retired::remove_unused;
 use super::slot::{Phase, State, TreeId, root_id};
 use super::step::Step;
 use super::{Applied, Applier, StagedTree};
@@ -28,7 +30,7 @@ use crate::fs::mounts;
 impl Applier {
     /// Makes what is ready live: looks at it once more, exchanges the trees, keeps the old one, and syncs the names.
     pub(super) fn switch_to_ready(&mut self) -> Result<Applied> {
-        let Some(StagedTree { wanted, manifest, mut expected, exists, done, .. }) = self.ready.take() else {
+        let Some(StagedTree { wanted, manifest, mut expected, replaced, exists, done, .. }) = self.ready.take() else {
             return Err(self.changed(&self.names.next));
         };
         self.refuse_mounts()?;
@@ -60,7 +62,12 @@ impl Applier {
         self.steps.before(Step::Check)?;
         let stamps = match expected.look.take().and_then(TreeCheck::just_now) {
             Some(stamps) => stamps,
-            None => check_tree(&root, &manifest, &expected, &self.owners)?,
+            None => {
+                if exists {
+                    replaced.check(&self.parent.child(&self.names.live)?)?;
+                }
+                check_tree(&root, &manifest, &expected, &self.owners)?
+            }
         };
         if let Some(carried) = carried.as_mut().filter(|_| !self.ignore.is_empty()) {
             let (from, old) = (self.parent.child(&self.names.live)?, self.live_manifest());
@@ -72,28 +79,39 @@ impl Applier {
         let next = TreeId { version: wanted.version, manifest: wanted.manifest, root: next };
         self.write_state(State { phase: Phase::Staged, next: Some(next), ..before })?;
         self.exchange(exists)?;
-        let mut left = None;
-        if let Some(mut carried) = carried {
-            // What programs did between the first look and the switch.
-            let from = self.parent.child(&self.names.next)?;
-            let trees = Trees { from: &from, to: &root, aside: (&self.parent, &self.names.gone) };
-            carried.follow(trees, &manifest, &self.ignore, &mut self.steps)?;
-            left = Some((carried, from));
-        }
-        self.put_aside_previous()?;
-        let displaced = root_id(&self.parent, &self.names.next)?;
-        let previous = before.live.filter(|live| Some(live.root) == displaced);
-        // An unmanaged tree may have ignored files that could not be preserved.
-        let is_retained = previous.is_some() || exists && !self.ignore.is_empty();
+        let (mut left, mut is_retained) = (None, false);
+        let complete = || -> Result<Option<TreeId>> {
+            if let Some(mut carried) = carried {
+                // What programs did between the first look and the switch.
+                let from = self.parent.child(&self.names.next)?;
+                let trees = Trees { from: &from, to: &root, aside: (&self.parent, &self.names.gone) };
+                carried.follow(trees, &manifest, &self.ignore, &mut self.steps)?;
+                left = Some((carried, from));
+            }
+            self.put_aside_previous()?;
+            let displaced = root_id(&self.parent, &self.names.next)?;
+            let previous = before.live.filter(|live| Some(live.root) == displaced);
+            // An unmanaged tree may have ignored files that could not be preserved.
+            if previous.is_some() || exists && (!self.ignore.is_empty() || self.is_in_use(&self.names.next)?) {
+                self.steps.before(Step::KeepPrevious)?;
+                self.parent.rename(&self.names.next, &self.names.previous)?;
+                is_retained = true;
+            }
+            self.steps.before(Step::SyncParent)?;
+            self.parent.sync().map(|()| previous)
+        };
+        let previous = match complete() {
+            Ok(previous) => previous,
+            #[cfg(test)]
+            Err(Error::Killed) => return Err(Error::Killed),
+            Err(error) => {
+                let old = if is_retained { &self.names.previous } else { &self.names.next };
+                self.switch_back(&old.clone(), exists)?;
+                return Err(error);
+            }
+        };
         if is_retained {
-            self.steps.before(Step::KeepPrevious)?;
-            self.parent.rename(&self.names.next, &self.names.previous)?;
-        }
-        self.steps.before(Step::SyncParent)?;
-        if let Err(error) = self.parent.sync() {
-            let old = if is_retained { &self.names.previous } else { &self.names.next };
-            self.switch_back(&old.clone(), exists)?;
-            return Err(error);
+            self.enclose(&self.names.previous);
         }
         if let Some((carried, from)) = left {
             carried.move_refused(&from, &root);
@@ -107,8 +125,8 @@ impl Applier {
         Ok(done)
     }
 
-    /// Undoes a switch whose names cannot be made durable. The next sync might say that they are: the kernel says once that it lost
-    /// them. Then the next switch writes all of them anew. After a crash either tree may be live; both are whole.
+    /// Undoes a switch that cannot be completed. A failed sync is not repeated, because the kernel reports lost writes
+    /// only once. After a crash either tree may be live; both are whole.
     fn switch_back(&mut self, old: &str, exists: bool) -> Result<()> {
         if !exists {
             return self.parent.rename(&self.names.live, &self.names.next);
@@ -149,7 +167,8 @@ impl Applier {
         self.parent.remove_tree(&self.names.next)?;
         self.drop_records()?;
         self.begin_next(live, &root, &record.manifest, &mut stamps)?;
-        self.prove(live, &root, &record.manifest, stamps)
+        self.prove(live, &root, &record.manifest, stamps)?;
+        remove_unused(&self.target())
     }
 
     /// Returns whether the look of every file proves what is in it. Otherwise somebody was at one when it became live, or what the
@@ -171,14 +190,14 @@ impl Applier {
         let Some(previous) = self.slots.state().previous else { return Ok(()) };
         let Some(record) = self.record(&previous) else { return Ok(()) };
         let Some(carried) = &mut self.carried else { return Ok(()) };
-        let (from, to) = (self.parent.child(&self.names.previous)?, self.parent.child(&self.names.live)?);
+        let (from, to) = (self.parent.child(self.root_of(&self.names.previous))?, self.parent.child(&self.names.live)?);
         carried.release(&from, &to, &record.manifest)
     }
 
     /// Removes a tree that may share files with the live one, and notes how those look then: it moves their ctime.
     pub(super) fn shed(&mut self, name: &str, root: &Dir, record: &Record, stamps: &mut [Stamp]) -> Result<()> {
         mounts::refuse_below(&self.parent, &[name])?;
-        let gone = if self.parent.stat(name)?.is_some() { Some(self.parent.child(name)?) } else { None };
+        let gone = if self.parent.stat(name)?.is_some() { Some(self.parent.child(self.root_of(name))?) } else { None };
         self.steps.before(Step::RemoveTree)?;
         unlink_shared(root, gone.as_ref(), &record.manifest, stamps)?;
         self.steps.before(Step::RemoveTree)?;

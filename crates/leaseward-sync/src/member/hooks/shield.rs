@@ -13,6 +13,8 @@ use std::path::Path;
 
 use nix::mount::{MsFlags, mount};
 
+use crate::fs::access::LocalAccess;
+
 /// What the program may write.
 const SIZE: &str = "size=256m,mode=0700";
 
@@ -36,6 +38,8 @@ pub(super) fn over(state_dir: &Path, place: &Path) -> io::Result<()> {
     // The root of what is seen then.
     let there = lower.metadata()?;
     chown(path(&upper), Some(there.uid()), Some(there.gid()))?;
+    // The hook's user may depend on an ACL. A tmpfs without ACLs must not cost the overlay.
+    let _ = LocalAccess::of(&lower, place).and_then(|access| access.give(&upper, there.mode(), place));
     upper.set_permissions(Permissions::from_mode(there.mode() & 0o7777))?;
     // By their descriptors: a path may hold what separates options.
     let options = format!("lowerdir={},upperdir={},workdir={}", path(&lower), path(&upper), path(&work));

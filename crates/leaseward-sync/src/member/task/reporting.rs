@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - Only changes are reported.
-//! - A version is not reported as applied while a bind mount shows an earlier one.
+//! - A version is not reported as applied while a bind mount or a working directory shows an earlier one.
 //! - Hooks that finish quickly are not reported.
 //! - A member that cannot reach the voters does not reject the version.
 
@@ -108,9 +108,9 @@ impl SetTask {
     pub(super) async fn report(&mut self, mut state: SyncState) {
         if state == SyncState::Applied
             && let Some(opened) = &self.now.opened
-            && let Ok(Some(bind)) = opened.with(|disk| disk.stale_bind()).await
+            && let Ok(Some(stale)) = opened.with(|disk| disk.stale_reader()).await
         {
-            state = SyncState::Drifted { paths: vec![remark(&bind.stale())], all: 1 };
+            state = SyncState::Drifted { paths: vec![remark(&stale)], all: 1 };
         }
         let applied = self.now.live.map_or(0, |live| live.version);
         // Where it is disabled, an operator answers for what stands there.

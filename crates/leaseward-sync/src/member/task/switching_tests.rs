@@ -48,11 +48,13 @@ impl Place {
         live
     }
 
-    /// Lets a switch fail once its files are in their places.
+    /// Lets a switch fail once its files are in their places, on a disk that also refuses the undo.
     fn fails_halfway(&self, disk: &mut Disk, version: u64) {
         self.stage(disk, version);
         failing::after(1);
+        failing::UNDO.set(true);
         disk.switch().unwrap_err();
+        failing::UNDO.set(false);
         failing::after(usize::MAX);
         assert_eq!(disk.live(), None, "neither version is wholly there");
     }

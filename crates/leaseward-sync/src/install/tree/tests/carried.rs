@@ -275,7 +275,7 @@ fn what_a_program_removes_frees_its_room_though_the_old_tree_is_kept() {
     ignoring(&mut applier);
     put(&mut applier, 2, &two).unwrap();
     applier.finish().unwrap();
-    let old = |path: &str| machine.temp.path().join("etc/.app.leaseward-prev").join(path);
+    let old = |path: &str| machine.temp.path().join("etc/.app.leaseward-prev/tree").join(path);
     fs::remove_file(machine.path("kept.db")).unwrap();
     replace(&machine.path("cache/deep/y"), "new");
     applier.release_removed().unwrap();
@@ -297,7 +297,7 @@ fn what_the_old_version_names_stays_in_its_tree() {
     applier.finish().unwrap();
     fs::remove_file(machine.path("named.db")).unwrap();
     applier.release_removed().unwrap();
-    assert_eq!(read(machine.temp.path().join("etc/.app.leaseward-prev/named.db")), "published");
+    assert_eq!(read(machine.temp.path().join("etc/.app.leaseward-prev/tree/named.db")), "published");
 }
 
 /// Does `work` as an ordinary user would: modes are heeded, also by root.

@@ -7,6 +7,7 @@ mod full;
 mod hostile;
 mod mounted;
 mod readers;
+mod replaced;
 mod reuse;
 mod unsynced;
 

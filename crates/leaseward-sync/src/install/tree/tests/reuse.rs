@@ -104,7 +104,7 @@ fn another_mode_makes_a_fresh_inode_and_leaves_the_kept_one_alone() {
     offline(&mut applier, 2, &two).expect("the content is on the disk");
     assert_ne!(inode(&machine.path("a")), before);
     assert_eq!(machine.tree(), two.manifest);
-    let kept = scan(&machine.temp.path().join("etc/.app.leaseward-prev")).unwrap();
+    let kept = scan(&machine.temp.path().join("etc/.app.leaseward-prev/tree")).unwrap();
     assert_eq!(*kept.manifest(), one.manifest);
 }
 

@@ -1,0 +1,48 @@
+//! Finds processes whose working directory is in a set's directories. Like a bind mount, a working directory follows
+//! the inode, so it stays in a tree that was replaced.
+//!
+//! Invariant: only a working directory with a matching name is examined, so a hung file system elsewhere blocks nothing.
+
+use std::path::{Path, PathBuf};
+
+use super::place::identity;
+use crate::error::{Result, at};
+
+/// The working directory of a process.
+#[derive(Debug)]
+pub(crate) struct WorkingDirectory {
+    pub(crate) process: u32,
+    /// Relative to the examined directory.
+    pub(crate) path: PathBuf,
+}
+
+impl WorkingDirectory {
+    /// Returns the name of the process, unless it has a terminal or has exited.
+    pub(crate) fn daemon_name(&self) -> Option<String> {
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.process)).ok()?;
+        let (name, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
+        let terminal = fields.split_whitespace().nth(4)?;
+        (terminal == "0").then(|| name.to_owned())
+    }
+}
+
+/// Returns the working directories in these entries of `parent`, of all processes that this user may inspect.
+pub(crate) fn within(parent: &Path, names: &[&str]) -> Result<Vec<WorkingDirectory>> {
+    let mut found = Vec::new();
+    if !names.iter().any(|name| parent.join(name).exists()) {
+        return Ok(found);
+    }
+    for entry in std::fs::read_dir("/proc").map_err(at("list", "/proc"))?.flatten() {
+        let Some(process) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
+        let link = entry.path().join("cwd");
+        let Ok(shown) = std::fs::read_link(&link) else { continue };
+        // A container may have the parent at another path.
+        let mut endings = shown.ancestors().filter_map(|above| shown.strip_prefix(above).ok());
+        let path = endings.find(|path| {
+            names.iter().any(|name| path.starts_with(name))
+                && identity(&parent.join(path)).is_some_and(|ours| identity(&link) == Some(ours))
+        });
+        found.extend(path.map(|path| WorkingDirectory { process, path: path.to_owned() }));
+    }
+    Ok(found)
+}

@@ -1,0 +1,67 @@
+//! Tests who can reach a replaced tree, and how long it is kept.
+
+use std::io::Read as _;
+use std::process::{Command, Stdio};
+
+use super::*;
+
+fn apply(applier: &mut Applier, version: u64) {
+    put(applier, version, &Published::new(&[("d/a", &version.to_string())])).unwrap();
+}
+
+#[test]
+fn trees_beside_the_live_one_are_private() {
+    let machine = Machine::new();
+    let path = |name: &str| machine.temp.path().join(format!("etc/.app.leaseward-{name}"));
+    let mode = |name| path(name).metadata().unwrap().mode() & 0o777;
+    let mut applier = machine.open();
+    (1..=2).for_each(|version| apply(&mut applier, version));
+    assert_eq!(["prev", "next", "prev/tree"].map(mode), [0o700, 0o700, 0o755]);
+    drop(applier);
+    // As an earlier release left it.
+    fs::rename(path("prev/tree"), path("moved")).unwrap();
+    fs::rename(path("moved"), path("prev")).unwrap();
+    for _ in 0..2 {
+        assert_eq!(machine.open().previous().unwrap().version, 1);
+        assert_eq!(["prev", "prev/tree"].map(mode), [0o700, 0o755]);
+    }
+}
+
+#[test]
+fn working_directory_is_kept_until_its_process_ends() {
+    for (is_managed, last) in [(true, 2), (true, 4), (false, 4)] {
+        let machine = Machine::new();
+        let mut applier = machine.open();
+        if is_managed {
+            apply(&mut applier, 1);
+        } else {
+            write(&machine.dirs.target, &[("d/a", "1")]);
+        }
+        let mut command = Command::new("setsid");
+        command.args(["sh", "-c", "echo; read line"]).current_dir(machine.path("d"));
+        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        process.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let target = applier.target();
+        assert_eq!(stale_process(&target).unwrap(), None);
+        (1..=last).for_each(|version| apply(&mut applier, version));
+        drop(applier);
+        machine.open().hand_over().unwrap();
+        remove_unused(&target).unwrap();
+        assert_eq!(fs::read_to_string(format!("/proc/{}/cwd/a", process.id())).unwrap(), "1");
+        assert!(stale_process(&target).unwrap().unwrap().contains(&process.id().to_string()));
+        process.wait().unwrap();
+        remove_unused(&target).unwrap();
+        assert_eq!(machine.siblings(), ["app"]);
+    }
+}
+
+#[test]
+fn failure_after_the_exchange_brings_the_old_tree_back() {
+    let machine = Machine::new();
+    let mut applier = machine.open();
+    apply(&mut applier, 1);
+    let obstacle = machine.temp.path().join("etc/.app.leaseward-prev");
+    applier.steps.hook = Some(Box::new(move |step| step != Step::KeepPrevious || fs::create_dir(&obstacle).is_ok()));
+    put(&mut applier, 2, &Published::new(&[("d/a", "2")])).unwrap_err();
+    assert_eq!((applier.live().unwrap().version, applier.verify().unwrap()), (1, vec![]));
+}
