@@ -17,12 +17,12 @@ pub(crate) struct WorkingDirectory {
 }
 
 impl WorkingDirectory {
-    /// Returns the name of the process, unless it has a terminal or has exited.
+    /// Returns the name of the process, unless it reads from a terminal or has exited.
     pub(crate) fn daemon_name(&self) -> Option<String> {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.process)).ok()?;
-        let (name, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
-        let terminal = fields.split_whitespace().nth(4)?;
-        (terminal == "0").then(|| name.to_owned())
+        let input = std::fs::read_link(format!("/proc/{}/fd/0", self.process)).unwrap_or_default();
+        let is_interactive = ["/dev/pts/", "/dev/tty"].iter().any(|prefix| input.to_string_lossy().starts_with(prefix));
+        let name = std::fs::read_to_string(format!("/proc/{}/comm", self.process)).ok()?;
+        (!is_interactive).then(|| name.trim_end().to_owned())
     }
 }
 

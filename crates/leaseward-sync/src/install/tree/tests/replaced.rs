@@ -1,6 +1,5 @@
 //! Tests who can reach a replaced tree, and how long it is kept.
 
-use std::io::Read as _;
 use std::process::{Command, Stdio};
 
 use super::*;
@@ -37,10 +36,7 @@ fn working_directory_is_kept_until_its_process_ends() {
         } else {
             write(&machine.dirs.target, &[("d/a", "1")]);
         }
-        let mut command = Command::new("setsid");
-        command.args(["sh", "-c", "echo; read line"]).current_dir(machine.path("d"));
-        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        process.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let mut process = Command::new("cat").current_dir(machine.path("d")).stdin(Stdio::piped()).spawn().unwrap();
         let target = applier.target();
         assert_eq!(stale_process(&target).unwrap(), None);
         (1..=last).for_each(|version| apply(&mut applier, version));
