@@ -1,4 +1,4 @@
-//! Templates that could crash the agent that renders them.
+//! Templates that could crash the agent that renders them, or restart its servers.
 
 use std::fs;
 
@@ -73,4 +73,39 @@ async fn a_template_that_nobody_waits_for_any_more_is_given_up() {
         })
         .await;
     }
+}
+
+#[tokio::test]
+async fn changed_input_restarts_servers_once_and_one_at_a_time() {
+    let lab = lab(&[String::new(), String::new()]).await;
+    let temp = tempfile::tempdir().expect("a directory");
+    let (log, spec) = (temp.path().join("log"), temp.path().join("web.toml"));
+    let script = format!(
+        "exec >> {}; trap 'echo stop; sleep 0.3; exit' TERM; echo start; while :; do sleep 0.05; done",
+        log.display()
+    );
+    let template =
+        "{{ keys['app/x'] | default('old') }}{% for it in servers.web.instances %} {{ it.state }}{% endfor %}";
+    let rendered = async |text: &str| {
+        let has = |machine| fs::read_to_string(lab.set_dir(machine, "app").join("a")).is_ok_and(|found| found == text);
+        eventually(text, async || (0..2).all(has)).await;
+    };
+    fs::write(&spec, format!("name = \"web\"\nper_machine = true\ncommand = [\"sh\", \"-c\", {script:?}]\n"))
+        .expect("written");
+    lab.works(&["server", "apply", "-f", spec.to_str().expect("text")]);
+    lab.works(&["config", "policy", "app", "templates=true", "keys=app/"]);
+    published(&lab, "app", &[("a.tmpl", template)]);
+    rendered("old running running").await;
+    lab.works(&["config", "policy", "app", "reload.server=web", "reload.restart=true"]);
+    // Members have the new policy once they have this version, whose files are the same.
+    lab.works(&["config", "put", "app", "a.tmpl", "--text", &format!("{template}{{# 2 #}}")]);
+
+    lab.works(&["kv", "put", "app/x", "new"]);
+    rendered("new running running").await;
+    let is_held = |lease: &serde_json::Value| !lease["holder"].is_null();
+    eventually("no member restarts", async || {
+        lab.list_at(0, "/v1/leases?prefix=config-drain/").await.is_some_and(|leases| !leases.iter().any(is_held))
+    })
+    .await;
+    assert_eq!(fs::read_to_string(&log).expect("the log"), "start\nstart\nstop\nstart\nstop\nstart\n");
 }

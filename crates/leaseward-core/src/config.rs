@@ -17,6 +17,8 @@
 #[cfg(feature = "server")]
 pub(crate) mod agent;
 #[cfg(feature = "server")]
+mod inputs;
+#[cfg(feature = "server")]
 pub(crate) mod leader;
 pub(crate) mod publish;
 #[cfg(feature = "server")]

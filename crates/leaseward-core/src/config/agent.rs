@@ -1,6 +1,7 @@
 //! Connects the member loop of `leaseward-sync` to this machine's voters, load balancers and servers.
 
 mod drain_slots;
+mod paced_inputs;
 mod reload;
 
 use std::sync::Arc;
@@ -8,13 +9,16 @@ use std::sync::Arc;
 use leaseward_node::Supervisor;
 use leaseward_raft::net::wire::{MachineView, VersionOrder};
 use leaseward_sync::Facts;
+use leaseward_sync::member::internal::spawn_with_inputs;
 use leaseward_sync::member::{Member, MemberConfig, Report, Wanted, WantedSet, WantedVersion};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::drain_slots::DrainSlots;
+use self::paced_inputs::PacedInputs;
 use self::reload::Reloader;
 use crate::client::Client;
+use crate::config::inputs::ClusterInputs;
 use crate::fetch::FromVoters;
 use crate::machine::AgentConfig;
 
@@ -40,9 +44,11 @@ pub(crate) fn start(
     member.filler = config.filler.clone();
     let gate = Arc::new(DrainSlots::new(client.another(), config.machine.clone(), Arc::clone(&config.readiness)));
     let source = Arc::new(FromVoters::of(client).spread().beside(config.blobs.clone()));
+    let inputs = ClusterInputs::new(client.sharing(), Some(config.machine.clone()));
+    let inputs = Arc::new(PacedInputs { inputs, slots: Arc::clone(&gate), supervisor: supervisor.clone() });
     let (client, machine) = (client.sharing(), config.machine.clone());
     let servers = Arc::new(Reloader { client, machine, supervisor: supervisor.clone(), stop: stop.clone() });
-    (Member::spawn_with_servers(member, wanted, source, gate, servers, report), want, reports)
+    (spawn_with_inputs(member, wanted, source, gate, Some(servers), inputs, report), want, reports)
 }
 
 /// Returns the versions that a view orders this machine to have.

@@ -13,14 +13,16 @@ use leaseward_state::config::spec::{DrainRule, DriftRule, SetSpec};
 use leaseward_state::internal::CodedError;
 use leaseward_state::{Code, SetName};
 use leaseward_sync::format::secret::{Key, Keys};
+use leaseward_sync::member::internal::spawn_with_inputs;
 use leaseward_sync::member::template::Filler;
-use leaseward_sync::member::{Member, MemberConfig, Report, Ungated, Wanted, WantedSet, WantedVersion};
+use leaseward_sync::member::{MemberConfig, Report, Ungated, Wanted, WantedSet, WantedVersion};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::background::Background;
 use crate::client::Client;
+use crate::config::inputs::ClusterInputs;
 use crate::config::watch::follow::FileFollower;
 use crate::config::watch::reporter::Reporter;
 use crate::config::watch::{first, truncate_reason};
@@ -105,7 +107,8 @@ impl SyncRequest {
         let (want, wanted) = watch::channel(Wanted::new());
         let (report, mut reports) = mpsc::channel(16);
         let source = Arc::new(FromVoters::of(&self.client));
-        let member = Member::spawn(self.config.clone(), wanted, source, Arc::new(Ungated), report);
+        let inputs = Arc::new(ClusterInputs::new(self.client.another(), None));
+        let member = spawn_with_inputs(self.config.clone(), wanted, source, Arc::new(Ungated), None, inputs, report);
         let reporter = Reporter::start(self.client.clone(), self.config.facts.machine.clone(), self.report(0, None));
         let forward = async {
             while let Some(report) = reports.recv().await {

@@ -47,20 +47,18 @@ pub trait InputSource: Send + Sync + 'static {
     fn poll<'a>(&'a self, set: &'a SetName, version: u64, reads: &'a InputReads, seen: Option<u64>) -> Polling<'a>;
 
     /// Waits until this machine may run a reload that only some machines may run at once. Cancel safe.
-    fn turn<'a>(&'a self, spec: &'a SetSpec) -> Turning<'a>;
+    fn turn<'a>(&'a self, _spec: &'a SetSpec) -> Turning<'a> {
+        Box::pin(async { None })
+    }
 }
 
-/// The source of a program that is not an agent.
+/// The source of a member that has no cluster.
 pub(super) struct NoInputs;
 
 impl InputSource for NoInputs {
     fn poll<'a>(&'a self, _: &'a SetName, _: u64, _: &'a InputReads, _: Option<u64>) -> Polling<'a> {
-        let why = "only an agent can read `machines`, `servers`, `services` and `keys`: install the set with an agent";
+        let why = "this program cannot read the cluster: install the set with an agent or `Cluster::sync`";
         Box::pin(async move { Err(InputsError::Refused(why.to_owned())) })
-    }
-
-    fn turn<'a>(&'a self, _: &'a SetSpec) -> Turning<'a> {
-        Box::pin(async { None })
     }
 }
 
@@ -155,11 +153,16 @@ impl Inputs {
             values = self.read(version, &fetched).await;
         }
         let (mut rounds, mut may_list_keys) = (0, true);
+        let mut has_earlier_reads = fetched != InputReads::default();
         let outcome = loop {
             let inputs = match &mut values {
                 Ok(inputs) => inputs,
                 Err(why) => break Err(Error::unusable("cannot read the templates' inputs", why.clone())),
             };
+            if inputs.keys_fault.is_some() && std::mem::take(&mut has_earlier_reads) {
+                // Keys that only an earlier render read must not count towards the size limit.
+                (fetched, *inputs, is_new) = (InputReads::default(), Arc::default(), true);
+            }
             let (outcome, read) = render(Arc::clone(inputs)).await?;
             if reads::covers(&fetched, &read) {
                 // A failure may depend on more than was recorded, such as the size of all keys.

@@ -64,7 +64,7 @@ pub mod internal {
     use tokio::sync::{mpsc, oneshot, watch};
 
     pub use super::inputs::{InputSource, InputsError, Polling};
-    use super::{Gate, Member, MemberConfig, MemoryBudget, Report, Servers, Source, Wanted, run};
+    use super::{Gate, Member, MemberConfig, MemoryBudget, NoServers, Report, Servers, Source, Wanted, run};
 
     /// As [`Member::spawn_with_servers`], for a member whose templates can read the cluster.
     pub fn spawn_with_inputs(
@@ -72,12 +72,13 @@ pub mod internal {
         wanted: watch::Receiver<Wanted>,
         source: Arc<dyn Source>,
         gate: Arc<dyn Gate>,
-        servers: Arc<dyn Servers>,
+        servers: Option<Arc<dyn Servers>>,
         inputs: Arc<dyn InputSource>,
         reports: mpsc::Sender<Report>,
     ) -> Member {
         let (stop, stopped) = oneshot::channel();
         let room = Arc::new(MemoryBudget::default());
+        let servers = servers.unwrap_or_else(|| Arc::new(NoServers));
         let running = run(config, wanted, (source, inputs), (gate, servers), reports, stopped, Arc::clone(&room));
         Member { stop, task: tokio::spawn(running), room }
     }
@@ -390,7 +391,7 @@ impl Member {
         servers: Arc<dyn Servers>,
         reports: mpsc::Sender<Report>,
     ) -> Self {
-        internal::spawn_with_inputs(config, wanted, source, gate, servers, Arc::new(NoInputs), reports)
+        internal::spawn_with_inputs(config, wanted, source, gate, Some(servers), Arc::new(NoInputs), reports)
     }
 
     /// Returns the bytes of blobs that are held in memory, of all sets, because they are in no tree yet.

@@ -5,6 +5,7 @@
 mod by_hand;
 mod fetching;
 mod ignored;
+mod inputs;
 mod place;
 mod programs;
 #[path = "../../src/small_disk.rs"]

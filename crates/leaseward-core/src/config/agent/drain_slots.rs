@@ -1,5 +1,5 @@
 //! Drain slots, which limit how many machines leave their load balancers at once for a config change: a rollout, a
-//! retry after a rejection, a pin or a restore.
+//! retry after a rejection, a pin, a restore or changed template inputs.
 //!
 //! Invariants:
 //! - A serving machine drains for a config set only while it holds a lease `config-drain/N`. There are as many of these
@@ -59,14 +59,15 @@ impl DrainSlots {
         Self { requester: SlotRequester { client, machine }, readiness, held: Mutex::default() }
     }
 
-    async fn take(&self, set: &SetName, most: u32) -> Option<Arc<dyn Turn>> {
+    /// Waits for a slot: to drain for a set, or else to reload.
+    pub(super) async fn take(&self, set: Option<&SetName>, most: u32) -> Option<Arc<dyn Turn>> {
         let mut held = self.held.lock().await;
         if let Some(turn) = held.upgrade().filter(|turn| !turn.lost.is_cancelled()) {
             return Some(turn);
         }
         // A machine that is out of service needs no slot, unless another set has lost its slot and is about to return
         // it to service.
-        if !self.readiness.serves(set) && held.strong_count() == 0 {
+        if set.is_some_and(|set| !self.readiness.serves(set)) && held.strong_count() == 0 {
             return None;
         }
         let (over, (granted, grant)) = (CancellationToken::new(), oneshot::channel());
@@ -144,7 +145,7 @@ impl Gate for DrainSlots {
     }
 
     fn turn<'a>(&'a self, set: &'a SetName, most: u32) -> Turning<'a> {
-        Box::pin(self.take(set, most.max(1)))
+        Box::pin(self.take(Some(set), most.max(1)))
     }
 
     fn leave<'a>(&'a self, set: &'a SetName, within: Duration) -> Leaving<'a> {

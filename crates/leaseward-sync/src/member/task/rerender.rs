@@ -8,10 +8,11 @@
 //! - The live version keeps following the cluster while a newer one is rejected.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use leaseward_state::config::Digest;
 use leaseward_state::config::spec::SetHook;
-use tokio::time::{sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::due::ReloadMarker;
 use super::{OpenSet, Outcome, SetTask};
@@ -32,6 +33,8 @@ pub(super) struct Following {
     pub(super) made: Arc<DigestMap<Arc<Vec<u8>>>>,
     /// The files whose reload failed, with the hook and the reason.
     unloadable: Option<(Digest, Option<SetHook>, String)>,
+    /// When an unchanged render last led to a scan for drift.
+    scanned: Option<Instant>,
     switches: Throttle,
     restarts: Pace,
 }
@@ -124,7 +127,7 @@ impl SetTask {
         if let Some(turn) = &turn {
             tokio::select! {
                 biased;
-                () = turn.lost() => return Ok(Outcome::Superseded),
+                () = turn.lost() => return Err(Failure::Source { why: "lost the drain slot".into(), is_answered: false }),
                 () = std::future::ready(()) => {}
             }
         }
@@ -165,12 +168,14 @@ impl SetTask {
         (goal, prepared): (WantedVersion, &PreparedVersion),
         opened: &OpenSet,
     ) -> Result<Outcome, Failure> {
-        let is_watched = self.now.following.version == Some(goal) && self.now.watch.is_some() && !self.now.has_failed;
         self.note_rendered(goal, prepared);
-        if !is_watched || ReloadMarker::of(&self.dirs).is_noted() {
+        // Frequent changes must neither cause a scan each, nor postpone scans for ever.
+        let each = Duration::from_millis(want.spec.scan_each_ms);
+        let is_scanned = self.now.following.scanned.is_some_and(|at| at.elapsed() < each) && !*self.now.heard.get_mut();
+        if !is_scanned || self.now.has_failed || ReloadMarker::of(&self.dirs).is_noted() {
+            self.now.following.scanned = self.now.following.version.map(|_| Instant::now());
             return self.settle(want, goal, opened).await;
         }
-        // A change that has no effect is not worth a scan.
         self.now.settled = Some(goal);
         Ok(Outcome::Settled)
     }

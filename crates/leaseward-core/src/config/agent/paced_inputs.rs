@@ -1,0 +1,45 @@
+//! Limits how many machines reload at once when template inputs change, which no rollout orders.
+//!
+//! Invariant: a restart, and any reload of a set with `rollout.max_unavailable`, holds a drain slot.
+
+use std::sync::Arc;
+
+use leaseward_node::Supervisor;
+use leaseward_node::supervisor::Phase;
+use leaseward_state::SetName;
+use leaseward_state::config::spec::SetSpec;
+use leaseward_state::internal::InputReads;
+use leaseward_sync::member::Turning;
+use leaseward_sync::member::internal::{InputSource, Polling};
+
+use super::drain_slots::DrainSlots;
+use crate::config::inputs::ClusterInputs;
+
+/// An agent's source of template inputs.
+pub(super) struct PacedInputs {
+    pub(super) inputs: ClusterInputs,
+    pub(super) slots: Arc<DrainSlots>,
+    pub(super) supervisor: Supervisor,
+}
+
+impl InputSource for PacedInputs {
+    fn poll<'a>(&'a self, set: &'a SetName, version: u64, reads: &'a InputReads, seen: Option<u64>) -> Polling<'a> {
+        self.inputs.poll(set, version, reads, seen)
+    }
+
+    fn turn<'a>(&'a self, spec: &'a SetSpec) -> Turning<'a> {
+        Box::pin(async move {
+            let (action, most) = (spec.reload.as_ref()?.action(), spec.rollout.max_unavailable);
+            if !action.restart && most == 0 {
+                return None;
+            }
+            if let Some(server) = &action.server
+                && let Ok(all) = self.supervisor.status().await
+                && all.iter().all(|report| report.server != *server || matches!(report.phase, Phase::Over))
+            {
+                return None;
+            }
+            self.slots.take(None, most.max(1)).await
+        })
+    }
+}

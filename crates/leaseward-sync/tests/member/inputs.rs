@@ -1,0 +1,253 @@
+//! Tests templates that read the cluster, with a cluster in memory.
+
+use std::fs;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use leaseward_state::config::SyncState;
+use leaseward_state::config::spec::{DriftRule, Layout};
+use leaseward_state::internal::{InputReads, InputsView, KeysFault, MachineInput, PlacedInput, TemplateInputs};
+use leaseward_state::{Revision, SetName};
+use leaseward_sync::member::internal::{InputSource, InputsError, Polling, spawn_with_inputs};
+use tokio::sync::{mpsc, watch};
+use tokio::time::sleep;
+
+use super::script;
+use super::world::*;
+
+const KEY_BYTES_MAX: usize = 1000;
+
+#[derive(Debug, Default)]
+struct Cluster {
+    /// The values, and whether the member is cut off.
+    state: watch::Sender<(TemplateInputs, bool)>,
+    polls: Mutex<Vec<InputReads>>,
+}
+
+impl Cluster {
+    fn put(&self, key: &str, value: &str) {
+        self.state.send_modify(|(all, _)| drop(all.keys.insert(format!("app/{key}"), Some(value.into()))));
+    }
+
+    fn place(&self, machine: Option<&str>) {
+        self.state.send_modify(|(all, _)| {
+            all.servers.insert("web".into(), PlacedInput { machine: machine.map(Into::into), ..Default::default() });
+            let described = |name| MachineInput { address: format!("{name}.lan"), ..Default::default() };
+            all.machines.extend(machine.map(|name| (name.to_owned(), described(name))));
+        });
+    }
+
+    fn cut_off(&self, is: bool) {
+        self.state.send_modify(|state| state.1 = is);
+    }
+}
+
+impl InputSource for Cluster {
+    fn poll<'a>(&'a self, _: &'a SetName, _: u64, reads: &'a InputReads, seen: Option<u64>) -> Polling<'a> {
+        self.polls.lock().unwrap().push(reads.clone());
+        let mut state = self.state.subscribe();
+        Box::pin(async move {
+            loop {
+                let (mut some, is_cut_off) = state.borrow_and_update().clone();
+                if is_cut_off {
+                    return Err(InputsError::Unavailable("cut off".into()));
+                }
+                some.prefixes = vec!["app/".into()];
+                some.machines.retain(|name, _| reads.machines.all || reads.machines.names.contains(name));
+                some.servers.retain(|name, _| reads.servers.all || reads.servers.names.contains(name));
+                some.keys
+                    .retain(|key, _| reads.keys.contains(key) || reads.prefixes.iter().any(|p| key.starts_with(p)));
+                if some.keys.values().flatten().map(String::len).sum::<usize>() > KEY_BYTES_MAX {
+                    (some.keys, some.keys_fault) = ([].into(), Some(KeysFault::TooLarge(KEY_BYTES_MAX as u64)));
+                }
+                let mut hasher = DefaultHasher::new();
+                some.hash(&mut hasher);
+                if seen != Some(hasher.finish()) {
+                    return Ok(InputsView { revision: Revision(1), fingerprint: hasher.finish(), inputs: Some(some) });
+                }
+                state.changed().await.unwrap();
+            }
+        })
+    }
+}
+
+async fn restart(world: &mut World, cluster: &Arc<Cluster>) {
+    world.stop().await;
+    let (sender, reports) = mpsc::channel(1000);
+    let (source, gate, wanted) = (world.voter.clone(), world.gate.clone(), world.wanted.subscribe());
+    let member = spawn_with_inputs(world.config(), wanted, source, gate, None, cluster.clone(), sender);
+    (world.member, world.reports) = (Some(member), reports);
+}
+
+/// Installs a template as `app/a`. The check refuses `invalid`; the reload logs the file, and refuses `fatal`.
+async fn following(layout: Layout, template: &str) -> (World, Arc<Cluster>) {
+    let (mut world, cluster) = (World::new(), Arc::new(Cluster::default()));
+    cluster.put("x", "1");
+    cluster.place(Some("m1"));
+    restart(&mut world, &cluster).await;
+    let log = world.path("reloads");
+    world.keep("app", |spec| {
+        (spec.templates, spec.layout, spec.drift, spec.scan_each_ms) = (true, layout, DriftRule::Repair, 2000);
+        spec.check = script("! grep -q invalid {tree}/a");
+        spec.reload = script(&format!("echo $(cat {{tree}}/a) >> {}; ! grep -q fatal {{tree}}/a", log.display()));
+    });
+    world.want("app", world.voter.publish(1, &[("a.tmpl", template), ("@vars.toml", "port = 80")]));
+    world.applied("app", 1).await;
+    (world, cluster)
+}
+
+/// The paused clock advances only while the member is idle.
+async fn idle() {
+    sleep(Duration::from_secs(3)).await;
+}
+
+const KEY: &str = "{{ keys['app/x'] | trim }}";
+
+#[tokio::test(start_paused = true)]
+async fn file_follows_a_server_and_only_what_was_read_is_polled() {
+    let (mut world, cluster) =
+        following(Layout::Tree, "{{ machines[servers.web.machine].address }}:{{ port + 1 }}").await;
+    assert!(!world.path("app/@vars.toml").exists());
+    cluster.place(Some("m2"));
+    idle().await;
+    assert_eq!(world.read("reloads"), "m1.lan:81\nm2.lan:81\n");
+    assert!(world.reports.try_recv().is_err(), "the version stays applied");
+    let mut read = InputReads::default();
+    (read.servers.names, read.machines.names) = (["web".into()].into(), ["m2".into()].into());
+    assert_eq!(cluster.polls.lock().unwrap().last(), Some(&read));
+
+    cluster.place(None);
+    let why = world.rejected(1).await;
+    assert!(why.contains("servers.web.machine has no value"), "{why}");
+    fs::write(world.path("app/a"), "by hand").unwrap();
+    world.until_file("app/a", "m2.lan:81").await;
+    cluster.place(Some("m3"));
+    world.applied("app", 1).await;
+    assert_eq!(world.read("app/a"), "m3.lan:81");
+}
+
+#[tokio::test(start_paused = true)]
+async fn template_that_reads_only_variables_sends_no_poll() {
+    let (world, cluster) = following(Layout::Tree, "{{ vars.port }}").await;
+    idle().await;
+    assert_eq!((world.read("app/a").as_str(), cluster.polls.lock().unwrap().len()), ("80", 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn changes_are_coalesced_and_an_equal_result_reloads_nothing() {
+    let (world, cluster) = following(Layout::Tree, KEY).await;
+    cluster.put("x", " 1 ");
+    idle().await;
+    assert_eq!(world.read("reloads"), "1\n");
+    for value in 2..=200 {
+        cluster.put("x", &value.to_string());
+        sleep(Duration::from_millis(10)).await;
+    }
+    idle().await;
+    let reloads = world.read("reloads");
+    assert!((5..=10).contains(&reloads.lines().count()) && reloads.ends_with("\n200\n"), "{reloads}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_check_or_reload_keeps_the_last_good_files_until_the_result_differs() {
+    for layout in [Layout::Tree, Layout::Files] {
+        let (mut world, cluster) = following(layout, KEY).await;
+        for bad in ["invalid", "fatal"] {
+            cluster.put("x", bad);
+            world.rejected(1).await;
+            cluster.put("x", &format!(" {bad}"));
+            idle().await;
+            assert_eq!(world.read("app/a"), "1");
+            cluster.put("x", "1");
+            world.applied("app", 1).await;
+        }
+        cluster.put("x", "2");
+        world.until_file("reloads", "1\nfatal\n1\n2\n").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_that_is_cut_off_keeps_and_repairs_its_files_even_across_a_restart() {
+    let (mut world, cluster) = following(Layout::Tree, "{{ keys['app/x'] | default('none') }}").await;
+    cluster.cut_off(true);
+    cluster.put("x", "2");
+    idle().await;
+    fs::write(world.path("app/a"), "by hand").unwrap();
+    world.until_file("reloads", "1\n1\n").await;
+    restart(&mut world, &cluster).await;
+    idle().await;
+    assert_eq!(world.read("app/a"), "1");
+    cluster.cut_off(false);
+    world.applied("app", 1).await;
+    restart(&mut world, &cluster).await;
+    world.applied("app", 1).await;
+    assert_eq!(world.read("reloads"), "1\n1\n2\n");
+    assert!(!world.seen.iter().any(|report| matches!(report.state, SyncState::Rejected { .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn live_version_follows_while_another_is_rejected_or_staged_but_not_while_disabled() {
+    let (mut world, cluster) = following(Layout::Tree, KEY).await;
+    let first = world.wanted.borrow()[&set("app")].live;
+    world.want("app", world.voter.publish(2, &[("a", "fatal")]));
+    world.rejected(2).await;
+    cluster.put("x", "2");
+    idle().await;
+    assert_eq!(world.read("reloads"), "1\nfatal\n1\n2\n");
+    assert!(world.reports.try_recv().is_err(), "the rejection stands");
+
+    let third = world.voter.publish(3, &[("a.tmpl", "new {{ keys['app/x'] }}")]);
+    world.order("app", |want| (want.live, want.staged) = (first, Some(third)));
+    world.until(|report| report.state == SyncState::OnDisk { version: 3 }).await;
+    cluster.put("x", "3");
+    world.until_file("app/a", "3").await;
+    world.want("app", third);
+    world.applied("app", 3).await;
+    world.order("app", |want| want.live = None);
+    world.until(|report| report.state == SyncState::Disabled).await;
+    cluster.put("x", "4");
+    idle().await;
+    assert_eq!(world.read("reloads"), "1\nfatal\n1\n2\n3\nnew 3\n");
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_lookups_take_few_requests() {
+    let (mut world, cluster) = following(Layout::Tree, "").await;
+    (0..100).for_each(|n| cluster.put(&n.to_string(), "x"));
+    let template = "{% for n in range(100) %}{{ keys['app/' ~ n] }}{% endfor %}";
+    world.want("app", world.voter.publish(2, &[("a.tmpl", template)]));
+    idle().await;
+    world.applied("app", 2).await;
+    let polls = cluster.polls.lock().unwrap();
+    assert!(polls.len() < 10 && polls.last().unwrap().prefixes.is_empty(), "{polls:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_that_are_no_longer_read_do_not_count_towards_the_limit() {
+    let (world, cluster) = following(Layout::Tree, "{{ keys.under('app/' ~ keys['app/x']) | join }}").await;
+    cluster.put("1/a", &"x".repeat(KEY_BYTES_MAX - 10));
+    cluster.put("2/a", &"x".repeat(KEY_BYTES_MAX - 10));
+    world.until_file("app/a", "app/1/a").await;
+    cluster.put("x", "2");
+    world.until_file("app/a", "app/2/a").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn errors_name_the_cause_and_quote_no_value_of_a_key() {
+    let (mut world, cluster) = following(Layout::Tree, "").await;
+    cluster.put("x", "hunter2");
+    let cases = [
+        ("{{ keys['other/x'] | default('') }}", "outside the policy"),
+        ("{{ keys['app/y'] }}", "keys[\"app/y\"] has no value"),
+        ("{{ servers.db.machine }}", "servers[\"db\"] has no value"),
+        ("{{ vars.prot }}", "vars.prot has no value"),
+        ("{{ machines[keys['app/x']].address }}", "has no value"),
+        ("{% include keys['app/x'] %}", "line 1"),
+    ];
+    for (number, (template, expected)) in (2..).zip(cases) {
+        world.want("app", world.voter.publish(number, &[("a.tmpl", template)]));
+        let why = world.rejected(number).await;
+        assert!(why.contains(expected) && !why.contains("hunter2"), "{why}");
+    }
+}
