@@ -155,14 +155,15 @@ impl Inputs {
         let (mut rounds, mut may_list_keys) = (0, true);
         let mut has_earlier_reads = fetched != InputReads::default();
         let outcome = loop {
+            let is_usable = values.as_ref().is_ok_and(|values| values.keys_fault.is_none());
+            if !is_usable && std::mem::take(&mut has_earlier_reads) {
+                // The cause may be keys that only an earlier render read.
+                (fetched, values, is_new) = (InputReads::default(), Ok(Arc::default()), true);
+            }
             let inputs = match &mut values {
                 Ok(inputs) => inputs,
                 Err(why) => break Err(Error::unusable("cannot read the templates' inputs", why.clone())),
             };
-            if inputs.keys_fault.is_some() && std::mem::take(&mut has_earlier_reads) {
-                // Keys that only an earlier render read must not count towards the size limit.
-                (fetched, *inputs, is_new) = (InputReads::default(), Arc::default(), true);
-            }
             let (outcome, read) = render(Arc::clone(inputs)).await?;
             if reads::covers(&fetched, &read) {
                 // A failure may depend on more than was recorded, such as the size of all keys.
