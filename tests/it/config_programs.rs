@@ -78,7 +78,7 @@ fn haproxy() -> Option<PathBuf> {
     known.into_iter().find(|path| path.is_file())
 }
 
-async fn page(port: u16) -> Option<String> {
+pub(crate) async fn page(port: u16) -> Option<String> {
     asked(port).await.ok()
 }
 

@@ -70,6 +70,11 @@ async fn invalid_templates_are_not_committed() {
     }
     let cluster = site.program("program", "publisher:app").await;
     let request = || cluster.publish("app").expect("a name");
+    site.works("echo 'port =' >src/@vars.toml");
+    for command in ["publish app --from src", "put app @vars.toml --from src/@vars.toml"] {
+        site.fails(&format!("leaseward config {command}"), "@vars.toml: ");
+    }
+    assert_eq!(request().file("@vars.toml", "port =").await.expect_err("refused").code(), "LW0804");
     for result in [request().directory(site.path("src")).await, request().file("b.tmpl", "{{").await] {
         assert_eq!(result.expect_err("refused").code(), "LW0804");
     }
@@ -81,7 +86,8 @@ async fn render_prints_what_the_member_installs() {
     let render = |more: &str| site.works(&format!("leaseward config render {more} --machine n1"));
     encrypted_set(&site);
     site.works(
-        "umask 022; mkdir src/@machine=n1; echo 2 >src/@machine=n1/a; echo 'on {{ machine }}' >src/b.tmpl
+        "umask 022; mkdir src/@machine=n1; echo 2 >src/@machine=n1/a; echo '{% include \"part\" %}' >src/b.tmpl
+        printf '{{ word }} {{ machines[machine].name }}' >src/part; echo 'word = \"on\"' >src/@vars.toml
         for set in app secret; do leaseward config policy $set templates=true overlays=true; done",
     );
     let expected = "==> a (from @machine=n1/a) <==\n2\n==> b (from b.tmpl) <==\non n1";

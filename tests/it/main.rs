@@ -14,6 +14,7 @@ mod config_cables;
 mod config_edits;
 mod config_etc;
 mod config_exclude;
+mod config_haproxy;
 mod config_large;
 mod config_programs;
 mod config_secrets;

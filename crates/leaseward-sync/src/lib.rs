@@ -58,6 +58,8 @@ use leaseward_state::config::Digest;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::fs::acl::Acl;
+    pub use crate::member::template::preview::render_preview;
+    pub use crate::member::template::syntax::has_syntax;
     pub use crate::patterns::exclude::skip_ignored_special_files;
     pub use crate::scan::{paths_with_acl, resolve_source};
 }

@@ -258,6 +258,18 @@ pub(crate) const RESTART_SETTLES: Duration = Duration::from_secs(1);
 /// Maximum engine instructions per template. An endless loop fails quickly, and identically on all members.
 pub const TEMPLATE_STEPS_MAX: u64 = 1_000_000;
 
+/// Paths that one template may look up with `include` or `import`. Each may cost another render.
+pub(crate) const TEMPLATE_INCLUDES_MAX: usize = 1024;
+
+/// Bytes that one template may include. They count against the renderer's memory.
+pub(crate) const TEMPLATE_INCLUDE_BYTES_MAX: u64 = 16 << 20;
+
+/// The longest included path that is looked up: Linux's `PATH_MAX`.
+pub(crate) const TEMPLATE_INCLUDE_PATH_BYTES_MAX: usize = 4096;
+
+/// Compiled regular expressions that one render keeps. A template may build a different one for every machine.
+pub(crate) const TEMPLATE_PATTERNS_KEPT: usize = 32;
+
 /// Memory limit per template in bytes, in addition to four times its size.
 pub const TEMPLATE_MEMORY_BYTES: u64 = 256 << 20;
 

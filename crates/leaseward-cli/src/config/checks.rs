@@ -8,7 +8,8 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use leaseward_http::internal::{ConfigSet, SetPolicy};
 use leaseward_http::model::{FileChange, MachineList};
 use leaseward_sync::format::secret::{Key, MORE_BYTES};
-use leaseward_sync::member::template::{Filler, Source, check_syntax, is_template};
+use leaseward_sync::internal::has_syntax;
+use leaseward_sync::member::template::{Filler, Source, check_syntax};
 use leaseward_sync::patterns::{IGNORE_FILE, Patterns};
 
 use super::links::{DanglingLinks, Entry};
@@ -126,7 +127,7 @@ pub(super) async fn file_changes(
     // The last change of a path counts.
     let mut contents: BTreeMap<_, _> =
         changes.iter().filter_map(|change| Some((&change.path, (content(change)?, &change.mode)))).collect();
-    contents.retain(|path, (bytes, _)| bytes.len() as u64 == empty || policy.templates && is_template(path));
+    contents.retain(|path, (bytes, _)| bytes.len() as u64 == empty || policy.templates && has_syntax(path));
     if contents.is_empty() {
         return Ok(());
     }

@@ -3,16 +3,19 @@
 //! Invariant: the content of an encrypted or owner-only file is printed only if the user names that file.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use leaseward_http::internal::SetPolicy;
 use leaseward_http::model::Machine;
 use leaseward_state::Code;
 use leaseward_state::config::spec::SetSpec;
+use leaseward_state::internal::TemplateInputs;
 use leaseward_sync::format::manifest;
 use leaseward_sync::format::secret::Keys;
+use leaseward_sync::internal::{render_preview, resolve_source, skip_ignored_special_files};
 use leaseward_sync::member::template::{Filler, Preview, PreviewFile};
 use leaseward_sync::patterns::Excludes;
-use leaseward_sync::{DigestMap, Facts, digest_of};
+use leaseward_sync::{DigestMap, Error, Facts, Scanned, digest_of};
 use serde_json::json;
 
 use super::contents::key_of;
@@ -55,27 +58,24 @@ pub(super) async fn run(
         }
         _ => {}
     }
+    let mut inputs = Route::set(set)?.then("inputs");
     let (tree, scanned) = match input {
         Input::Version(version) => {
-            let version = listing(session, set, newest(session, set, version).await?).await?.version;
+            let number = newest(session, set, version).await?;
+            inputs = inputs.with("version", number);
+            let version = listing(session, set, number).await?.version;
             (manifest::decode(&blob(session, &version.manifest).await?).map_err(refused)?, None)
         }
         Input::Directory { from, exclude } => {
+            let from = resolve_source(&from).map_err(refused)?;
             let excludes = Excludes::of_directory(&from, &exclude).map_err(refused)?;
+            let excludes = skip_ignored_special_files(excludes, &spec.ignore);
             let scanned = Tree::of(&from, leaseward_sync::ScanRules::new(false, &spec.ignore), excludes).await?.scanned;
             (scanned.manifest().clone(), Some(scanned))
         }
     };
     let preview = Preview::new(&tree, spec, Facts { machine: name, labels }, path.as_deref());
-    let mut blobs = DigestMap::default();
-    for digest in preview.chunks() {
-        let bytes = match &scanned {
-            Some(scanned) => scanned.read(digest).map_err(refused)?,
-            None => blob(session, &digest.to_string()).await?,
-        };
-        blobs.insert(digest, bytes);
-    }
-    let files = blocking(move || preview.render(&blobs, &Keys::new(key), &Filler::this_program())).await?;
+    let files = render(session, preview, scanned.as_ref(), &inputs, Keys::new(key)).await?;
     let Some(path) = path else { return show_all(session, &files) };
     let file = files.first().ok_or_else(|| {
         Diagnostic::new(Code::NotFound, format!("{set} has no regular file {path} on {machine}"))
@@ -83,6 +83,39 @@ pub(super) async fn run(
     })?;
     printer::content(&file.bytes);
     Ok(())
+}
+
+/// Renders until nothing is missing. Only a render shows what the templates include, and whether they read the cluster.
+async fn render(
+    session: &Session,
+    preview: Preview,
+    scanned: Option<&Scanned>,
+    route: &Route,
+    keys: Keys,
+) -> Result<Vec<PreviewFile>, Diagnostic> {
+    let mut missing: Vec<_> = preview.chunks().collect();
+    let (fixed, mut blobs) = (Arc::new((preview, keys)), Arc::new(DigestMap::default()));
+    let mut inputs: Option<Arc<TemplateInputs>> = None;
+    loop {
+        for digest in std::mem::take(&mut missing) {
+            let bytes = match scanned {
+                Some(scanned) => scanned.read(digest).map_err(refused)?,
+                None => blob(session, &digest.to_string()).await?,
+            };
+            Arc::make_mut(&mut blobs).insert(digest, bytes);
+        }
+        let (fixed, blobs, known) = (Arc::clone(&fixed), Arc::clone(&blobs), inputs.clone());
+        let attempt = blocking(move || {
+            let (preview, keys) = &*fixed;
+            Ok(render_preview(preview, known.as_ref(), &blobs, keys, &Filler::this_program()))
+        });
+        match attempt.await? {
+            Ok(Some(files)) => return Ok(files),
+            Ok(None) => inputs = Some(Arc::new(session.api.get(route).await?)),
+            Err(Error::BlobMissing { digest }) => missing.push(digest),
+            Err(error) => return Err(refused(error)),
+        }
+    }
 }
 
 async fn blob(session: &Session, digest: &str) -> Result<Vec<u8>, Diagnostic> {

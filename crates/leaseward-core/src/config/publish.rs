@@ -18,8 +18,8 @@ use leaseward_state::config::{Manifest, ManifestNode};
 use leaseward_state::{Code, Command, Refusal, Reply, SetName};
 use leaseward_sync::format::manifest;
 use leaseward_sync::format::secret::Key;
-use leaseward_sync::internal::{resolve_source, skip_ignored_special_files};
-use leaseward_sync::member::template::{Source, check_syntax, is_template};
+use leaseward_sync::internal::{has_syntax, resolve_source, skip_ignored_special_files};
+use leaseward_sync::member::template::{Source, check_syntax};
 use leaseward_sync::patterns::{Excludes, Patterns};
 use leaseward_sync::publication::Rejection;
 use leaseward_sync::publication::edit::{NewContent, TreeEdit};
@@ -216,7 +216,7 @@ impl PublishRequest {
         }
         let (this, path, spec) = (self.clone(), path.to_owned(), Arc::clone(&head.spec));
         let upload = blocking(move || {
-            if let Some(bytes) = content.as_ref().filter(|_| spec.templates && is_template(&path)) {
+            if let Some(bytes) = content.as_ref().filter(|_| spec.templates && has_syntax(&path)) {
                 let mode = match base.entry(&path).map(|entry| &entry.node) {
                     Some(ManifestNode::File { mode, .. }) => this.mode.or(Some(*mode)),
                     _ => this.mode,

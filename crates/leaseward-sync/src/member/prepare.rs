@@ -129,7 +129,16 @@ impl Member {
                 .await
             }
         };
-        let rendered = self.inputs.render(want, render).await?;
+        // Only a render shows which other files the templates include.
+        let mut requested = crate::DigestSet::default();
+        let rendered = loop {
+            match self.inputs.render(want, &render).await {
+                Err(Error::BlobMissing { digest } | Error::BlobCorrupt { digest, .. }) if requested.insert(digest) => {
+                    fetch.chunks(render::chunks_to_include(&laid.manifest, digest)).await?;
+                }
+                rendered => break rendered?,
+            }
+        };
         let made = Arc::new(rendered.made);
         let (disk, tree, held) = (Arc::clone(&fetch.disk), rendered.manifest, Arc::clone(&made));
         let cache = Arc::clone(&fetch.cache);

@@ -17,7 +17,8 @@ use crate::digest_of;
 use crate::error::{Error, Result};
 use crate::format::secret::{Keys, MORE_BYTES, is_sealed};
 use crate::format::tables::DigestMap;
-use crate::limits::{CHUNK_BYTES_MAX, RENDERED_BYTES_MAX};
+use crate::limits::{CHUNK_BYTES_MAX, RENDERED_BYTES_MAX, TEMPLATE_INCLUDE_BYTES_MAX};
+use crate::member::template::include::readers;
 use crate::member::template::vars::VARS;
 use crate::member::template::{Facts, Filling};
 
@@ -137,7 +138,7 @@ pub(crate) fn sources<'a>(laid: &'a Manifest, spec: &'a SetSpec) -> impl Iterato
 /// [`Error::IllegalTree`] for a template that cannot be filled in, a secret that cannot be opened, or two files of one
 /// name; what `read` returns.
 pub(crate) fn render(
-    OverlaidManifest { manifest: laid, from }: OverlaidManifest,
+    laid: OverlaidManifest,
     spec: &SetSpec,
     mut filling: Filling<'_>,
     keys: &Keys,
@@ -146,8 +147,9 @@ pub(crate) fn render(
     let mut done = Rendered::default();
     let mut tree = BTreeMap::new();
     let (mut given, mut total) = (0, 0);
-    let mut xattrs = laid.xattrs;
-    let mut entries = laid.entries;
+    let mut xattrs = laid.manifest.xattrs.clone();
+    let mut entries = laid.manifest.entries.clone();
+    let mut content = Content { laid: &laid, spec, keys, read };
     // Every template needs the variables.
     entries.sort_by_key(|entry| entry.path != VARS);
     for ManifestEntry { path, node } in entries {
@@ -157,26 +159,14 @@ pub(crate) fn render(
         };
         let template = spec.templates && path.ends_with(TEMPLATE);
         let is_vars = spec.templates && path == VARS;
-        // A version from before the set had its key may come back. It is no secret.
-        let key = match (&spec.key, chunks.first()) {
-            (Some(key), Some(first)) if is_sealed(&read(first.digest)?) => Some(key),
-            _ => None,
-        };
+        let key = content.key(chunks)?;
         if key.is_none() && !template && !is_vars {
             put(&mut tree, path, node)?;
             continue;
         }
         given += if key.is_some() { size.saturating_sub(MORE_BYTES) } else { *size };
         bounded(given)?;
-        let mut bytes = Vec::with_capacity(*size as usize);
-        for chunk in chunks {
-            bytes.extend_from_slice(&read(chunk.digest)?);
-        }
-        let mut mode = *mode;
-        if let Some(key) = key {
-            bytes = keys.open(key, from.get(&path).unwrap_or(&path), bytes)?;
-            mode &= 0o700;
-        }
+        let (mut bytes, mode) = content.open(&path, *mode, chunks, key)?;
         if is_vars {
             filling.set_vars(&bytes, mode & 0o077 == 0)?;
             if let Some(all) = &mut xattrs {
@@ -186,7 +176,9 @@ pub(crate) fn render(
         }
         let mut to = path.clone();
         if template {
-            bytes = filling.fill_in(&path, &bytes, mode & 0o077 == 0)?;
+            let (shown_to, mut included) = (readers(&laid.manifest, &path, mode), 0);
+            let load = |name: &str| content.include(name, &path, shown_to, &mut included);
+            bytes = filling.fill_in(&path, &bytes, shown_to == 0, load)?;
             to.truncate(path.len() - TEMPLATE.len());
             if let Some(all) = &mut xattrs
                 && let Some(found) = all.remove(&path)
@@ -210,6 +202,68 @@ pub(crate) fn render(
     done.manifest.entries = tree.into_iter().map(|(path, node)| ManifestEntry { path, node }).collect();
     crate::format::manifest::check_with(&done.manifest, Links::of(&spec.ignore))?;
     Ok(done)
+}
+
+/// Reads the files of a member's tree as plaintext.
+struct Content<'a> {
+    laid: &'a OverlaidManifest,
+    spec: &'a SetSpec,
+    keys: &'a Keys,
+    read: &'a mut dyn FnMut(Digest) -> Result<Vec<u8>>,
+}
+
+impl<'a> Content<'a> {
+    /// Returns the set's key if the file is encrypted. A version from before the set had its key may come back.
+    fn key(&mut self, chunks: &[Chunk]) -> Result<Option<&'a str>> {
+        let (Some(key), Some(first)) = (self.spec.key.as_deref(), chunks.first()) else { return Ok(None) };
+        Ok(is_sealed(&(self.read)(first.digest)?).then_some(key))
+    }
+
+    /// Returns a file's content, and its mode on the member.
+    fn open(&mut self, path: &str, mode: u32, chunks: &[Chunk], key: Option<&str>) -> Result<(Vec<u8>, u32)> {
+        let mut bytes = Vec::with_capacity(chunks.iter().map(|chunk| chunk.size as usize).sum());
+        for chunk in chunks {
+            bytes.extend_from_slice(&(self.read)(chunk.digest)?);
+        }
+        let Some(key) = key else { return Ok((bytes, mode)) };
+        Ok((self.keys.open(key, self.laid.from.get(path).map_or(path, String::as_str), bytes)?, mode & 0o700))
+    }
+
+    /// Returns the text at `path` for a template whose [`readers`] are `shown_to`, and adds its size to `total`.
+    fn include(&mut self, path: &str, template: &str, shown_to: u32, total: &mut u64) -> Result<Option<String>> {
+        let refuse = |why: &str| Error::unusable(template, format!("cannot include {path}: {why}"));
+        let tree = &self.laid.manifest;
+        let (mode, size, chunks) = match tree.entry(path).map(|entry| &entry.node) {
+            Some(ManifestNode::File { mode, size, chunks, .. }) => (*mode, *size, chunks),
+            Some(ManifestNode::Symlink { .. }) => return Err(refuse("it is a link; name a regular file of the set")),
+            _ => return Ok(None),
+        };
+        *total += size;
+        if *total > TEMPLATE_INCLUDE_BYTES_MAX {
+            return Err(refuse(&format!("a template may include {} MiB in total", TEMPLATE_INCLUDE_BYTES_MAX >> 20)));
+        }
+        let key = self.key(chunks)?;
+        let (bytes, mode) = self.open(path, mode, chunks, key)?;
+        if shown_to & !readers(tree, path, mode) != 0 {
+            return Err(refuse("more users may read the template than that file; restrict the template's mode"));
+        }
+        String::from_utf8(bytes).map(Some).map_err(|_| refuse("the file is not UTF-8"))
+    }
+}
+
+/// Returns what to fetch when a template includes a file with the `missing` chunk. That covers the files beside it,
+/// which the template is likely to include next.
+pub(crate) fn chunks_to_include(laid: &Manifest, missing: Digest) -> Vec<Chunk> {
+    let files = laid.entries.iter().filter_map(|ManifestEntry { path, node }| match node {
+        ManifestNode::File { size, chunks, .. } if *size <= TEMPLATE_INCLUDE_BYTES_MAX => {
+            Some((path.rsplit_once('/').unwrap_or_default().0, chunks))
+        }
+        _ => None,
+    });
+    let found = files.clone().find(|(_, chunks)| chunks.iter().any(|chunk| chunk.digest == missing));
+    let beside = files.filter(|(directory, _)| found.is_some_and(|(wanted, _)| wanted == *directory));
+    let unique: BTreeMap<_, _> = beside.flat_map(|(_, chunks)| chunks).map(|chunk| (chunk.digest, *chunk)).collect();
+    unique.into_values().collect()
 }
 
 fn bounded(size: u64) -> Result<()> {

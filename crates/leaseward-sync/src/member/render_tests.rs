@@ -230,9 +230,71 @@ fn what_was_published_before_the_set_had_its_key_is_taken_as_it_is() {
 fn nothing_is_quoted_of_a_secret_that_cannot_be_filled_in() {
     for text in ["\npw=x{%hunter2", "\npw={{hunter2}}", "\npw={{machine|hunter2}}"] {
         let why = |is_secret| {
-            Filling::new(&Facts::default(), None).fill_in("a.tmpl", text.as_bytes(), is_secret).unwrap_err().to_string()
+            Filling::new(&Facts::default(), None)
+                .fill_in("a.tmpl", text.as_bytes(), is_secret, |_| Ok(None))
+                .unwrap_err()
+                .to_string()
         };
         assert!(why(false).contains("hunter2"), "{}", why(false));
         assert!(!why(true).contains("hunter2") && why(true).contains("line 2"), "{}", why(true));
+    }
+}
+
+fn rendered_on_m1(scanned: &Scanned) -> Result<BTreeMap<String, String>, String> {
+    let spec = SetSpec { templates: true, overlays: true, ..SetSpec::default() };
+    has(scanned, &spec, &facts("m1", &[]), &Keys::default()).map_err(|error| error.to_string())
+}
+
+#[test]
+fn templates_include_files_of_their_own_set() {
+    let render = |template: &str| {
+        let (_temp, scanned) = published(&[
+            ("d/a.tmpl", template),
+            ("part", "top"),
+            ("d/part", "beside"),
+            ("d/item.yml", "{{ item }}{% include '../m1' %}"),
+            ("m1", "default"),
+            ("@machine=m1/m1", "."),
+            ("macros", "{% macro get(port) %}{{ machine }}:{{ port }}{% endmacro %}"),
+            ("base.html", "{{ '<' }}{% block b %}{% endblock %}>"),
+            ("broken", "\n{{ labels.rack }}"),
+        ]);
+        rendered_on_m1(&scanned).map(|files| files["d/a"].clone())
+    };
+    for (template, expected) in [
+        ("{% include 'part' %} {% include './part' %}{% include machine %}", "top beside."),
+        ("{% for item in 'ab' %}{% include 'item.yml' %}{% endfor %}", "a.b."),
+        ("{% import 'macros' as m %}{% from 'macros' import get %}{{ m.get(1) }} {{ get(2) }}", "m1:1 m1:2"),
+        ("{% extends 'base.html' %}{% block b %}x{% endblock %}", "<x>"),
+        ("{% include 'absent' ignore missing %}{% include ['absent', 'part'] %}", "top"),
+    ] {
+        assert_eq!(render(template).as_deref(), Ok(expected), "{template}");
+    }
+    for (template, expected) in [
+        ("{% include 'broken' %}", "in broken, line 2: labels.rack has no value"),
+        ("{% include '../../part' %}", "not found"),
+        ("{% include '/part' %}", "not found"),
+        ("{% include '@machine=m1/m1' %}", "not found"),
+        ("{% for i in range(2000) %}{% include 'x' ~ i %}{% endfor %}", "more than 1024 paths"),
+    ] {
+        let why = render(template).unwrap_err();
+        assert!(why.contains(expected), "{why}");
+    }
+}
+
+#[test]
+fn include_shows_a_private_file_to_no_further_user() {
+    use std::os::unix::fs::PermissionsExt as _;
+    let (temp, _) = published(&[("a.tmpl", "{% include 'd/secret' %}"), ("d/secret", "{{ hunter2 }}")]);
+    for (modes, expected) in [
+        ([0o644, 0o755, 0o640], "more users"),
+        ([0o640, 0o700, 0o644], "more users"),
+        ([0o600, 0o755, 0o600], "in d/secret, line 1: undefined"),
+    ] {
+        for (path, mode) in ["a.tmpl", "d", "d/secret"].into_iter().zip(modes) {
+            std::fs::set_permissions(temp.path().join(path), std::fs::Permissions::from_mode(mode)).unwrap();
+        }
+        let why = rendered_on_m1(&scan(temp.path()).unwrap()).unwrap_err();
+        assert!(why.contains(expected) && !why.contains("hunter2"), "{why}");
     }
 }

@@ -7,17 +7,19 @@
 //! The engine limits only the number of steps. A separate process ([`Filler`]) limits memory, stack and CPU time.
 
 mod context;
+mod engine;
 mod filler;
-mod preview;
+pub(crate) mod include;
+pub(crate) mod preview;
 pub(crate) mod reads;
-mod syntax;
+pub(crate) mod syntax;
 pub(crate) mod vars;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use leaseward_state::internal::InputReads;
-use minijinja::value::{Rest, StringInput, ValueKind};
-use minijinja::{Environment, ErrorKind, State, UndefinedBehavior, Value, escape_formatter, filters};
+use minijinja::{Environment, ErrorKind};
 
 pub(crate) use filler::Filling;
 pub use filler::{Filler, WORD, main};
@@ -25,7 +27,9 @@ pub use preview::{Preview, PreviewFile};
 pub use syntax::{Source, check_syntax, is_template};
 
 use self::context::{Recorder, Scope};
-use crate::limits::{OUTPUT_BYTES_MAX, TEMPLATE_STEPS_MAX};
+use self::engine::environment_for;
+use self::include::{Includes, innermost};
+use crate::limits::OUTPUT_BYTES_MAX;
 
 /// The properties of a member that overlays and templates can use.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -38,64 +42,47 @@ pub struct Facts {
 
 /// Returns the file, or why there is none. Of a template that `is_secret` that names the line alone: the engine quotes what it cannot read.
 /// Adds what it reads of the cluster to `read`, even if it fails.
-fn fill_in(bytes: &[u8], scope: &Scope, is_secret: bool, read: &mut InputReads) -> Result<Vec<u8>, String> {
+fn fill_in(
+    bytes: &[u8],
+    includes: &Arc<Includes>,
+    scope: &Scope,
+    is_secret: bool,
+    read: &mut InputReads,
+) -> Result<Vec<u8>, String> {
     let text = std::str::from_utf8(bytes).map_err(|_| "the file is not UTF-8".to_owned())?;
-    let environment = environment();
+    let (mut environment, text) = environment_for(text);
+    includes.add_to(&mut environment);
     let recorder = Recorder::default();
-    let rendered = environment.render_str(text, scope.context(&recorder));
+    let rendered = environment.render_named_str(&includes.path, &text, scope.context(&recorder));
     let record = recorder.take();
     reads::add(read, &record.reads);
     if let Some(why) = record.fault {
         return Err(why);
     }
+    let error = match rendered {
+        Ok(file) => return Ok(file.into_bytes()),
+        Err(error) => error,
+    };
+    let error = innermost(&error);
+    let included = error.name().filter(|name| *name != includes.path);
+    let text = included.and_then(|name| includes.text(name)).unwrap_or_else(|| text.to_string());
     // Any value may then derive from a secret, so only the template's own text is quoted.
     let saw_secret = scope.has_secret_vars || !record.reads.keys.is_empty() || !record.reads.prefixes.is_empty();
     let absent = record.absent.iter().filter(|(_, name)| !saw_secret || text.contains(name.as_str()));
     let absent: Vec<_> = absent.map(|(table, name)| format!("{table}[{name:?}]")).collect();
-    // The longest text first: a reason is of one line.
-    let why = |error: minijinja::Error| match error.kind() {
-        ErrorKind::UndefinedError if !is_secret => unknown(&environment, text, scope, &absent, &error),
-        kind if is_secret || saw_secret => format!("line {}: {kind}", error.line().unwrap_or(1)),
-        _ => format!("{error:#}").lines().next().unwrap_or_default().to_owned(),
+    let why = match error.kind() {
+        ErrorKind::UndefinedError if !is_secret => unknown(&environment, &text, scope, &absent, error),
+        ErrorKind::SyntaxError | ErrorKind::UnknownFilter | ErrorKind::UnknownTest => describe(error, is_secret),
+        _ => describe(error, is_secret || saw_secret),
     };
-    rendered.map(String::into_bytes).map_err(|error| {
-        // It goes into the log of every voter, and a template can have anything quoted.
-        let why = why(error);
-        why[..why.floor_char_boundary(OUTPUT_BYTES_MAX)].to_owned()
-    })
+    let why = included.map(|name| format!("in {name}, ")).unwrap_or_default() + why.lines().next().unwrap_or_default();
+    // It goes into the log of every voter, and a template can have anything quoted.
+    Err(why[..why.floor_char_boundary(OUTPUT_BYTES_MAX)].to_owned())
 }
 
-fn environment() -> Environment<'static> {
-    let mut environment = Environment::new();
-    environment.set_undefined_behavior(UndefinedBehavior::Strict);
-    environment.set_keep_trailing_newline(true);
-    environment.set_fuel(Some(TEMPLATE_STEPS_MAX));
-    // The engine is strict with a value, and not with its items.
-    environment.set_formatter(|out, state, value| {
-        has_all_items(state, value)?;
-        escape_formatter(out, state, value)
-    });
-    environment.add_filter("join", |state: &State<'_, '_>, list: &Value, between: Option<StringInput<'_>>| {
-        has_all_items(state, list)?;
-        filters::join(state, list, between)
-    });
-    environment.add_filter("format", |state: &State<'_, '_>, text: &Value, values: Rest<Value>| {
-        has_all_items(state, &Value::from(values.0.clone()))?;
-        filters::format(state, text, values)
-    });
-    environment
-}
-
-/// Refuses a list or a map with an item that has no value. That of an `if` without `else` is meant to be empty.
-fn has_all_items(state: &State<'_, '_>, value: &Value) -> Result<(), minijinja::Error> {
-    let is_map = value.kind() == ValueKind::Map;
-    if !is_map && !matches!(value.kind(), ValueKind::Seq | ValueKind::Iterable) {
-        return Ok(());
-    }
-    value.try_iter()?.try_for_each(|item| match if is_map { value.get_item(&item)? } else { item } {
-        item if item.is_undefined() => state.format(item).map(drop),
-        item => has_all_items(state, &item),
-    })
+fn describe(error: &minijinja::Error, is_secret: bool) -> String {
+    let detail = error.detail().filter(|_| !is_secret).map(|detail| format!(": {detail}"));
+    format!("line {}: {}{}", error.line().unwrap_or(1), error.kind(), detail.unwrap_or_default())
 }
 
 /// Returns which values a template asks for that this machine has not, and which it has: the engine names none.
@@ -122,10 +109,8 @@ fn unknown(
 /// Checks the syntax of a template. The error quotes nothing of a secret one.
 fn parse(bytes: &[u8], is_secret: bool) -> Result<(), String> {
     let text = std::str::from_utf8(bytes).map_err(|_| "the file is not UTF-8".to_owned())?;
-    environment().template_from_str(text).map(drop).map_err(|error| {
-        let detail = error.detail().filter(|_| !is_secret).map(|detail| format!(": {detail}"));
-        format!("line {}: {}{}", error.line().unwrap_or(1), error.kind(), detail.unwrap_or_default())
-    })
+    let (environment, text) = environment_for(text);
+    environment.template_from_str(&text).map(drop).map_err(|error| describe(&error, is_secret))
 }
 
 #[cfg(test)]
@@ -134,7 +119,7 @@ mod tests {
 
     fn fill_in(bytes: &[u8], facts: &Facts, is_secret: bool) -> Result<Vec<u8>, String> {
         let scope = Scope { facts: facts.clone(), ..Scope::default() };
-        super::fill_in(bytes, &scope, is_secret, &mut InputReads::default())
+        super::fill_in(bytes, &Arc::default(), &scope, is_secret, &mut InputReads::default())
     }
 
     #[test]

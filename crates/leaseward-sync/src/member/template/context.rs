@@ -102,7 +102,7 @@ enum Table {
 }
 
 /// A map that records its use.
-struct Tracked {
+pub(super) struct Tracked {
     name: &'static str,
     table: Table,
     inputs: Arc<TemplateInputs>,

@@ -8,6 +8,7 @@
 //!
 //! The pipe protocol is unversioned because both ends are the same binary.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io::{self, BufReader, PipeReader, PipeWriter, Read, Write};
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
@@ -19,9 +20,10 @@ use leaseward_state::internal::{InputReads, TemplateInputs};
 use rustix::process::{DumpableBehavior, Resource, Rlimit, Signal, getrlimit, set_dumpable_behavior, setrlimit};
 
 use super::context::Scope;
+use super::include::{Files, Includes};
 use super::{Facts, fill_in, parse, reads, vars};
 use crate::error::{Error, Result};
-use crate::limits::{TEMPLATE_MEMORY_BYTES, TEMPLATE_STACK_BYTES, TEMPLATES_PROCESSOR_SECONDS};
+use crate::limits::{TEMPLATE_INCLUDES_MAX, TEMPLATE_MEMORY_BYTES, TEMPLATE_STACK_BYTES, TEMPLATES_PROCESSOR_SECONDS};
 
 /// The first argument with which the `leaseward` binary runs [`main`].
 pub const WORD: &str = "fill-in";
@@ -58,11 +60,13 @@ pub(crate) struct TiedFiller {
     lifeline: PipeReader,
 }
 
-/// What goes through the pipes: the scope, then in turns a template, and its reads and answer.
+/// What goes through the pipes: the scope, then in turns a template after its includes, and its reads and answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Scope,
     Reads,
+    Includes,
+    Lacking,
     Template,
     Secret,
     Filled,
@@ -72,9 +76,11 @@ enum Kind {
 }
 
 impl Kind {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 10] = [
         Self::Scope,
         Self::Reads,
+        Self::Includes,
+        Self::Lacking,
         Self::Template,
         Self::Secret,
         Self::Filled,
@@ -102,6 +108,23 @@ fn receive(from: &mut impl Read, will_be: impl Fn(u64) -> io::Result<()>) -> io:
     let mut bytes = vec![0; length as usize];
     from.read_exact(&mut bytes)?;
     Ok((kind, bytes))
+}
+
+/// The outcome of one render.
+enum Answer {
+    Filled(Vec<u8>),
+    Refused(String),
+    /// The template includes these paths, which it was not given.
+    Lacking(BTreeSet<String>),
+}
+
+/// Renders once. What a discarded render has read counts too, because it may have chosen the paths.
+fn answer(template: &[u8], includes: &Arc<Includes>, scope: &Scope, is_secret: bool, read: &mut InputReads) -> Answer {
+    let filled = fill_in(template, includes, scope, is_secret, read);
+    match includes.lacking() {
+        paths if paths.is_empty() => filled.map_or_else(Answer::Refused, Answer::Filled),
+        paths => Answer::Lacking(paths),
+    }
 }
 
 /// The templates of one version being filled in: by a filler, started for the first one, or without one in this process.
@@ -136,31 +159,64 @@ impl<'a> Filling<'a> {
         Ok(())
     }
 
-    /// Returns the file that a template makes. Blocks.
+    /// Returns the file that a template makes. `load` returns the text at a path of the set, if there is a file. Blocks.
     ///
     /// # Errors
     /// [`Error::Unusable`] if it is the template's fault; [`Error::Io`] if the filler cannot be started, or somebody ended it.
-    pub(crate) fn fill_in(&mut self, path: &str, template: &[u8], is_secret: bool) -> Result<Vec<u8>> {
-        let mut unrecorded = InputReads::default();
-        let filled = match self.filler {
-            None => fill_in(template, &self.scope, is_secret, self.read.as_deref_mut().unwrap_or(&mut unrecorded)),
-            Some(filler) => {
-                let kind = if is_secret { Kind::Secret } else { Kind::Template };
-                self.ask(filler, template, kind).map_err(|error| Error::io("render template", path, error))?
+    pub(crate) fn fill_in(
+        &mut self,
+        path: &str,
+        template: &[u8],
+        is_secret: bool,
+        mut load: impl FnMut(&str) -> Result<Option<String>>,
+    ) -> Result<Vec<u8>> {
+        let (mut files, mut unrecorded) = (Files::new(), InputReads::default());
+        let why = loop {
+            let answer = match self.filler {
+                None => {
+                    let read = self.read.as_deref_mut().unwrap_or(&mut unrecorded);
+                    answer(template, &Includes::new(path.to_owned(), files.clone()), &self.scope, is_secret, read)
+                }
+                Some(filler) => {
+                    let kind = if is_secret { Kind::Secret } else { Kind::Template };
+                    let answer = self.ask(filler, (path, &files), template, kind);
+                    answer.map_err(|error| Error::io("render template", path, error))?
+                }
+            };
+            match answer {
+                Answer::Filled(file) => return Ok(file),
+                Answer::Refused(why) => break why,
+                Answer::Lacking(paths) if files.len() + paths.len() > TEMPLATE_INCLUDES_MAX => {
+                    break format!("it includes more than {TEMPLATE_INCLUDES_MAX} paths");
+                }
+                Answer::Lacking(paths) => {
+                    for path in paths {
+                        files.insert(path.clone(), load(&path)?);
+                    }
+                }
             }
         };
-        filled.map_err(|why| Error::unusable(path, format!("cannot render the template: {why}")))
+        Err(Error::unusable(path, format!("cannot render the template: {why}")))
     }
 
     /// Returns the syntax error of a template, if it has one. Blocks.
     pub(super) fn check(&mut self, template: &[u8], is_secret: bool) -> io::Result<Option<String>> {
         let Some(filler) = self.filler else { return Ok(parse(template, is_secret).err()) };
-        Ok(self.ask(filler, template, if is_secret { Kind::CheckSecret } else { Kind::Check })?.err())
+        let kind = if is_secret { Kind::CheckSecret } else { Kind::Check };
+        let Answer::Refused(why) = self.ask(filler, ("", &Files::new()), template, kind)? else { return Ok(None) };
+        Ok(Some(why))
     }
 
-    fn ask(&mut self, filler: &TiedFiller, template: &[u8], kind: Kind) -> io::Result<Result<Vec<u8>, String>> {
+    fn ask(
+        &mut self,
+        filler: &TiedFiller,
+        includes: (&str, &Files),
+        template: &[u8],
+        kind: Kind,
+    ) -> io::Result<Answer> {
         let mut running = self.running.take().map_or_else(|| Running::start(filler, &self.scope), Ok)?;
-        let mut sent = send(&mut running.input, kind, template);
+        let mut sent = send(&mut running.input, Kind::Includes, &serde_json::to_vec(&includes)?)
+            .and_then(|()| send(&mut running.input, kind, template));
         let answer = loop {
             sent = match sent.and_then(|()| receive(&mut running.output, |_| Ok(()))) {
                 Ok((Kind::Reads, more)) => {
@@ -169,9 +225,10 @@ impl<'a> Filling<'a> {
                     }
                     Ok(())
                 }
-                Ok((Kind::Filled, file)) => break Ok(file),
-                Ok((_, why)) => break Err(String::from_utf8_lossy(&why).into_owned()),
-                Err(_) => return blame(running.end()?).map(Err),
+                Ok((Kind::Filled, file)) => break Answer::Filled(file),
+                Ok((Kind::Lacking, paths)) => break Answer::Lacking(serde_json::from_slice(&paths)?),
+                Ok((_, why)) => break Answer::Refused(String::from_utf8_lossy(&why).into_owned()),
+                Err(_) => return blame(running.end()?).map(Answer::Refused),
             };
         };
         self.running = Some(running);
@@ -259,26 +316,31 @@ fn limit(resource: Resource, to: u64) -> io::Result<()> {
 
 fn serve() -> io::Result<()> {
     let (mut input, mut output) = (io::stdin().lock(), io::stdout().lock());
-    let mut scope = Scope::default();
+    let (mut scope, mut includes) = (Scope::default(), Arc::default());
     loop {
         // The template, and the file, which may be twice too large and is copied when it grows.
         let (kind, bytes) = receive(&mut input, |length| limit(Resource::Data, TEMPLATE_MEMORY_BYTES + 4 * length))?;
         match kind {
             Kind::Scope => scope = Scope::decode(&bytes)?,
+            Kind::Includes => {
+                let (path, files) = serde_json::from_slice(&bytes)?;
+                includes = Includes::new(path, files);
+            }
             Kind::Template | Kind::Secret => {
                 let mut read = InputReads::default();
-                let filled = fill_in(&bytes, &scope, kind == Kind::Secret, &mut read);
+                let filled = answer(&bytes, &includes, &scope, kind == Kind::Secret, &mut read);
                 send(&mut output, Kind::Reads, &serde_json::to_vec(&read)?)?;
                 match filled {
-                    Ok(file) => send(&mut output, Kind::Filled, &file)?,
-                    Err(why) => send(&mut output, Kind::Refused, why.as_bytes())?,
+                    Answer::Filled(file) => send(&mut output, Kind::Filled, &file)?,
+                    Answer::Lacking(paths) => send(&mut output, Kind::Lacking, &serde_json::to_vec(&paths)?)?,
+                    Answer::Refused(why) => send(&mut output, Kind::Refused, why.as_bytes())?,
                 }
             }
             Kind::Check | Kind::CheckSecret => match parse(&bytes, kind == Kind::CheckSecret) {
                 Ok(()) => send(&mut output, Kind::Filled, &[])?,
                 Err(why) => send(&mut output, Kind::Refused, why.as_bytes())?,
             },
-            Kind::Reads | Kind::Filled | Kind::Refused => return Err(io::ErrorKind::InvalidData.into()),
+            Kind::Reads | Kind::Lacking | Kind::Filled | Kind::Refused => return Err(io::ErrorKind::InvalidData.into()),
         }
     }
 }
@@ -293,7 +355,7 @@ mod tests {
         for (exe, script) in [("/bin/sh", "kill -KILL $$"), ("/bin/sh", "exit 1"), ("/no/such/program", "")] {
             let filler = Filler { exe: exe.into(), arguments: vec!["-c".into(), script.into()] };
             let (tied, _held) = filler.tie().unwrap();
-            let error = Filling::new(&facts, Some(&tied)).fill_in("a.tmpl", b"x", false).unwrap_err();
+            let error = Filling::new(&facts, Some(&tied)).fill_in("a.tmpl", b"x", false, |_| Ok(None)).unwrap_err();
             assert!(error.is_retryable(), "{script}: {error}");
         }
     }

@@ -1,9 +1,11 @@
 //! Shows the files that a member would derive from a version, by running the member's own rendering in memory.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::config::{Digest, Manifest, ManifestNode};
+use leaseward_state::internal::{InputReads, TemplateInputs};
 
 use super::{Facts, Filler, Filling};
 use crate::error::{Error, Result};
@@ -59,7 +61,7 @@ impl Preview {
         Self { tree, spec, facts, shown, chunks: all }
     }
 
-    /// Returns the chunks that [`Preview::render`] needs.
+    /// Returns the chunks that [`Preview::render`] needs, apart from those of included files.
     pub fn chunks(&self) -> impl Iterator<Item = Digest> {
         self.chunks.iter().copied()
     }
@@ -69,24 +71,45 @@ impl Preview {
     /// # Errors
     /// The error with which the member's rendering would fail, or [`Error::BlobMissing`].
     pub fn render(self, blobs: &DigestMap<Vec<u8>>, keys: &Keys, filler: &Filler) -> Result<Vec<PreviewFile>> {
-        let (filler, _lifeline) = filler.tie()?;
-        let mut read = |digest: Digest| blobs.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
-        let done = render(self.tree, &self.spec, Filling::new(&self.facts, Some(&filler)), keys, &mut read)?;
-        let node = |path: &str| done.manifest.entry(path).map(|entry| &entry.node);
-        let mut files = Vec::new();
-        for (path, source) in self.shown {
-            let Some(ManifestNode::File { mode, chunks, .. }) = node(&path) else { continue };
-            let mut bytes = Vec::new();
-            for chunk in chunks {
-                bytes
-                    .extend(done.made.get(&chunk.digest).map_or_else(|| read(chunk.digest), |made| Ok(made.to_vec()))?);
-            }
-            let mut parents = path.match_indices('/').filter_map(|(end, _)| node(&path[..end]));
-            let is_private = self.spec.key.is_some()
-                || mode & 0o077 == 0
-                || parents.any(|parent| matches!(parent, ManifestNode::Directory { mode } if mode & 0o077 == 0));
-            files.push(PreviewFile { path, source, bytes, is_private });
-        }
-        Ok(files)
+        let why = "they read the cluster; use `leaseward config render`";
+        render_preview(&self, None, blobs, keys, filler)?
+            .ok_or_else(|| Error::unusable("cannot preview the templates", why))
     }
+}
+
+/// As [`Preview::render`]. Returns `None` if the templates read the cluster and there are no `inputs`.
+///
+/// # Errors
+/// [`Error::BlobMissing`] also for an included file: add the blob, and call again.
+pub fn render_preview(
+    preview: &Preview,
+    inputs: Option<&Arc<TemplateInputs>>,
+    blobs: &DigestMap<Vec<u8>>,
+    keys: &Keys,
+    filler: &Filler,
+) -> Result<Option<Vec<PreviewFile>>> {
+    let (filler, _lifeline) = filler.tie()?;
+    let mut read = |digest: Digest| blobs.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
+    let mut reads = InputReads::default();
+    let filling = Filling::new(&preview.facts, Some(&filler)).with_inputs(inputs.cloned().unwrap_or_default());
+    let done = render(preview.tree.clone(), &preview.spec, filling.recording(&mut reads), keys, &mut read);
+    if inputs.is_none() && reads != InputReads::default() {
+        return Ok(None);
+    }
+    let done = done?;
+    let node = |path: &str| done.manifest.entry(path).map(|entry| &entry.node);
+    let mut files = Vec::new();
+    for (path, source) in preview.shown.clone() {
+        let Some(ManifestNode::File { mode, chunks, .. }) = node(&path) else { continue };
+        let mut bytes = Vec::new();
+        for chunk in chunks {
+            bytes.extend(done.made.get(&chunk.digest).map_or_else(|| read(chunk.digest), |made| Ok(made.to_vec()))?);
+        }
+        let mut parents = path.match_indices('/').filter_map(|(end, _)| node(&path[..end]));
+        let is_private = preview.spec.key.is_some()
+            || mode & 0o077 == 0
+            || parents.any(|parent| matches!(parent, ManifestNode::Directory { mode } if mode & 0o077 == 0));
+        files.push(PreviewFile { path, source, bytes, is_private });
+    }
+    Ok(Some(files))
 }

@@ -2,6 +2,7 @@
 
 use leaseward_state::config::{ManifestEntry, ManifestNode};
 
+use super::vars::{self, VARS};
 use super::{Facts, Filler, Filling};
 use crate::Scanned;
 use crate::error::{Error, Result};
@@ -12,6 +13,18 @@ use crate::member::render::TEMPLATE;
 #[must_use]
 pub fn is_template(path: &str) -> bool {
     path.ends_with(TEMPLATE)
+}
+
+/// Returns whether [`check_syntax`] applies to the file at this path: a template, or the variables.
+#[must_use]
+pub fn has_syntax(path: &str) -> bool {
+    is_template(path) || is_vars(path)
+}
+
+/// An overlay may replace the variables.
+fn is_vars(path: &str) -> bool {
+    path == VARS
+        || path.split_once('/').is_some_and(|(top, rest)| top.starts_with('@') && top.contains('=') && rest == VARS)
 }
 
 /// A template that is about to be published.
@@ -34,10 +47,10 @@ impl Source {
         Ok(Self { path: path.to_owned(), bytes, is_secret: is_private || key.is_some() })
     }
 
-    /// Reads the templates of a scanned directory, one at a time. Blocks.
+    /// Reads the templates and variables of a scanned directory, one at a time. Blocks.
     pub fn all(scanned: &Scanned, key: Option<&Key>) -> impl Iterator<Item = Result<Self>> {
         scanned.manifest().entries.iter().filter_map(move |ManifestEntry { path, node }| match node {
-            ManifestNode::File { mode, chunks, .. } if is_template(path) => {
+            ManifestNode::File { mode, chunks, .. } if has_syntax(path) => {
                 let chunks: Result<Vec<_>> = chunks.iter().map(|chunk| scanned.read(chunk.digest)).collect();
                 Some(chunks.and_then(|chunks| Self::new(path, chunks.concat(), mode & 0o077 == 0, key)))
             }
@@ -56,7 +69,10 @@ pub fn check_syntax(sources: impl IntoIterator<Item = Result<Source>>, filler: O
     let mut invalid = Vec::new();
     for source in sources {
         let Source { path, bytes, is_secret } = source?;
-        let why = filling.check(&bytes, is_secret).map_err(|error| Error::io("check template", &path, error))?;
+        let why = match is_vars(&path) {
+            true => vars::resolve(&bytes, &facts, is_secret).err(),
+            false => filling.check(&bytes, is_secret).map_err(|error| Error::io("check template", &path, error))?,
+        };
         invalid.extend(why.map(|why| format!("{path}: {why}")));
     }
     if invalid.is_empty() {
