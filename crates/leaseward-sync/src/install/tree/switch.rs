@@ -189,8 +189,9 @@ impl Applier {
     pub(crate) fn release_removed(&mut self) -> Result<()> {
         let Some(previous) = self.slots.state().previous else { return Ok(()) };
         let Some(record) = self.record(&previous) else { return Ok(()) };
+        let root = self.root_of(&self.names.previous);
         let Some(carried) = &mut self.carried else { return Ok(()) };
-        let (from, to) = (self.parent.child(self.root_of(&self.names.previous))?, self.parent.child(&self.names.live)?);
+        let (from, to) = (self.parent.child(root)?, self.parent.child(&self.names.live)?);
         carried.release(&from, &to, &record.manifest)
     }
 
