@@ -6,7 +6,7 @@
 //! Invariants:
 //! - Paths are looked up in the member's manifest, never on a disk.
 //! - The result of a render that lacked a file is discarded.
-//! - A file is included only where that shows its content to no further user.
+//! - A file whose mode shuts out its group or others is included only in a template whose mode does too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
