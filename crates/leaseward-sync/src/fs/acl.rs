@@ -101,6 +101,8 @@ impl Acl {
             // The user may belong to the owning group.
             (NAMED_USER, 0) => mode & !0o077,
             (NAMED_GROUP, 0) => mode & !0o007,
+            // On members they count as others, who must not read or write what they could not.
+            (NAMED_USER | NAMED_GROUP, bits) => mode & (!0o006 | bits),
             _ => mode,
         })
     }
@@ -142,6 +144,7 @@ mod tests {
             ("u:7:rw,g::-,m::rw", 0o660, 0o600),
             ("user:app:r--\ngroup::rw-\t#effective:r--\nmask::r--\n", 0o644, 0o644),
             ("u:7:rwx,g::rx,m::rwx", 0o775, 0o755),
+            ("u:7:x,g::rx,m::rx", 0o755, 0o751),
             ("u:7:-,g::r,m::r", 0o644, 0o600),
             ("g::r,g:7:-,m::r", 0o644, 0o640),
         ] {
