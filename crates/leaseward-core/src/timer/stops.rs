@@ -42,17 +42,16 @@ impl StopRequests {
                 self.subscribed.notified().await;
             }
             let known = self.attempts.borrow().clone();
-            // The node that the worker has left may never hear of a stop.
-            let left = async {
-                client.connection().await?.retired().await;
-                Err(Error::Unavailable("the worker switched to another node".into()))
+            let poll = async {
+                let connection = negotiator.connection(client).await?;
+                tokio::select! {
+                    biased;
+                    response = client.poll_negotiated(&mut negotiator, TimerStopsPoll(session, known)) => response,
+                    // The node that the worker has left may never hear of a stop.
+                    () = connection.retired() => Err(Error::Unavailable("the worker switched to another node".into())),
+                }
             };
-            let response = tokio::select! {
-                biased;
-                response = client.poll_negotiated(&mut negotiator, TimerStopsPoll(session, known)) => response,
-                error = left => error,
-            };
-            match response {
+            match poll.await {
                 Ok(attempts) => drop(self.attempts.send_replace(attempts)),
                 Err(error) => {
                     debug!(%error, "failed to poll for stopped timer runs; retrying");
