@@ -50,7 +50,7 @@ pub(super) async fn prepared(
     if_version: Option<u64>,
     options: &Options,
 ) -> Result<Prepared, Diagnostic> {
-    let from = &resolve_source(from).map_err(refused)?;
+    let from: &Path = &resolve_source(from).map_err(refused)?;
     let asked = policy(session, set);
     let excludes = Excludes::of_directory(from, &options.exclude).map_err(refused)?;
     let key = key_of(options.key.clone())?;
