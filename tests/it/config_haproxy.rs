@@ -75,7 +75,7 @@ async fn guide_keeps_backends_current_through_a_move_and_a_failover() {
     follow_guide(&lab, front, back);
 
     lab.until("requests reach the server", async |_| page(front).await, "m1".to_owned()).await;
-    lab.works(&["server", "move", "web"]);
+    lab.works(&["server", "move", "web", "--to", "m2"]);
     lab.until("requests follow the move", async |_| page(front).await, "m2".to_owned()).await;
     lab.kill_machine(1);
     lab.until("requests follow the failover", async |_| page(front).await, "m1".to_owned()).await;
@@ -101,12 +101,12 @@ async fn every_move_is_reloaded_on_three_members() {
             assert!(began.elapsed() < PATIENCE, "the move to {to} was not reloaded: {answer:?}");
             sleep(Duration::from_millis(1)).await;
         }
-        times.push(began.elapsed());
+        times.push(began.elapsed().as_millis());
         let runs = async || lab.get_at(0, "/v1/servers/web").await.is_some_and(|server| server["phase"] == "running");
         eventually("the server runs", runs).await;
         // Changes in quick succession are coalesced.
         sleep(Duration::from_millis(if is_slow_run() { 1500 } else { 0 })).await;
     }
     times.sort();
-    println!("from the move request to the third reload: median {:.0?} of {times:.0?}", times[times.len() / 2]);
+    println!("from the move request to the third reload: median {} ms of {times:?}", times[times.len() / 2]);
 }

@@ -56,7 +56,7 @@ impl Scope {
         let is_tracked = TABLES.iter().any(|(name, _)| path.split('.').next() == Some(*name));
         let mut value = self.context(&Recorder::default());
         for (depth, part) in path.split('.').enumerate() {
-            if value.as_object().is_none() || matches!(part, "items" | "values" | "get") {
+            if value.as_object().is_none() || depth > 0 && matches!(part, "items" | "keys" | "values" | "get") {
                 // The rest is a method.
                 return false;
             }

@@ -48,6 +48,11 @@ pub(super) fn whitespace_options(template: &str) -> ([bool; 2], Cow<'_, str>) {
         options[option] = true;
         rest = after.strip_prefix("\r\n").or_else(|| after.strip_prefix('\n')).unwrap_or(after);
     }
+    // After the comment, the engine does not see the start of a line.
+    let unindented = rest.trim_start_matches([' ', '\t']);
+    if matches!((options, unindented.as_bytes()), ([_, true], [b'{', b'%' | b'#', next, ..]) if *next != b'+') {
+        rest = unindented;
+    }
     match &template[..template.len() - rest.len()] {
         "" => (options, template.into()),
         tags => (options, format!("{{# {tags} +#}}{rest}").into()),
