@@ -34,15 +34,14 @@ pub(super) fn list(file: impl AsFd, path: &Path) -> Result<Vec<u8>> {
 /// Returns one attribute of any size, if the inode has it.
 pub(super) fn get(file: impl AsFd, name: &str, path: &Path) -> Result<Option<Vec<u8>>> {
     let read = |value: &mut [u8]| fgetxattr(&file, name, value);
-    let value = read(&mut []).and_then(|size| {
-        let mut value = vec![0; size];
+    // Most inodes lack it, which needs no buffer to find out. The kernel limits a value as it does the list.
+    let value = read(&mut []).and_then(|_| {
+        let mut value = vec![0; XATTR_LIST_BYTES_MAX];
         let size = read(&mut value)?;
-        value.truncate(size);
-        Ok(value)
+        Ok(value[..size].to_vec())
     });
     match value {
         Err(Errno::NODATA | Errno::NOTSUP) => Ok(None),
-        Err(Errno::RANGE) => Err(Error::Changed { path: path.to_owned() }),
         value => value.map(Some).map_err(at("read an attribute of", path)),
     }
 }
