@@ -11,6 +11,7 @@
 //! - Templates that read nothing of the cluster cause no request.
 
 use std::collections::BTreeMap;
+use std::io::PipeWriter;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -24,7 +25,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until};
 
 use super::backoff::Throttle;
-use super::template::reads;
+use super::template::{TiedFiller, reads};
 use super::{Turning, WantedVersion};
 use crate::error::{Error, Result};
 use crate::limits::{INPUT_EXACT_ROUNDS, INPUT_POLL_EACH, INPUT_RETRY_LONGEST, INPUT_ROUNDS_MAX};
@@ -88,6 +89,7 @@ pub(crate) struct Inputs {
     pub(crate) source: Arc<dyn InputSource>,
     versions: Mutex<BTreeMap<(u64, Digest), Followed>>,
     news: Arc<Notify>,
+    renderer: Mutex<Option<(TiedFiller, PipeWriter)>>,
 }
 
 fn id(version: WantedVersion) -> (u64, Digest) {
@@ -96,11 +98,17 @@ fn id(version: WantedVersion) -> (u64, Digest) {
 
 impl Inputs {
     pub(crate) fn new(set: SetName, source: Arc<dyn InputSource>) -> Self {
-        Self { set, source, versions: Mutex::default(), news: Arc::default() }
+        Self { set, source, versions: Mutex::default(), news: Arc::default(), renderer: Mutex::default() }
     }
 
     fn versions(&self) -> MutexGuard<'_, BTreeMap<(u64, Digest), Followed>> {
         self.versions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Exchanges the idle renderer and its lifeline. One is kept while templates read the cluster, because a move causes
+    /// several renders, and starting a process takes longer than all of them.
+    pub(crate) fn swap_renderer(&self, new: Option<(TiedFiller, PipeWriter)>) -> Option<(TiedFiller, PipeWriter)> {
+        std::mem::replace(&mut *self.renderer.lock().unwrap_or_else(PoisonError::into_inner), new)
     }
 
     /// Returns whether the last render of a version read the cluster.
@@ -127,6 +135,9 @@ impl Inputs {
             }
             is_kept
         });
+        if self.versions().is_empty() {
+            self.swap_renderer(None);
+        }
         changed
     }
 

@@ -118,15 +118,21 @@ impl Member {
             async move {
                 // The thread goes on when this is dropped; the filler does not.
                 let filler = member.filler.as_ref().filter(|_| member.spec.templates);
-                let (tied, _waits) = filler.map(Filler::tie).transpose()?.unzip();
-                blocking(move || {
+                let keeper = Arc::clone(&member.inputs);
+                let tied = filler.map(|filler| keeper.swap_renderer(None).map_or_else(|| filler.tie(), Ok));
+                let (tied, waits) = tied.transpose()?.unzip();
+                let done = blocking(move || {
                     let mut read = InputReads::default();
                     let filling = Filling::new(&member.facts, tied.as_ref()).with_inputs(inputs).recording(&mut read);
                     let mut chunk = |digest| cache.get(digest).map(|bytes| bytes.to_vec());
                     let rendered = render::render(laid, &member.spec, filling, &member.keys, &mut chunk);
-                    Ok((rendered, read))
+                    let tied = tied.filter(|_| read != InputReads::default());
+                    Ok(((rendered, read), tied))
+                });
+                done.await.map(|(outcome, tied)| {
+                    keeper.swap_renderer(tied.zip(waits));
+                    outcome
                 })
-                .await
             }
         };
         // Only a render shows which other files the templates include.

@@ -21,8 +21,8 @@ use std::sync::Arc;
 use leaseward_state::internal::InputReads;
 use minijinja::{Environment, ErrorKind};
 
-pub(crate) use filler::Filling;
 pub use filler::{Filler, WORD, main};
+pub(crate) use filler::{Filling, TiedFiller};
 pub use preview::{Preview, PreviewFile};
 pub use syntax::{Source, check_syntax, is_template};
 

@@ -3,11 +3,13 @@
 //! Invariants:
 //! - A template that exhausts memory, stack or CPU time kills the child, not the agent.
 //! - Secrets pass only through pipes and never reach a core file.
-//! - The child exits as soon as its result is no longer awaited, including when the agent dies.
+//! - A busy child exits as soon as its result is no longer awaited. Every child exits when the agent dies.
+//! - A child that serves several renders gets a new scope and a new CPU limit for each.
 //! - An exit that no template caused is a retryable error.
 //!
 //! The pipe protocol is unversioned because both ends are the same binary.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io::{self, BufReader, PipeReader, PipeWriter, Read, Write};
@@ -18,6 +20,7 @@ use std::sync::Arc;
 
 use leaseward_state::internal::{InputReads, TemplateInputs};
 use rustix::process::{DumpableBehavior, Resource, Rlimit, Signal, getrlimit, set_dumpable_behavior, setrlimit};
+use rustix::time::{ClockId, clock_gettime};
 
 use super::context::Scope;
 use super::include::{Files, Includes};
@@ -50,7 +53,7 @@ impl Filler {
     /// Returns it with a lifeline, whose other end is to be held by whoever waits for it.
     pub(crate) fn tie(&self) -> Result<(TiedFiller, PipeWriter)> {
         let (lifeline, held) = io::pipe().map_err(|error| Error::io("create a pipe for", &self.exe, error))?;
-        Ok((TiedFiller { filler: self.clone(), lifeline }, held))
+        Ok((TiedFiller { filler: self.clone(), lifeline, idle: Cell::new(None) }, held))
     }
 }
 
@@ -58,6 +61,8 @@ impl Filler {
 pub(crate) struct TiedFiller {
     filler: Filler,
     lifeline: PipeReader,
+    /// The process, between two templates.
+    idle: Cell<Option<Running>>,
 }
 
 /// What goes through the pipes: the scope, then in turns a template after its includes, and its reads and answer.
@@ -132,12 +137,13 @@ pub(crate) struct Filling<'a> {
     scope: Scope,
     read: Option<&'a mut InputReads>,
     filler: Option<&'a TiedFiller>,
-    running: Option<Running>,
+    /// Whether the filler has this scope.
+    is_scope_sent: bool,
 }
 
 impl<'a> Filling<'a> {
     pub(crate) fn new(facts: &'a Facts, filler: Option<&'a TiedFiller>) -> Self {
-        Self { scope: Scope { facts: facts.clone(), ..Scope::default() }, read: None, filler, running: None }
+        Self { scope: Scope { facts: facts.clone(), ..Scope::default() }, read: None, filler, is_scope_sent: false }
     }
 
     /// Sets what templates see of the cluster.
@@ -214,7 +220,12 @@ impl<'a> Filling<'a> {
         template: &[u8],
         kind: Kind,
     ) -> io::Result<Answer> {
-        let mut running = self.running.take().map_or_else(|| Running::start(filler, &self.scope), Ok)?;
+        let mut idle = filler.idle.take();
+        if !std::mem::replace(&mut self.is_scope_sent, true) {
+            // It may have been killed since the last render.
+            idle = idle.and_then(|running| running.with_scope(&self.scope).ok());
+        }
+        let mut running = idle.map_or_else(|| Running::start(filler, &self.scope), Ok)?;
         let mut sent = send(&mut running.input, Kind::Includes, &serde_json::to_vec(&includes)?)
             .and_then(|()| send(&mut running.input, kind, template));
         let answer = loop {
@@ -231,7 +242,7 @@ impl<'a> Filling<'a> {
                 Err(_) => return blame(running.end()?).map(Answer::Refused),
             };
         };
-        self.running = Some(running);
+        filler.idle.set(Some(running));
         Ok(answer)
     }
 }
@@ -260,14 +271,17 @@ struct Running {
 }
 
 impl Running {
-    fn start(TiedFiller { filler, lifeline }: &TiedFiller, scope: &Scope) -> io::Result<Self> {
+    fn start(TiedFiller { filler, lifeline, .. }: &TiedFiller, scope: &Scope) -> io::Result<Self> {
         let mut command = Command::new(&filler.exe);
         command.arg0("leaseward").args(&filler.arguments).env_clear().process_group(0);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(lifeline.try_clone()?).spawn()?;
         let (input, output) = child.stdin.take().zip(child.stdout.take()).ok_or(io::ErrorKind::BrokenPipe)?;
-        let mut running = Self { child, input, output: BufReader::new(output) };
-        send(&mut running.input, Kind::Scope, &scope.encode()?)?;
-        Ok(running)
+        Self { child, input, output: BufReader::new(output) }.with_scope(scope)
+    }
+
+    fn with_scope(mut self, scope: &Scope) -> io::Result<Self> {
+        send(&mut self.input, Kind::Scope, &scope.encode()?)?;
+        Ok(self)
     }
 
     /// Returns how it ended. One that has closed its pipes by dying has its status already.
@@ -305,8 +319,7 @@ fn confine() -> io::Result<()> {
         std::process::exit(1);
     })?;
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
-    limit(Resource::Core, 0)?;
-    limit(Resource::Cpu, TEMPLATES_PROCESSOR_SECONDS)
+    limit(Resource::Core, 0)
 }
 
 fn limit(resource: Resource, to: u64) -> io::Result<()> {
@@ -321,7 +334,11 @@ fn serve() -> io::Result<()> {
         // The template, and the file, which may be twice too large and is copied when it grows.
         let (kind, bytes) = receive(&mut input, |length| limit(Resource::Data, TEMPLATE_MEMORY_BYTES + 4 * length))?;
         match kind {
-            Kind::Scope => scope = Scope::decode(&bytes)?,
+            Kind::Scope => {
+                let used = clock_gettime(ClockId::ProcessCPUTime).tv_sec.unsigned_abs();
+                limit(Resource::Cpu, used + TEMPLATES_PROCESSOR_SECONDS)?;
+                scope = Scope::decode(&bytes)?;
+            }
             Kind::Includes => {
                 let (path, files) = serde_json::from_slice(&bytes)?;
                 includes = Includes::new(path, files);
