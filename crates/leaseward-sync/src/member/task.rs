@@ -104,6 +104,8 @@ pub(crate) struct TaskState {
     is_asked_still: bool,
     refused: Option<FailedReload>,
     following: Following,
+    /// The version that reads the cluster and fails to render or pass its check, and since when.
+    failing: Option<(WantedVersion, Instant)>,
     last: Option<Report>,
     /// The last attempt failed: what this machine was said to hold may have been the reason.
     has_failed: bool,
@@ -203,11 +205,20 @@ impl SetTask {
                 let asked = *answered.get_or_insert(want.attempt) != want.attempt;
                 self.facts = self.facts_under(&want.spec);
                 self.terms = RenderInputs::of(want.attempt, &want.spec, &self.facts.labels);
-                let outcome = self.attempt(want).await;
+                let mut outcome = self.attempt(want).await;
                 if !matches!(outcome, Ok(Outcome::Superseded)) {
                     self.end_turn();
                 }
+                if let Ok(Outcome::Failed(failure)) | Err(failure) = &outcome
+                    && !asked
+                    && self.retries_before_report(want, failure).await
+                {
+                    outcome = Ok(Outcome::Superseded);
+                }
                 if matches!(outcome, Ok(Outcome::Settled | Outcome::NotRepaired(_))) {
+                    if self.now.failing.take().is_some() {
+                        self.now.said = None;
+                    }
                     self.forget_cut_short();
                 }
                 match outcome {

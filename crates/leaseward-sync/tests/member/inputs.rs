@@ -109,10 +109,12 @@ async fn file_follows_a_server_and_only_what_was_read_is_polled() {
     let (mut world, cluster) =
         following(Layout::Tree, "{{ machines[servers.web.machine].address }}:{{ port + 1 }}").await;
     assert!(!world.path("app/@vars.toml").exists());
+    cluster.place(None);
+    sleep(Duration::from_secs(1)).await;
     cluster.place(Some("m2"));
     idle().await;
     assert_eq!(world.read("reloads"), "m1.lan:81\nm2.lan:81\n");
-    assert!(world.reports.try_recv().is_err(), "the version stays applied");
+    assert!(world.reports.try_recv().is_err(), "the version stays applied through a move");
     let mut read = InputReads::default();
     (read.servers.names, read.machines.names) = (["web".into()].into(), ["m2".into()].into());
     assert_eq!(cluster.polls.lock().unwrap().last(), Some(&read));

@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use leaseward_state::config::Digest;
 use leaseward_state::config::spec::SetHook;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::due::ReloadMarker;
 use super::{OpenSet, Outcome, SetTask};
 use crate::error::Error;
 use crate::format::tables::DigestMap;
-use crate::limits::{LASTS_FROM, REPAIR_PAUSE_MAX, RERENDER_EACH, RESTART_SETTLES};
+use crate::limits::{INPUT_FAILURE_GRACE, LASTS_FROM, REPAIR_PAUSE_MAX, RERENDER_EACH, RESTART_SETTLES};
 use crate::member::backoff::{Pace, Throttle};
 use crate::member::fetch::Failure;
 use crate::member::prepare::PreparedVersion;
@@ -61,6 +61,18 @@ impl SetTask {
             }
             inputs.changed().await;
         }
+    }
+
+    /// Waits briefly for other inputs after a failure that they may end, and returns whether to try again at once. A
+    /// moving server has no machine for a moment, and a rejection would halt or roll back a rollout.
+    pub(super) async fn retries_before_report(&mut self, want: &WantedSet, failure: &Failure) -> bool {
+        let may_pass = matches!(failure, Failure::Local(Error::Unusable { .. } | Error::CheckFailed { .. }));
+        let failed = want.live.filter(|live| self.now.settled != Some(*live)).or(want.staged);
+        let Some(failed) = failed.filter(|failed| may_pass && self.inputs.follows(*failed)) else { return false };
+        self.now.failing.take_if(|(version, _)| *version != failed);
+        let until = self.now.failing.get_or_insert((failed, Instant::now())).1 + INPUT_FAILURE_GRACE;
+        let changed = timeout_at(until, self.inputs_changed());
+        Instant::now() < until && self.unless_superseded(want, changed).await.is_none_or(|changed| changed.is_ok())
     }
 
     /// Records that these files of a version are live.
@@ -148,7 +160,8 @@ impl SetTask {
         }
         tracing::info!(set = %self.set, version = goal.number, "template inputs changed; files updated");
         self.note_rendered(goal, &prepared);
-        (self.now.settled, self.now.said) = (Some(goal), None);
+        self.now.settled = Some(goal);
+        self.now.said.take_if(|_| want.live == Some(goal));
         (self.now.astray, self.now.not_repaired) = (false, None);
         let deaf = self.now.watch.take();
         self.now.seen = Arc::default();
