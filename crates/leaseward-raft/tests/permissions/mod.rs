@@ -103,8 +103,10 @@ fn propose(command: Command) -> RpcRequest {
 async fn every_request_is_allowed_only_to_its_callers() {
     let cluster = Cluster::start().await;
     let requests = samples::tls::all_asks().into_iter().filter(|request| !matches!(request, RpcRequest::Propose(_)));
-    let (polls, others): (Vec<_>, Vec<_>) =
-        requests.partition(|it| ["View", "Questions", "Set", "Poll", "Timers"].contains(&&*variant(it)));
+    let (polls, others): (Vec<_>, Vec<_>) = requests.partition(|it| match it {
+        RpcRequest::Poll(poll) => variant(&poll.get().unwrap()) == "TimerStops",
+        _ => ["View", "Questions", "Set", "Timers"].contains(&&*variant(it)),
+    });
     let check = async |request: RpcRequest| {
         let name = match &request {
             RpcRequest::Poll(poll) if variant(&poll.get().unwrap()) == "TimerStops" => "Orders".to_owned(),
