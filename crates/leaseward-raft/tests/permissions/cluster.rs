@@ -151,7 +151,12 @@ impl Cluster {
 
     /// Sends one request on a new connection. A refused connection counts as its response.
     pub(super) async fn call(&self, connector: &Connector, request: &RpcRequest) -> RpcResponse {
-        match Connection::open_with(connector, &self.address, &HELLO).await {
+        // A hundred handshakes at once would time out on a loaded machine.
+        static HANDSHAKES: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(16);
+        let permit = HANDSHAKES.acquire().await;
+        let opened = Connection::open_with(connector, &self.address, &HELLO).await;
+        drop(permit);
+        match opened {
             Err(CallError::Refused { code, why }) => RpcResponse::Failed { code, why },
             opened => opened.expect("a connection").call(request, PATIENCE).await.expect("a response"),
         }
