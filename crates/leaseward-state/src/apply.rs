@@ -28,6 +28,7 @@ use crate::machine::apply::drain::apply_drain;
 use crate::machine::apply::label::label_machine;
 use crate::machine::apply::network::report_network;
 use crate::machine::apply::{confirm_dead, open_machine, quarantine, remove_machine, set_cordon, suspect};
+use crate::notify::apply::apply_notify;
 use crate::policy::apply::{end_pauses, put_policy, raise_feature_level};
 use crate::refusal::Refusal;
 use crate::rules::SafetyRule;
@@ -148,6 +149,7 @@ fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<E
             NamedCommand::StopRun(command) => stop_run(state, &command.timer),
             NamedCommand::Kv(command) => apply_kv(state, command),
             NamedCommand::KeyToken(command) => create_key_token(state, command, events),
+            NamedCommand::Notify(command) => apply_notify(state, command, events),
             NamedCommand::Drain(command) => apply_drain(state, command, events),
         },
         Command::Extended { put, extension } => put_extended(state, put, extension.get()?, events),

@@ -11,6 +11,7 @@ use crate::access::{Credential, Permission};
 use crate::audit::Principal;
 use crate::command::Command;
 use crate::command::info::Proposer;
+use crate::command::named::NamedCommand;
 use crate::lease::Lease;
 use crate::name::{LeaseName, MachineName, ServerName};
 use crate::refusal::Refusal;
@@ -269,6 +270,7 @@ impl State {
                 vec![Permission::Administer]
             }
             Command::Atomic { commands, .. } => commands.iter().flat_map(|part| self.needs(part)).collect(),
+            Command::Named(named) if matches!(named.get(), Ok(NamedCommand::Notify(_))) => vec![Permission::Administer],
             _ if CreateKeyToken::of(command).is_some() => vec![Permission::Administer],
             _ => vec![Permission::Operate],
         }

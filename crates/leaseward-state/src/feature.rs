@@ -6,7 +6,7 @@
 //! - The level only rises, through an entry that the leader proposes after checking every node.
 
 /// The level that this build can read. A new cluster begins with it.
-pub const FEATURE_LEVEL: u32 = 26;
+pub const FEATURE_LEVEL: u32 = 27;
 
 /// From this level on, only a successor of the last agent ([`crate::session::Incarnation::follows`]) supersedes its
 /// session and has its sweep trusted. Earlier releases chose instance numbers at random.
@@ -168,3 +168,7 @@ pub const KEYS: u32 = 25;
 /// From this level on, templates may read the cluster, and timer runs can be stopped and delayed at random.
 #[doc(hidden)]
 pub const TEMPLATE_INPUTS: u32 = 26;
+
+/// From this level on, the state has receivers and their notifications.
+#[doc(hidden)]
+pub const NOTIFICATIONS: u32 = 27;

@@ -53,3 +53,13 @@ pub mod kv {
         RECORD_OVERHEAD_BYTES, TXN_DEPTH_MAX, TXN_OPS_MAX,
     };
 }
+
+/// Receivers and their notifications.
+pub mod notify {
+    pub use crate::name::receiver::ReceiverName;
+    pub use crate::notify::command::{NotifyCommand, Observation};
+    pub use crate::notify::notification::{EventKind, Notification};
+    pub use crate::notify::query::Delivery;
+    pub use crate::notify::spec::{Format, ReceiverSpec};
+    pub use crate::notify::{DeliveryFailure, Receiver};
+}

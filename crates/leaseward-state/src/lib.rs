@@ -41,6 +41,7 @@ pub mod name;
 mod named_polls;
 mod nested;
 pub mod network;
+mod notify;
 pub mod order;
 pub mod policy;
 mod poll;

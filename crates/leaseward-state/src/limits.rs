@@ -210,3 +210,18 @@ pub const TIMER_CATCH_UP_MAX: usize = 100;
 
 /// Timer commands that one agent runs at once.
 pub const TIMER_RUNS_PER_AGENT_MAX: usize = 64;
+
+/// Receivers of notifications. The entry of a failover writes two records for each.
+pub(crate) const RECEIVERS_MAX: usize = 16;
+
+/// The texts of a receiver's spec, together. Enough for a few dozen CA certificates.
+pub(crate) const RECEIVER_BYTES_MAX: usize = 64 << 10;
+
+/// One attempt at a delivery, during which the receiver's other notifications wait.
+pub(crate) const RECEIVER_TIMEOUT_MS_MAX: u64 = 300_000;
+
+/// Undelivered notifications of one receiver. Every node keeps them in memory.
+pub(crate) const BACKLOG_MAX: u64 = 1_000;
+
+/// A text in a notification, which must fit in a chat message.
+pub(crate) const NOTIFICATION_CHARS_MAX: usize = 512;

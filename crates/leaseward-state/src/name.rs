@@ -140,6 +140,17 @@ name_type!(
     /// The name of a timer, such as `invoices/nightly`.
     TimerName, check_timer);
 
+pub(crate) use receiver::ReceiverName;
+
+/// Keeps the type out of the stable API.
+pub(crate) mod receiver {
+    use super::{Arc, BadName, Deserialize, FromStr, Serialize, check_flat, fmt};
+
+    name_type!(
+        /// The name of a receiver of notifications, such as `on-call`.
+        ReceiverName, check_flat);
+}
+
 /// The prefix of the lease that a timer's run holds.
 const TIMER_LEASES: &str = "timer/";
 

@@ -74,6 +74,8 @@ pub enum SafetyRule {
     KeyRestoreLeases,
     /// The revisions of keys after a restore exceed all earlier ones.
     KeyRestoreRevision,
+    /// A notification stays in the backlog after a failed attempt.
+    NotifyRetry,
 }
 
 #[cfg(feature = "mutants")]

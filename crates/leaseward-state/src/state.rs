@@ -76,6 +76,7 @@ capabilities! {
     policy: crate::policy::ClusterPolicy,
     access: crate::access::AccessTokens,
     tls: crate::tls::Certificates,
+    receivers: crate::notify::Receivers,
     audit: crate::audit::AuditLog,
 }
 

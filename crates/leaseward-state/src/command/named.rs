@@ -50,6 +50,7 @@ named_commands! {
     Drain(crate::machine::drain::DrainCommand),
     Kv(crate::kv::command::KvCommand),
     KeyToken(CreateKeyToken),
+    Notify(crate::notify::command::NotifyCommand),
 }
 
 /// Returns the command that creates a token, which also has the role `keys:PREFIX` for each of `prefixes`.

@@ -30,6 +30,7 @@ use crate::lease::apply::grant_lease;
 use crate::lease::{LeaseState, Waiter};
 use crate::limits::{SERVERS_MAX, TEXT_BYTES_MAX};
 use crate::name::{MachineName, ServerName};
+use crate::notify::backlog::notify_move;
 use crate::policy::Pause;
 use crate::record::stored::{DocRow, stored};
 use crate::refusal::{Refusal, check_version, not_found};
@@ -397,7 +398,9 @@ pub(crate) fn assign_server(state: &mut State, assign: &Assign, events: &mut Vec
     wake_failover_target(state, &server);
     server.heir = None;
     server.last_token = Some(token);
-    server.last_machine = Some(assign.machine.clone());
+    if let Some(from) = server.last_machine.replace(assign.machine.clone()).filter(|from| *from != assign.machine) {
+        notify_move(state, &assign.server, &from, &assign.machine, assign.cause);
+    }
     store_server(state, &assign.server, server);
     state.machines.orders_changed(&assign.machine, state.revision());
     events.push(Event::ServerAssigned {

@@ -18,6 +18,8 @@ use crate::lease::apply::{check_token, end_grant, grant_lease, put_lease};
 use crate::lease::{GrantEnd, LeaseState, Waiter};
 use crate::limits::SERVICES_MAX;
 use crate::name::{LeaseName, ServerName, ServiceName};
+use crate::notify::backlog::notify;
+use crate::notify::notification::{EventKind, Notification};
 use crate::record::stored::{DocRow, stored};
 use crate::refusal::{Refusal, check_version, not_found};
 use crate::rules::SafetyRule;
@@ -226,6 +228,10 @@ fn grant_service(state: &mut State, mut edit: Edit, to: &ServerName, events: &mu
         .filter(|_| is_inactive && !edit.guard.is_halted && state.service_candidates(&edit.service.spec).contains(to));
     let host = host.ok_or_else(|| edit.outdated())?.clone();
     rounds::promote(state, &mut edit, to)?;
+    if edit.service.recovering && edit.service.home != *to {
+        let failover = Notification::new(EventKind::Failover, "service", edit.name.as_str());
+        notify(state, failover.moved(edit.service.home.as_str(), to.as_str()));
+    }
     let holder = Waiter {
         session: host.session,
         holder: to.to_string(),
@@ -261,6 +267,9 @@ fn store_service(state: &mut State, mut edit: Edit, events: &mut Vec<Event>) {
         edit.guard = ServiceGuard::default();
     }
     if edit.guard.is_halted {
+        if state.service_halt(&edit.name).is_none() {
+            notify(state, Notification::new(EventKind::ServiceHalted, "service", edit.name.as_str()));
+        }
         edit.service.recovering = true;
         edit.deactivate("it is halted, because its hosts crash");
     }

@@ -1,0 +1,102 @@
+//! Notifications: the receivers, and what each of them has yet to be sent.
+//!
+//! Invariants:
+//! - A notification is queued by the entry that causes it, so no change of leader can lose it.
+//! - It leaves a backlog only after its delivery, or because that backlog is full. Every drop is counted.
+//! - Nothing is stored while there is no receiver, so these rules change nothing below feature level 27.
+//!
+//! `spec.rs` defines a receiver, and `notification.rs` what it is sent. `backlog.rs` queues notifications, and `query.rs`
+//! gives the leader the next one. `apply.rs` follows the events, and applies the commands of `command.rs`.
+
+pub(crate) mod apply;
+pub(crate) mod backlog;
+pub(crate) mod command;
+pub(crate) mod notification;
+pub(crate) mod query;
+pub(crate) mod spec;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use self::notification::{EventKind, Notification};
+use self::spec::ReceiverSpec;
+use crate::doc::document;
+use crate::feature::NOTIFICATIONS;
+use crate::name::ReceiverName;
+use crate::table::{Single, Table};
+use crate::token::{Revision, UnixMillis};
+
+document! {
+    /// The status of a receiver. It holds no secret.
+    pub struct Receiver {
+        /// The version of its spec, from 1.
+        pub version: u64 = since NOTIFICATIONS,
+        /// The entry that created it.
+        pub created: Revision = since NOTIFICATIONS,
+        /// The entry that last changed its spec.
+        pub modified: Revision = since NOTIFICATIONS,
+        /// How many notifications were queued, which is also the number of the newest.
+        pub queued: u64 = since NOTIFICATIONS,
+        /// How many were delivered.
+        pub delivered: u64 = since NOTIFICATIONS,
+        /// When the last one was delivered.
+        pub delivered_at: Option<UnixMillis> = since NOTIFICATIONS,
+        /// Set from a failed attempt until a delivery or a new spec.
+        pub failure: Option<DeliveryFailure> = since NOTIFICATIONS,
+        /// The number of the last delivered notification.
+        cursor: u64 = since NOTIFICATIONS,
+        /// The size of the backlog for each kind that is in it.
+        waiting: BTreeMap<EventKind, u64> = since NOTIFICATIONS,
+    }
+}
+
+impl Receiver {
+    /// Returns the size of the backlog.
+    #[must_use]
+    pub fn pending(&self) -> u64 {
+        self.waiting.values().sum()
+    }
+
+    /// Returns how many notifications were dropped from a full backlog.
+    #[must_use]
+    pub fn dropped(&self) -> u64 {
+        self.queued.saturating_sub(self.delivered + self.pending())
+    }
+}
+
+/// Why deliveries fail.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeliveryFailure {
+    /// When the first attempt failed.
+    pub since: UnixMillis,
+    /// The error of a recent attempt.
+    pub error: String,
+}
+
+document! {
+    /// A problem that was announced and has not ended, so that no later leader announces it again.
+    struct Ongoing {
+        notification: Notification = since NOTIFICATIONS,
+    }
+}
+
+document! {
+    /// Distinguishes the notifications of one entry.
+    struct Serial {
+        last: u64 = since NOTIFICATIONS,
+    }
+}
+
+/// The receivers and their backlogs.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Receivers {
+    all: Table<ReceiverName, Arc<Receiver>>,
+    specs: Table<ReceiverName, Arc<ReceiverSpec>>,
+    /// Ordered by kind before number, so that a drop needs no scan.
+    backlog: Table<(ReceiverName, EventKind, u64), Arc<Notification>>,
+    /// By kind and object.
+    ongoing: Table<(EventKind, String), Arc<Ongoing>>,
+    serial: Single<Serial>,
+}

@@ -1,0 +1,206 @@
+//! Defines receivers, records deliveries, and turns events and observations into notifications.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::backlog::notify;
+use super::command::{NotifyCommand, Observation};
+use super::notification::{EventKind, Notification, shorten};
+use super::spec::ReceiverSpec;
+use super::{DeliveryFailure, Ongoing, Receiver, Receivers, Serial};
+use crate::audit::Action;
+use crate::command::{Outcome, Reply};
+use crate::event::{Event, RolloutChange};
+use crate::limits::RECEIVERS_MAX;
+use crate::name::{MachineName, ReceiverName};
+use crate::record::stored::{DocRow, stored};
+use crate::refusal::{Refusal, check_version, not_found};
+use crate::rules::SafetyRule;
+use crate::session::{Owner, SessionEnd};
+use crate::state::State;
+use crate::state::capability::{Capability, Hooks};
+use crate::timer::TimerEvent;
+use crate::token::Revision;
+
+stored!(Receivers: all, specs, backlog, ongoing, serial);
+
+impl Capability for Receivers {
+    const HOOKS: Hooks = Hooks {
+        check_invariants: check_receivers,
+        applied: |state, events| {
+            if !state.receivers.all.is_empty() {
+                events.iter().for_each(|event| follow(state, event));
+            }
+        },
+        ..Hooks::NONE
+    };
+}
+
+impl DocRow for Receiver {
+    const TABLE: &str = "receivers";
+    type Key = ReceiverName;
+}
+
+impl DocRow for ReceiverSpec {
+    const TABLE: &str = "receiver_specs";
+    type Key = ReceiverName;
+}
+
+impl DocRow for Notification {
+    const TABLE: &str = "notifications";
+    type Key = (ReceiverName, EventKind, u64);
+}
+
+impl DocRow for Ongoing {
+    const TABLE: &str = "ongoing_problems";
+    type Key = (EventKind, String);
+}
+
+impl DocRow for Serial {
+    const TABLE: &str = "notification_serial";
+    type Key = ();
+}
+
+pub(crate) fn apply_notify(state: &mut State, command: &NotifyCommand, events: &mut Vec<Event>) -> Outcome {
+    let requested = |name: &ReceiverName| {
+        Event::Requested(Action { action: command.info().name.into(), object: format!("receiver/{name}") })
+    };
+    match command {
+        NotifyCommand::Put { name, spec, if_version } => {
+            let before = state.receiver(name).map(|receiver| receiver.version);
+            check_version("receiver", name.as_str(), before, *if_version)?;
+            let version = put_receiver(state, name, spec)?;
+            events.extend((before != Some(version)).then(|| requested(name)));
+            return Ok(Reply::Version(version));
+        }
+        NotifyCommand::Remove { name, if_version } => {
+            let receiver = state.receiver(name).ok_or_else(|| not_found("receiver", name))?;
+            check_version("receiver", name.as_str(), Some(receiver.version), *if_version)?;
+            let Receivers { all, specs, backlog, ongoing, .. } = &mut state.receivers;
+            all.remove(name);
+            specs.remove(name);
+            backlog.remove_where(|(receiver, ..), _| receiver == name);
+            // Without a receiver, the end of a problem would go unnoticed.
+            ongoing.remove_where(|_, _| all.is_empty());
+            events.push(requested(name));
+        }
+        NotifyCommand::Attempted { name, modified, number, error, .. } => {
+            record_attempt(state, name, *modified, *number, error.as_deref())
+                .ok_or_else(|| Refusal::Outdated(format!("receiver/{name} or its backlog has changed")))?;
+        }
+        NotifyCommand::Observed { changes, .. } => changes.iter().for_each(|change| observe(state, change)),
+    }
+    Ok(Reply::Done)
+}
+
+fn put_receiver(state: &mut State, name: &ReceiverName, spec: &ReceiverSpec) -> Result<u64, Refusal> {
+    // Decoding does not validate a name.
+    ReceiverName::new(name.as_str()).map_err(|error| Refusal::Invalid(error.to_string()))?;
+    spec.validate().map_err(Refusal::Invalid)?;
+    let (old, modified) = (state.receiver_spec(name).cloned(), state.revision());
+    let receiver = match state.receiver(name) {
+        Some(receiver) if old.as_deref() == Some(spec) => return Ok(receiver.version),
+        Some(receiver) => receiver.clone(),
+        None if state.receivers.all.len() >= RECEIVERS_MAX => {
+            return Err(Refusal::TooMany { what: "receivers".into(), max: RECEIVERS_MAX as u64 });
+        }
+        None => Receiver { created: modified, ..Receiver::default() },
+    };
+    let version = receiver.version + 1;
+    state.receivers.all.insert(name.clone(), Arc::new(Receiver { version, modified, failure: None, ..receiver }));
+    state.receivers.specs.insert(name.clone(), Arc::new(spec.clone()));
+
+    // The first receiver learns of these from the leader, which does not repeat them for a later one.
+    let observed = [EventKind::VoterLost, EventKind::CertificateExpiring].into_iter();
+    let added = observed.filter(|kind| spec.wants(*kind) && old.as_ref().is_none_or(|old| !old.wants(*kind)));
+    let mut missed: Vec<_> = added.flat_map(|kind| state.ongoing_problems(kind)).cloned().collect();
+    missed.sort_by_key(|notification| notification.serial);
+    missed.into_iter().for_each(|notification| state.receivers.push(name, Arc::new(notification)));
+    Ok(version)
+}
+
+/// Records an attempt, or changes nothing and returns `None`.
+fn record_attempt(
+    state: &mut State,
+    name: &ReceiverName,
+    modified: Revision,
+    number: u64,
+    error: Option<&str>,
+) -> Option<()> {
+    let (next, now) = (state.next_delivery(name)?, state.now());
+    // A number below the next one was dropped during its attempt.
+    state.receiver(name).filter(|it| it.modified == modified && it.cursor < number && number <= next.number)?;
+    let receiver = Arc::make_mut(state.receivers.all.get_mut(name)?);
+    if let Some(error) = error.filter(|_| !SafetyRule::NotifyRetry.is_disabled()) {
+        let since = receiver.failure.as_ref().map_or(now, |failure| failure.since);
+        receiver.failure = Some(DeliveryFailure { since, error: shorten(error) });
+        return Some(());
+    }
+    receiver.delivered += 1;
+    (receiver.cursor, receiver.delivered_at, receiver.failure) = (number, Some(now), None);
+    if number == next.number {
+        state.receivers.pop(name, next.notification.kind);
+    }
+    Some(())
+}
+
+fn observe(state: &mut State, change: &Observation) {
+    let (Observation::Began(problem) | Observation::Ended(problem) | Observation::Obsolete(problem)) = change;
+    let key = (problem.kind, problem.object());
+    if matches!(change, Observation::Began(_)) {
+        if state.receivers.ongoing.get(&key).is_none_or(|known| known.notification.expires != problem.expires)
+            && let Some(queued) = notify(state, problem.clone())
+        {
+            state.receivers.ongoing.insert(key, Arc::new(Ongoing { notification: Arc::unwrap_or_clone(queued) }));
+        }
+    } else if state.receivers.ongoing.remove(&key).is_some() && matches!(change, Observation::Ended(_)) {
+        let kind = match problem.kind {
+            EventKind::MachineLost => EventKind::MachineRecovered,
+            EventKind::VoterLost => EventKind::VoterRecovered,
+            _ => return,
+        };
+        notify(state, Notification::new(kind, &problem.object_kind, &problem.name));
+    }
+}
+
+/// A reason that is copied from an event becomes part of a document, so it must be the same in every release.
+fn follow(state: &mut State, event: &Event) {
+    let lost = |machine: &MachineName| Notification::new(EventKind::MachineLost, "machine", machine.as_str());
+    let of = |kind| Notification::new(kind, event.kind(), &event.subject());
+    match event {
+        Event::SessionEnded { owner: Owner::Machine(machine), why: SessionEnd::Expired, .. } => {
+            observe(state, &Observation::Began(lost(machine)));
+        }
+        Event::SessionOpened { owner: Owner::Machine(machine), .. } => {
+            observe(state, &Observation::Ended(lost(machine)))
+        }
+        Event::MachineRemoved { machine } => observe(state, &Observation::Obsolete(lost(machine))),
+        Event::ServerFailed { why, .. } => drop(notify(state, of(EventKind::ServerFailed).because(why))),
+        Event::Timer(_, TimerEvent::Recovered) => drop(notify(state, of(EventKind::TimerRecovered))),
+        Event::RolloutChanged {
+            version,
+            change: change @ (RolloutChange::Halted(why) | RolloutChange::RolledBack(why)),
+            ..
+        } => {
+            let (version, rolled_back) = (Some(*version), matches!(change, RolloutChange::RolledBack(_)));
+            notify(state, Notification { version, rolled_back, ..of(EventKind::RolloutHalted).because(why) });
+        }
+        _ => {}
+    }
+}
+
+fn check_receivers(state: &State) -> Result<(), String> {
+    let Receivers { all, specs, backlog, .. } = &state.receivers;
+    let mut counts = BTreeMap::new();
+    for (name, kind, number) in backlog.keys() {
+        if !all.get(name).is_some_and(|it| it.cursor < *number && *number <= it.queued) {
+            return Err(format!("notification {number} is outside the backlog of receiver/{name}"));
+        }
+        *counts.entry((name, kind)).or_insert(0_u64) += 1;
+    }
+    let recorded = all.iter().flat_map(|(name, it)| it.waiting.iter().map(move |(kind, count)| ((name, kind), *count)));
+    if recorded.eq(counts) && all.keys().eq(specs.keys()) {
+        return Ok(());
+    }
+    Err("the receivers, their specs and their backlogs contradict each other".into())
+}

@@ -1,0 +1,83 @@
+//! The commands of receivers: an administrator's definitions, and the leader's reports.
+
+use serde::{Deserialize, Serialize};
+
+use super::notification::Notification;
+use super::spec::ReceiverSpec;
+use crate::command::info::{CommandInfo, Proposer};
+use crate::doc::Document;
+use crate::feature::NOTIFICATIONS;
+use crate::name::ReceiverName;
+use crate::token::{Revision, Term};
+
+/// A change to the receivers or their backlogs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NotifyCommand {
+    /// Creates a receiver, or replaces its spec and keeps its backlog. The reply is the version.
+    Put {
+        /// The receiver.
+        name: ReceiverName,
+        /// Its spec.
+        spec: Box<ReceiverSpec>,
+        /// The version that it must have; 0 if it must not exist.
+        if_version: Option<u64>,
+    },
+    /// Removes a receiver with its backlog.
+    Remove {
+        /// The receiver.
+        name: ReceiverName,
+        /// The version that it must have.
+        if_version: Option<u64>,
+    },
+    /// Records an attempt to deliver the oldest notification.
+    Attempted {
+        /// The receiver.
+        name: ReceiverName,
+        /// The entry that defined the spec which was used.
+        modified: Revision,
+        /// The notification's number.
+        number: u64,
+        /// `None` if it was delivered.
+        error: Option<String>,
+        /// The leader's term.
+        term: Term,
+    },
+    /// Records changes in the problems that only the leader can see.
+    Observed {
+        /// The changes.
+        changes: Vec<Observation>,
+        /// The leader's term.
+        term: Term,
+    },
+}
+
+/// A change in a lasting problem. Repeating one has no effect.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Observation {
+    /// The problem exists.
+    Began(Notification),
+    /// Its object has recovered.
+    Ended(Notification),
+    /// Its object was removed or replaced.
+    Obsolete(Notification),
+}
+
+impl Document for NotifyCommand {
+    fn level(&self) -> u32 {
+        match self {
+            Self::Put { spec, .. } => spec.level(),
+            Self::Remove { .. } | Self::Attempted { .. } | Self::Observed { .. } => NOTIFICATIONS,
+        }
+    }
+}
+
+impl NotifyCommand {
+    pub(crate) fn info(&self) -> CommandInfo<'_> {
+        match self {
+            Self::Put { name, .. } => Proposer::Operator.command("put_receiver").on("receiver", name.as_str()),
+            Self::Remove { name, .. } => Proposer::Operator.command("remove_receiver").on("receiver", name.as_str()),
+            Self::Attempted { term, .. } => Proposer::Leader(*term).command("record_delivery"),
+            Self::Observed { term, .. } => Proposer::Leader(*term).command("record_observations"),
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Reads the receivers and their backlogs.
+
+use std::sync::Arc;
+
+use super::Receiver;
+use super::notification::{EventKind, Notification};
+use super::spec::ReceiverSpec;
+use crate::name::ReceiverName;
+use crate::state::State;
+
+/// A notification on its way to one receiver.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Delivery {
+    /// The receiver.
+    pub receiver: ReceiverName,
+    /// Its spec.
+    pub spec: Arc<ReceiverSpec>,
+    /// The position among this receiver's notifications, from 1.
+    pub number: u64,
+    /// How many notifications were dropped between the last delivered one and this one.
+    pub dropped: u64,
+    /// What happened.
+    pub notification: Arc<Notification>,
+}
+
+impl State {
+    /// Returns the receivers, by name.
+    #[doc(hidden)]
+    pub fn receivers(&self) -> impl Iterator<Item = (&ReceiverName, &Receiver)> {
+        self.receivers.all.iter().map(|(name, receiver)| (name, &**receiver))
+    }
+
+    /// Returns the status of a receiver.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn receiver(&self, name: &ReceiverName) -> Option<&Receiver> {
+        self.receivers.all.get(name).map(|receiver| &**receiver)
+    }
+
+    /// Returns the spec of a receiver, which only an administrator may see.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn receiver_spec(&self, name: &ReceiverName) -> Option<&Arc<ReceiverSpec>> {
+        self.receivers.specs.get(name)
+    }
+
+    /// Returns the oldest notification in a receiver's backlog.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn next_delivery(&self, name: &ReceiverName) -> Option<Delivery> {
+        let (receiver, spec) = (self.receiver(name)?, Arc::clone(self.receiver_spec(name)?));
+        let oldest = receiver.waiting.keys().filter_map(|kind| self.receivers.oldest(name, *kind));
+        let (number, notification) = oldest.min_by_key(|(number, _)| *number)?;
+        let dropped = number.saturating_sub(receiver.cursor + 1);
+        Some(Delivery { receiver: name.clone(), spec, number, dropped, notification: Arc::clone(notification) })
+    }
+
+    /// Returns the problems of one kind that were announced and have not ended.
+    #[doc(hidden)]
+    pub fn ongoing_problems(&self, kind: EventKind) -> impl Iterator<Item = &Notification> {
+        let from_kind = self.receivers.ongoing.range((kind, String::new())..).map(|(_, it)| &it.notification);
+        from_kind.take_while(move |it| it.kind == kind)
+    }
+}
