@@ -19,7 +19,8 @@ fn start_server(site: &Site, machine: &str) -> &'static str {
 #[tokio::test]
 async fn init_and_join_build_a_closed_cluster_and_can_be_repeated() {
     let mut site = Site::new().await;
-    let line = site.init("").await;
+    let lines = site.init("--machines 3").await;
+    let [line, second] = lines.lines().collect::<Vec<_>>()[..] else { panic!("expected two join lines: {lines}") };
     let [n1, n2, other] = ["n1", "n2", "other"].map(|name| site.flags(name));
     site.works("printf '# mine\n[machine]\ncapacity = 7\n' >n2.toml");
     site.fails(&format!("{line} --name n2 --data n2 --config n2.toml --listen {}", site.api("n1")), "cannot listen");
@@ -36,7 +37,10 @@ async fn init_and_join_build_a_closed_cluster_and_can_be_repeated() {
     site.join("m1", "member").await;
     site.until_three_vote("n2").await;
     site.works("leaseward node transfer-leader --to n2");
-    site.join("n4", "voter").await;
+    let n4 = site.flags("n4");
+    site.works(&format!("{second} {n4}"));
+    site.start("n4");
+    site.until("leaseward cert ls | grep '^n4 .* valid'").await;
     for running in ["n2", "m1"] {
         let token = format!("--token $(leaseward token create {running} --join --replace)");
         site.fails(
@@ -63,7 +67,7 @@ async fn init_and_join_build_a_closed_cluster_and_can_be_repeated() {
     );
 
     site.works("t=$(echo .config/*/*/admin.token); rm $t; leaseward --addr unix:n1/agent.sock token create new --role admin --to $t");
-    site.works(&format!("HOME=$PWD/elsewhere leaseward init {other}"));
+    assert_eq!(site.works(&format!("HOME=$PWD/elsewhere leaseward init {other} --machines 1")), "");
     site.fails("leaseward lease ls --ca-file other/tls/ca.pem", "LW0420");
     site.fails(
         &format!("leaseward join {} {other} --token $(leaseward token create t --join)", site.peer("n1")),

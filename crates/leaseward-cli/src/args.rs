@@ -133,9 +133,9 @@ pub(crate) enum Command {
     /// Create a secure cluster, with this machine as its first voter.
     ///
     /// Creates the CA, this node's certificate, the settings file and an admin context, starts the systemd unit, and
-    /// prints the command for the next machine. Running it again changes nothing.
+    /// prints the commands for the next machines. Running it again changes nothing.
     #[command(
-        after_help = "Examples:\n  leaseward init\n  leaseward init --name n1 --listen 10.0.0.11:7420 --no-start"
+        after_help = "Examples:\n  leaseward init --machines 3\n  leaseward init --name n1 --listen 10.0.0.11:7420 --no-start"
     )]
     Init(InitArguments),
     /// Add this machine to a secure cluster, as a voter, witness or member.

@@ -55,6 +55,9 @@ pub(crate) struct InitArguments {
     /// Lifetime of machine certificates, from 10s to 365d. Machines renew them when a third is left.
     #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = crate::value::duration)]
     pub(crate) cert_ttl: Duration,
+    /// Number of machines to start with, including this one. Prints a join command for each of the others.
+    #[arg(long, value_name = "COUNT", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=32))]
+    pub(crate) machines: u32,
 }
 
 #[derive(Debug, Args)]

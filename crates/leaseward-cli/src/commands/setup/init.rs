@@ -56,21 +56,27 @@ pub(crate) async fn run(global: &Global, arguments: InitArguments) -> Result<(),
             other => other?,
         }
     }
-    let invitation = match tls.credentials() {
+    let invitations = match tls.credentials() {
         Some(own) => {
             note!("✓ {} already belongs to {}", settings.node.name, own.certificate.cluster);
-            None
+            Vec::new()
         }
-        None => Some(create(global, &arguments, &settings, tls, database.as_ref(), has_data).await?),
+        None => create(global, &arguments, &settings, tls, database.as_ref(), has_data).await?,
     };
     file.save()?;
     note!("✓ settings are in {}", arguments.machine.config.display());
     start(&arguments.machine, &settings).await?;
-    if let Some(invitation) = invitation {
-        note!("Run this on the next machine within an hour. It works once:");
+    if !invitations.is_empty() {
+        if invitations.len() == 1 {
+            note!("Run this on the next machine within an hour. It works once:");
+        } else {
+            note!("Run one of these on each other machine within an hour. Each works once:");
+        }
         let pg =
             database.as_ref().map(|at| database::join_flags(&at.to_string(), at.schema_name())).unwrap_or_default();
-        line(&format!("leaseward join {} --token {}{pg}", settings.replica().0.advertise, invitation.reveal()));
+        for invitation in invitations {
+            line(&format!("leaseward join {} --token {}{pg}", settings.replica().0.advertise, invitation.reveal()));
+        }
         if database.is_some() {
             note!("If the database needs a password, add --pg-password-file FILE or set PGPASSWORD.");
         }
@@ -86,7 +92,7 @@ async fn create(
     tls: Tls,
     database: Option<&Database>,
     has_data: bool,
-) -> Result<Invitation, Diagnostic> {
+) -> Result<Vec<Invitation>, Diagnostic> {
     let ca = own_ca(&arguments.ca)?.map_or_else(Signer::generate, |(signer, _)| Ok(signer))?;
     let lifetime_ms = u64::try_from(arguments.cert_ttl.as_millis()).unwrap_or(u64::MAX);
     if !CERTIFICATE_LIFETIME_MS.contains(&lifetime_ms) {
@@ -113,7 +119,7 @@ async fn create(
             let now = replica.read().await.map_err(|error| in_use(settings).why(error.to_string()))?;
             check_unused(settings, &now.state, now.applied.membership.membership.nodes.len() > 1, &ca)?;
         }
-        secure(&replica, settings, ca, lifetime_ms).await
+        secure(&replica, settings, ca, lifetime_ms, arguments.machines).await
     }
     .await;
     replica.stop().await;
@@ -157,7 +163,8 @@ async fn secure(
     settings: &Settings,
     ca: Signer,
     lifetime_ms: u64,
-) -> Result<Invitation, Diagnostic> {
+    machines: u32,
+) -> Result<Vec<Invitation>, Diagnostic> {
     let (admin, cluster) = (Administrator::new(replica.clone(), person()), replica.cluster_name());
     let dir = Contexts::path().with_file_name(&cluster);
     let file = (1..).map(|n| dir.join(numbered("admin", n) + ".token")).find(|file| !file.exists()).unwrap_or_default();
@@ -167,8 +174,12 @@ async fn secure(
     save_context(&cluster, settings, vec![settings.replica().0.api_address], Some(file.clone()))?;
 
     admin.require_tls(ca, lifetime_ms).await?;
-    let invitation = admin.create_join_token(TokenName::new("init").expect("a valid name"), None, false).await?;
+    let mut invitations = Vec::new();
+    for n in 1..machines {
+        let name = TokenName::new(numbered("init", n)).expect("a valid name");
+        invitations.push(admin.create_join_token(name, None, false).await?);
+    }
     note!("✓ CA and certificate of {} are in {}", settings.node.name, settings.tls_files().dir.display());
     note!("✓ context {cluster} uses the admin token in {}", file.display());
-    Ok(invitation)
+    Ok(invitations)
 }
