@@ -61,5 +61,5 @@ pub mod notify {
     pub use crate::notify::notification::{EventKind, Notification};
     pub use crate::notify::query::Delivery;
     pub use crate::notify::spec::{Format, ReceiverSpec};
-    pub use crate::notify::{DeliveryFailure, Receiver};
+    pub use crate::notify::{DeliveryFailure, Receiver, TestResult};
 }

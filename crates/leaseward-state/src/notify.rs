@@ -45,6 +45,10 @@ document! {
         pub delivered_at: Option<UnixMillis> = since NOTIFICATIONS,
         /// Set from a failed attempt until a delivery or a new spec.
         pub failure: Option<DeliveryFailure> = since NOTIFICATIONS,
+        /// The entry that requested a sample, until the leader has tried to send it.
+        pub test_requested: Option<Revision> = since NOTIFICATIONS,
+        /// The result of the last sample.
+        pub test: Option<TestResult> = since NOTIFICATIONS,
         /// The number of the last delivered notification.
         cursor: u64 = since NOTIFICATIONS,
         /// The size of the backlog for each kind that is in it.
@@ -64,6 +68,17 @@ impl Receiver {
     pub fn dropped(&self) -> u64 {
         self.queued.saturating_sub(self.delivered + self.pending())
     }
+}
+
+/// The result of sending a sample.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TestResult {
+    /// The newest request that it answers.
+    pub requested: Revision,
+    /// The node that sent it.
+    pub node: String,
+    /// `None` if it was delivered.
+    pub error: Option<String>,
 }
 
 /// Why deliveries fail.

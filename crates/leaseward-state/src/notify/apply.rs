@@ -7,7 +7,7 @@ use super::backlog::notify;
 use super::command::{NotifyCommand, Observation};
 use super::notification::{EventKind, Notification, shorten};
 use super::spec::ReceiverSpec;
-use super::{DeliveryFailure, Ongoing, Receiver, Receivers, Serial};
+use super::{DeliveryFailure, Ongoing, Receiver, Receivers, Serial, TestResult};
 use crate::audit::Action;
 use crate::command::{Outcome, Reply};
 use crate::event::{Event, RolloutChange};
@@ -84,6 +84,17 @@ pub(crate) fn apply_notify(state: &mut State, command: &NotifyCommand, events: &
             ongoing.remove_where(|_, _| all.is_empty());
             events.push(requested(name));
         }
+        NotifyCommand::Test { name } => {
+            let revision = state.revision();
+            edit_receiver(state, name)?.test_requested = Some(revision);
+        }
+        NotifyCommand::Tested { name, result, .. } => {
+            let receiver = edit_receiver(state, name)?;
+            receiver.test_requested.take_if(|requested| *requested <= result.requested);
+            if receiver.test.as_ref().map_or(receiver.created, |last| last.requested) < result.requested {
+                receiver.test = Some(TestResult { error: result.error.as_deref().map(shorten), ..result.clone() });
+            }
+        }
         NotifyCommand::Attempted { name, modified, number, error, .. } => {
             record_attempt(state, name, *modified, *number, error.as_deref())
                 .ok_or_else(|| Refusal::Outdated(format!("receiver/{name} or its backlog has changed")))?;
@@ -91,6 +102,10 @@ pub(crate) fn apply_notify(state: &mut State, command: &NotifyCommand, events: &
         NotifyCommand::Observed { changes, .. } => changes.iter().for_each(|change| observe(state, change)),
     }
     Ok(Reply::Done)
+}
+
+fn edit_receiver<'a>(state: &'a mut State, name: &ReceiverName) -> Result<&'a mut Receiver, Refusal> {
+    state.receivers.all.get_mut(name).map(Arc::make_mut).ok_or_else(|| not_found("receiver", name))
 }
 
 fn put_receiver(state: &mut State, name: &ReceiverName, spec: &ReceiverSpec) -> Result<u64, Refusal> {
@@ -130,7 +145,7 @@ fn record_attempt(
     let (next, now) = (state.next_delivery(name)?, state.now());
     // A number below the next one was dropped during its attempt.
     state.receiver(name).filter(|it| it.modified == modified && it.cursor < number && number <= next.number)?;
-    let receiver = Arc::make_mut(state.receivers.all.get_mut(name)?);
+    let receiver = edit_receiver(state, name).ok()?;
     if let Some(error) = error.filter(|_| !SafetyRule::NotifyRetry.is_disabled()) {
         let since = receiver.failure.as_ref().map_or(now, |failure| failure.since);
         receiver.failure = Some(DeliveryFailure { since, error: shorten(error) });

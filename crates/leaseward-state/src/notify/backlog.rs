@@ -36,6 +36,7 @@ pub(crate) fn notify_move(state: &mut State, server: &ServerName, from: &Machine
         Cause::Crashed => "crashed",
         Cause::NetworkLost => "network_lost",
         Cause::RolledBack => "rolled_back",
+        Cause::Started if is_shut_down(state, from) => "machine_stopped",
         Cause::Started
         | Cause::Moved
         | Cause::Restarted
@@ -49,6 +50,11 @@ pub(crate) fn notify_move(state: &mut State, server: &ServerName, from: &Machine
         state,
         Notification::new(kind, "server", server.as_str()).moved(from.as_str(), to.as_str()).because(failure),
     );
+}
+
+/// Returns whether a machine's agent is gone, or is handing over its servers, for which it declares no capacity.
+pub(crate) fn is_shut_down(state: &State, machine: &MachineName) -> bool {
+    state.machine(machine).is_some_and(|it| it.session.is_none() || it.profile.capacity == Some(0))
 }
 
 impl Receivers {

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::TestResult;
 use super::notification::Notification;
 use super::spec::ReceiverSpec;
 use crate::command::info::{CommandInfo, Proposer};
@@ -28,6 +29,20 @@ pub enum NotifyCommand {
         name: ReceiverName,
         /// The version that it must have.
         if_version: Option<u64>,
+    },
+    /// Asks the leader to send a sample once, apart from the backlog.
+    Test {
+        /// The receiver.
+        name: ReceiverName,
+    },
+    /// Records the result of a sample.
+    Tested {
+        /// The receiver.
+        name: ReceiverName,
+        /// The result.
+        result: TestResult,
+        /// The leader's term.
+        term: Term,
     },
     /// Records an attempt to deliver the oldest notification.
     Attempted {
@@ -66,7 +81,11 @@ impl Document for NotifyCommand {
     fn level(&self) -> u32 {
         match self {
             Self::Put { spec, .. } => spec.level(),
-            Self::Remove { .. } | Self::Attempted { .. } | Self::Observed { .. } => NOTIFICATIONS,
+            Self::Remove { .. }
+            | Self::Test { .. }
+            | Self::Tested { .. }
+            | Self::Attempted { .. }
+            | Self::Observed { .. } => NOTIFICATIONS,
         }
     }
 }
@@ -76,7 +95,10 @@ impl NotifyCommand {
         match self {
             Self::Put { name, .. } => Proposer::Operator.command("put_receiver").on("receiver", name.as_str()),
             Self::Remove { name, .. } => Proposer::Operator.command("remove_receiver").on("receiver", name.as_str()),
-            Self::Attempted { term, .. } => Proposer::Leader(*term).command("record_delivery"),
+            Self::Test { name } => Proposer::Operator.command("test_receiver").on("receiver", name.as_str()),
+            Self::Tested { term, .. } | Self::Attempted { term, .. } => {
+                Proposer::Leader(*term).command("record_delivery")
+            }
             Self::Observed { term, .. } => Proposer::Leader(*term).command("record_observations"),
         }
     }

@@ -15,7 +15,7 @@ pub struct Delivery {
     pub receiver: ReceiverName,
     /// Its spec.
     pub spec: Arc<ReceiverSpec>,
-    /// The position among this receiver's notifications, from 1.
+    /// The position among this receiver's notifications, from 1. A sample has 0.
     pub number: u64,
     /// How many notifications were dropped between the last delivered one and this one.
     pub dropped: u64,

@@ -49,6 +49,18 @@ pub struct ReceiverSpec {
     /// The CA certificates to trust, in PEM.
     #[serde(skip_serializing_if = "is_default")]
     pub ca: Option<String>,
+    /// A file on the leader that holds `url`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub url_file: Option<String>,
+    /// A file on the leader that holds `secret`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub secret_file: Option<String>,
+    /// A file on the leader that holds `bearer_token`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub bearer_token_file: Option<String>,
+    /// A file on the leader that holds `ca`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub ca_file: Option<String>,
     /// The time after which an attempt fails.
     #[serde(skip_serializing_if = "is_default")]
     pub timeout_ms: u64,
@@ -78,10 +90,17 @@ impl ReceiverSpec {
     /// # Errors
     /// The first rule that the spec breaks.
     pub fn validate(&self) -> Result<(), String> {
-        let texts =
-            || [&self.url, &self.secret, &self.bearer_token, &self.ca].into_iter().flatten().chain(&self.command);
+        let files = [&self.url_file, &self.secret_file, &self.bearer_token_file, &self.ca_file];
+        let has_url = self.url.is_some() || self.url_file.is_some();
+        let texts = || {
+            [&self.url, &self.secret, &self.bearer_token, &self.ca]
+                .into_iter()
+                .chain(files)
+                .flatten()
+                .chain(&self.command)
+        };
         let rules = [
-            (self.url.is_some() == self.command.is_empty(), "a receiver needs exactly one of `url` and `command`"),
+            (has_url == self.command.is_empty(), "a receiver needs exactly one of `url` and `command`"),
             (!texts().any(|text| text.contains('\0')), "a receiver's spec must not contain a NUL byte"),
             (
                 texts().map(|text| text.len() + 1).sum::<usize>() <= RECEIVER_BYTES_MAX,

@@ -18,7 +18,7 @@ use crate::lease::apply::{check_token, end_grant, grant_lease, put_lease};
 use crate::lease::{GrantEnd, LeaseState, Waiter};
 use crate::limits::SERVICES_MAX;
 use crate::name::{LeaseName, ServerName, ServiceName};
-use crate::notify::backlog::notify;
+use crate::notify::backlog::{is_shut_down, notify};
 use crate::notify::notification::{EventKind, Notification};
 use crate::record::stored::{DocRow, stored};
 use crate::refusal::{Refusal, check_version, not_found};
@@ -228,7 +228,8 @@ fn grant_service(state: &mut State, mut edit: Edit, to: &ServerName, events: &mu
         .filter(|_| is_inactive && !edit.guard.is_halted && state.service_candidates(&edit.service.spec).contains(to));
     let host = host.ok_or_else(|| edit.outdated())?.clone();
     rounds::promote(state, &mut edit, to)?;
-    if edit.service.recovering && edit.service.home != *to {
+    let left = state.server(&edit.service.home).and_then(|server| server.last_machine.as_ref());
+    if edit.service.home != *to && (edit.service.recovering || left.is_some_and(|it| is_shut_down(state, it))) {
         let failover = Notification::new(EventKind::Failover, "service", edit.name.as_str());
         notify(state, failover.moved(edit.service.home.as_str(), to.as_str()));
     }

@@ -15,6 +15,8 @@ use crate::command::{Outcome, Reply, ServerReport};
 use crate::event::Event;
 use crate::limits::{NAME_BYTES_MAX, SERVERS_MAX};
 use crate::name::{MachineName, ServerName};
+use crate::notify::backlog::notify;
+use crate::notify::notification::{EventKind, Notification};
 use crate::policy::Pause;
 use crate::record::stored::DocRow;
 use crate::refusal::Refusal;
@@ -194,7 +196,7 @@ pub(super) fn follow_report(
     report: &ServerReport,
     events: &mut Vec<Event>,
 ) {
-    let Some(Instance { status, .. }) = state.instance(name) else { return };
+    let Some(Instance { of, status, .. }) = state.instance(name) else { return };
     let is_failure = matches!(
         report,
         ServerReport::Crashed { .. } | ServerReport::NotStarted { .. } | ServerReport::Dead { failure: Some(_), .. }
@@ -202,6 +204,10 @@ pub(super) fn follow_report(
     if status.replaces == Some(token) && state.server(name).is_some_and(|it| it.assignment().is_none()) {
         renew(state, name, events);
     } else if status.is_on_trial && is_failure {
+        if !status.has_failed {
+            let halted = Notification::new(EventKind::RolloutHalted, "server", of.as_str());
+            notify(state, halted.because("instance_failed"));
+        }
         edit(state, name, |it| it.has_failed = true);
     }
 }
