@@ -26,6 +26,7 @@ pub mod internal {
     pub use crate::obstacle::Obstacles;
     pub use crate::placement::companions::companion_obstacle;
     pub use crate::plan::instances::{InstancePlanner, InstanceRollout, InstanceSet};
+    pub use crate::predict::rounds::foresee_rounds;
 }
 
 // Released paths of modules that live elsewhere.

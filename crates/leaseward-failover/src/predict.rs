@@ -4,6 +4,8 @@
 //! Invariant: durations are not guessed. They come from the last run in the event history or from a configured
 //! limit, and are omitted otherwise. The wait for fencing follows the planner's own rule.
 
+pub(crate) mod rounds;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 

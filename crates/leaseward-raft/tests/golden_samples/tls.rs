@@ -179,6 +179,7 @@ pub(crate) fn all_commands() -> Vec<Command> {
         instance_commands(),
         super::keys::commands(),
         vec![leaseward_state::internal::StopRun { timer: timers::name() }.into()],
+        vec![LeaseCommand::ReplaceMaxTtl { from_ms: 5, to_ms: 6 }.into()],
     ]
     .concat()
 }

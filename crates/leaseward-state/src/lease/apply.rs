@@ -307,6 +307,10 @@ fn position(waiters: &[Waiter], session: SessionId, holder: &str) -> Option<u32>
 pub(crate) fn apply_lease(state: &mut State, command: &LeaseCommand, events: &mut Vec<Event>) -> Outcome {
     match command {
         LeaseCommand::SetMaxTtl { ttl_ms } => set_max_ttl(state, *ttl_ms, events),
+        LeaseCommand::ReplaceMaxTtl { from_ms, .. } if *from_ms != state.max_ttl_ms() => {
+            Err(Refusal::Outdated("max_ttl was changed after it was read".into()))
+        }
+        LeaseCommand::ReplaceMaxTtl { to_ms, .. } => set_max_ttl(state, *to_ms, events),
         LeaseCommand::EndRestoreWait => Ok(end_restore_wait(state, events)),
     }
 }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::Document;
-use crate::feature::SAFEGUARDS;
+use crate::feature::{NOTIFICATIONS, SAFEGUARDS};
 use crate::name::LeaseName;
 use crate::token::SessionId;
 
@@ -40,12 +40,20 @@ pub enum LeaseCommand {
     },
     /// Ends the wait after a restore. The operator confirms that every earlier lease holder has stopped.
     EndRestoreWait,
+    /// As `SetMaxTtl`, but only if the limit is unchanged. A transaction may contain it.
+    ReplaceMaxTtl {
+        /// The current limit, in milliseconds.
+        from_ms: u64,
+        /// The new limit, in milliseconds.
+        to_ms: u64,
+    },
 }
 
 impl Document for LeaseCommand {
     fn level(&self) -> u32 {
         match self {
             Self::SetMaxTtl { .. } | Self::EndRestoreWait => SAFEGUARDS,
+            Self::ReplaceMaxTtl { .. } => NOTIFICATIONS,
         }
     }
 }
@@ -54,6 +62,7 @@ impl LeaseCommand {
     pub(crate) fn info(&self) -> CommandInfo<'_> {
         match self {
             Self::SetMaxTtl { .. } => Proposer::Operator.command("set_max_ttl"),
+            Self::ReplaceMaxTtl { .. } => Proposer::Operator.command("set_max_ttl").in_transactions(),
             Self::EndRestoreWait => Proposer::Operator.command("end_restore_wait"),
         }
     }

@@ -93,8 +93,12 @@ impl Document for NotifyCommand {
 impl NotifyCommand {
     pub(crate) fn info(&self) -> CommandInfo<'_> {
         match self {
-            Self::Put { name, .. } => Proposer::Operator.command("put_receiver").on("receiver", name.as_str()),
-            Self::Remove { name, .. } => Proposer::Operator.command("remove_receiver").on("receiver", name.as_str()),
+            Self::Put { name, .. } => {
+                Proposer::Operator.command("put_receiver").on("receiver", name.as_str()).in_transactions()
+            }
+            Self::Remove { name, .. } => {
+                Proposer::Operator.command("remove_receiver").on("receiver", name.as_str()).in_transactions()
+            }
             Self::Test { name } => Proposer::Operator.command("test_receiver").on("receiver", name.as_str()),
             Self::Tested { term, .. } | Self::Attempted { term, .. } => {
                 Proposer::Leader(*term).command("record_delivery")

@@ -70,3 +70,11 @@ fn agents_keep_their_own_leases_during_the_wait() {
     assert!(matches!(new.apply(acquire("config-drain/0", session, false)), Reply::Granted { .. }));
     assert!(matches!(new.apply(acquire("remote/no-machine", session, false)), Reply::Refused(_)));
 }
+
+#[test]
+fn limit_is_replaced_only_if_it_is_unchanged() {
+    let mut driver = Driver::new();
+    let from_ms = driver.state.max_ttl_ms();
+    assert_eq!(driver.apply(LeaseCommand::ReplaceMaxTtl { from_ms, to_ms: 5_000 }.into()), Reply::Done);
+    assert!(matches!(driver.apply(LeaseCommand::ReplaceMaxTtl { from_ms, to_ms: 6_000 }.into()), Reply::Refused(_)));
+}
