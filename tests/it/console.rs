@@ -3,6 +3,7 @@
 mod actions;
 mod failover;
 mod pages;
+mod sign_in;
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;

@@ -243,6 +243,12 @@ impl Api {
         self.ask(&Key::new(), method, route.as_str(), body, headers).await
     }
 
+    /// Returns the address that responded last, unless it is a UNIX socket.
+    pub(crate) fn last_tcp_address(&self) -> Option<&str> {
+        let last = self.target.api.get(self.first.load(Ordering::Relaxed));
+        last.map(String::as_str).filter(|address| !address.starts_with("unix:"))
+    }
+
     /// Returns whether the node that is asked first is on this machine.
     pub(crate) fn is_near(&self) -> bool {
         let first = self.target.api.get(self.first.load(Ordering::Relaxed));

@@ -154,6 +154,16 @@ pub(crate) enum Command {
     /// Exits with 1 if the cluster is degraded, and with 6 if it is down.
     #[command(after_help = "Examples:\n  leaseward status\n  leaseward status -o field=.leader")]
     Status,
+    /// Open the web console, signed in.
+    ///
+    /// Prints a link that works once, within 5 minutes, and opens it with $BROWSER or the desktop's browser. The browser
+    /// then has the rights of your token for up to 8 hours. On a node's local socket, it gets the operator role.
+    #[command(alias = "ui", after_help = "Examples:\n  leaseward console\n  leaseward console --no-open")]
+    Console {
+        /// Only print the link.
+        #[arg(long, aliases = ["no-browser", "print"])]
+        no_open: bool,
+    },
     /// Check this machine's clocks, disk and privileges.
     ///
     /// With --fence, test instead that servers are killed at their lease deadlines and, when run as root, that packets

@@ -3,6 +3,7 @@
 pub(crate) mod agent;
 pub(crate) mod backup;
 pub(crate) mod cert;
+pub(crate) mod console;
 pub(crate) mod context;
 pub(crate) mod dev;
 pub(crate) mod doctor;

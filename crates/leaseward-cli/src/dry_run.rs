@@ -86,6 +86,7 @@ fn acts(command: &Command) -> Option<&'static str> {
         | Command::Timer(_) | Command::Lease(_)
         | Command::Kv(_)
         | Command::Cert(_)
+        | Command::Console { .. }
         | Command::Server(_)
         | Command::Service(_)
         | Command::Machine(_)

@@ -184,6 +184,7 @@ async fn client(session: &Session, command: Command) -> Result<ExitCode, Diagnos
             commands::backup::create(&session.api, &session.output, &file, force).await.map(ok)
         }
         Command::Cert(cert) => commands::cert::run(session, cert).await.map(ok),
+        Command::Console { no_open } => commands::console::run(session, no_open).await.map(ok),
         Command::Token(token) => commands::token::run(session, token).await.map(ok),
         Command::Node(node) => commands::node::run(session, node).await.map(ok),
         Command::Config(config) => config::commands::run(session, config).await.map(ExitCode::from),

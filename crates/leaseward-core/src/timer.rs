@@ -219,7 +219,7 @@ impl TimerRequest {
     /// # Errors
     /// See [`TimerRequest`]. `LW0107` below feature level 26.
     pub async fn stop_run(&self) -> Result<bool> {
-        Ok(self.write(|timer| StopRun { timer }).await? != Reply::Done)
+        Ok(self.write(|timer| StopRun { timer, run: None }).await? != Reply::Done)
     }
 
     /// Stops scheduled runs and their retries. Overdue runs are recorded as skipped. An attempt in progress continues.

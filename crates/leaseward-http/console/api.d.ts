@@ -53,7 +53,7 @@ declare namespace Api {
   }
   interface Timer {
     name: string; state: string; waiting_for: string | null; workers: number; next_runs: string[];
-    running: Attempt | null; last: Attempt | null;
+    requested: string | null; running: Attempt | null; last: Attempt | null;
     spec: { cron?: string; time_zone?: string; every?: string; command?: string[] };
   }
   interface Node {
@@ -86,7 +86,10 @@ declare namespace Api {
     id: string; phase: string; sentence: string; steps: { at: string; text: string }[];
     waits: { server: string; why: string }[];
   }
-  interface ConfigSet { version: number; members: number; rollout?: { halted?: string | null } | null }
+  interface Rollout {
+    version: number; base: number; members: number; released: string[]; failed: string[]; halted?: string;
+  }
+  interface ConfigSet { version: number; members: number; rollout?: Rollout | null }
   interface Member {
     machine: string; phase: string; applied: number; version?: number; connected: boolean; pinned?: boolean;
     paths?: string[]; why?: string;

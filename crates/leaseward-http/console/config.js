@@ -1,7 +1,7 @@
 // @ts-check
 // Config sets: all of them, and one with its members as they are now.
 
-import { rollBack } from "./actions/sets.js";
+import { rollBack, rolloutActions } from "./actions/sets.js";
 import { choose } from "./address.js";
 import { h, pressed, same } from "./dom.js";
 import { story } from "./events.js";
@@ -87,7 +87,8 @@ function rolling(name, rollout) {
     rolloutState(rollout), ` v${rollout.version}, from ${rollout.base > 0 ? `v${rollout.base}` : "nothing"}: `, share(rollout.released.length, rollout.members),
     rollout.failed.length > 0 && [" · rejected by ", links("machine", rollout.failed)],
     rollout.lost?.length > 0 && [" · blocked by ", links("machine", rollout.lost), ", lost during the rollout"],
-    rollout.halted && [h("div", {}, rollout.halted), same(`leaseward config rollout ${quoted(name)} resume`, "resume"), rollout.base > 0 && same(`leaseward config rollout ${quoted(name)} abort`, "⚠ destructive: roll back")]);
+    rollout.halted && h("div", {}, rollout.halted),
+    h("div", { class: "actions" }, rolloutActions(name, rollout)));
 }
 
 /** @param {string} name @param {any} members @param {URLSearchParams} chosen */

@@ -4,7 +4,7 @@
 // Must stay true: every page has an address of its own; a page that is not looked at asks nothing; what is shown is what a
 // voter said, with its revision, and it is said when none is heard.
 
-import { loadIdentity } from "./actions/identity.js";
+import { loadIdentity, signIn } from "./actions/identity.js";
 import { configs, one } from "./config.js";
 import { difference } from "./difference.js";
 import { h, same, show } from "./dom.js";
@@ -20,6 +20,7 @@ import { machinePage, machinesPage } from "./pages/machines.js";
 import { serverPage, serversPage, servicePage } from "./pages/servers.js";
 import { timerPage, timersPage } from "./pages/timers.js";
 import { whatIfPage } from "./pages/whatif.js";
+import { messageOf } from "./read.js";
 import { operation, strip } from "./running.js";
 import { watchStaleness } from "./ui/stale.js";
 import { Missing, Unknown, listen, moved, note, useToken } from "./voter.js";
@@ -57,6 +58,8 @@ const PAGES = [
   [/^#\/failover\/([^/]+)\/(\d+)$/, incidentPage],
 ];
 
+const SIGN_IN = "#/sign-in/";
+
 let turn = 0;
 let shownPath = "";
 
@@ -70,7 +73,8 @@ function whoAsks() {
   input.addEventListener("keydown", (event) => event.key === "Enter" && use());
   return [
     h("h1", {}, "Sign in"),
-    h("p", {}, "This cluster requires an access token. The token is kept in this tab until you close it."),
+    same("leaseward console", "get a sign-in link with"),
+    h("p", {}, "Or paste an access token. It is kept in this tab until you close it."),
     h("p", {}, h("label", { for: "token" }, "Token "), input, " ", h("button", { type: "button", onclick: use }, "sign in")),
     same("leaseward token create NAME --role viewer", "an administrator can create one with"),
   ];
@@ -80,6 +84,15 @@ async function go() {
   const mine = (turn += 1);
   const page = /** @type {HTMLElement} */ (document.getElementById("page"));
   const [path, query] = location.hash.split("?", 2);
+  if (path.startsWith(SIGN_IN)) {
+    history.replaceState(null, "", "#/");
+    shownPath = "";
+    page.replaceChildren(h("p", { class: "dim" }, "Signing in…"));
+    await signIn(path.slice(SIGN_IN.length)).then(again, (error) => {
+      if (mine === turn) page.replaceChildren(h("p", { class: "notice bad" }, messageOf(error)), ...whoAsks());
+    });
+    return;
+  }
   const found = PAGES.map(([pattern, render]) => ({ parts: pattern.exec(path), render })).find(({ parts }) => parts);
   if (!found?.parts) {
     location.replace("#/overview");

@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - While any token exists, only health probes, the console's files and the OpenAPI document are served without one.
+//!   A console link is checked by its own route.
 //! - `Api::commit` authorizes each command again, whichever route produced it, and so does the state machine.
 //! - The recorded author of a change includes the name of the caller's token.
 //! - A request, and the stream of its response, end when the caller loses access.
@@ -21,8 +22,9 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use leaseward_raft::net::origin::Origin;
 use leaseward_raft::tls::tokens::{self, Bearer};
-use leaseward_state::access::{AccessToken, Permission, Role};
+use leaseward_state::access::{AccessToken, Credential, Permission, Role};
 use leaseward_state::config::Digest;
+use leaseward_state::internal::SignInSecret;
 use leaseward_state::{Code, SetName, State as ClusterState, TokenName, UnixMillis};
 use tokio::time::timeout;
 
@@ -68,12 +70,12 @@ pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Ne
         }
         _ => {}
     }
-    let Some(need) = need(request.method(), request.uri().path()) else { return next.run(request).await };
     if !request.method().is_safe()
         && let Err(fault) = of_no_other_page(request.headers())
     {
         return fault.into_response();
     }
+    let Some(need) = need(request.method(), request.uri().path()) else { return next.run(request).await };
     // A stale backup is for when no leader is left to ask.
     let is_stale_backup = request.uri().path() == "/v1/backup"
         && request.uri().query().is_some_and(|query| query.split('&').any(|pair| pair == "consistency=stale"));
@@ -136,7 +138,7 @@ fn check_tokenless(api: &Api, request: &mut Request, need: &Permission) -> Resul
         by: String::new(),
         made: UnixMillis(0),
     };
-    let caller = Caller { name: String::new(), token: Arc::new(token), origin: Some(origin) };
+    let caller = Caller { name: String::new(), token: Arc::new(token), origin: Some(origin), sign_in: None };
     caller.may(need)?;
     request.extensions_mut().insert(caller);
     Ok(())
@@ -217,6 +219,8 @@ pub(crate) fn need(method: &Method, path: &str) -> Option<Permission> {
         (true, _) => Permission::Look,
         // `kv/request.rs` checks the keys.
         (false, "kv") if matches!(name, "key" | "keys") => Permission::Look,
+        (false, "console") if path == "/v1/console/sign-in" => return None,
+        (false, "console") => Permission::Look,
         (false, "nodes") => Permission::Administer,
         (false, "cluster") if name != "transfer-leader" => Permission::Administer,
         (false, "blobs") => Permission::PublishSome,
@@ -242,8 +246,13 @@ fn bearer(state: &ClusterState, headers: &HeaderMap, now: UnixMillis) -> Result<
     let bearer = token
         .and_then(Bearer::parse)
         .ok_or_else(|| unknown("`Authorization` must be `Bearer` followed by a token from `leaseward token create`"))?;
+    if let Credential::Token(secret) = bearer.credential()
+        && let Some(caller) = Caller::signed_in(state, &bearer.name, SignInSecret::Browser(secret), now)
+    {
+        return Ok(caller);
+    }
     let found = bearer.verify(state.access(), now).map_err(|error| unknown(&error.why))?;
-    Ok(Caller { name: bearer.name.to_string(), token: Arc::new(found.clone()), origin: None })
+    Ok(Caller { name: bearer.name.to_string(), token: Arc::new(found.clone()), origin: None, sign_in: None })
 }
 
 #[cfg(test)]

@@ -162,7 +162,11 @@ pub fn can_be_tried(path: &str) -> bool {
 /// Returns whether this node supports `dry_run` for a write to this path.
 pub(crate) fn accepts_dry_run(path: &str) -> bool {
     let parts: Vec<_> = path.split('/').collect();
-    can_be_tried(path) || matches!(parts[..], ["", "v1", "configs", _, "rollback"] | ["", "v1", "timers", _, "run"])
+    can_be_tried(path)
+        || matches!(
+            parts[..],
+            ["", "v1", "configs", _, "rollback" | "rollout"] | ["", "v1", "timers", _, "run" | "stop"]
+        )
 }
 
 /// The query of a route that accepts only the common parameters.

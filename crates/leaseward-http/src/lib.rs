@@ -75,6 +75,7 @@ pub mod internal {
     pub use crate::listener::embedded::serve_beside;
     pub use crate::model::machine::DrainMachine;
     pub use crate::model::problem::{ProblemBody, Reason};
+    pub use crate::model::sign_in::{ConsoleLink, ConsoleSignIn, CreateConsoleLink};
     pub use crate::server::model::{Server, ServerList};
     pub use crate::server::spec::ServerFile;
     pub use crate::service::model::{ReplicaPhase, Service, ServiceList, ServiceReplica};

@@ -22,6 +22,7 @@ pub mod number;
 mod operation;
 mod policy;
 pub(crate) mod problem;
+pub(crate) mod sign_in;
 mod text;
 mod tls;
 #[doc(hidden)]

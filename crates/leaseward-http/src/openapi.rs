@@ -50,6 +50,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .merge(routes::tls::routes())
         .merge(routes::join_tokens::routes())
         .merge(routes::tokens::routes())
+        .merge(routes::sign_in::routes())
         .merge(routes::transaction::routes())
         .merge(routes::health::routes())
 }
@@ -98,7 +99,7 @@ fn complete(method: &str, path: &str, operation: &mut Map<String, Value>) {
     let id = names::operation_id(method, path, handler);
     operation.insert("operationId".into(), id.into());
     operation.insert("tags".into(), json!([names::tag(path)]));
-    let is_public = method == "get" && need(&Method::GET, path).is_none();
+    let is_public = need(&if method == "get" { Method::GET } else { Method::POST }, path).is_none();
     operation.insert("security".into(), if is_public { json!([]) } else { json!([{ "bearer": [] }]) });
     if let Some(body) = operation.get_mut("requestBody") {
         bodies::complete_request(body);

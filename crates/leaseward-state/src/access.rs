@@ -10,6 +10,7 @@
 
 pub(crate) mod apply;
 pub(crate) mod command;
+pub(crate) mod sign_in;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -269,6 +270,7 @@ document! {
 pub(crate) struct AccessTokens {
     current: Single<Access>,
     keys: Table<TokenName, Arc<KeyRoles>>,
+    sign_ins: Table<TokenName, Arc<sign_in::SignIns>>,
 }
 
 #[cfg(test)]

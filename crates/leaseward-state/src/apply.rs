@@ -7,7 +7,7 @@ pub mod feature;
 use std::collections::BTreeSet;
 
 use crate::access::Permission;
-use crate::access::apply::{change_token, create_key_token};
+use crate::access::apply::{apply_sign_in, change_token, create_key_token};
 use crate::audit::Principal;
 use crate::audit::apply::record_audit;
 use crate::command::info::{CommandInfo, Proposer};
@@ -146,7 +146,8 @@ fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<E
             NamedCommand::Rearrange(command) => rearrange(state, command, events),
             NamedCommand::Replica(command) => apply_replica(state, command, events),
             NamedCommand::Lease(command) => apply_lease(state, command, events),
-            NamedCommand::StopRun(command) => stop_run(state, &command.timer),
+            NamedCommand::SignIn(command) => apply_sign_in(state, command, events),
+            NamedCommand::StopRun(command) => stop_run(state, &command.timer, command.run),
             NamedCommand::Kv(command) => apply_kv(state, command),
             NamedCommand::KeyToken(command) => create_key_token(state, command, events),
             NamedCommand::Notify(command) => apply_notify(state, command, events),

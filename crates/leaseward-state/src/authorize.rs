@@ -7,6 +7,7 @@
 //! - A command takes effect only if its caller's credential is valid when the command is applied.
 
 use crate::access::command::CreateKeyToken;
+use crate::access::sign_in::SignInCommand;
 use crate::access::{Credential, Permission};
 use crate::audit::Principal;
 use crate::command::Command;
@@ -44,6 +45,9 @@ impl State {
             None => denied("the token was revoked"),
             Some(token) if token.is_over(now) => denied("the token has expired"),
             Some(_) if matches!(principal, Principal::Program(_)) => Ok(()),
+            Some(_) if SignInCommand::of(command).is_some_and(|it| principal.token() != Some(&it.token)) => {
+                denied("a token signs in only as itself")
+            }
             Some(_) if self.key_access_of(principal).judge(command) == Some(true) => Ok(()),
             Some(token) if self.needs(command).iter().all(|need| token.may(need)) => {
                 self.check_owner(principal, command)
@@ -264,6 +268,7 @@ impl State {
             }
             Command::Withdraw { lease, .. } | Command::Release { lease, .. } => vec![Permission::Hold(lease.clone())],
             Command::EndSession { session } => self.needs_to_use(*session),
+            Command::Named(_) if SignInCommand::of(command).is_some() => vec![Permission::Look],
             Command::Publish { sets, .. } => sets.iter().map(|it| Permission::Publish(it.set.clone())).collect(),
             Command::SteerRollout { set, .. } | Command::Resync { set, .. } => vec![Permission::Publish(set.clone())],
             Command::ChangeToken { .. } | Command::Tls(_) | Command::As { .. } | Command::Authorized { .. } => {

@@ -1,6 +1,8 @@
 //! Unstable: items that only Leaseward's other crates need. They may change in any release.
 
+pub use crate::access::apply::signed_in;
 pub use crate::access::command::{CreateKeyToken, KEYS_ROLE};
+pub use crate::access::sign_in::{SignInCommand, SignInSecret, SignInStep};
 pub use crate::code::{CodedError, is_temporary_rejection};
 pub use crate::command::named::{create_token, is_key_traffic};
 pub use crate::config::extension::SetExtension;

@@ -36,6 +36,15 @@ pub const SERVERS_MAX: usize = 10_000;
 /// Access tokens: they are one record.
 pub const ACCESS_TOKENS_MAX: usize = 1_000;
 
+/// The life of a console link: enough to copy it and to check the node's certificate.
+pub(crate) const SIGN_IN_LINK_MS: u64 = 5 * 60 * 1000;
+
+/// The life of a console sign-in: a working day.
+pub(crate) const SIGN_IN_MS: u64 = 8 * 60 * 60 * 1000;
+
+/// Sign-ins of one token, and its links within [`SIGN_IN_LINK_MS`]. A viewer must not flood the state or the audit log.
+pub(crate) const SIGN_INS_MAX: usize = 32;
+
 /// Roles of one access token.
 pub const ROLES_MAX: usize = 32;
 

@@ -7,7 +7,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 mod model {
-    pub(super) use leaseward_http::internal::{DrainMachine, KvBatch, KvFinish, KvPut, KvQuota};
+    pub(super) use leaseward_http::internal::{
+        ConsoleSignIn, CreateConsoleLink, DrainMachine, KvBatch, KvFinish, KvPut, KvQuota,
+    };
     pub(super) use leaseward_http::model::*;
 }
 
@@ -39,6 +41,8 @@ pub const BODIES: &[Body] = bodies! {
     BeginPause: r#"{"reason":"disk","for":"10m"}"#;
     ChangeFiles: r#"{"parent":1,"changes":[{"path":"a/b","content":"x","mode":"600"},{"path":"c","base64":"AAE="},{"path":"d","target":"c"},{"path":"e","remove":true},{"path":"f","blob":{"digest":"00","size":7}}]}"#;
     ConfirmDead: r#"{"confirm":"alfa","by":"me"}"#;
+    ConsoleSignIn: r#"{"code":"00.admin"}"#;
+    CreateConsoleLink: r#"{"secret_hash":"00"}"#;
     Cordon: r#"{"reason":"disk","for":"10m","quarantine":true}"#;
     DrainMachine: r#"{"reason":"disk","for":"10m","deadline":"5m"}"#;
     KvBatch: r#"{"keys":[{"key":"YQ==","value":"","create_revision":"2","mod_revision":"5","version":"3","lease":"7"}],"leases":[{"id":"7","ttl_seconds":30}]}"#;

@@ -3,6 +3,7 @@
 use std::fs;
 
 use leaseward_tests::{Lab, Plan};
+use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::{define, publish, sign_in, start};
@@ -58,6 +59,9 @@ async fn servers_are_moved_stopped_started_and_drained_only_as_confirmed() {
 
     act(lab, browser, "Fail back server/pay", &["pay moves from m2 to m1"], "● done").await;
     assert_eq!(story.machine().await, 0);
+    let token = story.server().await["token"].clone();
+    act(lab, browser, "Restart server/pay", &["⚠ Destructive", "pay restarts on m1"], "● done").await;
+    assert_ne!(story.phase("running").await["token"], token);
     act(lab, browser, "Stop server/pay", &["⚠ Destructive", "pay stops on m1"], "● done").await;
     assert_eq!(story.server().await["phase"], "stopped");
     let started = act(lab, browser, "Start server/pay", &["pay starts on m1"], "● done").await;
@@ -157,4 +161,62 @@ async fn only_a_publisher_of_the_set_can_roll_it_back() {
     browser.click(&lab, "sign-out").await;
     browser.until(&lab, &["Sign in"]).await;
     browser.assert_no_errors(&["status of 40", "net::ERR_"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_shown_run_or_rollout_is_stopped_resumed_or_aborted() {
+    let Some((story, mut browser)) = start().await else { return };
+    let (lab, browser) = (&story.lab, &mut browser);
+    define(lab, "timers/job", json!({ "every": "1s", "command": ["sleep", "1000"] })).await;
+    let run_after = async |earlier: &str| {
+        let other = async |lab: &Lab| {
+            let running = field(lab, "/v1/timers/job", "running").await;
+            running["run_id"].as_str().filter(|id| *id != earlier).map(str::to_owned)
+        };
+        lab.until_some("another run", other).await
+    };
+    let first = run_after("").await;
+    browser.open("#/timer/job");
+    browser.click(lab, "Stop run timer/job").await;
+    browser.until(lab, &[&format!("Stops run {first}")]).await;
+    lab.works(&["timer", "stop", "job", "--run", &first]);
+    let second = run_after(&first).await;
+    browser.click(lab, "confirm").await;
+    browser.until(lab, &["Nothing was done", "has already ended", &second]).await;
+    browser.click(lab, "close").await;
+    lab.works(&["timer", "stop", "job", "--run", &first]);
+    lab.works(&["timer", "run", "job", "--no-wait"]);
+    let requested = field(lab, "/v1/timers/job", "requested").await;
+    lab.works(&["timer", "stop", "job", "--run", requested.as_str().unwrap()]);
+    assert_eq!(field(lab, "/v1/timers/job", "requested").await, Value::Null);
+    assert!(matches!(lab.call(Method::POST, "/v1/timers/job/stop?run=other@manual-1", None).await, Some((422, _))));
+    assert_eq!(run_after("").await, second);
+    act(lab, browser, "Stop run timer/job", &[&format!("Stops run {second}")], "● done").await;
+    let last = field(lab, "/v1/timers/job", "last").await;
+    assert_eq!((&last["run_id"], &last["result"]), (&json!(second), &json!("stopped")));
+
+    let release = |text: &str| publish(lab, "app", &[("app.conf", 0o644, text)], &[]);
+    let live = || [0, 1, 2].map(|machine| fs::read_to_string(lab.set_dir(machine, "app").join("app.conf")).unwrap());
+    release("one");
+    lab.works(&["wait", "config/app=synced"]);
+    lab.works(&["config", "policy", "app", "rollout.canaries=1", "rollout.bake=1h"]);
+    release("two");
+    browser.open("#/config/app");
+    browser.click(lab, "Abort rollout of config/app v2").await;
+    browser.until(lab, &["the content of v1 as v3"]).await;
+    release("three");
+    browser.click(lab, "confirm").await;
+    browser.until(lab, &["Nothing was done. LW0412"]).await;
+    browser.click(lab, "close").await;
+    act(lab, browser, "Abort rollout of config/app v3", &["the content of v1 as v4"], "● done").await;
+    assert_eq!(live(), ["one"; 3]);
+
+    release("five");
+    lab.works(&["config", "rollout", "app", "halt"]);
+    lab.works(&["config", "policy", "app", "rollout.bake=0s"]);
+    browser.until(lab, &["halted by"]).await;
+    browser.pictures("rollout");
+    act(lab, browser, "Resume rollout of config/app v5", &["Continues to release v5"], "● done").await;
+    assert_eq!(live(), ["five"; 3]);
+    browser.assert_no_errors(&["status of 412"]);
 }

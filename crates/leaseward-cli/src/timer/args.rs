@@ -45,6 +45,9 @@ pub(crate) enum TimerCommand {
     Stop {
         /// Name of the timer.
         name: String,
+        /// Stop only the run with this ID, and nothing if it has ended.
+        #[arg(long, value_name = "ID")]
+        run: Option<String>,
     },
     /// Stop scheduled runs. An attempt in progress continues.
     #[command(after_help = "Examples:\n  leaseward timer pause report\n  leaseward timer pause report --dry-run")]

@@ -37,7 +37,7 @@ pub(crate) async fn run(session: &Session, command: TimerCommand) -> Result<(), 
         TimerCommand::History { name } => watch(session, async || history(session, &name).await).await?,
         TimerCommand::Apply { files } => apply(session, &files).await?,
         TimerCommand::Run { name } => run_now(session, &name).await?,
-        TimerCommand::Stop { name } => stop(session, &name).await?,
+        TimerCommand::Stop { name, run } => stop(session, &name, run.as_deref()).await?,
         TimerCommand::Pause { name } => {
             let _: Timer = api.call(Method::POST, Route::timer(&name)?.then("pause"), NO_BODY).await?;
             note!("✓ {name} paused");
@@ -191,9 +191,14 @@ async fn last_attempt(session: &Session, name: &str, id: &str) -> Result<Option<
     Ok(history.items.into_iter().rfind(|entry| entry.run_id == id))
 }
 
-async fn stop(session: &Session, name: &str) -> Result<(), Diagnostic> {
-    let stopped: StoppedRun = session.api.call(Method::POST, Route::timer(name)?.then("stop"), NO_BODY).await?;
+async fn stop(session: &Session, name: &str, run: Option<&str>) -> Result<(), Diagnostic> {
+    let mut route = Route::timer(name)?.then("stop");
+    if let Some(id) = run {
+        route = route.with("run", id);
+    }
+    let stopped: StoppedRun = session.api.call(Method::POST, route, NO_BODY).await?;
     match &stopped.run_id {
+        None if run.is_some() => note!("that run of {name} is not in progress, so nothing was stopped"),
         None => note!("{name} has no run to stop; `leaseward timer pause {name}` stops its schedule"),
         Some(id) if session.global.no_wait => note!("{id} is stopping"),
         Some(id) => await_stop(session, name, id).await?,

@@ -3,6 +3,10 @@
 import { h, show } from "../dom.js";
 import { read } from "../read.js";
 import { hasToken, useToken } from "../voter.js";
+import { post } from "./request.js";
+
+/** Without a leader, the cluster cannot end a sign-in. The tab then only discards its token. */
+const SIGN_OUT_MS = 3000;
 
 /** @type {Api.Identity} */
 let current = { token: null, roles: [], may_read_logs: false };
@@ -23,9 +27,22 @@ export async function loadIdentity() {
   }
 }
 
-/** @returns {void} */
-function signOut() {
+/**
+ * Redeems the link from `leaseward console`.
+ * @param {string} code
+ * @returns {Promise<void>}
+ */
+export async function signIn(code) {
+  /** @type {{ token: string }} */
+  const { token } = await post({ path: "/v1/console/sign-in", body: { code } });
+  useToken(token);
+}
+
+/** @returns {Promise<void>} */
+async function signOut() {
+  const ended = post({ path: "/v1/console/sign-out" }).catch(() => null);
   useToken("");
+  await Promise.race([ended, new Promise((done) => setTimeout(done, SIGN_OUT_MS))]);
   location.reload();
 }
 

@@ -35,6 +35,10 @@ export function serverActions(server, machines) {
   const isPlaced = isWanted && server.machine !== null && !server.spec.with?.startsWith("service/") && !server.instance_of;
   return [
     (!isWanted || server.phase === "failed") && actionButton({ verb: "Start", subject, plan: () => plan("start") }),
+    isWanted && (server.machine !== null || Boolean(server.instances?.length)) && actionButton({
+      verb: "Restart", subject, plan: () => plan("restart"),
+      danger: server.instances ? "The instances restart one at a time, and their clients lose their connections." : danger,
+    }),
     isPlaced && choices.length > 0 && actionButton({
       verb: "Move", subject, danger, input: { label: "to machine", choices },
       plan: (to) => plan("move", `?${new URLSearchParams({ to })}`, ` --to ${quoted(to)}`),

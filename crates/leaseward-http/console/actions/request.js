@@ -28,7 +28,7 @@ export async function post({ path, body, version }, key) {
     // Under the page's `no-referrer`, a browser may send `Origin: null`, which the API refuses.
     referrerPolicy: "same-origin",
   });
-  if (response.ok) return response.json();
+  if (response.ok) return response.status === 204 ? /** @type {T} */ (null) : response.json();
   /** @type {{ code?: string, detail?: string, hint?: string }} */
   const problem = await response.json().catch(() => ({}));
   const message = `${problem.code ?? response.status}: ${problem.detail ?? response.statusText}`;

@@ -48,15 +48,49 @@ export function rollBack(set, to) {
 }
 
 /**
+ * The buttons name the version that the page shows, so they never steer a later rollout.
+ * @param {string} set
+ * @param {Api.Rollout} shown
+ * @returns {Content[]}
+ */
+export function rolloutActions(set, { version, base, halted }) {
+  const [path, subject] = [pathOf("configs", set), `rollout of config/${set} v${version}`];
+  const plan = async (/** @type {string} */ action, /** @type {(now: Api.Rollout) => Content} */ describe) => {
+    const write = { path: `${path}/rollout`, body: { action, by: "console" }, version };
+    await dryRun(write);
+    /** @type {Api.ConfigSet} */
+    const { rollout: now } = await ask(path, 0);
+    if (now?.version !== version) throw new Error(`The ${subject} has ended.`);
+    const progress = (/** @type {Api.ConfigSet} */ after) => rollout(path, after.version, action === "resume" ? now.failed : []);
+    return { content: describe(now), command: `leaseward config rollout ${quoted(set)} ${action}`, write, progress };
+  };
+  return [
+    halted && actionButton({
+      verb: "Resume", subject, set,
+      plan: () => plan("resume", (now) => [
+        h("p", {}, `Continues to release v${version}, which has reached ${now.released.length} of ${now.members} members.`),
+        now.failed.length > 0 && [h("p", {}, "Skips these failed members:"), shortList(now.failed)],
+      ]),
+    }),
+    base > 0 && actionButton({
+      verb: "Abort", subject, set, danger: `The members that have v${version} replace their files, and run the set's reload hook.`,
+      plan: () => plan("abort", () => h("p", {}, `Publishes the content of v${base} as v${version + 1}.`)),
+    }),
+  ];
+}
+
+/**
  * @param {string} path
  * @param {number} version
+ * @param {string[]} [ignored] members that the rollout does not wait for
  * @returns {Promise<import("./dialog.js").Progress>}
  */
-async function rollout(path, version) {
+async function rollout(path, version, ignored = []) {
   /** @type {[Api.ConfigSet, Api.List<Api.Member>]} */
   const [set, { items }] = await Promise.all([ask(path, 0), all(`${path}/members?consistency=stale`)]);
   const behind = items.filter((member) => member.applied !== version || member.phase !== "applied");
-  const awaited = behind.filter((member) => member.connected && !member.pinned && member.phase !== "disabled");
+  const awaited = behind.filter((member) => member.connected && !member.pinned && member.phase !== "disabled")
+    .filter((member) => !ignored.includes(member.machine));
   const content = [
     h("p", {}, `v${version} is applied on `, share(items.length - behind.length, items.length)),
     set.rollout?.halted && h("p", { class: "notice bad" }, `The rollout is halted: ${set.rollout.halted}`),

@@ -1,6 +1,6 @@
 // Timers: the list, and the page of each.
 
-import { runTimer } from "../actions/run-timer.js";
+import { runTimer, stopRun } from "../actions/run-timer.js";
 import { h, same } from "../dom.js";
 import { explain, pathOf, read, readAll } from "../read.js";
 import { explanation, heading, properties, recent, spec } from "../ui/detail.js";
@@ -53,7 +53,7 @@ export async function timerPage([name]) {
   ]);
   const hasFailed = timer.last !== null && moodOf(timer.last.result) === "bad";
   return [
-    heading(`timer/${name}`, status(timer.state), runTimer(name)),
+    heading(`timer/${name}`, status(timer.state), runTimer(name), stopRun(timer)),
     properties({
       schedule: schedule(timer),
       "next runs": timer.next_runs.slice(0, 3).map((at) => h("div", {}, time(at))),

@@ -6,8 +6,8 @@ use leaseward_raft::net::origin::Origin;
 use leaseward_state::access::{AccessToken, Permission, Role};
 use leaseward_state::audit::Principal;
 use leaseward_state::config::rollout::Pin;
-use leaseward_state::internal::CreateKeyToken;
-use leaseward_state::{Code, Command, SessionId, State as ClusterState, TokenName};
+use leaseward_state::internal::{CreateKeyToken, SignInSecret, signed_in};
+use leaseward_state::{Code, Command, SessionId, State as ClusterState, TokenName, UnixMillis};
 
 use crate::problem;
 use crate::response::Fault;
@@ -19,9 +19,21 @@ pub(crate) struct Caller {
     pub(super) token: Arc<AccessToken>,
     /// Of an unprivileged user without a token.
     pub(super) origin: Option<Arc<Origin>>,
+    /// The console sign-in that it presented in place of the token's own secret.
+    pub(crate) sign_in: Option<SignInSecret>,
 }
 
 impl Caller {
+    pub(crate) fn signed_in(
+        state: &ClusterState,
+        name: &TokenName,
+        secret: SignInSecret,
+        now: UnixMillis,
+    ) -> Option<Self> {
+        let token = Arc::new(signed_in(state, name, secret, now)?);
+        Some(Self { name: name.to_string(), token, origin: None, sign_in: Some(secret) })
+    }
+
     pub(crate) fn name(&self) -> &str {
         &self.name
     }

@@ -1,4 +1,5 @@
-//! Ends a request when its caller loses access: its token is revoked or expires, or the cluster gets its first token.
+//! Ends a request when its caller loses access: its token is revoked or expires, it signs out, or the cluster gets
+//! its first token.
 
 use std::error::Error;
 use std::future::pending;
@@ -14,6 +15,7 @@ use futures_util::StreamExt;
 use futures_util::stream::unfold;
 use http_body_util::LengthLimitError;
 use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_state::internal::signed_in;
 use leaseward_state::{Code, Revision};
 use tokio::time::sleep;
 
@@ -33,7 +35,7 @@ pub(super) async fn while_allowed(
 ) -> Response {
     let (is_read, mut lost) = (request.method().is_safe(), Box::pin(access_lost(api, caller, since)));
     // Such a request can take its own caller's access away, and must still report that it succeeded.
-    if !is_read && request.uri().path().starts_with("/v1/tokens/") {
+    if !is_read && (request.uri().path().starts_with("/v1/tokens/") || request.uri().path() == "/v1/console/sign-out") {
         return after_the_body(request, next, lost).await;
     }
     let response = tokio::select! {
@@ -92,6 +94,7 @@ fn access_lost(
 ) -> impl Future<Output = &'static str> + Send + use<> {
     let mut published = api.replica.published();
     let token = caller.and_then(Caller::token).map(|(name, token)| (name, token.hash, token.until));
+    let sign_in = caller.and_then(|caller| caller.sign_in);
     async move {
         let expired = async {
             match token.as_ref().and_then(|(.., until)| *until) {
@@ -102,7 +105,10 @@ fn access_lost(
         let changed = async {
             let lost = published.wait_for(|published| match (&token, published.state.access()) {
                 _ if published.state.revision() < since => false,
-                (Some((name, hash, _)), access) => access.tokens.get(name).is_none_or(|now| now.hash != *hash),
+                (Some((name, hash, _)), access) => match sign_in {
+                    Some(secret) => signed_in(&published.state, name, secret, published.state.now()).is_none(),
+                    None => access.tokens.get(name).is_none_or(|now| now.hash != *hash),
+                },
                 (None, access) => access.is_on(),
             });
             // A node that stops ends its requests by itself.

@@ -3,7 +3,7 @@
 //! Invariant: generated clients name their modules and functions after these, so released names do not change.
 
 /// Derived IDs that read badly, and their replacements.
-const RENAMED: [(&str, &str); 16] = [
+const RENAMED: [(&str, &str); 17] = [
     ("changes_config", "change_config_files"),
     ("confirm_dead_machine", "confirm_machine_dead"),
     ("finish_upgrade_cluster", "finish_upgrade"),
@@ -11,6 +11,7 @@ const RENAMED: [(&str, &str); 16] = [
     ("get_health_server", "get_server_health"),
     ("imports_kv", "begin_kv_import"),
     ("keepalive_leases", "keep_lease_alive"),
+    ("links_console", "create_console_link"),
     ("missing_blobs", "find_missing_blobs"),
     ("open_sessions", "open_session"),
     ("parts_blobs", "get_blob_parts"),

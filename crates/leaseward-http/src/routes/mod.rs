@@ -12,6 +12,7 @@ pub(crate) mod nodes;
 pub(crate) mod operations;
 pub(crate) mod policy;
 pub(crate) mod sessions;
+pub(crate) mod sign_in;
 pub(crate) mod tls;
 pub(crate) mod tokens;
 pub(crate) mod transaction;

@@ -10,6 +10,8 @@ use leaseward_state::feature::TEMPLATE_INPUTS;
 use leaseward_state::internal::StopRun;
 use leaseward_state::timer::{Occurrence, TimerCommand};
 use leaseward_state::{Code, Command, Reply, Revision, TimerName};
+use serde::Deserialize;
+use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -19,6 +21,7 @@ use super::view;
 use crate::access::reader::Reader;
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
+use crate::model::Time;
 use crate::page::Page;
 use crate::problem;
 use crate::response::{At, Fault, tagged};
@@ -155,23 +158,45 @@ async fn run(
     Ok(At(revision, Json(RequestedRun { run_id: run_id(&timer, Occurrence::Manual(request)) })))
 }
 
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct StopParams {
+    /// Stop only the run with this ID. If it has ended, nothing is stopped, and `run_id` is null.
+    #[serde(default)]
+    run: Option<String>,
+}
+
+/// The inverse of [`run_id`].
+fn occurrence(timer: &TimerName, id: &str) -> Result<Occurrence, Fault> {
+    let parse = |rest: &str| match rest.strip_prefix("manual-") {
+        Some(request) => Some(Occurrence::Manual(Revision(request.parse().ok()?))),
+        None => Some(Occurrence::Scheduled(serde_json::from_value::<Time>(rest.into()).ok()?.into())),
+    };
+    id.strip_prefix(&format!("{timer}@")).and_then(parse).ok_or_else(|| {
+        let why = format!("`{id}` is not a run ID of timer/{timer}: copy one from `leaseward timer history {timer}`");
+        problem::of(Code::Invalid, why).into()
+    })
+}
+
 /// Stops the current run, or else cancels a requested run.
 ///
 /// The job gets SIGTERM and its `stop_grace`, during which the timer is `stopping`. The run is not retried, and the
 /// schedule continues.
 #[utoipa::path(
-    post, path = "/v1/timers/{name}/stop", params(("name" = String, Path)),
+    post, path = "/v1/timers/{name}/stop", params(("name" = String, Path), StopParams),
     responses((status = 200, body = StoppedRun))
 )]
 async fn stop(
     State(api): State<Api>,
     Path(timer): Path<String>,
-    Params(NoParams {}): Params<NoParams>,
+    Params(params): Params<StopParams>,
     write: Write,
 ) -> Result<At<Json<StoppedRun>>, Fault> {
     write.without_version()?;
     let timer: TimerName = name(&timer)?;
-    let (revision, reply) = api.commit(&write, 0, Vec::new(), StopRun { timer: timer.clone() }.into()).await?;
+    let run = params.run.map(|id| occurrence(&timer, &id)).transpose()?;
+    let (revision, reply) = api.commit(&write, 0, Vec::new(), StopRun { timer: timer.clone(), run }.into()).await?;
     let Reply::Version(began) = reply else { return Ok(At(revision, Json(StoppedRun { run_id: None }))) };
     let state = api.after(revision, "the stop")?;
     Ok(At(revision, Json(StoppedRun { run_id: Some(view::run_at(&state, &timer, Revision(began))) })))

@@ -85,6 +85,9 @@ fn writes(Furniture { session, token, manifest }: &Furniture) -> Vec<Asked> {
         ask("DELETE", "/v1/tokens/eye", None),
         ask("PUT", "/v1/join-tokens/n", Some(json!({ "secret_hash": digest.to_string(), "role": "member" }))),
         ask("DELETE", "/v1/join-tokens/n", None),
+        ask("POST", "/v1/console/links", Some(json!({ "secret_hash": digest.to_string() }))),
+        ask("POST", "/v1/console/sign-in", Some(json!({ "code": "00.eye" }))),
+        ask("POST", "/v1/console/sign-out", None),
         ask("POST", "/v1/tls/init", None),
         ask("POST", "/v1/tls/require", None),
         ask("POST", "/v1/tls/renew", None),
@@ -140,7 +143,10 @@ async fn every_write_can_be_tried_without_effect_or_does_not_know_the_word() {
             }
             // What would be refused is refused the same way.
             _ => {
-                assert!(matches!(code(&answer).as_deref(), Some("LW0101" | "LW0103" | "LW0413")), "{path}: {answer:?}");
+                assert!(
+                    matches!(code(&answer).as_deref(), Some("LW0101" | "LW0103" | "LW0413" | "LW0206")),
+                    "{path}: {answer:?}"
+                );
             }
         }
     }

@@ -178,10 +178,25 @@ pub(crate) fn all_commands() -> Vec<Command> {
         services::replica_commands(),
         instance_commands(),
         super::keys::commands(),
-        vec![leaseward_state::internal::StopRun { timer: timers::name() }.into()],
         vec![LeaseCommand::ReplaceMaxTtl { from_ms: 5, to_ms: 6 }.into()],
+        vec![leaseward_state::internal::StopRun { timer: timers::name(), run: None }.into()],
+        console_commands(),
     ]
     .concat()
+}
+
+fn console_commands() -> Vec<Command> {
+    use leaseward_state::internal::{SignInCommand, SignInStep, StopRun};
+    let (link, browser) = (Digest([1; 32]), Digest([2; 32]));
+    let steps = [
+        SignInStep::Link(link),
+        SignInStep::Redeem(link, browser),
+        SignInStep::End(browser),
+        SignInStep::LocalLink(link),
+    ];
+    let stop = StopRun { timer: timers::name(), run: Some(leaseward_state::timer::Occurrence::Manual(Revision(1))) };
+    let sign_in = |step| Command::from(SignInCommand { token: "console".parse().expect("a name"), step });
+    steps.into_iter().map(sign_in).chain([stop.into()]).collect()
 }
 
 pub(crate) fn all_refusals() -> Vec<Refusal> {

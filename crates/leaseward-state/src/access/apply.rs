@@ -1,16 +1,18 @@
-//! Creates and revokes access tokens.
+//! Creates and revokes access tokens and their console sign-ins.
 //!
 //! Invariant: the sessions of a revoked token get no more leases and are never renewed. They end only with their TTL,
 //! because their holders may not know of the revocation.
 
 use super::command::{CreateKeyToken, KEYS_ROLE};
+use super::sign_in::{SignIn, SignInCommand, SignInSecret, SignInStep, SignIns};
 use super::{Access, AccessToken, AccessTokens, KeyRoles, Permission, Role};
 use crate::audit::{Action, Principal};
 use crate::command::{Outcome, Reply};
+use crate::config::Digest;
 use crate::event::Event;
 use crate::feature::SAFEGUARDS;
 use crate::lease::apply::remove_waiters;
-use crate::limits::{NAME_BYTES_MAX, ROLES_MAX};
+use crate::limits::{NAME_BYTES_MAX, ROLES_MAX, SIGN_IN_LINK_MS, SIGN_INS_MAX};
 use crate::name::TokenName;
 use crate::record::stored::{DocRow, stored};
 use crate::refusal::Refusal;
@@ -18,16 +20,24 @@ use crate::rules::SafetyRule;
 use crate::state::State;
 use crate::state::capability::{Capability, Hooks};
 use crate::timer::apply::withdraw_worker;
+use crate::token::UnixMillis;
 
-stored!(AccessTokens: current, keys);
+stored!(AccessTokens: current, keys, sign_ins);
 
 impl DocRow for KeyRoles {
     const TABLE: &str = "key_roles";
     type Key = TokenName;
 }
 
+impl DocRow for SignIns {
+    const TABLE: &str = "sign_ins";
+    type Key = TokenName;
+}
+
 impl Capability for AccessTokens {
-    const HOOKS: Hooks = Hooks::NONE;
+    // A link in a backup may have been used since.
+    const HOOKS: Hooks =
+        Hooks { restored: |state, _, _| state.access.sign_ins.remove_where(|_, _| true), ..Hooks::NONE };
 }
 
 impl State {
@@ -80,6 +90,7 @@ pub(crate) fn change_token(
     let token = token.map(|token| AccessToken { made: state.now(), ..token.clone() });
     *state.access.current.edit() = state.access().with(name, token.as_ref())?;
     state.access.keys.remove(name);
+    state.access.sign_ins.remove(name);
     if token.is_none() && state.feature_level() >= SAFEGUARDS && !SafetyRule::TokenSessions.is_disabled() {
         disown_sessions(state, name);
     }
@@ -96,4 +107,55 @@ fn disown_sessions(state: &mut State, token: &TokenName) {
         withdraw_worker(state, id);
         state.sessions.set_opener(id, Principal::RevokedToken(token.clone()));
     }
+}
+
+/// Returns the token that a sign-in acts as, with the sign-in's expiry. `None` if the secret is not valid at `now`.
+#[must_use]
+pub fn signed_in(state: &State, name: &TokenName, secret: SignInSecret, now: UnixMillis) -> Option<AccessToken> {
+    let token = state.access().tokens.get(name)?;
+    let found = state.access.sign_ins.get(name)?.all.iter().find(|it| it.secret == Some(secret))?;
+    let end = UnixMillis(now.0.saturating_add(found.life_ms().saturating_sub(found.age_ms(now, state.elapsed()))));
+    let until = token.until.map_or(end, |own| own.min(end));
+    (until > now).then(|| AccessToken { until: Some(until), ..token.clone() })
+}
+
+pub(crate) fn apply_sign_in(state: &mut State, command: &SignInCommand, events: &mut Vec<Event>) -> Outcome {
+    /// No secret has this hash.
+    const NO_SECRET: Digest = Digest([0; 32]);
+    let (name, now, elapsed) = (&command.token, state.now(), state.elapsed());
+    let hash = state.access().tokens.get(name).map(|token| token.hash);
+    if matches!(command.step, SignInStep::LocalLink(_)) && hash != Some(NO_SECRET) {
+        let (roles, by) = (vec![Role::Operator], "leaseward console".to_owned());
+        let token = AccessToken { hash: NO_SECRET, roles, until: None, by, made: now };
+        // A new token has no sign-ins, so nothing below refuses the command.
+        change_token(state, name, Some(&token), &token.by, events)?;
+    } else if hash.is_none() {
+        return Err(Refusal::NotFound { kind: "token".into(), name: name.to_string() });
+    }
+    let mut all = state.access.sign_ins.get(name).map(|stored| stored.all.clone()).unwrap_or_default();
+    all.retain(|it| it.age_ms(now, elapsed) < it.life_ms());
+    match command.step {
+        SignInStep::Link(link) | SignInStep::LocalLink(link) => {
+            let secret = Some(SignInSecret::Link(link));
+            if all.iter().any(|it| it.secret == secret) {
+                return Err(Refusal::Exists { kind: "console link of token".into(), name: name.to_string() });
+            }
+            if all.len() >= SIGN_INS_MAX && all.remove(0).age_ms(now, elapsed) < SIGN_IN_LINK_MS {
+                let what = format!("console links per token in {} minutes", SIGN_IN_LINK_MS / 60_000);
+                return Err(Refusal::TooMany { what, max: SIGN_INS_MAX as u64 });
+            }
+            all.push(SignIn { secret, made: (now, elapsed) });
+        }
+        SignInStep::Redeem(link, browser) => {
+            find_sign_in(&mut all, SignInSecret::Link(link))?.secret = Some(SignInSecret::Browser(browser));
+        }
+        SignInStep::End(browser) => find_sign_in(&mut all, SignInSecret::Browser(browser))?.secret = None,
+    }
+    state.access.sign_ins.set(name, SignIns { all });
+    Ok(Reply::Done)
+}
+
+fn find_sign_in(all: &mut [SignIn], secret: SignInSecret) -> Result<&mut SignIn, Refusal> {
+    let why = "this sign-in was already used or has expired: run `leaseward console` again";
+    all.iter_mut().find(|it| it.secret == Some(secret)).ok_or_else(|| Refusal::Denied(why.into()))
 }

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::Command;
 use crate::access::AccessToken;
 use crate::access::command::CreateKeyToken;
+use crate::access::sign_in::SignInCommand;
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::{Doc, Document};
 use crate::name::{ServiceName, TokenName};
@@ -46,6 +47,7 @@ named_commands! {
     Rearrange(crate::server::rearrange::Rearrange),
     Replica(ReplicaCommand),
     Lease(crate::lease::command::LeaseCommand),
+    SignIn(SignInCommand),
     StopRun(crate::timer::command::StopRun),
     Drain(crate::machine::drain::DrainCommand),
     Kv(crate::kv::command::KvCommand),
@@ -77,6 +79,13 @@ pub fn is_key_traffic(command: &Command) -> bool {
     match command {
         Command::As { command, .. } | Command::Authorized { command, .. } => is_key_traffic(command),
         _ => matches!(command.info().proposer, Proposer::KeyUser),
+    }
+}
+
+impl SignInCommand {
+    pub(crate) fn of(command: &Command) -> Option<&Self> {
+        let Command::Named(named) = command else { return None };
+        if let Ok(NamedCommand::SignIn(sign_in)) = named.get() { Some(sign_in) } else { None }
     }
 }
 

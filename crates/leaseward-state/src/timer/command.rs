@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{AttemptResult, Occurrence, Outcome, Skipped, TimerSpec};
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::Document;
-use crate::feature::TEMPLATE_INPUTS;
+use crate::feature::{NOTIFICATIONS, TEMPLATE_INPUTS};
 use crate::name::{MachineName, TimerName};
 use crate::token::{FencingToken, Revision, SessionId, Term, UnixMillis};
 
@@ -62,11 +62,14 @@ pub enum TimerCommand {
 pub struct StopRun {
     /// The timer.
     pub timer: TimerName,
+    /// Stops only this run. If it has ended, the reply is `Done`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run: Option<Occurrence>,
 }
 
 impl Document for StopRun {
     fn level(&self) -> u32 {
-        TEMPLATE_INPUTS
+        if self.run.is_some() { NOTIFICATIONS } else { TEMPLATE_INPUTS }
     }
 }
 

@@ -5,6 +5,7 @@
 use leaseward_state::access::{AccessToken, Credential, Role};
 use leaseward_state::audit::Principal;
 use leaseward_state::config::Digest;
+use leaseward_state::internal::{SignInCommand, SignInSecret, SignInStep, signed_in};
 use leaseward_state::{Command, Refusal, Reply, UnixMillis};
 
 use crate::driver::{Driver, acquire, open};
@@ -81,4 +82,51 @@ fn revocation_withdraws_waiters_and_lets_leases_expire() {
 
     cluster.apply(change("bob", Some(token(5, Role::Holder("job".into())))));
     assert!(is_denied(&cluster.apply(by("bob", 5, acquire("job", bob, false)))));
+}
+
+const LINK: Digest = Digest([10; 32]);
+const BROWSER: Digest = Digest([11; 32]);
+const MINUTE: u64 = 60_000;
+
+fn sign_in(name: &str, step: SignInStep) -> Command {
+    SignInCommand { token: name.parse().unwrap(), step }.into()
+}
+
+fn is_signed_in(cluster: &Driver, secret: Digest, wall_ms: u64) -> bool {
+    signed_in(&cluster.state, &"ann".parse().unwrap(), SignInSecret::Browser(secret), UnixMillis(wall_ms)).is_some()
+}
+
+#[test]
+fn console_link_works_once_for_its_own_token_and_ends_with_it() {
+    let mut cluster = cluster();
+    for other in [sign_in("root", SignInStep::Link(LINK)), sign_in("new", SignInStep::LocalLink(LINK))] {
+        assert!(is_denied(&cluster.apply(by("ann", 1, other))));
+    }
+    assert_eq!(cluster.apply(by("ann", 1, sign_in("ann", SignInStep::Link(LINK)))), Reply::Done);
+    assert!(!is_signed_in(&cluster, LINK, 0));
+    assert!(is_denied(&cluster.apply(sign_in("root", SignInStep::Redeem(LINK, BROWSER)))));
+    assert_eq!(cluster.apply(sign_in("ann", SignInStep::Redeem(LINK, BROWSER))), Reply::Done);
+    for used in [LINK, BROWSER] {
+        assert!(is_denied(&cluster.apply(sign_in("ann", SignInStep::Redeem(used, LINK)))));
+    }
+    assert!(is_signed_in(&cluster, BROWSER, 0));
+    cluster.apply(change("ann", None));
+    cluster.apply(change("ann", Some(token(1, Role::Admin))));
+    assert!(!is_signed_in(&cluster, BROWSER, 0));
+}
+
+#[test]
+fn sign_ins_expire_by_either_clock_and_are_rate_limited() {
+    let mut cluster = cluster();
+    let link = |secret| sign_in("ann", SignInStep::Link(Digest([secret; 32])));
+    (0..32).for_each(|secret| assert_eq!(cluster.apply(link(secret)), Reply::Done));
+    assert!(matches!(cluster.apply(link(32)), Reply::Refused(Refusal::TooMany { .. })));
+    cluster.apply(sign_in("ann", SignInStep::Redeem(LINK, BROWSER)));
+    cluster.now_ms = 5 * MINUTE;
+    assert!(is_denied(&cluster.apply(sign_in("ann", SignInStep::Redeem(Digest([1; 32]), LINK)))));
+    assert_eq!(cluster.apply(link(32)), Reply::Done);
+    assert!(is_signed_in(&cluster, BROWSER, 479 * MINUTE) && !is_signed_in(&cluster, BROWSER, 480 * MINUTE));
+    cluster.now_ms = 480 * MINUTE;
+    cluster.apply(open(1_000));
+    assert!(!is_signed_in(&cluster, BROWSER, 0), "the wall clock was set back");
 }

@@ -140,7 +140,7 @@ fn stop_runs(stage: &mut Stage) {
     for is_cut in [false, true] {
         let worker = next_worker(stage, TIMER, None);
         stage.isolate(worker, stage.voters(), is_cut);
-        write(stage, StopRun { timer: name(TIMER) }.into());
+        write(stage, StopRun { timer: name(TIMER), run: None }.into());
         stage.until_counted(&["timer runs started"]);
         stage.run_for(100 * MS);
     }

@@ -164,7 +164,9 @@ async fn check_key_removal(api: &Api, set: &SetName, found: &StoredSet) -> Resul
 }
 
 async fn change(api: &Api, write: &Write, set: &SetName, command: Command) -> Result<At<Json<ConfigSet>>, Fault> {
-    write.without_version()?;
+    if !matches!(command, Command::SteerRollout { .. }) {
+        write.without_version()?;
+    }
     let (revision, _) = api.commit(write, 0, Vec::new(), command).await?;
     let state = api.after(revision, "the change")?;
     let found = state.set(set).ok_or_else(|| not_found("config", set))?;
@@ -228,6 +230,8 @@ async fn resync(
 }
 
 /// Halts, resumes, aborts or finishes the rollout of a set's newest version.
+///
+/// With `If-Match`, it acts only on the rollout of that version.
 #[utoipa::path(
     post, path = "/v1/configs/{set}/rollout", params(("set" = String, Path)), request_body = SteerRollout,
     responses((status = 200, body = ConfigSet))
@@ -242,7 +246,12 @@ async fn steer(
     let set: SetName = name(&set)?;
     let state = api.read_now().await?;
     let found = state.set(&set).ok_or_else(|| not_found("config", &set))?;
-    let version = found.rollout.as_ref().map_or(found.head, |rollout| rollout.version);
+    // The command names the version too, which covers a publish after this check.
+    if let Some(expected) = write.version().filter(|it| *it != found.head && api.kept(&write, 0, &state).is_none()) {
+        let (kind, name, current) = ("config".into(), set.to_string(), found.head);
+        return Err(api.refused(&leaseward_state::Refusal::Version { kind, name, current, expected }));
+    }
+    let version = write.version().unwrap_or(found.rollout.as_ref().map_or(found.head, |rollout| rollout.version));
     let steer = match body.action {
         SteerWord::Halt => RolloutAction::Halt,
         SteerWord::Resume => RolloutAction::Resume,

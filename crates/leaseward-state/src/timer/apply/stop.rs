@@ -11,7 +11,7 @@ use crate::lease::Lease;
 use crate::name::TimerName;
 use crate::record::stored::DocRow;
 use crate::state::State;
-use crate::timer::{HistoryEntry, StoppedRuns, Timer};
+use crate::timer::{HistoryEntry, Occurrence, StoppedRuns, Timer};
 use crate::token::FencingToken;
 
 impl DocRow for StoppedRuns {
@@ -19,10 +19,14 @@ impl DocRow for StoppedRuns {
     type Key = TimerName;
 }
 
-pub(crate) fn stop_run(state: &mut State, name: &TimerName) -> Outcome {
+pub(crate) fn stop_run(state: &mut State, name: &TimerName, only: Option<Occurrence>) -> Outcome {
     let timer = find_timer(state, name)?;
-    let Some(token) = timer.run.as_ref().map(|run| run.attempt.token) else {
-        let Some(request) = timer.requested else { return Ok(Reply::Done) };
+    let is_meant = |run: Occurrence| only.is_none_or(|only| only == run);
+    let Some(token) = timer.run.as_ref().filter(|run| is_meant(run.attempt.occurrence)).map(|run| run.attempt.token)
+    else {
+        let Some(request) = timer.requested.filter(|request| is_meant(Occurrence::Manual(*request))) else {
+            return Ok(Reply::Done);
+        };
         store_timer(state, name, Timer { requested: None, ..timer });
         return Ok(Reply::Version(request.0));
     };

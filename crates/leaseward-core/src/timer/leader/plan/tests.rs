@@ -235,7 +235,7 @@ fn stopped_run_keeps_its_lease_until_it_ends_and_is_never_retried() {
         let token = world.start(HOUR).unwrap().token;
         let poll = TimerStopsPoll(world.session(), BTreeMap::new());
         assert!(!poll.has_news(&world.state));
-        world.apply(StopRun { timer: name() });
+        world.apply(StopRun { timer: name(), run: None });
         assert!(poll.has_news(&world.state));
         assert!(!TimerStopsPoll(poll.0, poll.respond(&world.state)).has_news(&world.state));
         assert_eq!(world.state.token(&name().lease()), Some(token));
@@ -255,7 +255,7 @@ fn stop_cancels_a_planned_retry_and_then_a_requested_run() {
     let request = world.apply(TimerCommand::Trigger(name()));
     for reply in [Reply::Version(token.revision().0), request, Reply::Done] {
         let planned = world.plan(HOUR);
-        assert_eq!(world.apply(StopRun { timer: name() }), reply);
+        assert_eq!(world.apply(StopRun { timer: name(), run: None }), reply);
         world.apply(planned);
         assert_eq!(world.running(), None);
     }
