@@ -92,7 +92,7 @@ pub(crate) struct Global {
     #[arg(long, global = true, value_name = "FILE", env = "LEASEWARD_CA_FILE")]
     #[arg(value_parser = crate::value::path_flag())]
     pub(crate) ca_file: Option<PathBuf>,
-    /// Output format: table, wide, json, jsonl, yaml, name, or field=.path.to.field
+    /// Output format: table, wide, json, jsonl, yaml, name, field=.path.to.field, or toml for the spec that a `get` shows
     #[arg(short = 'o', long, global = true, env = "LEASEWARD_OUTPUT", default_value = "table")]
     pub(crate) output: String,
     /// Print the output again after every change, until interrupted.
@@ -249,6 +249,16 @@ pub(crate) enum Command {
     /// Show or change the cluster's failover policy and limits.
     #[command(subcommand, after_help = "Examples:\n  leaseward policy get\n  leaseward policy set concurrent_starts=4")]
     Policy(PolicyCommand),
+    /// Write the cluster's specs to a folder, in the form that `apply` reads.
+    ///
+    /// Writes policy.toml, servers/, services/, timers/, sets/ and notify/, without defaults. The files are private,
+    /// because specs can hold secrets. Deletes the files of objects that the cluster lacks, after a confirmation.
+    #[command(after_help = "Examples:\n  leaseward export --to exported\n  leaseward export --to exported --dry-run")]
+    Export {
+        /// Folder to create or update.
+        #[arg(long, value_name = "DIR", value_parser = crate::value::path_flag())]
+        to: PathBuf,
+    },
     /// Manage the nodes that store the Raft log.
     #[command(subcommand, after_help = "Examples:\n  leaseward node ls\n  leaseward node transfer-leader --to n2")]
     Node(NodeCommand),

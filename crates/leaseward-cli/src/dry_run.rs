@@ -77,6 +77,7 @@ fn acts(command: &Command) -> Option<&'static str> {
         | Command::Status
         | Command::Events(_)
         | Command::Explain { .. }
+        | Command::Export { .. }
         | Command::Whatif { .. }
         | Command::Wait { .. }
         | Command::Completion { .. }

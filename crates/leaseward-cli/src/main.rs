@@ -14,6 +14,7 @@ mod args;
 mod commands;
 mod config;
 mod demo_server;
+mod desired;
 mod dry_run;
 mod kv;
 mod legacy;
@@ -126,6 +127,11 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Diagnostic> {
     if global.dry_run {
         dry_run::check(&command)?;
     }
+    if global.output == "toml"
+        && let Some((kind, name)) = desired::get::subject(&command)
+    {
+        return desired::get::run(global, kind, name).await.map(ok);
+    }
     match command {
         Command::Agent(agent) => commands::agent::main(agent).await.map(ok),
         Command::Init(init) => commands::setup::init::run(&global, init).await.map(ok),
@@ -179,6 +185,7 @@ async fn client(session: &Session, command: Command) -> Result<ExitCode, Diagnos
         Command::Machine(machine) => commands::machine::run(session, machine).await.map(ok),
         Command::Maintenance(maintenance) => commands::policy::maintenance(session, maintenance).await.map(ok),
         Command::Policy(policy) => commands::policy::run(session, policy).await.map(ok),
+        Command::Export { to } => desired::export::run(session, &to).await.map(ok),
         Command::Whatif { event } => commands::whatif::run(session, &event).await.map(ok),
         Command::Backup(BackupCommand::Create { file, force }) => {
             commands::backup::create(&session.api, &session.output, &file, force).await.map(ok)

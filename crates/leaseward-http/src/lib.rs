@@ -25,6 +25,7 @@ mod capabilities;
 mod config;
 mod console;
 mod content;
+mod desired;
 mod extract;
 mod kv;
 mod leasing;
@@ -66,6 +67,7 @@ pub mod internal {
 
     pub use crate::config::model::{ConfigSet, ConfigSetList};
     pub use crate::config::spec::{SetHookFile, SetPolicy};
+    pub use crate::desired::{Kind, Spec};
     pub use crate::kv::import::BATCH_LEASES_MAX;
     pub use crate::kv::model::{
         Base64, KvBatch, KvFinish, KvImport, KvImportedKey, KvImportedLease, KvKey, KvKeyList, KvPut, KvQuota,
@@ -74,6 +76,7 @@ pub mod internal {
     pub use crate::kv::view::key_text;
     pub use crate::listener::embedded::serve_beside;
     pub use crate::model::machine::DrainMachine;
+    pub use crate::model::policy_file::PolicyFile;
     pub use crate::model::problem::{ProblemBody, Reason};
     pub use crate::model::sign_in::{ConsoleLink, ConsoleSignIn, CreateConsoleLink};
     pub use crate::server::model::{Server, ServerList};

@@ -21,6 +21,7 @@ pub(crate) mod machine;
 pub mod number;
 mod operation;
 mod policy;
+pub(crate) mod policy_file;
 pub(crate) mod problem;
 pub(crate) mod sign_in;
 mod text;

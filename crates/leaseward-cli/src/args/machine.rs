@@ -147,7 +147,7 @@ pub(crate) enum MaintenanceCommand {
 #[command(defer = true)]
 pub(crate) enum PolicyCommand {
     /// Show the cluster's failover policy and limits.
-    #[command(after_help = "Examples:\n  leaseward policy get\n  leaseward policy get -o yaml")]
+    #[command(after_help = "Examples:\n  leaseward policy get\n  leaseward policy get -o toml")]
     Get,
     /// Change keys of the cluster's failover policy and limits.
     #[command(after_help = "Examples:\n  \

@@ -68,11 +68,16 @@ impl Output {
             "jsonl" => Self::JsonLines,
             "yaml" => Self::Yaml,
             "name" => Self::Name,
+            "toml" => {
+                return Err(Diagnostic::new(Code::BadValue, "`-o toml` prints one spec, and this command shows none")
+                    .hint("use it with the `get` of server, service, timer, config, notify or policy")
+                    .hint("leaseward export --to DIR      write every spec"));
+            }
             other => match other.strip_prefix("field=") {
                 Some(path) => Self::Field(path.split('.').filter(|part| !part.is_empty()).map(str::to_owned).collect()),
                 None => {
                     return Err(Diagnostic::new(Code::BadValue, format!("unknown output format `{other}`"))
-                        .hint("use table, wide, json, jsonl, yaml, name or field=.path"));
+                        .hint("use table, wide, json, jsonl, yaml, toml, name or field=.path"));
                 }
             },
         })

@@ -11,7 +11,7 @@ pub(crate) enum ServerCommand {
     /// List servers.
     #[command(after_help = "Examples:\n  leaseward server ls\n  leaseward server ls -o wide")]
     Ls,
-    /// Show one server.
+    /// Show one server, or its spec with `-o toml`.
     #[command(after_help = "Examples:\n  leaseward server get pay-1\n  leaseward server get pay-1 -o field=.machine")]
     Get {
         /// Name of the server.

@@ -10,7 +10,7 @@ pub(crate) enum ServiceCommand {
     /// List services.
     #[command(after_help = "Examples:\n  leaseward service ls\n  leaseward service ls -o wide")]
     Ls,
-    /// Show one service.
+    /// Show one service, or its spec with `-o toml`.
     #[command(after_help = "Examples:\n  leaseward service get queue\n  leaseward service get queue -o field=.server")]
     Get {
         /// Name of the service.

@@ -10,7 +10,7 @@ pub(crate) enum TimerCommand {
     /// List timers.
     #[command(after_help = "Examples:\n  leaseward timer ls\n  leaseward timer ls -o wide")]
     Ls,
-    /// Show a timer and its next runs.
+    /// Show a timer and its next runs, or its spec with `-o toml`.
     #[command(after_help = "Examples:\n  leaseward timer get report\n  leaseward timer get report -o yaml")]
     Get {
         /// Name of the timer.

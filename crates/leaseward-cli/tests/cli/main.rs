@@ -14,6 +14,7 @@ mod value;
 
 mod dry_run;
 mod examples;
+mod export;
 mod golden;
 mod long;
 mod offline;

@@ -1,0 +1,138 @@
+//! `leaseward export`: writes the cluster's specs to a folder.
+//!
+//! Invariants:
+//! - Nothing is written until every spec was read and every deletion was confirmed.
+//! - A file is private from its creation, and appears under its name only when it is complete.
+//! - A file that already means the same keeps its text, and so its comments.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use leaseward_http::internal::{Kind, Spec};
+use leaseward_state::Code;
+use leaseward_state::text::counted;
+use serde_json::json;
+
+use super::get::file_text;
+use super::live::Live;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, column, field, note};
+use crate::session::Session;
+use crate::unfinished::TempPath;
+
+/// Variables, URLs and the arguments of any command may be secrets.
+const PRIVATE: u32 = 0o600;
+
+/// What the export does to one file.
+enum Action {
+    Keep,
+    Write(String),
+    Delete,
+}
+
+pub(crate) async fn run(session: &Session, dir: &Path) -> Result<(), Diagnostic> {
+    let mut live = Live::fetch(session).await?;
+    live.objects.retain(|_, object| !object.is_removing);
+    warn_about_omissions(&live);
+    let actions = plan(&live, dir)?;
+    let stale = actions.iter().filter(|(_, action)| matches!(action, Action::Delete));
+    let stale: Vec<_> = stale.map(|(path, _)| dir.join(path).display().to_string()).collect();
+    if !stale.is_empty() {
+        session
+            .confirm(&format!("This deletes the files that match no object of the cluster: {}.", stale.join(", ")))?;
+    }
+    let summary = format!("{} to {}", counted(live.objects.len(), "spec"), dir.display());
+    if session.api.is_dry_run() {
+        note!("would export {summary}");
+    } else {
+        for (path, action) in &actions {
+            perform(&dir.join(path), action)?;
+        }
+        note!("✓ exported {summary}");
+    }
+    let row = |(path, action): (&PathBuf, &Action)| {
+        let action = match action {
+            Action::Keep => "keep",
+            Action::Write(_) => "write",
+            Action::Delete => "delete",
+        };
+        json!({ "path": path.to_string_lossy(), "action": action })
+    };
+    let columns = [column("FILE", |file| field(file, "path")), column("ACTION", |file| field(file, "action"))];
+    printer::list(&session.output, &json!({ "items": actions.iter().map(row).collect::<Vec<_>>() }), &columns)
+}
+
+fn warn_about_omissions(live: &Live) {
+    if live.receivers_hidden {
+        note!("warning: notify/ is not exported, because only an admin may read the specs of receivers");
+    }
+    for ((kind, name), _) in live.objects.iter().filter(|(_, object)| object.is_off) {
+        let state = if *kind == Kind::Timer { "paused" } else { "stopped" };
+        note!("warning: {kind} {name} is {state}, which a spec does not record: it would run in a new cluster");
+    }
+}
+
+/// Returns the action for each path, relative to `dir`.
+fn plan(live: &Live, dir: &Path) -> Result<BTreeMap<PathBuf, Action>, Diagnostic> {
+    let mut found = BTreeSet::new();
+    for kind in Kind::ALL {
+        if kind != Kind::Policy && !(kind == Kind::Receiver && live.receivers_hidden) {
+            find_specs(dir, Path::new(kind.folder()), &mut found).map_err(failed(&dir.join(kind.folder())))?;
+        }
+    }
+    let mut actions: BTreeMap<_, _> = found.into_iter().map(|path| (path, Action::Delete)).collect();
+    for ((kind, name), object) in &live.objects {
+        let (path, text) = (kind.path(name), file_text(name, &object.spec)?);
+        let old = fs::read_to_string(dir.join(&path)).ok().and_then(|old| Spec::parse(*kind, &old).ok());
+        let is_same = old.is_some_and(|old| old.to_file(old.name().unwrap_or(name)).is_ok_and(|old| old == text));
+        actions.insert(path, if is_same { Action::Keep } else { Action::Write(text) });
+    }
+    Ok(actions)
+}
+
+/// Collects the spec files in the subfolder `below`. It follows no link inside that folder.
+fn find_specs(dir: &Path, below: &Path, found: &mut BTreeSet<PathBuf>) -> io::Result<()> {
+    let entries = match fs::read_dir(dir.join(below)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        entries => entries?.collect::<io::Result<Vec<_>>>()?,
+    };
+    for entry in entries.iter().filter(|entry| !entry.file_name().to_string_lossy().starts_with('.')) {
+        let path = below.join(entry.file_name());
+        if entry.file_type()?.is_dir() {
+            find_specs(dir, &path, found)?;
+        } else if Kind::name_at(&path).is_some() {
+            found.insert(path);
+        }
+    }
+    Ok(())
+}
+
+fn perform(path: &Path, action: &Action) -> Result<(), Diagnostic> {
+    match action {
+        Action::Keep if path.is_symlink() => Ok(()),
+        // Git does not record that a file is private.
+        Action::Keep => fs::set_permissions(path, Permissions::from_mode(PRIVATE)),
+        Action::Write(text) => replace(path, TempPath::beside(path)?.path(), text),
+        Action::Delete => fs::remove_file(path),
+    }
+    .map_err(failed(path))
+}
+
+fn replace(path: &Path, temporary: &Path, text: &str) -> io::Result<()> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    let mut file = File::options().write(true).create_new(true).mode(PRIVATE).open(temporary)?;
+    file.write_all(text.as_bytes())?;
+    // A policy that a power loss leaves empty would be valid, and would reset every key.
+    file.sync_all()?;
+    fs::rename(temporary, path)
+}
+
+fn failed(path: &Path) -> impl FnOnce(io::Error) -> Diagnostic + '_ {
+    move |error| {
+        Diagnostic::new(Code::LocalFile, format!("cannot export to {}: {error}", path.display()))
+            .hint("give --to a directory that you can write to and that has free space, then export again")
+    }
+}

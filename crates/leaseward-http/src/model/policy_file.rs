@@ -1,0 +1,105 @@
+//! The cluster policy as operators write it in `policy.toml`.
+
+use leaseward_state::Code;
+use leaseward_state::limits::TTL_MS_MAX;
+use leaseward_state::policy::VOTERS_MIN_DEFAULT;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::{Duration, Policy, Problem, toml_file};
+
+/// The cluster's failover policy and limits. An omitted key takes its default.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct PolicyFile {
+    /// Default candidate machines, best first, for servers that list none. Empty: every machine, ordered by load.
+    pub candidates: Vec<String>,
+    /// Maximum concurrent server starts in the cluster. 0: unlimited.
+    pub concurrent_starts: u32,
+    /// The leader delays failover if more than this percentage of the machines, and more than two, are lost at once.
+    pub brake_percent: u32,
+    /// The failover delay when `brake_percent` is exceeded.
+    pub brake: Duration,
+    /// Number of unplanned losses within `quarantine_window` that quarantines a machine. 0: never.
+    pub quarantine_losses: u32,
+    /// The time window for `quarantine_losses`.
+    pub quarantine_window: Duration,
+    /// How long a quarantine keeps new servers off a machine.
+    pub quarantine: Duration,
+    /// A server is marked as failed after this many consecutive machines were lost within `poison_within` of receiving
+    /// it. 0: never.
+    pub poison_after: u32,
+    /// The time window for `poison_after`.
+    pub poison_within: Duration,
+    /// Maximum number of voters. Must be odd.
+    pub voters_max: u32,
+    /// Minimum number of voters. Must be odd. Omitted or 0: 3, or `voters_max` if that is lower.
+    pub voters_min: u32,
+    /// Time without contact after which a voter counts as lost.
+    pub voter_silence: Duration,
+    /// Maximum total size of all retained versions of all config sets, in bytes. 0: limited only by disk space.
+    #[serde(deserialize_with = "super::number::size")]
+    pub config_bytes_max: u64,
+    /// The longest TTL and lock delay with which a client may acquire a lease.
+    pub max_ttl: Duration,
+}
+
+impl Default for PolicyFile {
+    fn default() -> Self {
+        Self { voters_min: 0, ..Self::new(&Policy::default(), None) }
+    }
+}
+
+impl PolicyFile {
+    /// Returns the written form of a cluster's policy.
+    #[must_use]
+    pub fn new(policy: &Policy, max_ttl: Option<Duration>) -> Self {
+        Self {
+            candidates: policy.candidates.clone(),
+            concurrent_starts: policy.concurrent_starts,
+            brake_percent: policy.brake_percent,
+            brake: policy.brake,
+            quarantine_losses: policy.quarantine_losses,
+            quarantine_window: policy.quarantine_window,
+            quarantine: policy.quarantine,
+            poison_after: policy.poison_after,
+            poison_within: policy.poison_within,
+            voters_max: policy.voters_max,
+            voters_min: policy.voters_min,
+            voter_silence: policy.voter_silence,
+            config_bytes_max: policy.config_bytes_max,
+            max_ttl: max_ttl.unwrap_or(Duration::from_millis(TTL_MS_MAX)),
+        }
+    }
+
+    /// Parses the TOML form.
+    ///
+    /// # Errors
+    /// LW0103 for an unknown key, or LW0101 for a value of the wrong type. The detail names the line.
+    pub fn from_toml(text: &str) -> Result<Self, Box<Problem>> {
+        toml_file::read(text, Code::Invalid)
+    }
+
+    /// Returns the policy that replaces `live`. It keeps the version and the maintenance mode.
+    #[must_use]
+    pub fn to_policy(&self, live: &Policy) -> Policy {
+        Policy {
+            version: live.version,
+            candidates: self.candidates.clone(),
+            concurrent_starts: self.concurrent_starts,
+            brake_percent: self.brake_percent,
+            brake: self.brake,
+            quarantine_losses: self.quarantine_losses,
+            quarantine_window: self.quarantine_window,
+            quarantine: self.quarantine,
+            poison_after: self.poison_after,
+            poison_within: self.poison_within,
+            voters_max: self.voters_max,
+            voters_min: if self.voters_min == 0 { VOTERS_MIN_DEFAULT.min(self.voters_max) } else { self.voters_min },
+            voter_silence: self.voter_silence,
+            config_bytes_max: self.config_bytes_max,
+            maintenance: live.maintenance.clone(),
+        }
+    }
+}
