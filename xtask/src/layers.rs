@@ -17,6 +17,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "machine",
             "kv",
             "timer",
+            "notify",
             "service",
             "config",
             "server",

@@ -11,12 +11,13 @@ use tokio_util::task::TaskTracker;
 
 use crate::leader::LeaderContext;
 use crate::machine::AgentContext;
-use crate::{config, server, service, timer};
+use crate::{config, notify, server, service, timer};
 
 /// Runs the leader loops. A loop may return only when the node stops, because that ends the others. Cancel safe.
 pub(crate) async fn run_leaders(node: &LeaderContext) {
     tokio::select! {
         () = timer::leader::run(node) => {}
+        () = notify::leader::run(node) => {}
         () = config::leader::run(node) => {}
         () = server::leader::run(node) => {}
     }

@@ -1,7 +1,9 @@
 //! Unstable: items that only Leaseward's other crates and its simulation need. They may change in any release.
 
+pub use crate::authorities::{Authorities, certificate_expiries, expiring_certificates};
 use crate::client::Client;
 use crate::cluster::{self, Cluster};
+pub use crate::notify::leader::{Sender, run_notifications};
 pub use crate::service::agent::run_services;
 pub use crate::service::hosts::{HostCommand, HostPhase, ServiceHost, ServiceHosts};
 pub use crate::timer::dialect::{check_zone, make_portable, schedule_warnings};

@@ -34,6 +34,8 @@ mod fetch;
 #[cfg(feature = "server")]
 pub mod agent;
 #[cfg(feature = "server")]
+mod authorities;
+#[cfg(feature = "server")]
 mod capabilities;
 #[cfg(feature = "server")]
 mod content;
@@ -46,6 +48,8 @@ pub mod internal;
 mod leader;
 #[cfg(feature = "server")]
 mod machine;
+#[cfg(feature = "server")]
+mod notify;
 #[cfg(feature = "server")]
 pub mod remote;
 #[cfg(feature = "server")]

@@ -306,3 +306,24 @@ pub(crate) const PREPARED_MAX: usize = 64;
 
 /// How long a stale backup waits for a leader before it uses this node's log.
 pub(crate) const BACKUP_LEADER_WITHIN: Duration = Duration::from_secs(1);
+
+/// The pause after a first failed attempt to deliver a notification. It doubles with each further one.
+pub(crate) const DELIVERY_RETRY_MIN: Duration = Duration::from_secs(1);
+
+/// The longest such pause, which a receiver may wait for its backlog after an outage.
+pub(crate) const DELIVERY_RETRY_MAX: Duration = Duration::from_secs(15);
+
+/// How often a failing receiver's error is updated at most, since that takes a log entry.
+pub(crate) const DELIVERY_ERROR_EACH: Duration = Duration::from_secs(60);
+
+/// The interval and the timeout of the probes that find lost voters.
+pub(crate) const VOTER_PROBE_EACH: Duration = Duration::from_secs(1);
+
+/// Consecutive failed probes that make a voter lost. An ordinary restart takes fewer.
+pub(crate) const VOTER_LOST_PROBES: u32 = 5;
+
+/// Rounds of probes for each check of the certificates, which visits every machine.
+pub(crate) const CERTIFICATES_EACH_PROBES: u64 = 10;
+
+/// Observations in one log entry. The rest follow with the next check.
+pub(crate) const OBSERVATIONS_MAX: usize = 256;

@@ -2,19 +2,17 @@
 
 pub(crate) mod delegation;
 
-use std::collections::BTreeMap;
-
+use leaseward_core::internal::{Authorities, expiring_certificates};
 use leaseward_raft::Replica;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_raft::tls::internal::CaValidity;
 use leaseward_state::State;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::policy::VOTERS_MIN_DEFAULT;
 use leaseward_state::server::{HookStep, ServerKind, ServerSpec};
-use leaseward_state::tls::Enrolment;
 
-use crate::authorities::Authorities;
-use crate::model::Duration;
+use crate::model::{Duration, Time};
 
 pub(crate) fn all(replica: &Replica, state: &State, nodes: usize) -> Vec<String> {
     let defined = || state.servers().filter(|(name, _)| state.instance(name).is_none());
@@ -33,7 +31,7 @@ pub(crate) fn all(replica: &Replica, state: &State, nodes: usize) -> Vec<String>
         .chain(hooks)
         .chain(reloads)
         .chain(tls_warnings(replica, state))
-        .chain(Authorities::of(replica, state).warnings(wall_millis()))
+        .chain(authority_warnings(replica, state, wall_millis()))
         .collect()
 }
 
@@ -63,10 +61,7 @@ fn tls_warnings(replica: &Replica, state: &State) -> Vec<String> {
     if trust.is_rotating() {
         warnings.push("a CA rotation is in progress; `leaseward cert ls` shows the machines it waits for".to_owned());
     }
-    // Machines renew when a third is left. An operator's own certificates get a week.
-    let margin_ms = if trust.current.is_some() { trust.lifetime_ms / 6 } else { 7 * 86_400_000 };
-    let expiring: Vec<_> =
-        certificate_expiries(state).into_iter().filter(|(_, at)| *at < wall_millis() + margin_ms).collect();
+    let expiring = expiring_certificates(state, wall_millis());
     if let Some((name, _)) = expiring.first() {
         warnings.push(format!(
             "certificates that have expired or expire soon: {}, such as that of {name}; see `leaseward cert ls`",
@@ -76,16 +71,14 @@ fn tls_warnings(replica: &Replica, state: &State) -> Vec<String> {
     warnings
 }
 
-/// Returns when each machine's newest certificate expires, in Unix milliseconds.
-pub(crate) fn certificate_expiries(state: &State) -> BTreeMap<&str, u64> {
-    let mut all = BTreeMap::new();
-    for enrolment in state.enrolments() {
-        if let Enrolment { subject, status: Some(status), revoked: false, .. } = enrolment {
-            let newest = all.entry(subject.name.as_str()).or_default();
-            *newest = status.expires.0.max(*newest);
-        }
-    }
-    all
+fn authority_warnings(replica: &Replica, state: &State, now_ms: u64) -> Vec<String> {
+    let is_managed = state.tls().trust.authorities().next().is_some();
+    let fix = if is_managed { "run `leaseward cert rotate-ca`" } else { "renew it on every machine" };
+    let warning = |CaValidity { expires, subject }| {
+        let verb = if expires.0 <= now_ms { "expired" } else { "expires" };
+        format!("the CA certificate {subject:?} {verb} at {}, and with it all below it; {fix}", Time::from(expires))
+    };
+    Authorities::of(replica, state).expiring(now_ms).into_iter().map(warning).collect()
 }
 
 /// Returns a warning if this node accepts administrative requests from unidentified clients.

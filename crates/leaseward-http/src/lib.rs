@@ -20,7 +20,6 @@
 pub mod access;
 mod advice;
 mod api;
-mod authorities;
 mod capabilities;
 mod config;
 mod console;

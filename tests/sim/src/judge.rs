@@ -8,6 +8,7 @@ mod believers;
 mod executions;
 mod groups;
 mod keys;
+mod notifications;
 mod placement;
 mod registers;
 mod rollouts;
@@ -68,6 +69,7 @@ struct Inner {
     registers: BTreeMap<SetName, registers::Register>,
     members: BTreeMap<(usize, SetName), u64>,
     groups: groups::Groups,
+    inbox: notifications::Inbox,
     keys: keys::Keys,
     service: services::Service,
     store: store::Store,

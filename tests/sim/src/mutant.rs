@@ -122,6 +122,7 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("key-compacted", Mutant::Capability(SafetyRule::KeyCompacted)),
     ("key-restore-leases", Mutant::Capability(SafetyRule::KeyRestoreLeases)),
     ("key-restore-revision", Mutant::Capability(SafetyRule::KeyRestoreRevision)),
+    ("notify-retry", Mutant::Capability(SafetyRule::NotifyRetry)),
     ("sync", Mutant::Sync),
     ("sync-tree", Mutant::Tree),
     ("sync-newest", Mutant::Newest),

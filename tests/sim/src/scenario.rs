@@ -8,6 +8,7 @@ mod divergence;
 mod elections;
 mod inputs;
 mod keys;
+mod notifications;
 mod replicas;
 mod tolerated;
 mod voters;
@@ -15,6 +16,7 @@ mod voters;
 use std::time::Duration;
 
 use leaseward_raft::net::wire::{MemberChange, RpcRequest};
+use leaseward_raft::rules::Rule;
 use leaseward_state::feature::FEATURE_LEVEL;
 
 use crate::chaos::Chaos;
@@ -74,6 +76,13 @@ fn rivals() -> Cast {
 fn machines() -> Cast {
     Cast { clients: 0, leases: 0, servers: 1, registers: 0, ttl: Duration::from_secs(1), ..everybody() }
 }
+
+const CALM: Scenario = Scenario {
+    name: "calm",
+    cast: everybody,
+    play: calm,
+    notices: &[Mutant::Lease(Rule::R3), Mutant::Panic, Mutant::Newest],
+};
 
 /// Nothing happens: nobody loses anything.
 fn calm(stage: &mut Stage) {

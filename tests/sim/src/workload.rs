@@ -1,6 +1,7 @@
 //! Workloads that a scenario can add to its leases, registers and servers. They report what they observe to the judge.
 
 pub(crate) mod keys;
+pub(crate) mod notifications;
 pub(crate) mod placement;
 pub(crate) mod services;
 pub(crate) mod store;
@@ -33,6 +34,8 @@ pub enum Workload {
     Placement,
     /// Every voter serves transactions, locks and a watcher of the key-value store.
     Keys,
+    /// The leader delivers notifications.
+    Notifications,
 }
 
 /// Each server, and the one whose machine it shares.

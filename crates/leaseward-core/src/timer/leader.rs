@@ -109,7 +109,7 @@ impl Clock {
 }
 
 /// Checks that a quorum agrees with a reading of the clock. The error is the number of voters that differ.
-async fn compare(replica: &Replica, now: u64) -> Result<(), usize> {
+pub(crate) async fn compare(replica: &Replica, now: u64) -> Result<(), usize> {
     let (membership, mut requests) = (replica.status().membership, JoinSet::new());
     for node in membership.voters.iter().flatten().copied().filter(|node| *node != replica.node()) {
         let (replica, request) = (replica.clone(), RpcRequest::Timers(TimerQuery::Clock));

@@ -210,7 +210,9 @@ fn crash_after_the_start_halts_the_rollout_until_an_operator_acts() {
         scene.world.wall_ahead = 3_600_000;
         scene.world.clock(1);
         assert_eq!(scene.step(), "");
+        scene.world.subscribe();
         scene.world.crashed("db.m1", 1);
+        assert_eq!(scene.world.announced(), ["rollout_halted server/db"]);
         assert_eq!(scene.want("db.m1", Wanted::Stopped), "-db.m1");
         assert_eq!(scene.want("db.m1", Wanted::Running), "+db.m1@m1");
         assert_eq!(scene.rollout(), InstanceRollout::Halted(server("db.m1")));

@@ -10,6 +10,7 @@ mod drains;
 mod groups;
 mod instances;
 mod network;
+mod notifications;
 mod random_groups;
 mod random_placement;
 mod replicas;

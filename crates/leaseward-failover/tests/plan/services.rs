@@ -44,6 +44,7 @@ struct Scene {
 impl Scene {
     fn defined(policy: MigrationPolicy) -> Self {
         let mut world = World::three();
+        world.subscribe();
         world.policy(|policy| policy.quarantine_losses = 0);
         world.server("a", |spec| spec.candidates = machines(&["m1"]));
         world.server("b", |spec| spec.candidates = machines(&["m2"]));
@@ -120,6 +121,7 @@ fn service_leaves_a_lost_host_only_after_its_grace() {
         assert_eq!(scene.host_after(99), "a");
         assert!(!scene.grant("b"));
         assert_eq!(scene.host_after(1), next, "{policy:?}");
+        assert_eq!(scene.world.announced().contains(&"failover service/queue".to_owned()), next == "b");
     }
 }
 
@@ -161,6 +163,7 @@ fn spec_that_never_worked_costs_one_host_until_an_operator_acts() {
         assert_eq!(scene.host_after(3_600_000), "");
         assert!(!scene.grant("b"));
         assert_eq!(scene.world.state.service_halt(&queue()), Some(&[server("a")][..]));
+        assert_eq!(scene.world.announced(), ["service_halted service/queue"]);
         assert!(scene.act(resume));
         assert_eq!(scene.host_after(0), "b");
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use leaseward_core::internal::{Authorities, certificate_expiries};
 use leaseward_failover::internal::{InstanceRollout, InstanceSet};
 use leaseward_raft::Replica;
 use leaseward_raft::runtime::clock::wall_millis;
@@ -13,7 +14,6 @@ use leaseward_state::{Code, MachineName, SetName, State as ClusterState};
 
 use super::Peers;
 use super::page::Page;
-use crate::authorities::Authorities;
 use crate::model::{Leasing, NodeRole, ServicePhase};
 use crate::{config, kv, server, service};
 
@@ -192,7 +192,7 @@ fn timers(page: &mut Page, state: &ClusterState, now_ms: u64) {
 }
 
 fn certificates(page: &mut Page, replica: &Replica, state: &ClusterState, now_ms: u64) {
-    let expiries = crate::advice::certificate_expiries(state);
+    let expiries = certificate_expiries(state);
     // Of two CAs with one name, the earlier expiry stays.
     let cas: BTreeMap<_, _> =
         Authorities::of(replica, state).all().into_iter().rev().map(|ca| (ca.subject, ca.expires.0)).collect();

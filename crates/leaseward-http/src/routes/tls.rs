@@ -2,6 +2,7 @@
 
 use axum::Json;
 use axum::extract::State;
+use leaseward_core::internal::Authorities;
 use leaseward_raft::limits::CERTIFICATE_LIFETIME;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::tls::{Signer, Tls, TlsError, to_pem};
@@ -11,7 +12,6 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::api::Api;
-use crate::authorities::Authorities;
 use crate::extract::{Body, Freshness, NoParams, OptionalBody, Params, Write, name};
 use crate::model::{
     CaRecord, CertificateRecord, InitCa, OwnCa, RenewCertificates, RequireTls, RevokeCertificate, RotateCa, TlsStatus,

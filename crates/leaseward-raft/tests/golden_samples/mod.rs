@@ -4,6 +4,7 @@
 mod access;
 pub(crate) mod keys;
 mod log;
+mod notify;
 mod records;
 mod servers;
 pub(crate) mod services;

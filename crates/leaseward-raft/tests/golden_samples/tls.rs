@@ -181,6 +181,7 @@ pub(crate) fn all_commands() -> Vec<Command> {
         vec![LeaseCommand::ReplaceMaxTtl { from_ms: 5, to_ms: 6 }.into()],
         vec![leaseward_state::internal::StopRun { timer: timers::name(), run: None }.into()],
         console_commands(),
+        super::notify::commands(),
     ]
     .concat()
 }

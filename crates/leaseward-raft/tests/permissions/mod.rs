@@ -60,6 +60,8 @@ fn allowed(name: &str) -> String {
         "set_max_ttl" | "end_restore_wait" | "drain" | "force_service" => "n1 n2 operator admin",
         "rearrange" | "step_instances" | "hand_over_service" | "roll_back_service" => "",
         "create_console_link" | "console_sign_in" | "console_sign_out" => "n1 n2",
+        "put_receiver" | "remove_receiver" | "test_receiver" => "n1 n2 admin",
+        "record_delivery" | "record_observations" => "",
         "report_service" => "n1 n2 m1 m2",
         "grant_service" | "time_out_service" | "advance_timers" | "end_drain" => "",
         "put_timer" | "remove_timer" | "pause_timer" | "run_timer" | "stop_timer_run" | "declare_timer"

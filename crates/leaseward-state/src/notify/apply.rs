@@ -11,6 +11,7 @@ use super::{DeliveryFailure, Ongoing, Receiver, Receivers, Serial, TestResult};
 use crate::audit::Action;
 use crate::command::{Outcome, Reply};
 use crate::event::{Event, RolloutChange};
+use crate::legacy::error_text::split_hook_output;
 use crate::limits::RECEIVERS_MAX;
 use crate::name::{MachineName, ReceiverName};
 use crate::record::stored::{DocRow, stored};
@@ -190,7 +191,9 @@ fn follow(state: &mut State, event: &Event) {
             observe(state, &Observation::Ended(lost(machine)))
         }
         Event::MachineRemoved { machine } => observe(state, &Observation::Obsolete(lost(machine))),
-        Event::ServerFailed { why, .. } => drop(notify(state, of(EventKind::ServerFailed).because(why))),
+        Event::ServerFailed { why, .. } => {
+            drop(notify(state, of(EventKind::ServerFailed).because(split_hook_output(why).0)))
+        }
         Event::Timer(_, TimerEvent::Recovered) => drop(notify(state, of(EventKind::TimerRecovered))),
         Event::RolloutChanged {
             version,
@@ -198,7 +201,10 @@ fn follow(state: &mut State, event: &Event) {
             ..
         } => {
             let (version, rolled_back) = (Some(*version), matches!(change, RolloutChange::RolledBack(_)));
-            notify(state, Notification { version, rolled_back, ..of(EventKind::RolloutHalted).because(why) });
+            notify(
+                state,
+                Notification { version, rolled_back, ..of(EventKind::RolloutHalted).because(split_hook_output(why).0) },
+            );
         }
         _ => {}
     }

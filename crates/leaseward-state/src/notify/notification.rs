@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::doc::document;
 use crate::feature::NOTIFICATIONS;
-use crate::legacy::error_text::split_hook_output;
 use crate::limits::NOTIFICATION_CHARS_MAX;
 use crate::token::{Revision, UnixMillis};
 
@@ -126,7 +125,7 @@ impl Notification {
     }
 
     pub(crate) fn because(self, why: &str) -> Self {
-        Self { detail: shorten(split_hook_output(why).0), ..self }
+        Self { detail: shorten(why), ..self }
     }
 
     pub(crate) fn moved(self, from: &str, to: &str) -> Self {
@@ -136,7 +135,8 @@ impl Notification {
     /// Returns the ID, which is the same for each attempt and each receiver. Revisions never repeat, even after a restore.
     #[must_use]
     pub fn id(&self, cluster: u128) -> String {
-        format!("{:08x}-{}-{}", cluster as u32, self.revision.0, self.serial)
+        // A restore keeps the upper half of a cluster's ID.
+        format!("{:08x}-{}-{}", cluster >> 96, self.revision.0, self.serial)
     }
 
     /// Returns the object, such as `server/web`.

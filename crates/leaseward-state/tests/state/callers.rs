@@ -130,3 +130,14 @@ fn sign_ins_expire_by_either_clock_and_are_rate_limited() {
     cluster.apply(open(1_000));
     assert!(!is_signed_in(&cluster, BROWSER, 0), "the wall clock was set back");
 }
+
+#[test]
+fn only_an_admin_defines_a_receiver_and_no_log_shows_its_spec() {
+    let (mut cluster, put) = (cluster(), crate::notifications::put("ops", "hunter2", None));
+    cluster.apply(change("op", Some(token(3, Role::Operator))));
+    assert!(is_denied(&cluster.apply(by("op", 3, put.clone()))));
+    let before = cluster.state.revision();
+    assert_eq!(cluster.apply(by("root", 0, put.clone())), Reply::Version(1));
+    assert_eq!(cluster.state.audit_after(before).next().unwrap().actions[0].object, "receiver/ops");
+    assert!(!format!("{put:?} {:?}", cluster.state).contains("hunter2"));
+}

@@ -9,6 +9,7 @@ mod herd;
 mod invariants;
 mod keys;
 mod machine_return;
+mod notifications;
 mod opening;
 mod programs;
 mod removed_set;

@@ -10,19 +10,14 @@ use super::disks::{behind, lights_out, members_die, old_disk, slow_disks};
 use super::divergence::{corrupt_entry, forked_log, voters_only, wrong_state};
 use super::elections::killed_leader;
 use super::voters::{dies_after_restart, dies_in_change};
-use super::{Cast, Scenario, broken_clocks, calm, capabilities, chaos, everybody, machines, rivals, upgrade};
+use super::{Cast, Scenario, broken_clocks, capabilities, chaos, everybody, machines, rivals, upgrade};
 use crate::clocks::{At, MS, SECOND};
 use crate::mutant::Mutant;
 use crate::stage::{Errand, Stage};
 
 /// All scenarios.
 pub const ALL: &[Scenario] = &[
-    Scenario {
-        name: "calm",
-        cast: everybody,
-        play: calm,
-        notices: &[Mutant::Lease(Rule::R3), Mutant::Panic, Mutant::Newest],
-    },
+    super::CALM,
     Scenario { name: "chaos", cast: everybody, play: chaos, notices: &[] },
     Scenario {
         name: "broken-clocks",
@@ -46,6 +41,8 @@ pub const ALL: &[Scenario] = &[
     capabilities::ALL_WORKLOADS,
     super::inputs::RAFT,
     super::inputs::DATABASE,
+    super::notifications::RAFT,
+    super::notifications::DATABASE,
     super::keys::RAFT,
     super::keys::DATABASE,
     super::keys::CHAOS,

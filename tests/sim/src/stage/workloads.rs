@@ -13,7 +13,7 @@ use super::Stage;
 use super::operator::{Errand, operator, with_token};
 use crate::clocks::{MS, SECOND};
 use crate::voter::Tasks;
-use crate::workload::{AFTER, WITH, Workload, keys, name, placement, services, tokens, work};
+use crate::workload::{AFTER, WITH, Workload, keys, name, notifications, placement, services, tokens, work};
 
 impl Stage {
     pub(super) fn has(&self, workload: Workload) -> bool {
@@ -59,6 +59,9 @@ impl Stage {
                 let replica = replica.clone();
                 tokio::spawn(async move { run_timers(&replica, reign).await });
             }
+            if workloads.contains(&Workload::Notifications) {
+                notifications::start(Arc::clone(host), judge.clone(), replica);
+            }
             if workloads.contains(&Workload::Keys) {
                 keys::start(host, &judge, replica);
             }
@@ -102,7 +105,7 @@ impl Stage {
                         self.judge.read_timer_history(&state);
                     }
                 }
-                Workload::Timers | Workload::Holds | Workload::Tokens | Workload::Keys => {}
+                Workload::Timers | Workload::Holds | Workload::Tokens | Workload::Keys | Workload::Notifications => {}
             }
         }
     }
@@ -119,6 +122,10 @@ impl Stage {
                 }
                 Workload::Store => self.settle_store(300 * MS),
                 Workload::Placement => {}
+                Workload::Notifications => self.until("every notification arrives", 60 * SECOND, |stage| {
+                    let queued = |state: Arc<State>| Some(state.receiver(&name(notifications::RECEIVER))?.queued);
+                    stage.leader_state().and_then(queued) == Some(stage.judge.counted("notifications received"))
+                }),
                 Workload::Keys => {
                     self.until_counted(&["key reads", "key writes", "key conflicts", "key locks taken"]);
                     self.check_keys();

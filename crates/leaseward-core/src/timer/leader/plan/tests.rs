@@ -3,6 +3,7 @@
 use leaseward_state::audit::Principal;
 use leaseward_state::command::OpenMachine;
 use leaseward_state::feature::{FEATURE_LEVEL, KEYS};
+use leaseward_state::internal::notify::{NotifyCommand, ReceiverSpec};
 use leaseward_state::internal::{Orders, Poll, Respond, StopRun, TimerExtension, TimerPoll, TimerStopsPoll};
 use leaseward_state::lease::LeaseState;
 use leaseward_state::machine::{Cordon, MachineProfile};
@@ -421,4 +422,15 @@ fn random_delay_spreads_runs_survives_a_leader_change_and_skips_none() {
     world.apply(TimerCommand::Trigger(name()));
     world.start(81 * HOUR).unwrap();
     assert!(!TimerPoll(world.session(), Revision(0)).respond(&world.state).into_released().has_withheld());
+}
+
+#[test]
+fn each_failed_run_is_announced_after_its_last_retry() {
+    let mut world = World::new(|spec| (spec.retries, spec.retry_delay_ms) = (1, 0));
+    let spec = ReceiverSpec { command: vec!["/bin/true".into()], timeout_ms: 1, ..ReceiverSpec::default() }.into();
+    world.apply(NotifyCommand::Put { name: "ops".parse().unwrap(), spec, if_version: None });
+    for (hour, queued) in [(1, 0), (1, 1), (2, 1), (2, 2)] {
+        world.run(hour * HOUR, Outcome::Failed).unwrap();
+        assert_eq!(world.state.receivers().next().unwrap().1.queued, queued);
+    }
 }

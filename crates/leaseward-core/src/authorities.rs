@@ -1,4 +1,4 @@
-//! The CA certificates that machines' certificates depend on, for the status, the certificate list and the metrics.
+//! When the certificates of machines and their CAs expire, for the status, the metrics and notifications.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,12 +10,11 @@ use leaseward_state::config::Digest;
 use leaseward_state::tls::Enrolment;
 use leaseward_state::{State, UnixMillis};
 
-use crate::model::Time;
-
 /// A new CA needs a person, and a new file on every client.
 const WARN_MS: u64 = 30 * 86_400_000;
 
-pub(crate) struct Authorities<'a> {
+/// The CA certificates that machines' certificates depend on.
+pub struct Authorities<'a> {
     state: &'a State,
     /// The chains of the cluster's own CAs. Empty if the operator issues the certificates.
     managed: BTreeMap<Digest, Vec<CaValidity>>,
@@ -23,7 +22,8 @@ pub(crate) struct Authorities<'a> {
 }
 
 impl<'a> Authorities<'a> {
-    pub(crate) fn of(replica: &Replica, state: &'a State) -> Self {
+    /// Returns those that a node knows.
+    pub fn of(replica: &Replica, state: &'a State) -> Self {
         let managed = state.tls().trust.authorities().map(|ca| (ca.id, authority_chain(ca))).collect();
         Self { state, managed, own: replica.tls().and_then(Tls::credentials) }
     }
@@ -33,7 +33,7 @@ impl<'a> Authorities<'a> {
     }
 
     /// Returns the first expiry among the CAs above a machine's certificate, if this node knows them.
-    pub(crate) fn expiry_above(&self, enrolment: &Enrolment) -> Option<UnixMillis> {
+    pub fn expiry_above(&self, enrolment: &Enrolment) -> Option<UnixMillis> {
         match enrolment.status?.issuer {
             Some(id) => self.managed.get(&id)?.iter().map(|ca| ca.expires).min(),
             None => self.presented(enrolment)?.iter().map(|ca| ca.expires).min(),
@@ -41,7 +41,7 @@ impl<'a> Authorities<'a> {
     }
 
     /// Returns the CAs in use, by ascending expiry.
-    pub(crate) fn all(&self) -> BTreeSet<CaValidity> {
+    pub fn all(&self) -> BTreeSet<CaValidity> {
         // A replaced key stays enrolled, so only each machine's newest certificate counts.
         let mut enrolments: Vec<_> =
             self.state.enrolments().filter(|it| self.managed.is_empty() && !it.revoked).collect();
@@ -51,12 +51,28 @@ impl<'a> Authorities<'a> {
         self.managed.values().cloned().chain(presented).flatten().collect()
     }
 
-    pub(crate) fn warnings(&self, now_ms: u64) -> Vec<String> {
-        let fix = if self.managed.is_empty() { "renew it on every machine" } else { "run `leaseward cert rotate-ca`" };
-        let warning = |CaValidity { expires, subject }| {
-            let verb = if expires.0 <= now_ms { "expired" } else { "expires" };
-            format!("the CA certificate {subject:?} {verb} at {}, and with it all below it; {fix}", Time::from(expires))
-        };
-        self.all().into_iter().filter(|ca| ca.expires.0 < now_ms + WARN_MS).map(warning).collect()
+    /// Returns those that have expired or expire soon.
+    pub fn expiring(&self, now_ms: u64) -> Vec<CaValidity> {
+        self.all().into_iter().filter(|ca| ca.expires.0 < now_ms + WARN_MS).collect()
     }
+}
+
+/// Returns when each machine's newest certificate expires, in Unix milliseconds.
+pub fn certificate_expiries(state: &State) -> BTreeMap<&str, u64> {
+    let mut all = BTreeMap::new();
+    for enrolment in state.enrolments() {
+        if let Enrolment { subject, status: Some(status), revoked: false, .. } = enrolment {
+            let newest = all.entry(subject.name.as_str()).or_default();
+            *newest = status.expires.0.max(*newest);
+        }
+    }
+    all
+}
+
+/// Returns those of [`certificate_expiries`] that have passed or are near.
+pub fn expiring_certificates(state: &State, now_ms: u64) -> Vec<(&str, u64)> {
+    let trust = &state.tls().trust;
+    // Machines renew when a third is left. An operator's own certificates get a week.
+    let margin_ms = if trust.current.is_some() { trust.lifetime_ms / 6 } else { 7 * 86_400_000 };
+    certificate_expiries(state).into_iter().filter(|(_, at)| *at < now_ms + margin_ms).collect()
 }

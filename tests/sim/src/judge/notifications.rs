@@ -1,0 +1,41 @@
+//! The receiver of notifications. Each must first arrive right after its predecessor, and be the same when repeated.
+
+use std::sync::Arc;
+
+use leaseward_state::internal::notify::{Delivery, EventKind, Notification};
+
+use super::Judge;
+use crate::clocks::At;
+
+#[derive(Default)]
+pub(super) struct Inbox {
+    is_down: bool,
+    received: Vec<Arc<Notification>>,
+}
+
+impl Judge {
+    pub(crate) fn set_receiver_down(&self, is_down: bool) {
+        self.lock().inbox.is_down = is_down;
+    }
+
+    /// Returns whether the receiver accepts a delivery.
+    pub(crate) fn receive(&self, now: At, delivery: &Delivery) -> bool {
+        let (mut inner, Delivery { number, notification, .. }) = (self.lock(), delivery);
+        let Inbox { is_down: false, received } = &mut inner.inbox else { return false };
+        let is_new = received.iter().all(|earlier| earlier.id(0) != notification.id(0));
+        if is_new {
+            received.push(Arc::clone(notification));
+        }
+        let is_in_place = received.get(*number as usize - 1) == Some(notification);
+        drop(inner);
+        self.count(if is_new { "notifications received" } else { "notifications repeated" });
+        if !is_in_place {
+            self.violated(now, &format!("notification {number} has changed, or an earlier one never arrived"));
+        }
+        true
+    }
+
+    pub(crate) fn received(&self, kind: EventKind) -> usize {
+        self.lock().inbox.received.iter().filter(|it| it.kind == kind).count()
+    }
+}

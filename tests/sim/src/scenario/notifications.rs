@@ -1,0 +1,72 @@
+//! Scenarios for notifications, on both backends.
+
+use leaseward_raft::postgres::internal::DatabaseModel;
+use leaseward_state::internal::SafetyRule;
+use leaseward_state::internal::notify::{EventKind, NotifyCommand, Receiver, ReceiverSpec};
+
+use super::{Scenario, machines};
+use crate::chaos::Chaos;
+use crate::clocks::{At, MS, SECOND};
+use crate::mutant::Mutant::Capability;
+use crate::stage::{Cast, Stage};
+use crate::voter::Backend;
+use crate::workload::notifications::RECEIVER;
+use crate::workload::{Workload, name};
+
+pub(super) const RAFT: Scenario = Scenario {
+    name: "notifications",
+    cast,
+    play: |stage| {
+        outage(stage);
+        Chaos::new(500 * MS).run(stage, 5 * SECOND);
+    },
+    notices: &[Capability(SafetyRule::NotifyRetry)],
+};
+
+pub(super) const DATABASE: Scenario = Scenario {
+    name: "notifications-database",
+    cast: || Cast { backend: Backend::Database(DatabaseModel::default()), ..cast() },
+    play: outage,
+    notices: &[],
+};
+
+const WITHIN: At = 40 * SECOND;
+
+fn cast() -> Cast {
+    Cast { workloads: &[Workload::Notifications], ..machines() }
+}
+
+fn until_receiver(stage: &mut Stage, what: &str, holds: fn(&Receiver) -> bool) {
+    stage.until(what, WITHIN, |stage| {
+        stage.leader_state().is_some_and(|state| state.receiver(&name(RECEIVER)).is_some_and(holds))
+    });
+}
+
+/// A server fails over while one receiver is down and another hangs. Then the leader dies during a delivery.
+fn outage(stage: &mut Stage) {
+    for receiver in ["hanging", RECEIVER] {
+        let (command, events) = (vec!["/bin/true".into()], EventKind::ALL.iter().copied().collect());
+        let spec = ReceiverSpec { command, events, timeout_ms: 1_000, ..ReceiverSpec::default() }.into();
+        stage.operate(NotifyCommand::Put { name: name(receiver), spec, if_version: None }.into());
+    }
+    until_receiver(stage, "the receiver is defined", |_| true);
+    stage.judge.set_receiver_down(true);
+    let host = stage.judge.host_of(stage.world.now, "s0").unwrap_or_default();
+    stage.crash(host, true);
+    until_receiver(stage, "the server fails over", |it| it.queued >= 2 && (it.failure.is_some() || it.delivered > 0));
+    stage.boot(host);
+
+    stage.judge.set_receiver_down(false);
+    stage.until_counted(&["notifications received"]);
+    let leader = stage.leader().unwrap_or_default();
+    stage.crash(leader, true);
+    stage.until_counted(&["notifications repeated"]);
+    for kind in [EventKind::MachineLost, EventKind::Failover, EventKind::VoterLost] {
+        stage.until(kind.as_str(), WITHIN, |stage| stage.judge.received(kind) > 0);
+    }
+    stage.boot(leader);
+    stage.until("the voter recovers", WITHIN, |stage| stage.judge.received(EventKind::VoterRecovered) > 0);
+    if stage.judge.received(EventKind::VoterLost) > 1 {
+        stage.judge.violated(stage.world.now, "one lost voter was announced twice");
+    }
+}

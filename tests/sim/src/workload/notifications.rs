@@ -1,0 +1,31 @@
+//! Runs the leader's delivery loops against simulated receivers.
+
+use std::sync::Arc;
+
+use leaseward_core::internal::{Sender, run_notifications};
+use leaseward_raft::Replica;
+
+use super::pause;
+use crate::host::Host;
+use crate::judge::Judge;
+
+/// The receiver that the judge checks. No other ever responds.
+pub(crate) const RECEIVER: &str = "ops";
+
+pub(crate) fn start(host: Arc<Host>, judge: Judge, replica: &Replica) {
+    let send: Sender = Arc::new(move |delivery| {
+        let (host, judge) = (Arc::clone(&host), judge.clone());
+        Box::pin(async move {
+            if delivery.receiver.as_str() != RECEIVER {
+                std::future::pending::<()>().await;
+            }
+            pause(1, 100).await;
+            let is_accepted = judge.receive(host.now(), &delivery);
+            pause(50, 150).await;
+            if is_accepted { Ok(()) } else { Err("the receiver is down".to_owned()) }
+        })
+    });
+    if let Some(reign) = replica.reign() {
+        tokio::spawn(run_notifications(replica.clone(), reign, send));
+    }
+}
