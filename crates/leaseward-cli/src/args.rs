@@ -170,6 +170,21 @@ pub(crate) enum Command {
     /// from their addresses are blocked. Exits with 1 if a check fails.
     #[command(after_help = "Examples:\n  leaseward doctor\n  leaseward doctor --fence --trials 1 --budget 5m")]
     Doctor(DoctorArguments),
+    /// Check spec files without a cluster, or print their JSON Schema.
+    ///
+    /// Reports every error with its file and line, and exits with 2 if there is one. A folder must define every server
+    /// and service that its specs refer to.
+    #[command(after_help = "Examples:\n  leaseward validate -f pay-1.toml\n  leaseward validate --schema server")]
+    Validate {
+        /// Spec folder or file; - is standard input. Each path is checked separately.
+        #[arg(short, long, value_name = "PATH", num_args = 1.., required_unless_present = "schema")]
+        #[arg(value_parser = crate::value::path_flag())]
+        file: Vec<PathBuf>,
+        /// Print the JSON Schema of this kind of spec, for an editor.
+        #[arg(long, value_name = "KIND", conflicts_with = "file")]
+        #[arg(value_parser = ["server", "service", "timer", "set", "notify", "policy"])]
+        schema: Option<String>,
+    },
     /// Show the cluster's event history.
     #[command(after_help = "Examples:\n  leaseward events --since 10m\n  leaseward events -f --for server/pay-1")]
     Events(EventsArguments),

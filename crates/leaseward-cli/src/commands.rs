@@ -20,6 +20,7 @@ pub(crate) mod run;
 pub(crate) mod setup;
 pub(crate) mod status;
 pub(crate) mod token;
+pub(crate) mod validate;
 pub(crate) mod version;
 pub(crate) mod wait;
 pub(crate) mod whatif;

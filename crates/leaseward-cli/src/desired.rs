@@ -3,3 +3,4 @@
 pub(crate) mod export;
 pub(crate) mod get;
 pub(crate) mod live;
+pub(crate) mod load;

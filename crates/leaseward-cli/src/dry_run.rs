@@ -80,6 +80,7 @@ fn acts(command: &Command) -> Option<&'static str> {
         | Command::Export { .. }
         | Command::Whatif { .. }
         | Command::Wait { .. }
+        | Command::Validate { .. }
         | Command::Completion { .. }
         | Command::Version { .. }
         | Command::Shim { .. }

@@ -144,6 +144,7 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Diagnostic> {
             Ok(ExitCode::SUCCESS)
         }
         Command::Man { command, dir } => commands::manual::man(&command, dir.as_deref()).map(ok),
+        Command::Validate { file, schema } => commands::validate::run(&file, schema.as_deref()).map(ok),
         Command::Version { check_cluster: false } => {
             output::printer::line(&format!("leaseward {}", env!("CARGO_PKG_VERSION")));
             Ok(ExitCode::SUCCESS)
@@ -207,6 +208,7 @@ async fn client(session: &Session, command: Command) -> Result<ExitCode, Diagnos
         | Command::Leasing(_)
         | Command::Doctor(_)
         | Command::Man { .. }
+        | Command::Validate { .. }
         | Command::Remote(_)
         | Command::Run(_)
         | Command::Context(_)

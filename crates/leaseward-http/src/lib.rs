@@ -66,6 +66,8 @@ pub mod internal {
 
     pub use crate::config::model::{ConfigSet, ConfigSetList};
     pub use crate::config::spec::{SetHookFile, SetPolicy};
+    pub use crate::desired::schema::json_schema;
+    pub use crate::desired::validate::{LoadedSpec, SpecReport, SpecSource, validate_specs};
     pub use crate::desired::{Kind, Spec};
     pub use crate::kv::import::BATCH_LEASES_MAX;
     pub use crate::kv::model::{

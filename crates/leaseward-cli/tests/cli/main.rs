@@ -24,3 +24,4 @@ mod responses;
 mod socket;
 mod terminal;
 mod typed;
+mod validate;

@@ -17,6 +17,9 @@ use crate::model::toml_file::read_spec;
 use crate::model::{Duration, Problem};
 use crate::problem::invalid;
 
+/// The number of digits in a key's fingerprint.
+const FINGERPRINT: usize = 16;
+
 /// A config set's policy: how versions are distributed and applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
@@ -150,6 +153,10 @@ fn is_inside(links: &Option<LinksWord>) -> bool {
 
 fn is_off(flag: &Option<bool>) -> bool {
     *flag != Some(true)
+}
+
+fn names_tree(check: &SetHook) -> bool {
+    check.command.iter().any(|word| word.contains("{tree}"))
 }
 
 fn hook_timeout() -> Duration {
@@ -326,6 +333,35 @@ impl SetPolicy {
         let mut added = SetExtension::default();
         added.keys.clone_from(&self.keys);
         (self.into(), added)
+    }
+
+    /// Like [`Self::to_stored`], with the checks that a new policy must pass. The `current` patterns stay valid.
+    pub(crate) fn to_checked(&self, current: &[String]) -> Result<(SetSpec, SetExtension), Box<Problem>> {
+        let (mut spec, added) = self.to_stored();
+        spec.ignore = leaseward_sync::patterns::Patterns::for_policy(&spec.ignore, current)
+            .map_err(|error| invalid(format!("`ignore`: {error}")))?;
+        if let Some(owner) = &spec.owner {
+            leaseward_sync::Owners::check(owner).map_err(|error| invalid(error.to_string()))?;
+        }
+        if let Some(key) = &spec.key
+            && (key.len() != FINGERPRINT || !key.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')))
+        {
+            let detail =
+                format!("`key` must be the {FINGERPRINT}-digit fingerprint that `leaseward config key FILE` prints");
+            return Err(invalid(detail));
+        }
+        if spec.layout == Layout::Files && spec.check.as_ref().is_some_and(|check| !names_tree(check)) {
+            // Every member would refuse every version.
+            let detail = "`check.command` must use {tree} when `layout` is \"files\": the set's own path still has the \
+            old files while `check` runs";
+            return Err(invalid(detail));
+        }
+        if spec.rollout.canaries == 0 && !spec.rollout.canary_labels.is_empty() {
+            // Every member would get each version at once.
+            let detail = "`rollout.canary_labels` has no effect without canaries: also set `rollout.canaries`";
+            return Err(invalid(detail));
+        }
+        Ok((spec, added))
     }
 
     /// Returns the written form of a stored spec and its extension.

@@ -1,10 +1,11 @@
 //! Types for the cluster policy and for pauses.
 
-use leaseward_state::policy;
+use leaseward_state::{MachineName, policy};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Duration, Time};
+use super::{Duration, Problem, Time};
+use crate::problem::invalid;
 
 /// A pause, during which servers are not moved or restarted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -95,6 +96,35 @@ impl From<&policy::Policy> for Policy {
             config_bytes_max: policy.config_bytes_max,
             maintenance: policy.maintenance.as_ref().map(Into::into),
         }
+    }
+}
+
+impl Policy {
+    /// Returns the stored form. The caller resolves a `voters_min` of 0.
+    pub(crate) fn into_stored(self) -> Result<policy::Policy, Box<Problem>> {
+        if self.brake_percent > 100 {
+            return Err(invalid("`brake_percent` must be at most 100"));
+        }
+        let candidates: Result<_, _> = self.candidates.iter().map(MachineName::new).collect();
+        Ok(policy::Policy {
+            version: 0,
+            candidates: candidates.map_err(|error| invalid(format!("`candidates`: {error}")))?,
+            concurrent_starts: self.concurrent_starts,
+            brake_percent: self.brake_percent,
+            brake_ms: self.brake.millis(),
+            quarantine_losses: self.quarantine_losses,
+            quarantine_window_ms: self.quarantine_window.millis(),
+            quarantine_ms: self.quarantine.millis(),
+            poison_after: self.poison_after,
+            poison_within_ms: self.poison_within.millis(),
+            voters_max: self.voters_max,
+            voters_min: self.voters_min,
+            voter_silence_ms: self.voter_silence.millis(),
+            config_bytes_max: self.config_bytes_max,
+            maintenance: self
+                .maintenance
+                .map(|pause| policy::Pause { why: pause.reason, until: pause.until.map(Into::into) }),
+        })
     }
 }
 

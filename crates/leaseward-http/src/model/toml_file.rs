@@ -2,6 +2,8 @@
 //!
 //! Invariant: [`read`] never quotes a database password.
 
+pub(crate) mod recover;
+
 use std::ops::Range;
 
 use leaseward_state::{Code, value};
@@ -19,6 +21,10 @@ struct Key {
 }
 
 fn keys(text: &str) -> Vec<Key> {
+    keys_of(DeTable::parse_recoverable(text).0.into_inner())
+}
+
+fn keys_of(table: DeTable<'_>) -> Vec<Key> {
     fn collect(parent: &str, value: &DeValue<'_>, all: &mut Vec<Key>) {
         match value {
             DeValue::Table(table) => {
@@ -33,7 +39,7 @@ fn keys(text: &str) -> Vec<Key> {
         }
     }
     let mut all = Vec::new();
-    collect("", &DeValue::Table(DeTable::parse_recoverable(text).0.into_inner()), &mut all);
+    collect("", &DeValue::Table(table), &mut all);
     all
 }
 
@@ -45,7 +51,10 @@ fn line_at(text: &str, offset: usize) -> usize {
 /// that key in an array of tables, the message must also quote the value.
 #[must_use]
 pub fn line_of(text: &str, message: &str) -> Option<usize> {
-    let all = keys(text);
+    named_key(&keys(text), text, message).map(|key| line_at(text, key.name.start))
+}
+
+fn named_key<'a>(all: &'a [Key], text: &str, message: &str) -> Option<&'a Key> {
     let mut names = message.split(':').take(1).chain(message.split('`').skip(1).step_by(2));
     let mut found = names.find_map(|name| {
         // A missing key is reported at its table.
@@ -58,7 +67,7 @@ pub fn line_of(text: &str, message: &str) -> Option<usize> {
         found
             .retain(|key| text.get(key.value.clone()).is_some_and(|it| message.contains(it.trim_matches(['"', '\'']))));
     }
-    found.last().map(|key| line_at(text, key.name.start))
+    found.pop()
 }
 
 /// Adds the line to a problem that validation found after the file was read.
@@ -108,25 +117,43 @@ pub fn read_except<T: DeserializeOwned>(text: &str, code: Code, skipped: &[&str]
         }
         T::deserialize(toml::de::Deserializer::from(table))
     });
-    parsed.map_err(|error| {
-        let mut problem = Box::new(match value::may_hold_password(error.message()) {
-            true => problem::of(code, "invalid value, which may hold a password; a database URL goes in leasing.url"),
-            false => suggest::problem(error.message(), code),
-        });
-        // An error about the whole file has an empty span at its start.
-        let Some(span) = error.span().filter(|span| span.end > 0) else { return locate(text, problem) };
-        let (all, line) = (keys(text), line_at(text, span.start));
-        // Inner keys come first.
-        let key = all.iter().find(|key| key.name.contains(&span.start) || key.value.contains(&span.start));
-        let start = text.split_inclusive('\n').take(line - 1).map(str::len).sum();
-        let key = key.or_else(|| all.iter().find(|key| (start..=span.start).contains(&key.name.start)));
-        let duplicate = text.get(span).filter(|_| error.message().starts_with("duplicate key"));
-        let key = duplicate.or(key.map(|key| key.path.as_str()));
-        let key = key.filter(|key| !key.contains([':', '@', '=']) && !problem.detail.contains(&format!("`{key}`")));
-        let key = key.map_or_else(String::new, |key| format!("`{key}`: "));
-        problem.detail = format!("line {line}: {key}{}", problem.detail);
-        problem
+    parsed.map_err(|error| match describe(text, &error, code) {
+        (Some(line), mut problem) => {
+            problem.detail = format!("line {line}: {}", problem.detail);
+            problem
+        }
+        (None, problem) => locate(text, problem),
     })
+}
+
+/// Returns where an error is. An error about the whole file has an empty span at its start.
+fn span_of(error: &toml::de::Error) -> Option<Range<usize>> {
+    error.span().filter(|span| span.end > 0)
+}
+
+/// Returns the innermost key at an offset.
+fn key_at(all: &[Key], offset: usize) -> Option<&Key> {
+    all.iter().find(|key| key.name.contains(&offset) || key.value.contains(&offset))
+}
+
+/// Returns the line of an error, and a problem that names its key.
+fn describe(text: &str, error: &toml::de::Error, code: Code) -> (Option<usize>, Box<Problem>) {
+    let mut problem = Box::new(match value::may_hold_password(error.message()) {
+        true => problem::of(code, "invalid value, which may hold a password; a database URL goes in leasing.url"),
+        false => suggest::problem(error.message(), code),
+    });
+    let Some(span) = span_of(error) else { return (None, problem) };
+    let (all, line) = (keys(text), line_at(text, span.start));
+    let start = text.split_inclusive('\n').take(line - 1).map(str::len).sum();
+    let key =
+        key_at(&all, span.start).or_else(|| all.iter().find(|key| (start..=span.start).contains(&key.name.start)));
+    let duplicate = text.get(span).filter(|_| error.message().starts_with("duplicate key"));
+    let key = duplicate.or(key.map(|key| key.path.as_str()));
+    if let Some(key) = key.filter(|key| !key.contains([':', '@', '=']) && !problem.detail.contains(&format!("`{key}`")))
+    {
+        problem.detail = format!("`{key}`: {}", problem.detail);
+    }
+    (Some(line), problem)
 }
 
 /// Parses a spec file, and adds the line to an error from `validate`.

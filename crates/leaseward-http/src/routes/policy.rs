@@ -10,12 +10,12 @@ use leaseward_state::feature::CLOCK_STEPS;
 use leaseward_state::internal::LeaseCommand;
 use leaseward_state::policy::{self, Pause};
 use leaseward_state::propose::NotCommitted;
-use leaseward_state::{Code, Command, MachineName, UnixMillis};
+use leaseward_state::{Command, UnixMillis};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::api::Api;
-use crate::extract::{Body, Freshness, NoParams, Params, Write, name};
+use crate::extract::{Body, Freshness, NoParams, Params, Write};
 use crate::limits::LEADER_CLOCK_WITHIN;
 use crate::model::{BeginPause, Duration, LeasePolicy, Policy};
 use crate::problem;
@@ -48,10 +48,6 @@ async fn put(
     write: Write,
     Body(body): Body<Policy>,
 ) -> Result<At<Response>, Fault> {
-    if body.brake_percent > 100 {
-        return Err(problem::of(Code::Invalid, "`brake_percent` must be at most 100").into());
-    }
-    let candidates: Result<Vec<MachineName>, Fault> = body.candidates.iter().map(|machine| name(machine)).collect();
     let voters_min = match body.voters_min {
         0 => {
             let state = api.read_now().await?;
@@ -60,23 +56,7 @@ async fn put(
         }
         given => given,
     };
-    let policy = policy::Policy {
-        version: 0,
-        candidates: candidates?,
-        concurrent_starts: body.concurrent_starts,
-        brake_percent: body.brake_percent,
-        brake_ms: body.brake.millis(),
-        quarantine_losses: body.quarantine_losses,
-        quarantine_window_ms: body.quarantine_window.millis(),
-        quarantine_ms: body.quarantine.millis(),
-        poison_after: body.poison_after,
-        poison_within_ms: body.poison_within.millis(),
-        voters_max: body.voters_max,
-        voters_min,
-        voter_silence_ms: body.voter_silence.millis(),
-        config_bytes_max: body.config_bytes_max,
-        maintenance: body.maintenance.map(|pause| Pause { why: pause.reason, until: pause.until.map(Into::into) }),
-    };
+    let policy = Policy { voters_min, ..body }.into_stored()?;
     replace(&api, &write, policy, write.version()).await
 }
 

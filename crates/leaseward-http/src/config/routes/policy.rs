@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use leaseward_state::command::Condition;
 use leaseward_state::config::rollout::{Pin, RolloutAction};
-use leaseward_state::config::spec::{Layout, SetHook, SetSpec};
+use leaseward_state::config::spec::SetSpec;
 use leaseward_state::internal::SetExtension;
 use leaseward_state::state::ConfigSet as StoredSet;
 use leaseward_state::{Code, Command, MachineName, Revision, SetName};
@@ -24,9 +24,6 @@ use crate::model::{PinView, Resync, SteerRollout, SteerWord, Unpin};
 use crate::problem;
 use crate::response::{At, Fault, tagged};
 use crate::routes::check_not_quarantined;
-
-/// The number of digits in a key's fingerprint.
-const FINGERPRINT: usize = 16;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
@@ -72,40 +69,13 @@ async fn put_policy(
     Body(body): Body<SetPolicy>,
 ) -> Result<At<Response>, Fault> {
     let set: SetName = name(&set)?;
-    let (mut spec, added) = body.to_stored();
     let current = api.here().set(&set).map(|found| found.spec.ignore.clone()).unwrap_or_default();
-    spec.ignore = leaseward_sync::patterns::Patterns::for_policy(&spec.ignore, &current)
-        .map_err(|error| problem::of(Code::Invalid, format!("`ignore`: {error}")))?;
-    if let Some(owner) = &spec.owner {
-        leaseward_sync::Owners::check(owner).map_err(|error| problem::of(Code::Invalid, error.to_string()))?;
-    }
-    if let Some(key) = &spec.key
-        && (key.len() != FINGERPRINT || !key.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')))
-    {
-        let detail =
-            format!("`key` must be the {FINGERPRINT}-digit fingerprint that `leaseward config key FILE` prints");
-        return Err(problem::of(Code::Invalid, detail).into());
-    }
-    if spec.layout == Layout::Files && spec.check.as_ref().is_some_and(|check| !names_tree(check)) {
-        // Every member would refuse every version.
-        let detail = "`check.command` must use {tree} when `layout` is \"files\": the set's own path still has the \
-            old files while `check` runs";
-        return Err(problem::of(Code::Invalid, detail).into());
-    }
-    if spec.rollout.canaries == 0 && !spec.rollout.canary_labels.is_empty() {
-        // Every member would get each version at once.
-        let detail = "`rollout.canary_labels` has no effect without canaries: also set `rollout.canaries`";
-        return Err(problem::of(Code::Invalid, detail).into());
-    }
+    let (spec, added) = body.to_checked(&current)?;
     let revision = commit_policy(&api, &write, &set, spec, added).await?;
     let state = api.after(revision, "the policy")?;
     let found = state.set(&set).ok_or_else(|| not_found("config", &set))?;
     let policy = SetPolicy::from_stored(&found.spec, state.set_extension(&set));
     Ok(At(revision, tagged(StatusCode::OK, found.spec_version, policy)))
-}
-
-fn names_tree(check: &SetHook) -> bool {
-    check.command.iter().any(|word| word.contains("{tree}"))
 }
 
 /// Commits a policy. If it prunes versions, no publish may come between the commit and the check that the retained

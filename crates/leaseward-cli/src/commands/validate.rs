@@ -1,0 +1,36 @@
+//! `leaseward validate`: checks specs without a cluster, or prints their JSON Schema.
+
+use std::path::{Path, PathBuf};
+
+use leaseward_http::internal::{Kind, json_schema};
+use leaseward_state::Code;
+
+use crate::desired::load::load_offline;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, note};
+use crate::spec_file;
+
+pub(crate) fn run(paths: &[PathBuf], schema: Option<&str>) -> Result<(), Diagnostic> {
+    if let Some(word) = schema {
+        // The policy is the only kind without a folder.
+        let kind = Kind::ALL.into_iter().find(|kind| kind.folder().starts_with(word)).unwrap_or(Kind::Policy);
+        printer::document_line(&format!("{:#}", json_schema(kind)));
+    }
+    let mut errors: Vec<_> = paths.iter().filter_map(|path| check(path).err()).collect();
+    let last = errors.pop();
+    errors.iter().for_each(printer::error);
+    last.map_or(Ok(()), Err)
+}
+
+fn check(path: &Path) -> Result<(), Diagnostic> {
+    let origin = spec_file::origin(path);
+    match load_offline(path)?.as_slice() {
+        [] => {
+            return Err(Diagnostic::new(Code::Invalid, format!("{origin} contains no specs"))
+                .hint("check the path, or add a file such as servers/NAME.toml"));
+        }
+        [only] => note!("✓ {origin}: 1 valid {} spec", only.spec.kind()),
+        all => note!("✓ {origin}: {} valid specs", all.len()),
+    }
+    Ok(())
+}

@@ -1,0 +1,130 @@
+//! An empty cluster in memory, so that specs are validated by the state machine's own rules.
+
+use leaseward_core::internal::check_zone;
+use leaseward_state::feature::FEATURE_LEVEL;
+use leaseward_state::internal::LeaseCommand;
+use leaseward_state::internal::notify::NotifyCommand;
+use leaseward_state::service::ServiceAction;
+use leaseward_state::timer::TimerCommand;
+use leaseward_state::{BadName, Command, Entry, Refusal, Reply, ServerName, State, Term};
+
+use super::Spec;
+use crate::advice::delegation::delegation_warning;
+use crate::advice::{fence_hook_warning, reload_warning};
+use crate::model::{Policy, Problem};
+use crate::problem::invalid;
+use crate::timer::spec::timer_warnings;
+
+const TERM: Term = Term(1);
+
+pub(super) struct Scratch {
+    state: State,
+    /// Whether servers get their `after` and `with`. Without these links, they can be defined in any order.
+    pub(super) is_linking: bool,
+}
+
+fn refused(refusal: Refusal) -> Box<Problem> {
+    match refusal {
+        Refusal::InUse { kind, name, why } => invalid(format!("{kind} {name}: {why}")),
+        Refusal::Ttl { .. } => invalid(format!("`max_ttl`: {refusal}")),
+        _ => invalid(refusal.to_string()),
+    }
+}
+
+fn parse<T: std::str::FromStr<Err = BadName>>(name: &str) -> Result<T, Box<Problem>> {
+    name.parse().map_err(|error| invalid(format!("`name`: {error}")))
+}
+
+impl Scratch {
+    pub(super) fn new() -> Self {
+        let mut scratch = Self { state: State::default(), is_linking: false };
+        scratch.apply(Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: TERM }).expect("a new state has level 0");
+        scratch
+    }
+
+    fn apply(&mut self, command: Command) -> Result<(), Box<Problem>> {
+        let (revision, at, elapsed) = (self.state.revision().next(), self.state.now(), self.state.elapsed());
+        match self.state.apply(&Entry { revision, term: TERM, at, elapsed, request: command.into() }).reply {
+            Reply::Refused(refusal) => Err(refused(refusal)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Defines an object, without its references to undefined ones. `live` is its spec in the real cluster, which may
+    /// keep values that only an earlier release accepted.
+    pub(super) fn put(&mut self, name: &str, spec: &Spec, live: Option<&Spec>) -> Result<(), Box<Problem>> {
+        let state = &self.state;
+        let command = match spec {
+            Spec::Policy(file) => {
+                let policy = Box::new(file.to_policy(&Policy::from(state.policy())).into_stored()?);
+                self.apply(Command::PutPolicy { policy, if_version: None })?;
+                LeaseCommand::SetMaxTtl { ttl_ms: file.max_ttl.millis() }.into()
+            }
+            Spec::Receiver(file) => {
+                NotifyCommand::Put { spec: file.to_stored()?.into(), name: parse(name)?, if_version: None }.into()
+            }
+            Spec::Set(file) => {
+                file.validate()?;
+                let current = if let Some(Spec::Set(live)) = live { live.stored_ignore() } else { Vec::new() };
+                let ((spec, added), set) = (file.to_checked(&current)?, parse(name)?);
+                let stored = state.set_extension(&set);
+                Command::PutSet { set, spec: spec.into(), if_version: None }.extended(added, stored)
+            }
+            Spec::Server(file) => {
+                let ((spec, mut added), server) = (file.to_stored()?, parse(name)?);
+                let is_linked = |other: &ServerName| self.is_linking && state.server(other).is_some();
+                let spec = spec.with_options(|options| {
+                    options.after.retain(is_linked);
+                    options.with.take_if(|other| !is_linked(other));
+                });
+                added.with_service.take_if(|service| !self.is_linking || state.service(service).is_none());
+                let stored = state.server_extension(&server);
+                Command::PutServer { server, spec: spec.into(), if_version: None }.extended(added, stored)
+            }
+            Spec::Service(file) => {
+                let ((mut spec, added), service) = (file.to_stored()?, parse(name)?);
+                spec.candidates.retain(|server| state.server(server).is_some());
+                if added.validate(&spec).is_err() {
+                    // Too few candidates are defined.
+                    return Ok(());
+                }
+                ServiceAction::Put { spec, if_version: None }
+                    .on(&service)
+                    .extended(added, state.service_extension(&service))
+            }
+            Spec::Timer(file) => {
+                let ((spec, added), timer) = (file.to_stored().map_err(refused)?, parse(name)?);
+                if !matches!(live, Some(Spec::Timer(live)) if live.time_zone == file.time_zone) {
+                    check_zone(&spec.schedule, None).map_err(refused)?;
+                }
+                let stored = state.timer_extension(&timer);
+                Command::from(TimerCommand::Put(timer, spec.into(), None)).extended(added, stored)
+            }
+        };
+        self.apply(command)
+    }
+
+    /// Returns the warnings about a valid spec. `is_complete` says whether all other objects are defined.
+    pub(super) fn warnings(&self, name: &str, spec: &Spec, is_complete: bool) -> Vec<String> {
+        match spec {
+            Spec::Server(file) => {
+                let Ok(spec) = file.to_spec() else { return Vec::new() };
+                let is_missing = |set: &&String| !self.state.sets().any(|(known, _)| known.as_str() == set.as_str());
+                let sets = file.config.iter().filter(|set| is_complete && is_missing(set)).map(|set| {
+                    format!(
+                        "`config` names {set}, but sets/{set}.toml is missing; {name} waits until that set is published"
+                    )
+                });
+                sets.chain(fence_hook_warning(name, &spec)).chain(delegation_warning(name, &spec)).collect()
+            }
+            Spec::Set(file) if is_complete => {
+                let servers = self.state.per_machine_servers().chain(self.state.servers());
+                Vec::from_iter(reload_warning(name, &file.into(), servers.map(|(name, it)| (name.as_str(), &it.spec))))
+            }
+            Spec::Timer(file) => {
+                file.to_stored().map(|(spec, _)| timer_warnings(&spec.schedule, file.random_delay)).unwrap_or_default()
+            }
+            _ => Vec::new(),
+        }
+    }
+}
