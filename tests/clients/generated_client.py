@@ -89,10 +89,11 @@ def tell_predictions_from_results(client):
 
 
 def read_everything(client, operation_id):
-    """Calls every GET route. The server, lease, timer, service, key and config set are all named `pay`."""
+    """Calls every GET route. The server, lease, timer, service, receiver, key and config set are all named `pay`."""
     lease = acquire_lease.sync("pay", client=client, body=models.AcquireLease(holder="generated", ttl="10m"))
     http = client.get_httpx_client()
     http.put("/v1/timers/pay", json={"every": "1h", "command": ["/bin/true"]}).raise_for_status()
+    http.put("/v1/receivers/pay", json={"command": ["/bin/true"]}).raise_for_status()
     http.put("/v1/kv/key?key=pay", json={"value": "1"}).raise_for_status()
     service = {"candidates": ["pay"], "activate": ["/bin/true"], "deactivate": ["/bin/true"]}
     http.put("/v1/services/pay", json=service).raise_for_status()

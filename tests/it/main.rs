@@ -50,6 +50,7 @@ mod logs;
 mod machines;
 mod memory;
 mod metrics;
+mod notify;
 mod operating;
 mod output;
 mod placement;

@@ -18,6 +18,8 @@ mod leasing;
 mod local;
 #[path = "args/machine.rs"]
 mod machine;
+#[path = "notify/args.rs"]
+mod notify;
 #[path = "args/output.rs"]
 mod output;
 #[path = "args/remote.rs"]
@@ -49,6 +51,7 @@ pub(crate) use self::kv::{ImportArguments, KvCommand};
 pub(crate) use self::leasing::{LeasingBackend, LeasingCommand};
 pub(crate) use self::local::{DevArguments, DoctorArguments, RunArguments};
 pub(crate) use self::machine::{CordonArguments, MachineCommand, MaintenanceCommand, PolicyCommand};
+pub(crate) use self::notify::NotifyCommand;
 pub(crate) use self::output::OutputFlags;
 pub(crate) use self::remote::{RemoteAgent, RemoteCommand, RemoteRun};
 pub(crate) use self::server::ServerCommand;
@@ -249,6 +252,12 @@ pub(crate) enum Command {
     /// Define and move services: work that is active in one running server at a time.
     #[command(subcommand, after_help = "Examples:\n  leaseward service ls\n  leaseward service history queue")]
     Service(ServiceCommand),
+    /// Send failovers and failures to a webhook, Slack, Alertmanager or a command.
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  leaseward notify apply -f alerts.toml\n  leaseward notify test alerts"
+    )]
+    Notify(NotifyCommand),
     /// Manage the machines that run servers.
     #[command(
         subcommand,

@@ -91,6 +91,7 @@ fn acts(command: &Command) -> Option<&'static str> {
         | Command::Console { .. }
         | Command::Server(_)
         | Command::Service(_)
+        | Command::Notify(_)
         | Command::Machine(_)
         | Command::Maintenance(_)
         | Command::Policy(_)

@@ -18,6 +18,7 @@ mod desired;
 mod dry_run;
 mod kv;
 mod legacy;
+mod notify;
 mod output;
 mod server;
 mod service;
@@ -179,6 +180,7 @@ async fn client(session: &Session, command: Command) -> Result<ExitCode, Diagnos
         Command::Events(events) => commands::events::run(session, events).await.map(ok),
         Command::Wait { condition } => commands::wait::run(session, &condition).await.map(ok),
         Command::Kv(kv) => kv::commands::run(session, kv).await.map(ok),
+        Command::Notify(notify) => notify::commands::run(session, notify).await.map(ok),
         Command::Timer(timer) => timer::commands::run(session, timer).await.map(ok),
         Command::Lease(lease) => commands::lease::run(session, lease).await.map(ok),
         Command::Server(server) => server::commands::run(session, server).await.map(ok),

@@ -21,6 +21,22 @@ pub(crate) const CLOCK_STEP_CHECK: Duration = Duration::from_millis(250);
 /// how long a resumed virtual machine that is cut off may still consider its leases valid.
 pub(crate) const CLOCK_STEP_CONFIRM: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
 
+/// How long an alert stays active in Alertmanager. It must outlast `group_interval`, which is 5 minutes by default.
+#[cfg(feature = "server")]
+pub(crate) const ALERT_ACTIVE_MS: u64 = 3_600_000;
+
+/// How long a webhook tries one of its host's addresses before the next. It covers one lost SYN.
+#[cfg(feature = "server")]
+pub(crate) const WEBHOOK_ADDRESS_WITHIN: Duration = Duration::from_millis(1_500);
+
+/// The size of a file that a receiver's spec names. A system's CA bundle fits.
+#[cfg(feature = "server")]
+pub(crate) const WEBHOOK_FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// The threads that may wait for a webhook's files or for DNS. A lookup can outlast several attempts of each receiver.
+#[cfg(feature = "server")]
+pub(crate) const WEBHOOK_THREADS_MAX: usize = 256;
+
 /// Timeout of a request to one node, before the client tries another.
 pub const ATTEMPT: Duration = Duration::from_millis(1_500);
 

@@ -17,7 +17,7 @@ pub(crate) mod source;
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderValue, Method, header};
+use axum::http::{Extensions, HeaderMap, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use leaseward_raft::net::origin::Origin;
@@ -115,6 +115,15 @@ pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Ne
 /// Returns whether a caller may do everything while the cluster has no tokens.
 pub(crate) fn is_trusted(api: &Api, origin: &Origin) -> bool {
     api.replica.trusts_local_users() || origin.is_privileged()
+}
+
+/// Returns whether the caller of a read is an administrator. Call it after the read, which may bring the first token.
+pub(crate) fn is_admin(api: &Api, request: &Extensions) -> bool {
+    match (request.get::<Caller>(), Source::of(request)) {
+        (Some(caller), _) => caller.may(&Permission::Administer).is_ok(),
+        (None, Source::Socket(_)) => true,
+        (None, source) => !api.here().access().is_on() && source.origin().is_none_or(|origin| is_trusted(api, origin)),
+    }
 }
 
 /// Without tokens, a user other than root and the agent's own may only read and hold leases.
@@ -221,7 +230,7 @@ pub(crate) fn need(method: &Method, path: &str) -> Option<Permission> {
         (false, "kv") if matches!(name, "key" | "keys") => Permission::Look,
         (false, "console") if path == "/v1/console/sign-in" => return None,
         (false, "console") => Permission::Look,
-        (false, "nodes") => Permission::Administer,
+        (false, "nodes" | "receivers") => Permission::Administer,
         (false, "cluster") if name != "transfer-leader" => Permission::Administer,
         (false, "blobs") => Permission::PublishSome,
         // Which leases and sets is known when their commands are.

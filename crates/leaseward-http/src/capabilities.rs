@@ -23,7 +23,7 @@ use crate::api::Api;
 use crate::extract::{Freshness, name, not_found};
 use crate::model::Explanation;
 use crate::response::Fault;
-use crate::{config, kv, server, service, suggest, timer};
+use crate::{config, kv, notify, server, service, suggest, timer};
 
 /// Every kind of object that has an explanation.
 const KINDS: &[&str] = &["server", "service", "timer", "machine", "lease", "node", "config"];
@@ -36,6 +36,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .merge(config::routes::routes())
         .merge(kv::routes::routes())
         .merge(kv::import::routes())
+        .merge(notify::routes::routes())
 }
 
 /// Explains an object. Its name is validated before the state is read.

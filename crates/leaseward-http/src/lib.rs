@@ -34,6 +34,7 @@ mod listener;
 mod metrics;
 pub mod model;
 mod node_stats;
+mod notify;
 mod openapi;
 mod page;
 pub mod problem;
@@ -80,6 +81,8 @@ pub mod internal {
     pub use crate::model::policy_file::PolicyFile;
     pub use crate::model::problem::{ProblemBody, Reason};
     pub use crate::model::sign_in::{ConsoleLink, ConsoleSignIn, CreateConsoleLink};
+    pub use crate::notify::model::{Receiver, ReceiverList, ReceiverTest};
+    pub use crate::notify::spec::{NotificationFormat, ReceiverFile};
     pub use crate::server::model::{Server, ServerList};
     pub use crate::server::spec::ServerFile;
     pub use crate::service::model::{ReplicaPhase, Service, ServiceList, ServiceReplica};

@@ -2,6 +2,7 @@
 
 use crate::guarded::{Capture, GuardOrder, Guarded};
 pub use crate::os::disk::disk_faults;
+pub use crate::piped::run_piped;
 pub use crate::spawn_error::SpawnError;
 
 /// As [`Guarded::spawn`] or [`Guarded::spawn_unfenced`].

@@ -38,6 +38,7 @@ pub mod internal;
 mod legacy;
 pub mod limits;
 pub mod os;
+mod piped;
 mod resources;
 pub mod shim;
 mod spawn_error;

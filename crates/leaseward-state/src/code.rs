@@ -158,6 +158,8 @@ codes! {
     ServiceFailed = "LW0380",
     /// A run of a timer did not succeed.
     TimerRunFailed = "LW0390",
+    /// A receiver did not confirm a sample notification.
+    NotificationFailed = "LW0395",
     /// Authentication required.
     Unauthenticated = "LW0401",
     /// Permission denied.

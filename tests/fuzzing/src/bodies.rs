@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 
 mod model {
     pub(super) use leaseward_http::internal::{
-        ConsoleSignIn, CreateConsoleLink, DrainMachine, KvBatch, KvFinish, KvPut, KvQuota,
+        ConsoleSignIn, CreateConsoleLink, DrainMachine, KvBatch, KvFinish, KvPut, KvQuota, ReceiverFile,
     };
     pub(super) use leaseward_http::model::*;
 }
@@ -64,6 +64,7 @@ pub const BODIES: &[Body] = bodies! {
     PinView: r#"{"machine":"alfa","version":3,"by":"me","why":"a test"}"#;
     Policy: r#"{"version":3,"candidates":["alfa"],"concurrent_starts":2,"brake":"1m","voters_min":1,"maintenance":{"reason":"disk","until":"2026-11-21T14:02:03.121Z"}}"#;
     Publish: r#"{"parent":1,"manifest":"00","author":"me","message":"why","size":{"files":1,"bytes":2}}"#;
+    ReceiverFile: r#"{"url":"https://host/path","events":["failover"],"format":"slack","secret":"x","timeout":"5s"}"#;
     Renew: r#"{"sessions":[{"session":"7","known":"9"},{"session":"8"}]}"#;
     ReplaceNode: r#"{"with":4}"#;
     Resync: r#"{"machines":["alfa"]}"#;

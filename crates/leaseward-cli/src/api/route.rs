@@ -9,6 +9,7 @@ use std::fmt::{Display, Write};
 use std::str::FromStr;
 
 use leaseward_state::config::check_path;
+use leaseward_state::internal::notify::ReceiverName;
 use leaseward_state::{BadName, Code, LeaseName, MachineName, ServerName, ServiceName, SetName, TimerName, TokenName};
 
 use crate::output::diagnostic::Diagnostic;
@@ -60,6 +61,11 @@ impl Route {
     /// Returns the path of a service.
     pub(crate) fn service(name: &str) -> Result<Self, Diagnostic> {
         Self::named::<ServiceName>("/v1/services", name)
+    }
+
+    /// Returns the path of a receiver of notifications.
+    pub(crate) fn receiver(name: &str) -> Result<Self, Diagnostic> {
+        Self::named::<ReceiverName>("/v1/receivers", name)
     }
 
     /// Returns the path of an access token.

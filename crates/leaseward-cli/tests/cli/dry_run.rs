@@ -104,6 +104,7 @@ fn what_cannot_say_what_it_would_do_refuses_and_nothing_does_anything() {
     fs::create_dir_all(home.join("etc/app")).expect("a directory");
     fs::write(home.join("etc/app/limits.toml"), "max = 1\n").expect("written");
     fs::write(home.join("pay-1.toml"), "candidates = [\"m1\"]\ncommand = [\"true\"]\n").expect("written");
+    fs::write(home.join("alerts.toml"), "command = ['true']").expect("written");
     fs::write(home.join("report.toml"), "every = '1h'").expect("written");
     fs::write(home.join("queue.toml"), "candidates = ['a']\nactivate = ['x']\ndeactivate = ['y']").expect("written");
     fs::write(home.join("leaseward.toml"), "[node]\nname = \"n1\"\n").expect("written");

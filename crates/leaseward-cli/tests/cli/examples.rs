@@ -27,6 +27,7 @@ const BEFORE: &[(&str, &str)] = &[
     ("leaseward config takeover", "leaseward wait config/app=synced"),
     ("leaseward kv get", "leaseward kv put /app/mode blue"),
     ("leaseward kv rm", "leaseward kv put /app/mode blue"),
+    ("leaseward notify", "leaseward notify apply -f alerts.toml"),
     ("leaseward timer", "leaseward timer apply -f report.toml"),
     ("leaseward service", "leaseward service apply -f queue.toml"),
     ("leaseward machine resume", "leaseward machine cordon m2 -m x"),

@@ -141,6 +141,7 @@ impl Stage {
             path
         };
         put("pay-1.toml", PAY);
+        put("alerts.toml", "command = ['true']\n");
         put("report.toml", "cron = '0 3 * * *'\ncommand = ['true']\n");
         put("queue.toml", "candidates = ['pay-1']\nactivate = ['true']\ndeactivate = ['true']\n");
         put("etc/app/limits.toml", "max_sessions = 500\n");

@@ -28,11 +28,8 @@ pub type Sender = Arc<dyn Fn(Delivery) -> BoxedFuture<'static, Result<(), String
 
 /// Runs until the node stops. Cancel safe.
 pub(crate) async fn run(node: &LeaderContext) {
-    let (replica, data) = (node.replica.clone(), node.data.clone());
-    let send: Sender = Arc::new(move |delivery| {
-        let (replica, data) = (replica.clone(), data.clone());
-        Box::pin(async move { deliver(&replica, &data, &delivery).await })
-    });
+    let cluster = node.replica.cluster();
+    let send: Sender = Arc::new(move |delivery| Box::pin(async move { deliver(cluster, &delivery).await }));
     run_notifications(node.replica.clone(), node.reign.clone(), send).await;
 }
 

@@ -8,12 +8,14 @@ use leaseward_failover::internal::{InstanceRollout, InstanceSet};
 use leaseward_raft::Replica;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::config::SyncState;
+use leaseward_state::internal::notify::Receiver;
 use leaseward_state::propose::Propose;
 use leaseward_state::state::ConfigSet;
 use leaseward_state::{Code, MachineName, SetName, State as ClusterState};
+use prometheus::IntCounterVec;
 
 use super::Peers;
-use super::page::Page;
+use super::page::{Page, counter};
 use crate::model::{Leasing, NodeRole, ServicePhase};
 use crate::{config, kv, server, service};
 
@@ -110,6 +112,24 @@ pub(super) fn cluster(page: &mut Page, state: &ClusterState) {
     timers(page, state, wall_millis());
     config(page, state);
     keys(page, state);
+    receivers(page, state);
+}
+
+fn receivers(page: &mut Page, state: &ClusterState) {
+    let mut each = |name, help, value: &dyn Fn(&Receiver) -> u64| {
+        page.gauges(name, help, ["receiver"], state.receivers().map(|(name, it)| ([name.as_str()], value(it) as f64)));
+    };
+    each("receiver_failing", "Whether the last attempt to notify the receiver failed", &|it| {
+        it.failure.is_some().into()
+    });
+    each("notifications_pending", "Notifications in the receiver's backlog", &Receiver::pending);
+    let mut total = |name, help, value: &dyn Fn(&Receiver) -> u64| {
+        let totals: IntCounterVec = counter(name, help, &["receiver"]);
+        state.receivers().for_each(|(name, it)| totals.with_label_values(&[name.as_str()]).inc_by(value(it)));
+        page.collect(&totals);
+    };
+    total("notifications_delivered_total", "Notifications that the receiver confirmed", &|it| it.delivered);
+    total("notifications_dropped_total", "Notifications dropped from the receiver's full backlog", &Receiver::dropped);
 }
 
 fn keys(page: &mut Page, state: &ClusterState) {

@@ -65,6 +65,7 @@ async fn status(
     let mut said = summary(cluster, &state, nodes, leader, status.term, &leasing, &api.content.lost_versions());
     said.warnings.extend_from_slice(&leasing.warnings);
     said.warnings.extend(crate::advice::all(&api.replica, &state, status.membership.nodes.len()));
+    said.warnings.extend(crate::notify::view::warnings(&state));
     said.warnings.extend(samples.clock_warning());
     let node_stats = samples.stats(said.leader.as_deref());
     if !answers {

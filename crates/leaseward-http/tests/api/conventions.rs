@@ -47,6 +47,9 @@ fn writes(Furniture { session, token, manifest }: &Furniture) -> Vec<Asked> {
         ask("POST", "/v1/timers/job/pause", None),
         ask("POST", "/v1/timers/job/resume", None),
         ask("DELETE", "/v1/timers/job", None),
+        ask("PUT", "/v1/receivers/ops", Some(json!({ "command": ["true"] }))),
+        ask("POST", "/v1/receivers/ops/test", None),
+        ask("DELETE", "/v1/receivers/ops", None),
         ask("PUT", "/v1/kv/key?key=a", Some(json!({ "value": "1" }))),
         ask("DELETE", "/v1/kv/key?key=a", None),
         ask("DELETE", "/v1/kv/keys?prefix=a", None),
@@ -184,6 +187,7 @@ async fn furnished() -> (Cluster, Furniture) {
     cluster.put("/v1/servers/host", json!({ "command": ["/bin/true"] })).await.ok(201);
     cluster.put("/v1/services/queue", service()).await.ok(201);
     cluster.put("/v1/timers/job", timer()).await.ok(201);
+    cluster.put("/v1/receivers/ops", json!({ "command": ["true"] })).await.ok(201);
     crate::configs::publish(&cluster, b"max = 500\n", "first").await;
     let set = cluster.get("/v1/configs/app").await.ok(200);
     let text = |value: &Value| value.as_str().unwrap().to_owned();
@@ -272,6 +276,7 @@ async fn every_write_heeds_a_version_or_says_that_it_does_not() {
         "/v1/servers/pay/start",
         "/v1/services/queue",
         "/v1/timers/job",
+        "/v1/receivers/ops",
         "/v1/machines/m1/cordon",
         "/v1/configs/app",
         "/v1/configs/app/rollback",
@@ -360,6 +365,7 @@ async fn every_object_has_a_version_that_is_its_tag() {
         "/v1/servers/pay".into(),
         "/v1/services/queue".into(),
         "/v1/timers/job".into(),
+        "/v1/receivers/ops".into(),
         "/v1/machines/m1".into(),
         "/v1/configs/app".into(),
         "/v1/configs/app/versions/1".into(),
@@ -381,6 +387,7 @@ async fn every_list_has_pages() {
     cluster.session("other").await;
     cluster.put("/v1/services/queue-2", service()).await.ok(201);
     cluster.put("/v1/timers/job-2", timer()).await.ok(201);
+    cluster.put("/v1/receivers/ops-2", json!({ "command": ["true"] })).await.ok(201);
     for key in ["%00", "a", "%FF"] {
         cluster.put(&format!("/v1/kv/key?key={key}"), json!({ "value": "" })).await.ok(200);
     }

@@ -13,8 +13,8 @@ use tokio::process::{Child, Command};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-/// A child that the caller has not received yet. Dropping this kills its process group.
-struct UnclaimedChild(Option<Child>);
+/// A child that has not been handed over or waited for. Dropping this kills its process group.
+pub(crate) struct UnclaimedChild(pub(crate) Option<Child>);
 
 impl Drop for UnclaimedChild {
     fn drop(&mut self) {
