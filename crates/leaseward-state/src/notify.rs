@@ -29,7 +29,7 @@ use crate::table::{Single, Table};
 use crate::token::{Revision, UnixMillis};
 
 document! {
-    /// The status of a receiver. It holds no secret.
+    /// The status of a receiver. Only `test` may hold a secret, in a command's output.
     pub struct Receiver {
         /// The version of its spec, from 1.
         pub version: u64 = since NOTIFICATIONS,
