@@ -1,6 +1,7 @@
 //! Integration tests with real processes, disks and sockets.
 
 mod access;
+mod apply;
 mod backends;
 mod backup;
 mod bad_input;

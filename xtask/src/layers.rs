@@ -30,7 +30,10 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     ("leaseward-http", &["view", "api", "routes", "listener"]),
-    ("leaseward-cli", &["output", "api", "session", "kv", "notify", "timer", "service", "server", "config", "commands"]),
+    (
+        "leaseward-cli",
+        &["output", "api", "session", "kv", "notify", "timer", "service", "server", "config", "commands"],
+    ),
 ];
 
 /// Returns the upward imports in `code`, the product code of the file `name`.

@@ -4,6 +4,8 @@
 
 #[path = "args/agent.rs"]
 mod agent;
+#[path = "args/apply.rs"]
+mod apply;
 #[path = "args/backup.rs"]
 mod backup;
 #[path = "args/cert.rs"]
@@ -283,6 +285,19 @@ pub(crate) enum Command {
         #[arg(long, value_name = "DIR", value_parser = crate::value::path_flag())]
         to: PathBuf,
     },
+    /// Show how the cluster differs from a spec folder. Exits with 1 if it does.
+    #[command(after_help = "Examples:\n  leaseward diff -f cluster\n  leaseward diff -f pay-1.toml -o json")]
+    Diff {
+        /// Spec folder or file; - is standard input.
+        #[arg(short, long, value_name = "PATH", value_parser = crate::value::path_flag())]
+        file: PathBuf,
+    },
+    /// Make the cluster match a spec folder.
+    ///
+    /// Validates every file, shows which servers restart or move, and applies the changes together. It is safe to
+    /// repeat after an interruption. Exits with 5 if another client changes one of the objects meanwhile.
+    #[command(after_help = "Examples:\n  leaseward apply -f cluster\n  leaseward apply -f cluster --prune --dry-run")]
+    Apply(apply::ApplyArguments),
     /// Manage the nodes that store the Raft log.
     #[command(subcommand, after_help = "Examples:\n  leaseward node ls\n  leaseward node transfer-leader --to n2")]
     Node(NodeCommand),

@@ -77,6 +77,8 @@ fn acts(command: &Command) -> Option<&'static str> {
         | Command::Status
         | Command::Events(_)
         | Command::Explain { .. }
+        | Command::Apply(_)
+        | Command::Diff { .. }
         | Command::Export { .. }
         | Command::Whatif { .. }
         | Command::Wait { .. }

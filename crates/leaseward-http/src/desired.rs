@@ -72,6 +72,12 @@ impl Kind {
         format!("{path}.toml").into()
     }
 
+    /// Returns an object's name for messages, such as `server/web`.
+    #[must_use]
+    pub fn object(self, name: &str) -> String {
+        if self == Self::Policy { self.to_string() } else { format!("{self}/{name}") }
+    }
+
     /// The inverse of [`Self::path`]. It does not validate the name.
     #[must_use]
     pub fn name_at(path: &Path) -> Option<(Self, String)> {

@@ -20,6 +20,7 @@
 pub mod access;
 mod advice;
 mod api;
+mod apply;
 mod capabilities;
 mod config;
 mod console;
@@ -65,6 +66,7 @@ pub use view::{Remaining, lease, machine, session};
 pub mod internal {
     pub use leaseward_core::internal::check_zone;
 
+    pub use crate::apply::model::{ApplyPlan, ApplyProgress, ApplySpecs, SpecChange};
     pub use crate::config::model::{ConfigSet, ConfigSetList};
     pub use crate::config::spec::{SetHookFile, SetPolicy};
     pub use crate::desired::schema::json_schema;

@@ -134,3 +134,9 @@ pub(crate) const KV_PAGE_BYTES: usize = 1 << 20;
 
 /// Share of the key-value store's quota at which the status warns, in percent.
 pub(crate) const KV_QUOTA_WARN_PERCENT: u64 = 80;
+
+/// Maximum size of the changes of a spec folder, in bytes: thousands of commented specs.
+pub(crate) const APPLY_BYTES_MAX: usize = 16 << 20;
+
+/// A transaction takes no further spec once its files have this many bytes: a quarter of the largest command.
+pub(crate) const APPLY_ROUND_BYTES: usize = 256 << 10;

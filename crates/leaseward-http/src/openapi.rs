@@ -37,6 +37,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .merge(routes::leases::routes())
         .merge(routes::sessions::routes())
         .merge(capabilities::routes())
+        .merge(crate::apply::routes::routes())
         .merge(routes::machines::routes())
         .merge(routes::nodes::routes())
         .merge(routes::operations::routes())

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 
 mod model {
     pub(super) use leaseward_http::internal::{
-        ConsoleSignIn, CreateConsoleLink, DrainMachine, KvBatch, KvFinish, KvPut, KvQuota, ReceiverFile,
+        ApplySpecs, ConsoleSignIn, CreateConsoleLink, DrainMachine, KvBatch, KvFinish, KvPut, KvQuota, ReceiverFile,
     };
     pub(super) use leaseward_http::model::*;
 }
@@ -38,6 +38,7 @@ macro_rules! bodies {
 pub const BODIES: &[Body] = bodies! {
     AcquireLease: r#"{"holder":"me","ttl":"3s","wait":"10s","priority":5,"meta":{"a":"b"}}"#, r#"{"session":"7","holder":"me"}"#;
     AdoptFiles: r#"{"machine":"alfa","parent":3,"author":"me","message":"why"}"#;
+    ApplySpecs: r#"{"revision":"7","max_ttl":"1d","changes":[{"path":"policy.toml","version":0,"toml":""},{"path":"sets/a.toml","version":2,"remove":true}]}"#;
     BeginPause: r#"{"reason":"disk","for":"10m"}"#;
     ChangeFiles: r#"{"parent":1,"changes":[{"path":"a/b","content":"x","mode":"600"},{"path":"c","base64":"AAE="},{"path":"d","target":"c"},{"path":"e","remove":true},{"path":"f","blob":{"digest":"00","size":7}}]}"#;
     ConfirmDead: r#"{"confirm":"alfa","by":"me"}"#;

@@ -1,7 +1,7 @@
 //! `leaseward server`: defines, controls and inspects servers.
 
 mod actions;
-mod instances;
+pub(crate) mod instances;
 mod moves;
 
 use std::collections::BTreeSet;
@@ -203,7 +203,11 @@ async fn get(session: &Session, name: &str) -> Result<Server, Diagnostic> {
 }
 
 /// Waits until an instance that satisfies `is_new` is running.
-async fn wait_until_running(session: &Session, name: &str, is_new: impl Fn(&Server) -> bool) -> Result<(), Diagnostic> {
+pub(crate) async fn wait_until_running(
+    session: &Session,
+    name: &str,
+    is_new: impl Fn(&Server) -> bool,
+) -> Result<(), Diagnostic> {
     if session.global.no_wait {
         return Ok(());
     }

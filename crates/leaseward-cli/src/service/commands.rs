@@ -105,7 +105,7 @@ async fn remove(session: &Session, name: &str) -> Result<(), Diagnostic> {
 }
 
 /// Waits until a service is active, has no possible host, or has failed on `target` or else twice on one server.
-async fn wait_until_active(
+pub(crate) async fn wait_until_active(
     session: &Session,
     before: Option<&Service>,
     mut service: Service,
@@ -150,7 +150,7 @@ async fn wait_until_active(
     Ok(())
 }
 
-fn cycle_time(service: &Service) -> Duration {
+pub(crate) fn cycle_time(service: &Service) -> Duration {
     let round_ms = service.spec.position_timeout.map_or(0, leaseward_http::model::Duration::millis);
     Duration::from_millis(service.spec.to_spec().map_or(0, |spec| spec.cycle_ms()) + round_ms)
 }

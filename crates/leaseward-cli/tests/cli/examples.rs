@@ -25,6 +25,8 @@ const BEFORE: &[(&str, &str)] = &[
     ),
     ("leaseward server rm", "leaseward server stop pay-1"),
     ("leaseward config takeover", "leaseward wait config/app=synced"),
+    ("leaseward diff", "leaseward export --to cluster"),
+    ("leaseward apply", "leaseward export --to cluster"),
     ("leaseward kv get", "leaseward kv put /app/mode blue"),
     ("leaseward kv rm", "leaseward kv put /app/mode blue"),
     ("leaseward notify", "leaseward notify apply -f alerts.toml"),

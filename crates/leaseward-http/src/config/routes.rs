@@ -5,7 +5,7 @@ mod blobs;
 mod changes;
 mod inputs;
 mod patches;
-mod policy;
+pub(crate) mod policy;
 pub(crate) mod publish;
 
 use std::io;

@@ -36,6 +36,8 @@ pub struct LoadedSpec {
     pub spec: Spec,
     /// The file's name for messages.
     pub origin: String,
+    /// The file as it was written.
+    pub text: String,
 }
 
 /// The result of [`validate_specs`]. Each message begins with its file.
@@ -169,7 +171,12 @@ pub fn validate_specs(
         match source.put(&mut scratch, live.get(&source.id).copied()) {
             Ok(spec) => {
                 warnings.extend(scratch.warnings(name, &spec, is_complete));
-                report.specs.push(LoadedSpec { name: name.clone(), spec, origin: origin.clone() });
+                report.specs.push(LoadedSpec {
+                    name: name.clone(),
+                    spec,
+                    origin: origin.clone(),
+                    text: source.text.clone(),
+                });
             }
             Err(found) => errors.extend(found.into_iter().map(|(line, problem)| (origin, line, problem))),
         }

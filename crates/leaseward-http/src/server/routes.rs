@@ -11,6 +11,7 @@ use axum::response::Response;
 use leaseward_failover::placement::{Load, Unfit, candidates, move_objection, rank};
 use leaseward_failover::validate::{UnsatisfiableSpec, misfit};
 use leaseward_state::command::Condition;
+use leaseward_state::internal::ServerExtension;
 use leaseward_state::policy::Pause;
 use leaseward_state::server::{ServerSpec, Wanted};
 use leaseward_state::{Code, Command, MachineName, Refusal, Reply, Revision, ServerName};
@@ -25,7 +26,7 @@ use super::{history, instances, view};
 use crate::access::reader::Reader;
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
-use crate::model::{BeginPause, History, Operation};
+use crate::model::{BeginPause, History, Operation, Problem};
 use crate::page::Page;
 use crate::problem;
 use crate::response::{At, Fault, tagged};
@@ -130,12 +131,7 @@ async fn put(
     let state = api.read_now().await?;
     // A retry must not be refused because of its own effect.
     if !how.force && api.kept(&write, 0, &state).is_none() {
-        // Instances need no spare capacity, because they do not fail over.
-        check_satisfiable(
-            &state,
-            &server,
-            &ServerSpec { migrates: spec.migrates && !added.per_machine, ..spec.clone() },
-        )?;
+        check_satisfiable(&state, &server, &spec, &added)?;
     }
     let command = Command::PutServer { server: server.clone(), spec: spec.into(), if_version: write.version() }
         .extended(added, state.server_extension(&server));
@@ -145,8 +141,14 @@ async fn put(
 }
 
 /// Refuses a spec that the cluster cannot satisfy, however long it waits.
-fn check_satisfiable(state: &leaseward_state::State, server: &ServerName, spec: &ServerSpec) -> Result<(), Fault> {
-    match misfit(state, server, spec) {
+pub(crate) fn check_satisfiable(
+    state: &leaseward_state::State,
+    server: &ServerName,
+    spec: &ServerSpec,
+    added: &ServerExtension,
+) -> Result<(), Box<Problem>> {
+    // Instances need no spare capacity, because they do not fail over.
+    match misfit(state, server, &ServerSpec { migrates: spec.migrates && !added.per_machine, ..spec.clone() }) {
         None => Ok(()),
         Some(why @ UnsatisfiableSpec::Nowhere(_)) => Err(problem::of(Code::NoEligibleMachine, why.to_string()).into()),
         Some(why @ UnsatisfiableSpec::NoSpare { .. }) => {

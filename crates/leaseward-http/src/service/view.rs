@@ -83,10 +83,19 @@ pub(crate) fn status(state: &State, name: &ServiceName, service: &Service) -> (S
 /// Adds a command's effects on services to the summary of its prediction.
 pub(crate) fn predict(mut prediction: Prediction, before: &State, command: &Command) -> Prediction {
     let Some(after) = settled_state(before, command) else { return prediction };
+    for (name, effect) in effects(before, &after) {
+        prediction.sentence.extend(["; service ", name.as_str(), " would ", &effect]);
+    }
+    prediction
+}
+
+/// Returns each service that differs, with the words that complete "it would".
+pub(crate) fn effects<'a>(before: &'a State, after: &'a State) -> Vec<(&'a ServiceName, String)> {
+    let mut effects = Vec::new();
     let names: BTreeSet<_> = before.services().chain(after.services()).map(|(name, _)| name).collect();
     for name in names {
-        let [old, new] = [before, &after].map(|state| state.service(name)?.activation.as_ref());
-        let effect = match (after.service(name).map(|service| status(&after, name, service)), old, new) {
+        let [old, new] = [before, after].map(|state| state.service(name)?.activation.as_ref());
+        let effect = match (after.service(name).map(|service| status(after, name, service)), old, new) {
             (None, ..) => "be removed".to_owned(),
             (Some((ServicePhase::Active, _)), Some(old), Some(new)) if old.token == new.token => continue,
             (Some((ServicePhase::Active, _)), Some(old), Some(new)) if old.server != new.server => {
@@ -96,7 +105,7 @@ pub(crate) fn predict(mut prediction: Prediction, before: &State, command: &Comm
             (now, ..) if now == before.service(name).map(|service| status(before, name, service)) => continue,
             (Some((_, why)), ..) => format!("not be active ({why})"),
         };
-        prediction.sentence.extend(["; service ", name.as_str(), " would ", &effect]);
+        effects.push((name, effect));
     }
-    prediction
+    effects
 }

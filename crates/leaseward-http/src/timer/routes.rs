@@ -7,8 +7,8 @@ use axum::response::Response;
 use leaseward_core::internal::{check_zone, make_portable};
 use leaseward_core::timer::run_id;
 use leaseward_state::feature::TEMPLATE_INPUTS;
-use leaseward_state::internal::StopRun;
-use leaseward_state::timer::{Occurrence, TimerCommand};
+use leaseward_state::internal::{StopRun, TimerExtension};
+use leaseward_state::timer::{Occurrence, TimerCommand, TimerSpec};
 use leaseward_state::{Code, Command, Reply, Revision, TimerName};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -109,18 +109,28 @@ async fn put(
     if file.name.as_ref().is_some_and(|name| *name != timer) {
         return Err(problem::of(Code::Invalid, format!("`name` must match the name in the URL, {timer}")).into());
     }
-    let (mut spec, added) = file.to_stored().map_err(|refusal| api.refused(&refusal))?;
     let state = api.read_now().await?;
-    let current = state.timer(&name(&timer)?).map(|current| &current.spec.schedule);
-    check_zone(&spec.schedule, current).map_err(|refusal| api.refused(&refusal))?;
-    if state.feature_level() < TEMPLATE_INPUTS {
-        make_portable(&mut spec.schedule);
-    }
+    let (spec, added) = stored(&state, &name(&timer)?, &file)?;
     let put = |timer| {
         let stored = state.timer_extension(&timer);
         Command::from(TimerCommand::Put(timer, spec.into(), write.version())).extended(added, stored)
     };
     change(&api, &write, &timer, put).await
+}
+
+/// Validates a spec, and returns the form that this cluster stores.
+pub(crate) fn stored(
+    state: &leaseward_state::State,
+    timer: &TimerName,
+    file: &TimerFile,
+) -> Result<(TimerSpec, TimerExtension), Fault> {
+    let refused = |refusal| Fault::from(problem::of_refusal(&refusal, state));
+    let (mut spec, added) = file.to_stored().map_err(refused)?;
+    check_zone(&spec.schedule, state.timer(timer).map(|current| &current.spec.schedule)).map_err(refused)?;
+    if state.feature_level() < TEMPLATE_INPUTS {
+        make_portable(&mut spec.schedule);
+    }
+    Ok((spec, added))
 }
 
 /// Removes a timer and its history, and stops an attempt in progress.

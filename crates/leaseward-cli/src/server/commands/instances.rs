@@ -11,7 +11,7 @@ use crate::server::specs::Specs;
 use crate::session::Session;
 
 /// Prints each step, until every reachable instance runs with the applied spec or a later one.
-pub(super) async fn wait_for_rollout(session: &Session, applied: &Server) -> Result<(), Diagnostic> {
+pub(crate) async fn wait_for_rollout(session: &Session, applied: &Server) -> Result<(), Diagnostic> {
     let name = &applied.name;
     if session.global.no_wait {
         return Ok(());

@@ -119,7 +119,7 @@ async fn commit_policy(
 }
 
 /// Refuses to remove the key while a retained version needs it. A pin or a failed rollout may restore that version.
-async fn check_key_removal(api: &Api, set: &SetName, found: &StoredSet) -> Result<(), Fault> {
+pub(crate) async fn check_key_removal(api: &Api, set: &SetName, found: &StoredSet) -> Result<(), Fault> {
     for version in found.versions.values().rev() {
         if is_encrypted(api, version.manifest).await? == Some(true) {
             let detail = format!(

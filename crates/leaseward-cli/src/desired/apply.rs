@@ -1,0 +1,222 @@
+//! `leaseward apply`: shows the effects of a folder's differences, commits them, and waits for the result.
+//!
+//! The cluster orders and validates the changes; see `apply.rs` in `leaseward-http`.
+
+use std::io::{IsTerminal, stdin};
+use std::path::Path;
+use std::time::Duration;
+
+use leaseward_http::internal::{
+    ApplyPlan, ApplyProgress, ApplySpecs, Kind, Server, ServerList, ServiceList, Spec, SpecChange,
+};
+use leaseward_http::model::{Problem, Wide, toml_file};
+use leaseward_state::Code;
+use leaseward_state::text::counted;
+use reqwest::Method;
+use serde_json::json;
+
+use super::diff::{Difference, compare};
+use crate::api::route::Route;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Output, column, field, line, note, progress};
+use crate::server::commands::instances::wait_for_rollout;
+use crate::server::commands::wait_until_running;
+use crate::server::specs::Specs;
+use crate::service::commands::{cycle_time, wait_until_active};
+use crate::session::Session;
+
+/// Added to the default timeout for each change, because a plan runs the planner many times.
+const TIME_PER_CHANGE: Duration = Duration::from_millis(200);
+
+const REVIEW: &str = "review the conflict with `leaseward diff`, then apply again";
+
+pub(crate) async fn run(session: &Session, path: &Path, prune: bool, force: bool) -> Result<(), Diagnostic> {
+    let revision = Wide(session.revision().await?);
+    let (changes, extra): (Vec<_>, Vec<_>) =
+        compare(session, path, prune).await?.into_iter().partition(|it| prune || it.file.is_some());
+    if !extra.is_empty() {
+        note!("not in {}, and kept without --prune: {}", path.display(), objects(extra.iter()));
+    }
+    if changes.is_empty() {
+        note!("✓ nothing to change");
+        return show(session, &changes, &ApplyPlan::default());
+    }
+    let request = request(&changes, revision, force);
+    let patient = &patient(session, changes.len());
+    let shown = plan(patient, &request, &changes).await?;
+    show(session, &changes, &shown)?;
+    if session.api.is_dry_run() {
+        return Ok(());
+    }
+    if confirm(session, &changes, &shown)? {
+        let (accepted, now) = (interruptions(&shown), interruptions(&plan(patient, &request, &changes).await?));
+        if let Some(new) = now.iter().find(|it| !accepted.contains(it)) {
+            let what = "the cluster changed during the confirmation; nothing was applied";
+            return Err(Diagnostic::new(Code::OutdatedView, what)
+                .why(new)
+                .hint("repeat the command to see the new effects"));
+        }
+    }
+
+    let servers: ServerList = session.api.list("/v1/servers").await?;
+    let services: ServiceList = session.api.list("/v1/services").await?;
+    let specs = Specs::fetch(session).await;
+    let stops = shown.servers.iter().filter(|it| it.from.is_some()).map(|it| specs.restart_time(&it.server));
+    let stops = stops.max().unwrap_or_default() + services.items.iter().map(cycle_time).max().unwrap_or_default();
+    commit(&patient.extended(async { stops }).await, &request).await?;
+    note!("✓ applied {}", counted(changes.len(), "change"));
+    if session.global.no_wait {
+        return Ok(());
+    }
+    wait_for_servers(&session.extended(async { stops }).await, &changes, &shown, &servers.items).await?;
+    for change in changes.iter().filter(|it| it.kind == Kind::Service && it.file.is_some()) {
+        let before = services.items.iter().find(|it| it.name == change.name);
+        wait_until_active(session, before, session.api.get(Route::service(&change.name)?).await?, None).await?;
+    }
+    Ok(())
+}
+
+/// Returns a session for the apply routes. It sends the request for a plan even in a dry run, and waits for stops even
+/// with `--no-wait`, because the remaining changes depend on them.
+fn patient(session: &Session, changes: usize) -> Session {
+    let mut global = session.global.clone();
+    let extra = if global.is_timeout_given { Duration::ZERO } else { TIME_PER_CHANGE * changes as u32 };
+    (global.timeout, global.no_wait) = (global.timeout.saturating_add(extra), false);
+    Session { api: session.api.clone().dry_run(None).and_waits(extra), output: session.output.clone(), global }
+}
+
+fn request(changes: &[Difference], revision: Wide, force: bool) -> ApplySpecs {
+    let max_ttl = changes.iter().find_map(|change| match &change.live.as_ref()?.spec {
+        Spec::Policy(policy) => Some(policy.max_ttl),
+        _ => None,
+    });
+    let changes = changes.iter().map(|change| SpecChange {
+        path: change.kind.path(&change.name).display().to_string(),
+        version: change.live.as_ref().map_or(0, |live| live.version),
+        toml: change.file.as_ref().map(|file| file.text.clone()),
+        remove: change.file.is_none(),
+    });
+    ApplySpecs { revision, max_ttl, force, changes: changes.collect() }
+}
+
+/// Returns the plan, or one error that lists every refusal.
+async fn plan(session: &Session, request: &ApplySpecs, changes: &[Difference]) -> Result<ApplyPlan, Diagnostic> {
+    let plan: ApplyPlan = match session.api.call(Method::POST, "/v1/apply/plan", Some(request)).await {
+        Err(error) if error.code == Code::NoSuchRoute => {
+            return Err(error.hint_alone("upgrade the voters, or apply each file with the command of its kind"));
+        }
+        response => response?,
+    };
+    let Some(first) = plan.errors.first() else { return Ok(plan) };
+    let describe = |Problem { part, code, detail, .. }: &Problem| match part.and_then(|part| changes.get(part as usize))
+    {
+        Some(Difference { file: Some(file), .. }) => {
+            let keys = if *code == Code::NoEligibleMachine { "`labels` `candidates` `weight`" } else { "" };
+            let line = [detail.as_str(), keys].into_iter().find_map(|it| toml_file::line_of(&file.text, it));
+            format!("{}: line {}: {detail}", file.origin, line.unwrap_or(1))
+        }
+        Some(change) => format!("cannot remove {}: {detail}", change.object()),
+        None => detail.clone(),
+    };
+    let hint = if first.code == Code::VersionConflict { REVIEW } else { &first.hint };
+    Err(Diagnostic::new(&first.code, "the cluster refuses these specs; nothing was applied")
+        .why_lines(plan.errors.iter().map(describe).collect())
+        .hint(hint))
+}
+
+fn show(session: &Session, changes: &[Difference], plan: &ApplyPlan) -> Result<(), Diagnostic> {
+    let effects = plan.servers.iter().map(|it| &it.sentence).chain(&plan.interruptions);
+    if matches!(session.output, Output::Table | Output::Wide) {
+        changes.iter().for_each(|change| line(&format!("{} {}", change.action(), change.object())));
+        effects.for_each(|effect| line(&format!("  {effect}")));
+        return Ok(());
+    }
+    // Only the formats for whole documents include the effects.
+    if !matches!(session.output, Output::Json | Output::Yaml) {
+        effects.for_each(|effect| note!("{effect}"));
+    }
+    let items: Vec<_> = changes.iter().map(Difference::to_json).collect();
+    let document = json!({ "items": items, "servers": plan.servers, "interruptions": plan.interruptions });
+    printer::list(&session.output, &document, &[column("OBJECT", |it| field(it, "name"))])
+}
+
+/// Returns the effects on what is running, without their estimated times.
+fn interruptions(plan: &ApplyPlan) -> Vec<String> {
+    let servers = plan.servers.iter().filter(|it| it.from.is_some());
+    let servers = servers.map(|it| format!("{} would {}", it.server, if it.to.is_some() { "restart" } else { "stop" }));
+    servers.chain(plan.interruptions.iter().cloned()).collect()
+}
+
+/// Returns whether the user was prompted. As in `server apply`, a script needs no `--yes` for a restart.
+fn confirm(session: &Session, changes: &[Difference], plan: &ApplyPlan) -> Result<bool, Diagnostic> {
+    let removed = objects(changes.iter().filter(|change| change.file.is_none()));
+    // A failed command that was meant to write a policy leaves an empty file.
+    let is_blank =
+        |it: &&Difference| it.live.is_some() && it.file.as_ref().is_some_and(|file| file.text.trim().is_empty());
+    let losses =
+        [("This stops and removes", removed), ("An empty file resets", objects(changes.iter().filter(is_blank)))];
+    let losses: Vec<_> =
+        losses.iter().filter(|it| !it.1.is_empty()).map(|(what, which)| format!("{what} {which}.")).collect();
+    if !losses.is_empty() {
+        session.confirm(&losses.join(" "))?;
+    } else if stdin().is_terminal() && !interruptions(plan).is_empty() {
+        session.confirm("The interruptions above begin at the same time.")?;
+    } else {
+        return Ok(false);
+    }
+    Ok(!session.global.yes)
+}
+
+fn objects<'a>(changes: impl Iterator<Item = &'a Difference>) -> String {
+    changes.map(Difference::object).collect::<Vec<_>>().join(", ")
+}
+
+/// Repeats the request until no change remains.
+async fn commit(session: &Session, request: &ApplySpecs) -> Result<(), Diagnostic> {
+    let mut last = Vec::new();
+    let is_complete = async || {
+        let ApplyProgress { remaining } = session.api.call(Method::POST, "/v1/apply", Some(request)).await?;
+        if let Some(object) = remaining.last().filter(|_| remaining != last) {
+            progress!("  waiting for {object}; changes left: {}", remaining.len());
+        }
+        last = remaining;
+        Ok(last.is_empty())
+    };
+    let Err(error) = session.until("the changes to be applied", is_complete).await else { return Ok(()) };
+    let error = if last.is_empty() { error } else { error.why(format!("applied, except for: {}", last.join(", "))) };
+    Err(match Code::parse(&error.code) {
+        Some(Code::VersionConflict | Code::AlreadyExists | Code::OutdatedView) => error.hint_alone(REVIEW),
+        _ => error.hint("repeat the command to apply what remains"),
+    })
+}
+
+/// Waits for the changed servers that the plan starts, and then for the others that it interrupts.
+async fn wait_for_servers(
+    session: &Session,
+    changes: &[Difference],
+    plan: &ApplyPlan,
+    before: &[Server],
+) -> Result<(), Diagnostic> {
+    let specs = Specs::fetch(session).await;
+    let mut starting: Vec<_> = plan.servers.iter().filter(|it| it.to.is_some() && it.why_not.is_none()).collect();
+    for Difference { name, file, .. } in changes {
+        let Some(Spec::Server(spec)) = file.as_ref().map(|file| &file.spec) else { continue };
+        let (count, prefix) = (starting.len(), format!("{name}."));
+        starting.retain(|it| if spec.per_machine { !it.server.starts_with(&prefix) } else { it.server != *name });
+        if starting.len() == count {
+            continue;
+        }
+        if spec.per_machine {
+            wait_for_rollout(session, &session.api.get::<Server>(Route::server(name)?).await?).await?;
+            continue;
+        }
+        // The old process must not end the wait. A control script reports no PID.
+        let old = before.iter().find(|it| it.name == *name && it.pid != Some(0)).map(|it| (it.token, it.pid));
+        let session = session.extended(async { specs.restart_time(name) }).await;
+        wait_until_running(&session, name, |server| old != Some((server.token, server.pid))).await?;
+    }
+    for other in starting.iter().filter(|it| it.from.is_some()) {
+        wait_until_running(session, &other.server, |it| other.from == other.to || it.machine != other.from).await?;
+    }
+    Ok(())
+}

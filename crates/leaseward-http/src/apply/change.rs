@@ -1,0 +1,189 @@
+//! One object's change: its stored form, its commands, and its conflicts. Pure.
+//!
+//! Invariant: every command names the version that it replaces, so the state machine refuses it after another change.
+
+use std::path::Path;
+
+use leaseward_state::config::spec::SetSpec;
+use leaseward_state::internal::notify::{NotifyCommand, ReceiverName, ReceiverSpec};
+use leaseward_state::internal::{LeaseCommand, ServerExtension, ServiceExtension, SetExtension, TimerExtension};
+use leaseward_state::policy::Policy;
+use leaseward_state::server::ServerSpec;
+use leaseward_state::service::{ServiceAction, ServiceSpec};
+use leaseward_state::timer::{TimerCommand, TimerSpec};
+use leaseward_state::{Code, Command, Revision, ServerName, ServiceName, SetName, State, TimerName};
+
+use super::model::{ApplySpecs, SpecChange};
+use crate::desired::{Kind, Spec};
+use crate::extract::name;
+use crate::problem::{self, invalid};
+use crate::response::Fault;
+use crate::timer;
+
+/// An object with its new spec, or with `None` to remove it.
+pub(super) enum Target {
+    /// With `max_ttl` in milliseconds.
+    Policy(Box<Policy>, u64),
+    Receiver(ReceiverName, Option<Box<ReceiverSpec>>),
+    Set(SetName, Option<Box<(SetSpec, SetExtension)>>),
+    Server(ServerName, Option<Box<(ServerSpec, ServerExtension)>>),
+    Service(ServiceName, Option<Box<(ServiceSpec, ServiceExtension)>>),
+    Timer(TimerName, Option<Box<(TimerSpec, TimerExtension)>>),
+}
+
+pub(super) struct Change {
+    /// Its position in the request.
+    pub(super) index: u32,
+    /// The kind and the name, for messages.
+    pub(super) object: String,
+    /// The size of its file.
+    pub(super) bytes: usize,
+    pub(super) is_removal: bool,
+    pub(super) target: Target,
+}
+
+impl Change {
+    pub(super) fn read(state: &State, index: u32, given: &SpecChange) -> Result<Self, Fault> {
+        let unknown = || invalid(format!("`path` must be like policy.toml or servers/NAME.toml, not {}", given.path));
+        let (kind, own) = Kind::name_at(Path::new(&given.path)).ok_or_else(unknown)?;
+        let target = match (&given.toml, given.remove) {
+            (Some(text), false) => stored(state, &own, &Spec::parse(kind, text)?)?,
+            (None, true) => match kind {
+                Kind::Policy => return Err(invalid("the policy cannot be removed: send an empty `toml`").into()),
+                Kind::Receiver => Target::Receiver(name(&own)?, None),
+                Kind::Set => Target::Set(name(&own)?, None),
+                Kind::Server => Target::Server(name(&own)?, None),
+                Kind::Service => Target::Service(name(&own)?, None),
+                Kind::Timer => Target::Timer(name(&own)?, None),
+            },
+            _ => return Err(invalid("a change needs exactly one of `toml` and `remove`").into()),
+        };
+        let bytes = given.toml.as_ref().map_or(0, String::len);
+        Ok(Self { index, object: kind.object(&own), bytes, is_removal: given.remove, target })
+    }
+
+    /// Returns whether the object keeps running for a while after its removal has begun.
+    pub(super) fn runs(&self) -> bool {
+        matches!(self.target, Target::Server(..) | Target::Service(..))
+    }
+
+    /// Returns the object's version, and the revision of a change that the version does not show.
+    fn found(&self, state: &State) -> Option<(u64, Revision)> {
+        match &self.target {
+            Target::Policy(..) => Some((state.policy().version, Revision(0))),
+            Target::Receiver(name, _) => state.receiver(name).map(|it| (it.version, it.created)),
+            Target::Set(name, _) => state.set(name).map(|it| {
+                (it.spec_version, it.newest().filter(|_| self.is_removal).map_or(it.created, |newest| newest.revision))
+            }),
+            Target::Server(name, _) => state.server(name).map(|it| (it.version, it.created)),
+            Target::Service(name, _) => state.service(name).map(|it| (it.version, it.created)),
+            Target::Timer(name, _) => state.timer(name).map(|it| (it.version, it.created)),
+        }
+    }
+
+    pub(super) fn version_in(&self, state: &State) -> u64 {
+        self.found(state).map_or(0, |(version, _)| version)
+    }
+
+    pub(super) fn is_done(&self, state: &State) -> bool {
+        fn has<S: PartialEq, E: PartialEq + Default>(new: &(S, E), spec: Option<&S>, added: Option<&E>) -> bool {
+            spec == Some(&new.0) && *added.unwrap_or(&E::default()) == new.1
+        }
+        match &self.target {
+            Target::Policy(new, ttl_ms) => **new == *state.policy() && *ttl_ms == state.max_ttl_ms(),
+            Target::Receiver(name, Some(new)) => state.receiver_spec(name).is_some_and(|old| **old == **new),
+            Target::Set(name, Some(new)) => has(new, state.set(name).map(|it| &*it.spec), state.set_extension(name)),
+            Target::Server(name, Some(new)) => {
+                has(new, state.server(name).map(|it| &it.spec), state.server_extension(name))
+            }
+            Target::Service(name, Some(new)) => has(
+                new,
+                state.service(name).filter(|it| !it.removing).map(|it| &*it.spec),
+                state.service_extension(name),
+            ),
+            Target::Timer(name, Some(new)) => {
+                has(new, state.timer(name).map(|it| &*it.spec), state.timer_extension(name))
+            }
+            _ => self.found(state).is_none(),
+        }
+    }
+
+    /// Refuses the change if the object is no longer what the client compared.
+    pub(super) fn check_conflict(&self, state: &State, expected: u64, request: &ApplySpecs) -> Result<(), Fault> {
+        let (version, changed) = self.found(state).unwrap_or((0, Revision(0)));
+        let has_other_ttl = matches!(self.target, Target::Policy(..))
+            && request.max_ttl.is_some_and(|seen| seen.millis() != state.max_ttl_ms());
+        if version == expected && changed.0 <= request.revision.0 && !has_other_ttl {
+            return Ok(());
+        }
+        let why = format!("{} was changed in the cluster after it was compared", self.object);
+        let mut problem = problem::of(Code::VersionConflict, why);
+        problem.current_version = Some(version);
+        Err(problem.into())
+    }
+
+    /// Returns the commands that make the change in this state.
+    pub(super) fn commands(&self, state: &State) -> Vec<Command> {
+        let if_version = Some(self.version_in(state));
+        let put_set = |set: &SetName, (spec, added): (SetSpec, SetExtension)| {
+            Command::PutSet { set: set.clone(), spec: spec.into(), if_version }
+                .extended(added, state.set_extension(set))
+        };
+        vec![match &self.target {
+            Target::Policy(policy, to_ms) => {
+                let (from_ms, to_ms) = (state.max_ttl_ms(), *to_ms);
+                let ttl = (from_ms != to_ms).then(|| Command::from(LeaseCommand::ReplaceMaxTtl { from_ms, to_ms }));
+                return [Command::PutPolicy { policy: policy.clone(), if_version }].into_iter().chain(ttl).collect();
+            }
+            Target::Receiver(name, Some(spec)) => {
+                NotifyCommand::Put { name: name.clone(), spec: spec.clone(), if_version }.into()
+            }
+            Target::Receiver(name, None) => NotifyCommand::Remove { name: name.clone(), if_version }.into(),
+            Target::Set(name, Some(new)) => put_set(name, (**new).clone()),
+            // Only a put can name the version of a set's policy.
+            Target::Set(name, None) => {
+                return vec![put_set(name, Default::default()), Command::RemoveSet { set: name.clone() }];
+            }
+            Target::Server(name, Some(new)) => put_server(state, name, new.0.clone(), new.1.clone()),
+            Target::Server(name, None) => Command::RemoveServer { server: name.clone(), if_version },
+            Target::Service(name, Some(new)) => ServiceAction::Put { spec: new.0.clone(), if_version }
+                .on(name)
+                .extended(new.1.clone(), state.service_extension(name)),
+            Target::Service(name, None) => ServiceAction::Remove { if_version }.on(name),
+            Target::Timer(name, Some(new)) => {
+                Command::from(TimerCommand::Put(name.clone(), new.0.clone().into(), if_version))
+                    .extended(new.1.clone(), state.timer_extension(name))
+            }
+            Target::Timer(name, None) => TimerCommand::Remove(name.clone(), if_version).into(),
+        }]
+    }
+}
+
+pub(super) fn put_server(state: &State, name: &ServerName, spec: ServerSpec, added: ServerExtension) -> Command {
+    let if_version = Some(state.server(name).map_or(0, |server| server.version));
+    Command::PutServer { server: name.clone(), spec: spec.into(), if_version }
+        .extended(added, state.server_extension(name))
+}
+
+fn stored(state: &State, own: &str, spec: &Spec) -> Result<Target, Fault> {
+    if spec.name().is_some_and(|stated| stated != own) {
+        return Err(invalid(format!("`name` must match the name in the path, {own}")).into());
+    }
+    Ok(match spec {
+        Spec::Policy(file) => {
+            let live = state.policy();
+            let new = file.to_policy(&live.into()).into_stored()?;
+            let new = Policy { version: live.version, maintenance: live.maintenance.clone(), ..new };
+            Target::Policy(new.into(), file.max_ttl.millis())
+        }
+        Spec::Receiver(file) => Target::Receiver(name(own)?, Some(file.to_stored()?.into())),
+        Spec::Set(file) => {
+            let set = name(own)?;
+            let new = file.to_checked(state.set(&set).map_or(&[][..], |old| &old.spec.ignore[..]))?;
+            Target::Set(set, Some(new.into()))
+        }
+        Spec::Server(file) => Target::Server(name(own)?, Some(file.to_stored()?.into())),
+        Spec::Service(file) => Target::Service(name(own)?, Some(file.to_stored()?.into())),
+        Spec::Timer(file) => Target::Timer(name(own)?, Some(timer::routes::stored(state, &name(own)?, file)?.into())),
+    })
+}

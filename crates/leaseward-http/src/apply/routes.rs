@@ -1,0 +1,139 @@
+//! Routes to plan and to commit the changes of a spec folder.
+
+use std::collections::BTreeSet;
+
+use axum::Json;
+use axum::extract::{DefaultBodyLimit, State};
+use leaseward_state::{Code, State as ClusterState};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::change::{Change, Target};
+use super::model::{ApplyPlan, ApplyProgress, ApplySpecs};
+use super::plan::plan;
+use super::round::Round;
+use crate::api::Api;
+use crate::config::routes::policy::check_key_removal;
+use crate::extract::{Body, NoParams, Params, Write};
+use crate::limits::APPLY_BYTES_MAX;
+use crate::model::Problem;
+use crate::problem;
+use crate::response::{At, Fault};
+
+pub(crate) fn routes() -> OpenApiRouter<Api> {
+    OpenApiRouter::new().routes(routes!(commit)).routes(routes!(predict)).layer(DefaultBodyLimit::max(APPLY_BYTES_MAX))
+}
+
+/// Validates changes to several specs, and predicts their combined effect.
+///
+/// Nothing changes.
+#[utoipa::path(post, path = "/v1/apply/plan", request_body = ApplySpecs, responses((status = 200, body = ApplyPlan)))]
+async fn predict(
+    State(api): State<Api>,
+    Params(NoParams {}): Params<NoParams>,
+    write: Write,
+    Body(request): Body<ApplySpecs>,
+) -> Result<At<Json<ApplyPlan>>, Fault> {
+    write.without_condition()?;
+    let (state, force) = (api.read_now().await?, request.force);
+    let (revision, (changes, errors)) = (state.revision(), pending(&api, &write, &state, &request).await?);
+    if !errors.is_empty() {
+        return Ok(At(revision, Json(ApplyPlan { errors, ..ApplyPlan::default() })));
+    }
+    Ok(At(revision, Json(compute(move || Ok(plan(&state, &changes, force))).await?)))
+}
+
+/// Applies changes to several specs, in dependency order.
+///
+/// A request commits one transaction, and none if any change would be refused. Changes that must wait for a stop, or
+/// that do not fit, remain for the next request. Changes that are already in effect are skipped.
+#[utoipa::path(post, path = "/v1/apply", request_body = ApplySpecs, responses((status = 200, body = ApplyProgress)))]
+async fn commit(
+    State(api): State<Api>,
+    Params(NoParams {}): Params<NoParams>,
+    write: Write,
+    Body(request): Body<ApplySpecs>,
+) -> Result<At<Json<ApplyProgress>>, Fault> {
+    write.without_version()?;
+    let (state, force) = (api.read_now().await?, request.force);
+    let (mut revision, (changes, errors)) = (state.revision(), pending(&api, &write, &state, &request).await?);
+    first_error(errors)?;
+    // The key of a retry cannot commit a further round.
+    if api.kept(&write, 0, &state).is_some() {
+        return Ok(At(revision, Json(ApplyProgress { remaining: changes.into_iter().map(|it| it.object).collect() })));
+    }
+    for change in &changes {
+        if let Target::Set(name, Some(new)) = &change.target
+            && state.set(name).is_some_and(|old| new.0.keep_versions < old.spec.keep_versions)
+        {
+            api.content.may_keep(name.clone(), new.0.keep_versions).await?;
+        }
+    }
+    let (command, remaining) = compute(move || {
+        let round = Round::new(&state, changes.iter().collect(), force);
+        let command = round.command();
+        if !round.remaining.is_empty() && (command.is_some() || !round.is_waiting) {
+            first_error(plan(&state, &changes, force).errors)?;
+        }
+        Ok((command, round.remaining.iter().map(|change| change.object.clone()).collect()))
+    })
+    .await?;
+    if let Some(command) = command {
+        (revision, _) = api.commit(&write, 0, Vec::new(), command).await.map_err(|fault| match fault {
+            // It would count commands, not changes.
+            Fault::Problem(problem) => Problem { part: None, ..*problem }.into(),
+            other => other,
+        })?;
+    }
+    Ok(At(revision, Json(ApplyProgress { remaining })))
+}
+
+/// Returns the changes that are not in effect yet, and the errors that no order of them could avoid.
+async fn pending(
+    api: &Api,
+    write: &Write,
+    state: &ClusterState,
+    request: &ApplySpecs,
+) -> Result<(Vec<Change>, Vec<Problem>), Fault> {
+    let (mut changes, mut errors, mut objects) = (Vec::new(), Vec::new(), BTreeSet::new());
+    for (index, given) in (0..).zip(&request.changes) {
+        let checked = async {
+            let change = Change::read(state, index, given)?;
+            if !objects.insert(change.object.clone()) {
+                return Err(Fault::from(problem::invalid(format!("{} is listed twice: remove one", change.object))));
+            }
+            // This comes before any comparison, which could reveal a secret.
+            if let Some(caller) = &write.caller {
+                change.commands(state).iter().try_for_each(|command| caller.may_all(state, command))?;
+            }
+            if change.is_done(state) {
+                return Ok(None);
+            }
+            change.check_conflict(state, given.version, request)?;
+            if let Target::Set(name, Some(new)) = &change.target
+                && let Some(old) = state.set(name).filter(|old| old.spec.key.is_some() && new.0.key.is_none())
+            {
+                check_key_removal(api, name, old).await?;
+            }
+            Ok(Some(change))
+        };
+        match checked.await {
+            Ok(change) => changes.extend(change),
+            Err(Fault::Problem(problem)) => errors.push(Problem { part: Some(index), ..*problem }),
+            Err(other) => return Err(other),
+        }
+        // Parsing a large folder must not delay this thread's other requests.
+        tokio::task::yield_now().await;
+    }
+    Ok((changes, errors))
+}
+
+fn first_error(errors: Vec<Problem>) -> Result<(), Fault> {
+    errors.into_iter().next().map_or(Ok(()), |problem| Err(problem.into()))
+}
+
+/// Runs the planner away from the threads that serve lease renewals.
+async fn compute<T: Send + 'static>(work: impl FnOnce() -> Result<T, Fault> + Send + 'static) -> Result<T, Fault> {
+    let outcome = tokio::task::spawn_blocking(work).await;
+    outcome.map_err(|error| problem::of(Code::Internal, format!("failed to plan the changes: {error}")))?
+}
