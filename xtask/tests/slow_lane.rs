@@ -35,13 +35,20 @@ fn slow(dir: &Path, steps: &[&str]) -> Output {
 #[test]
 fn a_failure_does_not_end_the_slow_lane_and_what_was_left_out_is_said() {
     let dir = std::env::temp_dir().join(format!("leaseward-slow-{}", std::process::id()));
-    for inner in [".ci", "tests/clients", "tests/vm"] {
+    for inner in [".ci", "tests/ansible", "tests/clients", "tests/vm"] {
         fs::create_dir_all(dir.join(inner)).expect("a directory");
     }
     // With an etcd nobody installs one.
-    for name in
-        ["cargo", "rustup", "etcd", "tests/clients/etcd-upstream", "tests/install", "tests/vm/systemd", "tests/vm/nfs"]
-    {
+    for name in [
+        "cargo",
+        "rustup",
+        "etcd",
+        "tests/ansible/run",
+        "tests/clients/etcd-upstream",
+        "tests/install",
+        "tests/vm/systemd",
+        "tests/vm/nfs",
+    ] {
         fs::write(dir.join(name), CARGO).expect("written");
         fs::set_permissions(dir.join(name), fs::Permissions::from_mode(0o755)).expect("our own");
     }

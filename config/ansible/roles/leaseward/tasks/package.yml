@@ -1,0 +1,25 @@
+---
+- name: Copy the package
+  ansible.builtin.copy:
+    src: "{{ leaseward_package_file }}"
+    dest: /var/cache/leaseward/
+    mode: "0644"
+    directory_mode: "0755"
+  diff: false
+  when: leaseward_package != ''
+
+# The apt module would skip another build with the same version number.
+- name: Install the package
+  ansible.builtin.shell: |
+    set -e
+    install() { apt-get install --yes --quiet --reinstall -o DPkg::Lock::Timeout=120 "${file:-leaseward}"; }
+    install || { apt-get update --quiet; install; }
+    if [ -n "$file" ]; then
+        echo "$checksum" >/var/cache/leaseward/installed
+        rm "$file"
+    fi
+  environment:
+    DEBIAN_FRONTEND: noninteractive
+    file: "{{ '/var/cache/leaseward/' + leaseward_package | basename if leaseward_package else '' }}"
+    checksum: "{{ leaseward_deb.stat.checksum | default('') }}"
+  changed_when: true
