@@ -4,7 +4,7 @@ pub use crate::authorities::{Authorities, certificate_expiries, expiring_certifi
 use crate::client::Client;
 use crate::cluster::{self, Cluster};
 pub use crate::notify::leader::{Sender, run_notifications};
-pub use crate::notify::send::{check_webhook, webhook_origin};
+pub use crate::notify::send::webhook::{check_webhook, webhook_origin};
 pub use crate::service::agent::run_services;
 pub use crate::service::hosts::{HostCommand, HostPhase, ServiceHost, ServiceHosts};
 pub use crate::timer::dialect::{check_zone, make_portable, schedule_warnings};

@@ -8,7 +8,7 @@
 
 mod format;
 mod tls;
-mod webhook;
+pub(crate) mod webhook;
 
 use std::time::Duration;
 
@@ -19,7 +19,6 @@ use leaseward_state::internal::notify::{Delivery, EventKind};
 use tokio::time::timeout;
 
 use self::format::Message;
-pub use self::webhook::{check_webhook, webhook_origin};
 
 /// Succeeds if the receiver confirms the notification. Cancel safe, although the receiver may already have it.
 pub(crate) async fn deliver(cluster: u128, delivery: &Delivery) -> Result<(), String> {
