@@ -3,11 +3,11 @@
   ansible.builtin.command: "{{ leaseward_cli }} status -o json"
   delegate_to: "{{ leaseward_seed }}"
   register: leaseward_status
-  until: leaseward_cluster.leader is not none
+  until: leaseward_status is not failed
   retries: "{{ leaseward_retries }}"
   delay: 1
   changed_when: false
-  failed_when: leaseward_status.rc > 1
+  failed_when: leaseward_cluster.leader is none
 
 - name: Create a join token
   ansible.builtin.command: >-

@@ -3,11 +3,11 @@
 - name: Wait until the node has caught up
   ansible.builtin.command: "{{ leaseward_cli }} status -o json"
   register: leaseward_status
-  until: leaseward_cluster.leader is not none
+  until: leaseward_status is not failed
   retries: "{{ leaseward_retries }}"
   delay: 1
   changed_when: false
-  failed_when: leaseward_status.rc > 1
+  failed_when: leaseward_cluster.leader is none
   when: leaseward_role != 'member'
 
 - name: Wait until the member is connected

@@ -24,9 +24,9 @@
 - name: Wait until a new cluster can survive the loss of a node
   ansible.builtin.command: "{{ leaseward_cli }} status -o json"
   register: leaseward_status
-  until: leaseward_cluster.leader and (leaseward_cluster.voters | length >= 3 or leaseward_nodes | length < 3)
+  until: leaseward_status is not failed
   retries: "{{ leaseward_retries }}"
   delay: 1
   changed_when: false
-  failed_when: leaseward_status.rc > 1
+  failed_when: leaseward_cluster.leader is none or (leaseward_cluster.voters | length < 3 and leaseward_nodes | length >= 3)
   when: not leaseward_enrolled and inventory_hostname == leaseward_seed

@@ -7,13 +7,13 @@
       ansible.builtin.command: "{{ leaseward_cli }} status -o json"
       delegate_to: "{{ leaseward_seed }}"
       register: leaseward_status
-      until: >-
-        leaseward_cluster.leader is not none
-        and not leaseward_cluster.voters | rejectattr('up') | rejectattr('name', 'eq', leaseward_name) | list
+      until: leaseward_status is not failed
       retries: "{{ leaseward_retries }}"
       delay: 1
       changed_when: false
-      failed_when: leaseward_status.rc > 1
+      failed_when: >-
+        leaseward_cluster.leader is none
+        or leaseward_cluster.voters | rejectattr('up') | rejectattr('name', 'eq', leaseward_name) | list != []
 
     - name: Transfer leadership
       ansible.builtin.command: "{{ leaseward_cli }} node transfer-leader --yes"

@@ -15,6 +15,7 @@ leaseward_responding: "{{ leaseward_found | dict2items | selectattr('value.enrol
 leaseward_needs_package: >-
   {{ not leaseward_here.installed or (leaseward_package != '' and leaseward_here.package != leaseward_deb.stat.checksum) }}
 
-# The latest result of `status`, which exits with 1 for a cluster that is only degraded.
-leaseward_cluster: "{{ leaseward_status.stdout | from_json if leaseward_status.rc in [0, 1] else {'leader': none} }}"
+# The latest result of `status`, which exits with 1 for a cluster that is only degraded. A wait must have its whole
+# condition in `failed_when`: if that is false, Ansible continues even after the last retry of `until`.
+leaseward_cluster: "{{ leaseward_status.stdout | from_json if leaseward_status.stdout | default('') else {'leader': none} }}"
 leaseward_nodes: "{{ leaseward_cluster.voters + leaseward_cluster.learners }}"
