@@ -41,7 +41,7 @@
 - name: Refuse an unsafe run
   ansible.builtin.fail:
     msg: "{{ leaseward_refusal }}"
-  when: leaseward_refusal | trim != ''
+  when: leaseward_refusal | default('', true) | trim != ''
   vars:
     leaseward_absent: "{{ leaseward_hosts | difference(leaseward_found | list | intersect(ansible_play_hosts)) }}"
     # A single host with data and no settings may be an interrupted init, which init itself checks.
@@ -85,7 +85,7 @@
       restart: "{{ leaseward_restart }}"
       outdated: "{{ leaseward_here.running and (leaseward_needs_package or leaseward_restart) }}"
   vars:
-    leaseward_restart: "{{ leaseward_block is changed or leaseward_here.restart_due }}"
+    leaseward_restart: "{{ leaseward_block.changed or leaseward_here.restart_due }}"
   changed_when: not leaseward_here.running or leaseward_needs_package or leaseward_restart
 
 - name: Choose the node that runs the cluster's commands
