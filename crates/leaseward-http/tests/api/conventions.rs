@@ -91,6 +91,8 @@ fn writes(Furniture { session, token, manifest }: &Furniture) -> Vec<Asked> {
         ask("POST", "/v1/console/links", Some(json!({ "secret_hash": digest.to_string() }))),
         ask("POST", "/v1/console/sign-in", Some(json!({ "code": "00.eye" }))),
         ask("POST", "/v1/console/sign-out", None),
+        ask("POST", "/v1/apply", Some(folder())),
+        ask("POST", "/v1/apply/plan", Some(folder())),
         ask("POST", "/v1/tls/init", None),
         ask("POST", "/v1/tls/require", None),
         ask("POST", "/v1/tls/renew", None),
@@ -108,6 +110,10 @@ fn writes(Furniture { session, token, manifest }: &Furniture) -> Vec<Asked> {
             Some(json!({ "operations": [{ "do": "set_wanted", "server": "pay", "wanted": "stopped" }] })),
         ),
     ]
+}
+
+fn folder() -> Value {
+    json!({ "revision": "0", "changes": [{ "path": "timers/new.toml", "version": 0, "toml": "every = '1h'" }] })
 }
 
 fn service() -> Value {
