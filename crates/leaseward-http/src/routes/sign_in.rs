@@ -1,6 +1,6 @@
 //! Routes that sign a browser in to the console with a single-use link.
 //!
-//! Invariants: only a valid link reaches the log, and a sign-in cannot create the link that would extend it.
+//! Invariants: only a valid link reaches the log, and a sign-in cannot create another link.
 
 use axum::Json;
 use axum::extract::State;

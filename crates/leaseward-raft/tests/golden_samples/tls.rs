@@ -178,8 +178,8 @@ pub(crate) fn all_commands() -> Vec<Command> {
         services::replica_commands(),
         instance_commands(),
         super::keys::commands(),
-        vec![LeaseCommand::ReplaceMaxTtl { from_ms: 5, to_ms: 6 }.into()],
         vec![leaseward_state::internal::StopRun { timer: timers::name(), run: None }.into()],
+        vec![LeaseCommand::ReplaceMaxTtl { from_ms: 5, to_ms: 6 }.into()],
         console_commands(),
         super::notify::commands(),
     ]
