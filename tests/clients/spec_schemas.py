@@ -62,6 +62,11 @@ for kind, text in GOOD:
 for kind, text in BAD:
     assert errors(kind, text), (kind, text)
 
+exported = (ROOT / "crates/leaseward-cli/tests/cli/every-key.txt").read_text()
+for path, text in re.findall(r"^== (\S+)\n(.*?)(?=^== |\Z)", exported, re.DOTALL | re.MULTILINE):
+    kind = next(kind for kind in KINDS if path.startswith(kind))
+    assert not errors(kind, text), (path, errors(kind, text))
+
 examples = list(ROOT.glob("config/examples/**/*.toml"))
 for path in examples:
     kind = leaseward("-f", path).stderr.split()[-2].replace("receiver", "notify")
