@@ -288,8 +288,8 @@ async fn a_publisher_that_is_killed_leaves_nothing_of_its_tar_file() {
     fs::create_dir(&temporary).expect("a directory");
     let mut command = lab.command(&["config", "publish", "app", "--tar", "-"]);
     let mut publisher = command.env("TMPDIR", &temporary).stdin(Stdio::piped()).spawn().expect("it starts");
-    let spooled = temporary.join(format!("leaseward-{}-0/standard-input.tar", publisher.id()));
-    eventually("it reads", async || spooled.exists()).await;
+    let is_spool = |entry: fs::DirEntry| entry.path().join("standard-input.tar").exists();
+    eventually("it reads", async || fs::read_dir(&temporary).expect("it is there").flatten().any(is_spool)).await;
     publisher.kill().and_then(|()| publisher.wait()).expect("it ends");
     eventually("nothing is left", async || fs::read_dir(&temporary).expect("it is there").next().is_none()).await;
 }

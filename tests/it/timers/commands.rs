@@ -98,7 +98,7 @@ async fn stop_lets_every_process_clean_up_and_is_final() {
     assert_eq!(site.works("leaseward timer history a -o field=.result"), "stopped");
 
     define(&site, "unhandled", "");
-    let stop = "until leaseward timer stop unhandled -o json | grep manual; do sleep 0.1; done";
+    let stop = "while kill -0 $$; do leaseward timer stop unhandled --no-wait || true; sleep 0.1; done";
     site.fails(&format!("({stop}) >/dev/null 2>&1 & leaseward timer run unhandled"), "cancelled before it started");
 }
 
