@@ -9,9 +9,10 @@ use leaseward_failover::predict::foresee;
 use leaseward_raft::Replica;
 use leaseward_state::audit::Principal;
 use leaseward_state::command::Condition;
+use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::propose::Propose;
 use leaseward_state::record::StoredReply;
-use leaseward_state::{Code, Command, Refusal, Reply, Request, Revision, SessionId, State};
+use leaseward_state::{Code, Command, Entry, Refusal, Reply, Request, Revision, SessionId, State, Term};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -55,6 +56,16 @@ impl Shared {
     pub(crate) fn note_caught_up(&self) {
         self.caught_up.store(true, Ordering::Relaxed);
     }
+}
+
+/// Returns the state that the next command would meet. A new cluster sets its feature level just before its first write.
+pub(crate) fn before_next_write(mut state: Arc<State>) -> Arc<State> {
+    if state.revision() == Revision(0) {
+        let (term, at, elapsed) = (Term(1), state.now(), state.elapsed());
+        let request = Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term }.into();
+        Arc::make_mut(&mut state).apply(&Entry { revision: Revision(1), term, at, elapsed, request });
+    }
+    state
 }
 
 impl Api {
@@ -182,7 +193,7 @@ impl Api {
     /// Returns what would come of a command, or why it would be refused.
     async fn foresee(&self, command: Command, wrapped: bool) -> Fault {
         let state = match self.read_now().await {
-            Ok(state) => state,
+            Ok(state) => before_next_write(state),
             Err(fault) => return fault,
         };
         match foresee(&state, &command) {

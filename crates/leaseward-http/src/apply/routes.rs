@@ -12,7 +12,7 @@ use super::change::{Change, Target};
 use super::model::{ApplyPlan, ApplyProgress, ApplySpecs};
 use super::plan::plan;
 use super::round::Round;
-use crate::api::Api;
+use crate::api::{Api, before_next_write};
 use crate::config::routes::policy::check_key_removal;
 use crate::extract::{Body, NoParams, Params, Write};
 use crate::limits::APPLY_BYTES_MAX;
@@ -36,7 +36,8 @@ async fn predict(
 ) -> Result<At<Json<ApplyPlan>>, Fault> {
     write.without_condition()?;
     let (state, force) = (api.read_now().await?, request.force);
-    let (revision, (changes, errors)) = (state.revision(), pending(&api, &write, &state, &request).await?);
+    let (revision, state) = (state.revision(), before_next_write(state));
+    let (changes, errors) = pending(&api, &write, &state, &request).await?;
     if !errors.is_empty() {
         return Ok(At(revision, Json(ApplyPlan { errors, ..ApplyPlan::default() })));
     }
@@ -56,7 +57,8 @@ async fn commit(
 ) -> Result<At<Json<ApplyProgress>>, Fault> {
     write.without_version()?;
     let (state, force) = (api.read_now().await?, request.force);
-    let (mut revision, (changes, errors)) = (state.revision(), pending(&api, &write, &state, &request).await?);
+    let (mut revision, state) = (state.revision(), before_next_write(state));
+    let (changes, errors) = pending(&api, &write, &state, &request).await?;
     first_error(errors)?;
     // The key of a retry cannot commit a further round.
     if api.kept(&write, 0, &state).is_some() {

@@ -127,7 +127,8 @@ pub(crate) fn stored(
     let refused = |refusal| Fault::from(problem::of_refusal(&refusal, state));
     let (mut spec, added) = file.to_stored().map_err(refused)?;
     check_zone(&spec.schedule, state.timer(timer).map(|current| &current.spec.schedule)).map_err(refused)?;
-    if state.feature_level() < TEMPLATE_INPUTS {
+    // A new cluster sets its level just before its first write.
+    if state.feature_level() < TEMPLATE_INPUTS && state.revision().0 > 0 {
         make_portable(&mut spec.schedule);
     }
     Ok((spec, added))
