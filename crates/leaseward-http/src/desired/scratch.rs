@@ -71,9 +71,13 @@ impl Scratch {
                 Command::PutSet { set, spec: spec.into(), if_version: None }.extended(added, stored)
             }
             Spec::Server(file) => {
-                let ((spec, mut added), server) = (file.to_stored()?, parse(name)?);
+                let ((stored_spec, mut added), server) = (file.to_stored()?, parse(name)?);
+                // A faulty file is also tried without some of its keys, which may have defined the other form.
+                if state.server(&server).is_some() && state.is_per_machine(&server) != added.per_machine {
+                    return Self::new().put(name, spec, live);
+                }
                 let is_linked = |other: &ServerName| self.is_linking && state.server(other).is_some();
-                let spec = spec.with_options(|options| {
+                let spec = stored_spec.with_options(|options| {
                     options.after.retain(is_linked);
                     options.with.take_if(|other| !is_linked(other));
                 });
