@@ -118,7 +118,7 @@ async fn send_sample(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
 ) -> Result<At<Json<ReceiverTest>>, Fault> {
-    write.without_version()?;
+    write.without_condition()?;
     let receiver: ReceiverName = name(&receiver)?;
     let (requested, _) =
         api.commit(&write, 0, Vec::new(), NotifyCommand::Test { name: receiver.clone() }.into()).await?;
