@@ -118,7 +118,7 @@ async fn renamed_server_waits_for_the_old_one_across_an_interruption() {
     // No order creates these two.
     it.server(
         "old",
-        &format!("with = 'app'\nhooks.pre_stop = {{ command = ['/bin/sh', '-c', '{script}'], timeout = '1m' }}"),
+        &format!("with = 'app'\nhooks.pre_stop = {{ command = ['/bin/sh', '-c', '{script}'], timeout = '30s' }}"),
     );
     it.server("app", "after = ['old']");
     it.check("apply", 0, &[]);
