@@ -218,7 +218,8 @@ async fn the_console_shows_sets_members_and_differences_as_they_come_and_no_secr
     browser.until(&lab, &["Sign in", "leaseward token create NAME --role viewer"]).await;
     let secret = fs::read_to_string(&eye).expect("it is there");
     browser.evaluate(&format!("document.getElementById('token').value = {}", json!(secret.trim())));
-    browser.evaluate("document.querySelector('main button').click()");
+    browser
+        .evaluate("[...document.querySelectorAll('main button')].find((it) => it.textContent === 'sign in').click()");
     browser.until(&lab, &["Config sets", "vault"]).await;
     // A browser notes each refusal; nothing else went wrong.
     browser

@@ -184,6 +184,7 @@ async fn only_the_shown_run_or_rollout_is_stopped_resumed_or_aborted() {
     browser.click(lab, "confirm").await;
     let token = field(lab, "/v1/timers/job", "running").await["token"].to_string().replace('"', "");
     browser.until(lab, &["Nothing was done", "has already ended", &format!("token {token}.")]).await;
+    browser.until(lab, &[&format!("of run {first} on")]).await;
     browser.click(lab, "close").await;
     lab.works(&["timer", "stop", "job", "--run", &first]);
     lab.works(&["timer", "run", "job", "--no-wait"]);

@@ -7,8 +7,8 @@ import { duration, time } from "./time.js";
 
 const KINDS = ["server", "service", "machine", "lease", "timer", "config", "node"];
 
-/** A time in RFC 3339, or a word that can be a name. */
-const TOKEN = /(\d{4}-\d\d-\d\dT[\d:.]+(?:Z|[+-]\d\d:\d\d)|[\w./-]*[\w-])/;
+/** A time in RFC 3339, or a word that can be a name. A time after `@` belongs to a run ID, and stays as it is. */
+const TOKEN = /(@?\d{4}-\d\d-\d\dT[\d:.]+(?:Z|[+-]\d\d:\d\d)|[\w./-]*[\w-])/;
 
 /**
  * @param {string} kind
@@ -59,7 +59,7 @@ export function prose(text, names = {}) {
  */
 function formatted(text, other) {
   return text.split(TOKEN).map((part, index) => {
-    if (index % 2 === 0) return part;
+    if (index % 2 === 0 || part.startsWith("@")) return part;
     if (part.includes(":")) return time(part);
     return other(part) ?? (/^\d+ms$/.test(part) ? duration(part) : part);
   });
