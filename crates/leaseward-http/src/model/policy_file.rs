@@ -47,7 +47,8 @@ pub struct PolicyFile {
 
 impl Default for PolicyFile {
     fn default() -> Self {
-        Self { voters_min: 0, ..Self::new(&Policy::default(), None) }
+        let defaults = Self::new(&Policy::default(), None);
+        Self { voters_min: 0, ..defaults }
     }
 }
 

@@ -188,11 +188,11 @@ fn follow(state: &mut State, event: &Event) {
             observe(state, &Observation::Began(lost(machine)));
         }
         Event::SessionOpened { owner: Owner::Machine(machine), .. } => {
-            observe(state, &Observation::Ended(lost(machine)))
+            observe(state, &Observation::Ended(lost(machine)));
         }
         Event::MachineRemoved { machine } => observe(state, &Observation::Obsolete(lost(machine))),
         Event::ServerFailed { why, .. } => {
-            drop(notify(state, of(EventKind::ServerFailed).because(split_hook_output(why).0)))
+            notify(state, of(EventKind::ServerFailed).because(split_hook_output(why).0));
         }
         Event::Timer(_, TimerEvent::Recovered) => drop(notify(state, of(EventKind::TimerRecovered))),
         Event::RolloutChanged {
