@@ -18,7 +18,7 @@ use crate::backends::on_both_backends;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
-/// The guide's programs: the language of the code block, the interpreter and the file.
+/// The guide's programs in `config/examples`: the language, the interpreter and the file.
 const PROGRAMS: [(&str, &str, &str); 2] = [("bash", "bash", "hold.sh"), ("python", "python3", "hold.py")];
 
 const TTL: Duration = Duration::from_secs(6);
@@ -26,14 +26,12 @@ const TTL: Duration = Duration::from_secs(6);
 fn installed(tools: &[&str]) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let missing = tools.iter().find(|tool| !std::env::split_paths(&path).any(|dir| dir.join(tool).exists()));
-    missing.inspect(|tool| left_out!("{tool} is not installed (see docs/how-to/test.md)")).is_none()
+    missing.inspect(|tool| left_out!("{tool} is not installed (see tests/README.md)")).is_none()
 }
 
 fn save_programs(dir: &Path) {
-    let guide = fs::read_to_string(format!("{ROOT}/docs/how-to/leases-http.md")).expect("the guide");
-    for (language, _, file) in PROGRAMS {
-        let (_, rest) = guide.split_once(&format!("```{language}\n")).expect("a code block");
-        fs::write(dir.join(file), rest.split_once("```").expect("its end").0).expect("written");
+    for (_, _, file) in PROGRAMS {
+        fs::copy(format!("{ROOT}/config/examples/{file}"), dir.join(file)).expect("copied");
     }
 }
 
