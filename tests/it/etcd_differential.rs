@@ -4,7 +4,7 @@
 //! watches, sends requests, compares what the watches received, and may compact. `LEASEWARD_SEED` and
 //! `LEASEWARD_ROUNDS` choose another run.
 //!
-//! Whatever this test masks or avoids is listed in `docs/reference/etcd-differences.md`.
+//! Whatever this test masks or avoids is listed in `crates/leaseward-etcd/CONFORMANCE.md`.
 
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 

@@ -1,7 +1,7 @@
 //! The faults that stop no healthy server and lose no lease, and random schedules of them. Pure.
 //!
-//! This is the one definition behind `docs/reference/tolerated-faults.md`, which derives the bounds. The simulation and
-//! the chaos harness both play its schedules.
+//! This is the one definition behind `docs/reference/tolerated-faults.md`; `TOLERATED.md` derives the bounds.
+//! The simulation and the chaos harness both play its schedules.
 
 use std::time::Duration;
 
