@@ -20,6 +20,8 @@ mod kv;
 mod legacy;
 mod notify;
 mod output;
+#[cfg(test)]
+mod reference;
 mod server;
 mod service;
 mod session;

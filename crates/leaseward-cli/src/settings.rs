@@ -62,20 +62,21 @@ pub(crate) const UNIT_CONFIG: &str = "/etc/leaseward/leaseward.toml";
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Node {
-    /// Node name. Default: the host name.
+    /// The name of the node and its machine. Default: the host name.
     pub(crate) name: String,
-    /// Whether the node is a `voter`, a `witness` or a `member`.
+    /// The node's role. A member has no API.
     pub(crate) role: Role,
-    /// Listen address of the HTTP API.
+    /// For the HTTP API and the web console.
     #[serde(deserialize_with = "crate::value::api_listen")]
     pub(crate) listen: SocketAddr,
-    /// Listen address for peers and clients of the framed protocol. Default: the API's port plus one.
+    /// For other nodes, agents and Rust clients. Default: the API's port plus one.
     #[serde(deserialize_with = "crate::value::peer_listen")]
     pub(crate) peer_listen: Option<SocketAddr>,
-    /// Host at which other nodes reach this one. Default: the listen address.
+    /// The host, without a port, at which others reach this node. Required if it listens on `0.0.0.0` or `::`. Default:
+    /// the listen address.
     pub(crate) advertise: Option<String>,
-    /// Unix socket that serves the API to root and the agent's user; empty disables it. Default:
-    /// `/run/leaseward/agent.sock` when running as root with the default `data`.
+    /// Unix socket that serves the API to root and the agent's user; `""` disables it. Default:
+    /// `/run/leaseward/agent.sock` for root with the default `data`.
     #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) socket: Option<PathBuf>,
     /// Data directory.
@@ -113,12 +114,12 @@ pub(crate) enum Role {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Cluster {
-    /// Peer addresses of nodes to join. If empty, a voter bootstraps a new cluster.
+    /// Peer addresses to join; required for witnesses and members. A new voter without any creates a cluster.
     #[serde(deserialize_with = "crate::value::peers")]
     pub(crate) join: Vec<String>,
-    /// Whether this voter replaces a node of the same name that lost its disk.
+    /// Replace the voter of the same name, whose disk is lost. Requires `join`.
     pub(crate) replace: bool,
-    /// Number of nodes in `join` that form a new cluster together, once all of them respond.
+    /// Form one cluster from the nodes in `join`. Must equal their number, at least 2. Implies `replace`.
     pub(crate) bootstrap_expect: Option<usize>,
 }
 
@@ -126,9 +127,9 @@ pub(crate) struct Cluster {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct TimingSettings {
-    /// `default`, `fast` or `wan`.
+    /// Raft timing.
     pub(crate) profile: Profile,
-    /// Time to live of the machine's session. Default: 3 s, or 30 s with PostgreSQL.
+    /// TTL of the machine's session; at least 200 ms. Default: `3s`; `30s` on PostgreSQL.
     pub(crate) lease_ttl: DurationSetting,
 }
 
@@ -154,43 +155,43 @@ pub(crate) enum Profile {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Machine {
-    /// Whether this node runs servers and keeps config sets.
+    /// Run servers and hold config sets. Ignored on a witness.
     pub(crate) enabled: bool,
-    /// Labels for server placement.
+    /// Labels for placement and config sets. `machine label` overrides them.
     pub(crate) labels: BTreeMap<String, String>,
     /// Total weight of the servers that the machine can run. Default: unlimited.
     pub(crate) capacity: Option<u32>,
-    /// Maximum number of concurrent server starts; 0 means unlimited.
+    /// Servers that may start at once; 0 is unlimited. Default: one per CPU, at least 2.
     pub(crate) start_slots: Option<u32>,
-    /// Whether the kernel also drops packets of addresses whose lease has expired (fence level F3).
+    /// Drop the packets of expired floating addresses with nftables (fence level F3).
     pub(crate) network_fence: bool,
-    /// A device that resets the machine when it is not petted (fence level F4).
+    /// Device that resets the machine if a server cannot be stopped (fence level F4).
     #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) watchdog: Option<PathBuf>,
     /// Timeout of the watchdog.
     pub(crate) watchdog_timeout: DurationSetting,
-    /// Interfaces of floating addresses by subnet.
+    /// Interfaces for floating addresses, by subnet: `{ "10.0.0.0/24" = "eth0" }`.
     pub(crate) interfaces: BTreeMap<String, String>,
-    /// The gateway to probe, by interface.
+    /// Gateways to probe, by interface: `{ eth1 = "10.1.0.1" }`.
     pub(crate) gateways: BTreeMap<String, std::net::IpAddr>,
-    /// Sockets and proofs of running servers; best on a tmpfs.
+    /// Sockets and termination proofs of servers; best on a tmpfs. Default: `agent/run` in `node.data`.
     #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) run_dir: Option<PathBuf>,
-    /// Parent directory of config sets.
+    /// Parent directory of config sets. Default: `agent/config` in `node.data`.
     #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) config_dir: Option<PathBuf>,
-    /// Directories for individual config sets, by set name.
+    /// Directories of individual sets: `{ app = "/etc/app" }`.
     #[serde(deserialize_with = "crate::value::named_paths")]
     pub(crate) targets: BTreeMap<String, PathBuf>,
-    /// Whether shims may use real-time priority.
+    /// Give shims real-time priority where permitted.
     pub(crate) real_time: bool,
-    /// Files with the keys of encrypted config sets that this machine may read.
+    /// Key files of encrypted sets, with mode 600.
     #[serde(deserialize_with = "crate::value::paths")]
     pub(crate) keys: Vec<PathBuf>,
-    /// Listen address for load balancer health checks: HAProxy's agent check and `GET /readyz`.
+    /// For load balancers: HAProxy's agent check and `GET /readyz`.
     #[serde(deserialize_with = "crate::value::listen_with_port")]
     pub(crate) readiness: Option<SocketAddr>,
-    /// Local ports whose connections must drain when the machine leaves its load balancer.
+    /// Ports whose connections a drain waits for.
     pub(crate) session_ports: Vec<u16>,
 }
 
@@ -221,15 +222,15 @@ impl Default for Machine {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Tls {
-    /// Whether unencrypted connections may leave this machine. Only on a network that you trust.
+    /// Allow unencrypted connections beyond loopback, on a trusted network. No effect once the cluster requires TLS.
     pub(crate) plain: bool,
-    /// Directory of this machine's credentials. If set, they must exist. Default: `tls` in the data directory.
+    /// The machine's credentials. If set, the agent needs a certificate to start. Default: `tls` in `node.data`.
     #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) dir: Option<PathBuf>,
-    /// Trusted CA certificates, if the operator issues certificates.
+    /// Trusted CAs, if you issue the certificates. Set `ca`, `cert` and `key` together.
     #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) ca: Option<PathBuf>,
-    /// This machine's certificate and its chain, if the operator issues certificates.
+    /// The machine's certificate, followed by its chain.
     #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) cert: Option<PathBuf>,
     /// The private key of `cert`.
@@ -241,7 +242,8 @@ pub(crate) struct Tls {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Access {
-    /// Whether every local user may do what root may. Default: only with `tls.plain`, or in a cluster older than level 16.
+    /// On a voter that accepts plaintext, give every local user root's access. Cannot be false with `tls.plain`.
+    /// Default: only with `tls.plain`, or in a cluster created before feature level 16.
     pub(crate) trust_local_users: Option<bool>,
 }
 
@@ -249,13 +251,14 @@ pub(crate) struct Access {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Storage {
-    /// Log bytes that trigger a snapshot. Half the size of the last snapshot applies instead if that is larger.
+    /// Log bytes that trigger a snapshot, or half the last snapshot's size if that is more. At least 1 MiB.
     #[serde(deserialize_with = "number::size")]
     pub(crate) snapshot_after_bytes: u64,
-    /// Log bytes retained before a snapshot, so that a briefly disconnected voter does not need the full snapshot.
+    /// Log retained behind a snapshot for lagging nodes; up to four times as much during a snapshot transfer. At least
+    /// 1 MiB.
     #[serde(deserialize_with = "number::size")]
     pub(crate) log_bytes_kept: u64,
-    /// How long unreferenced content is retained, because a publish in progress may need it.
+    /// Retention of unreferenced config content; a publish must finish within it. At least 30 s.
     pub(crate) content_kept: DurationSetting,
 }
 

@@ -2,7 +2,7 @@
 
 mod far;
 mod near;
-mod settings;
+pub(crate) mod settings;
 
 use crate::args::RemoteCommand;
 use crate::output::diagnostic::Diagnostic;

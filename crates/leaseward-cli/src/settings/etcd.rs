@@ -17,10 +17,11 @@ const PORT: u16 = 2379;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Etcd {
-    /// Listen address. Default: the API is off.
+    /// Serve the etcd v3 API on this voter or witness. Beyond loopback, it needs a certificate or `tls.plain`. Default:
+    /// off.
     #[serde(deserialize_with = "listen")]
     pub(crate) listen: Option<SocketAddr>,
-    /// This node's client URL in the member list. Default: from the listen address.
+    /// This node's client URL in etcd's member list. Default: from `listen` and `node.advertise`.
     #[serde(deserialize_with = "url")]
     pub(crate) advertise: Option<String>,
 }

@@ -22,18 +22,23 @@ pub(super) const LEASE_TTL: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Leasing {
-    /// On a member, it only selects the default TTL.
+    /// Where the cluster keeps its log. On a member, it only selects the default TTL.
     pub(crate) backend: Backend,
+    /// The database's URL.
     url: Option<Secret>,
-    /// A file that holds only the URL. It is read when the agent starts.
+    /// Absolute path of a file with the URL, read at startup.
     #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) url_file: Option<PathBuf>,
-    /// A file that holds only the password. It is read for each connection.
+    /// Absolute path of a file with the password, read for each connection.
     #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) password_file: Option<PathBuf>,
+    /// Schema of the tables: 1 to 63 lower-case letters, digits and underscores. Default: `leaseward`.
     schema: Option<String>,
+    /// Declares that a promoted standby has every acknowledged commit. Default: `false`.
     lossless_failover: bool,
+    /// Longest TTL of any session, including a machine's. Default: `60s`.
     max_ttl: Option<DurationSetting>,
+    /// Longest grace period or lock delay. Default: `60s`.
     max_grace: Option<DurationSetting>,
 }
 

@@ -6,9 +6,9 @@ use serde::Deserialize;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Log {
-    /// `auto`, `text` or `json`.
+    /// `auto` is text on a terminal, and otherwise JSON.
     pub(crate) format: Format,
-    /// `error`, `warn`, `info`, `debug`, or a filter such as `info,leaseward_raft=debug`.
+    /// A level, or a filter such as `info,leaseward_raft=debug`.
     #[serde(deserialize_with = "crate::value::log_level")]
     pub(crate) level: String,
 }

@@ -39,14 +39,14 @@ pub struct SetPolicy {
     pub reload: Option<SetHookFile>,
     /// How to handle drift: files that were modified outside Leaseward.
     pub drift: DriftWord,
-    /// Interval between drift scans.
+    /// Interval between drift scans; at least 100ms.
     #[schema(value_type = String, example = "1m")]
     pub scan_each: Duration,
-    /// Gitignore patterns for paths that applications write. These paths are not drift and are not removed.
+    /// Up to 256 gitignore patterns for paths that programs write. These are not drift, and survive new versions.
     pub ignore: Vec<String>,
     /// Whether paths below `@label=value/` and `@machine=name/` override the others on matching members.
     pub overlays: bool,
-    /// Whether publishing a directory preserves the `user.*` extended attributes of its files.
+    /// Publish the files' `user.*` extended attributes.
     pub xattrs: bool,
     /// Whether `.tmpl` files are rendered on each member, and again when something that they read changes.
     pub templates: bool,
@@ -56,13 +56,12 @@ pub struct SetPolicy {
     /// The fingerprint of the key that every file is encrypted with.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// The owner of the files, as `user` or `user:group`, resolved on each member. `root, keys=root:ssl-cert` sets a
-    /// different owner for `keys` and everything below it. Patterns match from the top, and the last match wins.
+    /// `user` or `user:group`, then any exceptions: `root, keys=root:ssl-cert`. The last match wins.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
-    /// When a member drains from its load balancer before applying a version.
+    /// When a member leaves its load balancer: `first` until it has a version, `always` for each version.
     pub drain: DrainWord,
-    /// How long a draining member waits for its client sessions to end.
+    /// The longest wait for connections to close; at most 1h.
     #[schema(value_type = String, example = "30s")]
     pub drain_wait: Duration,
     /// The rollout strategy for new versions.
@@ -70,9 +69,10 @@ pub struct SetPolicy {
     /// Maximum size of one version, in bytes.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "crate::model::number::optional_size")]
     pub quota: Option<u64>,
-    /// Number of versions to retain.
+    /// Versions to retain; 2 to 1,000.
     pub keep_versions: u32,
-    /// Where symbolic links may lead. Default: `inside`.
+    /// Whether symlinks may be absolute or leave the set. Members reject a version that breaks the current rule.
+    /// Default: `inside`.
     #[serde(skip_serializing_if = "is_inside")]
     pub(crate) links: Option<LinksWord>,
 }
@@ -95,15 +95,14 @@ pub struct SetHookFile {
     /// The program and its arguments. No shell.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,
-    /// Time after which the hook and its child processes are killed.
+    /// Time after which the hook's process group is killed; at most 1h. Default: `30s`.
     #[serde(default = "hook_timeout")]
     #[schema(value_type = String, example = "30s")]
     pub timeout: Duration,
     /// The user who runs `command`. Default: the user of `server`, or else of the agent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) user: Option<String>,
-    /// For `reload`: reload this server, in its context and only where it runs. Without `command`, `signal` or
-    /// `restart`, the server's spec says how.
+    /// For `reload`: the server to reload, in its context and only where it runs.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "server_name")]
     #[schema(value_type = Option<String>)]
     pub(crate) server: Option<ServerName>,
@@ -208,12 +207,12 @@ pub struct RolloutFile {
     pub canaries: u32,
     /// Members with these labels are preferred as canaries.
     pub canary_labels: BTreeMap<String, String>,
-    /// Maximum number of members that update at the same time. 0: unlimited.
+    /// Members that update at once. 0 means all, or one if they drain.
     pub max_unavailable: u32,
-    /// Time to wait after the canaries and after each batch.
+    /// The wait after the canaries and after each batch; at most 1h.
     #[schema(value_type = String, example = "10s")]
     pub bake: Duration,
-    /// Whether every member must have the version on disk and checked before any member switches to it.
+    /// Have every member store and check the version before any switches.
     pub staged: bool,
     /// The rollout halts when more than this many members fail.
     pub max_failed: u32,

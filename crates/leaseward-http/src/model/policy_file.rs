@@ -13,11 +13,11 @@ use super::{Duration, Policy, Problem, toml_file};
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct PolicyFile {
-    /// Default candidate machines, best first, for servers that list none. Empty: every machine, ordered by load.
+    /// Candidate machines, best first, for servers that list none. Default: all, least total weight first.
     pub candidates: Vec<String>,
     /// Maximum concurrent server starts in the cluster. 0: unlimited.
     pub concurrent_starts: u32,
-    /// The leader delays failover if more than this percentage of the machines, and more than two, are lost at once.
+    /// Delay failover and fence hooks if more than this percentage of machines, and more than two, are lost at once.
     pub brake_percent: u32,
     /// The failover delay when `brake_percent` is exceeded.
     pub brake: Duration,
@@ -27,21 +27,21 @@ pub struct PolicyFile {
     pub quarantine_window: Duration,
     /// How long a quarantine keeps new servers off a machine.
     pub quarantine: Duration,
-    /// A server is marked as failed after this many consecutive machines were lost within `poison_within` of receiving
-    /// it. 0: never.
+    /// Give up on a server after this many consecutive machines were lost soon after receiving it. 0: never.
     pub poison_after: u32,
     /// The time window for `poison_after`.
     pub poison_within: Duration,
     /// Maximum number of voters. Must be odd.
     pub voters_max: u32,
-    /// Minimum number of voters. Must be odd. Omitted or 0: 3, or `voters_max` if that is lower.
+    /// The autopilot keeps at least this many voters. Must be odd; 0 selects the default. Default: 3, or `voters_max`
+    /// if lower.
     pub voters_min: u32,
     /// Time without contact after which a voter counts as lost.
     pub voter_silence: Duration,
-    /// Maximum total size of all retained versions of all config sets, in bytes. 0: limited only by disk space.
+    /// Maximum total size of all retained config versions. 0: unlimited.
     #[serde(deserialize_with = "super::number::size")]
     pub config_bytes_max: u64,
-    /// The longest TTL and lock delay with which a client may acquire a lease.
+    /// The longest TTL and lock delay that a client may request. It bounds the wait after a restore.
     pub max_ttl: Duration,
 }
 

@@ -18,19 +18,19 @@ use crate::suggest;
 #[non_exhaustive]
 #[serde(deny_unknown_fields)]
 pub struct ReceiverFile {
-    /// The receiver's name. If present in a request, it must match the name in the URL.
+    /// The receiver's name. Default: from the file name or URL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// The HTTP or HTTPS URL to post to.
+    /// The HTTP or HTTPS URL to post to. `user:password@` selects basic authentication.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub url: Option<String>,
-    /// The absolute path of a file on every voter that holds `url`.
+    /// A file on every voter that holds `url`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub url_file: Option<String>,
     /// A program and its arguments, instead of `url`. It runs on the leader, with the body on its standard input.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,
-    /// The events to send.
+    /// Event names, `default` or `all`. Default: `["default"]`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(schema_with = events_schema)]
     pub events: Option<Vec<String>>,
@@ -40,22 +40,23 @@ pub struct ReceiverFile {
     /// The key of the HMAC-SHA256 signature in the `Leaseward-Signature` header.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
-    /// The absolute path of a file on every voter that holds `secret`.
+    /// A file on every voter that holds `secret`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_file: Option<String>,
     /// The token for the `Authorization` header.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bearer_token: Option<String>,
-    /// The absolute path of a file on every voter that holds `bearer_token`.
+    /// A file on every voter that holds `bearer_token`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bearer_token_file: Option<String>,
-    /// The certificates to trust, in PEM format. Default: the system's CAs.
+    /// Trusted certificates, in PEM format. The server's own certificate pins it, even after its expiry. Default: the
+    /// system's CAs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca: Option<String>,
-    /// The absolute path of a file on every voter that holds `ca`.
+    /// A file on every voter that holds `ca`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_file: Option<String>,
-    /// The time limit of an attempt. Default: 10s.
+    /// The time limit of an attempt; at most 5m. Default: `10s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout: Option<Duration>,
 }

@@ -28,53 +28,52 @@ use crate::model::{Duration, Fence};
 #[serde(remote = "Self")]
 #[non_exhaustive]
 pub struct ServerFile {
-    /// The server's name. If present in a request, it must match the name in the URL.
+    /// Up to 128 letters, digits, `.`, `_` or `-`. Default: from the file name or URL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = "pay-1")]
     pub name: Option<String>,
     /// The program and its arguments. Omit it with `ocf`, or to move only `vips` or `mounts`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,
-    /// A command that is run instead of sending SIGTERM to stop the server.
+    /// A command to run instead of sending `stop_signal`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stop: Vec<String>,
     /// Variables added to a clean environment.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub env: BTreeMap<String, String>,
-    /// The working directory. Default: `/`.
+    /// The working directory. Default: the root directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cwd: Option<String>,
     /// The user to run as. Default: the agent's user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// Machines that may run the server, best first. Empty: the cluster policy's `candidates`, or else every machine.
+    /// Machines that may run the server, best first. Default: the cluster policy's.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub candidates: Vec<String>,
-    /// Whether one instance, named `NAME.MACHINE`, runs on each machine that matches `candidates` and `labels`.
+    /// Run one instance, named `NAME.MACHINE`, on each machine that matches `candidates` and `labels`. Default:
+    /// `false`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub per_machine: bool,
-    /// Labels that a machine must have, such as `disk = "ssd"`.
+    /// Labels that the machine must have.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Servers that must not be on the same machine.
+    /// Servers that must not share the machine; applies in both directions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub anti_affinity: Vec<String>,
-    /// The amount of machine capacity that the server uses. Default: 1.
+    /// The amount of machine capacity that the server uses. Default: `1`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<u32>,
-    /// Whether the server fails over when its machine is lost. If false, it waits for that machine. Default: true.
+    /// If false, wait for a lost machine instead of failing over. Default: `true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auto_migrate: Option<bool>,
-    /// `manual`, or a delay such as `auto-after 10m`, which moves the server back to its first candidate once that
-    /// machine has been eligible for that long. Default: `manual`.
+    /// `auto-after 10m` returns to the first candidate once it has been available that long. Default: `manual`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = "auto-after 10m")]
     pub failback: Option<String>,
-    /// The minimum fence level of a machine. Default: F1.
+    /// The minimum fence level of a machine. Default: `F1`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requires_fence: Option<Fence>,
-    /// Overrides the grace period of the machine's fence level. Without a fence hook, it is required for F0 and F5, and
-    /// for `mounts` below F4.
+    /// The wait from lease expiry to failover, without proof of death. Default: by fence level.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grace: Option<Duration>,
     /// The health check. By default a live process counts as healthy.
@@ -83,19 +82,19 @@ pub struct ServerFile {
     /// The check that an idle machine must pass before it gets the server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) standby_check: Option<StandbyCheckFile>,
-    /// Maximum time until the first successful health check. Default: 60s.
+    /// Maximum time until the first successful health check. Default: `60s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_timeout: Option<Duration>,
-    /// Time from the stop signal until the server is killed. Default: 30s.
+    /// Time from the stop signal until the server is killed. Default: `30s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_grace: Option<Duration>,
     /// The restart policy after a crash.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restart: Option<RestartFile>,
-    /// Placement priority. Higher values are placed first, and displace lower ones if they have no other machine.
+    /// Higher values are placed first, and displace lower ones if they have no other machine. Default: `0`.
     #[serde(default)]
     pub priority: i32,
-    /// Whether a server of higher priority may stop this one although no other machine can take it. Default: false.
+    /// Whether a server of higher priority may stop this one although no other machine can take it. Default: `false`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) preemptible: bool,
     /// Config sets that must be on the machine's disk before the server starts.
@@ -114,27 +113,26 @@ pub struct ServerFile {
     /// Resource limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<LimitsFile>,
-    /// The path of a file that reports the server's state in the format of WebLogic's node manager.
+    /// Absolute path of a state file in WebLogic Node Manager format.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state_file: Option<String>,
-    /// How the server may be controlled. `agent`: by an agent, on the machine or over SSH. `ssh`: also by a control
-    /// script over SSH, which cannot guarantee to stop the server in time. Default: `agent`.
+    /// `ssh` also allows machines with a control script, which cannot guarantee a timely stop. Default: `agent`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manager: Option<ManagerFile>,
     /// Whether `command` stays in the foreground or starts a daemon. Default: `simple`.
     #[serde(rename = "type", default, skip_serializing_if = "Option::is_none")]
     pub(crate) kind: Option<ProcessType>,
-    /// For `type = "forking"`: the file in which the daemon writes its process ID.
+    /// For `forking`: absolute path of the daemon's PID file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) pid_file: Option<String>,
     /// An OCF resource agent to run instead of `command`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) ocf: Option<OcfFile>,
-    /// The signal that stops the server. Default: `SIGTERM`.
+    /// The signal that stops the main process. Default: SIGTERM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub(crate) stop_signal: Option<SignalName>,
-    /// A file of `NAME=value` lines on the server's machine. With a leading `-`, the file may be missing.
+    /// Absolute path of a file of `NAME=value` lines. With a leading `-`, it may be missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) env_file: Option<String>,
     /// A command that reloads the server, run in the server's context.
@@ -164,22 +162,22 @@ pub struct CheckFile {
     /// `host:port`, for `tcp`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// For `http`: a URL that must respond to GET with 2xx or 3xx.
+    /// For `http`: a URL that must respond to GET with 2xx or 3xx. No TLS; redirects are not followed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub url: Option<String>,
-    /// For `command`: a command that must exit with 0.
+    /// For `command`: must exit with 0. It has the server's user, directory and variables.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub command: Option<Vec<String>>,
-    /// Time between checks. Default: 2s.
+    /// Time between checks; shorter while the server starts. Default: `2s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interval: Option<Duration>,
-    /// Timeout of one check. Default: 1s.
+    /// Timeout of one check. Default: `1s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout: Option<Duration>,
-    /// Number of consecutive failures after which the server counts as hung. Default: 3.
+    /// Consecutive failures after which the server is restarted or moved. Default: `3`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub misses: Option<u32>,
-    /// For `command`: where the command runs. Default: in the server's context, unless it passes only on the host.
+    /// Which processes `command` sees. Default: the server's, unless it passes only on the host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) context: Option<ContextFile>,
 }
@@ -203,20 +201,20 @@ pub enum CheckKind {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RestartFile {
-    /// Restarts allowed on the same machine within `per` before the server moves. Default: 3.
+    /// Restarts allowed on the same machine within `per` before the server moves. Default: `3`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_place: Option<u32>,
-    /// The time window for `in_place`. Default: 10m.
+    /// The time window for `in_place`. Default: `10m`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub per: Option<Duration>,
-    /// Failures across the cluster within `cluster_per` after which the server goes only to untried machines, and
-    /// is then marked as failed. Default: 6.
+    /// Failures within `cluster_per` after which the server tries each remaining machine, then stays failed. 0, or more
+    /// than 32, is unlimited. Default: `6`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<u32>,
-    /// The time window for `cluster`. Default: 1h.
+    /// The time window for `cluster`. Default: `1h`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_per: Option<Duration>,
-    /// Delays before successive restarts. The last one repeats.
+    /// Delays before successive restarts. The last one repeats. Default: `["0s", "1s", "2s", "5s", "10s", "30s"]`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backoff: Option<Vec<Duration>>,
 }

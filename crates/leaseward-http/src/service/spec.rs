@@ -21,20 +21,20 @@ const FOLLOW_TIMEOUT: Duration = Duration::from_millis(3_600_000);
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ServiceFile {
-    /// The service's name. Default: the name of the file, or the name in the URL.
+    /// Up to 120 bytes. Default: from the file name or URL.
     pub name: Option<String>,
-    /// The servers that may host the service, in order of preference.
+    /// 1 to 32 existing servers that may host the service, best first.
     pub candidates: Vec<String>,
     /// When the service moves by itself. Default: `exactly-once`.
     #[serde(default)]
     pub policy: ServicePolicy,
     /// The command that starts the service in its host server, and then exits.
     pub activate: Vec<String>,
-    /// The time limit of `activate`. Default: 1m.
+    /// The time limit of `activate`. Default: `1m`.
     pub activate_timeout: Option<Duration>,
-    /// The command that stops the service. If it fails, the host server is killed.
+    /// The command that stops the service. It must also succeed if the service is inactive or partly active.
     pub deactivate: Vec<String>,
-    /// The time limit of `deactivate`. Default: 30s.
+    /// The time limit of `deactivate`. Default: `30s`.
     pub deactivate_timeout: Option<Duration>,
     /// Variables that are added to the host server's.
     #[serde(default)]
@@ -44,16 +44,16 @@ pub struct ServiceFile {
     /// The command that prints how much data a candidate has, as one or two integers. The highest is promoted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position: Option<Vec<String>>,
-    /// The time limit of `position`. Default: 10s.
+    /// The time limit of `position`. Default: `10s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position_timeout: Option<Duration>,
     /// The command that makes a candidate replicate from the primary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub follow: Option<Vec<String>>,
-    /// The time limit of `follow`. Default: 1h.
+    /// The time limit of `follow`. Default: `1h`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub follow_timeout: Option<Duration>,
-    /// The number of missing positions that a promotion accepts after 10s. Default: 0.
+    /// The number of missing positions that a promotion accepts after 10s. Default: `0`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub may_miss: Option<u32>,
 }
@@ -77,11 +77,11 @@ pub enum ServicePolicy {
 pub struct ServiceCheckFile {
     /// A command that exits with 0 if the service is healthy.
     pub command: Vec<String>,
-    /// The time before each check. Default: 2s.
+    /// The time before each check. Default: `2s`.
     pub interval: Option<Duration>,
-    /// The time limit of a check. Default: 1s.
+    /// The time limit of a check. Default: `1s`.
     pub timeout: Option<Duration>,
-    /// Consecutive failures after which the service has failed. Default: 3.
+    /// Consecutive failures after which the service has failed. Default: `3`.
     pub misses: Option<u32>,
 }
 

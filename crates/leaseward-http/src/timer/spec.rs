@@ -20,19 +20,19 @@ use crate::problem::invalid;
 #[non_exhaustive]
 #[serde(deny_unknown_fields)]
 pub struct TimerFile {
-    /// The timer's name. If present in a request, it must match the name in the URL.
+    /// Up to 122 bytes. In a URL, write a slash as `%2F`. Default: from the file name or URL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// A cron expression: `minute hour day month weekday`, optionally preceded by seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cron: Option<String>,
-    /// The IANA time zone of `cron`. Default: UTC.
+    /// The IANA time zone of `cron`; not a name that differs by machine, such as `localtime`. Default: `UTC`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time_zone: Option<String>,
-    /// An interval, instead of `cron`. The timer is due at its multiples since the Unix epoch.
+    /// Instead of `cron`; at least 100ms. Due at its multiples since 1970, so `1h` runs on the UTC hour.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub every: Option<Duration>,
-    /// Delays each scheduled run by a random time below this. Default: no delay.
+    /// Delays each scheduled run by a random time below this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub random_delay: Option<Duration>,
     /// The program and its arguments. Without it, programs that use the library run the timer.
@@ -41,13 +41,13 @@ pub struct TimerFile {
     /// Variables added to a clean environment.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub env: BTreeMap<String, String>,
-    /// The working directory. Default: `/`.
+    /// The working directory. Default: the root directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cwd: Option<String>,
     /// The user to run as. Default: the agent's user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// The machines that may run it. Default: all.
+    /// The machines, or without `command` the embedded nodes, that may run it. Default: all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub candidates: Vec<String>,
     /// Labels that a machine must have.
@@ -56,22 +56,22 @@ pub struct TimerFile {
     /// The policy for missed runs. Default: `run-once`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub misfire: Option<MisfirePolicy>,
-    /// The time limit of an attempt. Default: 1h.
+    /// The time limit of an attempt. Default: `1h`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout: Option<Duration>,
-    /// The time from SIGTERM to SIGKILL. Default: 10s.
+    /// The time from SIGTERM to SIGKILL, if the lease lasts that long. Default: `10s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_grace: Option<Duration>,
-    /// Further attempts after a failure or a timeout. Default: 0.
+    /// Further attempts after a failure or a timeout. Default: `0`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retries: Option<u32>,
-    /// The wait before each of those attempts. Default: 1s.
+    /// The wait before each of those attempts. Default: `1s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_delay: Option<Duration>,
-    /// The minimum fence level of a machine, up to F2. Default: F1.
+    /// The minimum fence level of a machine, up to F2. Default: `F1`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requires_fence: Option<Fence>,
-    /// Overrides the grace period of the machine's fence level. Required for F0.
+    /// The wait after a worker has expired; at most 1m. Required for F0. Default: by fence level.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grace: Option<Duration>,
 }

@@ -24,11 +24,11 @@ const COMMAND: &str = "leaseward remote agent";
 /// The file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct RemoteSettings {
+pub(crate) struct RemoteSettings {
     /// Peer addresses of voters.
     #[serde(deserialize_with = "crate::value::peers")]
     pub(super) join: Vec<String>,
-    /// What is remembered of machines with a control script.
+    /// The machines' certificates, and the state of those with a control script. Default: `/var/lib/leaseward/remote`.
     #[serde(default = "data")]
     #[serde(deserialize_with = "crate::value::path")]
     pub(super) data: PathBuf,
@@ -44,7 +44,7 @@ pub(super) struct RemoteSettings {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Tls {
-    /// Whether unencrypted connections may leave this host.
+    /// Allow unencrypted connections beyond loopback. Default: `false`.
     pub(super) plain: bool,
 }
 
@@ -52,33 +52,33 @@ pub(super) struct Tls {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Remote {
-    /// Its name in the cluster.
+    /// The machine's name in the cluster.
     machine: String,
-    /// As ssh takes it. Always the same machine.
+    /// SSH destination, which must always lead to the same host.
     destination: String,
-    /// The file with its join token.
+    /// Join token, used while the machine has no valid certificate.
     #[serde(default, deserialize_with = "crate::value::optional_path")]
     join_token_file: Option<PathBuf>,
-    /// More options for ssh.
+    /// Arguments for `ssh`, which also reads its own configuration.
     #[serde(default)]
     options: Vec<String>,
-    /// What is run there. A forced command has the last word.
+    /// Starts the remote agent. A forced command overrides it. Default: `leaseward remote agent`.
     #[serde(default = "command")]
     command: String,
-    /// A control script there, instead of our program.
+    /// Path of a control script to use instead of an agent. The keys below apply only with it.
     control: Option<String>,
-    /// Time to live of the session, with a control script; else the far side's settings say it.
+    /// TTL of the machine's session; at least 400 ms. Default: `3s`.
     #[serde(default = "ttl")]
     lease_ttl: DurationSetting,
-    /// From one look at a server to the next, with a control script.
+    /// Time between status checks; raised to 100 ms if lower. Default: `1s`.
     #[serde(default = "poll")]
     poll: DurationSetting,
-    /// Free words for placement, with a control script.
+    /// Labels for placement.
     #[serde(default)]
     labels: BTreeMap<String, String>,
-    /// The weight of the servers that it can run, with a control script; any, if not given.
+    /// Total weight of the machine's servers. Default: unlimited.
     capacity: Option<u32>,
-    /// Servers that it may start at the same time, with a control script; 0: any.
+    /// Servers that may start at once; 0 is unlimited. Default: `0`.
     #[serde(default)]
     start_slots: u32,
 }

@@ -40,14 +40,14 @@ pub(crate) struct OcfFile {
     /// `provider:type`, optionally with the prefix `ocf:`.
     #[schema(example = "heartbeat:anything")]
     agent: String,
-    /// The agent's parameters. Integers and booleans are converted to text.
+    /// The agent's parameters: strings, integers or booleans.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = BTreeMap<String, String>)]
     pub(crate) params: BTreeMap<String, serde_json::Value>,
-    /// Time between `monitor` actions. Default: 10s.
+    /// Time between `monitor` actions. Default: `10s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     monitor_interval: Option<Duration>,
-    /// Timeout of one `monitor` action. Default: 20s.
+    /// Timeout of one `monitor` action. Default: `20s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     monitor_timeout: Option<Duration>,
 }

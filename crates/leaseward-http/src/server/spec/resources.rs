@@ -20,24 +20,22 @@ const MIB: u64 = 1 << 20;
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct VipFile {
-    /// IPv4 or IPv6, without a prefix.
+    /// IPv4 or IPv6, without a prefix; added as /32 or /128.
     #[schema(example = "10.0.0.51")]
     pub(crate) ip: String,
-    /// The network interface. Default: the one whose subnet contains the address.
+    /// The network interface. Default: longest match in `machine.interfaces`, then in the interfaces' subnets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) interface: Option<String>,
     /// When to announce the address by ARP or neighbor advertisement. Default: `before_start`.
     #[serde(default)]
     pub(crate) announce: AnnounceFile,
-    /// Whether to tickle the previous owner's connections, so that their clients notice the move immediately. Default:
-    /// true.
+    /// Send tickle ACKs, so that clients notice the move at once. Default: `true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) tickle: Option<bool>,
-    /// With `nft`, the kernel also drops the address's packets when the server's lease expires (fence level F3).
+    /// `nft` drops the address's packets when the lease expires. Implied by `requires_fence` of F3 or above.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) fence: Option<String>,
-    /// Whether to check that no other host has the address before adding it. Set it to false on a network with proxy
-    /// ARP. Default: true.
+    /// Wait until no other host answers for the address. Turn it off with proxy ARP. Default: `true`.
     #[serde(default, skip_serializing_if = "is_on")]
     pub(crate) probe: Option<bool>,
 }
@@ -65,7 +63,7 @@ pub struct MountFile {
     /// The device or remote path.
     #[schema(example = "/dev/mapper/pay")]
     pub device: String,
-    /// The mount point, as an absolute path.
+    /// Absolute path of the mount point, created if missing; not `/`, and without `..`.
     #[schema(example = "/srv/pay")]
     pub at: String,
     /// The file system type, as for `mount -t`.
@@ -87,7 +85,7 @@ pub struct HookFile {
     /// Time after which the hook's process tree is killed. Default: 30s; 5s for address hooks; 60s for `fence`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) timeout: Option<Duration>,
-    /// The exit codes that mean success, from 0 to 125. Default: `[0, 4]`. `[0]` is recommended.
+    /// Exit codes that mean success, from 0 to 125. `[0]` is recommended. Default: 0 and 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<u32>>)]
     pub(crate) success_codes: Option<Vec<u8>>,
@@ -100,11 +98,11 @@ pub struct HookFile {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LimitsFile {
-    /// Memory, in MiB.
+    /// Memory in MiB, or a size. An out-of-memory kill ends all of the server's processes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(deserialize_with = "crate::model::number::mebibytes")]
     pub memory_mib: Option<u64>,
-    /// CPU time, as a percentage of one CPU: 150 is one and a half CPUs.
+    /// CPU time: 150 is one and a half CPUs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_percent: Option<u32>,
     /// Number of processes and threads.

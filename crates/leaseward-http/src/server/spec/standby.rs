@@ -16,16 +16,16 @@ pub(crate) struct StandbyCheckFile {
     /// The user to run as. Default: the agent's user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     user: Option<String>,
-    /// Time between runs. Default: 2s.
+    /// Time between runs; 100ms to 1h. Default: `2s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     interval: Option<Duration>,
-    /// Timeout of one run. Default: 5s.
+    /// Timeout of one run; at most 1h. Default: `5s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     timeout: Option<Duration>,
-    /// Number of consecutive successes that make an unfit machine fit. Default: 2.
+    /// Consecutive successes that make a machine fit. Default: `2`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     rise: Option<u32>,
-    /// Number of consecutive failures that make a fit machine unfit. Default: 3.
+    /// Consecutive failures that make a machine unfit. Default: `3`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     fall: Option<u32>,
 }

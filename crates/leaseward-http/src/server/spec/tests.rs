@@ -152,16 +152,6 @@ fn invalid_resources_are_refused_with_the_key() {
 }
 
 #[test]
-fn the_reference_lists_every_key() {
-    let (reference, document) = (include_str!("../../../../../docs/reference/server-spec.md"), crate::document());
-    for schema in ["ServerFile", "CheckFile", "StandbyCheckFile", "OcfFile", "VipFile"] {
-        for key in document["components"]["schemas"][schema]["properties"].as_object().expect("keys").keys() {
-            assert!(reference.contains(&format!("| `{key}` |")) || reference.contains(&format!("[{key}]")), "{key}");
-        }
-    }
-}
-
-#[test]
 fn options_are_shown_as_they_were_written() {
     for text in [
         "command = ['a']\ntype = 'forking'\npid_file = '/p'\nstop_signal = 'SIGQUIT'\nreload_signal = 'SIGHUP'",
