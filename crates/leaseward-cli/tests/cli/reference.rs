@@ -9,11 +9,12 @@ const INTRODUCTION: &str = "# Command line
 
 <!-- Generated from the help text: UPDATE_EXPECT=1 cargo test --workspace reference:: -->
 
-`leaseward COMMAND --help` and `leaseward man` show the same text.
+This page lists every command and flag. `leaseward COMMAND --help` and `leaseward man COMMAND` add details and
+examples.
 
 ## Exit codes
 
-`run`, `status`, `doctor` and the commands that compare things describe their own codes below.
+A command that has codes of its own lists them below.
 
 | Code | Meaning |
 |---|---|
@@ -27,9 +28,11 @@ const INTRODUCTION: &str = "# Command line
 | 7 | Timed out, or the outcome is unknown |
 
 ## Global options
+
 ";
 
-fn row(argument: &Arg) -> String {
+/// Returns the line of a flag, or of a positional argument whose help lists its forms or default.
+fn line(argument: &Arg) -> Option<String> {
     let value =
         argument.get_value_names().map_or_else(|| argument.get_id().as_str().to_uppercase(), |all| all.join(" "));
     let takes_value = argument.get_action().takes_values();
@@ -41,35 +44,53 @@ fn row(argument: &Arg) -> String {
     let choices: Vec<_> = argument.get_possible_values().iter().map(|value| value.get_name().to_owned()).collect();
     if takes_value && !choices.is_empty() {
         meaning += &format!(" One of `{}`.", choices.join("`, `"));
+    } else if argument.is_positional() && !meaning.contains(": ") {
+        return None;
+    }
+    if let Some(default) = argument.get_default_values().first().filter(|value| takes_value && !value.is_empty()) {
+        meaning += &format!(" Default: `{}`.", default.display());
     }
     if let Some(variable) = argument.get_env() {
         meaning += &format!(" Environment: `{}`.", variable.display());
     }
-    let default = argument.get_default_values().first().filter(|value| takes_value && !value.is_empty());
-    let default = default.map(|value| format!("`{}`", value.display())).unwrap_or_default();
-    format!("| `{}` | {default} | {} |\n", name.join(" ").replace('|', "\\|"), meaning.replace('|', "\\|"))
+    Some(format!("- `{}`: {meaning}\n", name.join(" ")))
 }
 
-fn table(command: &Command, global: bool) -> String {
+fn arguments(command: &Command, global: bool) -> String {
     let listed =
         |argument: &&Arg| argument.is_global_set() == global && !argument.is_hide_set() && argument.get_id() != "help";
-    let rows: String = command.get_arguments().filter(listed).map(row).collect();
-    if rows.is_empty() { rows } else { format!("\n| Argument | Default | Meaning |\n|---|---|---|\n{rows}") }
+    command.get_arguments().filter(listed).filter_map(line).collect()
 }
 
-fn describe_subcommands(parent: &mut Command, path: &str, page: &mut String) {
+/// Returns the first paragraph of a command's help, and the later sentences that give its exit codes.
+fn summary(command: &Command) -> String {
+    let about = command.get_long_about().or(command.get_about()).expect("every command has help").to_string();
+    let (first, rest) = about.split_once("\n\n").unwrap_or((about.as_str(), ""));
+    let exits = rest
+        .lines()
+        .flat_map(|line| line.split(". "))
+        .filter(|sentence| sentence.to_lowercase().contains("exits with"));
+    let sentences: Vec<_> = std::iter::once(first).chain(exits).map(|text| text.trim_end_matches('.')).collect();
+    sentences.join(". ")
+}
+
+fn describe_subcommands(parent: &mut Command, top_level: bool, page: &mut String) {
     for command in parent.get_subcommands_mut().filter(|command| !command.is_hide_set() && command.get_name() != "help")
     {
-        let path = format!("{path} {}", command.get_name());
-        let about = command.get_long_about().or(command.get_about()).expect("every command has help").to_string();
-        *page += &format!("\n{} {path}\n\n{}.\n", "#".repeat(path.split(' ').count()), about.trim_end_matches('.'));
-        if !command.has_subcommands() {
-            let usage = command.render_usage();
-            let examples = command.get_after_help().expect("every command has examples");
-            *page += &format!("\n```text\n{usage}\n\n{examples}\n```\n");
+        if top_level {
+            *page += &format!("\n## leaseward {}\n", command.get_name());
         }
-        *page += &table(command, false);
-        describe_subcommands(command, &path, page);
+        let summary = summary(command);
+        if !command.has_subcommands() {
+            let usage = command.render_usage().to_string().replace("Usage: leaseward ", "").replace(" [OPTIONS]", "");
+            assert!(command.get_after_help().is_some(), "`{usage}` has no examples");
+            *page += &format!("\n**`{usage}`**: {summary}.\n");
+        }
+        let list = arguments(command, false);
+        if !list.is_empty() {
+            *page += &format!("\n{list}");
+        }
+        describe_subcommands(command, false, page);
     }
 }
 
@@ -77,7 +98,7 @@ fn describe_subcommands(parent: &mut Command, path: &str, page: &mut String) {
 fn cli_page_matches_the_help() {
     let mut root = Arguments::command();
     root.build();
-    let mut page = format!("{INTRODUCTION}{}", table(&root, true));
-    describe_subcommands(&mut root, "leaseward", &mut page);
+    let mut page = format!("{INTRODUCTION}{}", arguments(&root, true));
+    describe_subcommands(&mut root, true, &mut page);
     expect_file!["../../../../docs/reference/cli.md"].assert_eq(&page);
 }
