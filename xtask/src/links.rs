@@ -1,5 +1,6 @@
-//! Checks that the manual's relative links lead to existing files and headings.
+//! Checks that the relative links in Markdown files lead to existing files and headings.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
@@ -7,16 +8,22 @@ use crate::tidy::files;
 
 /// Returns the broken links.
 pub(crate) fn problems(root: &Path) -> Vec<String> {
-    let mut pages = files(&root.join("docs"), "md");
-    pages.extend(["README.md", "CONTRIBUTING.md"].map(|name| root.join(name)));
     let mut problems = Vec::new();
+    let mut pages = ["benches", "config", "crates", "docs", "tests"].map(|dir| files(&root.join(dir), "md")).concat();
+    pages.extend(["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"].map(|name| root.join(name)));
+    // A crate may embed a page through a symlink. Its links are relative to the real file.
+    let pages: BTreeSet<_> = pages.iter().filter_map(|page| page.canonicalize().ok()).collect();
     for page in pages {
         let text = fs::read_to_string(&page).unwrap_or_default();
-        let links = text.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0));
-        let broken = links.filter(|link| !link.contains("://") && !resolves(&page, link));
+        let broken = targets(&text).filter(|link| !resolves(&page, link));
         problems.extend(broken.map(|link| format!("{} has a broken link: {link}", page.display())));
     }
     problems
+}
+
+/// Returns the targets of the relative links in a Markdown text.
+pub(crate) fn targets(text: &str) -> impl Iterator<Item = &str> {
+    text.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0)).filter(|link| !link.contains(':'))
 }
 
 fn resolves(page: &Path, link: &str) -> bool {

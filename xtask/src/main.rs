@@ -1,6 +1,7 @@
 //! Development tasks, run as `cargo xtask TASK`.
 
 mod bench;
+mod book;
 mod chaos;
 mod claims;
 mod client_only;
@@ -27,12 +28,13 @@ const USAGE: &str = "cargo xtask TASK
   check        the gate that CI runs; changes nothing
   fix          apply clippy's and rustfmt's fixes
   tidy         check the source tree and the docs, without a build
+  book         build the manual in target/book/site and check its links; needs mdbook
   surface      update the list of public items (CONTRIBUTING.md)
   client-only  lint the client-only builds and check their dependencies
   deb          build the Debian package (docs/how-to/install.md)
   bench NAME   build and run a benchmark (docs/benchmarks.md)
-  sim          run simulations (docs/how-to/simulate.md)
-  chaos        inject faults into a real cluster (docs/how-to/chaos.md)
+  sim          run simulations (tests/sim/README.md)
+  chaos        inject faults into a real cluster (tests/chaos.md)
   fuzz         fuzz the decoders
   upgrade      upgrade a running cluster from each baseline release";
 
@@ -53,6 +55,7 @@ fn main() -> ExitCode {
         "client-only" => step("client-only", client_only::check),
         "surface" => report("surface", &surface::update(&root())),
         "tidy" => step("tidy", is_tidy),
+        "book" => step("book", build_book),
         _ => {
             eprintln!("{USAGE}");
             return ExitCode::from(2);
@@ -75,6 +78,7 @@ fn target() -> PathBuf {
 fn check() -> bool {
     step("format", || cargo(&["fmt", "--all", "--check"], &[]))
         && step("tidy", is_tidy)
+        && step("book", build_book)
         && step("dependencies", || report("dependencies", &dependencies::problems(&root())))
         && step("features", || report("features", &sim::shipped()))
         && step("clippy", || {
@@ -113,6 +117,10 @@ fn build_binaries(profile: &str) -> bool {
 fn is_tidy() -> bool {
     let checks = [tidy::problems, claims::problems, links::problems, surface::problems];
     report("tidy", &checks.map(|problems| problems(&root())).concat())
+}
+
+fn build_book() -> bool {
+    report("book", &book::build(&root(), &target().join("book")))
 }
 
 fn fix() -> bool {
