@@ -1,4 +1,4 @@
-"""Writes Rust code that compiles only while a release's public API exists. See docs/explanation/compatibility.md.
+"""Writes Rust code that compiles only while a release's public API exists. See tests/compat/README.md.
 
 Usage: rust_api.py JSON_DIR OUT_DIR, where JSON_DIR has rustdoc's JSON for each library crate, with hidden items.
 """

@@ -31,7 +31,7 @@ fn shell(script: &str) -> Command {
 fn installed(packages: &str, probe: &str) -> bool {
     let found = shell(probe).output().expect("a shell").status.success();
     if !found {
-        left_out!("it needs {packages} (see docs/how-to/test.md)");
+        left_out!("it needs {packages} (see tests/README.md)");
     }
     found
 }

@@ -1,11 +1,11 @@
-//! Checks the claims in `docs/explanation`: every fault and guarantee names a test, each named test exists, and it runs
-//! the scenarios listed with it.
+//! Checks the fault matrix and the guarantees: every row names a test, each named test exists, and it runs the
+//! scenarios listed with it.
 
 use std::fs;
 use std::path::Path;
 
 /// The documents whose tables must have a test in each row.
-const TABLES: [&str; 2] = ["docs/explanation/faults.md", "docs/explanation/guarantees.md"];
+const TABLES: [&str; 2] = ["tests/faults.md", "docs/explanation/guarantees.md"];
 
 /// Tests with several scenarios, and the files that define them. A row may list scenarios in parentheses after the
 /// test.
@@ -30,6 +30,7 @@ pub(crate) fn problems(root: &Path) -> Vec<String> {
 
 fn of_document(name: &str, text: &str, read: &dyn Fn(&str) -> Option<String>) -> Vec<String> {
     let mut problems = Vec::new();
+    let folder = name.trim_end_matches(|c| c != '/');
     for (number, line) in (1..).zip(text.lines()) {
         let tests = tests_in(line);
         let is_row = line.starts_with("| ") && !text.lines().nth(number).is_some_and(|next| next.starts_with("|---"));
@@ -37,7 +38,7 @@ fn of_document(name: &str, text: &str, read: &dyn Fn(&str) -> Option<String>) ->
             problems.push(format!("{name}:{number}: a row without a test"));
         }
         for Claim { test, path, plays } in tests {
-            match read(path) {
+            match read(&format!("{folder}{path}")) {
                 None => problems.push(format!("{name}:{number}: {path} is not there")),
                 Some(source) if !has_test(&source, test) => {
                     problems.push(format!("{name}:{number}: {path} has no test {test}"));
@@ -70,6 +71,7 @@ fn has_test(source: &str, name: &str) -> bool {
 #[derive(Debug, PartialEq, Eq)]
 struct Claim<'a> {
     test: &'a str,
+    /// Relative to the document's folder.
     path: &'a str,
     /// The scenarios that the document lists for the test, if any.
     plays: Vec<&'a str>,
@@ -81,7 +83,7 @@ fn tests_in(line: &str) -> Vec<Claim<'_>> {
     let mut rest = line;
     while let Some((_, link)) = rest.split_once("[`") {
         rest = link;
-        let Some((test, target)) = link.split_once("`](../../") else { continue };
+        let Some((test, target)) = link.split_once("`](") else { continue };
         let Some((path, behind)) = target.split_once(')') else { continue };
         let plays = behind.strip_prefix(" (`").and_then(|names| names.split_once("`)"));
         let plays = plays.map_or_else(Vec::new, |(names, _)| names.split("`, `").collect());
@@ -100,9 +102,9 @@ mod tests {
     #[test]
     fn a_row_without_a_test_and_a_test_that_is_not_there_are_found() {
         let read = |path: &str| (path == "tests/a.rs").then(|| "#[test]\nfn there() {}\n\nfn helps() {}".to_owned());
-        let table = "| what | test |\n|---|---|\n| a | [`there`](../../tests/a.rs) |\n| b | by reading |\n\
-                     | c | [`gone`](../../tests/a.rs), [`there`](../../tests/b.rs) |\n\
-                     | d | [`helps`](../../tests/a.rs) |\nIn [`x`](y.md) nothing is claimed.\n";
+        let table = "| what | test |\n|---|---|\n| a | [`there`](tests/a.rs) |\n| b | by reading |\n\
+                     | c | [`gone`](tests/a.rs), [`there`](tests/b.rs) |\n\
+                     | d | [`helps`](tests/a.rs) |\nIn [`x`](y.md) nothing is claimed.\n";
         assert_eq!(
             of_document("d", table, &read),
             [
@@ -112,6 +114,13 @@ mod tests {
                 "d:6: tests/a.rs has no test helps"
             ]
         );
+    }
+
+    #[test]
+    fn links_are_relative_to_the_document() {
+        let read = |path: &str| (path == "tests/a.rs").then(|| "#[test]\nfn there() {}".to_owned());
+        let row = "| a | [`there`](a.rs), [`there`](tests/a.rs) |\n";
+        assert_eq!(of_document("tests/d", row, &read), ["tests/d:1: tests/a.rs is not there"]);
     }
 
     #[test]
@@ -129,7 +138,7 @@ mod tests {
             "tests/sim/src/mutant.rs" => Some("(\"R1\", One), (\"R2\", Two)".to_owned()),
             _ => None,
         };
-        let row = |plays: &str| format!("| a | [`each_broken_rule_is_noticed`](../../tests/sim.rs){plays} |\n");
+        let row = |plays: &str| format!("| a | [`each_broken_rule_is_noticed`](tests/sim.rs){plays} |\n");
         let found = |plays: &str| of_document("d", &row(plays), &read);
         assert_eq!((found(""), found(" (`R1`, `R2`), by chance")), (vec![], vec![]));
         assert_eq!(found(" (`R2`, `R9`)"), ["d:1: tests/sim/src/mutant.rs has no R9"]);

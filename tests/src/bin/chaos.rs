@@ -1,4 +1,4 @@
-//! The chaos test command; see `docs/how-to/chaos.md`. `cargo xtask chaos` builds its prerequisites and runs it.
+//! The chaos test command; see `tests/chaos.md`. `cargo xtask chaos` builds its prerequisites and runs it.
 //!
 //! An unprivileged user first becomes root of a user namespace, where that is allowed.
 //!
