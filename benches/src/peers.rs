@@ -4,10 +4,13 @@
 //! measures all of them.
 
 mod etcd;
+mod kernel;
 mod keys;
 mod ours;
 mod rows;
+mod slow_disk;
 mod system;
+mod usage;
 #[cfg(feature = "peers")]
 mod zookeeper;
 
@@ -15,7 +18,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use self::rows::{KEY_ROWS, LEASE_ROWS, SCALE_ROWS, Workload, measure};
+use self::rows::{KEY_ROWS, LEASE_ROWS, SCALE_ROWS, SLOW_ROWS, Workload, measure};
 use crate::figures::ratio;
 use crate::floor;
 use crate::holder::{Http, Library, Result};
@@ -24,13 +27,16 @@ const OURS: [&str; 3] = ["library", "http", "grpc"];
 const PEERS: [&str; 2] = ["etcd", "zookeeper"];
 
 /// The compared figures, by row and key.
-const FIGURES: [(&str, &str); 16] = [
+const FIGURES: [(&str, &str); 19] = [
     ("acquire-rate", "per_second"),
     ("acquire-latency", "p50_us"),
     ("acquire-latency", "p99_us"),
     ("renewal-rate", "per_second"),
     ("leader-kill", "p50_ms"),
     ("leader-kill", "max_ms"),
+    ("slow-acquire-rate", "per_second"),
+    ("slow-acquire-latency", "p50_us"),
+    ("slow-acquire-latency", "p99_us"),
     ("put-rate", "per_second"),
     ("get-rate", "per_second"),
     ("put-latency", "p50_us"),
@@ -45,7 +51,7 @@ const FIGURES: [(&str, &str); 16] = [
 
 /// Measures every row.
 pub(crate) async fn all() -> Value {
-    compare(&[&OURS[..], &PEERS[..]].concat(), &[LEASE_ROWS, KEY_ROWS, SCALE_ROWS].concat(), 7).await
+    compare(&[&OURS[..], &PEERS[..]].concat(), &[LEASE_ROWS, SLOW_ROWS, KEY_ROWS, SCALE_ROWS].concat(), 7).await
 }
 
 /// Measures only the key-value rows, with fewer leader kills.

@@ -35,6 +35,12 @@ impl Processes {
         Ok(processes)
     }
 
+    /// Returns the process ID of a node.
+    #[must_use]
+    pub fn pid(&self, node: usize) -> u32 {
+        self.nodes[node].0.id()
+    }
+
     /// Sends SIGKILL and waits for the exit.
     pub fn kill(&mut self, node: usize) {
         let (child, _) = &mut self.nodes[node];

@@ -34,6 +34,10 @@ impl System for Members {
         self.0.address(node)
     }
 
+    fn pid(&self, node: usize) -> u32 {
+        self.0.processes.pid(node)
+    }
+
     async fn version(&self) -> Result<String> {
         Ok(self.status(0).await?.version)
     }

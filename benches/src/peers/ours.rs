@@ -46,6 +46,10 @@ impl<A: Api> System for Voters<A> {
         A::ADDRESS(&self.lab, node)
     }
 
+    fn pid(&self, node: usize) -> u32 {
+        self.lab.voter_pid(node)
+    }
+
     async fn version(&self) -> Result<String> {
         Ok(self.lab.works(&["--version"]).trim().to_owned())
     }

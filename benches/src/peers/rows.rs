@@ -6,16 +6,22 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use leaseward_tests::PATIENCE;
 use serde_json::{Value, json};
+use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::keys::{self, Operation, SMALL};
+use super::slow_disk;
 use super::system::{CLIENTS, Client, NODES, OUTSTANDING, System, in_parallel};
+use super::usage::Meter;
 use crate::figures::{millis, per_second, throughput};
 use crate::holder::{Holder, Result, new_name, timed_acquire};
 
 /// The rows that every system has. The last one restarts nodes, which undoes the warm-up.
 pub(super) const LEASE_ROWS: &[&str] = &["acquire-rate", "acquire-latency", "renewal-rate", "leader-kill"];
+
+/// The rows in which each sync takes about 1 ms.
+pub(super) const SLOW_ROWS: &[&str] = &["slow-acquire-rate", "slow-acquire-latency"];
 
 /// The rows that need the etcd API.
 pub(super) const KEY_ROWS: &[&str] =
@@ -47,10 +53,17 @@ pub(super) async fn measure<S: System>(name: &str, workload: &Workload) -> Resul
         eprintln!("left out: {why}");
         return Ok(json!({ "left_out": why }));
     }
-    let groups: &[&[&str]] = if S::Client::IS_GRPC { &[LEASE_ROWS, KEY_ROWS, SCALE_ROWS] } else { &[LEASE_ROWS] };
+    let groups: &[&[&str]] =
+        if S::Client::IS_GRPC { &[LEASE_ROWS, SLOW_ROWS, KEY_ROWS, SCALE_ROWS] } else { &[LEASE_ROWS, SLOW_ROWS] };
     let mut figures = json!({});
     for group in groups.iter().filter(|group| group.iter().any(|row| workload.rows.contains(row))) {
-        let mut system = S::start().await?;
+        let mut system = if *group == SLOW_ROWS {
+            figures["slow_fdatasync_us"] = slow_disk::fdatasync()?;
+            let runtime = Handle::current();
+            slow_disk::within(|| runtime.block_on(S::start()))??
+        } else {
+            S::start().await?
+        };
         let limit = (workload.warm_up + workload.span) * 10 + PATIENCE * (2 + workload.trials);
         let ran = timeout(limit, run(&mut system, name, group, workload, &mut figures)).await;
         ran.unwrap_or_else(|_| Err(format!("timed out after {limit:?}").into()))
@@ -67,20 +80,22 @@ async fn run<S: System>(
     workload: &Workload,
     figures: &mut Value,
 ) -> Result<()> {
-    let leader = system.address(ready(system).await?);
+    let node = ready(system).await?;
+    let leader = system.address(node);
     figures["version"] = json!(system.version().await?);
-    if group == LEASE_ROWS {
+    if group == LEASE_ROWS || group == SLOW_ROWS {
         check_exclusion::<S::Client>(leader).await?;
-        acquires::<S::Client>(leader, CLIENTS, workload.warm_up).await?;
+        acquires::<S::Client>(leader, Meter::new(&*system, node), CLIENTS, workload.warm_up).await?;
     } else if group == KEY_ROWS {
         SMALL.create(leader, 0).await?;
     }
     for &row in group.iter().filter(|row| workload.rows.contains(row)) {
         let node = ready(system).await?;
         let (leader, follower) = (system.address(node), system.address((node + 1) % NODES));
+        let meter = || Meter::new(&*system, node);
         let load = async |span| match row {
-            "acquire-rate" => acquires::<S::Client>(leader, CLIENTS, span).await,
-            "acquire-latency" => acquires::<S::Client>(leader, 1, span).await,
+            "acquire-rate" | "slow-acquire-rate" => acquires::<S::Client>(leader, meter(), CLIENTS, span).await,
+            "acquire-latency" | "slow-acquire-latency" => acquires::<S::Client>(leader, meter(), 1, span).await,
             "put-rate" => SMALL.load(leader, Operation::Put, CLIENTS, span).await,
             "get-rate" => SMALL.load(leader, Operation::Get, CLIENTS, span).await,
             "put-latency" => SMALL.load(leader, Operation::Put, 1, span).await,
@@ -97,6 +112,9 @@ async fn run<S: System>(
                 load(workload.span).await?
             }
         };
+        if group == SLOW_ROWS {
+            figures[row]["p50_syncs"] = slow_disk::p50_in_syncs(&figures[row], &figures["slow_fdatasync_us"])?;
+        }
         eprintln!("{name}: {row}: {}", figures[row]);
     }
     Ok(())
@@ -136,11 +154,12 @@ async fn check_exclusion<H: Holder>(address: SocketAddr) -> Result<()> {
     second.close().await
 }
 
-/// Each client acquires one new name after another. Connecting and releasing are not timed.
-async fn acquires<H: Holder>(address: SocketAddr, clients: usize, span: Duration) -> Result<Value> {
+/// Each client acquires one new name after another. Connecting and releasing are neither timed nor metered.
+async fn acquires<H: Holder>(address: SocketAddr, mut meter: Meter, clients: usize, span: Duration) -> Result<Value> {
     let (mut took, mut elapsed) = (Vec::new(), Duration::ZERO);
     while elapsed < span {
         let holders = try_join_all((0..clients).map(|_| H::connect(address))).await?;
+        meter.start()?;
         let began = Instant::now();
         let tasks = holders.into_iter().map(|mut holder| async move {
             let mut took = Vec::new();
@@ -151,10 +170,14 @@ async fn acquires<H: Holder>(address: SocketAddr, clients: usize, span: Duration
         });
         let (holders, samples): (Vec<_>, Vec<_>) = in_parallel(tasks).await?.into_iter().unzip();
         elapsed += began.elapsed();
+        meter.stop()?;
         took.extend(samples.concat());
         in_parallel(holders.into_iter().map(H::close)).await?;
     }
-    Ok(throughput(took, elapsed))
+    let usage = meter.per_operation(took.len());
+    let mut figures = throughput(took, elapsed);
+    figures["per_acquire"] = usage;
+    Ok(figures)
 }
 
 async fn renewals<C: Client>(address: SocketAddr, span: Duration) -> Result<Value> {

@@ -15,7 +15,7 @@ pub(super) const CLIENTS: usize = 64;
 pub(super) const OUTSTANDING: usize = 16;
 
 /// A cluster of [`NODES`] processes, which are killed when it is dropped.
-pub(super) trait System: Sized {
+pub(super) trait System: Sized + Send {
     type Client: Client;
 
     /// Returns the Debian package to install, if the system is missing.
@@ -28,6 +28,8 @@ pub(super) trait System: Sized {
 
     /// Returns the address at which a node serves clients.
     fn address(&self, node: usize) -> SocketAddr;
+
+    fn pid(&self, node: usize) -> u32;
 
     async fn version(&self) -> Result<String>;
 

@@ -78,6 +78,10 @@ impl System for ZooKeeper {
         self.clients[node]
     }
 
+    fn pid(&self, node: usize) -> u32 {
+        self.processes.pid(node)
+    }
+
     async fn version(&self) -> Result<String> {
         Ok(self.status(0, "Zookeeper version: ").await?.chars().take_while(|c| !"-,".contains(*c)).collect())
     }
