@@ -68,6 +68,7 @@ struct Shared {
     grant_polls: tokio::sync::Semaphore,
     known: ClusterPin,
     lifecycle: Arc<Lifecycle>,
+    renewers: lease::renewer::Renewers,
     /// The voter inside this program that it asks, if there is one: it lives as long as somebody asks.
     keeps: OnceLock<Arc<dyn Any + Send + Sync>>,
 }
@@ -102,6 +103,7 @@ impl Client {
             grant_polls: tokio::sync::Semaphore::new(crate::limits::GRANT_POLLS_MAX),
             known,
             lifecycle,
+            renewers: Default::default(),
             keeps: OnceLock::new(),
         };
         Self { shared: Arc::new(shared) }
@@ -186,8 +188,20 @@ impl Client {
     }
 
     async fn connection(&self) -> Result<Connection, CallError> {
-        let connecting = self.shared.lifecycle.closed.run_until_cancelled(self.connect());
-        connecting.await.unwrap_or_else(|| Err(client_closed()))
+        let closed = &self.shared.lifecycle.closed;
+        if self.owner().is_none()
+            && !closed.is_cancelled()
+            && let Some(connection) = self.shared.connection.try_lock().ok().and_then(|slot| self.usable(slot.as_ref()))
+        {
+            return Ok(connection);
+        }
+        // Boxed, so that the state of a handshake is not part of every request's future.
+        closed.run_until_cancelled(Box::pin(self.connect())).await.unwrap_or_else(|| Err(client_closed()))
+    }
+
+    fn usable(&self, connection: Option<&Connection>) -> Option<Connection> {
+        // Another client of the same program may have met a later recovery generation meanwhile.
+        connection.filter(|it| !it.is_closed() && self.shared.known.is_of(it.cluster())).cloned()
     }
 
     async fn connect(&self) -> Result<Connection, CallError> {
@@ -200,12 +214,8 @@ impl Client {
 
     async fn own_connection(&self) -> Result<Connection, CallError> {
         let mut slot = self.shared.connection.lock().await;
-        // Another client of the same program may have met a later life meanwhile.
-        if let Some(connection) = slot.as_ref()
-            && !connection.is_closed()
-            && self.shared.known.is_of(connection.cluster())
-        {
-            return Ok(connection.clone());
+        if let Some(connection) = self.usable(slot.as_ref()) {
+            return Ok(connection);
         }
         retire(&mut slot);
         let Shared { connector, known, instance, next, .. } = &*self.shared;
@@ -308,7 +318,7 @@ impl Client {
         let answer = tokio::select! {
             biased;
             answer = connection.call_heard(ask, within) => answer,
-            () = is_given_up => Err(CallError::Timeout),
+            () = is_given_up, if each < within => Err(CallError::Timeout),
         };
         if answer.is_err() {
             self.rotate(turn).await;

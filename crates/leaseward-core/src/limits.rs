@@ -11,6 +11,9 @@ pub const TTL: Duration = Duration::from_secs(3);
 /// Renewals per TTL, so that a session survives lost renewals.
 pub const RENEWALS_PER_TTL: u32 = 4;
 
+/// Renewals of held leases in one request. They take at most 20 KiB, so a node counts the request as small.
+pub(crate) const RENEWAL_BATCH_MAX: usize = 1_024;
+
 /// A wall clock that has gained more than this on the other clocks since a renewal was stepped.
 pub(crate) const CLOCK_STEP_MIN: Duration = Duration::from_millis(10);
 

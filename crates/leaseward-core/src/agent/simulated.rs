@@ -68,5 +68,5 @@ pub fn content(client: &Client) -> Box<dyn Source> {
 #[doc(hidden)]
 #[must_use]
 pub fn keeper(client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Keeper {
-    Keeper::start_in(Duration::ZERO, ttl, client, session, ttl, sent)
+    Keeper::start_checking(ttl, client, session, ttl, sent)
 }

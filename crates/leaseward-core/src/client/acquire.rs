@@ -152,7 +152,7 @@ impl LeaseRequest {
 
     async fn acquire_until(self, deadline: Option<Instant>) -> Result<Lease> {
         let timing = Timing::checked(&self.lease, self.ttl, self.stop_budget)?;
-        let (closing, _waiting) = (self.client.closing(), self.client.work_guard());
+        let (closing, _waiting) = (&self.client.shared.lifecycle.closing, self.client.work_guard());
         let mut was_queued = false;
         loop {
             let mut claim = Claim::new(self.client.clone(), self.lease.clone(), timing.ttl);
@@ -190,7 +190,7 @@ impl LeaseRequest {
         let acquire = Acquire {
             lease: self.lease.clone(),
             session: SessionId(0),
-            holder: format!("{}#{:016x}", self.owner.chars().take(96).collect::<String>(), random::unique() as u64),
+            holder: format!("{:.96}#{:016x}", self.owner, random::unique() as u64),
             wait: !left.is_zero(),
             priority: self.priority,
             lock_delay_ms: millis(self.lock_delay),
@@ -200,9 +200,30 @@ impl LeaseRequest {
         let within = if left.is_zero() { WRITE_WITHIN } else { left.clamp(ATTEMPT, WRITE_WITHIN) };
         // Rule R1 holds for the opening too: the clock is read before it is sent.
         let sent = Moment::now();
-        let (session, mut granted) = claim.open(self.owner.clone(), acquire, within).await?;
-        let start = if granted.is_some() { Keeper::start_on_schedule } else { Keeper::start };
-        let keeper = start(self.client.clone(), session, timing.ttl, sent);
+        let (session, granted) = claim.open(self.owner.clone(), acquire, within).await?;
+        let now = Moment::now();
+        let opened = SessionStatus::opened(sent, timing.ttl, &now);
+        let usable = match granted {
+            Some(token) if opened.validity.confirmed_at(&now) > timing.stop_budget => Some((token, opened)),
+            _ => {
+                let keeper = Keeper::start(self.client.clone(), session, timing.ttl, sent);
+                // Boxed, so that an immediate grant does not need this memory.
+                Box::pin(self.until_usable(keeper, granted, timing, deadline)).await?
+            }
+        };
+        Ok(usable.map(|(token, status)| {
+            Lease::new(self.client.clone(), self.lease.clone(), token, session, status, timing, self.stop_budget)
+        }))
+    }
+
+    /// Waits until the lease is granted and valid beyond its stop budget. Returns `None` if the session ends first.
+    async fn until_usable(
+        &self,
+        keeper: Keeper,
+        mut granted: Option<FencingToken>,
+        timing: Timing,
+        deadline: Option<Instant>,
+    ) -> Result<Option<(FencingToken, SessionStatus)>> {
         if granted.is_none() {
             granted = before(deadline, self.confirmed_grant(&keeper)).await??;
         }
@@ -212,9 +233,7 @@ impl LeaseRequest {
         let deadline = deadline.map(|deadline| deadline.max(Instant::now() + ATTEMPT));
         let usable =
             before(deadline, status(&keeper, |now| now.remaining() > timing.stop_budget && !now.is_in_doubt())).await?;
-        Ok(usable.map(|_| {
-            Lease::new(self.client.clone(), keeper, self.lease.clone(), token, timing.stop_budget, self.stop_budget)
-        }))
+        Ok(usable.map(|status| (token, status)))
     }
 
     /// Waits until a renewal lists the lease. Returns `None` if the session ends first.
@@ -231,9 +250,9 @@ impl LeaseRequest {
 
 /// The validated durations of a request.
 #[derive(Debug, Clone, Copy)]
-struct Timing {
-    ttl: Duration,
-    stop_budget: Duration,
+pub(super) struct Timing {
+    pub(super) ttl: Duration,
+    pub(super) stop_budget: Duration,
 }
 
 impl Timing {

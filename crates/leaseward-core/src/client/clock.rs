@@ -44,6 +44,17 @@ impl Moment {
         if broken(Rule::R1Clock) { raw } else { raw.max(later.boot.saturating_sub(self.boot)) }
     }
 
+    /// Returns how much the wall clock gained on the other clocks from `self` to `later`.
+    pub(super) fn wall_gain(&self, later: &Self) -> Duration {
+        self.until(later).saturating_sub(self.steady_until(later))
+    }
+
+    /// Returns the reading after `elapsed` and a forward `step` of the wall clock.
+    #[cfg(test)]
+    pub(super) fn after(&self, elapsed: Duration, step: Duration) -> Self {
+        Self { raw: self.raw + elapsed, boot: self.boot + elapsed, wall: self.wall + elapsed + step }
+    }
+
     /// Returns the longest time that any of the clocks has measured since this reading.
     #[must_use]
     pub fn elapsed(&self) -> Duration {
@@ -74,20 +85,28 @@ impl Validity {
         self.sent = sent;
     }
 
-    /// Returns whether the wall clock has stepped forward since the renewal. If not, defers a step that comes before the
-    /// next check.
+    /// Returns whether the wall clock has stepped forward since the renewal.
+    pub(super) fn has_stepped(&self, now: &Moment) -> bool {
+        self.sent.wall_gain(now) > CLOCK_STEP_MIN
+    }
+
+    /// As [`Validity::has_stepped`]. If it has not, defers a step that comes before the next check.
     pub(super) fn check_step(&mut self, now: &Moment) -> bool {
-        let has_stepped = self.sent.until(now) > self.sent.steady_until(now) + CLOCK_STEP_MIN;
+        let has_stepped = self.has_stepped(now);
         if !has_stepped {
             let (least, most) = CLOCK_STEP_CONFIRM;
-            self.defers_until = now.boot + CLOCK_STEP_CHECK + (self.span / 3).clamp(least, most);
+            self.defers_until = self.defers_until.max(now.boot + CLOCK_STEP_CHECK + (self.span / 3).clamp(least, most));
         }
         has_stepped
     }
 
     /// Returns the time left if a deferred step counts too. New work starts only within it.
     pub(crate) fn confirmed(&self) -> Duration {
-        self.span.saturating_sub(self.sent.elapsed())
+        self.confirmed_at(&Moment::now())
+    }
+
+    pub(super) fn confirmed_at(&self, now: &Moment) -> Duration {
+        self.span.saturating_sub(self.sent.until(now))
     }
 
     /// Returns the time left at `now`, or zero after expiry.

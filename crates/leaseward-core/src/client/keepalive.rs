@@ -15,7 +15,7 @@ use leaseward_raft_proto::rules::{Rule, broken};
 use leaseward_state::{FencingToken, LeaseName, Revision, SessionId};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, warn};
 
 use crate::client::Client;
@@ -43,6 +43,37 @@ pub struct SessionStatus {
 pub use SessionStatus as Standing;
 
 impl SessionStatus {
+    /// Returns the status of a session that was opened or last renewed by a request sent at `sent`.
+    pub(super) fn opened(sent: Moment, ttl: Duration, now: &Moment) -> Self {
+        let mut validity = Validity::from_send(sent, ttl);
+        validity.check_step(now);
+        Self {
+            validity,
+            over: false,
+            held: Arc::default(),
+            held_revision: Revision(0),
+            orders: Revision(0),
+            renewals: 0,
+        }
+    }
+
+    /// Applies the response to a renewal that was sent at `sent`.
+    pub(super) fn record(&mut self, sent: Moment, renewed: Renewed) {
+        let Renewed::Alive { leases, orders } = renewed else {
+            self.over = true;
+            return;
+        };
+        let now = Moment::now();
+        self.validity.renew(if broken(Rule::R1) { now } else { sent });
+        self.validity.check_step(&now);
+        self.orders = orders;
+        self.renewals += 1;
+        if let Some(held) = leases {
+            self.held = Arc::new(held.leases.into_iter().collect());
+            self.held_revision = held.revision;
+        }
+    }
+
     /// Returns the remaining validity, or zero if the session has expired or ended.
     #[must_use]
     pub fn remaining(&self) -> Duration {
@@ -79,55 +110,26 @@ impl Keeper {
     /// If called outside a Tokio runtime.
     #[must_use]
     pub fn start(client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Self {
-        Self::start_in(Duration::ZERO, CLOCK_STEP_CHECK, client, session, ttl, sent)
+        Self::start_checking(CLOCK_STEP_CHECK, client, session, ttl, sent)
     }
 
-    /// As [`Keeper::start`], for a holder that already knows its leases. The request that opened the session counts as
-    /// its first renewal, so the next one is not sent before it is due.
-    pub(crate) fn start_on_schedule(client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Self {
-        let due_in = Validity::from_send(sent, ttl).remaining().saturating_sub(ttl - ttl / RENEWALS_PER_TTL);
-        Self::start_in(due_in, CLOCK_STEP_CHECK, client, session, ttl, sent)
-    }
-
-    /// Sends the first renewal after `delay`, and looks for a step of the wall clock at intervals of `check`.
-    pub(crate) fn start_in(
-        delay: Duration,
+    /// As [`Keeper::start`], and looks for a step of the wall clock at intervals of `check`.
+    pub(crate) fn start_checking(
         check: Duration,
         client: Client,
         session: SessionId,
         ttl: Duration,
         sent: Moment,
     ) -> Self {
-        let mut validity = Validity::from_send(sent, ttl);
-        let delay = if validity.check_step(&Moment::now()) { Duration::ZERO } else { delay };
-        let standing = SessionStatus {
-            validity,
-            over: false,
-            held: Arc::default(),
-            held_revision: Revision(0),
-            orders: Revision(0),
-            renewals: 0,
-        };
-        let (publish, standing) = watch::channel(standing);
+        let (publish, standing) = watch::channel(SessionStatus::opened(sent, ttl, &Moment::now()));
         let now = Arc::new(Notify::new());
-        let (due, early) = (Instant::now() + delay, Arc::clone(&now));
+        let early = Arc::clone(&now);
         let task = tokio::spawn(async move {
-            let is_due = delay.is_zero() || timeout(delay.min(CLOCK_STEP_CHECK), early.notified()).await.is_ok();
-            // Boxed, so that a lease that is released at once never needs this memory.
-            Box::pin(async {
-                let renewals = async {
-                    if !is_due {
-                        timeout_at(due, early.notified()).await.ok();
-                    }
-                    keep(client, session, ttl, &publish, &early).await;
-                };
-                tokio::select! {
-                    biased;
-                    () = renewals => {}
-                    () = watch_clock(&publish, &early, check) => {}
-                }
-            })
-            .await;
+            tokio::select! {
+                biased;
+                () = keep(client, session, ttl, &publish, &early) => {}
+                () = watch_clock(&publish, &early, check) => {}
+            }
         });
         Self { session, ttl, standing, now, task }
     }
@@ -148,11 +150,6 @@ impl Keeper {
     #[must_use]
     pub fn standing(&self) -> watch::Receiver<SessionStatus> {
         self.standing.clone()
-    }
-
-    /// Returns a handle that stops the renewals.
-    pub(crate) fn abort_handle(&self) -> tokio::task::AbortHandle {
-        self.task.abort_handle()
     }
 
     /// Triggers a renewal ahead of schedule, without waiting for the response.
@@ -196,7 +193,12 @@ async fn watch_clock(publish: &watch::Sender<SessionStatus>, renew: &Notify, int
 }
 
 /// The shortest time that an answer to a renewal gets, however short the time to live is.
-const ANSWERED_WITHIN_MIN: Duration = Duration::from_millis(100);
+pub(super) const ANSWERED_WITHIN_MIN: Duration = Duration::from_millis(100);
+
+/// Returns the delay after a failed renewal.
+pub(super) fn retry_pause(period: Duration) -> Duration {
+    (period / 8).min(Duration::from_millis(50))
+}
 
 async fn keep(client: Client, session: SessionId, ttl: Duration, publish: &watch::Sender<SessionStatus>, now: &Notify) {
     let period = ttl / RENEWALS_PER_TTL;
@@ -209,19 +211,7 @@ async fn keep(client: Client, session: SessionId, ttl: Duration, publish: &watch
         // power must be heard elsewhere before it is suspected.
         match client.renew(vec![renewal], period.max(ANSWERED_WITHIN_MIN)).await {
             Ok(Some(answers)) => match answers.into_iter().next() {
-                Some(Renewed::Alive { leases, orders }) => {
-                    let sent = if broken(Rule::R1) { Moment::now() } else { sent };
-                    publish.send_modify(|standing| {
-                        standing.validity.renew(sent);
-                        standing.validity.check_step(&Moment::now());
-                        standing.orders = orders;
-                        standing.renewals += 1;
-                        if let Some(held) = leases {
-                            standing.held = Arc::new(held.leases.into_iter().collect());
-                            standing.held_revision = held.revision;
-                        }
-                    });
-                }
+                Some(alive @ Renewed::Alive { .. }) => publish.send_modify(|standing| standing.record(sent, alive)),
                 Some(Renewed::Over) | None => {
                     warn!(%session, "the cluster reports that the session has ended");
                     publish.send_modify(|standing| standing.over = true);
@@ -234,7 +224,7 @@ async fn keep(client: Client, session: SessionId, ttl: Duration, publish: &watch
             Err(error) => debug!(%session, %error, "session renewal failed"),
         }
         let answered = publish.borrow().validity.confirmed() > ttl.saturating_sub(period);
-        let retry = if answered { next } else { Instant::now() + (period / 8).min(Duration::from_millis(50)) };
+        let retry = if answered { next } else { Instant::now() + retry_pause(period) };
         tokio::select! {
             () = sleep_until(retry) => {}
             () = now.notified() => {}

@@ -9,20 +9,24 @@
 //! A machine can pause between a check and the action that it guards. No library can prevent that, so the protected
 //! resource must check the fencing token.
 
+pub(super) mod renewer;
+mod schedule;
 mod tenure;
+#[cfg(test)]
+mod tests;
 
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_state::{Command, FencingToken, LeaseName, SessionId};
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::tenure::Tenure;
 use crate::client::Client;
-use crate::client::keepalive::{Keeper, SessionStatus};
+use crate::client::acquire::Timing;
+use crate::client::keepalive::SessionStatus;
 use crate::client::lifecycle::LeaseRegistration;
 use crate::error::{LeaseLost, LostReason, Result};
 
@@ -40,12 +44,9 @@ pub struct Lease {
 
 struct Inner {
     client: Client,
-    keeper: Keeper,
     tenure: Arc<Tenure>,
     registration: LeaseRegistration,
     released: std::sync::atomic::AtomicBool,
-    /// Where it is given back, wherever it is dropped.
-    runtime: Handle,
 }
 
 impl std::fmt::Debug for Inner {
@@ -58,26 +59,22 @@ impl std::fmt::Debug for Inner {
 }
 
 impl Lease {
-    pub(crate) fn new(
+    pub(super) fn new(
         client: Client,
-        keeper: Keeper,
         lease: LeaseName,
         token: FencingToken,
-        stop_budget: Duration,
+        session: SessionId,
+        status: SessionStatus,
+        timing: Timing,
         chosen_budget: Option<Duration>,
     ) -> Self {
-        let tenure = Tenure::start(&keeper, lease, token, stop_budget);
+        let tenure = Tenure::new(client.shared.renewers.current(), lease, token, session, status, timing);
         let ended = Arc::clone(&tenure);
-        let mark_lost = move || drop(ended.end(LostReason::ShutDown));
-        let registration = client.register_lease(keeper.session(), keeper.ttl(), chosen_budget, mark_lost);
-        let inner = Arc::new(Inner {
-            client,
-            keeper,
-            tenure,
-            registration,
-            released: false.into(),
-            runtime: Handle::current(),
+        let registration = client.register_lease(session, timing.ttl, chosen_budget, move || {
+            ended.end(LostReason::ShutDown);
         });
+        tenure.renewer.add(&client, &tenure);
+        let inner = Arc::new(Inner { client, tenure, registration, released: false.into() });
         Self { inner, is_lent: false }
     }
 
@@ -88,11 +85,11 @@ impl Lease {
 
     /// Signals the loss to every handle and stops the renewals, without informing the cluster.
     pub(crate) fn resign(&self) -> LeaseLost {
-        self.inner.tenure.end(LostReason::Released)
+        self.inner.tenure.loss(self.inner.tenure.end(LostReason::Released))
     }
 
     pub(crate) fn stop_budget(&self) -> Duration {
-        self.inner.tenure.stop_budget
+        self.inner.tenure.timing.stop_budget
     }
 
     /// Returns the fencing token. Send it with every write, so that the protected resource can reject earlier holders.
@@ -110,13 +107,13 @@ impl Lease {
     /// Returns the ID of the session that holds the lease.
     #[must_use]
     pub fn session(&self) -> SessionId {
-        self.inner.keeper.session()
+        self.inner.tenure.session
     }
 
     /// Subscribes to the session's status, for example to pass the deadline to another process.
     #[must_use]
     pub fn standing(&self) -> watch::Receiver<SessionStatus> {
-        self.inner.keeper.standing()
+        self.inner.tenure.subscribe()
     }
 
     /// Returns how long the lease stays valid without another renewal, including the stop budget. Returns zero once the
@@ -177,11 +174,11 @@ impl Lease {
     /// Cancel safe: dropping the future drops the lease, which releases it in the background.
     pub async fn release(self) -> Result<()> {
         let inner = &self.inner;
-        self.resign();
+        inner.tenure.end(LostReason::Released);
         if self.is_lent {
             return Ok(());
         }
-        inner.client.write(Command::EndSession { session: inner.keeper.session() }).await?;
+        inner.client.write(Command::EndSession { session: inner.tenure.session }).await?;
         inner.released.store(true, std::sync::atomic::Ordering::Relaxed);
         Ok(())
     }
@@ -193,9 +190,9 @@ impl Drop for Inner {
         if self.released.load(std::sync::atomic::Ordering::Relaxed) {
             return;
         }
-        let (client, session) = (self.client.clone(), self.keeper.session());
+        let (client, session) = (self.client.clone(), self.tenure.session);
         let releasing = client.work_guard();
-        self.runtime.spawn(async move {
+        self.tenure.renewer.runtime.spawn(async move {
             client.write(Command::EndSession { session }).await.ok();
             drop(releasing);
         });

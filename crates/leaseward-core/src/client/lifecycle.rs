@@ -123,6 +123,9 @@ impl Client {
         }
         if leases.held.len() == leases.held.capacity() {
             leases.held.retain(|held| held.strong_count() > 0);
+            // Otherwise a nearly full list would be scanned for every new lease.
+            let live = leases.held.len();
+            leases.held.reserve(live);
         }
         leases.held.push(Arc::downgrade(&held));
         LeaseRegistration(held)

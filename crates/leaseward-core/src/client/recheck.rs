@@ -12,11 +12,16 @@ use leaseward_state::internal::SafetyRule;
 use tokio::time::sleep;
 
 /// An idle task reads the clock at least this often.
-const CHECK_EACH: Duration = Duration::from_millis(250);
+pub(super) const CHECK_EACH: Duration = Duration::from_millis(250);
 
 /// Waits until a lease that has `left` should be checked again. Returns at any poll at which `is_lost` holds.
 pub(crate) async fn until_recheck(left: Duration, is_lost: impl Fn() -> bool) {
-    let mut timer = pin!(sleep(left.min(CHECK_EACH)));
+    sleep_unless(left.min(CHECK_EACH), is_lost).await;
+}
+
+/// Sleeps for `duration`. Returns at any poll at which `is_lost` holds.
+pub(super) async fn sleep_unless(duration: Duration, is_lost: impl Fn() -> bool) {
+    let mut timer = pin!(sleep(duration));
     poll_fn(move |context| {
         if !SafetyRule::Resume.is_disabled() && is_lost() { Poll::Ready(()) } else { timer.as_mut().poll(context) }
     })

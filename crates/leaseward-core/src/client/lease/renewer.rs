@@ -1,0 +1,209 @@
+//! One task that renews and watches all the leases that a client has acquired on one runtime.
+//!
+//! Invariants:
+//! - The task runs while a lease is held. If its runtime drops it, all its leases are lost.
+//! - A new or released lease does not wake the task, unless a renewal is due before the next tick.
+//! - The task never waits for a request.
+
+use std::mem::{replace, take};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+
+use leaseward_raft_proto::net::connection::CallError;
+use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+
+use super::schedule::Schedule;
+use super::tenure::Tenure;
+use crate::client::clock::Moment;
+use crate::client::keepalive::ANSWERED_WITHIN_MIN;
+use crate::client::{Client, Shared, is_of_one_node};
+use crate::error::LostReason;
+use crate::limits::CLOCK_STEP_CHECK;
+
+/// A client's renewers. Each runtime has its own, so that a lease depends only on the runtime that acquired it.
+#[derive(Default)]
+pub(in crate::client) struct Renewers(Mutex<Vec<Weak<Renewer>>>);
+
+impl Renewers {
+    pub(super) fn current(&self) -> Arc<Renewer> {
+        let runtime = Handle::current();
+        let mut all = self.0.lock().expect("the lock is not poisoned");
+        if let Some(renewer) = all.iter().filter_map(Weak::upgrade).find(|renewer| renewer.runs_on(&runtime)) {
+            return renewer;
+        }
+        let renewer = Arc::new(Renewer {
+            runtime,
+            ids: AtomicU64::new(0),
+            inbox: Mutex::default(),
+            wake: Notify::new(),
+            clock_checked: Mutex::new(Moment::now()),
+        });
+        all.retain(|renewer| renewer.strong_count() > 0);
+        all.push(Arc::downgrade(&renewer));
+        renewer
+    }
+}
+
+/// What the leases share with their task.
+pub(super) struct Renewer {
+    pub(super) runtime: Handle,
+    ids: AtomicU64,
+    inbox: Mutex<Inbox>,
+    wake: Notify,
+    clock_checked: Mutex<Moment>,
+}
+
+#[derive(Default)]
+struct Inbox {
+    has_task: bool,
+    changed: Vec<Arc<Tenure>>,
+}
+
+impl Renewer {
+    fn inbox(&self) -> MutexGuard<'_, Inbox> {
+        self.inbox.lock().expect("the lock is not poisoned")
+    }
+
+    pub(super) fn next_id(&self) -> u64 {
+        self.ids.fetch_add(1, Ordering::Relaxed)
+    }
+
+    pub(super) fn runs_on(&self, runtime: &Handle) -> bool {
+        self.runtime.id() == runtime.id()
+    }
+
+    /// Returns when the task last checked for a step of the wall clock.
+    pub(super) fn clock_checked(&self) -> Moment {
+        *self.clock_checked.lock().expect("the lock is not poisoned")
+    }
+
+    /// Starts renewing a lease.
+    pub(super) fn add(self: &Arc<Self>, client: &Client, tenure: &Arc<Tenure>) {
+        let mut inbox = self.inbox();
+        inbox.changed.push(Arc::clone(tenure));
+        let has_task = replace(&mut inbox.has_task, true);
+        drop(inbox);
+        let now = Moment::now();
+        if !has_task {
+            let task = Task { renewer: Arc::clone(self), schedule: Schedule::new(now), is_retired: false };
+            self.runtime.spawn(task.run(Arc::downgrade(&client.shared), client.closed()));
+        } else if tenure.renew_in(&now) <= CLOCK_STEP_CHECK {
+            self.wake.notify_one();
+        }
+    }
+
+    /// Reports that a lease was lost or has its first subscriber.
+    pub(super) fn changed(&self, tenure: &Arc<Tenure>) {
+        let mut inbox = self.inbox();
+        if inbox.has_task {
+            inbox.changed.push(Arc::clone(tenure));
+        }
+    }
+}
+
+struct Task {
+    renewer: Arc<Renewer>,
+    schedule: Schedule,
+    /// Whether the inbox belongs to the next task.
+    is_retired: bool,
+}
+
+impl Task {
+    /// `client` is weak, so that an embedded node stops as soon as its last user is dropped.
+    async fn run(mut self, client: Weak<Shared>, closed: CancellationToken) {
+        let mut requests = JoinSet::new();
+        let mut finished = Outcome::default();
+        loop {
+            let began = Instant::now();
+            self.tick(take(&mut finished));
+            if self.retire_if_idle() {
+                return;
+            }
+            while let Some(batch) = self.schedule.next_batch() {
+                let Some(shared) = client.upgrade() else { return };
+                requests.spawn(renew(Client { shared }, batch));
+            }
+            tokio::select! {
+                biased;
+                () = closed.cancelled() => return,
+                Some(outcome) = requests.join_next() => finished = outcome.unwrap_or_default(),
+                () = self.renewer.wake.notified() => {}
+                () = sleep_until(began + self.schedule.idle_for()) => {}
+            }
+        }
+    }
+
+    fn tick(&mut self, finished: Outcome) {
+        let changed = take(&mut self.renewer.inbox().changed);
+        let now = Moment::now();
+        self.schedule.advance(now);
+        changed.into_iter().for_each(|tenure| self.schedule.update(tenure));
+        for tenure in finished.batch {
+            self.schedule.finish(tenure, finished.was_refused);
+        }
+        // Last, because the leases need the previous check until they have deferred a step.
+        *self.renewer.clock_checked.lock().expect("the lock is not poisoned") = now;
+    }
+
+    fn retire_if_idle(&mut self) -> bool {
+        let mut inbox = self.renewer.inbox();
+        self.is_retired = self.schedule.is_empty() && inbox.changed.is_empty();
+        inbox.has_task = !self.is_retired;
+        self.is_retired
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        if !self.is_retired {
+            let inbox = take(&mut *self.renewer.inbox());
+            for tenure in inbox.changed.into_iter().chain(self.schedule.tenures()) {
+                tenure.end(LostReason::Expired);
+            }
+        }
+    }
+}
+
+#[derive(Default)]
+struct Outcome {
+    batch: Vec<Arc<Tenure>>,
+    was_refused: bool,
+}
+
+async fn renew(client: Client, batch: Vec<Arc<Tenure>>) -> Outcome {
+    let was_refused = request(&client, &batch).await.unwrap_or_else(|error| {
+        debug!(sessions = batch.len(), %error, "session renewal failed");
+        false
+    });
+    Outcome { batch, was_refused }
+}
+
+/// Sends one request and records its results. Returns whether the node refused it.
+async fn request(client: &Client, batch: &[Arc<Tenure>]) -> Result<bool, CallError> {
+    // First, so that a lease that is lost during the handshake is not renewed.
+    let connection = client.connection().await?;
+    let (held, renewals): (Vec<&Arc<Tenure>>, Vec<_>) =
+        batch.iter().filter_map(|tenure| Some((tenure, tenure.renewal()?))).unzip();
+    let Some(period) = held.iter().map(|tenure| tenure.period()).min() else { return Ok(false) };
+    // Rule R1: the clock is read before the request is sent.
+    let sent = Moment::now();
+    let (response, turn) =
+        client.ask_on(&connection, &RpcRequest::Renew(renewals), period.max(ANSWERED_WITHIN_MIN)).await?;
+    match response {
+        RpcResponse::Renewed(Some(results)) if results.len() == held.len() => {
+            held.into_iter().zip(results).for_each(|(tenure, renewed)| tenure.record(sent, renewed));
+            Ok(false)
+        }
+        response => {
+            debug!(sessions = held.len(), ?response, "session renewal failed");
+            client.rotate(turn).await;
+            Ok(matches!(&response, RpcResponse::Failed { code, .. } if !is_of_one_node(code)))
+        }
+    }
+}
