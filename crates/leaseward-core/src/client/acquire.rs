@@ -16,7 +16,7 @@ use self::claim::Claim;
 use crate::client::Client;
 use crate::client::clock::{Moment, Validity};
 use crate::client::keepalive::{Keeper, SessionStatus};
-use crate::client::lease::Lease;
+use crate::client::lease::{Lease, Timing};
 use crate::error::{Error, Result};
 use crate::limits::{ATTEMPT, QUEUE_RETRY, RENEWAL_HEADROOM, RENEWALS_PER_TTL, TIMEOUT_MAX, TTL, WRITE_WITHIN};
 
@@ -246,13 +246,6 @@ impl LeaseRequest {
             error = notify::renew_when_granted(&self.client, keeper) => Err(error),
         }
     }
-}
-
-/// The validated durations of a request.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Timing {
-    pub(super) ttl: Duration,
-    pub(super) stop_budget: Duration,
 }
 
 impl Timing {

@@ -9,6 +9,7 @@
 //! A machine can pause between a check and the action that it guards. No library can prevent that, so the protected
 //! resource must check the fencing token.
 
+mod mailbox;
 pub(super) mod renewer;
 mod schedule;
 mod tenure;
@@ -24,8 +25,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::tenure::Tenure;
+pub(super) use self::tenure::Timing;
 use crate::client::Client;
-use crate::client::acquire::Timing;
 use crate::client::keepalive::SessionStatus;
 use crate::client::lifecycle::LeaseRegistration;
 use crate::error::{LeaseLost, LostReason, Result};
@@ -73,7 +74,7 @@ impl Lease {
         let registration = client.register_lease(session, timing.ttl, chosen_budget, move || {
             ended.end(LostReason::ShutDown);
         });
-        tenure.renewer.add(&client, &tenure);
+        renewer::add(&client, &tenure);
         let inner = Arc::new(Inner { client, tenure, registration, released: false.into() });
         Self { inner, is_lent: false }
     }

@@ -6,18 +6,17 @@
 //! - The task never waits for a request.
 
 use std::mem::{replace, take};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use leaseward_raft_proto::net::connection::CallError;
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
 use tokio::runtime::Handle;
-use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
+use super::mailbox::Mailbox;
 use super::schedule::Schedule;
 use super::tenure::Tenure;
 use crate::client::clock::Moment;
@@ -28,87 +27,40 @@ use crate::limits::CLOCK_STEP_CHECK;
 
 /// A client's renewers. Each runtime has its own, so that a lease depends only on the runtime that acquired it.
 #[derive(Default)]
-pub(in crate::client) struct Renewers(Mutex<Vec<Weak<Renewer>>>);
+pub(in crate::client) struct Renewers(Mutex<Vec<Weak<Mailbox<Tenure>>>>);
 
 impl Renewers {
-    pub(super) fn current(&self) -> Arc<Renewer> {
+    pub(super) fn current(&self) -> Arc<Mailbox<Tenure>> {
         let runtime = Handle::current();
         let mut all = self.0.lock().expect("the lock is not poisoned");
         if let Some(renewer) = all.iter().filter_map(Weak::upgrade).find(|renewer| renewer.runs_on(&runtime)) {
             return renewer;
         }
-        let renewer = Arc::new(Renewer {
-            runtime,
-            ids: AtomicU64::new(0),
-            inbox: Mutex::default(),
-            wake: Notify::new(),
-            clock_checked: Mutex::new(Moment::now()),
-        });
+        let renewer = Arc::new(Mailbox::new(runtime));
         all.retain(|renewer| renewer.strong_count() > 0);
         all.push(Arc::downgrade(&renewer));
         renewer
     }
 }
 
-/// What the leases share with their task.
-pub(super) struct Renewer {
-    pub(super) runtime: Handle,
-    ids: AtomicU64,
-    inbox: Mutex<Inbox>,
-    wake: Notify,
-    clock_checked: Mutex<Moment>,
-}
-
-#[derive(Default)]
-struct Inbox {
-    has_task: bool,
-    changed: Vec<Arc<Tenure>>,
-}
-
-impl Renewer {
-    fn inbox(&self) -> MutexGuard<'_, Inbox> {
-        self.inbox.lock().expect("the lock is not poisoned")
-    }
-
-    pub(super) fn next_id(&self) -> u64 {
-        self.ids.fetch_add(1, Ordering::Relaxed)
-    }
-
-    pub(super) fn runs_on(&self, runtime: &Handle) -> bool {
-        self.runtime.id() == runtime.id()
-    }
-
-    /// Returns when the task last checked for a step of the wall clock.
-    pub(super) fn clock_checked(&self) -> Moment {
-        *self.clock_checked.lock().expect("the lock is not poisoned")
-    }
-
-    /// Starts renewing a lease.
-    pub(super) fn add(self: &Arc<Self>, client: &Client, tenure: &Arc<Tenure>) {
-        let mut inbox = self.inbox();
-        inbox.changed.push(Arc::clone(tenure));
-        let has_task = replace(&mut inbox.has_task, true);
-        drop(inbox);
-        let now = Moment::now();
-        if !has_task {
-            let task = Task { renewer: Arc::clone(self), schedule: Schedule::new(now), is_retired: false };
-            self.runtime.spawn(task.run(Arc::downgrade(&client.shared), client.closed()));
-        } else if tenure.renew_in(&now) <= CLOCK_STEP_CHECK {
-            self.wake.notify_one();
-        }
-    }
-
-    /// Reports that a lease was lost or has its first subscriber.
-    pub(super) fn changed(&self, tenure: &Arc<Tenure>) {
-        let mut inbox = self.inbox();
-        if inbox.has_task {
-            inbox.changed.push(Arc::clone(tenure));
-        }
+/// Starts renewing a lease.
+pub(super) fn add(client: &Client, tenure: &Arc<Tenure>) {
+    let renewer = &tenure.renewer;
+    let mut inbox = renewer.inbox();
+    inbox.changed.push(Arc::clone(tenure));
+    let has_task = replace(&mut inbox.has_task, true);
+    drop(inbox);
+    let now = Moment::now();
+    if !has_task {
+        let task = Task { renewer: Arc::clone(renewer), schedule: Schedule::new(now), is_retired: false };
+        renewer.runtime.spawn(task.run(Arc::downgrade(&client.shared), client.closed()));
+    } else if tenure.renew_in(&now) <= CLOCK_STEP_CHECK {
+        renewer.wake.notify_one();
     }
 }
 
 struct Task {
-    renewer: Arc<Renewer>,
+    renewer: Arc<Mailbox<Tenure>>,
     schedule: Schedule,
     /// Whether the inbox belongs to the next task.
     is_retired: bool,
@@ -148,7 +100,7 @@ impl Task {
             self.schedule.finish(tenure, finished.was_refused);
         }
         // Last, because the leases need the previous check until they have deferred a step.
-        *self.renewer.clock_checked.lock().expect("the lock is not poisoned") = now;
+        self.renewer.set_clock_checked(now);
     }
 
     fn retire_if_idle(&mut self) -> bool {

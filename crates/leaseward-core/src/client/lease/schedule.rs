@@ -22,13 +22,16 @@ type Queue = BTreeSet<(Duration, u64)>;
 enum Lane {
     /// Leases whose TTLs have this binary logarithm.
     Shared(u32),
+    /// The same, before their first renewal. A node that has not applied a session yet fails the whole request.
+    New(u32),
     /// Leases from a refused request. A node refuses a whole request for one session, so each gets its own.
     Alone,
 }
 
 impl Lane {
     fn of(tenure: &Tenure) -> Self {
-        Self::Shared(tenure.timing.ttl.as_millis().ilog2())
+        let lane = if tenure.was_renewed() { Self::Shared } else { Self::New };
+        lane(tenure.timing.ttl.as_millis().ilog2())
     }
 }
 
@@ -140,7 +143,7 @@ impl Schedule {
         Some(entry)
     }
 
-    /// Takes a lease whose renewal is due, with those that follow it in its lane. Short TTLs come first.
+    /// Takes a lease whose renewal is due, with those that follow it in its lane.
     pub(super) fn next_batch(&mut self) -> Option<Vec<Arc<Tenure>>> {
         let time = self.time;
         let (lane, queue) = self.lanes.iter_mut().find(|(_, queue)| queue.first().is_some_and(|due| due.0 <= time))?;

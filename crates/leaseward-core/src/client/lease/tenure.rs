@@ -13,13 +13,19 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use super::renewer::Renewer;
-use crate::client::acquire::Timing;
+use super::mailbox::Mailbox;
 use crate::client::clock::Moment;
 use crate::client::keepalive::SessionStatus;
 use crate::client::recheck::{CHECK_EACH, sleep_unless};
 use crate::error::{LeaseLost, LostReason};
 use crate::limits::RENEWALS_PER_TTL;
+
+/// The validated durations of a request.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::client) struct Timing {
+    pub(in crate::client) ttl: Duration,
+    pub(in crate::client) stop_budget: Duration,
+}
 
 pub(super) struct Tenure {
     /// Unique within the renewer. A session ID can repeat in a restored cluster.
@@ -29,7 +35,7 @@ pub(super) struct Tenure {
     pub(super) session: SessionId,
     pub(super) timing: Timing,
     pub(super) cancelled: CancellationToken,
-    pub(super) renewer: Arc<Renewer>,
+    pub(super) renewer: Arc<Mailbox<Self>>,
     state: Mutex<State>,
     lost: OnceLock<LostReason>,
 }
@@ -42,7 +48,7 @@ struct State {
 
 impl Tenure {
     pub(super) fn new(
-        renewer: Arc<Renewer>,
+        renewer: Arc<Mailbox<Self>>,
         lease: LeaseName,
         token: FencingToken,
         session: SessionId,
@@ -130,6 +136,10 @@ impl Tenure {
         drop(state);
         self.renewer.changed(self);
         standing
+    }
+
+    pub(super) fn was_renewed(&self) -> bool {
+        self.state().status.renewals > 0
     }
 
     pub(super) fn is_subscribed(&self) -> bool {

@@ -182,3 +182,15 @@ async fn clock_step_triggers_a_renewal_and_counts_if_none_succeeds() {
     schedule.advance(now.after(66 * SECOND, HOUR));
     assert!(cancelled.is_cancelled() && schedule.is_empty());
 }
+
+#[tokio::test]
+async fn first_renewal_does_not_share_a_request_with_older_leases() {
+    let (_node, cluster) = start().await;
+    let leases = [acquire(&cluster, HOUR).await, acquire(&cluster, HOUR).await];
+    leases[0].inner.tenure.record(Moment::now(), Renewed::Alive { leases: None, orders: Revision(0) });
+    let now = Moment::now();
+    let mut schedule = Schedule::new(now);
+    leases.iter().for_each(|lease| schedule.update(Arc::clone(&lease.inner.tenure)));
+    schedule.advance(now.after(HOUR / 4, Duration::ZERO));
+    assert_eq!(std::iter::from_fn(|| schedule.next_batch()).count(), 2);
+}
