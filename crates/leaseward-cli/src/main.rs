@@ -9,6 +9,7 @@
 // A reader that has gone away would make a panic of them, and a terminal obeys whatever they print.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
+mod allocator;
 mod api;
 mod args;
 mod commands;
