@@ -174,7 +174,7 @@ pub(crate) struct Machine {
     pub(crate) interfaces: BTreeMap<String, String>,
     /// Gateways to probe, by interface: `{ eth1 = "10.1.0.1" }`.
     pub(crate) gateways: BTreeMap<String, std::net::IpAddr>,
-    /// Sockets and termination proofs of servers; best on a tmpfs. Default: `agent/run` in `node.data`.
+    /// Sockets and termination proofs of servers. Default: `agent/run` in `node.data`.
     #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) run_dir: Option<PathBuf>,
     /// Parent directory of config sets. Default: `agent/config` in `node.data`.
