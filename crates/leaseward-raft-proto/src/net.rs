@@ -12,6 +12,8 @@
 pub mod caller;
 pub mod connection;
 pub mod connector;
+#[cfg(feature = "server")]
+mod executor;
 pub mod frame;
 #[cfg(feature = "server")]
 mod inbox;
@@ -19,6 +21,8 @@ mod inbox;
 pub mod links;
 #[cfg(feature = "server")]
 pub mod listener;
+#[cfg(feature = "server")]
+mod movable;
 #[cfg(feature = "server")]
 pub mod origin;
 mod outbox;
@@ -37,6 +41,8 @@ pub use progress::BytesReceived;
 #[doc(hidden)]
 pub mod internal {
     use super::connector::Connector;
+    #[cfg(feature = "server")]
+    pub use super::executor::{Executor, Executors};
     pub use super::resolver::last_known;
     #[cfg(feature = "server")]
     pub use super::slots::shares::{Traffic, local_slots};

@@ -7,6 +7,7 @@ pub(crate) mod freshness;
 pub mod leader_contact;
 pub(crate) mod leader_ready;
 pub mod log_store;
+pub(crate) mod log_sync;
 pub(crate) mod network;
 pub(crate) mod outgoing_snapshots;
 pub mod peer_acks;

@@ -35,6 +35,7 @@ pub use crate::standby::command::ReportStandby;
 pub use crate::standby::poll::{StandbyOrder, StandbyPoll};
 pub use crate::standby::query::Standby;
 pub use crate::standby::spec::StandbyCheck;
+pub use crate::state::replies::expires_more_replies;
 pub use crate::timer::change::{EndedSchedule, ScheduleChange};
 pub use crate::timer::command::StopRun;
 pub use crate::timer::poll::{TimerPoll, TimerStopsPoll};

@@ -76,6 +76,14 @@ pub enum SafetyRule {
     KeyRestoreRevision,
     /// A notification stays in the backlog after a failed attempt.
     NotifyRetry,
+    /// A follower's acknowledgement counts only once the leader's own disk has the entry.
+    LeaderSync,
+    /// A leader that would resume its term after a restart syncs an entry before it sends or commits it.
+    SoleVoterSync,
+    /// A leader whose disk has stalled sends no heartbeats.
+    StalledSilence,
+    /// A commit index that no entry carries is sent on its own.
+    CommitNotice,
 }
 
 #[cfg(feature = "mutants")]

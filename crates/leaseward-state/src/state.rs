@@ -12,7 +12,7 @@ pub(crate) mod capability;
 mod clock;
 mod entry;
 mod records;
-mod replies;
+pub(crate) mod replies;
 mod restore;
 
 use std::collections::BTreeSet;

@@ -26,6 +26,7 @@ use leaseward_sync::format::secret::Key;
 use rustix::fs::Mode;
 use rustix::process::umask;
 use tokio::net::{TcpListener, UnixListener};
+use tokio::runtime::{Builder, Handle};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
@@ -165,6 +166,14 @@ pub(crate) fn not_stopped() -> Diagnostic {
         .hint("check for a hung disk, hook or reload; the next agent takes over what is left")
 }
 
+/// Starts the consensus thread, which runs until the process ends.
+fn consensus_runtime() -> Result<Handle, Diagnostic> {
+    let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("leaseward-raft").enable_all().build();
+    let runtime =
+        runtime.map_err(|error| Diagnostic::new(Code::Io, format!("cannot start the consensus thread: {error}")))?;
+    Ok(Box::leak(Box::new(runtime)).handle().clone())
+}
+
 async fn start_voter(
     settings: &Settings,
     tls: &Tls,
@@ -180,6 +189,7 @@ async fn start_voter(
     let mut options = StartOptions::default();
     (options.tls, options.form_cluster) = (Some(tls.clone()), settings.cluster.bootstrap_expect.is_some());
     options.database = settings.leasing.database()?;
+    options.consensus_runtime = Some(consensus_runtime()?);
     let voter = Arc::new(Voter::start_with(replica, start, options, settings.storage.content_kept.0).await?);
     if let Some(trust) = settings.access.trust_local_users {
         voter.replica().trust_local_users(trust);

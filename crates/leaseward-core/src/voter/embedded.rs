@@ -24,7 +24,7 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::limits::PROMISED_FOR;
 
-/// With two workers, applying a large entry does not delay heartbeats.
+/// With two workers, a large request does not delay renewals.
 const WORKERS: usize = 2;
 
 /// How long a stopping leader tries to transfer its leadership.
@@ -201,20 +201,24 @@ fn failure(why: &str) -> Error {
 
 impl Shared {
     /// The body of the node's thread.
-    fn run(self: &Arc<Self>, launch: Launch, client: Client, log: NodeLog) -> Result<()> {
+    fn run(self: &Arc<Self>, mut launch: Launch, client: Client, log: NodeLog) -> Result<()> {
         log.install();
         let install = move || log.install();
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(WORKERS)
-            .thread_name("leaseward")
-            .on_thread_start(install.clone())
-            .on_thread_unpark(install)
-            .enable_all()
-            .build()
-            .map_err(|error| no_threads(&error))?;
+        let start = |workers, name: &str| {
+            tokio::runtime::Builder::new_multi_thread()
+                .worker_threads(workers)
+                .thread_name(name)
+                .on_thread_start(install.clone())
+                .on_thread_unpark(install.clone())
+                .enable_all()
+                .build()
+                .map_err(|error| no_threads(&error))
+        };
+        let (runtime, consensus) = (start(WORKERS, "leaseward")?, start(1, "leaseward-raft")?);
+        launch.options.consensus_runtime = Some(consensus.handle().clone());
         // On a worker, because only workers pick up a subscriber that the host sets later.
         let served = runtime.block_on(runtime.spawn(Arc::clone(self).serve(launch, client)));
-        drop(runtime);
+        drop((runtime, consensus));
         SledStore::close_unused(&self.data.join("state"));
         served.unwrap_or_else(|panic| Err(failure(&panic.to_string())))
     }

@@ -5,6 +5,7 @@ use std::io;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use crate::net::movable::Movable;
 use crate::net::origin::Origin;
 use crate::net::slots::Slot;
 use crate::net::transport::{Accepted, Duplex};
@@ -55,7 +56,7 @@ pub(crate) async fn accept(accepted: Accepted, slot: &Slot, tls: Option<Tls>) ->
         Some(stream) => starts_handshake(stream).await?,
         None => false,
     };
-    let mut stream = slot.track(accepted.ready()?);
+    let mut stream = slot.track(accepted.ready_as(Movable::new)?);
     if !is_tls {
         return Ok((Box::new(stream), Caller { origin, credential: Credential::Plaintext }));
     }

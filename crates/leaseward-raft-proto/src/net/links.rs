@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use crate::limits::ANNOUNCE_EACH;
 use crate::net::connection::{CallError, Connection, ConnectionGroup};
 use crate::net::connector::Connector;
+use crate::net::executor::Executors;
 use crate::net::transport::Transport;
 use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use crate::types::NodeId;
@@ -25,6 +26,7 @@ pub struct Links {
 
 struct Shared {
     connector: Connector,
+    executors: Executors,
     /// The addresses that nodes announced, and until when they override those in the membership.
     announced: Mutex<BTreeMap<NodeId, (String, Instant)>>,
     cluster: u128,
@@ -69,8 +71,14 @@ impl Links {
 
     #[doc(hidden)]
     pub fn with(connector: Connector, cluster: u128, node: NodeId, instance: u128) -> Self {
+        Self::on(Executors::default(), connector, cluster, node, instance)
+    }
+
+    #[doc(hidden)]
+    pub fn on(executors: Executors, connector: Connector, cluster: u128, node: NodeId, instance: u128) -> Self {
         let shared = Shared {
             connector,
+            executors,
             announced: Mutex::default(),
             cluster,
             node,
@@ -143,7 +151,12 @@ impl Links {
             instance: self.shared.instance,
             purpose,
         };
-        let opened = Connection::open_with(&self.shared.connector, address, &hello).await.and_then(|connection| {
+        // A connection's tasks stay on the runtime that opens it.
+        let Executors { consensus, general } = &self.shared.executors;
+        let executor = if purpose == Purpose::Control { consensus } else { general };
+        let (connector, target) = (self.shared.connector.clone(), address.to_owned());
+        let open = Box::pin(async move { Connection::open_with(&connector, &target, &hello).await });
+        let opened = executor.run(open).await.and_then(|connection| {
             if connection.node() == node {
                 return Ok(connection);
             }

@@ -17,6 +17,7 @@ use self::admission::Admission;
 use crate::codec::Kind;
 use crate::limits::{CLIENTS_MAX, CONNECTIONS_MAX, CONTENT_ANSWERS_MAX, HELLO_TIMEOUT, REQUESTS_PER_CONNECTION_MAX};
 use crate::net::caller::{self, Caller, Credential};
+use crate::net::executor::{Executor, Executors};
 use crate::net::frame::{self, FrameError};
 use crate::net::inbox::{ClientBudget, Inbox};
 use crate::net::origin::Origin;
@@ -24,7 +25,7 @@ use crate::net::outbox::outbox;
 use crate::net::progress::{BytesReceived, CountingReader};
 use crate::net::slots::{Slot, Slots};
 use crate::net::transport::{Accepted, Duplex, Listener};
-use crate::net::wire::{Hello, RpcRequest, RpcResponse, Welcome};
+use crate::net::wire::{Hello, Purpose, RpcRequest, RpcResponse, Welcome};
 use crate::tls::tokens::Bearer;
 use crate::tls::{Tls, TlsError};
 
@@ -49,6 +50,12 @@ pub trait Serve: Send + Sync + 'static {
     fn counter(&self, hello: &Hello) -> BytesReceived {
         let _ = hello;
         BytesReceived::default()
+    }
+
+    /// Returns the node's runtimes.
+    #[doc(hidden)]
+    fn executors(&self) -> Executors {
+        Executors::default()
     }
 
     /// Learns that a connection is over.
@@ -112,7 +119,7 @@ pub async fn run<S: Serve>(listener: impl Into<Listener>, serve: Arc<S>) {
             }
         };
         while connections.try_join_next().is_some() {}
-        let Some(slot) = slots.admit().await else { continue };
+        let Some(slot) = slots.admit().await.map(Arc::new) else { continue };
 
         let (serve, common) = (Arc::clone(&serve), common.clone());
         connections.spawn(async move {
@@ -132,7 +139,7 @@ async fn connection<S: Serve>(
     accepted: Accepted,
     serve: Arc<S>,
     common: ClientBudget,
-    slot: &Slot,
+    slot: &Arc<Slot>,
 ) -> Result<(), FrameError> {
     let greeted = async {
         let (mut stream, caller) = caller::accept(accepted, slot, serve.tls()).await?;
@@ -164,7 +171,9 @@ async fn connection<S: Serve>(
     if hello.node.is_some() {
         slot.protect();
     }
-    exchange(stream, Arc::clone(&serve), hello, common, slot, Arc::new(caller)).await
+    let Executors { consensus, general } =
+        if hello.purpose == Purpose::Control { serve.executors() } else { Executors::default() };
+    consensus.run(Box::pin(exchange(stream, serve, hello, common, Arc::clone(slot), Arc::new(caller), general))).await
 }
 
 /// Serves the one small request that an anonymous TLS caller may send. Returns the caller if it authenticated.
@@ -213,8 +222,9 @@ async fn exchange<S: Serve>(
     serve: Arc<S>,
     hello: Arc<Hello>,
     common: ClientBudget,
-    slot: &Slot,
+    slot: Arc<Slot>,
     caller: Arc<Caller>,
+    general: Executor,
 ) -> Result<(), FrameError> {
     let kind = frame::message(hello.purpose);
     let admission = Arc::new(Admission::new(hello.node.is_some(), common.requests.clone(), common.reads.clone()));
@@ -248,9 +258,11 @@ async fn exchange<S: Serve>(
         }
         while tasks.try_join_next().is_some() {}
         let (serve, hello, answers) = (Arc::clone(&serve), Arc::clone(&hello), answers.clone());
-        let (verdict, admission, caller) = (admission.judge(slot, &ask), Arc::clone(&admission), Arc::clone(&caller));
+        let (verdict, admission, caller) = (admission.judge(&slot, &ask), Arc::clone(&admission), Arc::clone(&caller));
         let content = ask.is_for_content().then(|| Arc::clone(&content));
-        tasks.spawn(async move {
+        let stays = is_consensus(&ask);
+        // Boxed, because spawning would copy this large future several times.
+        let respond = Box::pin(async move {
             // Until the answer has its room among those that wait: what is not begun costs nothing.
             let _content = match content {
                 Some(content) => Some(content.acquire_owned().await.expect("the semaphore is never closed")),
@@ -261,7 +273,18 @@ async fn exchange<S: Serve>(
             answers.send(bytes).await.ok();
             drop((permit, room, in_progress));
         });
+        if stays {
+            tasks.spawn(respond)
+        } else {
+            general.enter(|| tasks.spawn(respond))
+        };
     }
+}
+
+/// Returns whether a request may be handled on the consensus thread.
+fn is_consensus(request: &RpcRequest) -> bool {
+    use RpcRequest::{Append, Confirm, Ping, PreVote, Vote};
+    matches!(request, Append { .. } | Confirm { .. } | Vote { .. } | PreVote { .. } | Ping)
 }
 
 fn encode(kind: Kind, id: u64, response: &RpcResponse) -> Vec<u8> {
@@ -501,6 +524,6 @@ mod tests {
         common: ClientBudget,
     ) -> Result<(), FrameError> {
         let slot = Slots::new(1).admit().await.expect("a free slot");
-        super::connection(Accepted::Simulated(stream), serve, common, &slot).await
+        super::connection(Accepted::Simulated(stream), serve, common, &Arc::new(slot)).await
     }
 }

@@ -153,10 +153,14 @@ impl Accepted {
     /// # Errors
     /// What the operating system says.
     pub fn ready(self) -> io::Result<Box<dyn Duplex>> {
+        self.ready_as(|stream| stream)
+    }
+
+    pub(crate) fn ready_as<S: Duplex + 'static>(self, wrap: fn(TcpStream) -> S) -> io::Result<Box<dyn Duplex>> {
         match self {
             Self::Plain(stream) => {
                 prepare(&stream)?;
-                Ok(Box::new(stream))
+                Ok(Box::new(wrap(stream)))
             }
             #[cfg(feature = "simulation")]
             Self::Simulated(stream) => Ok(stream),

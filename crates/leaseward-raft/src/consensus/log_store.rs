@@ -2,7 +2,7 @@
 //! read from the segments.
 //!
 //! Invariants:
-//! - Only the writer thread reports an entry as flushed, after its sync. An appended entry is readable at once.
+//! - An entry is reported as flushed after its sync, except on a leader (`log_sync.rs`). It is readable at once.
 //! - [`Promise`] is raised before a vote is written, so an older term is never confirmed after a newer vote may
 //!   have been granted (rule R2).
 //! - The acknowledgement time is recorded before an entry is written, and before a confirmation is granted (rule
@@ -23,11 +23,12 @@ use openraft::{
     AnyError, ErrorSubject, ErrorVerb, LogId, LogState, OptionalSend, RaftLogReader, StorageError, StorageIOError,
 };
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 
 use crate::codec;
 use crate::consensus::leader_contact::LastLeaderAck;
-use crate::limits::{APPEND_BYTES_MAX, ENTRY_CACHE_BYTES};
+use crate::consensus::log_sync::LogSync;
+use crate::consensus::state_machine::off_thread;
+use crate::limits::{APPEND_BYTES_MAX, BATCH_BYTES_MAX, ENTRY_CACHE_BYTES};
 use crate::rules::{Rule, broken};
 use crate::storage::wal::{EntryLocation, Record, RecordKind, Recovered, Writer, read_entry};
 use crate::stored::{Entry, LogPosition, Vote};
@@ -73,6 +74,7 @@ fn is_allowed(promised: Option<Vote>, vote: &Vote) -> bool {
     promised.is_none_or(|given| (given.term, given.node) <= (vote.term, vote.node))
 }
 
+#[derive(Clone)]
 struct Slot {
     position: LogPosition,
     /// Distinguishes this entry from an earlier one at the same index.
@@ -97,8 +99,6 @@ struct Index {
     cached: usize,
     appended: u64,
     next_stamp: u64,
-    /// When the oldest unflushed entry was appended. The core appends again only after the flush.
-    waits_since: Option<Instant>,
 }
 
 /// The log, shared by openraft's core and its readers.
@@ -108,6 +108,7 @@ pub struct LogStore {
     index: Arc<Mutex<Index>>,
     promise: Promise,
     word: LastLeaderAck,
+    sync: LogSync,
 }
 
 impl LogStore {
@@ -131,9 +132,9 @@ impl LogStore {
             cached: 0,
             appended: 0,
             next_stamp: 1,
-            waits_since: None,
         };
-        Self { writer: Arc::new(writer), index: Arc::new(Mutex::new(index)), promise, word: LastLeaderAck::default() }
+        let (word, sync) = Default::default();
+        Self { writer: Arc::new(writer), index: Arc::new(Mutex::new(index)), promise, word, sync }
     }
 
     /// Returns the log, recording its acknowledgement times in the caller's tracker.
@@ -168,7 +169,11 @@ impl LogStore {
     /// Returns for how long entries have been waiting for the disk; zero if none wait.
     #[must_use]
     pub fn waits_for_disk(&self) -> Duration {
-        self.lock().waits_since.map_or(Duration::ZERO, |since| since.elapsed())
+        self.sync.waited()
+    }
+
+    pub(crate) fn sync(&self) -> &LogSync {
+        &self.sync
     }
 
     /// Returns the log's thread.
@@ -250,7 +255,7 @@ impl LogStore {
 
     /// Returns every entry from this index on, committed or not.
     pub(crate) fn entries_from(&self, first: u64) -> Result<Vec<RaftEntry>, Failure> {
-        self.read((Bound::Included(first), Bound::Unbounded), usize::MAX)
+        self.load_all(self.find((Bound::Included(first), Bound::Unbounded), usize::MAX))
     }
 
     fn lock(&self) -> MutexGuard<'_, Index> {
@@ -268,20 +273,32 @@ impl LogStore {
         wait.await.unwrap_or_else(|_| Err(io::Error::other("the log is closed")))
     }
 
-    fn read(&self, range: (Bound<u64>, Bound<u64>), max_bytes: usize) -> Result<Vec<RaftEntry>, Failure> {
-        let mut wanted = Vec::new();
+    /// Reads entries. The consensus thread itself only decodes a few that are in memory.
+    async fn read(&self, range: (Bound<u64>, Bound<u64>), max_bytes: usize) -> Result<Vec<RaftEntry>, Failure> {
+        let slots = self.find(range, max_bytes);
+        if slots.iter().all(|slot| slot.bytes.is_some())
+            && slots.iter().map(Slot::size).sum::<usize>() <= BATCH_BYTES_MAX
         {
-            let index = self.lock();
-            let mut total = 0;
-            for slot in index.slots.range(range).map(|(_, slot)| slot) {
-                total += slot.size();
-                if total > max_bytes && !wanted.is_empty() {
-                    break;
-                }
-                wanted.push((slot.bytes.clone(), slot.place));
-            }
+            return self.load_all(slots);
         }
-        wanted.into_iter().map(|(bytes, place)| self.load(bytes, place)).collect()
+        let log = self.clone();
+        off_thread(move || log.load_all(slots)).await
+    }
+
+    fn find(&self, range: (Bound<u64>, Bound<u64>), max_bytes: usize) -> Vec<Slot> {
+        let (mut found, mut total) = (Vec::new(), 0);
+        for (_, slot) in self.lock().slots.range(range) {
+            total += slot.size();
+            if total > max_bytes && !found.is_empty() {
+                break;
+            }
+            found.push(slot.clone());
+        }
+        found
+    }
+
+    fn load_all(&self, slots: Vec<Slot>) -> Result<Vec<RaftEntry>, Failure> {
+        slots.into_iter().map(|slot| self.load(slot.bytes, slot.place)).collect()
     }
 
     fn load(&self, bytes: Option<Arc<Vec<u8>>>, place: Option<EntryLocation>) -> Result<RaftEntry, Failure> {
@@ -356,11 +373,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: R,
     ) -> Result<Vec<RaftEntry>, Failure> {
-        self.read((range.start_bound().cloned(), range.end_bound().cloned()), usize::MAX)
+        self.read((range.start_bound().cloned(), range.end_bound().cloned()), usize::MAX).await
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, Failure> {
-        self.read((Bound::Included(start), Bound::Excluded(end)), APPEND_BYTES_MAX)
+        self.read((Bound::Included(start), Bound::Excluded(end)), APPEND_BYTES_MAX).await
     }
 }
 
@@ -409,6 +426,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().map(|entry| Entry::from(&entry)).collect();
+        let may_overlap = self.sync.begin(&entries).await;
+        let may_overlap = may_overlap.map_err(|error| failure(ErrorSubject::Logs, ErrorVerb::Write, &error))?;
+        let leader = self.lock().vote.map(|vote| (vote.term, vote.node));
+        let is_early =
+            may_overlap && entries.iter().all(|entry| Some((entry.position.term, entry.position.node)) == leader);
         // Rule R4: record the acknowledgement before it can count. The core promises a newer vote only after this call.
         self.word.give_for(&entries);
         let mut records = Vec::new();
@@ -421,19 +443,24 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 records.push(Record::new(RecordKind::Entry, bytes));
             }
             index.shrink();
-            index.waits_since.get_or_insert_with(Instant::now);
         }
-        let shared = Arc::clone(&self.index);
+        let mut callback = Some(callback);
+        if let Some(callback) = callback.take_if(|_| is_early) {
+            callback.log_io_completed(Ok(()));
+        }
+        let (shared, sync) = (Arc::clone(&self.index), self.sync.clone());
         let then = move |outcome: io::Result<Vec<EntryLocation>>| {
             let mut index = shared.lock().expect("lock is not poisoned");
-            index.waits_since = None;
             let outcome = outcome.map(|places| {
                 for ((at, stamp), place) in stamps.into_iter().zip(places) {
                     index.placed(at, stamp, place);
                 }
             });
             drop(index);
-            callback.log_io_completed(outcome);
+            sync.end(outcome.is_ok());
+            if let Some(callback) = callback {
+                callback.log_io_completed(outcome);
+            }
         };
         self.writer.write(records, Box::new(then));
         Ok(())

@@ -6,11 +6,13 @@
 //! - A new leader probes a follower's log without entries. openraft searches with a thousand entries at a time,
 //!   which on a slow link would cost the leadership.
 //! - A node receives the entry that removes its vote only once that entry is committed.
+//! - openraft sees a follower's acknowledgement only once the leader's own disk has those entries.
+//! - A leader whose disk has stalled for a heartbeat interval sends nothing, so that its followers replace it.
 
-use std::fs::File;
+pub(crate) mod commit_notice;
+mod snapshot;
+
 use std::future::Future;
-use std::os::unix::fs::FileExt;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use leaseward_state::Term;
@@ -22,15 +24,19 @@ use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::{Instant, sleep};
 
+use self::commit_notice::{Burst, Readers};
+use self::snapshot::{SnapshotSender, UnexpectedResponse};
 use crate::consensus::leader_contact::Ballots;
 use crate::consensus::log_store::Promise;
+use crate::consensus::log_sync::{CoreMetrics, LogSync};
 use crate::consensus::outgoing_snapshots::Outgoing;
-use crate::limits::{APPENDED_WITHIN, SNAPSHOT_INSTALL_BYTES_PER_SECOND, SNAPSHOT_PIECE_BYTES, VOTE_WITHIN};
+use crate::limits::{APPENDED_WITHIN, VOTE_WITHIN};
 use crate::net::connection::CallError;
+use crate::net::internal::Executor;
 use crate::net::links::Links;
 use crate::net::wire::{Appended, Purpose, RpcRequest, RpcResponse};
 use crate::rules::{Rule, broken};
-use crate::stored::{Entry, LogPosition, Payload, StoredMembership, Vote};
+use crate::stored::{Entry, LogPosition, Payload, Vote};
 use crate::types::{NodeId, NodeInfo, TypeConfig};
 
 /// The number of heartbeat intervals for which a response counts as fresh.
@@ -38,9 +44,6 @@ const HEARTBEATS_FRESH: u32 = 5;
 
 /// How often per heartbeat interval to check whether a withheld entry may be sent.
 const HELD_BACK_TRIES: u32 = 8;
-
-/// The core's metrics. They are set later, because the core is created after its network.
-pub(crate) type CoreMetrics = Arc<OnceLock<watch::Receiver<RaftMetrics<NodeId, NodeInfo>>>>;
 
 /// Makes connections for openraft.
 #[derive(Clone)]
@@ -50,15 +53,15 @@ pub(crate) struct Network {
     pub(crate) outgoing: Outgoing,
     pub(crate) promise: Promise,
     pub(crate) metrics: CoreMetrics,
+    pub(crate) sync: LogSync,
+    pub(crate) readers: Readers,
+    pub(crate) general: Executor,
 }
 
 /// openraft's connection to one node.
 pub(crate) struct Peer {
-    links: Links,
-    ballots: Ballots,
-    outgoing: Outgoing,
-    promise: Promise,
-    metrics: CoreMetrics,
+    network: Network,
+    burst: Burst,
     node: NodeId,
     address: String,
     /// The append that has no response yet.
@@ -106,15 +109,14 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Peer;
 
     async fn new_client(&mut self, target: NodeId, node: &NodeInfo) -> Peer {
-        let Self { links, ballots, outgoing, promise, metrics } = self.clone();
-        let address = node.peer_address.clone();
-        Peer { links, ballots, outgoing, promise, metrics, node: target, address, underway: None, agreed: None }
+        let (network, address) = (self.clone(), node.peer_address.clone());
+        Peer { network, burst: Burst::default(), node: target, address, underway: None, agreed: None }
     }
 }
 
 impl Peer {
     async fn call(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse, CallError> {
-        self.links.call(self.node, &self.address, Purpose::Control, ask, within).await
+        self.network.links.call(self.node, &self.address, Purpose::Control, ask, within).await
     }
 
     /// Sends entries, or keeps waiting for those in flight. Returns the response and the last entry that it covers.
@@ -127,7 +129,7 @@ impl Peer {
         within: Duration,
     ) -> Result<(RpcResponse, Option<LogPosition>), CallError> {
         let last = entries.last().map(|entry| entry.position);
-        let (links, node, address) = (self.links.clone(), self.node, self.address.clone());
+        let (links, node, address) = (self.network.links.clone(), self.node, self.address.clone());
         let is_known = self.underway.as_ref().is_some_and(|underway| underway.begins(vote, previous, last));
         if is_known {
             // The follower still needs heartbeats meanwhile.
@@ -136,6 +138,7 @@ impl Peer {
         } else {
             let is_search = previous.is_some() && self.agreed != previous.map(|previous| (vote, previous));
             let way = FollowerRoute { links, node, address, patience: within.max(APPENDED_WITHIN) };
+            let sync = self.network.sync.clone();
             let asked = tokio::spawn(async move {
                 let found = if is_search { way.search(vote, previous, &entries).await } else { Ok(None) };
                 let answer = match found {
@@ -146,7 +149,9 @@ impl Peer {
                     Ok(Some(found)) => Ok(found),
                     Err(error) => Err(error),
                 };
-                (answer, Instant::now())
+                let received = Instant::now();
+                sync.synced(last).await;
+                (answer, received)
             });
             self.underway = Some(InFlightAppend { vote, previous, last, asked, answer: None });
         }
@@ -193,14 +198,14 @@ impl Peer {
             let votes = |said: &watch::Receiver<RaftMetrics<_, _>>| {
                 said.borrow().membership_config.voter_ids().any(|id| id == self.node)
             };
-            self.metrics.get().is_some_and(votes)
+            self.network.metrics.get().is_some_and(votes)
         };
         takes_its_vote && Some(at) > committed && (is_own || !votes_now()) && !broken(Rule::HeldBack)
     }
 
     fn has(&mut self, vote: Vote, last: Option<LogPosition>) {
         self.agreed = last.map(|last| (vote, last));
-        self.outgoing.follows(self.node);
+        self.network.outgoing.follows(self.node);
     }
 }
 
@@ -246,10 +251,6 @@ fn unreachable<E: std::error::Error>(error: &(impl std::error::Error + 'static))
     RPCError::Unreachable(Unreachable::new(error))
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("unexpected response: {0}")]
-struct UnexpectedResponse(String);
-
 impl RaftNetwork<TypeConfig> for Peer {
     async fn append_entries(
         &mut self,
@@ -259,7 +260,7 @@ impl RaftNetwork<TypeConfig> for Peer {
         let (vote, previous) = (request.vote.into(), request.prev_log_id.map(Into::into));
         // openraft lets a deposed leader's replication continue briefly, on a log that now follows another leader, so
         // the entries may not continue from `previous`. The newer vote was promised before the log changed.
-        if !self.promise.allows(&vote) {
+        if !self.network.promise.allows(&vote) {
             return Err(unreachable(&CallError::Broken("this node is no longer the leader".to_owned())));
         }
         let mut entries: Vec<Entry> = request.entries.iter().map(Into::into).collect();
@@ -272,11 +273,23 @@ impl RaftNetwork<TypeConfig> for Peer {
                 sleep(option.hard_ttl() / HELD_BACK_TRIES).await;
             }
         }
+        let Network { sync, readers, .. } = &self.network;
+        sync.unless_stalled(option.hard_ttl()).await;
         let (answer, last) = if entries.is_empty() {
+            if wanted.is_none() && !readers.contains(self.node) && self.burst.replaces_notice(sync, previous).await {
+                return Ok(AppendEntriesResponse::Success);
+            }
+            // A success acknowledges the entries up to `previous`.
+            sync.synced(previous).await;
             let ask = RpcRequest::Append { vote, previous, entries, committed };
             (self.call(&ask, option.hard_ttl()).await.map_err(|error| unreachable(&error))?, previous)
         } else {
+            self.burst.sending(sync);
+            let sent = Instant::now();
             let appended = self.append(vote, previous, entries, committed, option.hard_ttl()).await;
+            if let Ok((RpcResponse::Appended(Appended::Success), Some(last))) = &appended {
+                self.burst.acknowledged(*last, sent);
+            }
             appended.map_err(|error| unreachable(&error))?
         };
         match answer {
@@ -305,7 +318,7 @@ impl RaftNetwork<TypeConfig> for Peer {
                 if granted {
                     // Before the core counts the vote, and after it has promised our own.
                     let term = Term(request.vote.leader_id().term);
-                    self.ballots.count(term, &heard_ago);
+                    self.network.ballots.count(term, &heard_ago);
                 }
                 Ok(VoteResponse::new(openraft::Vote::from(vote), last.map(Into::into), granted))
             }
@@ -320,9 +333,11 @@ impl RaftNetwork<TypeConfig> for Peer {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<NodeId>, StreamingError<TypeConfig, Fatal<NodeId>>> {
+        let Network { links, outgoing, general, .. } = self.network.clone();
+        let sender = SnapshotSender { links, outgoing, node: self.node, address: self.address.clone() };
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = self.send_snapshot(vote.into(), &snapshot, option.hard_ttl()) => sent,
+            sent = general.run(Box::pin(sender.send(vote.into(), snapshot, option.hard_ttl()))) => sent,
         }
     }
 
@@ -331,65 +346,9 @@ impl RaftNetwork<TypeConfig> for Peer {
     }
 }
 
-impl Peer {
-    /// Sends a snapshot in chunks, resuming at the receiver's offset.
-    async fn send_snapshot(
-        &self,
-        vote: Vote,
-        snapshot: &Snapshot<TypeConfig>,
-        within: Duration,
-    ) -> Result<SnapshotResponse<NodeId>, StreamingError<TypeConfig, Fatal<NodeId>>> {
-        // An immediate retry would fail too, and any error but `Unreachable` makes openraft retry without a pause.
-        let later = |error: &(dyn std::error::Error + 'static)| {
-            StreamingError::Unreachable(Unreachable::from(openraft::AnyError::error(error.to_string())))
-        };
-        let piece_within = within.max(Duration::from_secs(5));
-        let call = async |ask: &RpcRequest, within: Duration| {
-            self.links.call(self.node, &self.address, Purpose::Bulk, ask, within).await.map_err(|e| later(&e))
-        };
-        let unreadable = |error: std::io::Error| {
-            self.outgoing.suspect_damage();
-            later(&error)
-        };
-        let file = File::open(&snapshot.snapshot.path).map_err(unreadable)?;
-        let size = file.metadata().map_err(unreadable)?.len();
-        let transfer = format!("{}-{size}", snapshot.meta.snapshot_id);
-        let last_index = snapshot.meta.last_log_id.map_or(0, |last| last.index);
-        self.outgoing.goes_on(self.node, last_index);
-        let RpcResponse::SnapshotAt(mut at) =
-            call(&RpcRequest::SnapshotBegin { vote, transfer: transfer.clone(), size }, piece_within).await?
-        else {
-            return Err(later(&UnexpectedResponse("SnapshotBegin".into())));
-        };
-        while at < size {
-            let mut bytes = vec![0; SNAPSHOT_PIECE_BYTES.min((size - at) as usize)];
-            file.read_exact_at(&mut bytes, at).map_err(unreadable)?;
-            let length = bytes.len() as u64;
-            match call(&RpcRequest::SnapshotPiece { transfer: transfer.clone(), offset: at, bytes }, piece_within)
-                .await?
-            {
-                RpcResponse::Done => {
-                    at += length;
-                    self.outgoing.goes_on(self.node, last_index);
-                }
-                other => return Err(later(&UnexpectedResponse(format!("{other:?}")))),
-            }
-        }
-        let last = snapshot.meta.last_log_id.map(Into::into);
-        let membership = StoredMembership::from(&snapshot.meta.last_membership);
-        let installed_within = piece_within + Duration::from_secs(size / SNAPSHOT_INSTALL_BYTES_PER_SECOND);
-        match call(&RpcRequest::SnapshotEnd { vote, transfer, last, membership }, installed_within).await? {
-            RpcResponse::SnapshotInstalled { vote } => Ok(SnapshotResponse::new(vote.into())),
-            other => {
-                self.outgoing.suspect_damage();
-                Err(later(&UnexpectedResponse(format!("{other:?}"))))
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use tokio::net::TcpListener;
@@ -441,6 +400,9 @@ mod tests {
             outgoing: Outgoing::default(),
             promise: Promise::default(),
             metrics: CoreMetrics::default(),
+            sync: LogSync::default(),
+            readers: Readers::default(),
+            general: Executor::default(),
         }
         .new_client(2, &node)
         .await
@@ -495,7 +457,7 @@ mod tests {
         tokio::spawn(listener::run(listener, Arc::new(Busy::default())));
         let mut peer = peer(Links::new(Transport::PlainLoopback, 1, 1, 9), address).await;
         for (promised, is_sent) in [((3, 1), true), ((4, 2), false)] {
-            peer.promise.raise(openraft::Vote::new(promised.0, promised.1).into());
+            peer.network.promise.raise(openraft::Vote::new(promised.0, promised.1).into());
             let vote = openraft::Vote::new_committed(3, 1);
             let request = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
             let answer = peer.append_entries(request, RPCOption::new(Duration::from_secs(20))).await;
@@ -566,7 +528,7 @@ mod tests {
         let at = |index| LogPosition { term: 3, node: 1, index };
         let upto = |index| AppendEntriesResponse::PartialSuccess(Some(at(index).into()));
         let (core, said) = watch::channel(RaftMetrics::new_initial(1));
-        peer.metrics.get_or_init(|| said);
+        peer.network.metrics.get_or_init(|| said);
         // The follower is node 2. Entry 8 sets `voters`, and the leader's core reports `now` as the current voters.
         for (voters, now, term, first, committed, answer) in [
             ([1, 3, 4], 2, 3, 7, 7, upto(7)),

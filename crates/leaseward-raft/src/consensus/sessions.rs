@@ -116,7 +116,7 @@ enum Due {
 }
 
 impl Sessions {
-    /// Starts the timekeeper. It ends when the state is no longer published.
+    /// Starts the timekeeper. It ends with the sender of `reign`.
     pub fn start(
         clock: Box<dyn GrantClock>,
         confirmer: Confirmer,
@@ -475,6 +475,8 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
             // A delayed expiry is checked again at the next tick.
             (table.next(now).filter(|wait| !wait.is_zero()), sessions, delays, suspicions)
         };
+        // A follower would keep this state in memory while it waits.
+        drop(state);
         if let Some(term) = term {
             close(&shared, &propose, term, sessions);
             end_delays(&shared, &propose, term, delays);
@@ -487,7 +489,8 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
             (None, _) => Instant::now() + Duration::from_secs(3600),
         };
         tokio::select! {
-            changed = published.changed() => if changed.is_err() { return },
+            // A follower has no timers, and learns of the node's end from `reign`.
+            changed = published.changed(), if term.is_some() => if changed.is_err() { return },
             changed = reign.changed() => {
                 if changed.is_err() {
                     return;

@@ -10,8 +10,9 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use leaseward_state::internal::{expires_more_replies, is_key_traffic};
 use leaseward_state::record::RecordKey;
-use leaseward_state::{Code, Entry, Request, Revision, State, Term};
+use leaseward_state::{Code, Command, Entry, Request, Revision, State, Term};
 use openraft::storage::RaftStateMachine;
 use openraft::{
     AnyError, EntryPayload, ErrorSubject, ErrorVerb, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta,
@@ -38,6 +39,9 @@ pub use StateMachine as Machine;
 type Failure = StorageError<NodeId>;
 type RaftEntry = openraft::Entry<TypeConfig>;
 
+/// The consensus thread handles this many records within a few milliseconds.
+const FEW_RECORDS: usize = 2_048;
+
 /// The newest snapshot that this process has loaded, written or installed. Shared with the builder.
 #[derive(Clone, Default)]
 struct Current(Arc<Mutex<Option<(AppliedTo, SnapshotFile)>>>);
@@ -58,12 +62,12 @@ impl Current {
 
 /// Implements openraft's state machine on [`State`].
 pub struct StateMachine {
-    state: State,
+    state: Arc<State>,
     applied: AppliedTo,
     began: Option<(Term, Revision)>,
     publish: watch::Sender<Published>,
     /// Declared after `publish`, for the order in which they are dropped.
-    waker: Waker,
+    waker: Arc<Waker>,
     digest: StateDigest,
     digests: DigestHistory,
     pub(crate) store: StoreWriter,
@@ -83,8 +87,9 @@ impl StateMachine {
         current: Option<(AppliedTo, SnapshotFile)>,
         store: Box<dyn StateStore>,
     ) -> (Self, watch::Receiver<Published>, Option<JoinHandle<()>>) {
+        let state = Arc::new(state);
         let (publish, published) =
-            watch::channel(Published { state: Arc::new(state.clone()), applied: applied.clone(), began: None });
+            watch::channel(Published { state: Arc::clone(&state), applied: applied.clone(), began: None });
         let (store, keeper) = StoreWriter::start(store, Arc::clone(&published.borrow().state));
         let current = Current(Arc::new(Mutex::new(current)));
         let (digest, digests) = (StateDigest::of(&state), DigestHistory::default());
@@ -97,7 +102,7 @@ impl StateMachine {
             digests,
             store,
             applies_inline: false,
-            waker: Waker::default(),
+            waker: Arc::default(),
             snapshots,
             current,
         };
@@ -121,14 +126,14 @@ impl StateMachine {
 
     /// Requests that the full state replace the store's contents. Until that completes, a restart loads the snapshot.
     pub fn keep_whole(&self) {
-        self.store.update(Arc::new(self.state.clone()), self.applied.clone(), None);
+        self.store.update(Arc::clone(&self.state), self.applied.clone(), None);
     }
 
     /// Continues from the state of a snapshot. Cancel safe.
     pub(crate) async fn replace(&mut self, state: State, applied: AppliedTo) {
         let copy = state.clone();
         self.digest = off_thread(move || StateDigest::of(&copy)).await;
-        (self.state, self.applied, self.began) = (state, applied, None);
+        (self.state, self.applied, self.began) = (Arc::new(state), applied, None);
         self.record_digest();
         self.publish();
         self.waker.wake_all();
@@ -136,7 +141,7 @@ impl StateMachine {
     }
 
     fn publish(&self) -> Arc<State> {
-        let state = Arc::new(self.state.clone());
+        let state = Arc::clone(&self.state);
         self.publish.send_replace(Published {
             state: Arc::clone(&state),
             applied: self.applied.clone(),
@@ -159,7 +164,7 @@ impl StateMachine {
                 BatchReplies::default()
             }
             EntryPayload::Normal(batch) => {
-                let is_slow = may_take_long(&self.state, &batch.requests);
+                let is_slow = !is_quick_batch(&self.state, &batch);
                 let (term, digest) = (Term(position.term), self.digest);
                 let (state, digest, answers, touched) = if is_slow && !self.applies_inline {
                     let before = self.state.clone();
@@ -177,12 +182,30 @@ impl StateMachine {
     }
 }
 
+/// Returns whether a batch is known to change few records, so that the consensus thread may apply it.
+fn is_quick_batch(state: &State, batch: &Batch) -> bool {
+    batch.requests.iter().all(|request| is_quick(state, &request.command))
+        && !expires_more_replies(state, batch.elapsed, FEW_RECORDS)
+}
+
+fn is_quick(state: &State, command: &Command) -> bool {
+    match command {
+        Command::As { command, .. } | Command::Authorized { command, .. } => is_quick(state, command),
+        Command::OpenSession { .. }
+        | Command::Acquire(_)
+        | Command::AcquireOpening { .. }
+        | Command::Release { .. } => true,
+        Command::EndSession { session } => state.session(*session).is_none_or(|session| session.leases.len() <= 1),
+        _ => is_key_traffic(command) && !state.kv().may_take_long(command),
+    }
+}
+
 pub(crate) fn may_take_long(state: &State, requests: &[Request]) -> bool {
     requests.iter().any(|request| state.kv().may_take_long(&request.command))
 }
 
-/// Runs work that grows with the state on another thread, so that it delays no heartbeat or renewal.
-async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+/// Runs work that blocks, or grows with the state, on another thread, so that it delays no heartbeat or renewal.
+pub(crate) async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     joined(background::blocking(work)).await
 }
 
@@ -202,12 +225,12 @@ fn advance(
     mut digest: StateDigest,
     term: Term,
     batch: Batch,
-) -> (State, StateDigest, BatchReplies, BTreeSet<RecordKey>) {
+) -> (Arc<State>, StateDigest, BatchReplies, BTreeSet<RecordKey>) {
     let mut state = before.clone();
     let replies = apply_batch(&mut state, term, batch);
     let touched = state.take_touched();
     digest.update(before, &state, &touched);
-    (state, digest, replies, touched)
+    (Arc::new(state), digest, replies, touched)
 }
 
 /// Applies the requests of one log entry.
@@ -255,11 +278,20 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let (mut changes, mut answers) = (Vec::new(), Vec::new());
         let next_key_revision = self.state.kv().revision() + 1;
         for entry in entries {
+            // A long backlog must not keep the consensus thread from its connections.
+            if !answers.is_empty() && !self.applies_inline {
+                tokio::task::yield_now().await;
+            }
             answers.push(self.apply_one(entry, &mut changes).await);
         }
         let state = self.publish();
-        self.waker.wake(&changes);
-        self.waker.wake_keys(state.kv(), next_key_revision);
+        let (waker, newest, is_large) = (Arc::clone(&self.waker), Arc::clone(&state), changes.len() > FEW_RECORDS);
+        let wake = move || {
+            waker.wake(&changes);
+            waker.wake_keys(newest.kv(), next_key_revision);
+            changes
+        };
+        let changes = if is_large && !self.applies_inline { off_thread(wake).await } else { wake() };
         self.store.update(state, self.applied.clone(), Some(changes));
         Ok(answers)
     }
@@ -286,8 +318,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let read = background::blocking(move || snapshots.read(&path)).await;
         let read = read.map_err(|error| failure(ErrorVerb::Read, &error))?;
         let (head, state) = read.map_err(|error| failure(ErrorVerb::Read, &error))?;
-        let file =
-            self.snapshots.adopt(&snapshot.path, &head.applied).map_err(|error| failure(ErrorVerb::Write, &error))?;
+        let (snapshots, applied) = (self.snapshots.clone(), head.applied.clone());
+        let file = off_thread(move || snapshots.adopt(&snapshot.path, &applied)).await;
+        let file = file.map_err(|error| failure(ErrorVerb::Write, &error))?;
         assert!(
             state.revision() >= self.state.revision() || self.state.revision() == Revision(0),
             "a snapshot must not be older than the applied state"
@@ -300,7 +333,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, Failure> {
         // Snapshots that were received but not installed may have displaced the file.
-        if let (Some(_), Ok(Some((file, head)))) = (self.current.get(), self.snapshots.newest_head()) {
+        let snapshots = self.snapshots.clone();
+        if let (Some(_), Ok(Some((file, head)))) =
+            (self.current.get(), off_thread(move || snapshots.newest_head()).await)
+        {
             self.current.advance(head.applied, file);
         }
         Ok(self.current.get().map(|(applied, file)| Snapshot { meta: meta(&applied), snapshot: Box::new(file) }))
@@ -312,7 +348,7 @@ const SNAPSHOT_RETRY: Duration = Duration::from_secs(1);
 
 /// Writes a point-in-time snapshot while entries continue to be applied.
 pub struct Builder {
-    state: State,
+    state: Arc<State>,
     applied: AppliedTo,
     snapshots: Snapshots,
     current: Current,
@@ -352,7 +388,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let snapshots = Snapshots::open(dir.path(), 5).expect("opened").without_room_once();
         let mut builder = Builder {
-            state: State::default(),
+            state: Arc::default(),
             applied: at(3),
             snapshots: snapshots.clone(),
             current: Current::default(),
@@ -360,6 +396,26 @@ mod tests {
         let built = builder.build_snapshot().await.expect("built once there is space");
         assert_eq!(built.meta.last_log_id.map(|at| at.index), Some(3));
         assert_eq!(snapshots.newest().expect("readable").expect("there").1.applied, at(3));
+    }
+
+    #[test]
+    fn a_batch_that_expires_many_replies_leaves_the_consensus_thread() {
+        use leaseward_state::{ClusterMillis, RequestKey, UnixMillis};
+        let batch = |elapsed, count: usize| {
+            let open = |sequence| Request {
+                key: Some(RequestKey { client: 1, sequence }),
+                ..Command::OpenSession { name: "a".into(), ttl_ms: 10_000 }.into()
+            };
+            Batch {
+                at: UnixMillis(0),
+                elapsed: ClusterMillis(elapsed),
+                requests: (0..count as u64).map(open).collect(),
+            }
+        };
+        let mut state = State::default();
+        apply_batch(&mut state, Term(1), batch(0, FEW_RECORDS + 1));
+        assert!(is_quick_batch(&state, &batch(1_000, 1)) && !is_quick_batch(&state, &batch(600_000, 1)));
+        assert!(!is_quick(&state, &Command::CloseSessions { term: Term(1), sessions: Vec::new() }));
     }
 
     fn at(index: u64) -> AppliedTo {

@@ -12,6 +12,7 @@ use tracing::warn;
 use crate::Database;
 use crate::net::connection::{CallError, Connection};
 use crate::net::connector::Connector;
+use crate::net::internal::Executors;
 use crate::net::links::Links;
 use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use crate::settings::Settings;
@@ -26,6 +27,7 @@ pub(crate) struct LocalNode {
     identity: Identity,
     instance: u128,
     links: Links,
+    executors: Executors,
     database: Option<Database>,
     tasks: Mutex<JoinSet<()>>,
     store_writer: Mutex<Option<JoinHandle<()>>>,
@@ -38,15 +40,15 @@ impl LocalNode {
         settings: Settings,
         identity: Identity,
         instance: u128,
-        connector: Connector,
+        (connector, executors): (Connector, Executors),
         database: Option<Database>,
         store_writer: Option<JoinHandle<()>>,
         data: DataDir,
     ) -> Self {
-        let links = Links::with(connector, identity.cluster, identity.node, instance);
+        let links = Links::on(executors.clone(), connector, identity.cluster, identity.node, instance);
         let (store_writer, data) = (Mutex::new(store_writer), Mutex::new(Some(data)));
         let (tasks, stopping) = Default::default();
-        Self { settings, identity, instance, links, database, tasks, store_writer, stopping, data }
+        Self { settings, identity, instance, links, executors, database, tasks, store_writer, stopping, data }
     }
 
     pub(crate) fn settings(&self) -> &Settings {
@@ -68,6 +70,10 @@ impl LocalNode {
 
     pub(crate) fn links(&self) -> &Links {
         &self.links
+    }
+
+    pub(crate) fn executors(&self) -> &Executors {
+        &self.executors
     }
 
     pub(crate) fn database(&self) -> Option<&Database> {

@@ -16,6 +16,7 @@ use tokio::sync::{oneshot, watch};
 use crate::consensus::confirm::is_quorum;
 use crate::consensus::election::Elections;
 use crate::consensus::log_store::LogStore;
+use crate::consensus::network::commit_notice::Readers;
 use crate::consensus::proposer::{Append, append_to};
 use crate::consensus::state_machine::Published;
 use crate::database::{DatabaseLog, Health, Write};
@@ -32,6 +33,7 @@ pub(crate) struct RaftLog {
     pub(crate) raft: Raft,
     pub(crate) log: LogStore,
     pub(crate) elections: Elections,
+    pub(crate) readers: Readers,
 }
 
 impl Append for Log {

@@ -30,6 +30,7 @@ use crate::consensus::peer_acks::Arrival;
 use crate::legacy;
 use crate::net::BytesReceived;
 use crate::net::caller::{Caller, Credential};
+use crate::net::internal::Executors;
 use crate::net::listener::Serve;
 use crate::net::origin::Origin;
 use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse, Welcome};
@@ -162,6 +163,10 @@ impl Serve for Server {
 
     fn counter(&self, hello: &Hello) -> BytesReceived {
         self.0.upgrade().and_then(|server| server.content.sender(hello)).map(|sender| sender.heard).unwrap_or_default()
+    }
+
+    fn executors(&self) -> Executors {
+        self.0.upgrade().map(|server| server.node.executors().clone()).unwrap_or_default()
     }
 
     fn gone(&self, hello: &Hello) {

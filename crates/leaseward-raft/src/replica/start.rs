@@ -15,6 +15,7 @@ use crate::consensus::peer_acks::PeerTracker;
 use crate::consensus::proposer::Batcher;
 use crate::consensus::sessions::Sessions;
 use crate::net::connector::Connector;
+use crate::net::internal::Executors;
 use crate::net::listener;
 use crate::net::transport::{Listener, Transport};
 use crate::replica::blobs::Content;
@@ -106,8 +107,9 @@ impl Replica {
 
             let peer_acks = Arc::new(PeerTracker::open(data.path(), identity.cluster));
             let (digests, diverged) = (opened.machine.digests(), Divergence::recorded(data.path()));
-            let node =
-                Arc::new(LocalNode::new(settings, identity, instance, connector, options.database, writer, data));
+            let consensus = options.consensus_runtime.filter(|_| options.database.is_none());
+            let network = (connector, consensus.map(Executors::new).unwrap_or_default());
+            let node = Arc::new(LocalNode::new(settings, identity, instance, network, options.database, writer, data));
             let view = Arc::new(NodeView::new(node.clone(), &opened, published, peer_acks));
             let content = Arc::new(Content::default());
             let health = Arc::new(Health::new(node.clone(), view.clone(), content.clone(), digests, diverged));
@@ -238,7 +240,7 @@ async fn start_core(
     };
     let time = ClusterTime::new(view.published());
     node.spawn(time.clone().follow(leadership.clone()));
-    let batcher = Batcher::start(log.clone(), time.clone());
+    let batcher = node.executors().consensus.enter(|| Batcher::start(log.clone(), time.clone()));
     // The loops get weak references, so that the node ends with its last handle.
     let internal = Replica { parts: Arc::clone(&parts) }.internal();
     let sessions =

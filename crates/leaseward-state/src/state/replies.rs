@@ -63,6 +63,12 @@ pub(super) fn kept_until(state: &State, is_named: bool, reply: &Reply) -> Cluste
     ClusterMillis(state.elapsed.0.saturating_add(kept))
 }
 
+/// Returns whether an entry with this cluster time would remove more than `count` stored replies.
+#[must_use]
+pub fn expires_more_replies(state: &State, now: ClusterMillis, count: usize) -> bool {
+    state.replies.by_expiry.keys().take_while(|(until, _)| *until <= now).nth(count).is_some()
+}
+
 stored!(Replies: all; by_expiry, by_age);
 
 impl Capability for Replies {

@@ -86,7 +86,7 @@ impl PeerServer {
             }
         };
         self.view.leader_contact().vote(&vote);
-        // openraft 0.9 commits nothing while its own log waits for the disk.
+        // A leader commits only what its own disk has (`log_sync.rs`).
         self.view.peer_acks().learn(committed.map(|at| (vote.node, at.index)).as_slice());
         // Recorded before the write: a slow local disk says nothing about the leader.
         if vote.committed && core.log.promise().allows(&vote) {

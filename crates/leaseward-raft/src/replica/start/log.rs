@@ -15,10 +15,12 @@ use crate::consensus::confirm::{Confirmer, Rounds};
 use crate::consensus::election::{self, Elections};
 use crate::consensus::leader_contact::Ballots;
 use crate::consensus::leader_ready;
-use crate::consensus::network::{CoreMetrics, Network};
+use crate::consensus::network::Network;
+use crate::consensus::network::commit_notice::Readers;
 use crate::consensus::outgoing_snapshots::Outgoing;
 use crate::database::{DatabaseLog, Node};
 use crate::limits::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, DISK_WAIT_MIN, FRAME_BYTES_MAX};
+use crate::net::internal::Executors;
 use crate::replica::health::Health;
 use crate::replica::housekeeping;
 use crate::replica::local::LocalNode;
@@ -96,15 +98,20 @@ impl LogStarter<'_> {
             Ok(config) => Arc::new(Config { election_timeout_min: 1, election_timeout_max: 2, ..config }),
             Err(error) => return Err(format!("invalid openraft configuration: {error}")),
         };
-        let metrics = CoreMetrics::default();
+        let (metrics, readers) = (log.sync().core_metrics(), Readers::default());
+        let Executors { consensus, general } = self.node.executors();
         let network = Network {
             links: self.node.links().clone(),
             ballots: self.ballots.clone(),
             outgoing: self.outgoing.clone(),
             promise: log.promise(),
             metrics: Arc::clone(&metrics),
+            sync: log.sync().clone(),
+            readers: readers.clone(),
+            general: general.clone(),
         };
-        let raft = match Raft::new(self.node.id(), config, network, log.clone(), machine).await {
+        let raft = match consensus.run(Box::pin(Raft::new(self.node.id(), config, network, log.clone(), machine))).await
+        {
             Ok(raft) => raft,
             Err(error) => return Err(format!("cannot start the consensus core: {error}")),
         };
@@ -118,14 +125,14 @@ impl LogStarter<'_> {
                 Err(error) => return Err(format!("cannot bootstrap the cluster: {error}")),
             }
         }
-        let confirmer = Confirmer::start(Rounds {
+        let rounds = Rounds {
             node: self.node.id(),
             raft: raft.clone(),
             log: log.clone(),
             patience: self.node.settings().timing.election_max.max(DISK_WAIT_MIN),
             links: self.node.links().clone(),
             memory: Arc::clone(self.view.peer_acks()),
-        });
+        };
         let elections = Elections {
             node: self.node.id(),
             raft: raft.clone(),
@@ -135,9 +142,12 @@ impl LogStarter<'_> {
             timing: self.node.settings().timing,
             started: Instant::now(),
         };
-        self.node.spawn(leader_ready::follow(raft.clone(), reign));
-        self.health.spawn_until_halted(elections.clone().run());
+        let confirmer = consensus.enter(|| {
+            self.node.spawn(leader_ready::follow(raft.clone(), reign));
+            self.health.spawn_until_halted(elections.clone().run());
+            Confirmer::start(rounds)
+        });
         self.node.spawn(housekeeping::watchdog(raft.clone(), self.node.settings().fatal.clone()));
-        Ok((Log::Raft(Arc::new(RaftLog { raft, log, elections })), confirmer))
+        Ok((Log::Raft(Arc::new(RaftLog { raft, log, elections, readers })), confirmer))
     }
 }
