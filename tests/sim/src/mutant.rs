@@ -8,7 +8,7 @@ use leaseward_state::internal::SafetyRule;
 pub enum Mutant {
     /// One of the rules of leases, reads, retries, deposed leaders, changes of voters, old disks and upgrades, in the code that ships.
     Lease(Rule),
-    /// A rule of timers, services, placement, groups, access tokens, keys or restores, in the code that ships.
+    /// A rule of the write path, timers, services, placement, groups, access tokens, keys or restores, in the code that ships.
     Capability(SafetyRule),
     /// R7: what a lease guards refuses a smaller token. In the model of a receiver.
     Receiver,
@@ -123,6 +123,10 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("key-restore-leases", Mutant::Capability(SafetyRule::KeyRestoreLeases)),
     ("key-restore-revision", Mutant::Capability(SafetyRule::KeyRestoreRevision)),
     ("notify-retry", Mutant::Capability(SafetyRule::NotifyRetry)),
+    ("leader-sync", Mutant::Capability(SafetyRule::LeaderSync)),
+    ("sole-voter-sync", Mutant::Capability(SafetyRule::SoleVoterSync)),
+    ("stalled-silence", Mutant::Capability(SafetyRule::StalledSilence)),
+    ("commit-notice", Mutant::Capability(SafetyRule::CommitNotice)),
     ("sync", Mutant::Sync),
     ("sync-tree", Mutant::Tree),
     ("sync-newest", Mutant::Newest),

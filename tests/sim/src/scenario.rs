@@ -12,6 +12,7 @@ mod notifications;
 mod replicas;
 mod tolerated;
 mod voters;
+mod write_path;
 
 use std::time::Duration;
 

@@ -7,7 +7,7 @@ use leaseward_raft::rules::Rule;
 use leaseward_state::Command;
 
 use super::disks::{behind, lights_out, members_die, old_disk, slow_disks};
-use super::divergence::{corrupt_entry, forked_log, voters_only, wrong_state};
+use super::divergence::{forked_log, voters_only, wrong_state};
 use super::elections::killed_leader;
 use super::voters::{dies_after_restart, dies_in_change};
 use super::{Cast, Scenario, broken_clocks, capabilities, chaos, everybody, machines, rivals, upgrade};
@@ -104,12 +104,11 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "behind", cast: publishers, play: behind, notices: &[Mutant::Lease(Rule::View)] },
     Scenario { name: "members-die", cast: publishers, play: members_die, notices: &[Mutant::Tree] },
     Scenario { name: "old-disk", cast: everybody, play: old_disk, notices: &[Mutant::Lease(Rule::Recall)] },
-    Scenario {
-        name: "corrupt-entry",
-        cast: voters_only,
-        play: corrupt_entry,
-        notices: &[Mutant::Lease(Rule::Checksum)],
-    },
+    super::write_path::UNSYNCED_LEADER,
+    super::write_path::UNSYNCED_SOLE_VOTER,
+    super::write_path::STALLED_WRITE,
+    super::write_path::BURSTS,
+    super::divergence::CORRUPT_ENTRY,
     Scenario { name: "forked-log", cast: voters_only, play: forked_log, notices: &[Mutant::Lease(Rule::Committed)] },
     Scenario { name: "wrong-state", cast: voters_only, play: wrong_state, notices: &[Mutant::Lease(Rule::Digest)] },
     Scenario { name: "killed-leader", cast: voters_only, play: killed_leader, notices: &[] },

@@ -1,20 +1,29 @@
 //! Scenarios in which a replica could come to differ from the others without notice.
 
+use leaseward_raft::rules::Rule;
 use leaseward_raft::storage::store::StateStore;
 use leaseward_state::Command;
 use leaseward_state::record::Record;
 
 use super::aimed::{lead, leader};
-use super::{Cast, rivals};
+use super::{Cast, Scenario, rivals};
 use crate::clocks::SECOND;
+use crate::mutant::Mutant;
 use crate::stage::{Errand, Stage};
+
+pub(super) const CORRUPT_ENTRY: Scenario = Scenario {
+    name: "corrupt-entry",
+    cast: voters_only,
+    play: corrupt_entry,
+    notices: &[Mutant::Lease(Rule::Checksum)],
+};
 
 /// No clients: the log stays short, and no client observes the write that `forked_log` loses.
 pub(super) fn voters_only() -> Cast {
     Cast { clients: 0, leases: 0, ..rivals() }
 }
 
-fn has(stage: &Stage, id: usize, name: &str) -> bool {
+pub(super) fn has(stage: &Stage, id: usize, name: &str) -> bool {
     stage.replica(id).is_some_and(|replica| {
         replica.published().borrow().state.sessions().any(|(_, session)| session.owner.name() == name)
     })
@@ -35,7 +44,7 @@ fn replace(stage: &mut Stage, id: usize) {
 }
 
 /// A bit flips in an entry that the leader has to read back from disk for a follower.
-pub(super) fn corrupt_entry(stage: &mut Stage) {
+fn corrupt_entry(stage: &mut Stage) {
     stage.crash(2, false);
     write(stage, "HOLDER-AAAA", [0, 1]);
     // A restart empties the cache of entries.

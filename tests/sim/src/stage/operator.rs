@@ -27,6 +27,8 @@ pub enum Errand {
     Ask(RpcRequest),
     /// A command, asked of one voter, once. What it answers is counted.
     WriteAt(usize, Command),
+    /// Sends a command to one voter this many times, once per millisecond.
+    Burst(usize, Command, usize),
     /// Ask this voter what a set is now.
     ReadAt(usize),
 }
@@ -42,6 +44,12 @@ pub(super) fn operator(voters: Vec<String>, errands: Arc<Mutex<VecDeque<Errand>>
                     Some(Errand::Write(command)) => drop(client.write(command).await),
                     Some(Errand::WriteAt(voter, command)) => {
                         drop(tokio::spawn(write_at(voter, command, judge.clone())));
+                    }
+                    Some(Errand::Burst(voter, command, count)) => {
+                        for _ in 0..count {
+                            tokio::spawn(write_at(voter, command.clone(), judge.clone()));
+                            sleep(Duration::from_millis(1)).await;
+                        }
                     }
                     Some(Errand::ReadAt(voter)) => drop(tokio::spawn(read_at(voter, judge.clone()))),
                     Some(Errand::Ask(ask)) => drop(client.ask(&ask, Duration::from_secs(5)).await),
