@@ -28,7 +28,7 @@ async fn all_are_connected(lab: &Lab) {
 /// remembers neither what it knew nor that the old copy is dead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_orders_start_nothing_again() {
-    let Some(mut story) = Story::planned(Plan { relayed: true, ..Plan::default() }).await else { return };
+    let Some(mut story) = Story::unhurried(Plan { relayed: true, ..Plan::default() }).await else { return };
     story.apply(&["--ignore-term", "--daemon"], CANDIDATES);
     let old = story.next_life(0).await;
     assert_eq!(story.machine().await, 0, "the one behind the relays");
