@@ -1,67 +1,59 @@
-//! `cargo xtask fuzz [--for SECONDS] [TARGET…]`: runs libFuzzer on each target of `tests/fuzzing`.
+//! `cargo xtask fuzz [--for SECONDS] [TARGET…]`: runs cargo-fuzz on the targets of `tests/fuzzing`.
 //!
-//! It needs a nightly compiler and cargo-fuzz. Failing inputs go to `tests/fuzzing/corpus/TARGET/`, where the gate
-//! replays them. The working corpus stays out of the repository.
+//! Failing inputs go to `tests/fuzzing/corpus/TARGET/`, where the gate replays them. The working corpus stays in
+//! `target/fuzz`.
 
 use std::fs;
-use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
-/// The default duration for each target.
-const SECONDS: &str = "60";
+use crate::{cargo_command, root, target};
 
-/// Using more memory than this for a few kilobytes of input is a bug.
-const MEMORY_MAX: &str = "-rss_limit_mb=1024";
+/// Using more memory or time than this for a few kilobytes of input is a bug. A slow input is no finding.
+const LIMITS: [&str; 3] = ["-rss_limit_mb=1024", "-timeout=60", "-report_slow_units=60"];
 
-/// Runs the targets in sequence, and returns whether all passed.
-pub(crate) fn run(root: &Path, arguments: impl Iterator<Item = String>) -> bool {
-    let dir = root.join("tests/fuzzing");
-    let (mut seconds, mut wanted) = (SECONDS.to_owned(), Vec::new());
-    let mut arguments = arguments;
+/// Runs the targets in sequence, and returns the problems.
+pub(crate) fn run(mut arguments: impl Iterator<Item = String>) -> Vec<String> {
+    let (mut seconds, mut names) = (Some(60), Vec::new());
     while let Some(argument) = arguments.next() {
         match argument.as_str() {
-            "--for" => seconds = arguments.next().unwrap_or_default(),
-            _ => wanted.push(argument),
+            "--for" => seconds = arguments.next().and_then(|text| text.parse::<u64>().ok()),
+            _ => names.push(argument),
         }
     }
-    if seconds.parse::<u64>().is_err() {
-        eprintln!("cargo xtask fuzz [--for SECONDS] [TARGET…]");
-        return false;
+    let Some(seconds @ 1..) = seconds else {
+        return vec!["usage: cargo xtask fuzz [--for SECONDS] [TARGET…]".into()];
+    };
+    let listed = match cargo_fuzz().env_remove("LEASEWARD_FUZZ_TARGET").stderr(Stdio::inherit()).output() {
+        Ok(output) if output.status.success() => String::from_utf8_lossy(&output.stdout).into_owned(),
+        _ => return vec!["the build failed; it needs g++ and `cargo install --locked cargo-fuzz`".into()],
+    };
+    let all: Vec<_> = listed.lines().map(str::to_owned).collect();
+    if let Some(unknown) = names.iter().find(|name| !all.contains(name)) {
+        return vec![format!("unknown target {unknown}; the targets are: {}", all.join(" "))];
     }
-    if wanted.is_empty() {
-        wanted = names_in(&dir.join("corpus"));
-    }
-    let mut held = true;
-    for target in &wanted {
-        println!("== fuzz {target}: {seconds} s");
-        held &= one(&dir, target, &seconds);
-    }
-    held
+    if names.is_empty() { all } else { names }.iter().filter_map(|name| fuzz(name, seconds).err()).collect()
 }
 
-fn one(dir: &Path, target: &str, seconds: &str) -> bool {
-    let (corpus, learned) = (dir.join("corpus").join(target), dir.join("libfuzzer/target/learned").join(target));
-    if let Err(error) = fs::create_dir_all(&learned) {
-        eprintln!("make {}: {error}", learned.display());
-        return false;
+fn fuzz(name: &str, seconds: u64) -> Result<(), String> {
+    println!("== fuzz {name}: {seconds} s");
+    let (working, findings) = (target().join("fuzz/corpus").join(name), root().join("tests/fuzzing/corpus").join(name));
+    for dir in [&working, &findings] {
+        fs::create_dir_all(dir).map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
     }
-    let mut seeds = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".into()));
-    seeds.args(["run", "--quiet", "--locked", "-p", "leaseward-fuzz", "--bin", "seeds", "--", target]).arg(&learned);
-    if !seeds.current_dir(dir).status().is_ok_and(|status| status.success()) {
-        return false;
+    let mut command = cargo_fuzz();
+    command.env("LEASEWARD_FUZZ_TARGET", name).env("LEASEWARD_FUZZ_SEEDS", &working);
+    command.args([&working, &findings]).arg("--").arg(format!("-max_total_time={seconds}")).args(LIMITS);
+    command.arg(format!("-artifact_prefix={}/", findings.display()));
+    match command.status() {
+        Ok(status) if status.success() => Ok(()),
+        _ => Err(format!("{name} failed; its input is in {}", findings.display())),
     }
-    let mut command = Command::new("cargo");
-    // This directory's toolchain would win over the argument.
-    command.env_remove("RUSTUP_TOOLCHAIN").env("LEASEWARD_FUZZ_TARGET", target).current_dir(dir);
-    command.args(["+nightly", "fuzz", "run", "--fuzz-dir"]).arg(dir.join("libfuzzer")).arg("target");
-    command.args([&learned, &corpus]).arg("--").arg(format!("-max_total_time={seconds}")).arg(MEMORY_MAX);
-    command.arg(format!("-artifact_prefix={}/", corpus.display()));
-    command.status().is_ok_and(|status| status.success())
 }
 
-fn names_in(dir: &Path) -> Vec<String> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut names: Vec<_> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
-    names.sort();
-    names
+/// The parsers are safe Rust, so they need no sanitizer, and therefore no nightly compiler.
+fn cargo_fuzz() -> Command {
+    let mut command = cargo_command(&["fuzz", "run", "--sanitizer=none", "--codegen-units=16"], &[]);
+    command.arg("--fuzz-dir").arg(root().join("tests/fuzzing/libfuzzer"));
+    command.arg("--target-dir").arg(target().join("fuzz")).arg("target");
+    command
 }

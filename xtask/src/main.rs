@@ -50,7 +50,7 @@ fn main() -> ExitCode {
         "bench" => bench::run(&std::env::args().skip(2).collect::<Vec<_>>()),
         "chaos" => chaos::chaos(&std::env::args().skip(2).collect::<Vec<_>>()),
         "upgrade" => upgrade::run(),
-        "fuzz" => fuzz::run(&root(), std::env::args().skip(2)),
+        "fuzz" => report("fuzz", &fuzz::run(std::env::args().skip(2))),
         "sim" => sim::run(&std::env::args().skip(2).collect::<Vec<_>>()),
         "client-only" => step("client-only", client_only::check),
         "surface" => report("surface", &surface::update(&root())),
