@@ -1,79 +1,75 @@
-//! Tests how `.ci/slow` reports failed and skipped steps, with a fake `cargo`.
+//! Tests how `.ci/slow` reports failed and skipped steps, with fakes for the programs that it runs.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::path::Path;
+use std::process::Command;
 
-/// Fails where the chaos is that overlaps, and has no compiler of another channel. What is left out it says as our tests do: libtest puts the
-/// test's name before it if it runs one at a time.
-const CARGO: &str = "#!/bin/sh
-case \"$*\" in
-    *--peer*) echo 'left out: etcd 3.5.16 never had two holders' ;;
-    *--for\\ 10m*--overlap*) echo 'anomalies: exclusive 1'; exit 1 ;;
-    *--exceed*) echo '\"failure\":\"the server on h1 stopped\"'; exit 1 ;;
-    +nightly*) exit 1 ;;
-    *'xtask sim'*) echo \"$*\" ;;
-    *power_cut*) echo 'LEFT OUT: a file system of its own needs root' ;;
-    *'--test it crash'*) echo 'test crash::no_acknowledged_write_is_lost ... left out: needs root' ;;
+const FAKE: &str = r#"#!/bin/sh
+case "$0 $*" in
+    *--for\ 10m\ --overlap\ 2) echo 'anomalies: exclusive 1'; exit 1 ;;
+    *--for\ 10m*) echo 'left out: upgrade needs --previous BINARY' ;;
+    *--exceed*) echo '"failure":"the server on h1 stopped"'; exit 1 ;;
+    *'xtask sim'*) echo "$*" ;;
+    *--no-fail-fast | *'xtask upgrade') echo "left out: it needs the baseline's binary" ;;
+    tests/vm/nfs*) echo 'left out: the guest needs root' ;;
+    *crash::*) echo 'test crash::no_acknowledged_write_is_lost ... left out: needs root' ;;
 esac
-";
+"#;
 
-fn said_of(dir: &Path, step: &str) -> String {
-    fs::read_to_string(dir.join("said").join(format!("{step}.log"))).expect("it was run")
-}
+const FAKED: [&str; 9] = [
+    "apt-get",
+    "cargo",
+    "cargo-fuzz",
+    "tests/ansible/run",
+    "tests/clients/etcd-upstream",
+    "tests/install",
+    "tests/vm/nfs",
+    "tests/vm/run",
+    "tests/vm/systemd",
+];
 
-fn slow(dir: &Path, steps: &[&str]) -> Output {
-    // A copy, so that it finds the fake scripts.
-    let script = dir.join(".ci/slow");
-    fs::copy(PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../.ci/slow"), &script).expect("copied");
+/// Returns the exit code and the summary's lines, without their durations.
+fn slow(dir: &Path, steps: &[&str]) -> (i32, Vec<String>) {
     let mut command = Command::new("bash");
-    command.arg(script).args(steps).env("LEASEWARD_SLOW_OUT", dir.join("said")).env("LEASEWARD_SEED", "7");
-    command.env("PATH", format!("{}:/usr/bin:/bin", dir.display())).output().expect("bash is there")
+    command.arg(dir.join(".ci/slow")).args(steps).env_clear().env("LEASEWARD_SEED", "7");
+    let output = command.env("PATH", format!("{}:/usr/bin:/bin", dir.display())).output().expect("bash runs");
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let lines =
+        stdout.lines().skip_while(|line| *line != "== seed 7").skip(1).filter_map(|line| line.split(',').next());
+    let summary = lines.map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+    (output.status.code().expect("an exit code"), summary)
 }
 
 #[test]
-fn a_failure_does_not_end_the_slow_lane_and_what_was_left_out_is_said() {
+fn only_a_step_that_ran_in_full_passes() {
     let dir = std::env::temp_dir().join(format!("leaseward-slow-{}", std::process::id()));
-    for inner in [".ci", "tests/ansible", "tests/clients", "tests/vm"] {
-        fs::create_dir_all(dir.join(inner)).expect("a directory");
+    let real = [(".ci/slow", include_str!("../../.ci/slow")), ("tests/compat/BASELINES", "6acb461")];
+    for (name, text) in FAKED.map(|name| (name, FAKE)).into_iter().chain(real) {
+        let path = dir.join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(&path, text).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
     }
-    // With an etcd nobody installs one.
-    for name in [
-        "cargo",
-        "rustup",
-        "etcd",
-        "tests/ansible/run",
-        "tests/clients/etcd-upstream",
-        "tests/install",
-        "tests/vm/systemd",
-        "tests/vm/nfs",
-    ] {
-        fs::write(dir.join(name), CARGO).expect("written");
-        fs::set_permissions(dir.join(name), fs::Permissions::from_mode(0o755)).expect("our own");
-    }
-    let output = slow(&dir, &[]);
-    assert!(said_of(&dir, "sim").contains("--from 700000"), "{}", said_of(&dir, "sim"));
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert_eq!(output.status.code(), Some(1), "{said}");
-    let (_, summary) = said.rsplit_once("== seed ").expect("a summary");
-    let begins = |word: &str| summary.lines().filter(|line| line.starts_with(word)).collect::<Vec<_>>();
-    assert!(
-        matches!(begins("FAILED")[..], [raft, postgres] if raft.contains("overlap") && postgres.contains("postgres")),
-        "{summary}"
-    );
-    let [peer, crash, cut, fuzz] = begins("LEFT OUT")[..] else { panic!("{summary}") };
-    assert!(peer.ends_with("peer: etcd 3.5.16 never had two holders"), "{peer}");
-    assert!(crash.ends_with("crash: needs root"), "{crash}");
-    assert!(cut.ends_with("power-cut: a file system of its own needs root"), "{cut}");
-    assert!(fuzz.contains("fuzz: all of it needs a nightly compiler"), "{fuzz}");
-    assert!(begins("held").iter().any(|line| line.contains("soak")), "the last one was not run: {summary}");
-    let is_whole = |step: &str| {
-        begins("held").iter().any(|line| line.contains(step) && !line.contains("but for what was left out"))
-    };
-    assert_eq!(["chaos", "power-cut", "fuzz"].map(is_whole), [true, false, false], "{summary}");
 
-    assert_eq!(slow(&dir, &["chaos", "crash"]).status.code(), Some(0), "these hold");
-    assert_eq!(slow(&dir, &["caos"]).status.code(), Some(2), "nobody knows this step");
+    let (code, mut summary) = slow(&dir, &[]);
+    assert_eq!((code, summary.last().unwrap().as_str()), (1, "passed soak"), "a failure must not end the run");
+    summary.retain(|line| !line.starts_with("passed"));
+    let expected = [
+        "FAILED overlap",
+        "INCOMPLETE upgrade",
+        "left out: it needs the baseline's binary",
+        "INCOMPLETE nfs",
+        "left out: the guest needs root",
+        "INCOMPLETE crash",
+        "left out: needs root",
+    ];
+    assert_eq!(summary, expected);
+    assert!(fs::read_to_string(dir.join("target/slow/sim.log")).unwrap().contains("--from 700000"));
+
+    assert_eq!(slow(&dir, &["chaos", "repeats"]).0, 0, "other steps cover what these skip");
+    assert_eq!(slow(&dir, &["nfs", "chaos"]).0, 3);
+    assert_eq!(slow(&dir, &["nfs", "overlap"]).0, 1);
+    assert_eq!(slow(&dir, &["chaos", "caos"]), (2, Vec::new()));
     fs::remove_dir_all(&dir).ok();
 }
