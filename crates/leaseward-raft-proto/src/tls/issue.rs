@@ -181,7 +181,12 @@ impl Signer {
                 Tag::Ia5String => DnValue::Ia5String(text.try_into()?),
                 _ => text.into(),
             };
-            name.push(DnType::from_oid(&attribute.attr_type().iter().into_iter().flatten().collect::<Vec<_>>()), value);
+            let oid: Vec<u64> = attribute.attr_type().iter().into_iter().flatten().collect();
+            // The DER writer panics on any other OID.
+            if !matches!(oid[..], [0..=2, 0..40, ..]) {
+                return Err(TlsError::unusable("the CA's subject has an attribute with an unsupported OID"));
+            }
+            name.push(DnType::from_oid(&oid), value);
         }
         let mut params = ca_params(name);
         for extension in parsed.extensions() {

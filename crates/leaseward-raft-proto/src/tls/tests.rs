@@ -99,3 +99,14 @@ async fn damaged_files_and_older_policies_change_nothing() {
     assert_eq!(tls.mode(), Some(TlsMode::Require));
     assert_eq!(handshake(&ClientTls::pinned(ca.authority().id), &tls).await, Ok(None));
 }
+
+#[test]
+fn ca_with_an_unsupported_subject_oid_is_refused() {
+    let ca = Signer::generate().unwrap();
+    let mut der = ca.authority().certificate.clone();
+    // Replaces the subject's 2.5.4.3 (CN) with 2.999.3.
+    let at = der.windows(5).rposition(|bytes| bytes == [6, 3, 0x55, 4, 3]).unwrap();
+    der[at + 2..at + 4].copy_from_slice(&[0x88, 0x37]);
+    let imported = Signer::import(to_pem([&der]).as_bytes(), ca.key.to_pem().as_bytes());
+    assert!(imported.is_err_and(|error| error.why.contains("unsupported OID")));
+}
