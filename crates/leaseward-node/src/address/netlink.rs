@@ -117,7 +117,7 @@ fn verdict(answer: &[u8]) -> io::Result<()> {
     let errno = answer.get(HEADER..HEADER + 4).and_then(|bytes| bytes.try_into().ok()).map(i32::from_ne_bytes);
     match (kind.map(i32::from), errno) {
         (Some(libc::NLMSG_ERROR), Some(0)) => Ok(()),
-        (Some(libc::NLMSG_ERROR), Some(errno)) => Err(Errno::from_raw(-errno).into()),
+        (Some(libc::NLMSG_ERROR), Some(errno)) => Err(Errno::from_raw(errno.saturating_neg()).into()),
         _ => Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected netlink response")),
     }
 }
@@ -148,5 +148,6 @@ mod tests {
         assert!(verdict(&answer(0)).is_ok());
         assert_eq!(verdict(&answer(-libc::EEXIST)).unwrap_err().raw_os_error(), Some(libc::EEXIST));
         assert!(verdict(&[]).is_err());
+        assert!(verdict(&answer(i32::MIN)).is_err());
     }
 }
