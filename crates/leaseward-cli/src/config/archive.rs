@@ -307,7 +307,7 @@ fn write_out(tar: impl Read, to: &Path) -> io::Result<()> {
 fn validate(tar: impl Read, ignore: &Patterns, seen: &mut Vec<EntryMetadata>) -> io::Result<Result<(), Diagnostic>> {
     let mut archive = tar::Archive::new(tar);
     // The entries so far, except directories.
-    let mut files = BTreeSet::new();
+    let mut files = BTreeSet::<String>::new();
     let mut refused = Vec::new();
     for entry in archive.entries()? {
         let entry = entry?;
@@ -350,6 +350,12 @@ fn validate(tar: impl Read, ignore: &Patterns, seen: &mut Vec<EntryMetadata>) ->
             continue;
         }
         if !is_directory(&entry) {
+            // An ignored pipe is not unpacked, so no directory would keep a link from taking its parent's place.
+            let below = format!("{place}/");
+            if files.range(below.clone()..).next().is_some_and(|file| file.starts_with(&below)) {
+                refuse("it is a link or a file, but an earlier entry is below its path");
+                continue;
+            }
             files.insert(place);
         } else if files.contains(&place) {
             refuse("it is a directory, but an earlier entry with this path is a link or a file");

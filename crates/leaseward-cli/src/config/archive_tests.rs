@@ -222,3 +222,17 @@ fn entries_that_would_be_skipped_or_altered_are_refused() {
         assert!(why.contains(path) && why.contains("cannot be in a config set"), "{why}");
     }
 }
+
+#[test]
+fn link_cannot_replace_the_parent_of_an_ignored_pipe() {
+    let mut archive = tar::Builder::new(Vec::new());
+    let mut header = tar::Header::new_gnu();
+    header.set_size(0);
+    header.set_entry_type(tar::EntryType::Fifo);
+    archive.append_data(&mut header, "run/app.pipe", io::empty()).unwrap();
+    header.set_entry_type(tar::EntryType::Symlink);
+    archive.append_link(&mut header, "run", "../outside").unwrap();
+    let (tar, ignore) = (archive.into_inner().unwrap(), Patterns::new(&["run/app.pipe".to_owned()]).unwrap());
+    let why = super::validate(tar.as_slice(), &ignore, &mut Vec::new()).unwrap().unwrap_err().to_string();
+    assert!(why.contains("an earlier entry is below its path"), "{why}");
+}
