@@ -8,7 +8,7 @@
 //! 5. `upload.rs` sends the content that the cluster lacks, and commits the version.
 //! 6. `output.rs` formats the version, and `wait.rs` follows its rollout.
 
-mod archive;
+pub(crate) mod archive;
 mod checks;
 pub(crate) mod commands;
 mod contents;
@@ -18,10 +18,10 @@ mod files;
 mod links;
 mod local_files;
 mod monitor;
-mod multi_publish;
+pub(crate) mod multi_publish;
 mod output;
 mod plan;
-mod policy;
+pub(crate) mod policy;
 mod prepare;
 mod publish;
 mod query;

@@ -6,7 +6,7 @@
 //! 3. `import.rs`, which sends them to the cluster, and checks that etcd has not changed.
 
 pub(crate) mod commands;
-mod gateway;
+pub(crate) mod gateway;
 mod import;
 mod output;
 mod source;

@@ -56,6 +56,9 @@ use crate::session::Session;
 /// Unstable items for the binary and the fuzz targets.
 #[doc(hidden)]
 pub mod internal {
+    #[cfg(feature = "fuzzing")]
+    pub mod fuzzing;
+
     /// Runs the command line of this process.
     #[must_use]
     pub fn main() -> std::process::ExitCode {

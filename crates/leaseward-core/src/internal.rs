@@ -1,5 +1,8 @@
 //! Unstable: items that only Leaseward's other crates and its simulation need. They may change in any release.
 
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
+
 pub use crate::authorities::{Authorities, certificate_expiries, expiring_certificates};
 use crate::client::Client;
 use crate::cluster::{self, Cluster};

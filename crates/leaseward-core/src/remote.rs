@@ -10,10 +10,10 @@
 
 pub mod control;
 pub mod far;
-mod frame;
+pub(crate) mod frame;
 mod mux;
 pub mod near;
-mod sentinel;
+pub(crate) mod sentinel;
 pub mod ssh;
 
 pub use leaseward_state::machine::MANAGER_LABEL;

@@ -164,7 +164,7 @@ fn challenge(fault: Fault) -> Response {
 
 /// Refuses what a browser sends for a page that did not come from here. While there is no token, a browser inside the network would
 /// otherwise do for any page what its user may do.
-fn of_no_other_page(headers: &HeaderMap) -> Result<(), Fault> {
+pub(crate) fn of_no_other_page(headers: &HeaderMap) -> Result<(), Fault> {
     let said = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let refused = |page: &str| {
         let detail =
@@ -245,7 +245,7 @@ pub(crate) fn need(method: &Method, path: &str) -> Option<Permission> {
     })
 }
 
-fn bearer(state: &ClusterState, headers: &HeaderMap, now: UnixMillis) -> Result<Caller, Fault> {
+pub(crate) fn bearer(state: &ClusterState, headers: &HeaderMap, now: UnixMillis) -> Result<Caller, Fault> {
     let unknown = |why: &str| Fault::from(problem::of(Code::Unauthenticated, why));
     let given = headers.get(header::AUTHORIZATION).ok_or_else(|| unknown("this cluster requires an access token"))?;
     let token = given.to_str().ok().and_then(|text| {

@@ -86,7 +86,7 @@ pub(crate) fn bytes(read: Result<Bytes, BytesRejection>) -> Result<Bytes, Fault>
     })
 }
 
-fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Fault> {
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Fault> {
     serde_json::from_slice(bytes).map_err(|error| {
         let code = if error.is_data() { Code::Invalid } else { Code::BadValue };
         suggest::problem(&error.to_string(), code).into()

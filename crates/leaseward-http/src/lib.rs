@@ -64,6 +64,9 @@ pub use view::{Remaining, lease, machine, session};
 /// Unstable types for the CLI. Unlike the released types of the same names in [`model`], these can gain fields.
 #[doc(hidden)]
 pub mod internal {
+    #[cfg(feature = "fuzzing")]
+    pub mod fuzzing;
+
     pub use leaseward_core::internal::check_zone;
 
     pub use crate::apply::model::{ApplyPlan, ApplyProgress, ApplySpecs, SpecChange};

@@ -91,11 +91,11 @@ pub(crate) fn page_limit(limit: Option<u32>) -> Result<usize, Fault> {
 }
 
 /// Opaque to clients: hexadecimal, so that it needs no escaping.
-fn seal(revision: Revision, key: &str) -> String {
+pub(crate) fn seal(revision: Revision, key: &str) -> String {
     format!("{revision}:{key}").bytes().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn unseal(page: &str) -> Option<(Revision, String)> {
+pub(crate) fn unseal(page: &str) -> Option<(Revision, String)> {
     if page.len() > 1024 || !page.is_ascii() || !page.len().is_multiple_of(2) {
         return None;
     }

@@ -1,5 +1,8 @@
 //! Unstable: items that only Leaseward's other crates need. They may change in any release.
 
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
+
 use crate::guarded::{Capture, GuardOrder, Guarded};
 pub use crate::os::disk::disk_faults;
 pub use crate::piped::run_piped;

@@ -46,4 +46,10 @@ pub use self::{
 pub mod internal {
     pub use super::chain::{CaValidity, authority_chain, lacks_root};
     pub use super::config::presented_chain;
+
+    /// Parses a machine's certificate from DER, without verifying it.
+    #[must_use]
+    pub fn parse_certificate(der: &[u8]) -> Option<super::Certificate> {
+        super::Certificate::parse(der).ok()
+    }
 }

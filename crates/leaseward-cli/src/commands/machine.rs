@@ -1,6 +1,6 @@
 //! `leaseward machine`: lists, checks, labels, cordons, drains and removes machines.
 
-mod label;
+pub(crate) mod label;
 
 use leaseward_http::internal::DrainMachine;
 use leaseward_http::model::{ConfirmDead, Cordon, Machine, MachineList};

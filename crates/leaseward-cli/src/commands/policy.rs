@@ -57,7 +57,7 @@ pub(crate) async fn run(session: &Session, command: PolicyCommand) -> Result<(),
 }
 
 /// Checks the range too, so that a bad value leaves the other keys unchanged.
-fn parse_max_ttl(text: &str) -> Result<Duration, Diagnostic> {
+pub(crate) fn parse_max_ttl(text: &str) -> Result<Duration, Diagnostic> {
     let ttl: Duration = text.parse().map_err(|error| Diagnostic::new(Code::BadValue, format!("`max_ttl`: {error}")))?;
     if !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl.millis()) {
         return Err(Diagnostic::new(Code::TtlOutOfRange, format!("`max_ttl` must be between 200ms and 1d, not {ttl}")));
@@ -78,7 +78,7 @@ fn show(session: &Session, policy: &Value) -> Result<(), Diagnostic> {
 }
 
 /// Sets one key, keeping the kind of value that it has.
-fn set(policy: &mut Value, pair: &str) -> Result<(), Diagnostic> {
+pub(crate) fn set(policy: &mut Value, pair: &str) -> Result<(), Diagnostic> {
     let bad = |what: String| Diagnostic::new(Code::BadValue, what).hint("leaseward policy get      list the keys");
     let (key, text) = pair.split_once('=').ok_or_else(|| bad(format!("`{pair}` is not KEY=VALUE")))?;
     let known = policy.get_mut(key).filter(|_| !matches!(key, "version" | "maintenance"));

@@ -5,6 +5,9 @@
 //! - Every entry is unpacked under the name that `tar` lists for it.
 //! - Attributes use the `SCHILY.xattr.*` format of GNU `tar --xattrs`. Only unprivileged (`user.`) ones are read.
 
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzzing;
+
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, Read, Write};

@@ -19,14 +19,14 @@ use crate::session::{Session, person};
 
 /// A directory that becomes the next version of a set.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Part {
+pub(crate) struct Part {
     pub(super) set: String,
     pub(super) from: PathBuf,
     pub(super) if_version: Option<u64>,
 }
 
 /// Reads `SET=DIR` or `SET@VERSION=DIR`.
-fn part(text: &str) -> Result<Part, Diagnostic> {
+pub(crate) fn part(text: &str) -> Result<Part, Diagnostic> {
     let bad = || Diagnostic::new(Code::BadValue, format!("invalid --also {text}: expected SET=DIR or SET@VERSION=DIR"));
     let (set, from) = text.split_once('=').filter(|(set, from)| !set.is_empty() && !from.is_empty()).ok_or_else(bad)?;
     let (set, if_version) = match set.split_once('@') {

@@ -109,7 +109,7 @@ fn skips_rollout(before: &SetPolicy, next: &SetPolicy) -> bool {
 }
 
 /// Sets `a.b=value`. A value that is not valid TOML is a string.
-fn assign(table: &mut toml::Table, pair: &str) -> Result<(), Diagnostic> {
+pub(crate) fn assign(table: &mut toml::Table, pair: &str) -> Result<(), Diagnostic> {
     let (key, text) = pair.split_once('=').ok_or_else(|| refused(format!("`{pair}` is not KEY=VALUE")))?;
     let value = format!("v = {text}")
         .parse::<toml::Table>()

@@ -137,7 +137,7 @@ impl Gateway {
 }
 
 /// Reads the first endpoint of a list in etcdctl's form. The error omits the text, which may hold a password.
-fn parse_url(from: &str) -> Result<Url, Diagnostic> {
+pub(crate) fn parse_url(from: &str) -> Result<Url, Diagnostic> {
     let first = from.split(',').next().unwrap_or_default().trim();
     let url = if first.contains("://") { Url::parse(first) } else { Url::parse(&format!("http://{first}")) };
     let is_plain = |url: &Url| matches!(url.scheme(), "http" | "https") && url.path() == "/" && url.query().is_none();

@@ -31,7 +31,7 @@ pub(crate) fn locate(text: &str, origin: impl Display, mut error: Diagnostic) ->
 
 /// Returns the settings if only `log.level` or entries of `cluster.join` are malformed. An upgrade must not stop an agent
 /// that ran with them.
-pub(super) fn tolerate(text: &str) -> Option<Settings> {
+pub(crate) fn tolerate(text: &str) -> Option<Settings> {
     let mut all: toml::Table = text.parse().ok()?;
     let mut take = |section: &str, key: &str| all.get_mut(section)?.as_table_mut()?.remove(key);
     let (level, join) = (take("log", "level"), take("cluster", "join"));

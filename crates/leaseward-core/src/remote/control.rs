@@ -12,7 +12,7 @@
 mod invoke;
 mod manage;
 mod memory;
-mod request;
+pub(crate) mod request;
 mod supervise;
 
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Reads config sets, their versions, files and member status, and removes sets.
 
 mod adopt;
-mod blobs;
+pub(crate) mod blobs;
 mod changes;
 mod inputs;
 mod patches;

@@ -106,7 +106,7 @@ async fn list(
 }
 
 /// Returns the revision and the first key of a page.
-fn parse_page(page: &str) -> Option<(i64, Vec<u8>)> {
+pub(crate) fn parse_page(page: &str) -> Option<(i64, Vec<u8>)> {
     let (revision, first) = page.split_once('.')?;
     Some((revision.parse().ok()?, BASE64_URL_SAFE_NO_PAD.decode(first).ok()?))
 }

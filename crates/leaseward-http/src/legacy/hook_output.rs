@@ -23,7 +23,7 @@ pub(crate) fn hide(response: Response) -> Response {
 }
 
 /// Ends each JSON string where a program's output begins.
-fn cut(mut json: &str) -> String {
+pub(crate) fn cut(mut json: &str) -> String {
     let mut kept = String::with_capacity(json.len());
     while let Some((before, output)) = json.split_once(OUTPUT_FOLLOWS) {
         kept.extend([before, "; its output needs the operator role"]);

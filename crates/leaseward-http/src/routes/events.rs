@@ -53,7 +53,7 @@ const KINDS: [&str; 9] = ["session", "lease", "machine", "server", "service", "t
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-struct EventParams {
+pub(crate) struct EventParams {
     /// Comma-separated: `session`, `lease`, `machine`, `server`, `service`, `timer`, `config`, `token`, `cluster`.
     #[serde(default)]
     kinds: Option<String>,
@@ -87,7 +87,7 @@ struct EventParams {
 
 /// Which events.
 #[derive(Debug, Clone, Default)]
-struct Filter {
+pub(crate) struct Filter {
     kinds: Vec<String>,
     prefix: String,
     since: Option<UnixMillis>,
@@ -95,7 +95,7 @@ struct Filter {
 }
 
 impl Filter {
-    fn of(params: &EventParams) -> Result<Self, Fault> {
+    pub(crate) fn of(params: &EventParams) -> Result<Self, Fault> {
         let kinds =
             params.kinds.as_deref().unwrap_or_default().split(',').map(str::trim).filter(|kind| !kind.is_empty());
         let kinds: Vec<String> = kinds.map(ToOwned::to_owned).collect();

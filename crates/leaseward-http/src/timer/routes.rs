@@ -179,7 +179,7 @@ struct StopParams {
 }
 
 /// The inverse of [`run_id`].
-fn occurrence(timer: &TimerName, id: &str) -> Result<Occurrence, Fault> {
+pub(crate) fn occurrence(timer: &TimerName, id: &str) -> Result<Occurrence, Fault> {
     let parse = |rest: &str| match rest.strip_prefix("manual-") {
         Some(request) => Some(Occurrence::Manual(Revision(request.parse().ok()?))),
         None => Some(Occurrence::Scheduled(serde_json::from_value::<Time>(rest.into()).ok()?.into())),

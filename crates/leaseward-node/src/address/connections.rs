@@ -26,7 +26,7 @@ pub fn connections(ip: IpAddr) -> io::Result<Vec<Connection>> {
     Ok(found)
 }
 
-fn parse(line: &str) -> Option<Connection> {
+pub(crate) fn parse(line: &str) -> Option<Connection> {
     const ESTABLISHED: &str = "01";
     let mut fields = line.split_ascii_whitespace().skip(1);
     let (local, peer) = (fields.next()?, fields.next()?);

@@ -52,20 +52,20 @@ pub(super) fn query(own: Mac, source: IpAddr, ip: IpAddr) -> Option<Vec<u8>> {
 }
 
 /// Returns the sender of an ARP frame.
-pub(super) fn arp_claim(frame: &[u8]) -> Option<(IpAddr, Mac)> {
+pub(crate) fn arp_claim(frame: &[u8]) -> Option<(IpAddr, Mac)> {
     let ip: [u8; 4] = frame.get(28..32)?.try_into().ok()?;
     Some((ip.into(), arp_sender(frame, ip.into())?))
 }
 
 /// Returns the target of an ICMPv6 message that is a neighbour advertisement with a hardware address.
-pub(super) fn advertised_claim(message: &[u8]) -> Option<(IpAddr, Mac)> {
+pub(crate) fn advertised_claim(message: &[u8]) -> Option<(IpAddr, Mac)> {
     let ip: [u8; 16] = message.get(8..NEIGHBOUR)?.try_into().ok()?;
     let is_one = message[0] == ADVERTISEMENT && message.get(NEIGHBOUR..NEIGHBOUR + 2)? == [TARGET_LINK_ADDRESS, 1];
     is_one.then_some((ip.into(), mac_at(message, NEIGHBOUR + 2)?))
 }
 
 /// Returns the frames that tell everybody that `own` has `ip` now.
-pub(super) fn announcements(own: Mac, ip: IpAddr) -> Vec<Vec<u8>> {
+pub(crate) fn announcements(own: Mac, ip: IpAddr) -> Vec<Vec<u8>> {
     match ip {
         // Both forms, since some only heed one. Linux takes a reply as gratuitous only if its target is its sender.
         IpAddr::V4(ip) => vec![arp(own, 1, ip, NOBODY, ip), arp(own, 2, ip, own, ip)],
@@ -74,7 +74,7 @@ pub(super) fn announcements(own: Mac, ip: IpAddr) -> Vec<Vec<u8>> {
 }
 
 /// Returns who says in this frame that it has `ip`, if anybody.
-pub(super) fn holder(frame: &[u8], ip: IpAddr) -> Option<Mac> {
+pub(crate) fn holder(frame: &[u8], ip: IpAddr) -> Option<Mac> {
     match ip {
         IpAddr::V4(ip) => arp_sender(frame, ip),
         IpAddr::V6(ip) => advertiser(frame, ip),

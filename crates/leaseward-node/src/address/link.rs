@@ -146,7 +146,7 @@ impl Links {
 
 /// A subnet and the interface that leads to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Subnet {
+pub(crate) struct Subnet {
     network: IpAddr,
     prefix: u8,
     interface: String,
@@ -154,7 +154,7 @@ pub(super) struct Subnet {
 
 impl Subnet {
     /// Reads `10.0.0.0/24`.
-    pub(super) fn parse(text: &str, interface: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str, interface: &str) -> Option<Self> {
         let (network, prefix) = text.split_once('/')?;
         let (network, prefix): (IpAddr, u8) = (network.parse().ok()?, prefix.parse().ok()?);
         (prefix <= bits(network)).then(|| Self { network, prefix, interface: interface.to_owned() })
@@ -168,7 +168,7 @@ impl Subnet {
         Self { network: assigned.ip, prefix: assigned.prefix, interface: assigned.interface.clone() }
     }
 
-    fn contains(&self, ip: IpAddr) -> bool {
+    pub(crate) fn contains(&self, ip: IpAddr) -> bool {
         let head = |ip| number(ip).checked_shr(u32::from(bits(ip) - self.prefix)).unwrap_or(0);
         self.network.is_ipv4() == ip.is_ipv4() && head(self.network) == head(ip)
     }

@@ -112,7 +112,7 @@ fn ask(request: &[u8]) -> io::Result<()> {
     verdict(&answer[..length])
 }
 
-fn verdict(answer: &[u8]) -> io::Result<()> {
+pub(crate) fn verdict(answer: &[u8]) -> io::Result<()> {
     let kind = answer.get(4..6).map(|bytes| u16::from_ne_bytes([bytes[0], bytes[1]]));
     let errno = answer.get(HEADER..HEADER + 4).and_then(|bytes| bytes.try_into().ok()).map(i32::from_ne_bytes);
     match (kind.map(i32::from), errno) {

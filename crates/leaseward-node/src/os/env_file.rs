@@ -30,7 +30,7 @@ fn open(path: &str) -> std::io::Result<File> {
     if file.metadata()?.file_type().is_fifo() { Err(std::io::Error::other("it is a FIFO")) } else { Ok(file) }
 }
 
-fn parse(text: &str) -> Result<BTreeMap<String, String>, String> {
+pub(crate) fn parse(text: &str) -> Result<BTreeMap<String, String>, String> {
     let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
     let (mut rest, mut variables) = (text.trim_start(), BTreeMap::new());
     while !rest.is_empty() {

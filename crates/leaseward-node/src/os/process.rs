@@ -74,7 +74,7 @@ pub(crate) fn is_hidden(error: &io::Error) -> bool {
 }
 
 /// Returns the 22nd field of `/proc/<pid>/stat`. The second one may hold anything, also spaces and brackets.
-fn started(stat: &str) -> Option<u64> {
+pub(crate) fn started(stat: &str) -> Option<u64> {
     let (_, rest) = stat.rsplit_once(')')?;
     rest.split_ascii_whitespace().nth(19)?.parse().ok()
 }

@@ -96,7 +96,7 @@ pub(crate) fn table() -> io::Result<Vec<Mounted>> {
 }
 
 /// Parses a mount table. Paths are bytes. A malformed line is an error, because it may be the mount that matters.
-fn parse(table: &[u8]) -> io::Result<Vec<Mounted>> {
+pub(crate) fn parse(table: &[u8]) -> io::Result<Vec<Mounted>> {
     let parse_line = |line: &[u8]| {
         let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
         let [id, _parent, number, root, point, options, rest @ ..] = fields.as_slice() else { return None };

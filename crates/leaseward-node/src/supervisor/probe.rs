@@ -206,7 +206,7 @@ pub(crate) fn check(probe: &Probe) -> Result<(), String> {
 }
 
 /// Returns host with port as sent, the address to connect to, and the path.
-fn split_url(url: &str) -> Result<(&str, String, &str), String> {
+pub(crate) fn split_url(url: &str) -> Result<(&str, String, &str), String> {
     let wrong = || format!("check.http `{url}` is not http://host[:port][/path]");
     let rest = url.strip_prefix("http://").ok_or_else(wrong)?;
     let (host, path) = rest.find('/').map_or((rest, "/"), |at| rest.split_at(at));
@@ -236,7 +236,7 @@ async fn get(url: &str) -> Result<(), String> {
     }
 }
 
-fn status(line: &str) -> Option<u16> {
+pub(crate) fn status(line: &str) -> Option<u16> {
     line.strip_prefix("HTTP/1.")?.split(' ').nth(1)?.trim().parse().ok()
 }
 

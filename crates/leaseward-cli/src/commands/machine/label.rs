@@ -34,7 +34,7 @@ pub(super) async fn run(
     show(&session.output, &labels)
 }
 
-fn parse(pairs: &[String]) -> Result<BTreeMap<String, String>, Diagnostic> {
+pub(crate) fn parse(pairs: &[String]) -> Result<BTreeMap<String, String>, Diagnostic> {
     let mut labels = BTreeMap::new();
     for pair in pairs {
         let (key, value) = pair.split_once('=').ok_or_else(|| {

@@ -101,7 +101,7 @@ fn poll() -> DurationSetting {
 
 /// One machine, ready to be managed.
 #[derive(Debug, Clone)]
-pub(super) enum ManagedMachine {
+pub(crate) enum ManagedMachine {
     /// With our program on it.
     SshTunnel(SshTunnel),
     /// With a control script.
@@ -162,7 +162,7 @@ impl RemoteSettings {
     }
 
     /// Returns the machines, if all of it makes sense.
-    pub(super) fn machines(&self) -> Result<Vec<ManagedMachine>, Diagnostic> {
+    pub(crate) fn machines(&self) -> Result<Vec<ManagedMachine>, Diagnostic> {
         let bad = |key: &str, why: String| Err(Diagnostic::new(Code::BadValue, format!("{key}: {why}")));
         if self.join.is_empty() {
             return bad("join", "at least one voter address is required".into());

@@ -103,7 +103,7 @@ async fn put_many(
 }
 
 /// Returns the set in `Prefer: forward=SET`. This is a header (RFC 7240), because older nodes would refuse a parameter.
-fn forwarded_for(headers: &HeaderMap) -> Option<SetName> {
+pub(crate) fn forwarded_for(headers: &HeaderMap) -> Option<SetName> {
     let mut wishes =
         headers.get_all("prefer").iter().filter_map(|list| list.to_str().ok()).flat_map(|list| list.split(','));
     wishes.find_map(|wish| SetName::new(wish.trim().strip_prefix("forward=")?.trim_matches('"')).ok())

@@ -1,0 +1,82 @@
+//! Entry points for the fuzz targets. Each returns whether a parser accepted the input, and panics only on a bug.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use leaseward_state::server::Probe;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::address::link::Subnet;
+use crate::address::{connections, frame, netlink};
+use crate::os::{cgroup, env_file, process};
+use crate::resources::mount;
+use crate::shim::protocol::{Order, Reply, Request};
+use crate::supervisor::probe;
+
+const ADDRESSES: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
+
+/// Parses ARP, neighbour discovery and netlink messages.
+pub fn packets(bytes: &[u8]) -> bool {
+    let claims = [frame::arp_claim(bytes), frame::advertised_claim(bytes)];
+    for (ip, mac) in claims.into_iter().flatten() {
+        assert!(frame::announcements(mac, ip).iter().all(|sent| frame::holder(sent, ip) == Some(mac)));
+    }
+    let holders = ADDRESSES.map(|ip| frame::holder(bytes, ip));
+    netlink::verdict(bytes).is_ok() || claims.iter().any(Option::is_some) || holders.iter().any(Option::is_some)
+}
+
+/// Returns valid input for [`packets`].
+pub fn packet_seeds() -> Vec<Vec<u8>> {
+    ADDRESSES.into_iter().flat_map(|ip| frame::announcements(frame::Mac([2; 6]), ip)).collect()
+}
+
+/// Parses the kernel's tables of mounts, connections, processes and cgroups.
+pub fn kernel_tables(bytes: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(bytes);
+    mount::parse(bytes).is_ok()
+        | connections::parse(&text).is_some()
+        | process::started(&text).is_some()
+        | cgroup::mounted(&text).is_some()
+        | cgroup::own(&text).is_some()
+}
+
+/// Parses an `env_file`.
+pub fn environment_file(text: &str) -> bool {
+    let Ok(variables) = env_file::parse(text) else { return false };
+    for (name, value) in variables {
+        assert!(!name.is_empty() && !name.contains(['=', '\0']) && !value.contains('\0'), "exec refuses {name:?}");
+    }
+    true
+}
+
+/// Parses a health check's address, its URL and the status line of its response.
+pub fn probe_text(text: &str) -> bool {
+    let url = probe::split_url(text);
+    if let Ok((host, _, path)) = &url {
+        assert!(path.starts_with('/') && !format!("{host}{path}").contains(['\r', '\n', ' ']), "the request is split");
+    }
+    url.is_ok() | probe::status(text).is_some() | probe::check(&Probe::Tcp(text.to_owned())).is_ok()
+}
+
+/// Parses a key of `machine.interfaces`.
+pub fn subnet_text(text: &str) -> bool {
+    let Some(subnet) = Subnet::parse(text, "eth0") else { return false };
+    let network = text.split_once('/').and_then(|(network, _)| network.parse().ok());
+    assert!(network.is_some_and(|ip| subnet.contains(ip)), "a subnet contains its own address");
+    assert_ne!(ADDRESSES.map(|ip| subnet.contains(ip)), [true; 2], "a subnet has one address family");
+    true
+}
+
+/// Parses the messages between an agent and a shim.
+pub fn shim_messages(bytes: &[u8]) -> bool {
+    round_trips::<Order>(bytes) | round_trips::<Request>(bytes) | round_trips::<Reply>(bytes)
+}
+
+fn round_trips<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
+    let Ok(message) = serde_json::from_slice::<T>(bytes) else { return false };
+    let written = serde_json::to_string(&message).expect("a parsed message serializes");
+    let again: T = serde_json::from_str(&written).expect("a serialized message parses");
+    assert_eq!(serde_json::to_string(&again).ok(), Some(written));
+    true
+}
