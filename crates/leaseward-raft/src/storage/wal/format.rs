@@ -26,6 +26,9 @@ const LAST: u8 = 1;
 /// The only version of every kind so far.
 const VERSION: u8 = 1;
 
+/// No log reaches this batch number. Refusing higher ones keeps the counter from overflowing.
+const BATCH_MAX: u64 = u64::MAX / 2;
+
 /// What a record holds. Stored by number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
@@ -155,7 +158,7 @@ fn parse(bytes: &[u8], at: usize) -> Parsed {
     }
     let batch = u64::from_le_bytes(head[8..16].try_into().expect("eight bytes"));
     match RecordKind::from_code(head[16]) {
-        Some(kind) if head[17] == VERSION => {
+        Some(kind) if head[17] == VERSION && batch <= BATCH_MAX => {
             let found = ScannedRecord { kind, batch, last: head[18] & LAST != 0, payload: start..start + length };
             Parsed::Record(found, start + length)
         }
@@ -234,6 +237,14 @@ mod tests {
         }
         bytes.resize(bytes.len() + 512, 0);
         bytes
+    }
+
+    #[test]
+    fn batch_number_that_would_overflow_is_refused() {
+        let mut bytes = Vec::new();
+        write_batch(&mut bytes, u64::MAX, &[Record::new(RecordKind::Entry, vec![1])]);
+        bytes.push(1);
+        assert_eq!(scan(&bytes).tail, Tail::Newer);
     }
 
     #[test]

@@ -155,7 +155,7 @@ impl Wal {
         recovered.committed = wal.committed;
         recovered.purged = wal.purged;
         if let Some(purged) = wal.purged {
-            recovered.entries = recovered.entries.split_off(&(purged.index + 1));
+            recovered.entries = recovered.entries.split_off(&successor(purged.index)?);
         }
         if let Some(first) = wal.segments.first().filter(|first| first.sequence > 1 && wal.purged.is_none()) {
             return Err(WalError::Hole(format!("the segments before {} are missing", first.name)));
@@ -268,6 +268,7 @@ impl Wal {
         if segment_name(head.sequence) != name {
             return Err(WalError::Hole(format!("the header of {name} has the wrong segment number {}", head.sequence)));
         }
+        successor(head.sequence)?;
         let expected = self.segments.last().map(|segment| segment.sequence + 1);
         if !first && expected != Some(head.sequence) {
             return Err(WalError::Hole(format!("the segment before {name} is missing")));
@@ -419,12 +420,30 @@ impl Wal {
 }
 
 fn check_continuous(recovered: &Recovered) -> Result<(), WalError> {
-    let mut expected = recovered.purged.map(|purged| purged.index + 1);
+    let mut expected = recovered.purged.map(|purged| successor(purged.index)).transpose()?;
     for index in recovered.entries.keys() {
         if expected.is_some_and(|expected| expected != *index) {
             return Err(WalError::Hole(format!("entry {} is missing", expected.unwrap_or_default())));
         }
-        expected = Some(index + 1);
+        expected = Some(successor(*index)?);
     }
     Ok(())
+}
+
+/// Returns the number after a stored index or segment number.
+fn successor(number: u64) -> Result<u64, WalError> {
+    number.checked_add(1).ok_or_else(|| WalError::Hole(format!("entry or segment number {number} is out of range")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn index_that_would_overflow_is_refused() {
+        let position = LogPosition { term: 1, node: 1, index: u64::MAX };
+        let entries = BTreeMap::from([(u64::MAX, (position, EntryLocation { segment: 1, offset: 0, length: 0 }))]);
+        assert!(check_continuous(&Recovered { entries, ..Recovered::default() }).is_err());
+        assert!(check_continuous(&Recovered { purged: Some(position), ..Recovered::default() }).is_err());
+    }
 }
