@@ -205,6 +205,14 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for AnyAuthority<S> {
     }
 }
 
+/// Returns what the filter makes of a connection that arrives in reads of `chunk` bytes.
+#[cfg(feature = "fuzzing")]
+pub fn rewrite_authority(connection: &[u8], chunk: usize) -> Vec<u8> {
+    let (mut bytes, mut filter) = (connection.to_vec(), AnyAuthority::new(()));
+    bytes.chunks_mut(chunk).for_each(|chunk| filter.frames.rewrite(chunk));
+    bytes
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

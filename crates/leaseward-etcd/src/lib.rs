@@ -41,6 +41,8 @@ pub mod internal {
     pub mod messages;
 
     pub use crate::advertise::withdraw_client_url;
+    #[cfg(feature = "fuzzing")]
+    pub use crate::authority::rewrite_authority;
     pub use crate::convert::transaction;
     pub use crate::format::{Format, Splitter};
     pub use crate::listener::serve;

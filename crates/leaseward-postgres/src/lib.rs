@@ -51,4 +51,6 @@ pub mod internal {
     pub use crate::survey::survey;
     pub use crate::tables::set_attempt_timeout;
     pub use crate::target::complete_url;
+    #[cfg(feature = "fuzzing")]
+    pub use crate::target::fuzzing::{fuzz_connection_string, fuzz_pgpass};
 }

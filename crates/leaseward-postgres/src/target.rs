@@ -6,6 +6,8 @@
 
 mod certificate;
 mod environment;
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzzing;
 mod password;
 mod resolver;
 mod tls;

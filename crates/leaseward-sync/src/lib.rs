@@ -21,6 +21,8 @@ mod error;
 mod few_files;
 pub mod format;
 mod fs;
+#[cfg(feature = "fuzzing")]
+mod fuzzing;
 mod install;
 pub mod limits;
 pub mod member;
@@ -58,6 +60,10 @@ use leaseward_state::config::Digest;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::fs::acl::Acl;
+    #[cfg(feature = "fuzzing")]
+    pub use crate::fuzzing::fuzz_member_file;
+    #[cfg(feature = "fuzzing")]
+    pub use crate::member::template::fuzzing::{fuzz_render, fuzz_vars, fuzz_whitespace_tags};
     pub use crate::member::template::preview::render_preview;
     pub use crate::member::template::syntax::has_syntax;
     pub use crate::patterns::exclude::skip_ignored_special_files;

@@ -38,7 +38,7 @@ fn read(file: &Path) -> Result<String, DatabaseError> {
 }
 
 /// Returns the password of the first line that matches the host, port, database and user.
-fn look_up(pgpass: &str, wanted: [&str; 4]) -> Option<String> {
+pub(super) fn look_up(pgpass: &str, wanted: [&str; 4]) -> Option<String> {
     pgpass.lines().filter(|line| !line.starts_with('#')).find_map(|line| {
         let (mut fields, mut characters) = (vec![String::new()], line.chars());
         while let Some(character) = characters.next() {

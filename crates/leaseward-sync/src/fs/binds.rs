@@ -115,7 +115,7 @@ fn is_foreign(process: &Path) -> bool {
     !is_ours && std::fs::read(process.join("uid_map")).ok() != std::fs::read("/proc/self/uid_map").ok()
 }
 
-fn in_table(table: &str, device: &str, base: &Path, process: Option<u32>) -> Vec<Bind> {
+pub(crate) fn in_table(table: &str, device: &str, base: &Path, process: Option<u32>) -> Vec<Bind> {
     let on_device: Vec<_> = mounts(table).filter(|mount| mount.device == device).collect();
     let bind = |mount: &Mount<'_>| {
         let deleted = mount.root.strip_suffix("//deleted");

@@ -16,7 +16,7 @@
 
 mod baseline;
 mod interrupted;
-mod journal;
+pub(crate) mod journal;
 mod plan;
 mod play;
 mod undo;

@@ -28,7 +28,7 @@ mod preserve;
 mod record;
 mod recover;
 mod retired;
-mod slot;
+pub(crate) mod slot;
 mod step;
 mod switch;
 mod unlocked;

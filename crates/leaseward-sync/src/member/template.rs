@@ -9,6 +9,8 @@
 mod context;
 mod engine;
 mod filler;
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzzing;
 pub(crate) mod include;
 pub(crate) mod preview;
 pub(crate) mod reads;

@@ -18,7 +18,7 @@ mod compact;
 mod fits;
 mod index;
 mod old_form;
-mod pack;
+pub(crate) mod pack;
 mod settle;
 
 use std::borrow::Cow;

@@ -18,7 +18,7 @@ use crate::format::frame;
 use crate::fs::dir::{Dir, begin_to_sync};
 use crate::limits::{PACK_BUFFER_BYTES, PACK_SMALL_BYTES};
 
-const MAGIC: [u8; 4] = *b"LWP1";
+pub(crate) const MAGIC: [u8; 4] = *b"LWP1";
 /// Name 32, length 4.
 const ROW: usize = 36;
 /// Rows 4, crc32c 4 (of all rows and their number), magic 4.
@@ -95,7 +95,7 @@ impl Drop for Writer<'_> {
 }
 
 /// Returns the table of a pack and the bytes of its frames; `None` if it is not whole.
-pub(super) fn read(file: &File, path: &Path) -> Result<Option<(Table, u64)>> {
+pub(crate) fn read(file: &File, path: &Path) -> Result<Option<(Table, u64)>> {
     let bytes = file.metadata().map_err(at("stat", path))?.len();
     let Some(before) = bytes.checked_sub(FOOTER as u64) else { return Ok(None) };
     let mut footer = [0; FOOTER];

@@ -80,7 +80,10 @@ pub(super) struct SwitchJournal {
 
 /// Reads a journal.
 pub(super) fn read_journal(dir: &Dir, name: &str) -> Option<SwitchJournal> {
-    let bytes = read(dir, name)?;
+    decode_journal(&read(dir, name)?)
+}
+
+fn decode_journal(bytes: &[u8]) -> Option<SwitchJournal> {
     let (head, rest) = bytes.split_at_checked(16)?;
     let version = u64::from_le_bytes(head[..8].try_into().ok()?);
     let length = usize::try_from(u64::from_le_bytes(head[8..].try_into().ok()?)).ok()?;
@@ -120,4 +123,12 @@ pub(super) fn read_version(dir: &Dir, name: &str) -> Option<(u64, Manifest)> {
     let bytes = read(dir, name)?;
     let (version, manifest) = bytes.split_at_checked(8)?;
     Some((u64::from_le_bytes(version.try_into().ok()?), decode(manifest).ok()?))
+}
+
+/// Returns whether the bytes are a journal without its checksum. Panics if it does not round-trip.
+#[cfg(feature = "fuzzing")]
+pub(crate) fn fuzz(bytes: &[u8]) -> bool {
+    let Some(found) = decode_journal(bytes) else { return false };
+    assert_eq!(decode_journal(&journal(&found)).as_ref(), Some(&found));
+    true
 }

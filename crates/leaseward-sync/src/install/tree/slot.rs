@@ -237,6 +237,17 @@ pub(crate) fn root_id(dir: &Dir, name: &str) -> Result<Option<RootId>> {
     Ok(Some(RootId { inode: found.stx_ino, born }))
 }
 
+/// Returns whether the bytes begin with a slot, ignoring its checksum. Panics if it does not round-trip.
+#[cfg(feature = "fuzzing")]
+pub(crate) fn fuzz(bytes: &[u8]) -> bool {
+    let Some(mut bytes) = bytes.first_chunk::<USED>().copied() else { return false };
+    let crc = crc32c::crc32c(&bytes[8..]);
+    bytes[4..8].copy_from_slice(&crc.to_le_bytes());
+    let Some((generation, state)) = decode(&bytes) else { return false };
+    assert_eq!(decode(&encode(generation, &state)), Some((generation, state)));
+    true
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
