@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use leaseward_etcd::internal::messages::{self as pb, Message};
-use leaseward_etcd::internal::{Format, Splitter, transaction};
+use leaseward_etcd::internal::{Format, Splitter, rewrite_authority, transaction};
 use leaseward_raft::codec;
 use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::internal::kv::{KvCommand, KvError, Op, Put, Txn, TxnOutcome};
@@ -27,6 +27,18 @@ const GRANT: &str = r#"{"TTL":"5","ID":-8}"#;
 
 const LOGIN: &str = r#"{"name":"app","password":"s\u00e9cret"}"#;
 
+const COMPACTION: &str = r#"{"revision":"4","physical":true}"#;
+
+const ALARM: &str = r#"{"action":"DEACTIVATE"}"#;
+
+/// The fields of the remaining methods. Each method ignores those of the others.
+const OTHERS: &str = r#"{"ID":7,"keys":true,"linearizable":true,"service":"etcd"}"#;
+
+/// The HTTP/2 preface, a padded HEADERS frame with an `:authority`, and a CONTINUATION with a Huffman-coded one.
+const CONNECTION: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\
+    \0\0\x08\x01\x08\0\0\0\x01\x01\x83\x41\x03://\0\
+    \0\0\x05\x09\x04\0\0\0\x01\x01\x83abc";
+
 /// A store with a lease, some history and a compaction.
 static STORE: LazyLock<State> = LazyLock::new(|| {
     let mut state = State::default();
@@ -42,7 +54,7 @@ static STORE: LazyLock<State> = LazyLock::new(|| {
 
 pub(crate) fn json_seeds() -> Vec<Vec<u8>> {
     let stream = WATCHES.join("\n");
-    TRANSACTIONS.into_iter().chain([&*stream, GRANT, LOGIN]).map(Vec::from).collect()
+    TRANSACTIONS.into_iter().chain([&*stream, GRANT, LOGIN, COMPACTION, ALARM, OTHERS]).map(Vec::from).collect()
 }
 
 pub(crate) fn grpc_seeds() -> Vec<Vec<u8>> {
@@ -51,7 +63,15 @@ pub(crate) fn grpc_seeds() -> Vec<Vec<u8>> {
         [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat()
     }
     let stream = WATCHES.map(framed::<pb::WatchRequest>).concat();
-    let others = [stream, framed::<pb::LeaseGrantRequest>(GRANT), framed::<pb::AuthenticateRequest>(LOGIN)];
+    let others = [
+        stream,
+        framed::<pb::LeaseGrantRequest>(GRANT),
+        framed::<pb::AuthenticateRequest>(LOGIN),
+        framed::<pb::CompactionRequest>(COMPACTION),
+        framed::<pb::AlarmRequest>(ALARM),
+        framed::<pb::LeaseTimeToLiveRequest>(OTHERS),
+        CONNECTION.to_vec(),
+    ];
     TRANSACTIONS.map(framed::<pb::TxnRequest>).into_iter().chain(others).collect()
 }
 
@@ -60,8 +80,11 @@ pub(crate) fn json(bytes: &[u8]) -> bool {
 }
 
 pub(crate) fn grpc(bytes: &[u8]) -> bool {
-    // Few changes keep the length in the prefix true.
-    body(Format::Grpc, bytes) || bytes.get(5..).is_some_and(|rest| message(Format::Grpc, rest))
+    let rewritten = rewrite_authority(bytes, usize::MAX);
+    assert_eq!(rewrite_authority(bytes, 3), rewritten, "the headers depend on how the connection is read");
+    assert_eq!(rewrite_authority(&rewritten, usize::MAX), rewritten, "the filter changes the framing");
+    // Few mutations keep the length in the prefix correct.
+    body(Format::Grpc, bytes) || bytes.get(5..).is_some_and(|rest| message(Format::Grpc, rest)) || rewritten != bytes
 }
 
 fn body(format: Format, bytes: &[u8]) -> bool {
@@ -83,13 +106,24 @@ fn split(format: Format, bytes: &[u8], chunk: usize) -> Vec<Vec<u8>> {
     messages
 }
 
-/// Reads a message as several requests, which together have every type of field.
+/// Reads a message as the request of each method. A transaction contains those of `Range`, `Put` and `DeleteRange`, and
+/// `Status` stands for the methods without fields.
 fn message(format: Format, bytes: &[u8]) -> bool {
     let txn = format.count_items(bytes).ok().and_then(|_| stable::<pb::TxnRequest>(format, bytes));
     let ran = txn.and_then(|txn| transaction(txn).ok()).inspect(run).is_some();
-    let grant = stable::<pb::LeaseGrantRequest>(format, bytes);
-    let granted = grant.map(|grant| apply(&mut STORE.clone(), KvCommand::Grant { id: grant.id, ttl: grant.ttl }));
-    ran | granted.is_some()
+    let commands = [
+        stable::<pb::LeaseGrantRequest>(format, bytes).map(|grant| KvCommand::Grant { id: grant.id, ttl: grant.ttl }),
+        stable::<pb::LeaseRevokeRequest>(format, bytes).map(|revoke| KvCommand::Revoke { id: revoke.id }),
+        stable::<pb::CompactionRequest>(format, bytes).map(|to| KvCommand::Compact { revision: to.revision }),
+    ];
+    let replies: Vec<_> = commands.into_iter().flatten().map(|command| apply(&mut STORE.clone(), command)).collect();
+    ran | !replies.is_empty()
+        | stable::<pb::LeaseKeepAliveRequest>(format, bytes).is_some()
+        | stable::<pb::LeaseTimeToLiveRequest>(format, bytes).is_some()
+        | stable::<pb::MemberListRequest>(format, bytes).is_some()
+        | stable::<pb::StatusRequest>(format, bytes).is_some()
+        | stable::<pb::AlarmRequest>(format, bytes).is_some()
+        | stable::<pb::HealthCheckRequest>(format, bytes).is_some()
         | stable::<pb::WatchRequest>(format, bytes).is_some()
         | stable::<pb::AuthenticateRequest>(format, bytes).is_some()
 }

@@ -7,21 +7,16 @@ use std::fs;
 use std::panic::catch_unwind;
 use std::path::Path;
 
-use leaseward_fuzz::{BODIES, TARGETS};
+use leaseward_fuzz::{BODIES, TARGETS, Target};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use tokio::time::Instant;
 
-/// Changes of each target's seeds.
-const CHANGES: u64 = 10_000;
-
-/// Changes where each one is a file.
-const CHANGES_IN_FILES: u64 = 400;
-
-/// Numbers that lengths and counts are seldom ready for.
+/// Boundary values for lengths and counts.
 const NUMBERS: [u64; 6] = [0, 1, 0x7f, 0xffff, 0xffff_ffff, u64::MAX];
 
-/// Changes bytes here and there: flips, cuts, pieces of another seed, and numbers that are too large.
-fn change(seeds: &[Vec<u8>], random: &mut SmallRng) -> Vec<u8> {
+/// Returns a seed with a few bit flips, truncations, splices, boundary values or inserted bytes.
+fn mutate(seeds: &[Vec<u8>], random: &mut SmallRng) -> Vec<u8> {
     let mut bytes = seeds[random.gen_range(0..seeds.len())].clone();
     for _ in 0..random.gen_range(1..6) {
         let at = random.gen_range(0..=bytes.len());
@@ -45,38 +40,46 @@ fn change(seeds: &[Vec<u8>], random: &mut SmallRng) -> Vec<u8> {
     bytes
 }
 
-/// Returns whether the target read anything in these bytes.
-fn must_hold(name: &str, run: fn(&[u8]) -> bool, bytes: &[u8], whence: &str) -> bool {
-    let read = catch_unwind(|| run(bytes));
-    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    read.unwrap_or_else(|_| panic!("target {name}, {whence}, fell over these bytes: {hex}"))
+/// Returns whether the target accepted the input, or the input in hexadecimal if the target panicked.
+fn run(target: &Target, bytes: &[u8]) -> Result<bool, String> {
+    catch_unwind(|| (target.run)(bytes))
+        .map_err(|_| format!("panicked on {}", bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()))
 }
 
-#[test]
-fn every_seed_is_read_and_no_change_of_it_makes_a_target_fall() {
-    let seed = std::env::var("LEASEWARD_SEED").ok().map_or(4_711, |text| text.parse().expect("a number"));
-    println!("seed {seed}");
-    for target in TARGETS {
-        let seeds = (target.seeds)();
-        for (number, bytes) in seeds.iter().enumerate() {
-            // From bytes that are nothing, no change leads to what lies behind the first check.
-            let is_read = must_hold(target.name, target.run, bytes, "a seed");
-            assert!(is_read, "seed {number} of {} is out of date: {:?}", target.name, String::from_utf8_lossy(bytes));
-        }
-        let mut random = SmallRng::seed_from_u64(seed);
-        let changes = if matches!(target.name, "snapshots" | "backups") { CHANGES_IN_FILES } else { CHANGES };
-        for number in 0..changes {
-            let bytes = change(&seeds, &mut random);
-            must_hold(target.name, target.run, &bytes, &format!("change {number} of seed {seed}"));
+/// Returns a target's failing seeds, and its first failing mutation.
+fn failures(target: &Target, seed: u64) -> Vec<String> {
+    let Ok(seeds) = catch_unwind(target.seeds) else { return vec!["cannot build the seeds".to_owned()] };
+    let mut failures = Vec::new();
+    for (number, bytes) in seeds.iter().enumerate() {
+        match run(target, bytes) {
+            Ok(true) => {}
+            // Mutations of an invalid seed would not get past the first check.
+            Ok(false) => failures.push(format!("seed {number} is refused: {:?}", String::from_utf8_lossy(bytes))),
+            Err(why) => failures.push(format!("seed {number} {why}")),
         }
     }
+    let mut random = SmallRng::seed_from_u64(seed);
+    failures.extend((0..target.mutations).find_map(|_| run(target, &mutate(&seeds, &mut random)).err()));
+    failures
 }
 
 #[test]
-fn every_body_that_the_api_reads_is_here_and_its_texts_are_read_as_it() {
+fn seeds_are_accepted_and_no_mutation_panics() {
+    let seed = std::env::var("LEASEWARD_SEED").ok().map_or(4_711, |text| text.parse().expect("a number"));
+    let mut report = Vec::new();
+    for target in TARGETS {
+        let began = Instant::now();
+        report.extend(failures(target, seed).iter().map(|why| format!("{}: {why}", target.name)));
+        println!("{}: {} mutations in {:.1?}", target.name, target.mutations, began.elapsed());
+    }
+    assert!(report.is_empty(), "with LEASEWARD_SEED={seed}:\n{}", report.join("\n"));
+}
+
+#[test]
+fn every_api_body_has_valid_seeds() {
     for body in BODIES {
         for text in body.like {
-            assert!((body.is_read)(text.as_bytes()), "this is no {} any more: {text}", body.name);
+            assert!((body.is_read)(text.as_bytes()), "invalid seed for {}: {text}", body.name);
         }
     }
     let document = leaseward_http::document();
@@ -85,7 +88,7 @@ fn every_body_that_the_api_reads_is_here_and_its_texts_are_read_as_it() {
     let mut named = BTreeSet::new();
     for operation in operations {
         let schema = &operation["requestBody"]["content"]["application/json"]["schema"];
-        // What may be left out is `null` or the type.
+        // An optional body is `null` or the type.
         let choices = schema["oneOf"].as_array().into_iter().flatten().chain([schema]);
         let references = choices.filter_map(|choice| choice["$ref"].as_str());
         named.extend(references.filter_map(|reference| reference.rsplit('/').next()));
@@ -95,16 +98,17 @@ fn every_body_that_the_api_reads_is_here_and_its_texts_are_read_as_it() {
 }
 
 #[test]
-fn what_was_found_once_is_looked_at_for_ever() {
+fn earlier_findings_stay_fixed() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
-    let mut looked_at = 0;
+    let (mut count, mut failed) = (0, Vec::new());
     for target in TARGETS {
         let files = fs::read_dir(corpus.join(target.name)).into_iter().flatten().flatten();
         for file in files {
             let bytes = fs::read(file.path()).expect("readable");
-            must_hold(target.name, target.run, &bytes, &file.path().display().to_string());
-            looked_at += 1;
+            failed.extend(run(target, &bytes).is_err().then(|| file.path()));
+            count += 1;
         }
     }
-    assert!(looked_at > 0, "the corpus is empty");
+    assert!(count > 0, "the corpus is empty");
+    assert!(failed.is_empty(), "these inputs cause a panic: {failed:#?}");
 }

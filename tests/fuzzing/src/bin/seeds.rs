@@ -1,4 +1,5 @@
 //! `seeds TARGET DIRECTORY` writes a target's seed inputs, one per file, for file-based fuzzers.
+//! `seeds --list` prints the names of the targets, one per line.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -7,8 +8,14 @@ use leaseward_fuzz::TARGETS;
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
+    if arguments == ["--list"] {
+        for target in TARGETS {
+            println!("{}", target.name);
+        }
+        return ExitCode::SUCCESS;
+    }
     let [target, dir] = arguments.as_slice() else {
-        eprintln!("seeds TARGET DIRECTORY");
+        eprintln!("usage: seeds TARGET DIRECTORY, or seeds --list");
         return ExitCode::from(2);
     };
     let Some(target) = TARGETS.iter().find(|known| known.name == target) else {

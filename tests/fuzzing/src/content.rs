@@ -1,0 +1,98 @@
+//! The content of config sets: manifests, deltas, patches and blobs.
+
+use std::path::Path;
+
+use leaseward_raft::codec;
+use leaseward_state::config::links::Links;
+use leaseward_state::config::{Chunk, Digest, Manifest};
+use leaseward_sync::EncodedManifest;
+use leaseward_sync::format::patch::{Outline, Part};
+use leaseward_sync::format::{delta, frame, manifest};
+
+use crate::recorded::golden;
+
+/// The base that patches are applied to.
+const PATCHED: &[u8] = include_bytes!("../../../config/examples/hello.toml");
+
+pub(crate) fn tree() -> Manifest {
+    codec::decode("manifest", &golden!("manifest")[0]).expect("golden")
+}
+
+pub(crate) fn manifests(bytes: &[u8]) -> bool {
+    let Ok(tree) = manifest::decode(bytes) else { return false };
+    assert!(manifest::check_with(&tree, Links::Any).is_ok(), "a decoded manifest is invalid");
+    assert_eq!(manifest::encode(&tree), bytes, "a manifest has two encodings");
+    true
+}
+
+pub(crate) fn manifest_seeds() -> Vec<Vec<u8>> {
+    vec![manifest::encode(&Manifest::default()), manifest::encode(&tree())]
+}
+
+pub(crate) fn deltas(bytes: &[u8]) -> bool {
+    let Ok(delta) = delta::Delta::open(bytes) else { return false };
+    let nothing = |_: Chunk| Err(leaseward_sync::Error::BadDelta { why: "the base has no chunks".to_owned() });
+    let Ok(made) = delta.decode(&EncodedManifest::default(), &nothing, &mut |_| Ok(())) else { return false };
+    assert_eq!(leaseward_sync::digest_of(made.text()), delta.next(), "the result differs from the header");
+    true
+}
+
+pub(crate) fn delta_seeds() -> Vec<Vec<u8>> {
+    let dir = tempfile::tempdir().expect("a directory");
+    std::fs::write(dir.path().join("app.conf"), "user = \"pay\"\n").expect("written");
+    std::fs::write(dir.path().join("zeroes"), [0; 3_000]).expect("written");
+    let scanned = leaseward_sync::scan(dir.path()).expect("our own files");
+    let empty = EncodedManifest::default();
+    let read = |chunk: Chunk| scanned.read(chunk.digest);
+    let make = |form, next| delta::encode(form, &empty, next, &read, 1 << 20).expect("it can be read");
+    let of = |form| [&empty, scanned.spelled()].map(|next| make(form, next).expect("it is small"));
+    [delta::Form::Whole, delta::Form::Parts].map(of).concat()
+}
+
+/// Reads the bytes as parts, as a signature and as a patch.
+pub(crate) fn patches(bytes: &[u8]) -> bool {
+    let parts = Part::split(bytes).inspect(|parts| assert_eq!(Part::join(parts), bytes, "parts have two encodings"));
+    let signed = Outline { old: Vec::new(), sizes: Vec::new() }.patch(bytes.to_vec(), PATCHED);
+    let made = Outline::decode(bytes).and_then(|(outline, patch)| {
+        drop(outline.signature(PATCHED));
+        let made = outline.apply(PATCHED, patch)?;
+        assert!(
+            outline.blobs(&made).map(|blob| blob.len() as u32).eq(outline.sizes.clone()),
+            "the result differs from the header"
+        );
+        Ok(())
+    });
+    parts.is_ok_and(|parts| !parts.is_empty()) || signed.is_ok() || made.is_ok()
+}
+
+pub(crate) fn patch_seeds() -> Vec<Vec<u8>> {
+    let old = vec![leaseward_sync::digest_of(PATCHED)];
+    let outline = Outline { old: old.clone(), sizes: vec![4, PATCHED.len() as u32] };
+    let signature = outline.signature(PATCHED);
+    let patch = outline.patch(signature.clone(), &[b"head", PATCHED].concat()).expect("our own signature");
+    vec![Part::join(&[Part { old, new: vec![Digest([7; 32])] }]), signature, patch]
+}
+
+pub(crate) fn blobs(bytes: &[u8]) -> bool {
+    let origin = Path::new("fuzzed");
+    // A digest and one frame.
+    let mut found = bytes.split_first_chunk().is_some_and(|(name, frame)| {
+        let is_checked = frame::check(Digest(*name), frame, origin).is_ok();
+        is_checked && frame::unpack(Digest(*name), frame, origin).is_ok()
+    });
+    // A batch of frames.
+    for (digest, frame) in frame::split(bytes).into_iter().flatten() {
+        if let Ok(plain) = frame::unpack(digest, frame, origin) {
+            assert_eq!(leaseward_sync::digest_of(&plain), digest, "a blob differs from its digest");
+            found = true;
+        }
+    }
+    found
+}
+
+pub(crate) fn blob_seeds() -> Vec<Vec<u8>> {
+    let plain = [&b"a"[..], &[7; 3_000], b"user = \"pay\"\n"];
+    let packed = plain.map(|bytes| (leaseward_sync::digest_of(bytes), frame::pack(bytes)));
+    let frames: Vec<_> = packed.into_iter().map(|(digest, frame)| (digest, frame.expect("packed"))).collect();
+    vec![frame::join(&frames), frame::join(&frames[..1]), [&frames[0].0.0[..], &frames[0].1].concat()]
+}
