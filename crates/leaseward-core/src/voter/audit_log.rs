@@ -50,7 +50,7 @@ pub(super) async fn run(mut published: watch::Receiver<Published>, dir: PathBuf)
 }
 
 fn lines(records: &[AuditRecord], written: u64) -> String {
-    let missed = records.first().map_or(0, |first| first.number.saturating_sub(written + 1));
+    let missed = records.first().map_or(0, |first| first.number.saturating_sub(written.saturating_add(1)));
     let actions = records.iter().flat_map(|record| {
         let at = jiff::Timestamp::from_millisecond(record.at.0 as i64).unwrap_or_default().to_string();
         record.actions.iter().map(move |done| {
@@ -97,6 +97,7 @@ mod tests {
         let principal = Principal::Anonymous("10.0.0.9".into());
         let records = [AuditRecord { number: 5, revision: Revision(9), at: UnixMillis(0), principal, actions }];
         assert_eq!(lines(&records, 4).lines().count(), 1);
+        assert_eq!(lines(&records, u64::MAX).lines().count(), 1, "a corrupt position must not overflow");
 
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("audit.log"), "{\"torn").unwrap();
