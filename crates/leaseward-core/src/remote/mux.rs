@@ -104,18 +104,13 @@ pub(crate) struct Accepted<C> {
 
 /// What this side knows of a carried connection.
 struct Channel {
-    /// To its socket. Bounded by the window.
-    inward: mpsc::UnboundedSender<Inward>,
+    /// To its socket. Bounded by the window. `None` once the peer has ended its half.
+    inward: Option<mpsc::UnboundedSender<Vec<u8>>>,
     /// Bytes received and not passed on yet.
     unpaid: Arc<AtomicUsize>,
     /// What may still be sent.
     window: Arc<Semaphore>,
     task: AbortHandle,
-}
-
-enum Inward {
-    Data(Vec<u8>),
-    End,
 }
 
 /// Carries connections until the stream is over. Everything that it carries is closed then.
@@ -230,12 +225,15 @@ fn take<D: Dial>(
                 if unpaid > WINDOW_BYTES {
                     return Err(Broken::Rules(channel));
                 }
-                known.inward.send(Inward::Data(bytes)).ok();
+                // Empty frames use none of the window, so nothing would bound a queue of them.
+                if let Some(inward) = known.inward.as_ref().filter(|_| !bytes.is_empty()) {
+                    inward.send(bytes).ok();
+                }
             }
         }
         Frame::End { channel } => {
-            if let Some(known) = channels.get(&channel) {
-                known.inward.send(Inward::End).ok();
+            if let Some(known) = channels.get_mut(&channel) {
+                known.inward = None;
             }
         }
         Frame::Close { channel } => {
@@ -283,7 +281,7 @@ fn start<C: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
         }
         channel
     });
-    Channel { inward, unpaid, window, task }
+    Channel { inward: Some(inward), unpaid, window, task }
 }
 
 /// From the socket to the stream, until the socket has no more.
@@ -313,12 +311,12 @@ async fn send_bytes(
 /// From the stream to the socket, until the other side has no more.
 async fn receive_bytes(
     mut write: impl AsyncWrite + Unpin,
-    mut queue: mpsc::UnboundedReceiver<Inward>,
+    mut queue: mpsc::UnboundedReceiver<Vec<u8>>,
     channel: u32,
     unpaid: &AtomicUsize,
     outward: &mpsc::Sender<Frame>,
 ) -> io::Result<()> {
-    while let Some(Inward::Data(bytes)) = queue.recv().await {
+    while let Some(bytes) = queue.recv().await {
         write.write_all(&bytes).await?;
         write.flush().await?;
         unpaid.fetch_sub(bytes.len(), Ordering::Relaxed);

@@ -169,3 +169,16 @@ async fn what_breaks_the_rules_ends_the_stream() {
     write.write_all(&open.encode()).await.expect("written");
     assert_eq!(far.await, rules);
 }
+
+#[tokio::test]
+async fn frames_that_use_no_window_are_not_queued() {
+    let ((inward, queue), outward, mut tasks) = (mpsc::unbounded_channel(), mpsc::channel(1).0, JoinSet::new());
+    let mut stalled = start(&mut tasks, 1, None, std::future::pending::<io::Result<DuplexStream>>(), &outward);
+    stalled.inward = Some(inward);
+    let mut channels = BTreeMap::from([(1, stalled)]);
+    let (data, end) = (|bytes| Frame::Data { channel: 1, bytes }, Frame::End { channel: 1 });
+    for frame in [data(Vec::new()), data(vec![7]), end.clone(), end] {
+        take(frame, &mut channels, &mut tasks, Some(&Echo), &outward).unwrap();
+    }
+    assert_eq!((queue.len(), queue.is_closed()), (1, true));
+}
