@@ -9,4 +9,4 @@ pub(crate) mod commands;
 pub(crate) mod gateway;
 mod import;
 mod output;
-mod source;
+pub(crate) mod source;

@@ -11,7 +11,7 @@
 pub mod control;
 pub mod far;
 pub(crate) mod frame;
-mod mux;
+pub(crate) mod mux;
 pub mod near;
 pub(crate) mod sentinel;
 pub mod ssh;

@@ -11,11 +11,11 @@
 //! - Processes left by a hook that exits on its own keep running, because a mount may need a daemon. They are
 //!   reported.
 
-mod guard;
+pub(crate) mod guard;
 pub(crate) mod outcome;
 mod output;
 mod time;
-mod tree;
+pub(crate) mod tree;
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -11,12 +11,12 @@
 
 pub(crate) mod context;
 mod daemon;
-mod entry;
+pub(crate) mod entry;
 mod exec;
 mod init;
 pub(crate) mod isolate;
 mod job;
-mod label;
+pub(crate) mod label;
 pub(crate) mod launch;
 pub(crate) mod link;
 mod log_writer;

@@ -1,6 +1,7 @@
 //! What an agent reads from its machine: packets, kernel tables, environment files, probes, shims and SSH output.
 
-use leaseward_core::internal::fuzzing as ssh;
+use leaseward_cli::internal::fuzzing::route_table;
+use leaseward_core::internal::fuzzing::{self as ssh, readiness_text};
 use leaseward_node::internal::fuzzing as node;
 use leaseward_state::internal::Position;
 
@@ -13,6 +14,11 @@ pub(crate) fn run(bytes: &[u8]) -> bool {
         node::environment_file(&text),
         node::probe_text(&text),
         node::subnet_text(&text),
+        node::shim_arguments(&text),
+        node::guard_updates(bytes),
+        node::doctor_files(&text),
+        readiness_text(&text),
+        route_table(&text),
         ssh::tunnel_banner(bytes),
         ssh::tunnel_frames(bytes),
         ssh::control_response(bytes),
@@ -38,6 +44,15 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         "\x06\0\0\0\x01\x07\0\0\0\x02\x09\0\0\0\x02\x07\0\0\0data\x05\0\0\0\x03\x07\0\0\0",
         "-----LEASEWARD BEGIN n-----\nboot\nRUNNING:Y:N\n-----LEASEWARD END n 0-----\n",
         "3 4711\n",
+        "\x06\0\0\0\x01\x07\0\0\0\0\x06\0\0\0\x02\x07\0\0\0a\x05\0\0\0\x06\0\0\0\0\x09\0\0\0\x05\x07\0\0\0\x01\0\0\0",
+        "GET /readyz?set=app HTTP/1.1\r\n",
+        "sl\n0: 010200C0:1F90 020200C0:C350 08\n",
+        "eth0\t00000000\t010200C0\n",
+        "State:\tZ\nPid:\t7\nPPid:\t1\nNSpid:\t7\t2\nThreads:\t2\n",
+        "# disks\nUUID=1 /srv ext4 defaults 0 2\n/dev/sdb /mnt xfs ro,noauto\n",
+        "#!/usr/bin/env python3\n",
+        concat!("{}\n", r#"{"tree":{"leader":{"pid":7,"started":1},"mark":"m"},"ends":9}"#, "\n{"),
+        "--keep-descriptors --unfenced -- app -- --unfenced",
     ];
     texts.into_iter().map(Vec::from).chain(node::packet_seeds()).collect()
 }

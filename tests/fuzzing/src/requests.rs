@@ -21,6 +21,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         "POST /v1/blobs\nprefer: wait=1, forward=\"app\"\nsec-fetch-site: same-origin",
         "373a616c6661",
         "7.YWxmYQ",
+        "prefix=a&k%65y=%FF+b%2B",
         "report@manual-512",
         "report@2027-03-28T01:00:00Z",
         "https://user:p%40ss@[2001:db8::1]:8443/hook?key=1",

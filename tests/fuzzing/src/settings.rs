@@ -1,12 +1,14 @@
-//! The settings files, command lines and arguments that the CLI reads.
+//! The settings files, command lines, arguments and etcd responses that the CLI reads.
 
-use leaseward_cli::internal::fuzzing::{argument, command_line, settings_file};
+use leaseward_cli::internal::fuzzing::{argument, command_line, etcd_response, settings_file};
 
 pub(crate) fn run(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
     // Building the command line parser is slow, so each input goes to one kind of parser.
     if text.starts_with("leaseward\0") {
         command_line(text)
+    } else if text.starts_with('{') {
+        etcd_response(text)
     } else if text.contains('\n') {
         settings_file(text)
     } else {
@@ -30,6 +32,14 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         "field=.items.0",
         "https://[2001:db8::1]:2379,unix:/run/api",
         "synced@3",
+        "config/app=synced@3",
+        "server/db=running",
+        "op/57",
+        concat!(
+            r#"{"header":{"revision":"9"},"more":true,"kvs":[{"key":"YQ==","value":"/w==","#,
+            r#""create_revision":"2","mod_revision":"9","version":"3","lease":"-7"}]}"#
+        ),
+        r#"{"leases":[{"ID":"-7","grantedTTL":"60"}]}"#,
     ];
     texts.map(Vec::from).into()
 }

@@ -15,6 +15,7 @@ pub(crate) fn run(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
     let kind = Kind::ALL[usize::from(*kind) % Kind::ALL.len()];
     let _ = (Spec::parse(kind, text), Kind::name_at(Path::new(text)));
+    assert_ne!(SpecSource::guess_kind("fuzzed", text), Kind::Policy, "only its name makes a file the policy");
     let source = SpecSource::new(kind, "fuzzed".to_owned(), "fuzzed.toml".to_owned(), text.to_owned());
     let report = validate_specs(&[source], None, &|_, _| true);
     assert_ne!(report.specs.is_empty(), report.errors.is_empty(), "a file is either loaded or reported");

@@ -14,13 +14,20 @@ use crate::output::diagnostic::Diagnostic;
 use crate::server::operation;
 use crate::session::Session;
 
-pub(crate) async fn run(session: &Session, condition: &str) -> Result<(), Diagnostic> {
+/// What a wait is for.
+pub(crate) enum Condition<'a> {
+    Operation(u64),
+    Synced { name: &'a str, version: Option<u64> },
+    State { route: Route, object: &'a str, kind: &'a str, state: &'a str },
+}
+
+pub(crate) fn parse(condition: &str) -> Result<Condition<'_>, Diagnostic> {
     if let Some(id) = condition.strip_prefix("op/") {
         let id = id.parse().map_err(|_| {
             Diagnostic::new(Code::BadValue, format!("`{condition}` is not an operation"))
                 .hint("use an operation ID as printed by --no-wait, such as op/57")
         })?;
-        return operation::follow(session, id).await;
+        return Ok(Condition::Operation(id));
     }
     let bad = || {
         Diagnostic::new(Code::BadValue, format!("`{condition}` is not a condition")).hint(
@@ -32,10 +39,7 @@ pub(crate) async fn run(session: &Session, condition: &str) -> Result<(), Diagno
     let (kind, name) = object.split_once('/').unwrap_or((object, ""));
     if kind == "config" {
         let version = synced::parse_condition(state).ok_or_else(bad)?;
-        return match session.until(condition, || synced::is_synced(session, name, version)).await {
-            Err(late) if late.code == Code::TimedOut => Err(synced::with_reason(session, name, late).await),
-            done => done,
-        };
+        return Ok(Condition::Synced { name, version });
     }
     let is_phase = || serde_json::from_value::<ServerPhase>(state.into()).is_ok();
     let route = match (kind, state) {
@@ -45,6 +49,20 @@ pub(crate) async fn run(session: &Session, condition: &str) -> Result<(), Diagno
         ("lease", "free" | "held") => Route::lease(name)?,
         ("cluster", "healthy") => Route::from("/v1/cluster"),
         _ => return Err(bad()),
+    };
+    Ok(Condition::State { route, object, kind, state })
+}
+
+pub(crate) async fn run(session: &Session, condition: &str) -> Result<(), Diagnostic> {
+    let (route, object, kind, state) = match parse(condition)? {
+        Condition::Operation(id) => return operation::follow(session, id).await,
+        Condition::Synced { name, version } => {
+            return match session.until(condition, || synced::is_synced(session, name, version)).await {
+                Err(late) if late.code == Code::TimedOut => Err(synced::with_reason(session, name, late).await),
+                done => done,
+            };
+        }
+        Condition::State { route, object, kind, state } => (route, object, kind, state),
     };
     match session.until(condition, || holds(session, &route, kind, state)).await {
         Err(late) if matches!(kind, "service" | "timer") && late.code == Code::TimedOut => {

@@ -8,7 +8,7 @@ use crate::args::Arguments;
 use crate::commands::remote::settings::RemoteSettings;
 use crate::output::printer::Output;
 use crate::output::{escape, password};
-use crate::settings::{Settings, file};
+use crate::settings::{Settings, agent, file};
 use crate::{commands, config, kv, timestamp};
 
 /// Validates an uncompressed tar file.
@@ -45,6 +45,7 @@ pub fn argument(text: &str) -> bool {
         commands::machine::label::parse(&list).is_ok(),
         commands::policy::parse_max_ttl(text).is_ok(),
         commands::policy::set(&mut policy, text).is_ok(),
+        commands::wait::parse(text).is_ok(),
         config::multi_publish::part(text).is_ok(),
         config::policy::assign(&mut toml::Table::new(), text).is_ok(),
         config::synced::parse_condition(text).is_some(),
@@ -57,4 +58,16 @@ pub fn argument(text: &str) -> bool {
         timestamp::parse(text).is_ok(),
     ];
     accepted.contains(&true)
+}
+
+/// Parses the responses of etcd to `kv import`.
+pub fn etcd_response(text: &str) -> bool {
+    kv::source::fuzz(text)
+}
+
+/// Parses the kernel's IPv4 route table.
+pub fn route_table(text: &str) -> bool {
+    let targets: Vec<_> = agent::route_targets(text).collect();
+    assert!(targets.iter().all(|target| !target.ip().is_unspecified()), "0.0.0.0 would select the loopback address");
+    !targets.is_empty()
 }

@@ -112,18 +112,7 @@ impl Snapshot {
             let range =
                 json!({ "key": first, "range_end": Base64(vec![0]), "limit": limit, "revision": self.revision });
             let page: Page = etcd.call("kv/range", &range).await?;
-            let mut bytes = 0;
-            for Key { key, value, create_revision, mod_revision, version, lease } in page.kvs {
-                let lease = Wide(lease.cast_unsigned());
-                let key = KvImportedKey { key, value, create_revision, mod_revision, version, lease };
-                if size(&key) > KEY_BYTES_MAX {
-                    let what =
-                        format!("cannot import key `{:.200}`: it exceeds the limit of 1 MiB", key_text(&key.key.0));
-                    return Err(Diagnostic::new(Code::LimitReached, what).hint("shrink or delete the key in etcd"));
-                }
-                bytes += size(&key);
-                self.keys.push(key);
-            }
+            let bytes = self.add_keys(page.kvs)?;
             total += bytes as u64;
             if total > quota {
                 let what = format!("cannot import: etcd's keys exceed the store's quota of {quota} bytes");
@@ -136,6 +125,22 @@ impl Snapshot {
             let fitting = PAGE_BYTES.saturating_mul(limit).checked_div(bytes).ok_or_else(empty)?;
             limit = fitting.min(limit * 2).clamp(PAGE_KEYS_MIN, PAGE_KEYS_MAX);
         }
+    }
+
+    /// Returns how much the added keys count towards the quota.
+    fn add_keys(&mut self, keys: Vec<Key>) -> Result<usize, Diagnostic> {
+        let mut bytes = 0;
+        for Key { key, value, create_revision, mod_revision, version, lease } in keys {
+            let lease = Wide(lease.cast_unsigned());
+            let key = KvImportedKey { key, value, create_revision, mod_revision, version, lease };
+            if size(&key) > KEY_BYTES_MAX {
+                let what = format!("cannot import key `{:.200}`: it exceeds the limit of 1 MiB", key_text(&key.key.0));
+                return Err(Diagnostic::new(Code::LimitReached, what).hint("shrink or delete the key in etcd"));
+            }
+            bytes += size(&key);
+            self.keys.push(key);
+        }
+        Ok(bytes)
     }
 
     async fn read_leases(&mut self, etcd: &mut Gateway) -> Result<(), Diagnostic> {
@@ -159,4 +164,16 @@ async fn revision(etcd: &mut Gateway) -> Result<Wide, Diagnostic> {
     etcd.sign_in().await?;
     let page: Page = etcd.call("kv/range", &json!({ "key": Base64(vec![0]), "count_only": true })).await?;
     Ok(page.header.revision)
+}
+
+/// Returns whether the text is a page of keys or a list of leases.
+#[cfg(feature = "fuzzing")]
+pub(crate) fn fuzz(text: &str) -> bool {
+    let mut snapshot = Snapshot::default();
+    let is_page = serde_json::from_str::<Page>(text).is_ok_and(|page| snapshot.add_keys(page.kvs).is_ok());
+    for key in &snapshot.keys {
+        let sent: KvImportedKey = serde_json::from_value(json!(key)).expect("the API reads an imported key");
+        assert_eq!((&sent.key.0, &sent.value.0, sent.lease.0), (&key.key.0, &key.value.0, key.lease.0));
+    }
+    is_page || serde_json::from_str::<Leases>(text).is_ok_and(|listed| !listed.leases.is_empty())
 }

@@ -59,14 +59,19 @@ fn machine_address(settings: &Settings) -> String {
 /// Returns the source address of the route to `peer`, or else of the first route. No packet is sent.
 pub(crate) fn own_address(peer: Option<&str>) -> Option<IpAddr> {
     let table = fs::read_to_string("/proc/net/route").unwrap_or_default();
-    let routed = table.lines().filter_map(|line| {
-        let field = |at| u32::from_str_radix(line.split_whitespace().nth(at)?, 16).ok().map(u32::from_be);
-        let (network, gateway) = (field(1)?, field(2)?);
-        Some(SocketAddr::from((Ipv4Addr::from_bits(if gateway == 0 { network | 1 } else { gateway }), 7421)))
-    });
+    let routed = route_targets(&table);
     peer.and_then(|peer| peer.to_socket_addrs().ok()).into_iter().flatten().chain(routed).find_map(|to| {
         let any = if to.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
         let socket = UdpSocket::bind((any, 0)).ok()?;
         socket.connect(to).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
+    })
+}
+
+/// Returns an address on each route of the kernel's IPv4 table.
+pub(crate) fn route_targets(table: &str) -> impl Iterator<Item = SocketAddr> {
+    table.lines().filter_map(|line| {
+        let field = |at| u32::from_str_radix(line.split_whitespace().nth(at)?, 16).ok().map(u32::from_be);
+        let (network, gateway) = (field(1)?, field(2)?);
+        Some(SocketAddr::from((Ipv4Addr::from_bits(if gateway == 0 { network | 1 } else { gateway }), 7421)))
     })
 }

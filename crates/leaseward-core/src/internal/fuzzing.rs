@@ -1,17 +1,21 @@
 //! Entry points for the fuzz targets. Each returns whether a parser accepted the input, and panics only on a bug.
 
 use crate::limits::NOISE_BYTES_MAX;
+use crate::machine::readiness::{parse_http_probe, sessions};
 use crate::remote::control::request::{ResponseParser, state};
 use crate::remote::frame::{Broken, Decoder, Frame};
+use crate::remote::mux;
 use crate::remote::sentinel::{STREAM, Scanner};
 
-/// Parses the frames of an SSH tunnel.
+/// Parses and applies the frames of an SSH tunnel.
 pub fn tunnel_frames(bytes: &[u8]) -> bool {
     let frames = decode(bytes, usize::MAX);
     assert_eq!(decode(bytes, 3), frames, "the size of the reads must not matter");
     let Ok(frames) = frames else { return false };
     let written: Vec<u8> = frames.iter().flat_map(Frame::encode).collect();
     assert_eq!(decode(&written, usize::MAX).as_ref(), Ok(&frames));
+    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime without drivers");
+    runtime.block_on(mux::fuzzing::check(&frames));
     !frames.is_empty()
 }
 
@@ -41,4 +45,11 @@ pub fn control_response(bytes: &[u8]) -> bool {
     let Ok(Some(response)) = ResponseParser::new("n").feed(bytes) else { return false };
     assert!(state(&response).is_err() || response.exit == 0, "a failed script reports no state");
     true
+}
+
+/// Parses a load balancer's request line, and counts the connections to ports 80 and 8080 in a TCP table.
+pub fn readiness_text(text: &str) -> bool {
+    let open = sessions::open_in(text, &[80, 8080]);
+    assert_eq!(open, sessions::open_in(text, &[80]) + sessions::open_in(text, &[8080]), "a connection has one port");
+    text.lines().next().and_then(parse_http_probe).is_some() || open > 0
 }

@@ -12,7 +12,7 @@
 
 mod agent_check;
 mod checkers;
-mod sessions;
+pub(crate) mod sessions;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -360,16 +360,13 @@ impl Readiness {
         };
         let asked = String::from_utf8_lossy(&asked[..length]);
         let line = asked.lines().next().unwrap_or_default();
-        let path = line.split(' ').nth(1).filter(|_| METHODS.iter().any(|method| line.starts_with(method)));
-        let answer = match path {
+        let answer = match parse_http_probe(line) {
             None => {
                 let out = self.probe_result(None).is_some();
                 self.now().checkers.record(Checker::Agent(from), out);
                 self.now().agent_check.reply(from, line, out).to_owned()
             }
-            Some(path) => {
-                let set = path.split_once("?set=").map(|(_, set)| set);
-                let known = path == "/readyz" || path.starts_with("/readyz?set=");
+            Some((known, set)) => {
                 let why = self.probe_result(set);
                 if known
                     && set.is_none_or(|set| self.knows(set))
@@ -487,6 +484,12 @@ fn write_sets(path: &Path, sets: &BTreeSet<SetName>) {
 
 fn read_sets(path: &Path) -> Option<BTreeSet<SetName>> {
     Some(std::fs::read_to_string(path).ok()?.lines().filter_map(|name| SetName::new(name).ok()).collect())
+}
+
+/// Returns whether a request line names `/readyz`, and the set that it asks about. An agent check gives `None`.
+pub(crate) fn parse_http_probe(line: &str) -> Option<(bool, Option<&str>)> {
+    let path = line.split(' ').nth(1).filter(|_| METHODS.iter().any(|method| line.starts_with(method)))?;
+    Some((path == "/readyz" || path.starts_with("/readyz?set="), path.split_once("?set=").map(|(_, set)| set)))
 }
 
 #[cfg(test)]

@@ -6,6 +6,9 @@
 //! - Late frames for a closed connection are ignored.
 //! - A protocol violation, end of stream or timeout closes the stream's connections and affects nothing else.
 
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzzing;
+
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;

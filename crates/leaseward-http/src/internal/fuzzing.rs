@@ -6,9 +6,11 @@ use axum::http::request::Parts;
 use futures_util::FutureExt;
 use leaseward_core::timer::run_id;
 use leaseward_state::{State, TimerName, UnixMillis};
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
 use crate::config::routes::blobs::forwarded_for;
 use crate::extract::{Freshness, Params, Write, decode};
+use crate::kv::request::parameter;
 use crate::kv::routes::parse_page;
 use crate::legacy::hook_output::cut;
 use crate::routes::events::{EventParams, Filter};
@@ -44,7 +46,7 @@ fn extracted<T: FromRequestParts<()>>(parts: &mut Parts) -> Option<T> {
     T::from_request_parts(parts, &()).now_or_never().expect("these extractors do not wait").ok()
 }
 
-/// Parses page tokens, and the run IDs of a timer named `report`.
+/// Parses KV queries, page tokens, and the run IDs of a timer named `report`.
 pub fn request_parameter(text: &str) -> bool {
     let cursor = page::unseal(text);
     if let Some((revision, key)) = &cursor {
@@ -55,7 +57,10 @@ pub fn request_parameter(text: &str) -> bool {
     if let Some(run) = run {
         assert_eq!(occurrence(&timer, &run_id(&timer, run)).ok(), Some(run));
     }
-    cursor.is_some() | run.is_some() | parse_page(text).is_some()
+    let key = parameter(text, "key");
+    let query = format!("prefix=a&key={}", percent_encode(&key, NON_ALPHANUMERIC));
+    assert_eq!(parameter(&query, "key"), key, "a key keeps its exact bytes");
+    !key.is_empty() | cursor.is_some() | run.is_some() | parse_page(text).is_some()
 }
 
 /// Derives a suggestion from the error for a JSON body, and redacts hook output from a JSON response.

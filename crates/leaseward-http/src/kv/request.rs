@@ -39,20 +39,13 @@ impl FromRequestParts<Api> for KeyRequest {
 impl KeyRequest {
     /// Returns the key that the parameter `key` names.
     pub(super) fn key(&self) -> Result<KeyRange, Fault> {
-        let key = self.parameter("key");
+        let key = parameter(&self.query, "key");
         if key.is_empty() { Err(KvError::EmptyKey.into()) } else { Ok(KeyRange::one(key.as_slice())) }
     }
 
     /// Returns the keys that the parameter `prefix` names.
     pub(super) fn prefix(&self) -> KeyRange {
-        KeyRange::prefix(self.parameter("prefix").as_slice())
-    }
-
-    /// Returns the exact bytes of a parameter. `Params` would replace those that are not UTF-8.
-    fn parameter(&self, name: &str) -> Vec<u8> {
-        let decode = |text: &str| percent_decode_str(&text.replace('+', " ")).collect::<Vec<u8>>();
-        let mut pairs = self.query.split('&').filter_map(|pair| pair.split_once('='));
-        pairs.find(|(found, _)| decode(found) == name.as_bytes()).map(|(_, value)| decode(value)).unwrap_or_default()
+        KeyRange::prefix(parameter(&self.query, "prefix").as_slice())
     }
 
     /// Refuses a caller that may not access every key of the range.
@@ -68,6 +61,13 @@ impl KeyRequest {
         };
         Err(problem::of(Code::PermissionDenied, why).into())
     }
+}
+
+/// Returns the exact bytes of a parameter. `Params` would replace those that are not UTF-8.
+pub(crate) fn parameter(query: &str, name: &str) -> Vec<u8> {
+    let decode = |text: &str| percent_decode_str(&text.replace('+', " ")).collect::<Vec<u8>>();
+    let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
+    pairs.find(|(found, _)| decode(found) == name.as_bytes()).map(|(_, value)| decode(value)).unwrap_or_default()
 }
 
 impl From<KvError> for Fault {

@@ -15,7 +15,7 @@
 
 mod agent;
 pub(crate) mod cgroup;
-mod namespace;
+pub(crate) mod namespace;
 mod offspring;
 mod round;
 pub mod suspend;

@@ -97,7 +97,10 @@ fn interpreters(script: &Path) -> Vec<String> {
     let mut head = Vec::new();
     // The kernel reads no more than this.
     let _ = File::open(script).and_then(|file| file.take(256).read_to_end(&mut head));
-    let head = String::from_utf8_lossy(&head);
+    parse_shebang(&String::from_utf8_lossy(&head))
+}
+
+pub(crate) fn parse_shebang(head: &str) -> Vec<String> {
     let line = head.strip_prefix("#!").and_then(|rest| rest.split('\n').next()).unwrap_or_default();
     let mut words = line.split([' ', '\t']).filter(|word| !word.is_empty());
     let Some(first) = words.next() else { return Vec::new() };

@@ -199,12 +199,17 @@ fn storage(wanted: &Mount, fstab: &str) -> Finding {
 /// Returns whether `fstab` mounts the same disk, or anything at the same path, without Leaseward.
 fn mounts_at_boot(fstab: &str, wanted: &Mount) -> bool {
     let disk = |name: &str| mount::device(name).canonicalize().ok().filter(|path| path.starts_with("/dev"));
-    fstab.lines().filter(|line| !line.trim_start().starts_with('#')).any(|line| {
+    boot_mounts(fstab).any(|(source, at)| {
+        Path::new(at) == Path::new(&wanted.at) || disk(&wanted.device).is_some_and(|ours| disk(source) == Some(ours))
+    })
+}
+
+/// Returns the source and the mount point of each entry without `noauto`.
+pub(crate) fn boot_mounts(fstab: &str) -> impl Iterator<Item = (&str, &str)> {
+    fstab.lines().filter(|line| !line.trim_start().starts_with('#')).filter_map(|line| {
         let fields: Vec<_> = line.split_ascii_whitespace().collect();
-        let [source, at, _, options, ..] = fields[..] else { return false };
-        let same = Path::new(at) == Path::new(&wanted.at)
-            || disk(&wanted.device).is_some_and(|ours| disk(source) == Some(ours));
-        same && !options.split(',').any(|option| option == "noauto")
+        let [source, at, _, options, ..] = fields[..] else { return None };
+        options.split(',').all(|option| option != "noauto").then_some((source, at))
     })
 }
 

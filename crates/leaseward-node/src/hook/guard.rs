@@ -25,9 +25,19 @@ pub(crate) const GUARDS_A_HOOK: &str = "--hook";
 
 /// The process tree and deadline sent to a guard, as one JSON line.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct GuardUpdate {
+pub(crate) struct GuardUpdate {
     tree: Tree,
     ends: BootInstant,
+}
+
+impl GuardUpdate {
+    /// Removes the complete lines from `pending`, and parses the last of them.
+    pub(crate) fn take_last(pending: &mut Vec<u8>) -> serde_json::Result<Option<Self>> {
+        let Some(end) = pending.iter().rposition(|byte| *byte == b'\n') else { return Ok(None) };
+        let lines: Vec<u8> = pending.drain(..=end).collect();
+        let last = lines.trim_ascii_end().rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
+        serde_json::from_slice(last).map(Some)
+    }
 }
 
 /// The agent's end of it. Dropped, it goes on guarding.
@@ -171,10 +181,7 @@ impl GuardLoop {
             }
             break;
         }
-        let Some(end) = self.pending.iter().rposition(|byte| *byte == b'\n') else { return Ok(()) };
-        let lines: Vec<u8> = self.pending.drain(..=end).collect();
-        let last = lines.trim_ascii_end().rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
-        let told: GuardUpdate = serde_json::from_slice(last)?;
+        let Some(told) = GuardUpdate::take_last(&mut self.pending)? else { return Ok(()) };
         self.arm(told.ends)?;
         self.told = Some(told);
         Ok(())

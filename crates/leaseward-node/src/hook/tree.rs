@@ -174,7 +174,7 @@ fn read_each<T>(pids: impl IntoIterator<Item = u32>, read: fn(u32) -> io::Result
 }
 
 /// The fields of `/proc/<pid>/stat` that determine membership of a tree.
-struct ProcessStat {
+pub(crate) struct ProcessStat {
     pid: u32,
     parent: u32,
     session: u32,
@@ -183,7 +183,10 @@ struct ProcessStat {
 
 impl ProcessStat {
     fn look(pid: u32) -> io::Result<Self> {
-        let stat = process::stat(pid)?;
+        Self::parse(pid, &process::stat(pid)?)
+    }
+
+    pub(crate) fn parse(pid: u32, stat: &str) -> io::Result<Self> {
         let rest = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
         let mut fields = rest.split_ascii_whitespace();
         let zombie = matches!(fields.next(), Some("Z" | "X"));

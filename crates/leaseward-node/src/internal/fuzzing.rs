@@ -1,5 +1,6 @@
 //! Entry points for the fuzz targets. Each returns whether a parser accepted the input, and panics only on a bug.
 
+use std::ffi::{CString, OsString};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use leaseward_state::server::Probe;
@@ -8,9 +9,15 @@ use serde::de::DeserializeOwned;
 
 use crate::address::link::Subnet;
 use crate::address::{connections, frame, netlink};
-use crate::os::{cgroup, env_file, process};
+use crate::doctor::attack::namespace;
+use crate::doctor::program::parse_shebang;
+use crate::doctor::server::boot_mounts;
+use crate::hook::guard::GuardUpdate;
+use crate::hook::tree::ProcessStat;
+use crate::os::{cgroup, env_file, family, process};
 use crate::resources::mount;
-use crate::shim::protocol::{Order, Reply, Request};
+use crate::shim::protocol::{COMMAND_FOLLOWS, Order, Reply, Request};
+use crate::shim::{entry, label};
 use crate::supervisor::probe;
 
 const ADDRESSES: [IpAddr; 2] =
@@ -34,7 +41,13 @@ pub fn packet_seeds() -> Vec<Vec<u8>> {
 /// Parses the kernel's tables of mounts, connections, processes and cgroups.
 pub fn kernel_tables(bytes: &[u8]) -> bool {
     let text = String::from_utf8_lossy(bytes);
+    let stat = namespace::parse(&text);
+    assert!(stat.is_none() || stat == namespace::parse(&format!("1 (a) Z 9 {text}")), "a process name forges fields");
     mount::parse(bytes).is_ok()
+        | stat.is_some()
+        | ProcessStat::parse(1, &text).is_ok()
+        | label::end_of_arguments(&text).is_some()
+        | family::parse_status(&text).is_some()
         | connections::parse(&text).is_some()
         | process::started(&text).is_some()
         | cgroup::mounted(&text).is_some()
@@ -79,4 +92,28 @@ fn round_trips<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
     let again: T = serde_json::from_str(&written).expect("a serialized message parses");
     assert_eq!(serde_json::to_string(&again).ok(), Some(written));
     true
+}
+
+/// Parses the arguments of a shim, separated by spaces.
+pub fn shim_arguments(text: &str) -> bool {
+    let Ok((_, command)) = entry::parse(text.split(' ').map(OsString::from).collect()) else { return false };
+    let given = text.split(' ').skip_while(|word| *word != COMMAND_FOLLOWS).skip(1);
+    assert!(command.iter().map(CString::as_bytes).eq(given.map(str::as_bytes)), "the command is altered");
+    true
+}
+
+/// Parses the lines that an agent sends to a hook's timeout guard.
+pub fn guard_updates(bytes: &[u8]) -> bool {
+    let mut pending = bytes.to_vec();
+    let update = GuardUpdate::take_last(&mut pending);
+    assert_eq!(bytes.rsplit(|byte| *byte == b'\n').next(), Some(pending.as_slice()), "only a partial line remains");
+    matches!(update, Ok(Some(_)))
+}
+
+/// Parses an `fstab` and a script's `#!` line.
+pub fn doctor_files(text: &str) -> bool {
+    let (mounts, programs) = (boot_mounts(text).collect::<Vec<_>>(), parse_shebang(text));
+    assert!(mounts.iter().all(|(source, _)| !source.starts_with('#')), "a comment counts as a mount");
+    assert!(programs.iter().all(|program| !program.is_empty() && !program.contains([' ', '\t', '\n'])));
+    !mounts.is_empty() || !programs.is_empty()
 }

@@ -37,7 +37,10 @@ pub(crate) fn descendants(ancestor: u32) -> Vec<Descendant> {
 /// Returns the parent of a live process, and its IDs from the outermost namespace to the innermost.
 fn read(id: u32) -> Option<(u32, Vec<i32>)> {
     let status = std::fs::read(format!("/proc/{id}/status")).ok()?;
-    let status = String::from_utf8_lossy(&status);
+    parse_status(&String::from_utf8_lossy(&status))
+}
+
+pub(crate) fn parse_status(status: &str) -> Option<(u32, Vec<i32>)> {
     let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
     // A process whose first thread has exited shows as a zombie too.
     if field("State:")?.starts_with('Z') && field("Threads:")? == "1" {

@@ -70,7 +70,7 @@ fn run(arguments: Vec<OsString>) -> Result<(), String> {
 
 /// The shim's command line options.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Options {
+pub(crate) struct Options {
     /// Whether to arm the kernel's timer: always, except in the mutant.
     pub(super) kernel_timer: bool,
     /// Whether to run without a PID namespace.
@@ -78,7 +78,7 @@ pub(super) struct Options {
 }
 
 /// Returns the options and the command.
-pub(super) fn parse(arguments: Vec<OsString>) -> Result<(Options, Vec<CString>), String> {
+pub(crate) fn parse(arguments: Vec<OsString>) -> Result<(Options, Vec<CString>), String> {
     let mut options = Options { kernel_timer: true, unfenced: false };
     let mut arguments = arguments.into_iter();
     for argument in arguments.by_ref() {

@@ -17,7 +17,7 @@ pub(super) fn show(name: &str) -> Result<()> {
 }
 
 /// Returns the 49th field of `/proc/<pid>/stat`: where the arguments end. The second one may hold anything.
-fn end_of_arguments(stat: &str) -> Option<u64> {
+pub(crate) fn end_of_arguments(stat: &str) -> Option<u64> {
     let (_, rest) = stat.rsplit_once(')')?;
     rest.split_ascii_whitespace().nth(46)?.parse().ok()
 }

@@ -2,17 +2,14 @@
 //!
 //! Invariant: a connection counts for as long as its client may be waiting for a response.
 
-use std::path::Path;
-
 /// Returns how many connections to these ports of this machine are open.
 pub(super) fn sessions(ports: &[u16]) -> usize {
-    ["/proc/net/tcp", "/proc/net/tcp6"].iter().map(|table| open_in(Path::new(table), ports)).sum()
+    ["/proc/net/tcp", "/proc/net/tcp6"].iter().flat_map(std::fs::read_to_string).map(|text| open_in(&text, ports)).sum()
 }
 
-fn open_in(table: &Path, ports: &[u16]) -> usize {
+pub(crate) fn open_in(text: &str, ports: &[u16]) -> usize {
     /// `TCP_ESTABLISHED` and `TCP_CLOSE_WAIT`. A client that has closed its side may still wait for a response.
     const OPEN: [&str; 2] = ["01", "08"];
-    let Ok(text) = std::fs::read_to_string(table) else { return 0 };
     let is_ours = |line: &&str| {
         let mut fields = line.split_whitespace().skip(1);
         let (local, state) = (fields.next().unwrap_or_default(), fields.nth(1).unwrap_or_default());

@@ -31,7 +31,7 @@ impl Namespace {
 
 /// What matters of `/proc/<pid>/stat`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Stat {
+pub(crate) struct Stat {
     pub(super) parent: u32,
     /// Whether it is neither a zombie nor dead.
     pub(super) lives: bool,
@@ -47,7 +47,7 @@ pub(super) fn stat(pid: u32) -> Option<Stat> {
     parse(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
 }
 
-fn parse(stat: &str) -> Option<Stat> {
+pub(crate) fn parse(stat: &str) -> Option<Stat> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_ascii_whitespace();
     let state = fields.next()?;
