@@ -44,12 +44,12 @@ pub(crate) fn others_write() -> bool {
 }
 
 /// Returns how many bytes were written on this machine and are not on its disks yet.
-fn unwritten(meminfo: &str) -> Option<u64> {
+pub(crate) fn unwritten(meminfo: &str) -> Option<u64> {
     let kib = |name: &str| {
         let line = meminfo.lines().find_map(|line| line.strip_prefix(name))?;
         line.trim().strip_suffix(" kB")?.parse::<u64>().ok()
     };
-    Some((kib("Dirty:")? + kib("Writeback:")?) << 10)
+    kib("Dirty:")?.checked_add(kib("Writeback:")?)?.checked_mul(1024)
 }
 
 #[cfg(test)]
@@ -62,6 +62,7 @@ mod tests {
             "MemTotal:       24105 kB\nDirty:               144 kB\nWriteback:             2 kB\nWritebackTmp: 9 kB\n";
         assert_eq!(unwritten(text), Some(146 << 10));
         assert_eq!(unwritten("Dirty: 1 kB\n"), None);
+        assert_eq!(unwritten(&format!("Dirty: {} kB\nWriteback: 1 kB\n", u64::MAX)), None);
         let here = std::fs::read_to_string("/proc/meminfo").unwrap();
         assert!(unwritten(&here).is_some(), "this kernel says it, too");
         // What it says now depends on others.

@@ -62,11 +62,7 @@ pub(crate) fn end_left(state_dir: &Path) {
     let path = state_dir.join(NAME);
     let Ok(noted) = fs::read_to_string(&path) else { return };
     let left = match noted.split_once(' ') {
-        Some((_, noted)) => noted
-            .split(' ')
-            .next()
-            .and_then(|pid| Pid::from_raw(pid.parse().ok()?))
-            .filter(|leader| identity(*leader).is_some_and(|found| found == noted)),
+        Some((_, noted)) => pid_in(noted).filter(|leader| identity(*leader).is_some_and(|found| found == noted)),
         None => begun(&noted),
     };
     if let Some(leader) = left {
@@ -75,6 +71,11 @@ pub(crate) fn end_left(state_dir: &Path) {
         let _ = kill_process_group(leader, Signal::KILL);
     }
     let _ = fs::remove_file(&path);
+}
+
+/// Parses the first word as a PID.
+pub(crate) fn pid_in(text: &str) -> Option<Pid> {
+    Pid::from_raw(text.split(' ').next()?.parse::<i32>().ok().filter(|pid| *pid > 0)?)
 }
 
 /// Returns the leader of the process group that was started for this run.
@@ -87,7 +88,7 @@ fn begun(run: &str) -> Option<Pid> {
     // Not asked of threads of the kernel, which are in no group.
     let leads = |pid: &Pid| rustix::process::getpgid(Some(*pid)).is_ok_and(|group| group == *pid);
     let names = fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-    names.filter_map(|name| Pid::from_raw(name.parse().ok()?)).find(|pid| is_of(pid) && leads(pid))
+    names.filter_map(|name| pid_in(&name)).find(|pid| is_of(pid) && leads(pid))
 }
 
 /// Returns what nobody else has at any time: the process's number, when it began, and since which start of the machine that is
@@ -125,6 +126,11 @@ mod tests {
             std::thread::sleep(Duration::from_millis(5));
             is()
         })
+    }
+
+    #[test]
+    fn only_a_positive_number_is_a_pid() {
+        assert_eq!(["7 1 boot", "-7 1 boot", "0", ""].map(pid_in), [Pid::from_raw(7), None, None, None]);
     }
 
     #[test]
