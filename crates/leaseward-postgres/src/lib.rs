@@ -52,5 +52,5 @@ pub mod internal {
     pub use crate::tables::set_attempt_timeout;
     pub use crate::target::complete_url;
     #[cfg(feature = "fuzzing")]
-    pub use crate::target::fuzzing::{fuzz_connection_string, fuzz_pgpass};
+    pub use crate::target::fuzzing::{fuzz_connection_string, fuzz_database_certificate, fuzz_host_names, fuzz_pgpass};
 }

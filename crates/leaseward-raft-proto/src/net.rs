@@ -55,6 +55,13 @@ pub mod internal {
             last_known(address);
         }
     }
+
+    /// Returns the user that owns the client's socket in the text of `/proc/net/tcp`.
+    #[cfg(feature = "simulation")]
+    #[must_use]
+    pub fn socket_owner(table: &str, client: std::net::SocketAddr, server: std::net::SocketAddr) -> Option<u32> {
+        super::origin::owner_in(table, client, server)
+    }
 }
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};

@@ -1,22 +1,55 @@
-//! The fuzzing entry point for the files that a member reads. It adds their checksums, which mutation cannot find.
+//! The fuzzing entry points for what a member reads. They add checksums, which mutation cannot find.
 
 use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
 
+use leaseward_state::config::{Manifest, ManifestNode};
 use rustix::fs::{MemfdFlags, memfd_create};
 
+use crate::Facts;
+use crate::format::secret::Key;
 use crate::fs::binds::in_table;
+use crate::fs::space::unwritten;
 use crate::install::files::journal;
 use crate::install::tree::{Record, slot};
-use crate::store::pack;
+use crate::member::hooks::left::pid_in;
+use crate::member::task::unignored;
+use crate::member::{attribution, render};
+use crate::store::{self, pack};
 
-/// Returns whether the bytes are a journal, a state slot, a tree record, a pack, or a mount table with a bind mount
-/// from `/srv` on device `8:1`. Panics on a parser's bug.
+/// Returns whether the bytes are one of a member's files or kernel inputs. A mount table needs a bind mount from
+/// `/srv` on device `8:1`. Panics on a parser's bug.
 pub fn fuzz_member_file(bytes: &[u8]) -> bool {
-    let binds = in_table(&String::from_utf8_lossy(bytes), "8:1", Path::new("/srv"), None);
+    let text = &*String::from_utf8_lossy(bytes);
+    let binds = in_table(text, "8:1", Path::new("/srv"), None);
     assert!(binds.iter().all(|bind| bind.source.is_relative()));
-    journal::fuzz(bytes) | slot::fuzz(bytes) | is_record(bytes) | is_pack(bytes) | !binds.is_empty()
+    journal::fuzz(bytes)
+        | slot::fuzz(bytes)
+        | is_record(bytes)
+        | is_pack(bytes)
+        | !binds.is_empty()
+        | attribution::fuzz(bytes)
+        | unignored::fuzz(text)
+        | Key::parse(text).is_some()
+        | pid_in(text).is_some()
+        | store::parse(text).is_some()
+        | unwritten(text).is_some()
+}
+
+/// Returns whether an overlay applies to machine `m1` in zone `east`. `published` must list every directory.
+pub fn fuzz_overlays(published: &Manifest) -> bool {
+    let facts = Facts { machine: "m1".to_owned(), labels: [("zone".to_owned(), "east".to_owned())].into() };
+    let laid = render::lay(published, &facts, true);
+    for (path, from) in &laid.from {
+        let layer = from.strip_suffix(path.as_str());
+        assert!(matches!(layer, Some("@machine=m1/" | "@zone=east/")), "{from} is for another machine");
+    }
+    for (parent, _) in laid.manifest.entries.iter().filter_map(|entry| entry.path.rsplit_once('/')) {
+        let node = laid.manifest.entry(parent).map(|entry| &entry.node);
+        assert!(matches!(node, Some(ManifestNode::Directory { .. })), "{parent} is not a directory");
+    }
+    !laid.from.is_empty()
 }
 
 fn with_checksum(bytes: &[u8]) -> Vec<u8> {

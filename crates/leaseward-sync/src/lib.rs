@@ -61,9 +61,9 @@ use leaseward_state::config::Digest;
 pub mod internal {
     pub use crate::fs::acl::Acl;
     #[cfg(feature = "fuzzing")]
-    pub use crate::fuzzing::fuzz_member_file;
+    pub use crate::fuzzing::{fuzz_member_file, fuzz_overlays};
     #[cfg(feature = "fuzzing")]
-    pub use crate::member::template::fuzzing::{fuzz_render, fuzz_vars, fuzz_whitespace_tags};
+    pub use crate::member::template::fuzzing::{fuzz_pipe, fuzz_render, fuzz_vars, fuzz_whitespace_tags};
     pub use crate::member::template::preview::render_preview;
     pub use crate::member::template::syntax::has_syntax;
     pub use crate::patterns::exclude::skip_ignored_special_files;

@@ -1,6 +1,7 @@
 //! Machine certificates, CA chains and keys, in DER and in PEM.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use leaseward_postgres::internal::fuzz_database_certificate;
 use leaseward_raft_proto::tls::internal::{authority_chain, lacks_root, parse_certificate};
 use leaseward_raft_proto::tls::{Key, Signer, to_pem};
 use leaseward_state::config::Digest;
@@ -21,6 +22,7 @@ fn authority(der: &[u8]) -> Authority {
 }
 
 pub(crate) fn run(bytes: &[u8]) -> bool {
+    fuzz_database_certificate(bytes, CA);
     let machine = parse_certificate(bytes);
     if let Some(machine) = &machine {
         assert!(!machine.cluster.contains('/'), "an identity has three parts");

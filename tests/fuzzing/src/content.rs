@@ -1,13 +1,15 @@
-//! The content of config sets: manifests, deltas, patches and blobs.
+//! The content of config sets: manifests, overlays, deltas, patches and blobs.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use leaseward_raft::codec;
 use leaseward_state::config::links::Links;
-use leaseward_state::config::{Chunk, Digest, Manifest};
+use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode};
 use leaseward_sync::EncodedManifest;
 use leaseward_sync::format::patch::{Outline, Part};
 use leaseward_sync::format::{delta, frame, manifest};
+use leaseward_sync::internal::fuzz_overlays;
 
 use crate::recorded::golden;
 
@@ -19,14 +21,42 @@ pub(crate) fn tree() -> Manifest {
 }
 
 pub(crate) fn manifests(bytes: &[u8]) -> bool {
+    is_manifest(bytes) || is_manifest(&with_last_line(bytes)) || overlays(bytes)
+}
+
+/// Corrects a manifest's entry count and checksum, so that mutations reach the validation.
+fn with_last_line(bytes: &[u8]) -> Vec<u8> {
+    let mut lines: Vec<&[u8]> = bytes.split_inclusive(|byte| *byte == b'\n').collect();
+    lines.pop();
+    let entries = lines.iter().filter(|line| matches!(line, [b'd' | b'f' | b'l', b' ', ..])).count();
+    let body: Vec<u8> = lines.concat();
+    let end = format!("end {entries} {:08x}\n", crc32c::crc32c(&body));
+    [body, end.into_bytes()].concat()
+}
+
+fn is_manifest(bytes: &[u8]) -> bool {
     let Ok(tree) = manifest::decode(bytes) else { return false };
     assert!(manifest::check_with(&tree, Links::Any).is_ok(), "a decoded manifest is invalid");
     assert_eq!(manifest::encode(&tree), bytes, "a manifest has two encodings");
     true
 }
 
+/// Reads each of the first lines as the path of an empty file.
+fn overlays(bytes: &[u8]) -> bool {
+    let (text, mut nodes) = (String::from_utf8_lossy(&bytes[..bytes.len().min(512)]), BTreeMap::new());
+    let digest = leaseward_sync::digest_of(b"");
+    for path in text.lines() {
+        nodes.entry(path).or_insert(ManifestNode::File { mode: 0o644, size: 0, digest, chunks: Vec::new() });
+        nodes.extend(path.match_indices('/').map(|(end, _)| (&path[..end], ManifestNode::Directory { mode: 0o755 })));
+    }
+    let entries = nodes.into_iter().map(|(path, node)| ManifestEntry { path: path.to_owned(), node }).collect();
+    let tree = Manifest { entries, xattrs: None };
+    manifest::check_with(&tree, Links::Any).is_ok() && fuzz_overlays(&tree)
+}
+
 pub(crate) fn manifest_seeds() -> Vec<Vec<u8>> {
-    vec![manifest::encode(&Manifest::default()), manifest::encode(&tree())]
+    let paths = b"a/b\nc\n@zone=east/a\n@zone=east/c.tmpl\n@zone=west/d\n@machine=m1/a/e";
+    vec![manifest::encode(&Manifest::default()), manifest::encode(&tree()), paths.to_vec()]
 }
 
 pub(crate) fn deltas(bytes: &[u8]) -> bool {

@@ -3,6 +3,7 @@
 use leaseward_cli::internal::fuzzing::route_table;
 use leaseward_core::internal::fuzzing::{self as ssh, readiness_text};
 use leaseward_node::internal::fuzzing as node;
+use leaseward_raft_proto::net::internal::socket_owner;
 use leaseward_state::internal::Position;
 
 pub(crate) fn run(bytes: &[u8]) -> bool {
@@ -22,6 +23,7 @@ pub(crate) fn run(bytes: &[u8]) -> bool {
         ssh::tunnel_banner(bytes),
         ssh::tunnel_frames(bytes),
         ssh::control_response(bytes),
+        socket_owner(&text, ([127, 0, 0, 1], 80).into(), ([127, 0, 0, 1], 81).into()).is_some(),
         Position::parse(&text).is_some(),
     ];
     accepted.contains(&true)
@@ -29,6 +31,7 @@ pub(crate) fn run(bytes: &[u8]) -> bool {
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let texts = [
+        "0: 0100007F:0050 0000000000000000FFFF00000100007F:0051 01 0:0 0:0 0 1000 0 4711\n",
         "36 35 8:1 / /mnt/a\\040b rw,noatime shared:1 - ext4 /dev/sda1 rw\n",
         "0: 010200C0:1F90 0000000000000000FFFF0000020200C0:C350 01",
         "7 (a) b) S 1 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 1 0 4711 0",

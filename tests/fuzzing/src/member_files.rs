@@ -1,4 +1,4 @@
-//! What a member reads from its machine: journals, state slots, tree records, packs, mount tables, ACLs and secrets.
+//! What a member reads from its machine: state files, packs, keys, secrets, ACLs, kernel tables and fanotify events.
 
 use std::sync::LazyLock;
 
@@ -10,9 +10,11 @@ use crate::content::tree;
 
 const MODE: u32 = 0o664;
 
+const KEY_FILE: &str = "leaseward-key-1:0707070707070707070707070707070707070707070707070707070707070707\n";
+
 static KEY: LazyLock<Key> = LazyLock::new(|| {
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
-    std::fs::write(file.path(), format!("leaseward-key-1:{}", "07".repeat(32))).expect("the file is writable");
+    std::fs::write(file.path(), KEY_FILE).expect("the file is writable");
     Key::read(file.path()).expect("the key is valid")
 });
 
@@ -31,7 +33,15 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let record: &[&[u8]] = &[b"LWREC\0\0\x01", &length, &text, &stamps];
     let slot: &[&[u8]] = &[b"LWST", &[0; 12], &[1, 2], &[1; 195]];
     let pack: &[&[u8]] = &[&[7; 32], &16_u32.to_le_bytes(), &1_u32.to_le_bytes()];
+    let event: &[&[u8]] = &[&48_u32.to_ne_bytes(), &[0; 20], &[2; 12], &2_u32.to_ne_bytes(), &[1; 6], b"a\0"];
     vec![
+        event.concat().repeat(2),
+        [&3_u64.to_le_bytes()[..], &text].concat(),
+        Vec::from(KEY_FILE),
+        b"1 2\0+*.pid\0-cache\0".to_vec(),
+        b"4711 12 boot".to_vec(),
+        b"0000000007.pack".to_vec(),
+        b"Dirty: 144 kB\nWriteback: 2 kB\n".to_vec(),
         journal.concat(),
         record.concat(),
         slot.concat(),

@@ -1,9 +1,9 @@
-//! The parsers that Leaseward adds to MiniJinja: `@vars.toml`, whitespace tags, include paths and filters.
+//! The parsers that Leaseward adds to MiniJinja: `@vars.toml`, whitespace tags, include paths, filters and pipe frames.
 //!
 //! The input is never run as a template, because only the renderer's process limits bound a template's memory and
 //! stack. The first byte selects a fixed template, and the rest holds its variables `a`, `b` and `c`, separated by NUL.
 
-use leaseward_sync::internal::{fuzz_render, fuzz_vars, fuzz_whitespace_tags};
+use leaseward_sync::internal::{fuzz_pipe, fuzz_render, fuzz_vars, fuzz_whitespace_tags};
 
 /// Templates that must print `a` unchanged.
 const ROUND_TRIPS: [&str; 3] =
@@ -28,7 +28,7 @@ const BYTES_MAX: usize = 256;
 const ALIASES_MAX: usize = 8;
 
 pub(crate) fn run(bytes: &[u8]) -> bool {
-    fuzz_vars(bytes) | fuzz_whitespace_tags(&String::from_utf8_lossy(bytes)) | render(bytes)
+    fuzz_vars(bytes) | fuzz_whitespace_tags(&String::from_utf8_lossy(bytes)) | fuzz_pipe(bytes) | render(bytes)
 }
 
 fn render(bytes: &[u8]) -> bool {
@@ -45,6 +45,7 @@ fn render(bytes: &[u8]) -> bool {
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let files = [
+        "\x04\x07\0\0\0{{ a }}\x06\x01\0\0\0b",
         "db = { port = 1, at = 2026-01-01 }\n[\"@zone=east\".db]\nport = [2.5]\n[\"@machine=m1\"]\ndb = 'x'\n",
         "{% trim_blocks %}\r\n{% lstrip_blocks %}\n  {% if a %}é{% endif %}",
     ];

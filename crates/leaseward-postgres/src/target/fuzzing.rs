@@ -1,8 +1,12 @@
 //! Fuzzing entry points. They read no file or environment variable, and open no connection.
 
+use rustls::pki_types::CertificateDer;
+
 use super::Target;
+use super::certificate::{self, Expiry};
 use super::environment::Environment;
 use super::password::look_up;
+use super::resolver::parse_cache;
 use super::url::with_option;
 
 /// Returns whether `text` is a connection string. Panics if printing or extending it changes its meaning.
@@ -24,4 +28,26 @@ pub fn fuzz_connection_string(text: &str) -> bool {
 /// Returns whether `text`, as a `.pgpass` file, has a password for `u@h:5432/d`.
 pub fn fuzz_pgpass(text: &str) -> bool {
     look_up(text, ["h", "5432", "d", "u"]).is_some()
+}
+
+/// Returns whether `text` is an address cache, or a certificate's name and a matching host with a space between them.
+pub fn fuzz_host_names(text: &str) -> bool {
+    let matched = text.split_once(' ').filter(|(name, host)| certificate::is_match(name, host));
+    if let Some((name, host)) = matched {
+        assert_eq!(name.matches('.').count(), host.matches('.').count(), "a wildcard spans several labels");
+    }
+    parse_cache(text).flat_map(|(_, addresses)| addresses).count() > 0 || matched.is_some()
+}
+
+/// Reads the names and the expiry of a database's certificate, with a trusted `ca`. Both are DER.
+pub fn fuzz_database_certificate(own: &[u8], ca: &[u8]) {
+    let (own, ca) = (CertificateDer::from(own), CertificateDer::from(ca));
+    let (Some(own), Some(ca)) = (certificate::parse(&own), certificate::parse(&ca)) else { return };
+    let (sent, trusted) = (std::slice::from_ref(&own), std::slice::from_ref(&ca));
+    let first = certificate::first_expiry(&own, sent, trusted);
+    assert!(first <= Expiry::of(&own) && first.warning(first.at).is_some());
+    certificate::has_name_constraints(&own, sent, trusted);
+    for host in ["db.example.org", "192.0.2.1"] {
+        assert!(certificate::names(&own, host).iter().all(|name| certificate::is_match(name, name)));
+    }
 }

@@ -86,13 +86,11 @@ impl Resolver {
 
     /// Each line of the file has a name and its addresses.
     pub(crate) fn keep_in(&self, file: PathBuf) {
-        for (name, addresses) in
-            fs::read_to_string(&file).unwrap_or_default().lines().filter_map(|it| it.split_once(' '))
-        {
+        for (name, addresses) in parse_cache(&fs::read_to_string(&file).unwrap_or_default()) {
             if let Some(lookup) = self.names.get(name) {
                 lookup.send_modify(|lookup| {
                     if lookup.addresses.is_empty() {
-                        lookup.addresses = addresses.split(' ').flat_map(str::parse).collect();
+                        lookup.addresses = addresses;
                     }
                 });
             }
@@ -114,6 +112,11 @@ impl Resolver {
             fs::write(&temporary, text).and_then(|()| fs::rename(&temporary, file)).ok();
         }
     }
+}
+
+pub(super) fn parse_cache(text: &str) -> impl Iterator<Item = (&str, Vec<IpAddr>)> {
+    let lines = text.lines().filter_map(|line| line.split_once(' '));
+    lines.map(|(name, addresses)| (name, addresses.split(' ').flat_map(str::parse::<IpAddr>).collect()))
 }
 
 #[cfg(test)]

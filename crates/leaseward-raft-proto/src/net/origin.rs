@@ -123,15 +123,19 @@ fn owner_by_netlink(client: SocketAddr, server: SocketAddr) -> io::Result<Option
 }
 
 fn owner_by_proc(client: SocketAddr, server: SocketAddr) -> Option<u32> {
+    ["/proc/net/tcp", "/proc/net/tcp6"]
+        .iter()
+        .find_map(|table| owner_in(&std::fs::read_to_string(table).ok()?, client, server))
+}
+
+pub(super) fn owner_in(table: &str, client: SocketAddr, server: SocketAddr) -> Option<u32> {
     let owner = |line: &str| {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
         let [_, local, remote, _, _, _, _, user, _, inode, ..] = fields[..] else { return None };
         (parse_address(local)? == client && parse_address(remote)? == server && inode != "0")
             .then(|| user.parse().ok())?
     };
-    ["/proc/net/tcp", "/proc/net/tcp6"]
-        .iter()
-        .find_map(|table| std::fs::read_to_string(table).ok()?.lines().find_map(owner))
+    table.lines().find_map(owner)
 }
 
 /// Parses `0100007F:1CFC`: the address is in 32-bit words of the host's byte order.

@@ -75,8 +75,12 @@ impl Key {
             return Err(unusable(&format!("other users have access (mode {:o}); run chmod 600", mode & 0o777)));
         }
         let text = std::fs::read_to_string(path).map_err(at("read", path))?;
+        Self::parse(&text).ok_or_else(|| unusable("the file contains no valid key"))
+    }
+
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let digest = text.trim().strip_prefix(HEADER).and_then(leaseward_state::config::Digest::parse);
-        digest.map(|digest| Self(digest.0)).ok_or_else(|| unusable("the file contains no valid key"))
+        digest.map(|digest| Self(digest.0))
     }
 
     /// Returns the key's fingerprint, which reveals nothing about the key.

@@ -263,6 +263,14 @@ fn word(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
 }
 
+/// Returns whether the bytes hold a fanotify event. Panics if truncation changes an earlier event.
+#[cfg(feature = "fuzzing")]
+pub(crate) fn fuzz(bytes: &[u8]) -> bool {
+    let [all, half] = [bytes, &bytes[..bytes.len() / 2]].map(|bytes| events(bytes).collect::<Vec<_>>());
+    assert!(all.starts_with(&half));
+    !all.is_empty()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

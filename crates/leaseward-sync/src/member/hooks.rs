@@ -9,7 +9,7 @@
 //! - If the agent crashes, the next agent kills the orphaned hook.
 
 mod account;
-mod left;
+pub(crate) mod left;
 mod shield;
 mod survivors;
 

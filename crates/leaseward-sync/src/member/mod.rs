@@ -9,7 +9,7 @@
 //!
 //! The caller supplies the wanted state, the content ([`Source`]) and load balancer control ([`Gate`]).
 
-mod attribution;
+pub(crate) mod attribution;
 pub mod backoff;
 mod cache;
 mod disk;
@@ -23,7 +23,7 @@ pub(crate) mod render;
 mod running;
 mod secrets;
 pub mod servers;
-mod task;
+pub(crate) mod task;
 pub mod template;
 mod watch_scope;
 

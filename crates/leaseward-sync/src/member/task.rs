@@ -15,7 +15,7 @@ mod rerender;
 mod staging;
 mod staying;
 mod switching;
-mod unignored;
+pub(crate) mod unignored;
 mod upkeep;
 
 use std::sync::Arc;

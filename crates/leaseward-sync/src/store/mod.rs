@@ -507,7 +507,7 @@ fn name_of(number: u32, standing: PackState) -> String {
 }
 
 /// Returns the number and the ending of a file of ours.
-fn parse(name: &str) -> Option<(u32, &str)> {
+pub(crate) fn parse(name: &str) -> Option<(u32, &str)> {
     let (number, ending) = name.split_once('.')?;
     let known = [PACK, LOOSE, DAMAGED];
     Some((number.parse().ok().filter(|_| number.len() == 10)?, known.into_iter().find(|known| *known == ending)?))

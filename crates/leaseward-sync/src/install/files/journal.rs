@@ -47,7 +47,10 @@ pub(super) fn encode_paths(paths: &BTreeSet<String>) -> Vec<u8> {
 
 /// Reads what [`encode_paths`] wrote; nothing if there is none.
 pub(super) fn read_paths(dir: &Dir, name: &str) -> BTreeSet<String> {
-    let bytes = read(dir, name).unwrap_or_default();
+    decode_paths(&read(dir, name).unwrap_or_default())
+}
+
+fn decode_paths(bytes: &[u8]) -> BTreeSet<String> {
     let paths = bytes.split(|byte| *byte == 0).filter(|path| !path.is_empty());
     paths.filter_map(|path| String::from_utf8(path.to_vec()).ok()).collect()
 }
@@ -120,15 +123,20 @@ fn read(dir: &Dir, name: &str) -> Option<Vec<u8>> {
 }
 
 pub(super) fn read_version(dir: &Dir, name: &str) -> Option<(u64, Manifest)> {
-    let bytes = read(dir, name)?;
+    decode_version(&read(dir, name)?)
+}
+
+fn decode_version(bytes: &[u8]) -> Option<(u64, Manifest)> {
     let (version, manifest) = bytes.split_at_checked(8)?;
     Some((u64::from_le_bytes(version.try_into().ok()?), decode(manifest).ok()?))
 }
 
-/// Returns whether the bytes are a journal without its checksum. Panics if it does not round-trip.
+/// Returns whether the bytes are a journal or a version, without its checksum. Panics if a round trip fails.
 #[cfg(feature = "fuzzing")]
 pub(crate) fn fuzz(bytes: &[u8]) -> bool {
-    let Some(found) = decode_journal(bytes) else { return false };
+    let paths = decode_paths(bytes);
+    assert_eq!(decode_paths(&encode_paths(&paths)), paths);
+    let Some(found) = decode_journal(bytes) else { return decode_version(bytes).is_some() };
     assert_eq!(decode_journal(&journal(&found)).as_ref(), Some(&found));
     true
 }

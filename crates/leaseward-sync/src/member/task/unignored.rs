@@ -45,18 +45,24 @@ impl IgnoreRecord {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             read => read.map_err(at("read", &path))?,
         };
-        let text = String::from_utf8_lossy(&text);
+        Ok(Self::decode(&String::from_utf8_lossy(&text)))
+    }
+
+    fn decode(text: &str) -> Self {
         let mut words = text.split_terminator('\0');
         let life = words.next().unwrap_or_default().to_owned();
         let marked = |mark| words.clone().filter_map(|word| word.strip_prefix(mark)).map(str::to_owned).collect();
-        Ok(Self { life, patterns: marked('+'), forgotten: marked('-') })
+        Self { life, patterns: marked('+'), forgotten: marked('-') }
+    }
+
+    fn encode(&self) -> String {
+        let marked =
+            |mark, patterns: &[String]| patterns.iter().map(|it| format!("{mark}{it}\0")).collect::<Vec<_>>().concat();
+        format!("{}\0{}{}", self.life, marked('+', &self.patterns), marked('-', &self.forgotten))
     }
 
     fn write(&self, state_dir: &Path) -> Result<()> {
-        let marked =
-            |mark, patterns: &[String]| patterns.iter().map(|it| format!("{mark}{it}\0")).collect::<Vec<_>>().concat();
-        let text = format!("{}\0{}{}", self.life, marked('+', &self.patterns), marked('-', &self.forgotten));
-        Dir::open(state_dir)?.write_durably(NAME, &[text.as_bytes()])
+        Dir::open(state_dir)?.write_durably(NAME, &[self.encode().as_bytes()])
     }
 
     /// Returns what is to be remembered once this is wanted. Of a set that ignores nothing, nothing.
@@ -141,4 +147,12 @@ fn refuse_loss(disk: &Disk, next: Option<&EncodedManifest>, forgotten: &[String]
         found.or_else(|error| if is_shut(&error) { Ok(()) } else { Err(error) })?;
     }
     Ok(())
+}
+
+/// Returns whether the text is a record with patterns. Panics if it does not round-trip.
+#[cfg(feature = "fuzzing")]
+pub(crate) fn fuzz(text: &str) -> bool {
+    let record = IgnoreRecord::decode(text);
+    assert_eq!(IgnoreRecord::decode(&record.encode()), record);
+    !record.patterns.is_empty()
 }

@@ -67,7 +67,7 @@ pub(crate) struct TiedFiller {
 
 /// What goes through the pipes: the scope, then in turns a template after its includes, and its reads and answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+pub(super) enum Kind {
     Scope,
     Reads,
     Includes,
@@ -95,7 +95,7 @@ impl Kind {
     ];
 }
 
-fn send(to: &mut impl Write, kind: Kind, bytes: &[u8]) -> io::Result<()> {
+pub(super) fn send(to: &mut impl Write, kind: Kind, bytes: &[u8]) -> io::Result<()> {
     let [a, b, c, d] = u32::try_from(bytes.len()).map_err(io::Error::other)?.to_le_bytes();
     to.write_all(&[kind as u8, a, b, c, d])?;
     to.write_all(bytes)?;
@@ -103,7 +103,7 @@ fn send(to: &mut impl Write, kind: Kind, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Tells `will_be` the length before anything is allocated for it.
-fn receive(from: &mut impl Read, will_be: impl Fn(u64) -> io::Result<()>) -> io::Result<(Kind, Vec<u8>)> {
+pub(super) fn receive(from: &mut impl Read, will_be: impl Fn(u64) -> io::Result<()>) -> io::Result<(Kind, Vec<u8>)> {
     let mut head = [0; 5];
     from.read_exact(&mut head)?;
     let [kind, length @ ..] = head;

@@ -1,11 +1,13 @@
 //! Fuzzing entry points for templates. They run in the caller's process, without the renderer's resource limits.
 
+use std::io;
 use std::sync::Arc;
 
 use leaseward_state::internal::InputReads;
 
 use super::context::Scope;
 use super::engine::whitespace_options;
+use super::filler::{receive, send};
 use super::vars::resolve;
 use super::{Facts, fill_in};
 
@@ -32,4 +34,15 @@ pub fn fuzz_whitespace_tags(template: &str) -> bool {
     let (options, text) = whitespace_options(template);
     assert_eq!(text.matches('\n').count(), template.matches('\n').count());
     options.contains(&true)
+}
+
+/// Returns whether the bytes begin with a frame of the renderer's pipe. Panics if the frames do not round-trip.
+pub fn fuzz_pipe(bytes: &[u8]) -> bool {
+    let fits = |length: u64| if length <= bytes.len() as u64 { Ok(()) } else { Err(io::Error::other("too long")) };
+    let (mut rest, mut sent) = (bytes, Vec::<u8>::new());
+    while let Ok((kind, payload)) = receive(&mut rest, fits) {
+        send(&mut sent, kind, &payload).expect("a vector has room");
+    }
+    assert!(bytes.starts_with(&sent));
+    !sent.is_empty()
 }
