@@ -43,7 +43,7 @@ fn fuzz(name: &str, seconds: u64) -> Result<(), String> {
     let mut command = cargo_fuzz();
     command.env("LEASEWARD_FUZZ_TARGET", name).env("LEASEWARD_FUZZ_SEEDS", &working);
     command.args([&working, &findings]).arg("--").arg(format!("-max_total_time={seconds}")).args(LIMITS);
-    command.arg(format!("-artifact_prefix={}/", findings.display()));
+    command.arg("-max_len=16384").arg(format!("-artifact_prefix={}/", findings.display()));
     match command.status() {
         Ok(status) if status.success() => Ok(()),
         _ => Err(format!("{name} failed; its input is in {}", findings.display())),

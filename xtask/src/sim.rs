@@ -6,7 +6,7 @@ use std::process::Command;
 use crate::{cargo, root};
 
 /// Features of our crates that no shipped binary has.
-const NOT_SHIPPED: &[&str] = &["simulation", "mutants"];
+const NOT_SHIPPED: &[&str] = &["simulation", "mutants", "fuzzing"];
 
 /// Returns whether the simulation passed.
 pub(crate) fn run(arguments: &[String]) -> bool {

@@ -70,12 +70,3 @@ pub const TARGETS: &[Target] = &[
     Target { name: "requests", run: requests::run, seeds: requests::seeds, mutations: 1_000 },
     Target { name: "host", run: host::run, seeds: host::seeds, mutations: 1_000 },
 ];
-
-/// Runs a target by its name.
-///
-/// # Panics
-/// If the name is unknown, or on a product bug.
-pub fn run(name: &str, bytes: &[u8]) {
-    let target = TARGETS.iter().find(|target| target.name == name).expect("the target exists");
-    let _ = (target.run)(bytes);
-}
