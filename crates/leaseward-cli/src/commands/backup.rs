@@ -93,9 +93,11 @@ pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(
                 ),
             }
             note!(
-                "next: start the agent whose `node.data` is {}; the other voters join it with empty directories",
+                "next: with `node.data` at {}, run `leaseward init --ca-cert FILE` with the exported CA, or start \
+                 the agent if the cluster issues no certificates",
                 to.display()
             );
+            note!("then: join the other nodes with empty data directories");
             note!("{LEASES_WAIT}");
             Ok(())
         }
@@ -142,7 +144,7 @@ pub(crate) async fn recover(
     note!("{LEASES_WAIT}");
     if to.join("tls").exists() {
         for name in &recovered.others {
-            note!("then, before that node joins again: leaseward cert revoke {name}");
+            note!("then, unless {name} joins with a --replace token: leaseward cert revoke {name}");
         }
     }
     check_complete(&shown)

@@ -152,7 +152,10 @@ fn check_unused(settings: &Settings, state: &State, has_other_nodes: bool, ca: &
         return Err(in_use(settings));
     }
     if trust.current.is_some() && trust.authorities().all(|old| old.id != ca.authority().id) {
-        note!("warning: this replaces the cluster's CA, so every machine must join again; --ca-cert keeps the CA");
+        note!(
+            "warning: this replaces the cluster's CA, so every machine must join again; to keep the CA, pass \
+             --ca-cert with the export from after its last rotation"
+        );
     }
     Ok(())
 }
