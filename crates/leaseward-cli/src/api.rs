@@ -345,7 +345,7 @@ impl Api {
             if !status.is_success() {
                 let body = tokio::time::timeout(timeout, response.bytes()).await;
                 last = problem(status, &body.ok().and_then(Result::ok).unwrap_or_default());
-                if is_of_one_node(&last.code) {
+                if is_of_one_node(&last.code) || self.socket_may_serve(&last) {
                     continue;
                 }
                 return Err(last);

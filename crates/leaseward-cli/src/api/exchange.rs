@@ -82,6 +82,10 @@ impl Api {
                     Some((turn, outcome)) = asked.next() => {
                         let is_open = local.is_some() || changes && !(unsettled.is_empty() && asked.is_empty());
                         last = match outcome {
+                            Outcome::Said(Err(why)) if self.socket_may_serve(&why) => {
+                                declined.get_or_insert(why);
+                                last
+                            }
                             Outcome::Said(Err(why)) if is_open && !settles(&why.code) => {
                                 if why.code == Code::OutcomeUnknown {
                                     unsettled.push(self.target.api[turn].as_str());
@@ -390,6 +394,21 @@ mod tests {
             }
         });
         address
+    }
+
+    #[tokio::test]
+    async fn request_without_a_token_falls_back_to_the_socket() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("agent.sock");
+        let (guarded, socket) = (refusing("LW0401").await, format!("unix:{}", path.display()));
+        let api = || of(&[&guarded, &socket]);
+        assert_eq!(api().get_bytes("/read").await.expect_err("no agent listens").code, "LW0401");
+
+        let listener = tokio::net::UnixListener::bind(&path).expect("a socket");
+        let router = Router::new().route("/read", get(|| std::future::ready("local")));
+        tokio::spawn(axum::serve(listener, router).into_future());
+        assert_eq!(api().get_bytes("/read").await.expect("the agent responds"), b"local");
+        api().download("/read", &mut |_| Ok(())).await.expect("the agent responds");
     }
 
     #[tokio::test]

@@ -10,6 +10,7 @@ use reqwest::{Method, RequestBuilder, Response};
 
 use super::link::Failure;
 use super::{Api, problem};
+use crate::output::diagnostic::Diagnostic;
 
 /// Every release sets this header on every response.
 const NODE_HEADER: &str = "leaseward-request-id";
@@ -33,6 +34,13 @@ impl Api {
             known.remove(address);
         }
         response
+    }
+
+    /// Returns whether a refusal is only for the lack of a token, which the target's UNIX socket does not need.
+    pub(super) fn socket_may_serve(&self, refusal: &Diagnostic) -> bool {
+        refusal.code == Code::Unauthenticated
+            && self.target.token.is_none()
+            && self.target.api.iter().any(|address| address.starts_with("unix:"))
     }
 
     async fn check_plaintext_node(&self, address: &str) -> Result<(), Failure> {
