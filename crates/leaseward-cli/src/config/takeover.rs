@@ -42,6 +42,7 @@ pub(super) async fn run(session: &Session, set: &str, dir: &Path, machine: &str)
     let status = member.status().await?;
     if status.phase != SyncPhase::Rejected && status.applied > 0 {
         note!("✓ {machine} already has {set} v{}; nothing to take over", status.applied);
+        note!("  if {} is not the set's directory yet, add it to machine.targets and restart the agent", dir.display());
         return Ok(());
     }
     let dir = dir.canonicalize().map_err(failed(dir))?;
