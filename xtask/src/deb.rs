@@ -1,10 +1,12 @@
 //! `cargo xtask deb`: builds the release binary, and packages it with `config/debian/build`. Prints the package's path.
+//!
+//! `--from-commit` packages the debug build of an earlier commit with that commit's own script, for upgrade tests.
 
 use std::fs;
-use std::path::PathBuf;
-use std::process::Command;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
-use crate::{cargo, root, target};
+use crate::{cargo, previous, root, target};
 
 pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     let (binary, generator) = match arguments {
@@ -15,15 +17,37 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
         }
         // The man pages and completions need a binary that runs here.
         [flag, triple] if flag == "--target" => (build("release", Some(triple))?, build("debug", None)?),
-        _ => return Err("usage: cargo xtask deb [--binary PATH | --target TRIPLE]".into()),
+        [flag, commit] if flag == "--from-commit" => return package_commit(commit),
+        _ => return Err("usage: cargo xtask deb [--binary PATH | --target TRIPLE | --from-commit COMMIT]".into()),
     };
+    package(&root(), &binary, &generator, env!("CARGO_PKG_VERSION"), &target().join("debian"))
+}
+
+fn package_commit(commit: &str) -> Result<(), String> {
+    let built = previous::binary(&root(), &target(), commit, "debug")?;
+    let tree = previous::source(&root(), &target(), commit)?;
+    // The script of c21254e2 does not strip the binary.
+    let binary = built.with_file_name("leaseward-stripped");
+    output(Command::new("strip").arg("-o").args([&binary, &built]))?;
+    let version = output(Command::new(&binary).arg("--version"))?;
+    package(&tree, &binary, &binary, version.trim_start_matches("leaseward "), &built.with_file_name("debian"))
+}
+
+fn package(tree: &Path, binary: &Path, generator: &Path, version: &str, out: &Path) -> Result<(), String> {
     // Debian sorts a pre-release before its release only after a tilde.
-    let version = env!("CARGO_PKG_VERSION").replace('-', "~");
-    let script = root().join("config/debian/build");
-    match Command::new(&script).args([binary, generator]).arg(version).arg(target().join("debian")).status() {
-        Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("{} failed with {status}", script.display())),
-        Err(error) => Err(format!("cannot run {}: {error}", script.display())),
+    let version = version.replace('-', "~");
+    let path = output(Command::new(tree.join("config/debian/build")).args([binary, generator]).arg(version).arg(out))?;
+    println!("{path}");
+    Ok(())
+}
+
+/// Runs a command, and returns its trimmed standard output.
+fn output(command: &mut Command) -> Result<String, String> {
+    let program = command.get_program().to_string_lossy().into_owned();
+    match command.stderr(Stdio::inherit()).output() {
+        Ok(ended) if ended.status.success() => Ok(String::from_utf8_lossy(&ended.stdout).trim().to_owned()),
+        Ok(ended) => Err(format!("{program} failed with {}", ended.status)),
+        Err(error) => Err(format!("cannot run {program}: {error}")),
     }
 }
 

@@ -8,16 +8,14 @@ use std::process::Command;
 
 /// Builds a commit of this repository unless it is cached. Returns the binary's path, or an error message.
 pub(crate) fn binary(root: &Path, target: &Path, commit: &str, profile: &str) -> Result<PathBuf, String> {
-    let hash = git(root, &["rev-parse", "--verify", "--quiet", "--end-of-options", &format!("{commit}^{{commit}}")])
-        .map_err(|_| format!("there is no commit `{commit}` here; of a shallow clone: `git fetch --unshallow`"))?;
+    let hash = resolve(root, commit)?;
     let home = target.join("previous");
     let built = home.join(format!("leaseward-{profile}-{hash}"));
     if built.is_file() {
         return Ok(built);
     }
     println!("== build {hash} ({profile})");
-    let tree = home.join("tree");
-    check_out(root, &tree, &hash)?;
+    let tree = source(root, target, &hash)?;
     let out = home.join("build");
     let mut cargo = Command::new("cargo");
     // It has a toolchain file of its own.
@@ -35,6 +33,18 @@ pub(crate) fn binary(root: &Path, target: &Path, commit: &str, profile: &str) ->
         .and_then(|_| fs::rename(&half, &built))
         .map_err(|error| format!("keep {}: {error}", built.display()))?;
     Ok(built)
+}
+
+/// Returns a tree with a commit's files. The next call or build reuses the tree.
+pub(crate) fn source(root: &Path, target: &Path, commit: &str) -> Result<PathBuf, String> {
+    let tree = target.join("previous/tree");
+    check_out(root, &tree, &resolve(root, commit)?)?;
+    Ok(tree)
+}
+
+fn resolve(root: &Path, commit: &str) -> Result<String, String> {
+    git(root, &["rev-parse", "--verify", "--quiet", "--end-of-options", &format!("{commit}^{{commit}}")])
+        .map_err(|_| format!("there is no commit `{commit}` here; of a shallow clone: `git fetch --unshallow`"))
 }
 
 /// Checks out a commit. Unchanged files keep their timestamps, so that cargo rebuilds only what changed.
