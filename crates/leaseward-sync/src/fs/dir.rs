@@ -65,6 +65,8 @@ pub(crate) mod failing {
         static SYNCS: Cell<(usize, Option<usize>)> = const { Cell::new((0, None)) };
         /// Whether every hard link is refused.
         pub(crate) static LINKS: Cell<bool> = const { Cell::new(false) };
+        /// The error with which every exchange of two trees fails.
+        pub(crate) static EXCHANGE: Cell<Option<Errno>> = const { Cell::new(None) };
         /// Whether the undo of an in-place switch fails.
         pub(crate) static UNDO: Cell<bool> = const { Cell::new(false) };
         /// How many files were read for their hash alone.
@@ -290,6 +292,10 @@ impl Dir {
 
     /// Makes `one` and `other` change places in one step.
     pub(crate) fn exchange(&self, one: &str, other: &str) -> Result<()> {
+        #[cfg(test)]
+        if let Some(errno) = failing::EXCHANGE.get() {
+            return Err(Error::io("exchange", self.path.join(other), errno));
+        }
         rename_with(&self.fd, one, &self.fd, other, RenameFlags::EXCHANGE)
             .map_err(at("exchange", self.path.join(other)))
     }

@@ -65,16 +65,24 @@ impl Applier {
         let was_switched = state.phase == Phase::Staged && verdict.live.is_some() && verdict.live == state.next;
         verdict.keep_next |=
             was_switched && verdict.previous.is_none() && found.next.is_some() && !self.ignore.is_empty();
-        if verdict.live.is_none() && found.live.is_some() {
+        let is_unknown = verdict.live.is_none() && found.live.is_some();
+        let was_not_switched = state.next.is_none_or(|next| Some(next.root) == found.next);
+        // A tree that is still at the staging path is not live, even if the target has the same content.
+        let unstaged = State { phase: Phase::Idle, next: None, ..state };
+        if is_unknown {
             // What is mounted over a tree that was not switched hides it, and may go again.
-            let was_not_switched = state.next.is_none_or(|next| Some(next.root) == found.next);
             let is_hidden = was_not_switched && self.parent.is_across(&self.names.live)?;
-            verdict.live = if is_hidden { state.live } else { self.adopt(&state)? };
+            let candidates = if was_not_switched { &unstaged } else { &state };
+            verdict.live = if is_hidden { state.live } else { self.adopt(candidates)? };
         }
         if state.phase == Phase::Staged {
             // A kill between the exchange and its sync left it in memory only.
             self.steps.before(Step::SyncParent)?;
             self.parent.sync()?;
+            if is_unknown && was_not_switched {
+                // The staged tree is the only evidence of that, so record it before the tree is removed.
+                self.write_state(unstaged)?;
+            }
         }
         if verdict.keep_next {
             self.retire_previous()?;

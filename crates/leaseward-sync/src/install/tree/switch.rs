@@ -10,6 +10,7 @@
 //! A scan misses an edit that falls in the microseconds between that `stat` and the unlink and also restores mtime.
 //! Full verification finds it, because it reads every file.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 
 use leaseward_state::config::ManifestNode;
@@ -21,9 +22,7 @@ use super::slot::{Phase, State, TreeId, root_id};
 use super::step::Step;
 use super::{Applied, Applier, StagedTree};
 use crate::EncodedManifest;
-#[cfg(test)]
-use crate::error::Error;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::fs::dir::{CHANGEABLE, Dir};
 use crate::fs::mounts;
 
@@ -143,7 +142,7 @@ impl Applier {
         // Once more: to take along what programs write may have lasted a while.
         self.refuse_mounts()?;
         if exists {
-            self.parent.exchange(&self.names.next, &self.names.live)?;
+            self.parent.exchange(&self.names.next, &self.names.live).map_err(with_advice)?;
         } else {
             self.parent.rename(&self.names.next, &self.names.live)?;
         }
@@ -237,4 +236,22 @@ impl Applier {
             Ok(()) => Ok(()),
         }
     }
+}
+
+/// Adds the likely cause and the fix to the error of a failed exchange.
+fn with_advice(mut error: Error) -> Error {
+    if let Error::Io { source, .. } = &mut error {
+        let advice = match source.kind() {
+            ErrorKind::CrossesDevices => {
+                "overlayfs cannot rename a directory of a lower layer, as in a container image: replace it with a copy"
+            }
+            ErrorKind::ResourceBusy => "the directory is a mount point: unmount it",
+            ErrorKind::PermissionDenied => {
+                "the agent may not rename the directory: check the owner, mode and `lsattr -d` of it and its parent"
+            }
+            _ => return error,
+        };
+        *source = std::io::Error::new(source.kind(), format!("{source}; {advice}, or set layout=files"));
+    }
+    error
 }

@@ -9,6 +9,7 @@ mod mounted;
 mod readers;
 mod replaced;
 mod reuse;
+mod unswitched;
 mod unsynced;
 
 use std::collections::BTreeMap;
