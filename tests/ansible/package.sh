@@ -59,7 +59,7 @@ directories() {
     ok "the package creates its directories, and init and restore accept them"
 
     on m2 'mv /var/lib/leaseward /srv/data && ln -s /srv/data /var/lib/leaseward'
-    on m2 "chgrp deploy $all && chmod 750 $all"
+    on m2 "touch /etc/leaseward/hooks/mine && chgrp deploy $all && chmod 750 $all"
     before=$(on m2 "stat -c %N:%G:%a $all /srv/data")
     install_on m2
     on m2 apt-get purge --yes leaseward >log 2>&1
