@@ -30,7 +30,7 @@ pub(crate) fn chaos(words: &[String]) -> bool {
     let mut chaos = Command::new(target.join(profile).join("leaseward-chaos"));
     chaos.args(passed);
     if let Some(commit) = from {
-        match previous::binary(&root(), &target, commit, "debug") {
+        match previous::binary(&root(), &target, commit) {
             Ok(binary) => chaos.arg("--previous").arg(binary),
             Err(why) => {
                 eprintln!("{why}");

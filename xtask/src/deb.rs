@@ -24,7 +24,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
 }
 
 fn package_commit(commit: &str) -> Result<(), String> {
-    let built = previous::binary(&root(), &target(), commit, "debug")?;
+    let built = previous::binary(&root(), &target(), commit)?;
     let tree = previous::source(&root(), &target(), commit)?;
     // The script of c21254e2 does not strip the binary.
     let binary = built.with_file_name("leaseward-stripped");

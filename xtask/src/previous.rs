@@ -6,30 +6,27 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Builds a commit of this repository unless it is cached. Returns the binary's path, or an error message.
-pub(crate) fn binary(root: &Path, target: &Path, commit: &str, profile: &str) -> Result<PathBuf, String> {
+/// Makes a debug build of a commit unless it is cached. Returns the binary's path, or an error message.
+pub(crate) fn binary(root: &Path, target: &Path, commit: &str) -> Result<PathBuf, String> {
     let hash = resolve(root, commit)?;
     let home = target.join("previous");
-    let built = home.join(format!("leaseward-{profile}-{hash}"));
+    let built = home.join(format!("leaseward-debug-{hash}"));
     if built.is_file() {
         return Ok(built);
     }
-    println!("== build {hash} ({profile})");
+    println!("== build {hash}");
     let tree = source(root, target, &hash)?;
     let out = home.join("build");
     let mut cargo = Command::new("cargo");
     // It has a toolchain file of its own.
     cargo.env_remove("RUSTUP_TOOLCHAIN").env("CARGO_TARGET_DIR", &out).current_dir(&tree);
     cargo.args(["build", "--locked", "-p", "leaseward-cli", "--bin", "leaseward"]);
-    if profile == "release" {
-        cargo.arg("--release");
-    }
     if !cargo.status().is_ok_and(|status| status.success()) {
         return Err(format!("{hash} could not be built"));
     }
     // Use a temporary name first, so that a binary under the final name is always complete.
     let half = home.join("leaseward-half");
-    fs::copy(out.join(profile).join("leaseward"), &half)
+    fs::copy(out.join("debug").join("leaseward"), &half)
         .and_then(|_| fs::rename(&half, &built))
         .map_err(|error| format!("keep {}: {error}", built.display()))?;
     Ok(built)
@@ -96,12 +93,12 @@ mod tests {
         check_out(&dir, &tree, &first).expect("checked out");
         assert_eq!(text(&tree), "first");
 
-        let unknown = binary(&dir, &dir.join("target"), "nobody", "debug").expect_err("no such commit");
+        let unknown = binary(&dir, &dir.join("target"), "nobody").expect_err("no such commit");
         assert!(unknown.contains("no commit `nobody`"), "{unknown}");
         // A cached binary is reused. A build would fail in this repository.
         let built = dir.join(format!("target/previous/leaseward-debug-{first}"));
         fs::write(&built, "").expect("written");
-        assert_eq!(binary(&dir, &dir.join("target"), "HEAD~1", "debug"), Ok(built));
+        assert_eq!(binary(&dir, &dir.join("target"), "HEAD~1"), Ok(built));
         fs::remove_dir_all(&dir).ok();
     }
 }
