@@ -225,13 +225,14 @@ impl Agent {
             let answering = tokio::spawn(queries::answer(self.client.sharing(), machine, log_dir, sets, actions));
             let (member, wanted, mut synced) =
                 config::agent::start(&self.config, &self.client, &self.supervisor, &stop);
-            // A reload may take longer than the session lives: servers are renewed until it is over.
+            // A reload or a timer's command may take longer to end than the session lives, so renewals continue meanwhile.
             let (stop_requested, stop, renewed) = (stop, CancellationToken::new(), self.config.renewed_while_stopping);
             let member_stopped = tokio::spawn({
-                let stop = stop.clone();
+                let (stop_requested, stop, tasks) = (stop_requested.clone(), stop.clone(), self.tasks.clone());
                 async move {
                     stop_requested.cancelled().await;
-                    let mut stopping = pin!(member.stop());
+                    tasks.close();
+                    let mut stopping = pin!(async { tokio::join!(member.stop(), tasks.wait()) });
                     let in_time = timeout(renewed, &mut stopping).await.is_ok();
                     stop.cancel();
                     if !in_time {
@@ -242,7 +243,7 @@ impl Agent {
             let requests = Arc::clone(&self.requests);
             let probes = requests.answer_probes(self.supervisor.clone(), &reports);
             tokio::select! {
-                () = self.serve(adopted, &reports, &wanted, &mut synced, &stop) => {}
+                () = self.serve(adopted, &reports, &wanted, &mut synced, &stop_requested, &stop) => {}
                 never = probes => match never {},
             }
             // The events end once the supervisor has stopped, and has disarmed a watchdog that is no longer needed.
@@ -251,7 +252,6 @@ impl Agent {
             answering.abort();
             while events.recv().await.is_some() {}
             member_stopped.await.ok();
-            tasks.close();
             tasks.wait().await;
             reporter.abort();
             drained.abort();
@@ -259,12 +259,14 @@ impl Agent {
     }
 
     /// Serves one session after another, until `stop` is cancelled. After a hand-over it only waits for that.
+    /// The tasks that must clean up begin to do so at `stop_requested`.
     async fn serve(
         &mut self,
         mut adopted: Vec<Adopted>,
         reports: &mpsc::Sender<Command>,
         wanted: &watch::Sender<Wanted>,
         synced: &mut mpsc::Receiver<Report>,
+        stop_requested: &CancellationToken,
         stop: &CancellationToken,
     ) {
         let mut set_reports = BTreeMap::new();
@@ -291,7 +293,7 @@ impl Agent {
             reporters.spawn(reporter().run(disks.clone(), inherited == Some(session)));
             let (config, client, supervisor) = (&self.config, &self.client, &self.supervisor);
             let context = AgentContext { config, client, supervisor, keeper: &keeper, fence: self.profile.fence };
-            let stop_tasks = stop.child_token();
+            let stop_tasks = stop_requested.child_token();
             let _tasks = capabilities::start_agents(&context, &self.tasks, &stop_tasks);
             let reconciler = Reconciler {
                 config,

@@ -9,7 +9,7 @@ use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_test_support::left_out;
 use leaseward_tests::chaos::missing;
 use leaseward_tests::hosts::{Hosts, Setup};
-use leaseward_tests::stamps::Stamps;
+use leaseward_tests::stamps::{Stamps, boot_ns};
 use leaseward_tests::{Lab, Plan, eventually, victim};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -70,6 +70,26 @@ async fn run_of_a_frozen_dead_or_stopped_worker_is_repeated_without_overlap() {
     }
     assert_eq!((ids.len(), stamps.overlaps()), (1, 0));
     assert!(lab.works(&["timer", "history", "job"]).contains("lost"));
+}
+
+#[tokio::test]
+async fn agent_restart_keeps_servers_while_a_command_is_slow_to_stop() {
+    // The command takes a whole TTL to stop.
+    let mut lab = Lab::start(Plan { voters: 1, machines: 1, ttl: "2s", ..Plan::default() }).await;
+    let [server, job] = ["server", "job"].map(|name| Stamps::at(&lab.dir().join(name)));
+    let command = |stamps: &Stamps| json!([victim(), "stamp", stamps.path(), "--ignore-term"]);
+    let spec = lab.dir().join("pay.toml");
+    std::fs::write(&spec, format!("command = {}", command(&server))).expect("the spec is written");
+    lab.works(&["server", "apply", "-f", spec.to_str().expect("text")]);
+    define(&lab, "job", &json!({ "cron": "0 0 29 2 *", "command": command(&job) }));
+    lab.works(&["timer", "run", "job", "--no-wait"]);
+    lab.until_some("both execute", async |_| server.newest().and(job.newest())).await;
+
+    lab.stop_agent(0).await;
+    let stopped = boot_ns();
+    lab.start_machine(0);
+    lab.until_some("the server executes", async |_| server.newest().filter(|life| life.last > stopped)).await;
+    assert_eq!(server.lives().len(), 1, "the server was restarted");
 }
 
 on_both_backends!(leader_change_at_the_due_time_and_an_outage_lose_no_run);

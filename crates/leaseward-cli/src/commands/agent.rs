@@ -82,6 +82,7 @@ pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<
     let stop = CancellationToken::new();
     let mut tasks = JoinSet::new();
     let (mut machine, mut handle, mut outcome) = (None, None, Ok(()));
+    let mut voter_stops_within = Duration::MAX;
     let tls = credentials::load(&settings)?;
     let service = Service::begin(&settings.node.data, control_socket)?;
     tasks.spawn(reload(settings.clone(), file.to_owned()));
@@ -100,6 +101,7 @@ pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<
     });
     if settings.is_machine() {
         let mut config = agent_config(&settings)?;
+        voter_stops_within = config.ttl / 10;
         config.blobs = voter.as_ref().map(|voter| voter.content().arrivals().clone());
         answer_load_balancers(&settings, &config, &mut tasks).await?;
         let mut addresses = settings.cluster.join.clone();
@@ -148,8 +150,12 @@ pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<
     if let Some(machine) = machine {
         outcome = joined(AGENT_STOPS_WITHIN, machine).await;
     }
-    if let Some(voter) = voter {
-        voter.stop().await;
+    // The servers' leases run out until the next agent starts, and the state store's low-priority thread can take
+    // seconds on a busy host. Acknowledged writes are durable without it.
+    if let Some(voter) = voter
+        && timeout(voter_stops_within, voter.stop()).await.is_err()
+    {
+        info!("exiting before the state store is closed; the next start replays the log");
     }
     tasks.abort_all();
     outcome

@@ -61,8 +61,8 @@ pub struct AgentConfig {
     pub filler: Option<Filler>,
     /// The readiness state reported to load balancers.
     pub readiness: Arc<Readiness>,
-    /// How long a stopping agent keeps renewing its servers while config sync finishes. The caller should wait a little
-    /// longer than this, so that the watchdog can be disarmed. Default: 4 s.
+    /// How long a stopping agent keeps renewing its servers while config sync and timers finish. The caller should wait
+    /// a little longer than this, so that the watchdog can be disarmed. Default: 4 s.
     pub renewed_while_stopping: Duration,
     /// The blob store of a voter in this process, if any. The agent does not fetch blobs that the voter has or is
     /// receiving.
