@@ -340,11 +340,15 @@ impl Api {
                     continue;
                 }
             };
-            has_response = true;
+            let had_response = std::mem::replace(&mut has_response, true);
             let status = response.status();
             if !status.is_success() {
                 let body = tokio::time::timeout(timeout, response.bytes()).await;
-                last = problem(status, &body.ok().and_then(Result::ok).unwrap_or_default());
+                let refusal = problem(status, &body.ok().and_then(Result::ok).unwrap_or_default());
+                if had_response && self.socket_may_serve(&refusal) {
+                    continue;
+                }
+                last = refusal;
                 if is_of_one_node(&last.code) || self.socket_may_serve(&last) {
                     continue;
                 }

@@ -131,6 +131,8 @@ impl Api {
             return Ok(bytes);
         }
         if !changes || unsettled.is_empty() {
+            // A missing token does not explain a timeout.
+            let declined = declined.filter(|why| unsettled.is_empty() || !self.socket_may_serve(why));
             return Err(declined.filter(|_| last.code == Code::Unavailable).unwrap_or(last));
         }
         let why = format!("no result from {}; last error: {}", unsettled.join(", "), last.what());
