@@ -101,7 +101,10 @@ pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<
     });
     if settings.is_machine() {
         let mut config = agent_config(&settings)?;
-        voter_stops_within = config.ttl / 10;
+        // On PostgreSQL a node has no log, and a recovery may need the snapshot that it writes last.
+        if settings.leasing.backend == leaseward_raft::Backend::Raft {
+            voter_stops_within = config.ttl / 10;
+        }
         config.blobs = voter.as_ref().map(|voter| voter.content().arrivals().clone());
         answer_load_balancers(&settings, &config, &mut tasks).await?;
         let mut addresses = settings.cluster.join.clone();
