@@ -82,6 +82,8 @@ pub enum SafetyRule {
     SoleVoterSync,
     /// A leader whose disk has stalled sends no heartbeats.
     StalledSilence,
+    /// A voter whose disk has stalled grants no pre-vote.
+    StalledPreVote,
     /// A commit index that no entry carries is sent on its own.
     CommitNotice,
 }

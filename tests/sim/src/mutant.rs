@@ -125,6 +125,7 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("notify-retry", Mutant::Capability(SafetyRule::NotifyRetry)),
     ("leader-sync", Mutant::Capability(SafetyRule::LeaderSync)),
     ("sole-voter-sync", Mutant::Capability(SafetyRule::SoleVoterSync)),
+    ("stalled-pre-vote", Mutant::Capability(SafetyRule::StalledPreVote)),
     ("stalled-silence", Mutant::Capability(SafetyRule::StalledSilence)),
     ("commit-notice", Mutant::Capability(SafetyRule::CommitNotice)),
     ("sync", Mutant::Sync),

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use leaseward_state::internal::SafetyRule;
 use openraft::ServerState;
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, watch};
@@ -21,6 +22,7 @@ use tracing::{debug, info};
 use crate::consensus::confirm::is_quorum;
 use crate::consensus::log_store::LogStore;
 use crate::limits::VOTE_WITHIN;
+use crate::net::connection::CallError;
 use crate::net::links::Links;
 use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
 use crate::rules::{Rule, broken};
@@ -167,6 +169,11 @@ pub(crate) struct Elections {
 impl Elections {
     /// Answers another node's pre-vote: would this node vote for it now, in that term?
     pub(crate) fn would_vote(&self, candidate: Option<NodeId>, term: u64, last: Option<LogPosition>) -> bool {
+        // A vote needs the disk. A grant without it would let the other voters depose each other, each without asking
+        // the other.
+        if self.log.waits_for_disk() >= self.timing.election_min / 2 && !SafetyRule::StalledPreVote.is_disabled() {
+            return false;
+        }
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         // A pre-vote from the leader itself means that it restarted and no longer leads.
@@ -196,7 +203,7 @@ impl Elections {
         // The watcher must end with this task: it would keep the core, and a connection to the leader, alive.
         let mut watcher = tokio::task::JoinSet::new();
         watcher.spawn(self.clone().watch_connection());
-        let mut tries = 0;
+        let (mut tries, mut needs_longer) = (0, false);
         loop {
             let patience = random::between(self.timing.election_min, self.timing.election_max);
             let Some((votes, membership)) = self.standing() else { return };
@@ -219,7 +226,9 @@ impl Elections {
                 self.wait(Duration::from_millis(20)).await;
                 continue;
             }
-            if self.quorum_would_vote(&membership).await && self.has_lost_leader() {
+            // Distant votes for the previous attempt can arrive during the pre-vote, and make this node the leader.
+            let has_no_leader = || self.has_lost_leader() && self.standing().is_some_and(|(votes, _)| votes);
+            if self.quorum_would_vote(&membership, &mut needs_longer).await && has_no_leader() {
                 info!("starting an election: a quorum has no leader");
                 let term = self.raft.metrics().borrow().current_term;
                 if self.raft.trigger().elect().await.is_err() {
@@ -254,12 +263,15 @@ impl Elections {
         Some((votes, membership.into()))
     }
 
-    async fn quorum_would_vote(&self, membership: &Membership) -> bool {
+    /// A timeout cancels a connection that is being opened, which takes three round trips with TLS. So it sets
+    /// `needs_longer`, which gives the next pre-vote twice the time.
+    async fn quorum_would_vote(&self, membership: &Membership, needs_longer: &mut bool) -> bool {
         let term = self.raft.metrics().borrow().current_term + 1;
         let ask = RpcRequest::PreVote { term, last: self.log.last() };
         let voters: BTreeSet<NodeId> =
             membership.voters.iter().flatten().copied().filter(|id| *id != self.node).collect();
-        let within = PRE_VOTE_WITHIN.max(self.timing.election_min);
+        let is_long = std::mem::take(needs_longer);
+        let within = PRE_VOTE_WITHIN.max(self.timing.election_min) * if is_long { 2 } else { 1 };
         let mut may = &voters | &BTreeSet::from([self.node]);
         let mut answers: FuturesUnordered<_> = voters
             .into_iter()
@@ -277,6 +289,7 @@ impl Elections {
                 }
                 Some((id, answer)) => {
                     debug!(id, ?answer, "pre-vote not granted");
+                    *needs_longer |= !is_long && matches!(answer, Err(CallError::Timeout));
                     may.remove(&id);
                     if !is_quorum(membership, &may) {
                         // Do not wait for voters that may be dead.

@@ -107,6 +107,7 @@ pub const ALL: &[Scenario] = &[
     super::write_path::UNSYNCED_LEADER,
     super::write_path::UNSYNCED_SOLE_VOTER,
     super::write_path::STALLED_WRITE,
+    super::write_path::DISTANT_SUCCESSORS,
     super::write_path::BURSTS,
     super::divergence::CORRUPT_ENTRY,
     Scenario { name: "forked-log", cast: voters_only, play: forked_log, notices: &[Mutant::Lease(Rule::Committed)] },

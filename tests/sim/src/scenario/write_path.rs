@@ -9,6 +9,7 @@ use super::{Cast, Scenario};
 use crate::clocks::{MS, SECOND};
 use crate::mutant::Mutant;
 use crate::stage::{Errand, Stage};
+use crate::voter::Backend;
 
 pub(super) const UNSYNCED_LEADER: Scenario = Scenario {
     name: "unsynced-leader",
@@ -29,6 +30,13 @@ pub(super) const STALLED_WRITE: Scenario = Scenario {
     cast: voters_only,
     play: stalled_write,
     notices: &[Mutant::Capability(SafetyRule::StalledSilence)],
+};
+
+pub(super) const DISTANT_SUCCESSORS: Scenario = Scenario {
+    name: "distant-successors",
+    cast: || Cast { backend: Backend::Raft, ..voters_only() },
+    play: distant_successors,
+    notices: &[Mutant::Capability(SafetyRule::StalledPreVote)],
 };
 
 pub(super) const BURSTS: Scenario = Scenario {
@@ -96,6 +104,25 @@ fn stalled_write(stage: &mut Stage) {
     stage.run_for(SECOND);
     write_during_stall(stage);
     stage.until("another voter leads", 4 * SECOND, |stage| stage.leader().is_some_and(|id| id != 0));
+}
+
+/// The followers reach their stalled leader at once. They reach each other only later, and over a slow link.
+fn distant_successors(stage: &mut Stage) {
+    lead(stage, 0);
+    stage.run_for(SECOND);
+    for (from, to) in [(1, 2), (2, 1)] {
+        stage.world.net.link(from, to, |link| link.delay = (140 * MS, 141 * MS));
+    }
+    stage.isolate(1, [2], true);
+    let terms = |stage: &Stage| [1, 2].map(|id| stage.replica(id).map(|replica| replica.status().term));
+    let before = terms(stage);
+    write_during_stall(stage);
+    stage.run_for(2 * SECOND);
+    if terms(stage) != before {
+        stage.judge.violated(stage.world.now, "a node campaigned although no quorum could vote");
+    }
+    stage.isolate(1, [2], false);
+    stage.until("another voter leads", 8 * SECOND, |stage| stage.leader().is_some_and(|id| id != 0));
 }
 
 /// The followers apply the last write of a burst without waiting for a heartbeat.
