@@ -20,7 +20,7 @@ const TEMPLATES: &[(&str, &str)] = &[
     ("{{ a | b64decode }}", "YWJj ZA=="),
     ("{{ [a | basename, a | dirname, a | splitext, a | quote, a | comment, b | ipwrap] }}", "/etc/.a.conf\0::1"),
     ("{{ [a.zfill(9), a.partition(b), a.rpartition(b), a.rsplit(b, 1), a.index(b)] }}", "-1,é,3\0,"),
-    ("{% include a %}", "./a/../b//c"),
+    ("{% include a ignore missing %}", "./a/../b//c"),
 ];
 
 /// These bound the depth of YAML, and its expansion by aliases.
