@@ -3,7 +3,7 @@
 use leaseward_state::Term;
 use leaseward_state::network::LinkFault;
 use leaseward_state::policy::Pause;
-use leaseward_state::server::{Failback, Wanted};
+use leaseward_state::server::{Failback, RestartPolicy, Wanted};
 
 use crate::run::{add_address, relate};
 use crate::world::{Dice, World, machine, machines, ms, server};
@@ -96,12 +96,15 @@ fn random_groups_converge() {
             world.wanted(name, Wanted::Running);
         }
         world.converge();
-        assert_eq!(world.plan_text(), "");
         for name in SERVERS {
             assert!(world.at(name).is_some_and(|at| at != "m1"), "{name}");
             assert!(
                 world.state.group(&server(name)).iter().all(|(other, _)| world.at(other.as_str()) == world.at(name))
             );
         }
+        // A misplaced server avoids a machine until its failures there have expired.
+        world.clock(RestartPolicy::default().per_ms + 1);
+        world.converge();
+        assert_eq!(world.plan_text(), "");
     }
 }

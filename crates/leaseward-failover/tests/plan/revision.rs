@@ -38,6 +38,22 @@ fn each_kind_of_change_moves_the_whole_group() {
 }
 
 #[test]
+fn misplaced_server_stays_until_its_failure_on_the_only_candidate_expires() {
+    let world = &mut World::three();
+    world.server("a", |spec| (spec.restart.in_place, spec.restart.per_ms) = (0, 60_000));
+    assert_eq!(world.converge(), "+a@m1");
+    world.dead("a", Some("exit 1"));
+    assert_eq!(world.converge(), "+a@m2");
+    world.edit("a", |spec, _| spec.candidates = machines(&["m1"]));
+    world.clock(60_000);
+    assert_eq!(world.converge(), "");
+    assert!(warning(world, "a").contains("m1: the server failed there"));
+    assert!(world.state.has_running_periods(), "an idle leader would not advance cluster time");
+    world.clock(1);
+    assert_eq!(world.converge(), "-a +a@m1");
+}
+
+#[test]
 fn a_dry_run_shows_the_move_or_that_there_is_none() {
     let world = &mut World::three();
     world.add("a", 0, 1, &["m1"]);
