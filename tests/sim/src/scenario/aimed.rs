@@ -9,6 +9,7 @@ use leaseward_state::Command;
 use super::disks::{behind, lights_out, members_die, old_disk, slow_disks};
 use super::divergence::{forked_log, voters_only, wrong_state};
 use super::elections::killed_leader;
+use super::fencing::{agent_dies, late_orders, machine_cut, machine_late, machine_sleeps, second_thoughts, stuck};
 use super::voters::{dies_after_restart, dies_in_change};
 use super::{Cast, Scenario, broken_clocks, capabilities, chaos, everybody, machines, rivals, upgrade};
 use crate::clocks::{At, MS, SECOND};
@@ -428,137 +429,6 @@ fn late_writes(stage: &mut Stage) {
         stage.run_for(time);
         stage.end_faults();
         stage.run_for(SECOND);
-    }
-}
-
-/// The machine that runs the server, once there is one.
-fn runner(stage: &mut Stage) -> usize {
-    stage.until("the server runs", 30 * SECOND, |stage| stage.judge.runner().is_some());
-    stage.judge.runner().unwrap_or_default()
-}
-
-/// Waits until another machine runs the server.
-fn moves_on(stage: &mut Stage, before: usize) {
-    stage.happens(8 * SECOND, |stage| stage.judge.runner().is_some_and(|runner| runner != before));
-}
-
-/// The fence: an agent dies in the moment in which it starts a server, and stays away.
-fn agent_dies(stage: &mut Stage) {
-    for _ in 0..4 {
-        let before = runner(stage);
-        stage.crash(before, true);
-        moves_on(stage, before);
-        let runner = runner(stage);
-        stage.boot(before);
-        stage.run_for(SECOND / 100);
-        stage.crash(runner, false);
-        stage.run_for(4 * SECOND);
-        stage.boot(runner);
-        stage.run_for(2 * SECOND);
-    }
-}
-
-/// The fence: a machine is cut off, and its kernel is late.
-fn machine_cut(stage: &mut Stage) {
-    // After a session that did not expire, the leader waits a whole TTL. Any seed shows if it cuts that short.
-    let first = runner(stage);
-    stage.isolate(first, stage.voters(), true);
-    stage.ends_session_of(first);
-    moves_on(stage, first);
-    stage.end_faults();
-    stage.forgive();
-    stage.run_for(SECOND);
-    for _ in 0..5 {
-        let runner = runner(stage);
-        let all: Vec<usize> = (0..stage.ops()).collect();
-        stage.isolate(runner, all, true);
-        moves_on(stage, runner);
-        stage.end_faults();
-        stage.run_for(2 * SECOND);
-    }
-}
-
-/// The fence: a machine sleeps while its server is given to another one.
-fn machine_sleeps(stage: &mut Stage) {
-    for _ in 0..4 {
-        let runner = runner(stage);
-        stage.world.machines[runner].sleep(stage.world.now, true);
-        moves_on(stage, runner);
-        stage.end_faults();
-        stage.run_for(3 * SECOND);
-    }
-}
-
-/// The fence: answers to an agent are late, and then none comes.
-fn machine_late(stage: &mut Stage) {
-    for _ in 0..4 {
-        let runner = runner(stage);
-        for voter in stage.voters() {
-            let late: At = stage.world.draw(150, 230) * MS;
-            stage.world.net.link(voter, runner, |link| link.delay = (late, late + 10 * MS));
-        }
-        let wait = stage.world.draw(1_000, 2_000) * MS;
-        stage.run_for(wait);
-        for voter in stage.voters() {
-            stage.cut(runner, voter, true);
-        }
-        moves_on(stage, runner);
-        stage.end_faults();
-        stage.run_for(2 * SECOND);
-    }
-}
-
-/// The fence: a machine learns of its order only when it is not its any more.
-fn late_orders(stage: &mut Stage) {
-    for _ in 0..4 {
-        let before = runner(stage);
-        let heir = stage.agents().find(|id| *id != before).unwrap_or(before);
-        stage.crash(before, true);
-        let name = stage.world.machines[heir].host.name().to_owned();
-        stage.happens(8 * SECOND, |stage| stage.placed_on().is_some_and(|machine| machine == name));
-        // What it is told stands in the network for longer than its session lives.
-        let all: Vec<usize> = (0..stage.ops()).collect();
-        stage.isolate(heir, all, true);
-        stage.boot(before);
-        let time = stage.world.draw(1_300, 1_900) * MS;
-        stage.run_for(time);
-        stage.end_faults();
-        stage.run_for(2 * SECOND);
-    }
-}
-
-/// The fence: somebody takes a move back while the machine is about to start the server.
-fn second_thoughts(stage: &mut Stage) {
-    for _ in 0..8 {
-        let before = runner(stage);
-        let heir = stage.agents().find(|id| *id != before).unwrap_or(before);
-        let name = |stage: &Stage, id: usize| stage.world.machines[id].host.name().to_owned();
-        let (here, there) = (name(stage, before), name(stage, heir));
-        stage.moves_server(&there);
-        stage.happens(8 * SECOND, |stage| stage.placed_on().is_some_and(|machine| machine == there));
-        stage.moves_server(&here);
-        stage.run_for(2 * SECOND);
-    }
-}
-
-/// The fence: a copy does not die when it is told to, nor does what stands around it go; its machine is to lose it, by a move or
-/// with its session.
-fn stuck(stage: &mut Stage) {
-    for ends_session in [false, true] {
-        let before = runner(stage);
-        let heir = stage.agents().find(|id| *id != before).unwrap_or(before);
-        stage.judge.stick(before, true);
-        if ends_session {
-            stage.ends_session_of(before);
-        } else {
-            let there = stage.world.machines[heir].host.name().to_owned();
-            stage.moves_server(&there);
-        }
-        let time = stage.world.draw(3_000, 6_000) * MS;
-        stage.run_for(time);
-        stage.judge.stick(before, false);
-        stage.forgive();
-        stage.run_for(2 * SECOND);
     }
 }
 
