@@ -165,7 +165,10 @@ with_apt() {
         on m1 leaseward wait cluster=healthy --timeout 1m >log 2>&1
     done
 }
-with_role() { play -e leaseward_folder=; }
+with_role() {
+    forbid '*'
+    play -e leaseward_folder=
+}
 
 upgrade_single() { upgrade with_apt m1; }
 upgrade_three() { upgrade with_apt m1 m2 m3; }

@@ -13,7 +13,11 @@
   ansible.builtin.shell: |
     set -e
     install() { apt-get install --yes --quiet --reinstall -o DPkg::Lock::Timeout=120 "${file:-leaseward}"; }
+    agent() { systemctl show --property MainPID --value leaseward; }
+    before=$(agent)
     install || { apt-get update --quiet; install; }
+    # policy-rc.d may have left the restart to the administrator.
+    if [ "$before" != 0 ] && [ "$(agent)" = "$before" ]; then systemctl restart leaseward; fi
     if [ -n "$file" ]; then
         echo "$checksum" >/var/cache/leaseward/installed
         rm "$file"
