@@ -283,8 +283,8 @@ fn an_ordinary_user_breaks_what_needs_no_devices() {
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
     println!("{said}{}", String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "it was not well");
-    if said.contains("left out: needs root") {
-        return left_out!("needs root, or user namespaces");
+    if let Some(missing) = said.lines().find_map(|line| line.strip_prefix("left out: needs ")) {
+        return left_out!("needs {missing}");
     }
     for nemesis in ["latency", "lost-fsync"] {
         assert!(

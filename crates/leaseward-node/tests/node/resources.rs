@@ -113,7 +113,7 @@ async fn a_hook_is_told_everything_in_its_contract() {
         .to_vec();
     let script = format!(
         "{{ env | grep -e COLOUR -e LEASEWARD -e SERVER -e INTERFACE -e DOMAIN | grep -v HOOK_RUN | sort -u
-            pwd; wc -c; ps -o sid= -p $$ | tr -d ' ' | sed s/^$$'$'/leader/; }} > {}; echo heard",
+            pwd; wc -c; cut -d ' ' -f 6 /proc/$$/stat | sed s/^$$'$'/leader/; }} > {}; echo heard",
         told.display()
     );
     at_steps(&mut spec, &[HookStep::AddressAdd, HookStep::AddressDel], "true");
