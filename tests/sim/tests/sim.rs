@@ -149,6 +149,8 @@ fn these_seeds_hold_and_a_few_new_ones() {
         work.extend((9..=12).chain(new + 1..new + 4).map(|seed| (seed, "chaos")));
         work.extend((2..=4).flat_map(|seed| [(seed, "all-workloads"), (seed, "store-chaos"), (seed, "store-churn")]));
         work.extend([(2, "crowd"), (3, "crowd")]);
+        // A demotion that is queued at a restore, and an operator's restart in a rolling update.
+        work.extend([(81_699_510_600_024, "all-workloads"), (81_699_510_600_038, "store-churn")]);
     }
     let (began, all, known) = (Instant::now(), Mutex::default(), Mutex::default());
     let wrong = in_pairs(work, |(seed, scenario)| {

@@ -2,6 +2,8 @@
 //!
 //! An order does not say why an instance stops, so that comes from the leader's state. Whether it works comes from the model.
 
+use std::collections::BTreeSet;
+
 use leaseward::{FencingToken, ServerName};
 use leaseward_state::server::Wanted;
 use leaseward_state::{Revision, SessionId, State};
@@ -14,6 +16,8 @@ pub(super) struct Rollout {
     seen: Revision,
     /// The instance that it took last, with the token and the session that this had.
     away: Option<(ServerName, FencingToken, SessionId)>,
+    /// The runs that were already stopping for another reason. Updating one of them takes nothing away.
+    stopping: BTreeSet<FencingToken>,
 }
 
 impl Judge {
@@ -22,7 +26,8 @@ impl Judge {
         if state.revision() <= self.lock().rollout.seen {
             return;
         }
-        let (mut away, mut taken) = (self.lock().rollout.away.take(), None);
+        let Rollout { mut away, stopping: was_stopping, .. } = std::mem::take(&mut self.lock().rollout);
+        let (mut taken, mut stopping) = (None, BTreeSet::new());
         for (host, name) in instances {
             let instance = state.instance(&name);
             let server = state.server(&name).filter(|it| it.wanted == Wanted::Running);
@@ -30,9 +35,11 @@ impl Judge {
             let working = self.working_instance(host);
             // A rollout skips an instance that was stopped, or whose machine was lost.
             away.take_if(|(other, token, old)| *other == name && (working > Some(*token) || session != Some(*old)));
-            if let Some(at) = server.and_then(|it| it.assignment()).filter(|at| working == Some(at.token))
-                && instance.is_some_and(|it| it.status.replaces == working)
-            {
+            let Some(at) = server.and_then(|it| it.assignment()) else { continue };
+            let is_replaced = instance.is_some_and(|it| it.status.replaces == Some(at.token));
+            if at.moving.is_some() && (!is_replaced || was_stopping.contains(&at.token)) {
+                stopping.insert(at.token);
+            } else if is_replaced && working == Some(at.token) {
                 taken = Some((name, at.token, at.session));
             }
         }
@@ -43,6 +50,6 @@ impl Judge {
             (None, Some(_)) => self.count("instances updated"),
             _ => {}
         }
-        self.lock().rollout = Rollout { seen: state.revision(), away: taken.or(away) };
+        self.lock().rollout = Rollout { seen: state.revision(), away: taken.or(away), stopping };
     }
 }

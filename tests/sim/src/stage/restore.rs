@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use leaseward_core::internal::back_up;
 use leaseward_core::voter::backup::restore;
+use leaseward_raft::net::wire::RpcRequest;
 use leaseward_raft::runtime::simulation::SimDisk;
 use leaseward_raft::storage::store::MemoryStore;
 use leaseward_state::internal::LeaseCommand;
@@ -43,6 +44,9 @@ impl Stage {
 
     /// Erases every voter, restores the backup on the first one, and has the others join it.
     pub(crate) fn restore_cluster(&mut self) {
+        // The restored cluster assigns node IDs anew, so a queued demotion would apply to one of its voters.
+        let is_kept = |errand: &Errand| !matches!(errand, Errand::Ask(RpcRequest::Members(_)));
+        self.errands.lock().expect("no holder of this lock panics").retain(is_kept);
         for id in self.voters() {
             self.crash(id, false);
             let host = &self.world.machines[id].host;
