@@ -181,6 +181,10 @@ impl Hosts {
             left_out!("needs root");
             return None;
         }
+        if !is_installed("ip") {
+            left_out!("needs ip, from iproute2");
+            return None;
+        }
         let turn = LABS.acquire().await.expect("it is never closed");
         // Short: the sockets below it have short names.
         let dir = tempfile::Builder::new().prefix("lw").tempdir().expect("a directory");

@@ -19,7 +19,7 @@ use leaseward_node::address::Addresses;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Announce, FloatingAddress};
 use leaseward_state::token::FencingToken;
-use leaseward_test_support::left_out;
+use leaseward_test_support::{left_out, system_command};
 use net::{LINK, Net, Player};
 use rustix::process::Signal;
 use support::{PATIENCE, is_root};
@@ -40,6 +40,10 @@ impl Stage {
     fn new() -> Option<Self> {
         if !is_root() {
             left_out!("needs root");
+            return None;
+        }
+        if system_command("ip").arg("-V").output().is_err() {
+            left_out!("needs ip, from iproute2");
             return None;
         }
         Some(Self { net: Net::new(), dir: tempfile::tempdir().unwrap() })

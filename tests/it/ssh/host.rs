@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use leaseward_test_support::left_out;
+use leaseward_tests::hosts::is_installed;
 use leaseward_tests::hosts::network::Network;
 use leaseward_tests::{Lab, binary, eventually, free_port, is_root, signal};
 use rustix::process::Signal;
@@ -57,6 +58,10 @@ impl Host {
     pub(super) async fn with_a_cable() -> Option<Self> {
         if !is_root() {
             left_out!("needs root");
+            return None;
+        }
+        if !is_installed("ip") {
+            left_out!("needs ip, from iproute2");
             return None;
         }
         Self::on(Some(Network::new())).await
