@@ -151,6 +151,8 @@ fn these_seeds_hold_and_a_few_new_ones() {
         work.extend([(2, "crowd"), (3, "crowd")]);
         // A demotion that is queued at a restore, and an operator's restart in a rolling update.
         work.extend([(81_699_510_600_024, "all-workloads"), (81_699_510_600_038, "store-churn")]);
+        // A caller with a token on a voter that has just joined.
+        work.push((21_259_092_000_010, "all-workloads"));
     }
     let (began, all, known) = (Instant::now(), Mutex::default(), Mutex::default());
     let wrong = in_pairs(work, |(seed, scenario)| {

@@ -84,6 +84,10 @@ pub(crate) async fn rotate(host: Arc<Host>, judge: Judge, replica: Replica) {
 pub(crate) async fn call(host: Arc<Host>, judge: Judge, replica: Replica) {
     while !judge.is_stopped() {
         pause(50, 150).await;
+        // A new node's API catches up before it admits a write. Until then, the node does not know the feature level.
+        if !replica.published().borrow().state.access().is_on() {
+            continue;
+        }
         let Some(secret) = judge.newest_token() else { continue };
         let mut session = None;
         while !judge.is_stopped() {
