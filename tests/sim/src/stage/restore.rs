@@ -44,7 +44,7 @@ impl Stage {
 
     /// Erases every voter, restores the backup on the first one, and has the others join it.
     pub(crate) fn restore_cluster(&mut self) {
-        // The restored cluster assigns node IDs anew, so a queued demotion would apply to one of its voters.
+        // The restored cluster reuses node IDs, so a queued demotion would apply to one of its voters.
         let is_kept = |errand: &Errand| !matches!(errand, Errand::Ask(RpcRequest::Members(_)));
         self.errands.lock().expect("no holder of this lock panics").retain(is_kept);
         for id in self.voters() {
