@@ -18,7 +18,7 @@ use crate::figures::micros;
 use crate::floor;
 
 pub(crate) fn quiet() -> Plan {
-    Plan { profile: "default", ttl: "3s", log: "warn", ..Plan::default() }
+    Plan { ttl: Duration::from_secs(3), log: "warn", ..Plan::default() }
 }
 
 /// Clients that ask at the same time.

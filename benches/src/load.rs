@@ -81,7 +81,7 @@ struct Tally {
 pub(crate) async fn load() -> Value {
     enough_files();
     let sessions = std::env::var("LEASEWARD_SESSIONS").ok().map_or(SESSIONS, |text| text.parse().expect("a number"));
-    let plan = Plan { profile: "default", ttl: "3s", log: "warn", ..Plan::default() };
+    let plan = Plan { ttl: Duration::from_secs(3), log: "warn", ..Plan::default() };
     let mut lab = Lab::start(plan).await;
     let tally = Arc::<Tally>::default();
     let rss = |lab: &Lab| (0..3).map(|voter| rss_mb(lab, voter)).collect::<Vec<_>>();

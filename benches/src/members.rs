@@ -57,7 +57,7 @@ pub(crate) async fn members() -> Value {
     let ttl = variable("LEASEWARD_TTL_MS").map_or(TTL, Duration::from_millis);
     enough_files();
     let generator = Generator::start(count);
-    let mut lab = Lab::start(Plan { profile: "default", ttl: "3s", log: "warn", ..Plan::default() }).await;
+    let mut lab = Lab::start(Plan { ttl: Duration::from_secs(3), log: "warn", ..Plan::default() }).await;
     let (tally, mut running, began) = (Arc::<Tally>::default(), JoinSet::new(), Instant::now());
     let until_opened = async |members| {
         while tally.opened.load(Ordering::Relaxed) < members {

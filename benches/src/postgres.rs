@@ -18,8 +18,7 @@ const SETTLE: Duration = Duration::from_millis(3);
 
 pub(crate) async fn leasing() -> Value {
     let Some(postgres) = Postgres::new().await else { return json!({ "left_out": "PostgreSQL is not installed" }) };
-    let plan =
-        Plan { voters: 2, profile: "default", log: "warn", leasing: Some(postgres.leasing()), ..Plan::default() };
+    let plan = Plan { voters: 2, log: "warn", leasing: Some(postgres.leasing()), ..Plan::default() };
     let lab = Lab::start(plan).await;
     let mut figures = latency(&lab, &postgres).await;
     figures["idle"] = idle(&lab, &postgres).await;

@@ -1,6 +1,7 @@
 //! Measures the time from `publish` until the version is live on every member.
 
 use std::path::Path;
+use std::time::Duration;
 
 use leaseward_http::model::MemberSyncList;
 use leaseward_tests::{Lab, Plan};
@@ -11,7 +12,7 @@ use crate::figures::micros;
 
 /// A set of one small file, and a set of two hundred files of which one changes, on three members.
 pub(crate) async fn publish_to_applied() -> Value {
-    let plan = Plan { machines: 3, profile: "default", ttl: "3s", log: "warn", ..Plan::default() };
+    let plan = Plan { machines: 3, ttl: Duration::from_secs(3), log: "warn", ..Plan::default() };
     let lab = Lab::start(plan).await;
     let dir = tempfile::tempdir().expect("a directory");
     let small = dir.path().join("small");

@@ -26,7 +26,7 @@ impl Singleton for Stopwatch {
 
 /// Alternates hand-overs with single commits that are sent directly to the leader.
 pub(crate) async fn hand_over() -> Value {
-    let lab = Lab::start(Plan { profile: "default", log: "warn", ..Plan::default() }).await;
+    let lab = Lab::start(Plan { log: "warn", ..Plan::default() }).await;
     let leader = lab.client_of(lab.leader().await);
     let programs = [0, 1, 2].map(|voter| Cluster::with_client(lab.client_of(voter)));
     let (began, mut terms) = mpsc::channel(1);

@@ -58,7 +58,7 @@ pub(crate) async fn soak() -> Value {
     });
     let seed = std::env::var("LEASEWARD_SEED").map_or(1, |text| text.parse().expect("LEASEWARD_SEED is a number"));
     eprintln!("soak for {span:?}, seed {seed}");
-    let plan = Plan { profile: "default", ttl: "3s", log: "warn", voter_settings: STORAGE, ..Plan::default() };
+    let plan = Plan { ttl: Duration::from_secs(3), log: "warn", voter_settings: STORAGE, ..Plan::default() };
     let mut lab = Lab::start(plan).await;
     let tally = Arc::<Tally>::default();
     let http = reqwest::Client::builder().no_proxy().connect_timeout(Duration::from_secs(1)).build().expect("a client");

@@ -22,7 +22,7 @@ pub(crate) async fn start_delay() -> Value {
 }
 
 async fn measure(groups: usize) -> Value {
-    let lab = Lab::start(Plan { profile: "default", log: "warn", ..Plan::default() }).await;
+    let lab = Lab::start(Plan { log: "warn", ..Plan::default() }).await;
     let (leader, mut commits) = (lab.client_of(lab.leader().await), Vec::new());
     for _ in 0..100 {
         let start = Instant::now();

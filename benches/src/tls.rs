@@ -64,7 +64,7 @@ async fn cluster(site: &mut Site, tls: bool) -> Cluster {
 
 /// Returns the renewals and the acquires per second of a new cluster.
 async fn rates(tls: bool) -> [f64; 2] {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     let cluster = cluster(&mut site, tls).await;
     let mut clients: Vec<(Client, _)> = Vec::new();
     for _ in 0..CLIENTS {

@@ -20,7 +20,7 @@ struct Folder {
 
 impl Folder {
     async fn new() -> Option<Self> {
-        let lab = Story::unhurried(Plan { voters: 1, ..Plan::default() }).await?.lab;
+        let lab = Story::planned(Plan { voters: 1, ..Plan::default() }).await?.lab;
         let path = lab.dir().join("cluster").display().to_string();
         for kind in ["servers", "services", "timers", "sets", "notify"] {
             fs::create_dir_all(format!("{path}/{kind}")).expect("created");

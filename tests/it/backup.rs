@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::backends::on_both_backends;
 
-const TTL: Duration = Duration::from_secs(1);
+const TTL: Duration = Duration::from_secs(3);
 
 fn text(path: &Path) -> &str {
     path.to_str().expect("text")
@@ -97,7 +97,7 @@ fn backup(lab: &Lab, name: &str) -> (PathBuf, Value) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_that_lost_every_disk_goes_on_from_its_backup() {
-    let mut lab = Lab::start(Plan { machines: 2, ttl: "1s", ..Plan::default() }).await;
+    let mut lab = Lab::start(Plan { machines: 2, ..Plan::default() }.short_ttl()).await;
     assert_eq!(publish(&lab, "app", "one"), 1);
     assert_eq!(publish(&lab, "app", "two"), 2);
     publish(&lab, "gone", "gone");
@@ -179,7 +179,7 @@ async fn a_cluster_that_lost_every_disk_goes_on_from_its_backup() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_restore_from_an_older_backup_goes_on_above_the_first() {
-    let mut lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }).await;
+    let mut lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }.short_ttl()).await;
     publish(&lab, "app", "monday");
     let (monday, _) = backup(&lab, "monday.lwb");
     let lost = publish(&lab, "app", "tuesday");
@@ -216,7 +216,7 @@ async fn a_second_restore_from_an_older_backup_goes_on_above_the_first() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_does_not_go_back_to_the_old_cluster_when_that_answers_again() {
-    let mut lab = Lab::start(Plan { machines: 1, ..Plan::default() }).await;
+    let mut lab = Lab::start(Plan { machines: 1, ..Plan::default() }.short_ttl()).await;
     publish(&lab, "app", "one");
     let (file, _) = backup(&lab, "monday.lwb");
     publish(&lab, "app", "two");
@@ -273,7 +273,7 @@ async fn publish_at(lab: &Lab, voter: usize, what: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_programs_wrote_under_a_policy_that_is_newer_than_the_backup_stays() {
-    let mut lab = Lab::start(Plan { machines: 2, ttl: "1s", ..Plan::default() }).await;
+    let mut lab = Lab::start(Plan { machines: 2, ..Plan::default() }.short_ttl()).await;
     publish(&lab, "app", "one");
     let (file, _) = backup(&lab, "monday.lwb");
     let ignore = ["config", "policy", "app", "ignore=[\"*.pem\"]"];

@@ -363,7 +363,7 @@ fn relocate(from: &Path, to: &Path) {
 #[tokio::test]
 async fn a_machine_with_a_full_disk_keeps_what_runs_and_what_it_cannot_start_goes_elsewhere() {
     let Some(small) = Small::mount(16) else { return };
-    let Some(mut story) = Story::planned(Plan::default()).await else { return };
+    let Some(mut story) = Story::lab().await else { return };
     story.lab.kill_machine(0);
     for part in ["m1", "run/m1"] {
         relocate(&story.path(part), &small.path().join(part.replace('/', "-")));
@@ -377,7 +377,7 @@ async fn a_machine_with_a_full_disk_keeps_what_runs_and_what_it_cannot_start_goe
 
     small.fill();
     let full = boot_ns();
-    story.lives_beyond(&old, full + 3 * TTL.as_nanos() as u64).await;
+    story.lives_beyond(&old, full + 2 * TTL.as_nanos() as u64).await;
     // What its end frees is enough for its restart in place; or it goes elsewhere.
     let pid = story.server().await["pid"].as_u64().expect("a process") as u32;
     signal(pid, Signal::KILL);

@@ -5,6 +5,7 @@
 use std::process::Output;
 use std::time::Duration;
 
+use leaseward_tests::Plan;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -32,9 +33,14 @@ impl Story {
 
 const EVERYWHERE: &str = "candidates = [\"m1\", \"m2\", \"m3\"]";
 
+/// No voter fails in these tests.
+fn one_voter() -> Plan {
+    Plan { voters: 1, ..Plan::default() }
+}
+
 #[tokio::test]
 async fn a_drained_machine_is_empty_and_serves_again_when_it_is_back() {
-    let Some(story) = Story::start(&[], EVERYWHERE).await else { return };
+    let Some(story) = Story::start_on(one_voter(), &[], EVERYWHERE).await else { return };
     let other = story.path("other.toml");
     std::fs::write(&other, format!("command = [\"sleep\", \"100000\"]\n{EVERYWHERE}\n")).expect("written");
     assert_eq!(story.operate(&["server", "apply", "-f", other.to_str().expect("text")]), 0);
@@ -60,7 +66,7 @@ async fn a_drained_machine_is_empty_and_serves_again_when_it_is_back() {
 
 #[tokio::test]
 async fn a_restart_is_a_new_life_under_a_new_token_on_the_same_machine() {
-    let Some(story) = Story::start(&[], EVERYWHERE).await else { return };
+    let Some(story) = Story::start_on(one_voter(), &[], EVERYWHERE).await else { return };
     let (before, old) = (story.phase("running").await, story.newest().await);
     assert_eq!(story.operate(&["server", "restart", NAME]), 0);
     let new = story.next_life(old.token).await;
@@ -71,7 +77,7 @@ async fn a_restart_is_a_new_life_under_a_new_token_on_the_same_machine() {
 
 #[tokio::test]
 async fn what_cannot_run_where_it_is_moved_goes_back() {
-    let Some(story) = Story::lab().await else { return };
+    let Some(story) = Story::planned(one_voter()).await else { return };
     let settings = format!(
         "{EVERYWHERE}\nhooks.pre_start.command = [\"/bin/sh\", \"-c\", \"test $LEASEWARD_MACHINE != m2 || exit 1\"]\n\
          [restart]\nin_place = 0"
@@ -87,7 +93,7 @@ async fn what_cannot_run_where_it_is_moved_goes_back() {
 
 #[tokio::test]
 async fn what_an_earlier_run_left_on_a_machine_sends_a_server_back() {
-    let Some(story) = Story::lab().await else { return };
+    let Some(story) = Story::planned(one_voter().short_ttl()).await else { return };
     let settings = format!(
         "{EVERYWHERE}\nstart_timeout = \"2s\"\n\
          hooks.post_stop.command = [\"/bin/sh\", \"-c\", \"test $LEASEWARD_MACHINE != m1 || exit 1\"]"
@@ -112,7 +118,7 @@ async fn what_an_earlier_run_left_on_a_machine_sends_a_server_back() {
 #[tokio::test]
 async fn a_start_that_is_to_be_tried_later_is_tried_later() {
     const TRIES: usize = 4;
-    let Some(story) = Story::lab().await else { return };
+    let Some(story) = Story::planned(one_voter()).await else { return };
     let tries = story.path("tries");
     let hook = format!("date +%s%N >> {0}; test $(wc -l < {0}) -ge {TRIES} || exit 75", tries.display());
     story.apply(&[], &format!("{EVERYWHERE}\nhooks.pre_start.command = [\"/bin/sh\", \"-c\", {hook:?}]"));
@@ -125,12 +131,12 @@ async fn a_start_that_is_to_be_tried_later_is_tried_later() {
 
 #[tokio::test]
 async fn in_maintenance_a_lost_machine_waits_and_the_end_comes_by_itself() {
-    let Some(mut story) = Story::start(&[], EVERYWHERE).await else { return };
+    let Some(mut story) = Story::start_on(one_voter().short_ttl(), &[], EVERYWHERE).await else { return };
     story.on(0).await;
     let old = story.newest().await;
-    let lasting = Duration::from_secs(6);
+    let lasting = Duration::from_secs(8);
     let begun = Instant::now();
-    assert_eq!(story.operate(&["maintenance", "on", "-m", "new switches", "--for", "6s"]), 0);
+    assert_eq!(story.operate(&["maintenance", "on", "-m", "new switches", "--for", "8s"]), 0);
     story.lab.kill_machine(0);
     let waiting = async |_: &_| {
         let explained: Value = story.lab.get(&format!("/v1/explain/server/{NAME}")).await?;
@@ -146,7 +152,10 @@ async fn in_maintenance_a_lost_machine_waits_and_the_end_comes_by_itself() {
 #[tokio::test]
 async fn a_vouched_death_ends_the_wait_for_a_proof() {
     // An hour of grace: nobody would wait for it.
-    let Some(mut story) = Story::start(&[], &format!("{EVERYWHERE}\ngrace = \"1h\"")).await else { return };
+    let Some(mut story) = Story::start_on(one_voter().short_ttl(), &[], &format!("{EVERYWHERE}\ngrace = \"1h\"")).await
+    else {
+        return;
+    };
     story.on(0).await;
     let old = story.newest().await;
     let ahead = story.says(&["whatif", "machine", "m1", "down"]);
@@ -164,7 +173,9 @@ async fn a_vouched_death_ends_the_wait_for_a_proof() {
 
 #[tokio::test]
 async fn it_returns_by_itself_and_its_history_tells_all_of_it() {
-    let Some(mut story) = Story::start(&[], &format!("{EVERYWHERE}\nfailback = \"auto-after 2s\"")).await else {
+    let Some(mut story) =
+        Story::start_on(one_voter().short_ttl(), &[], &format!("{EVERYWHERE}\nfailback = \"auto-after 2s\"")).await
+    else {
         return;
     };
     story.on(0).await;
@@ -198,7 +209,7 @@ async fn it_returns_by_itself_and_its_history_tells_all_of_it() {
 
 #[tokio::test]
 async fn a_paused_server_is_left_as_it_is() {
-    let Some(story) = Story::start(&[], EVERYWHERE).await else { return };
+    let Some(story) = Story::start_on(one_voter(), &[], EVERYWHERE).await else { return };
     story.on(0).await;
     let old = story.newest().await;
     assert_eq!(story.operate(&["server", "pause", NAME, "-m", "surgery"]), 0);
@@ -225,7 +236,7 @@ async fn a_paused_server_is_left_as_it_is() {
 
 #[tokio::test]
 async fn a_fence_hook_proves_what_nobody_else_can() {
-    let Some(mut story) = Story::lab().await else { return };
+    let Some(mut story) = Story::planned(one_voter().short_ttl()).await else { return };
     let (switch, told, hook) = (story.path("off"), story.path("told"), story.path("fence.sh"));
     let script = format!(
         "#!/bin/sh\nenv | grep ^LEASEWARD_ | sort > {told}.new\nmv {told}.new {told}\ntest -e {switch}\n",

@@ -236,8 +236,7 @@ async fn server_ends_at_its_deadline_while_the_disk_is_stalled() {
     if missing().is_some() || !owns_machine() {
         return left_out!("needs root of the machine, with loop devices");
     }
-    let mut setup = Setup { count: 1, disk_bytes: Some(512 << 20), ..Setup::default() };
-    setup.timing.ttl = "3s".to_owned();
+    let setup = Setup { count: 1, disk_bytes: Some(512 << 20), ..Setup::default() };
     let Some(mut hosts) = Hosts::set_up(setup).await else { return };
     let stamps = Stamps::at(&hosts.dir().join("stamps"));
     let spec = json!({ "command": [victim(), "stamp", stamps.path(), "--ignore-term"] });

@@ -5,13 +5,14 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use leaseward_tests::{Lab, Plan, eventually};
 use serde_json::{Value, json};
 
 /// Starts a lab with a machine for each of these settings. Their sessions outlast a slow moment: nothing waits for a member that has none.
 pub(crate) async fn lab(settings: &[String]) -> Lab {
-    Lab::start(Plan { machines: settings.len(), machine_settings: settings.to_vec(), ttl: "4s", ..Plan::default() })
+    Lab::start(Plan { machines: settings.len(), machine_settings: settings.to_vec(), ..Plan::default() }.short_ttl())
         .await
 }
 
@@ -169,7 +170,7 @@ async fn an_operator_halts_resumes_and_pins() {
 #[tokio::test]
 async fn staged_members_switch_together_once_all_have_it() {
     // Long enough that a stopped agent stays connected while the rest is looked at.
-    let lab = Lab::start(Plan { machines: 2, ttl: "30s", ..Plan::default() }).await;
+    let lab = Lab::start(Plan { machines: 2, ttl: Duration::from_secs(30), ..Plan::default() }).await;
     lab.works(&["config", "policy", "app", "rollout.staged=true"]);
     published(&lab, "app", &[("a", "1")]);
     lab.until("everybody has the first", async |lab| members(lab, "app").await, all_at("applied", 1, 2)).await;

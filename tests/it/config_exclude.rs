@@ -7,7 +7,7 @@ pub(crate) const LIVE: &str = "n1/agent/config/app";
 
 /// Starts one machine, and creates the source `src` with the file `a`.
 pub(crate) async fn site() -> Site {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.init("").await;
     site.works("mkdir src; echo 1 >src/a");
     site

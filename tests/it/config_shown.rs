@@ -23,7 +23,7 @@ async fn stands(lab: &Lab, set: &str) -> Option<(String, u64)> {
 
 #[tokio::test]
 async fn a_file_that_is_watched_is_printed_once_for_each_version() {
-    let lab = Lab::start(Plan { machines: 1, ..Plan::default() }).await;
+    let lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }).await;
     let put = |set, text| lab.works(&["config", "put", set, "a", "--text", text]);
     put("app", "one;");
     let seen = lab.dir().join("seen");
@@ -39,7 +39,7 @@ async fn a_file_that_is_watched_is_printed_once_for_each_version() {
 
 #[tokio::test]
 async fn a_check_that_hangs_is_shown_with_its_time_and_ends_by_itself() {
-    let lab = Lab::start(Plan { machines: 1, ..Plan::default() }).await;
+    let lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }).await;
     let gate = lab.dir().join("gate");
     let script = format!("test ! -e {{tree}}/slow || while test ! -e {}; do sleep 0.05; done", gate.display());
     let check = format!("check={{ command = [\"sh\", \"-c\", \"{script}\"], timeout = \"50m\" }}");
@@ -83,7 +83,7 @@ async fn a_check_that_hangs_is_shown_with_its_time_and_ends_by_itself() {
 
 #[tokio::test]
 async fn a_check_whose_agent_was_killed_is_ended_by_the_next_agent() {
-    let mut lab = Lab::start(Plan { machines: 1, ..Plan::default() }).await;
+    let mut lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }).await;
     let (gate, begun) = (lab.dir().join("gate"), lab.dir().join("begun"));
     // A child of its own, which a signal to the shell alone would leave.
     let script = format!(
@@ -110,7 +110,7 @@ async fn a_check_whose_agent_was_killed_is_ended_by_the_next_agent() {
 
 #[tokio::test]
 async fn a_set_that_was_forgotten_and_made_anew_is_reported_anew() {
-    let lab = Lab::start(Plan { machines: 1, ..Plan::default() }).await;
+    let lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }).await;
     lab.works(&["config", "put", "app", "a", "--text", "one"]);
     lab.until("it has it", async |lab| stands(lab, "app").await, ("applied".into(), 1)).await;
     // In one entry, so that the agent's next view is of another set with the same files.
@@ -134,7 +134,7 @@ async fn a_set_that_was_forgotten_and_made_anew_is_reported_anew() {
 
 #[tokio::test]
 async fn who_is_kept_at_a_version_is_shown_with_who_and_why() {
-    let lab = Lab::start(Plan { machines: 1, ..Plan::default() }).await;
+    let lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }).await;
     lab.works(&["config", "put", "app", "a", "--text", "one"]);
     lab.works(&["config", "put", "app", "a", "--text", "two"]);
     lab.until("it has both", async |lab| stands(lab, "app").await, ("applied".into(), 2)).await;

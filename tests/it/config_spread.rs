@@ -48,7 +48,7 @@ async fn a_publication_ends_when_every_member_has_it_or_says_who_refused_it() {
 
 #[tokio::test]
 async fn a_publication_that_hangs_is_left_when_nothing_moves_any_more() {
-    let lab = Lab::start(Plan { machines: 1, ..Plan::default() }).await;
+    let lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }).await;
     let gate = lab.dir().join("gate");
     // It outlives an agent that is killed, and ends with the directory then.
     let waits = format!("while test -d {} -a ! -e {}; do sleep 0.05; done", lab.dir().display(), gate.display());

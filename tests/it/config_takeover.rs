@@ -37,7 +37,7 @@ start
 "#;
 
 async fn run(script: &str) {
-    let site = Site::new().await;
+    let site = Site::new();
     if site.run(&format!("{UNSHARE} ip link set lo up")).is_err() {
         return left_out!("it needs user namespaces and ip");
     }

@@ -34,7 +34,7 @@ async fn until_spread_over(lab: &Lab, peers: &[String; 3], lost: Option<usize>) 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_hold_one_connection_each_and_spread_over_the_responsive_voters() {
-    let lab = Lab::start(Plan { machines: MACHINES, ttl: "3s", profile: "default", ..Plan::default() }).await;
+    let lab = Lab::start(Plan { machines: MACHINES, ..Plan::default() }.short_ttl()).await;
     until_spread(&lab, None).await;
     let follower = (lab.leader().await + 1) % 3;
     lab.signal_voter(follower, Signal::STOP);
@@ -50,7 +50,7 @@ async fn members_hold_one_connection_each_and_spread_over_the_responsive_voters(
 /// The voters advertise their relays, and only m1 is configured with those addresses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_move_to_their_voter_through_the_configured_address() {
-    let plan = Plan { machines: MACHINES, relayed: true, ttl: "10s", profile: "default", ..Plan::default() };
+    let plan = Plan { machines: MACHINES, relayed: true, ..Plan::default() };
     let lab = Lab::start(plan).await;
     let advertised = [0, 1, 2].map(|voter| format!("{RELAYS}:{}", lab.peer(voter).port()));
     until_spread_over(&lab, &advertised, None).await;
@@ -60,7 +60,7 @@ async fn members_move_to_their_voter_through_the_configured_address() {
 
 #[tokio::test]
 async fn with_tls_a_member_holds_one_connection_and_a_voter_uses_its_own_node() {
-    let (mut site, voters) = (Site::new().await, ["n1", "n2", "n3"]);
+    let (mut site, voters) = (Site::new(), ["n1", "n2", "n3"]);
     site.init("").await;
     site.join("n2", "voter").await;
     site.join("n3", "voter").await;

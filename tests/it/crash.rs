@@ -1,6 +1,6 @@
 //! Killing any voter with SIGKILL at any time loses no acknowledged write.
 //!
-//! Long run: `LEASEWARD_CRASH_KILLS=150 cargo test -p leaseward-tests --test it crash -- --nocapture`. Set
+//! Long run: `LEASEWARD_CRASH_KILLS=150 cargo xtask test --profile slow crash:: --no-capture`. Set
 //! `LEASEWARD_SEED` to repeat a run. The seed chooses the victims and times; the rest depends on the kernel's
 //! scheduler.
 //!

@@ -58,7 +58,7 @@ fn dev_tells_its_story_and_leaves_nothing_behind() {
 
 #[tokio::test]
 async fn dev_starts_with_any_accepted_number_of_nodes() {
-    let site = leaseward_tests::site::Site::new().await;
+    let site = leaseward_tests::site::Site::new();
     for (flags, expected) in [
         ("1", "skips the failover"),
         ("2 --no-demo", "✓ 1 voter, 1 standby,"),
@@ -72,7 +72,7 @@ async fn dev_starts_with_any_accepted_number_of_nodes() {
 
 #[tokio::test]
 async fn dev_ignores_what_a_process_with_the_same_id_left_behind() {
-    let site = leaseward_tests::site::Site::new().await;
+    let site = leaseward_tests::site::Site::new();
     site.works("TMPDIR=$PWD sh -c 'touch leaseward-dev-$$; exec leaseward dev --exit-after-demo --no-demo --nodes 1'");
 }
 

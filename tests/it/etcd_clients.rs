@@ -58,7 +58,7 @@ async fn etcdctl_and_python_work_in_plaintext(base: Plan) {
     if !has_etcdctl() {
         return;
     }
-    let lab = Lab::start(Plan { etcd: true, profile: "default", ..base }).await;
+    let lab = Lab::start(Plan { etcd: true, ..base }).await;
     let endpoints: Vec<_> = (0..lab.voter_count()).map(|voter| format!("http://{}", lab.etcd(voter))).collect();
     let run = |script: &str| shell(script).env("ETCDCTL_ENDPOINTS", endpoints.join(",")).output().expect("a shell");
     eventually("all voters serve the API", async || run(&lists_members(endpoints.len())).status.success()).await;

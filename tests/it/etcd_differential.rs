@@ -41,7 +41,7 @@ async fn responses_and_events_match(base: Plan) {
     let seed = setting("LEASEWARD_SEED", base.voters);
     let rounds = setting("LEASEWARD_ROUNDS", if is_slow_run() { 240 } else { 12 });
     println!("LEASEWARD_SEED={seed}");
-    let lab = Lab::start(Plan { etcd: true, profile: "default", ..base }).await;
+    let lab = Lab::start(Plan { etcd: true, ..base }).await;
     let etcd = Etcd::start(1).await;
     let connect = async |protocol, turn: usize| {
         let ours = Endpoint::connect(lab.etcd(turn % lab.voter_count()), protocol).await;

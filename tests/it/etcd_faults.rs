@@ -28,8 +28,8 @@ async fn put(lab: &Lab, voter: usize, key: &str, bytes: usize) -> i64 {
 
 on_both_backends!(overload_has_bounded_memory_and_ends_no_session);
 async fn overload_has_bounded_memory_and_ends_no_session(base: Plan) {
-    let lab = Lab::start(Plan { etcd: true, machines: 1, profile: "default", ttl: "5s", ..base }).await;
-    let (leader, ttl) = (lab.leader().await, Duration::from_secs(5));
+    let lab = Lab::start(Plan { etcd: true, machines: 1, ..base }).await;
+    let (leader, ttl) = (lab.leader().await, lab.ttl());
     let memory = Memory::watch((0..lab.voter_count()).map(|voter| lab.voter_pid(voter)).collect(), MEMORY_MAX);
     // The load reaches this quota.
     lab.client().write(KvCommand::SetQuota { bytes: 9 << 19 }.into()).await.expect("the quota is set");
@@ -45,7 +45,7 @@ async fn overload_has_bounded_memory_and_ends_no_session(base: Plan) {
 
     let overload = async {
         let load = KeyLoad::start(lab.etcd(leader));
-        sleep(ttl * if is_slow_run() { 12 } else { 1 }).await;
+        sleep(ttl / 2 * if is_slow_run() { 12 } else { 1 }).await;
         eventually("the load is served", async || load.served() > 200).await;
         let range = pb::RangeRequest { key: "big/".into(), range_end: "big0".into(), ..Default::default() };
         let mut unread = Vec::new();
@@ -58,7 +58,7 @@ async fn overload_has_bounded_memory_and_ends_no_session(base: Plan) {
                 unread.push(stream);
             }
         }
-        sleep(ttl * if is_slow_run() { 4 } else { 1 }).await;
+        sleep(ttl / 2 * if is_slow_run() { 4 } else { 1 }).await;
         println!("{} requests were served", load.served());
     };
     tokio::select! {
@@ -72,7 +72,7 @@ async fn overload_has_bounded_memory_and_ends_no_session(base: Plan) {
 
 on_both_backends!(open_watch_continues_through_a_snapshot);
 async fn open_watch_continues_through_a_snapshot(base: Plan) {
-    let lab = Lab::start(Plan { etcd: true, profile: "default", voter_settings: SHORT_LOG, ..base }).await;
+    let lab = Lab::start(Plan { etcd: true, voter_settings: SHORT_LOG, ..base }).await;
     let (leader, logs) = (lab.leader().await, lab.dir().join("log"));
     let follower = (leader + 1) % lab.voter_count();
     let mut next = put(&lab, follower, "key", 1).await;

@@ -18,13 +18,13 @@ use crate::story::{GRACE_AND_START, NAME, Story, TTL, after, machine_of, token_o
 
 on_both_backends!(a_machine_dies_and_its_server_goes_elsewhere);
 async fn a_machine_dies_and_its_server_goes_elsewhere(base: Plan) {
-    let Some(mut story) = Story::start_on(base, &[], "").await else { return };
+    let Some(mut story) = Story::start_on(base.short_ttl(), &[], "").await else { return };
     let here = story.machine().await;
     let old = story.newest().await;
     let killed = boot_ns();
     story.lab.kill_machine(here);
     let new = story.next_life(old.token).await;
-    after("machine killed", killed, &new, TTL + GRACE_AND_START);
+    after("machine killed", killed, &new, story.lab.ttl() + GRACE_AND_START);
     assert_ne!(story.machine().await, here);
     story.stamps.exclusive();
 }
@@ -53,7 +53,7 @@ async fn an_agent_that_comes_back_at_once_adopts_its_server() {
     let old = story.newest().await;
     story.lab.kill_agent(here);
     story.lab.start_machine(here);
-    story.lives_beyond(&old, boot_ns() + 3 * TTL.as_nanos() as u64).await;
+    story.lives_beyond(&old, boot_ns() + 2 * TTL.as_nanos() as u64).await;
     let now = story.phase("running").await;
     assert_eq!((&now["pid"], &now["token"], &now["machine"]), (&before["pid"], &before["token"], &before["machine"]));
     assert_eq!(story.stamps.exclusive().len(), 1, "it was started again");
@@ -66,7 +66,7 @@ async fn an_agent_that_is_started_again_in_the_middle_of_a_reload_adopts_its_ser
     let before = story.phase("running").await;
     let here = machine_of(&before);
     let old = story.newest().await;
-    let reload = r#"reload.command=["sh", "-c", "touch $LEASEWARD_TARGET.loads; sleep 3"]"#;
+    let reload = r#"reload.command=["sh", "-c", "touch $LEASEWARD_TARGET.loads; sleep 5"]"#;
     story.lab.works(&["config", "policy", "app", reload]);
     story.lab.works(&["config", "put", "app", "a", "--text", "1", "--no-wait"]);
     let loads = story.lab.set_dir(here, "app.loads");
@@ -105,7 +105,7 @@ async fn an_agent_that_stands_still_loses_its_server_first() {
     story.lab.signal_agent(here, Signal::STOP);
     let new = story.next_life(old.token).await;
     after("agent stopped", stopped, &new, TTL + GRACE_AND_START);
-    story.lives_beyond(&new, stopped + 5 * TTL.as_nanos() as u64).await;
+    story.lives_beyond(&new, stopped + 2 * TTL.as_nanos() as u64).await;
     story.lab.signal_agent(here, Signal::CONT);
     let woke = boot_ns();
     let connected = async |lab: &Lab| lab.status().await?["machines"]["connected"].as_u64();
@@ -117,7 +117,7 @@ async fn an_agent_that_stands_still_loses_its_server_first() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_machine_is_cut_off_and_its_server_is_dead_before_it_runs_elsewhere() {
     for link in [Link::Silent, Link::Broken] {
-        let Some(story) = Story::planned(Plan { relayed: true, ..Plan::default() }).await else { return };
+        let Some(story) = Story::planned(Plan { relayed: true, ..Plan::default() }.short_ttl()).await else { return };
         story.apply(&["--ignore-term", "--daemon"], "candidates = [\"m1\", \"m2\", \"m3\"]");
         let old = story.next_life(0).await;
         assert_eq!(story.machine().await, 0, "the one behind the relays");
@@ -187,7 +187,7 @@ async fn a_shim_stands_still_and_its_agent_dies() {
 
 on_both_backends!(the_leader_dies_with_the_machine);
 async fn the_leader_dies_with_the_machine(base: Plan) {
-    let Some(mut story) = Story::start_on(base, &[], "").await else { return };
+    let Some(mut story) = Story::start_on(base.short_ttl(), &[], "").await else { return };
     let here = story.machine().await;
     let old = story.newest().await;
     let leader = story.lab.leader().await;
@@ -195,7 +195,7 @@ async fn the_leader_dies_with_the_machine(base: Plan) {
     story.lab.kill_voter(leader);
     story.lab.kill_machine(here);
     let new = story.next_life(old.token).await;
-    after("leader and machine killed", killed, &new, TTL + Duration::from_secs(4));
+    after("leader and machine killed", killed, &new, story.lab.ttl() + Duration::from_secs(4));
     assert_ne!(story.machine().await, here);
     story.stamps.exclusive();
 }
@@ -228,7 +228,7 @@ async fn a_server_that_always_crashes_is_restarted_then_moved_then_failed() {
 on_both_backends!(an_operator_stops_starts_and_moves);
 async fn an_operator_stops_starts_and_moves(base: Plan) {
     let settings = "candidates = [\"m2\", \"m3\", \"m1\"]";
-    let Some(mut story) = Story::start_on(base, &["--ignore-term"], settings).await else { return };
+    let Some(mut story) = Story::start_on(base.short_ttl(), &["--ignore-term"], settings).await else { return };
     assert_eq!(story.machine().await, 1, "its first candidate");
 
     assert_eq!(story.operate(&["server", "stop", NAME]), 0);

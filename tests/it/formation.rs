@@ -6,7 +6,7 @@ use leaseward_tests::site::Site;
 const ALL: [&str; 3] = ["a", "b", "c"];
 
 async fn from_template() -> Site {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     ALL.iter().for_each(|name| drop(site.renumber(name)));
     ALL.iter().for_each(|name| start(&mut site, name));
     site.until_three_vote("c").await;
@@ -56,7 +56,7 @@ async fn one_voter_and_then_all_voters_return_at_new_addresses() {
 
 #[tokio::test]
 async fn clients_refuse_addresses_of_two_clusters() {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     for name in ["a", "b"] {
         let api = site.renumber(name);
         site.configure(name, &[], "");

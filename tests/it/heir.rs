@@ -11,7 +11,7 @@ use leaseward_tests::{Lab, Plan};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::story::{GRACE_AND_START, LONG_TTL, NAME, Story, after};
+use crate::story::{GRACE_AND_START, NAME, Story, TTL, after};
 
 impl Story {
     /// Writes a hook that says where it runs and for which copy, and then runs `then`.
@@ -42,7 +42,7 @@ impl Story {
 
 #[tokio::test]
 async fn the_next_machine_is_ready_before_the_old_ones_time_is_over() {
-    let Some(mut story) = Story::unhurried(Plan::default()).await else { return };
+    let Some(mut story) = Story::lab().await else { return };
     let hook = story.hook("");
     story.apply(&[], &story.on_every_machine(&hook));
     let old = story.next_life(0).await;
@@ -54,7 +54,7 @@ async fn the_next_machine_is_ready_before_the_old_ones_time_is_over() {
     let token = old.token;
     assert_eq!(said, format!("m2 {token} {NAME}:{token}:prepare prepare\n"), "once, on the next candidate");
     let new = story.next_life(old.token).await;
-    after("machine killed", killed, &new, LONG_TTL + GRACE_AND_START);
+    after("machine killed", killed, &new, TTL + GRACE_AND_START);
     assert_eq!(story.machine().await, 1, "where it was made ready");
 
     let history: Value = story.lab.get(&format!("/v1/servers/{NAME}/history")).await.expect("it is told");
@@ -67,7 +67,7 @@ async fn the_next_machine_is_ready_before_the_old_ones_time_is_over() {
 
 #[tokio::test]
 async fn a_machine_that_is_heard_again_keeps_its_server_and_nobody_makes_ready_any_more() {
-    let Some(story) = Story::planned(Plan { ttl: "8s", ..Plan::default() }).await else { return };
+    let Some(story) = Story::planned(Plan::default()).await else { return };
     // A preparation that would go on for ever, and what it started.
     let hook = story.hook("sleep 100000 & echo $! > $0.pid; wait");
     story.apply(&[], &story.on_every_machine(&hook));
@@ -107,7 +107,7 @@ async fn a_machine_that_is_heard_again_keeps_its_server_and_nobody_makes_ready_a
 
 #[tokio::test]
 async fn a_machine_that_lacks_the_program_is_passed_over() {
-    let Some(mut story) = Story::unhurried(Plan::default()).await else { return };
+    let Some(mut story) = Story::lab().await else { return };
     let hook = story.hook("[ $LEASEWARD_MACHINE = m3 ] || { echo no disk here; exit 2; }");
     story.apply(&[], &story.on_every_machine(&hook));
     let old = story.next_life(0).await;

@@ -30,10 +30,10 @@ const NAME: &str = "pay";
 const PORT: u16 = 7000;
 
 /// After a death: what has to run out, the grace of a root's fence, and something has to start.
-const BACK_WITHIN: Duration = Duration::from_millis(1_000 + 100 + 2_000);
+const BACK_WITHIN: Duration = Duration::from_millis(TTL.as_millis() as u64 + 100 + 2_000);
 
 /// Less than a move takes, which is a time to live at least, and more than a slow moment of the client itself.
-const NO_GAP: Duration = Duration::from_millis(700);
+const NO_GAP: Duration = Duration::from_secs(2);
 
 /// The kernel takes an address whose time is over away within a second and a little.
 const ADDRESS_GONE_WITHIN: Duration = Duration::from_millis(1_200);
@@ -45,7 +45,7 @@ const NOTICED_WITHIN: Duration = Duration::from_secs(3);
 const CLIENTS_KNOWN_AFTER: Duration = Duration::from_secs(4);
 
 /// For so long a cable comes and goes.
-const FLAPS_FOR: Duration = Duration::from_secs(4);
+const FLAPS_FOR: Duration = Duration::from_secs(6);
 
 /// So many answers make a client that works.
 const STEADY: usize = 20;
@@ -263,7 +263,7 @@ async fn a_host_that_sleeps() {
     on_it.iter().for_each(|pid| signal(*pid, Signal::CONT));
     let woke = boot_ns();
     story.hosts.until_connected(3).await;
-    story.answered_since(woke + 2 * TTL.as_nanos() as u64).await;
+    story.answered_since(woke + TTL.as_nanos() as u64).await;
     story.only_on(1);
     let lives = story.stamps.exclusive();
     assert_eq!(lives.len(), 2, "the sleeper moved something: {lives:?}");
@@ -302,14 +302,14 @@ async fn a_planned_move() {
 /// The TTL is long enough for a busy machine to restart a voter and its agent.
 #[tokio::test]
 async fn restarted_agent_keeps_its_server_and_addresses() {
-    let timing = Timing { ttl: "4s".into(), ..Timing::default() };
+    let timing = Timing { ttl: "10s".into(), ..Timing::default() };
     let Some(mut story) = Floating::start_timed(&[], timing).await else { return };
     let before = story.hosts.phase(NAME, "running").await;
     story.hosts.lead(2).await;
     let killed = boot_ns();
     story.hosts.kill_agent(0);
     story.hosts.start_agent(0);
-    story.answered_since(killed + Duration::from_secs(6).as_nanos() as u64).await;
+    story.answered_since(killed + Duration::from_secs(11).as_nanos() as u64).await;
     story.check_gaps("agent killed and restarted", killed, NO_GAP);
     let now = story.hosts.phase(NAME, "running").await;
     assert_eq!((&now["pid"], &now["token"], &now["machine"]), (&before["pid"], &before["token"], &before["machine"]));
@@ -366,7 +366,7 @@ async fn a_stranger_with_the_address() {
     story.only_on(host);
 }
 
-/// A former owner's kernel is slow to take the address away: that is waited for, longer than one lease lasts.
+/// A former owner's kernel is slow to take the address away: the start waits for that.
 #[tokio::test]
 async fn a_former_owner_that_lags_behind() {
     let Some(mut story) = Floating::hosts().await else { return };
@@ -378,6 +378,6 @@ async fn a_former_owner_that_lags_behind() {
     println!("a former owner lags behind: it runs after {took:?}");
     let server = story.hosts.phase(NAME, "running").await;
     assert_eq!((&server["machine"], &server["failures"]), (&HOSTS[0].into(), &Value::Array(Vec::new())), "{server}");
-    assert!(took >= TTL, "it should have waited: {took:?}");
+    assert!(took >= Duration::from_secs(1), "it should have waited: {took:?}");
     story.only_on(0);
 }

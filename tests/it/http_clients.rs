@@ -40,7 +40,7 @@ async fn generated_client_holds_a_lease_and_moves_a_server() {
     if !installed(&["openapi-spec-validator", "openapi-python-client", "curl", "jq"]) {
         return;
     }
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.init("").await;
     site.join("m2", "member").await;
     site.works(
@@ -140,7 +140,7 @@ async fn guide_programs_wait_survive_a_frozen_node_and_stop_when_the_lease_is_lo
     if !installed(&["python3", "curl", "jq"]) {
         return;
     }
-    let mut lab = Lab::start(Plan { profile: "default", ..Plan::default() }).await;
+    let mut lab = Lab::start(Plan::default()).await;
     save_programs(lab.dir());
     let marker = lab.dir().join("marker");
     let tokens = PROGRAMS.map(|(language, ..)| acquire(&lab, &format!("revoked/{language}"), "10m"));

@@ -89,7 +89,7 @@ async fn a_quiet_watch_survives_compaction_and_plaintext_ends_with_the_first_tok
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_reaches_only_the_keys_of_its_role() {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.init("").await;
     site.works("leaseward kv put /other secret");
     let (app, viewer) = (site.program("app", "keys:/app/").await.kv(), site.program("eye", "viewer").await.kv());
@@ -120,7 +120,7 @@ async fn a_token_reaches_only_the_keys_of_its_role() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_cli_keeps_bytes_exact_in_pipes_and_escapes_them_for_people() {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.init("").await;
     let key = r#""$(printf '../a +&%%\377\033[2J\nb')""#;
     site.works(&format!(r"printf '\0\377\033[2J' >value; leaseward kv put {key} -f - --if-revision 0 <value"));

@@ -12,13 +12,11 @@ use tokio::time::{Instant, timeout};
 
 use crate::backends::on_both_backends;
 
-const TTL: Duration = Duration::from_secs(2);
-
 const NAME: &str = "job";
 
 /// Returns a request of another program: it has a connection of its own.
 fn request(lab: &Lab, owner: &str) -> LeaseRequest {
-    Cluster::with_client(lab.client()).lease(NAME).expect("a name").ttl(TTL).owner(owner)
+    Cluster::with_client(lab.client()).lease(NAME).expect("a name").ttl(lab.ttl()).owner(owner)
 }
 
 async fn within<T>(what: &str, work: impl Future<Output = T>) -> T {
@@ -42,7 +40,7 @@ async fn a_lease_is_held_by_one_until_it_is_given_back(base: Plan) {
     let lab = Lab::start(base).await;
     let first = acquired(&lab, "first").await;
     first.check().expect("it is held");
-    assert!(first.remaining() <= TTL);
+    assert!(first.remaining() <= lab.ttl());
     assert!(!first.cancelled().is_cancelled());
     assert!(request(&lab, "second").try_acquire().await.expect("an answer").is_none(), "two hold it");
     let soon = request(&lab, "second").acquire_timeout(Duration::from_millis(300)).await;
@@ -84,7 +82,7 @@ async fn whoever_waits_and_lost_its_session_meanwhile_waits_on() {
 
 on_both_backends!(a_lease_is_lost_here_before_anybody_else_can_have_it);
 async fn a_lease_is_lost_here_before_anybody_else_can_have_it(base: Plan) {
-    let lab = Lab::start(base).await;
+    let lab = Lab::start(base.short_ttl()).await;
     let first = acquired(&lab, "first").await;
     let waiting = request(&lab, "second");
     let second = tokio::spawn(async move { (waiting.acquire().await, boot_ns()) });
@@ -97,11 +95,11 @@ async fn a_lease_is_lost_here_before_anybody_else_can_have_it(base: Plan) {
     let (after, lost_at) = (stopped.elapsed(), boot_ns());
     println!("voters stopped: lost() after {after:?}");
     assert_eq!(lost.reason, LostReason::Expired);
-    assert!(after < TTL, "lost() came after {after:?}, when another could have had it");
+    assert!(after < lab.ttl(), "lost() came after {after:?}, when another could have had it");
     within("those who only have the token hear of it", first.cancelled().cancelled()).await;
     // check() is exact: the stop budget is still the holder's.
     while first.check().is_ok() {
-        assert!(stopped.elapsed() < TTL, "it believes in a lease that could be another's");
+        assert!(stopped.elapsed() < lab.ttl(), "it believes in a lease that could be another's");
         tokio::time::sleep(first.remaining()).await;
     }
     assert!(!second.is_finished());
@@ -117,7 +115,7 @@ async fn a_lease_is_lost_here_before_anybody_else_can_have_it(base: Plan) {
 
 on_both_backends!(a_lease_outlives_its_leader);
 async fn a_lease_outlives_its_leader(base: Plan) {
-    let mut lab = Lab::start(base).await;
+    let mut lab = Lab::start(base.short_ttl()).await;
     let lease = acquired(&lab, "steady").await;
     let cancelled = lease.cancelled();
     for _ in 0..2 {
@@ -130,7 +128,7 @@ async fn a_lease_outlives_its_leader(base: Plan) {
         let look = async |_: &Lab| {
             lease.check().expect("a change of leaders loses no lease");
             let renewed = standing.borrow().renewals >= before + 3;
-            (renewed && killed.elapsed() > TTL).then_some(())
+            (renewed && killed.elapsed() > lab.ttl()).then_some(())
         };
         lab.until_some("it is renewed under a new leader", look).await;
         lab.start_voter(leader);

@@ -53,7 +53,7 @@ impl Trio {
 
     fn node(&self, i: usize) -> Builder {
         let node = Cluster::builder().node(format!("n{i}")).data_dir(self.dir.path().join(format!("n{i}")));
-        node.listen(self.addresses[i]).bootstrap(self.addresses.map(|address| address.to_string())).fast()
+        node.listen(self.addresses[i]).bootstrap(self.addresses.map(|address| address.to_string()))
     }
 
     async fn start(&self) -> Vec<Cluster> {

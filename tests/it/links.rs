@@ -190,7 +190,7 @@ async fn one_cut_link_deposes_nobody() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_cut_off_grants_nothing_while_the_others_go_on() {
-    const TTL: Duration = Duration::from_secs(1);
+    const TTL: Duration = Duration::from_secs(3);
     for link in [Link::Silent, Link::Broken] {
         let nodes = Nodes::start().await;
         let old = nodes.leader(None).await;
@@ -319,7 +319,7 @@ async fn whoever_dies_with_the_leader_is_ended_no_later_than_if_it_had_lived() {
 /// Rule R4: the old leader's own yes may be the only one that the new leader's voters know of.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_old_leader_that_votes_for_the_new_one_says_what_it_answered_itself() {
-    const TTL: Duration = Duration::from_secs(1);
+    const TTL: Duration = Duration::from_secs(3);
     let mut nodes = Nodes::start().await;
     let old = nodes.leader(None).await;
     let (new, dies) = ((old + 1) % 3, (old + 2) % 3);

@@ -50,7 +50,7 @@ fn define_server() -> Command {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_user_may_only_read_and_hold_leases() {
-    let lab = Lab::start(Plan { voters: 1, machines: 1, ttl: "10s", ..Plan::default() }).await;
+    let lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }).await;
     assert_eq!(lab.status().await.expect("a status")["warnings"], json!([]));
     let agent: u64 = lab.works(&["machine", "get", "m1", "-o", "field=.session"]).trim().parse().expect("a session");
     as_other_user(async || {
@@ -131,7 +131,7 @@ async fn locks_of_an_earlier_installation_do_not_block_the_agent() {
     if !owns_machine() {
         return left_out!("acting as another user needs root");
     }
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.init("").await;
     site.works("echo 'command = [\"sleep\", \"600\"]' >s.toml; leaseward server apply -f s.toml");
     site.works("mkdir app; touch app/a; leaseward config publish app --from app; leaseward server stop s");

@@ -4,7 +4,7 @@ use leaseward_tests::{Lab, Plan};
 
 #[tokio::test]
 async fn healthy_start_logs_no_warning() {
-    let lab = Lab::start(Plan { machines: 2, profile: "default", ttl: "10s", ..Plan::default() }).await;
+    let lab = Lab::start(Plan { machines: 2, ..Plan::default() }).await;
     lab.works(&["lease", "acquire", "job"]);
     for name in ["n1", "n2", "n3", "m1", "m2"] {
         let log = std::fs::read_to_string(lab.dir().join(format!("log/{name}.log"))).expect("it has a log");

@@ -82,7 +82,7 @@ impl Default for Tally {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_voter_with_much_to_do_and_clients_who_never_listen_has_a_bound() {
-    let lab = Lab::start(Plan { profile: "default", log: "warn", ..Plan::default() }).await;
+    let lab = Lab::start(Plan { log: "warn", ..Plan::default() }).await;
     let tally = Arc::<Tally>::default();
     let began = Instant::now();
     let memory = Memory::watch((0..3).map(|voter| lab.voter_pid(voter)).collect(), MEMORY_MAX);
@@ -138,7 +138,7 @@ async fn a_voter_with_much_to_do_and_clients_who_never_listen_has_a_bound() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_voters_are_started_again_everybody_comes_at_once_and_nobody_is_ended() {
-    let mut lab = Lab::start(Plan { profile: "default", log: "warn", ..Plan::default() }).await;
+    let mut lab = Lab::start(Plan { log: "warn", ..Plan::default() }).await;
     let tally = Arc::<Tally>::default();
     let mut programs = JoinSet::new();
     for number in 0..PROGRAMS {

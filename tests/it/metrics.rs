@@ -101,7 +101,9 @@ async fn prometheus_scrapes_a_failover_and_every_dashboard_query_has_data() {
     if !["prometheus", "promtool", "curl"].into_iter().all(is_installed) {
         return;
     }
-    let mut site = Site::new().await;
+    let mut site = Site::new();
+    // The queries below expect this TTL.
+    site.lease_ttl = "5s";
     site.init("").await;
     site.renumber("n2");
     site.renumber("n3");

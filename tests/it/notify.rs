@@ -36,7 +36,7 @@ impl Drop for Listener {
 }
 
 async fn site_with(programs: &str) -> Option<Site> {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.run(&format!("for it in {programs}; do command -v $it; done"))
         .inspect_err(|_| left_out!("needs {programs}"))
         .ok()?;

@@ -7,7 +7,7 @@ use leaseward_tests::site::Site;
 const VIEWER: &str = "leaseward --token-file viewer.token";
 
 async fn site() -> Site {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.init("").await;
     site.works("leaseward token create viewer --role viewer >viewer.token");
     site

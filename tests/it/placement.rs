@@ -8,7 +8,7 @@ use crate::story::Story;
 
 async fn lab(settings: [&str; 3]) -> Option<Lab> {
     let plan = Plan { voters: 1, machine_settings: settings.map(str::to_owned).into(), ..Plan::default() };
-    Some(Story::unhurried(plan).await?.lab)
+    Some(Story::planned(plan.short_ttl()).await?.lab)
 }
 
 /// Applies a server that records each of its starts.

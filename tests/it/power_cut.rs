@@ -3,7 +3,7 @@
 //! A voter writes to its own file system on a loop device. At a random instant the test stops it and copies the device.
 //! The copy is what a reboot would find: the page cache is lost.
 //!
-//! Long run: `LEASEWARD_POWER_CUTS=50 cargo test -p leaseward-tests --test it power_cut -- --nocapture`. Set
+//! Long run: `LEASEWARD_POWER_CUTS=50 cargo xtask test --profile slow power_cut:: --no-capture`. Set
 //! `LEASEWARD_SEED` to repeat a run. The seed chooses the instant; the kernel decides what has been written by then.
 
 use std::collections::BTreeMap;

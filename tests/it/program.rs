@@ -282,9 +282,9 @@ async fn a_node_in_a_program_ends_when_nobody_holds_anything_of_it_any_more() {
     let listen = format!("127.0.0.1:{}", free_port()).parse().expect("an address");
     let start = || Cluster::builder().node("host").data_dir(data.path()).listen(listen).fast().start();
     // The lease is all that is left of it.
-    let lease = async { start().await?.lease("alone")?.ttl(Duration::from_millis(500)).acquire().await };
+    let lease = async { start().await?.lease("alone")?.ttl(Duration::from_secs(3)).acquire().await };
     let lease = within("it is had", lease).await.expect("nobody else wants it");
-    let lost = timeout(Duration::from_secs(2), lease.lost()).await;
+    let lost = timeout(Duration::from_secs(4), lease.lost()).await;
     assert!(lost.is_err(), "its node lives on, and renews it: {lost:?}");
     // Dropped where no runtime is.
     std::thread::spawn(move || drop(lease)).join().expect("no panic");

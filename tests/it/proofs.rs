@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fence_hook_without_success_codes_gets_a_warning() {
-    let lab = Lab::start(Plan { voters: 1, machines: 1, ttl: "10s", ..Plan::default() }).await;
+    let lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }).await;
     let (file, mut pids) = (lab.dir().join("db.toml"), Vec::new());
     for (key, warns) in [("", true), ("success_codes = [0]", false)] {
         fs::write(&file, format!("command = ['/bin/sleep', '600']\n[hooks.fence]\ncommand = ['/bin/true']\n{key}"))

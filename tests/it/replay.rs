@@ -28,7 +28,7 @@ async fn all_are_connected(lab: &Lab) {
 /// remembers neither what it knew nor that the old copy is dead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_orders_start_nothing_again() {
-    let Some(mut story) = Story::unhurried(Plan { relayed: true, ..Plan::default() }).await else { return };
+    let Some(mut story) = Story::planned(Plan { relayed: true, ..Plan::default() }.short_ttl()).await else { return };
     story.apply(&["--ignore-term", "--daemon"], CANDIDATES);
     let old = story.next_life(0).await;
     assert_eq!(story.machine().await, 0, "the one behind the relays");
@@ -72,7 +72,7 @@ async fn old_orders_start_nothing_again() {
 /// Whatever an agent says is heard twice, and whatever it is told: reports count once, and orders are carried out once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_said_twice_is_done_once() {
-    let Some(mut story) = Story::planned(Plan { relayed: true, ..Plan::default() }).await else { return };
+    let Some(mut story) = Story::planned(Plan { relayed: true, ..Plan::default() }.short_ttl()).await else { return };
     story.lab.relays().iter().for_each(|relay| relay.pass_frames(Frames::Twice));
     let settings = format!("{CANDIDATES}\n[restart]\nin_place = 5\nbackoff = [\"0s\"]");
     story.apply(&["--ignore-term"], &settings);
@@ -101,7 +101,7 @@ async fn what_is_said_twice_is_done_once() {
     let sixth = story.next_life(fifth.token).await;
     story.lab.start_machine(0);
     all_are_connected(&story.lab).await;
-    story.lives_beyond(&sixth, sixth.first + 2 * TTL.as_nanos() as u64).await;
+    story.lives_beyond(&sixth, sixth.first + TTL.as_nanos() as u64).await;
     let lives = story.stamps.exclusive();
     assert_eq!(lives.len(), 6, "{lives:?}");
     let server = story.phase("running").await;
@@ -111,7 +111,7 @@ async fn what_is_said_twice_is_done_once() {
 /// A stop overtakes the grant for which a start waits: the machine says that nothing of it is there, and the grant comes then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_start_whose_grant_comes_after_the_stop_starts_nothing() {
-    let Some(story) = Story::planned(Plan { relayed: true, ..Plan::default() }).await else { return };
+    let Some(story) = Story::planned(Plan { relayed: true, ..Plan::default() }.short_ttl()).await else { return };
     story.apply(&["--ignore-term"], &CANDIDATES.replace("\"m1\", ", ""));
     let mut last = story.next_life(0).await;
     story.lab.relays().iter().for_each(|relay| relay.pass_frames(Frames::LateGrants));

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::backends::on_both_backends;
 
-const TTL: Duration = Duration::from_secs(2);
+const TTL: Duration = Duration::from_secs(3);
 
 fn victim() -> &'static str {
     env!("CARGO_BIN_EXE_leaseward-victim")
@@ -31,7 +31,7 @@ impl Drop for Run {
 
 impl Run {
     fn start(lab: &Lab, flags: &[&str], command: &[&str]) -> Self {
-        Self::with_ttl(lab, "2s", flags, command)
+        Self::with_ttl(lab, &format!("{:?}", lab.ttl()), flags, command)
     }
 
     fn with_ttl(lab: &Lab, ttl: &str, flags: &[&str], command: &[&str]) -> Self {
@@ -60,7 +60,7 @@ impl Run {
 }
 
 async fn lab() -> (Lab, Stamps) {
-    let lab = Lab::start(Plan::default()).await;
+    let lab = Lab::start(Plan { ttl: TTL, ..Plan::default() }).await;
     let stamps = Stamps::at(&lab.dir().join("stamps"));
     (lab, stamps)
 }

@@ -8,7 +8,7 @@ use leaseward_tests::{free_port, is_root};
 
 /// Returns a site with the machine `n1`.
 async fn site() -> Site {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.init("").await;
     site
 }

@@ -1,6 +1,7 @@
 //! Services on real agents. The active instance writes timestamps, which show any overlap.
 
 use std::fs;
+use std::time::Duration;
 
 use leaseward_tests::site::Site;
 use leaseward_tests::stamps::Stamps;
@@ -17,12 +18,12 @@ struct Scene {
 }
 
 impl Scene {
-    async fn start(ttl: &'static str, policy: &str) -> Self {
-        Self::start_on(Plan { voters: 1, ..Plan::default() }, ttl, policy).await
+    async fn start(ttl_seconds: u64, policy: &str) -> Self {
+        Self::start_on(Plan { voters: 1, ..Plan::default() }, ttl_seconds, policy).await
     }
 
-    async fn start_on(base: Plan, ttl: &'static str, policy: &str) -> Self {
-        let lab = Lab::start(Plan { machines: 2, ttl, ..base }).await;
+    async fn start_on(base: Plan, ttl_seconds: u64, policy: &str) -> Self {
+        let lab = Lab::start(Plan { machines: 2, ttl: Duration::from_secs(ttl_seconds), ..base }).await;
         let scene = Self { stamps: Stamps::at(&lab.dir().join("stamps")), lab };
         for (name, machine) in [("a", "m1"), ("b", "m2")] {
             let place = format!("candidates = ['{machine}']\ncwd = {:?}", scene.lab.dir());
@@ -86,7 +87,7 @@ impl Scene {
 
 on_both_backends!(service_moves_changes_and_is_removed_without_disturbing_its_hosts);
 async fn service_moves_changes_and_is_removed_without_disturbing_its_hosts(base: Plan) {
-    let scene = Scene::start_on(base, "10s", "exactly-once").await;
+    let scene = Scene::start_on(base, 10, "exactly-once").await;
     let hosts = scene.host_tokens();
     for line in ["service move queue --to b --dry-run", "server stop a --dry-run", "whatif machine m1 down"] {
         assert!(scene.works(line).contains("service queue would move from a to b"), "{line}");
@@ -118,7 +119,7 @@ async fn service_moves_changes_and_is_removed_without_disturbing_its_hosts(base:
 
 #[tokio::test]
 async fn policy_decides_whether_a_stop_or_a_dead_machine_moves_the_service() {
-    let mut scene = Scene::start("4s", "exactly-once").await;
+    let mut scene = Scene::start(4, "exactly-once").await;
     scene.works("server stop a");
     let mut token = scene.active_on("b", 0).await;
     scene.works("server start a");
@@ -135,7 +136,7 @@ async fn policy_decides_whether_a_stop_or_a_dead_machine_moves_the_service() {
 
 #[tokio::test]
 async fn failed_check_or_activate_is_deactivated_and_moves_the_service() {
-    let scene = Scene::start("10s", "failure-recovery").await;
+    let scene = Scene::start(10, "failure-recovery").await;
     let hosts = scene.host_tokens();
     scene.write("check-a", "echo stalled; exit 1");
     let token = scene.active_on("b", 0).await;
@@ -152,7 +153,7 @@ async fn failed_check_or_activate_is_deactivated_and_moves_the_service() {
 
 #[tokio::test]
 async fn failed_or_hanging_deactivate_kills_the_host_first() {
-    let scene = Scene::start("10s", "manual").await;
+    let scene = Scene::start(10, "manual").await;
     for (from, to, script, limit, why) in
         [("a", "b", "exit 1", "1m", "exit 1"), ("b", "a", "sleep 600", "300ms", "timed out")]
     {
@@ -169,7 +170,7 @@ async fn failed_or_hanging_deactivate_kills_the_host_first() {
 
 #[tokio::test]
 async fn service_survives_restarts_of_its_host_and_of_the_agent() {
-    let mut scene = Scene::start("20s", "exactly-once").await;
+    let mut scene = Scene::start(20, "exactly-once").await;
     let (hosts, token) = (scene.host_tokens(), scene.active_on("a", 0).await);
     leaseward_tests::signal(scene.works("server get a -o field=.pid").parse().unwrap(), rustix::process::Signal::KILL);
     scene.lab.until("it is activated again", async |_| Some(scene.stamps.lives().len()), 2).await;
@@ -193,7 +194,7 @@ async fn service_survives_restarts_of_its_host_and_of_the_agent() {
 
 #[tokio::test]
 async fn service_that_moved_after_the_backup_is_restored_without_overlap() {
-    let mut scene = Scene::start("4s", "manual").await;
+    let mut scene = Scene::start(4, "manual").await;
     scene.works("backup create old.lwb");
     scene.works("service move queue --to b");
     let token = scene.active_on("b", 0).await;
@@ -207,7 +208,7 @@ async fn service_that_moved_after_the_backup_is_restored_without_overlap() {
 
 #[tokio::test]
 async fn example_runs_in_a_secure_cluster_that_audits_writes_and_hides_secrets() {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.init("").await;
     site.join("m1", "member").await;
     site.until("leaseward machine get m1").await;
@@ -250,7 +251,7 @@ async fn example_runs_in_a_secure_cluster_that_audits_writes_and_hides_secrets()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicas_follow_and_the_highest_position_is_promoted() {
-    let scene = Scene::start("10s", "exactly-once").await;
+    let scene = Scene::start(10, "exactly-once").await;
     let token = scene.active_on("a", 0).await;
     scene.write("at-a", "1 5");
     scene.write("at-b", "1 5");

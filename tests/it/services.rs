@@ -23,7 +23,7 @@ async fn site_with(programs: &[&str]) -> Option<Site> {
 }
 
 async fn site() -> Site {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.init("").await;
     site
 }

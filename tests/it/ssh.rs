@@ -46,12 +46,12 @@ impl Story {
 
     /// Starts it with our program on the far machine, if servers can be fenced here.
     async fn with_our_program() -> Option<Self> {
-        Self::with_our_program_on(Host::start().await?).await
+        Self::with_our_program_on(Host::start().await?, TTL_MS).await
     }
 
-    async fn with_our_program_on(host: Host) -> Option<Self> {
+    async fn with_our_program_on(host: Host, ttl_ms: u64) -> Option<Self> {
         let mut story = Self::with(host).await?;
-        story.host.with_our_program();
+        story.host.with_our_program(ttl_ms);
         story.host.manage(&story.lab, "");
         story.connected(2).await;
         if story.far().await["fence"] == "F0" {
@@ -124,6 +124,8 @@ impl Story {
 
     async fn lives_beyond(&self, life: &Life, at: u64) {
         let beyond = async |_: &Lab| {
+            // Reading the stamps is expensive.
+            (boot_ns() > at).then_some(())?;
             let now = self.stamps.lives().into_iter().find(|known| known.first == life.first)?;
             (now.last > at).then_some(())
         };
@@ -177,7 +179,10 @@ async fn ssh_is_cut_and_the_server_is_dead_before_it_runs_elsewhere() {
 
 #[tokio::test]
 async fn a_connection_that_is_back_in_time_costs_nothing() {
-    let Some(mut story) = Story::with_our_program().await else { return };
+    // A restart and a new login must fit into a quarter of the TTL.
+    const LONG_TTL_MS: u64 = 10_000;
+    let Some(host) = Host::start().await else { return };
+    let Some(mut story) = Story::with_our_program_on(host, LONG_TTL_MS).await else { return };
     story.apply(&[], "");
     let before = story.runs_on("far").await;
     let life = story.life_after(0).await;
@@ -188,7 +193,7 @@ async fn a_connection_that_is_back_in_time_costs_nothing() {
         } else {
             story.host.signal_ssh(Signal::KILL);
         }
-        story.lives_beyond(&life, boot_ns() + 2 * TTL_MS * MS).await;
+        story.lives_beyond(&life, boot_ns() + LONG_TTL_MS * MS).await;
         let now = story.runs_on("far").await;
         assert_eq!((&now["pid"], &now["token"]), (&before["pid"], &before["token"]));
     }
@@ -315,7 +320,7 @@ async fn bad_answers_have_codes_and_break_nothing() {
     story.host.login(&format!("{sentinel}\nprintf '\\007\\0\\0\\0\\0\\0\\0\\0\\0{{}}'; exec sleep 60"));
     said("LW0371", "ssh tunnel timed out").await;
     // After all that, a machine that works is taken.
-    story.host.with_our_program();
+    story.host.with_our_program(TTL_MS);
     story.connected(2).await;
     assert!(story.host.near_lives());
 }

@@ -7,15 +7,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use leaseward_test_support::left_out;
-use leaseward_tests::stamps::{Life, Stamps};
+use leaseward_test_support::tolerated::TTL_MIN;
+use leaseward_tests::stamps::{Life, Stamps, boot_ns};
 use leaseward_tests::{Lab, Plan};
 use serde_json::Value;
 
-/// Time to live of the machines' sessions.
-pub(crate) const TTL: Duration = Duration::from_secs(1);
-
-/// That of stories in which a slow moment must cost no session ([`Story::unhurried`]).
-pub(crate) const LONG_TTL: Duration = Duration::from_secs(4);
+/// The TTL of [`Story::lab`], [`Story::start`] and the default hosts.
+pub(crate) const TTL: Duration = TTL_MIN;
 
 /// A machine without privileges has a grace of two seconds, and something has to start.
 pub(crate) const GRACE_AND_START: Duration = Duration::from_millis(2_500);
@@ -34,14 +32,9 @@ pub(crate) fn victim() -> &'static str {
 }
 
 impl Story {
-    /// Starts a lab whose machines can end servers; without that there is nothing to see, and it says so.
+    /// Starts three voters and three machines with a short TTL. Reports a skip if the machines cannot fence servers.
     pub(crate) async fn lab() -> Option<Self> {
-        Self::planned(Plan::default()).await
-    }
-
-    /// As [`Story::planned`], with sessions that live for [`LONG_TTL`].
-    pub(crate) async fn unhurried(plan: Plan) -> Option<Self> {
-        Self::planned(Plan { ttl: "4s", ..plan }).await
+        Self::planned(Plan::default().short_ttl()).await
     }
 
     pub(crate) async fn planned(plan: Plan) -> Option<Self> {
@@ -58,7 +51,7 @@ impl Story {
 
     /// Starts a lab with a server that runs.
     pub(crate) async fn start(options: &[&str], settings: &str) -> Option<Self> {
-        Self::start_on(Plan::default(), options, settings).await
+        Self::start_on(Plan::default().short_ttl(), options, settings).await
     }
 
     /// As [`Story::start`], with this plan.
@@ -122,6 +115,8 @@ impl Story {
     /// Waits until this life's last stamp is later than `at`.
     pub(crate) async fn lives_beyond(&self, life: &Life, at: u64) {
         let beyond = async |_: &Lab| {
+            // Reading the stamps is expensive.
+            (boot_ns() > at).then_some(())?;
             let now = self.stamps.lives().into_iter().find(|known| known.first == life.first)?;
             (now.last > at).then_some(())
         };

@@ -18,7 +18,7 @@ fn start_server(site: &Site, machine: &str) -> &'static str {
 
 #[tokio::test]
 async fn init_and_join_build_a_closed_cluster_and_can_be_repeated() {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     let lines = site.init("--machines 3").await;
     let [line, second] = lines.lines().collect::<Vec<_>>()[..] else { panic!("expected two join lines: {lines}") };
     let [n1, n2, other] = ["n1", "n2", "other"].map(|name| site.flags(name));
@@ -77,7 +77,7 @@ async fn init_and_join_build_a_closed_cluster_and_can_be_repeated() {
 
 #[tokio::test]
 async fn a_lost_disk_is_replaced_and_removal_revokes() {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.init("").await;
     for (name, role) in [("n2", "voter"), ("n3", "voter"), ("m1", "member")] {
         site.join(name, role).await;
@@ -107,7 +107,7 @@ async fn a_lost_disk_is_replaced_and_removal_revokes() {
 
 #[tokio::test]
 async fn a_restore_with_the_exported_ca_keeps_the_members() {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.init("").await;
     site.join("m1", "member").await;
     site.works("leaseward backup create b.lwb; leaseward cert export-ca ca.pem --config n1.toml");

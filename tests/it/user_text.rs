@@ -67,7 +67,7 @@ fn quoted() -> String {
 }
 
 async fn start(log_format: &str) -> Site {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.renumber("n1");
     let text = quoted();
     site.configure("n1", &[], &format!("[machine.labels]\n{text} = {text}\n[log]\nformat = '{log_format}'"));

@@ -12,7 +12,7 @@ use leaseward_tests::{Lab, Plan, binary, eventually, free_port};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::story::{GRACE_AND_START, LONG_TTL, NAME, Story, TTL, after};
+use crate::story::{GRACE_AND_START, NAME, Story, TTL, after};
 use crate::sync::Blocked;
 
 /// The shortest silence after which a voter is lost.
@@ -83,7 +83,7 @@ fn set_policy(lab: &Lab, pairs: &[&str]) {
 
 #[tokio::test]
 async fn five_nodes_that_are_lost_one_after_another_shrink_to_one_and_grow_again() {
-    let Some(mut story) = Story::unhurried(Plan { voters: 5, ..Plan::default() }).await else { return };
+    let Some(mut story) = Story::planned(Plan { voters: 5, ..Plan::default() }).await else { return };
     set_policy(&story.lab, &[SILENCE, "voters_min=1"]);
     story.apply(&[], "");
     let server = story.next_life(0).await;
@@ -109,7 +109,7 @@ async fn five_nodes_that_are_lost_one_after_another_shrink_to_one_and_grow_again
 
     // Whoever spoke to the last one that was lost has found the one that is left: to look for it among four that are just starting takes
     // longer than so short a time to live.
-    story.lives_beyond(&server, boot_ns() + LONG_TTL.as_nanos() as u64).await;
+    story.lives_beyond(&server, boot_ns() + story.lab.ttl().as_nanos() as u64).await;
     for node in lost {
         story.lab.start_voter(node);
     }
@@ -237,7 +237,7 @@ async fn two_machines_and_a_witness_are_three_voters() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn of_an_even_split_one_side_goes_on_and_the_others_servers_are_dead_before() {
-    let plan = Plan { voters: 4, relayed: true, ..Plan::default() };
+    let plan = Plan { voters: 4, relayed: true, ..Plan::default() }.short_ttl();
     let Some(story) = Story::planned(plan).await else { return };
     let lab = &story.lab;
     story.apply(&["--ignore-term", "--daemon"], "candidates = [\"m1\", \"m2\", \"m3\"]");
@@ -291,7 +291,7 @@ async fn of_an_even_split_one_side_goes_on_and_the_others_servers_are_dead_befor
 /// What openraft says of a dead peer is eighty lines a second.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_peer_is_one_line_of_the_leaders_log_when_it_goes_and_one_when_it_is_back() {
-    let mut lab = Lab::start(Plan { profile: "default", ..Plan::default() }).await;
+    let mut lab = Lab::start(Plan::default()).await;
     // What is said of the change of voters at the beginning does not count.
     let settled = async |lab: &Lab| Some(lab.get::<Value>("/v1/events").await?.to_string().contains("voters_changed"));
     lab.until("the others vote", settled, true).await;

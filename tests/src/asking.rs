@@ -13,9 +13,8 @@ use leaseward_state::{Request, RequestKey};
 use reqwest::Method;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::time::{Instant, sleep};
 
-use crate::{Lab, PATIENCE};
+use crate::{Lab, PATIENCE, Wait};
 
 impl Lab {
     /// Returns a client of one voter.
@@ -173,16 +172,15 @@ impl Lab {
     /// # Panics
     /// If it does not within [`PATIENCE`].
     pub async fn until_some<T>(&self, what: &str, look: impl AsyncFn(&Self) -> Option<T>) -> T {
-        let deadline = Instant::now() + PATIENCE;
+        let mut wait = Wait::start();
         loop {
             if let Some(found) = look(self).await {
                 return found;
             }
-            if Instant::now() > deadline {
+            if !wait.again().await {
                 self.print_logs();
-                panic!("never: {what}");
+                panic!("timed out waiting until {what}");
             }
-            sleep(Duration::from_millis(10)).await;
         }
     }
 }

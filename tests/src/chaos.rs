@@ -49,6 +49,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::history::judge::{Expected, judge};
 use crate::history::{History, Record, op};
+use crate::hosts::outage::Timing;
 use crate::hosts::{CLIENT, Hosts, Setup, is_installed};
 use crate::stamps::boot_ns;
 use crate::{SHORT_LOG, owns_machine, snapshots_installed};
@@ -213,6 +214,8 @@ pub async fn run(plan: &Plan) -> Option<Report> {
     }
     std::fs::create_dir_all(&plan.out).expect("a directory for the history");
     let mut setup = Setup { count: plan.hosts, more_clients: vec![OTHER_CLIENT], ..Setup::default() };
+    // These runs check safety beyond the tolerated faults. Short times let each fault cause elections and expiries.
+    setup.timing = Timing { profile: "fast", ttl: "1s".to_owned() };
     setup.disk_bytes = Some(DISK_BYTES);
     setup.wall_clocks = true;
     setup.with_database = plan.with_database;

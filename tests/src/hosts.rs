@@ -32,10 +32,8 @@ use reqwest::StatusCode;
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
-use tokio::sync::SemaphorePermit;
-use tokio::time::{Instant, sleep};
 
-use crate::{LABS, PATIENCE, binary, end_child, is_root, print_logs_of, signal};
+use crate::{Wait, binary, end_child, is_root, print_logs_of, signal};
 use clock::WallClock;
 use database::Database;
 use disk::Disk;
@@ -117,7 +115,7 @@ impl Default for Setup {
 pub struct Hosts {
     // Before the network, which would kill the server.
     database: Option<Database>,
-    // Before the disks, the directory and the turn: its processes use them all.
+    // Before the disks and the directory: its processes use them.
     network: Network,
     dns: Option<Dns>,
     disks: Vec<Disk>,
@@ -135,15 +133,13 @@ pub struct Hosts {
     with_etcd: bool,
     more_settings: &'static str,
     dir: TempDir,
-    _turn: SemaphorePermit<'static>,
 }
 
 impl Hosts {
-    /// Starts them, once fewer than two other labs run in this program, and waits until they are one cluster. Without
-    /// root it says that the story is left out.
+    /// Starts them, and waits until they are one cluster. Without root it says that the story is left out.
     ///
     /// # Panics
-    /// If they are no cluster within [`PATIENCE`]; the logs of all agents are printed then.
+    /// If they are no cluster within [`crate::PATIENCE`]; the logs of all agents are printed then.
     pub async fn start() -> Option<Self> {
         Self::timed(Timing::default()).await
     }
@@ -185,7 +181,6 @@ impl Hosts {
             left_out!("needs ip, from iproute2");
             return None;
         }
-        let turn = LABS.acquire().await.expect("it is never closed");
         // Short: the sockets below it have short names.
         let dir = tempfile::Builder::new().prefix("lw").tempdir().expect("a directory");
         // Servers may run as somebody else.
@@ -208,7 +203,6 @@ impl Hosts {
             with_etcd: setup.with_etcd,
             more_settings: setup.more_settings,
             dir,
-            _turn: turn,
         };
         for name in ["log", "host"] {
             fs::create_dir(hosts.dir.path().join(name)).expect("a directory");
@@ -588,7 +582,7 @@ impl Hosts {
     /// Waits until something is so.
     ///
     /// # Panics
-    /// If it is not within [`PATIENCE`].
+    /// If it is not within [`crate::PATIENCE`].
     pub async fn until(&self, what: &str, holds: impl AsyncFn(&Self) -> bool) {
         self.until_some(what, async |hosts| holds(hosts).await.then_some(())).await;
     }
@@ -596,15 +590,14 @@ impl Hosts {
     /// Waits until `look` returns something.
     ///
     /// # Panics
-    /// If it does not within [`PATIENCE`], with what the cluster says of itself then.
+    /// If it does not within [`crate::PATIENCE`], with what the cluster says of itself then.
     pub async fn until_some<T>(&self, what: &str, look: impl AsyncFn(&Self) -> Option<T>) -> T {
-        let deadline = Instant::now() + PATIENCE;
+        let mut wait = Wait::start();
         loop {
             if let Some(found) = look(self).await {
                 return found;
             }
-            assert!(Instant::now() < deadline, "never: {what}; the cluster: {}", self.cluster().unwrap_or_default());
-            sleep(Duration::from_millis(10)).await;
+            assert!(wait.again().await, "timed out waiting until {what}: {}", self.cluster().unwrap_or_default());
         }
     }
 

@@ -16,6 +16,7 @@ pub mod relay;
 pub mod site;
 pub mod sockets;
 pub mod stamps;
+mod wait;
 
 // Compiles the Rust blocks of the embedding guide.
 #[cfg(doctest)]
@@ -23,26 +24,23 @@ pub mod stamps;
 mod embedding_guide {}
 
 use std::fs::{self, File};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
+pub use leaseward_test_support::ports::{free_address as local, free_port};
+use leaseward_test_support::tolerated::{TTL_LONG, TTL_MIN};
 use relay::Relay;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Instant, sleep};
+pub use wait::{Wait, eventually};
 
 /// Whatever is waited for must come within this.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Settings with which a node needs a snapshot after it has missed about 2 MiB of the log.
 pub const SHORT_LOG: &str = "[storage]\nsnapshot_after_bytes = 1048576\nlog_bytes_kept = 1048576\n";
-
-/// So many labs at a time: each has up to a dozen processes, and two cores should carry them without being late.
-static LABS: Semaphore = Semaphore::const_new(2);
 
 /// Where relays listen, on the ports of the voters behind them. All of 127/8 is this machine.
 pub const RELAYS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 9));
@@ -56,10 +54,8 @@ pub struct Plan {
     pub witnesses: usize,
     /// Machines that run servers.
     pub machines: usize,
-    /// `default`, `fast` or `wan`.
-    pub profile: &'static str,
-    /// Time to live of machines' sessions.
-    pub ttl: &'static str,
+    /// The TTL of the machines' sessions. It must be within the tolerated faults: see [`Plan::short_ttl`].
+    pub ttl: Duration,
     /// Log filter of all processes.
     pub log: &'static str,
     /// Where the last voter keeps its data, if not beside the others'.
@@ -85,8 +81,7 @@ impl Default for Plan {
             voters: 3,
             witnesses: 0,
             machines: 0,
-            profile: "fast",
-            ttl: "1s",
+            ttl: TTL_LONG,
             log: "info",
             last_voter_data: None,
             relayed: false,
@@ -96,6 +91,19 @@ impl Default for Plan {
             leasing: None,
             etcd: false,
         }
+    }
+}
+
+impl Plan {
+    /// Sets the shortest TTL for which `docs/reference/tolerated-faults.md` holds on this backend. Use it in a test that
+    /// waits for a TTL to pass. With a shorter one, a busy machine can lose a session that the test needs.
+    #[must_use]
+    pub fn short_ttl(self) -> Self {
+        Self { ttl: self.ttl_min(), ..self }
+    }
+
+    fn ttl_min(&self) -> Duration {
+        if self.leasing.is_some() { TTL_LONG } else { TTL_MIN }
     }
 }
 
@@ -120,13 +128,13 @@ pub struct Lab {
     etcd: Vec<SocketAddr>,
     relays: Vec<Relay>,
     http: reqwest::Client,
-    _turn: SemaphorePermit<'static>,
+    ttl: Duration,
 }
 
 /// Returns the `leaseward` binary of the profile that this program was built with.
 ///
 /// # Panics
-/// If it is not built yet: `cargo test --workspace` and `cargo build` build it.
+/// If it is not built yet: `cargo xtask test` and `cargo build` build it.
 #[must_use]
 pub fn binary() -> PathBuf {
     if let Some(path) = std::env::var_os("LEASEWARD_BIN") {
@@ -167,33 +175,13 @@ pub fn owns_machine() -> bool {
     is_root() && map.split_whitespace().eq(["0", "0", "4294967295"])
 }
 
-/// Returns a port that nobody listens on: from below the range that the kernel hands out, so that nobody else gets it.
-#[must_use]
-pub fn free_port() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    // Processes that start together have adjacent IDs, and need ranges that are far apart.
-    let start = 11_000 + (std::process::id() % 20_000 * 7_639 % 20_000) as u16;
-    loop {
-        let port = 10_000 + (start - 10_000 + NEXT.fetch_add(1, Ordering::Relaxed)) % 22_000;
-        if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
-            return port;
-        }
-    }
-}
-
-/// Returns a free loopback address.
-#[must_use]
-pub fn local() -> SocketAddr {
-    SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()))
-}
-
 impl Lab {
-    /// Starts a lab, once fewer than two others run in this program, and waits until it is one cluster.
+    /// Starts a lab, and waits until it is one cluster.
     ///
     /// # Panics
     /// If it is not within [`PATIENCE`]; the logs of all processes are printed then.
     pub async fn start(plan: Plan) -> Self {
-        let turn = LABS.acquire().await.expect("it is never closed");
+        assert!(plan.ttl >= plan.ttl_min(), "a TTL of {:?} is outside the tolerated faults", plan.ttl);
         // Short: the sockets below it have short names.
         let dir = tempfile::Builder::new().prefix("lw").tempdir().expect("a directory");
         fs::create_dir_all(dir.path().join("log")).expect("a directory");
@@ -213,7 +201,7 @@ impl Lab {
             relays: Vec::new(),
             http,
             dir,
-            _turn: turn,
+            ttl: plan.ttl,
         };
         lab.voter_data = (1..=plan.voters).map(|i| lab.dir.path().join(format!("n{i}"))).collect();
         if let (Some(last), Some(data)) = (lab.voter_data.last_mut(), &plan.last_voter_data) {
@@ -270,11 +258,10 @@ impl Lab {
         let advertise = if plan.relayed { format!("advertise = \"{RELAYS}\"\n") } else { String::new() };
         let text = format!(
             "[node]\nname = \"{name}\"\nrole = \"{role}\"\nlisten = \"{}\"\npeer_listen = \"{}\"\ndata = \"{}\"\n{advertise}[cluster]\njoin = [{join}]\n\
-             [timing]\nprofile = \"{}\"\n[machine]\nenabled = false\n[log]\nformat = \"text\"\nlevel = \"{}\"\n{}",
+             [machine]\nenabled = false\n[log]\nformat = \"text\"\nlevel = \"{}\"\n{}",
             self.apis[i],
             self.peers[i],
             self.voter_data(i).display(),
-            plan.profile,
             plan.log,
             plan.voter_settings,
         );
@@ -291,10 +278,10 @@ impl Lab {
         let join: Vec<String> = self.peers.iter().map(|peer| format!("\"{}\"", address(peer))).collect();
         let text = format!(
             "[node]\nname = \"{name}\"\nrole = \"member\"\ndata = \"{}\"\n[cluster]\njoin = [{}]\n\
-             [timing]\nlease_ttl = \"{}\"\n[machine]\nrun_dir = \"{}\"\n{}\n[log]\nformat = \"text\"\nlevel = \"{}\"\n",
+             [timing]\nlease_ttl = \"{}ms\"\n[machine]\nrun_dir = \"{}\"\n{}\n[log]\nformat = \"text\"\nlevel = \"{}\"\n",
             self.dir.path().join(&name).display(),
             join.join(", "),
-            plan.ttl,
+            plan.ttl.as_millis(),
             self.run_dir(i).display(),
             plan.machine_settings.get(i).map_or("", String::as_str),
             plan.log,
@@ -313,6 +300,12 @@ impl Lab {
     #[must_use]
     pub fn dir(&self) -> &Path {
         self.dir.path()
+    }
+
+    /// Returns the TTL of the machines' sessions.
+    #[must_use]
+    pub fn ttl(&self) -> Duration {
+        self.ttl
     }
 
     /// Returns the number of nodes that may vote.
@@ -518,17 +511,5 @@ fn end_child(child: &mut Child) {
 pub fn signal(pid: u32, what: Signal) {
     if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
         kill_process(pid, what).ok();
-    }
-}
-
-/// Waits until `holds`, with a bound.
-///
-/// # Panics
-/// If it does not within [`PATIENCE`].
-pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !holds().await {
-        assert!(Instant::now() < deadline, "never: {what}");
-        sleep(Duration::from_millis(5)).await;
     }
 }

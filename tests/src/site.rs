@@ -7,14 +7,11 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::Duration;
 
 use leaseward::Cluster;
 use rustix::process::Signal;
-use tokio::sync::SemaphorePermit;
-use tokio::time::{Instant, sleep};
 
-use crate::{LABS, PATIENCE, binary, end_child, free_port, print_logs_of, signal};
+use crate::{Wait, binary, end_child, free_port, print_logs_of, signal};
 
 /// A directory with machines. Dropping it kills their processes.
 #[derive(Debug)]
@@ -24,16 +21,21 @@ pub struct Site {
     dir: tempfile::TempDir,
     ports: BTreeMap<String, u16>,
     agents: BTreeMap<String, Child>,
-    _turn: SemaphorePermit<'static>,
+}
+
+impl Default for Site {
+    fn default() -> Self {
+        Self::new()
+    }
 }
 
 impl Site {
     /// Returns a site without machines.
-    pub async fn new() -> Self {
-        let turn = LABS.acquire().await.expect("it is never closed");
+    #[must_use]
+    pub fn new() -> Self {
         let dir = tempfile::Builder::new().prefix("lw").tempdir().expect("a directory");
         fs::create_dir(dir.path().join("log")).expect("a directory");
-        Self { lease_ttl: "5s", dir, ports: BTreeMap::new(), agents: BTreeMap::new(), _turn: turn }
+        Self { lease_ttl: "10s", dir, ports: BTreeMap::new(), agents: BTreeMap::new() }
     }
 
     /// Returns a path in the site.
@@ -175,10 +177,9 @@ impl Site {
 
     /// Repeats a script until it succeeds.
     pub async fn until(&self, line: &str) {
-        let deadline = Instant::now() + PATIENCE;
+        let mut wait = Wait::start();
         while let Err(why) = self.run(line) {
-            assert!(Instant::now() < deadline, "timed out: {why}");
-            sleep(Duration::from_millis(100)).await;
+            assert!(wait.again().await, "timed out: {why}");
         }
     }
 

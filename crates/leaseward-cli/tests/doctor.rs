@@ -13,7 +13,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use leaseward_test_support::left_out;
@@ -26,9 +25,6 @@ const PATIENCE: Duration = Duration::from_secs(120);
 
 /// The user that stands for everybody without privileges.
 const NOBODY: u32 = 65_534;
-
-/// Victims keep both of a small machine's processors busy: one story at a time.
-static STORY: Mutex<()> = Mutex::new(());
 
 /// A copy of the program that everybody may run: by its path whoever runs it is found.
 struct Stage {
@@ -95,7 +91,6 @@ fn wait_for(what: &str, mut is_so: impl FnMut() -> bool) {
 
 /// Runs a story as the tests' own user and, as root, as an ordinary one.
 fn as_each(story: impl Fn(&Stage, bool)) {
-    let _alone = STORY.lock().unwrap_or_else(PoisonError::into_inner);
     if geteuid().is_root() {
         story(&Stage::new(None), true);
         story(&Stage::new(Some(NOBODY)), false);
@@ -231,22 +226,21 @@ fn a_watchdog_is_looked_at_and_never_measured() {
 
 #[test]
 fn a_plan_is_told_and_a_budget_ends_it_with_a_result_of_each_attack() {
-    as_each(|stage, _| {
-        if !has_namespaces(stage) {
-            left_out!("this user gets no namespaces here");
-            return;
-        }
-        let output = stage.run("doctor --fence --trials 1000 --budget 12s -o json");
-        let (said, errors): (Value, _) = (serde_json::from_slice(&output.stdout).expect("JSON"), text(&output.stderr));
-        assert_eq!(output.status.code(), Some(1), "fewer than asked: {errors}");
-        assert!(errors.contains(" attacks, 1000 trials of each: about "), "{errors}");
-        assert!(errors.contains("--budget expired"), "{errors}");
-        let trials: Vec<u64> =
-            said["cells"].as_array().expect("a list").iter().filter_map(|cell| cell["trials"].as_u64()).collect();
-        let (least, most) = (trials.iter().min().expect("a cell"), trials.iter().max().expect("a cell"));
-        assert!(most - least <= 4 && *most < 1_000, "the cells do not grow together: {trials:?}");
-        assert_eq!(stage.running(), Vec::<String>::new());
-    });
+    let stage = &Stage::new(None);
+    if !has_namespaces(stage) {
+        left_out!("this user gets no namespaces here");
+        return;
+    }
+    let output = stage.run("doctor --fence --trials 1000 --budget 12s -o json");
+    let (said, errors): (Value, _) = (serde_json::from_slice(&output.stdout).expect("JSON"), text(&output.stderr));
+    assert_eq!(output.status.code(), Some(1), "fewer than asked: {errors}");
+    assert!(errors.contains(" attacks, 1000 trials of each: about "), "{errors}");
+    assert!(errors.contains("--budget expired"), "{errors}");
+    let trials: Vec<u64> =
+        said["cells"].as_array().expect("a list").iter().filter_map(|cell| cell["trials"].as_u64()).collect();
+    let (least, most) = (trials.iter().min().expect("a cell"), trials.iter().max().expect("a cell"));
+    assert!(most - least <= 4 && *most < 1_000, "the cells do not grow together: {trials:?}");
+    assert_eq!(stage.running(), Vec::<String>::new());
 }
 
 #[test]

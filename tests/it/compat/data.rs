@@ -19,7 +19,7 @@ fn unpack(archive: &str, dir: &Path) {
 
 /// Returns a stopped lab with the recorded directories.
 async fn recorded_lab() -> Lab {
-    let mut lab = Lab::start(Plan { voters: 1, machines: 1, ttl: "3s", ..Plan::default() }).await;
+    let mut lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }).await;
     lab.kill_machine(0);
     lab.kill_voter(0);
     unpack("6acb461/voter.tar.gz", &lab.voter_data(0));
@@ -78,7 +78,7 @@ async fn released_backup_is_restored() {
 
 /// Returns a site whose stopped node `n1` has the directory that c21254e2 recorded on this backend.
 async fn recorded_site(backend: &str, more_settings: &str) -> Site {
-    let (mut site, from) = (Site::new().await, recorded("c21254e2").join(backend));
+    let (mut site, from) = (Site::new(), recorded("c21254e2").join(backend));
     let api = site.renumber("n1");
     unpack(&format!("c21254e2/{backend}/node.tar.gz"), &site.path("n1"));
     site.configure("n1", &[], &format!("[tls]\ndir = {:?}\n{more_settings}", site.path("n1/tls")));

@@ -23,7 +23,7 @@ fn released() -> Option<PathBuf> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn from_6acb461_no_server_restarts() {
     let Some(released) = released() else { return };
-    let mut lab = Lab::start(Plan { machines: 2, ttl: "10s", binary: Some(released.clone()), ..Plan::default() }).await;
+    let mut lab = Lab::start(Plan { machines: 2, binary: Some(released.clone()), ..Plan::default() }).await;
     let tree = lab.dir().join("tree");
     fs::create_dir(&tree).expect("created");
     let spec = tree.join("web.toml");
@@ -107,7 +107,7 @@ const WORKLOAD: &str = r#"
 "#;
 
 async fn from_c21254e2(released: PathBuf, database: &str, nodes: &[&str]) {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.set_binary(&released);
     site.lease_ttl = "15s";
     site.init(database).await;

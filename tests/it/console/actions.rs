@@ -121,7 +121,7 @@ async fn a_timer_runs_once_even_if_the_response_is_lost() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_publisher_of_the_set_can_roll_it_back() {
-    let lab = Lab::start(Plan { voters: 1, machines: 2, ttl: "5s", ..Plan::default() }).await;
+    let lab = Lab::start(Plan { voters: 1, machines: 2, ..Plan::default() }).await;
     let Some(mut browser) = Browser::start(&format!("http://{}/console/#/config/app", lab.api(0))) else { return };
     for (set, text) in [("app", "one"), ("app", "two"), ("other", "one"), ("other", "two")] {
         publish(&lab, set, &[("app.conf", 0o644, text)], &[]);

@@ -126,7 +126,7 @@ async fn every_page_shows_its_objects_with_failures_first() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_admin_page_of_a_tls_cluster_lists_certificates_and_tokens() {
     let Some(mut browser) = Browser::start("about:blank") else { return };
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.init("").await;
     site.join("m1", "member").await;
     let file = site.path("ops.token");

@@ -15,7 +15,7 @@ async fn visit(browser: &mut Browser, url: &str, text: &str) {
 async fn a_link_signs_in_once_with_the_rights_of_its_creator() {
     let Some(mut browser) = Browser::start("about:blank") else { return };
     browser.ask("Security.setIgnoreCertificateErrors", &json!({ "ignore": true }));
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.init("").await;
     site.join("n2", "voter").await;
     let save_token = |browser: &mut Browser| {

@@ -19,7 +19,7 @@ pub(super) struct Guide {
 
 impl Guide {
     pub(super) async fn turn_on_the_api() -> Self {
-        let mut site = Site::new().await;
+        let mut site = Site::new();
         site.init("").await;
         site.join("n2", "voter").await;
         site.join("n3", "voter").await;

@@ -16,7 +16,7 @@ use leaseward_tests::hosts::{HOSTS, Hosts};
 use leaseward_tests::stamps::{Stamps, boot_ns};
 use rustix::process::Signal;
 
-use super::{BACK_WITHIN, Floating, NAME};
+use super::{BACK_WITHIN, Floating, NAME, NO_GAP};
 use crate::story::{TTL, victim};
 
 const REQUIRED: &str = "requires_fence = \"F3\"\n";
@@ -107,7 +107,7 @@ async fn a_host_on_which_nobody_acts() {
     let awake = boot_ns();
     story.answered_since(awake + TTL.as_nanos() as u64).await;
     assert_eq!(story.stamps.exclusive().len(), 2, "the one that woke up moved something");
-    story.check_gaps("awake again", awake, Duration::from_millis(300));
+    story.check_gaps("awake again", awake, NO_GAP);
 }
 
 /// What requires the fence does not go where there is none, and `explain` says why.

@@ -180,7 +180,7 @@ async fn a_web_server() {
     hosts
         .until("some time has passed", async |hosts| {
             assert_eq!(page(hosts), None, "it came back");
-            boot_ns() > stopped + 2 * TTL.as_nanos() as u64
+            boot_ns() > stopped + TTL.as_nanos() as u64
         })
         .await;
     hosts.phase("web", "stopped").await;

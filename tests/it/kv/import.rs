@@ -124,7 +124,7 @@ async fn the_source_may_need_tls_a_certificate_and_a_password() {
     if !has_etcd() {
         return;
     }
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     if site.run("openssl version").is_err() {
         return left_out!("certificates need openssl");
     }

@@ -44,7 +44,7 @@ async fn publishes_through_a_follower_survive_it_and_lose_no_concurrent_change(b
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publish_and_sync_follow_the_rules_of_the_command_line_over_tls() {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.init("").await;
     let (cluster, viewer) = (site.program("p", "publisher:app").await, site.program("v", "viewer").await);
     let publish = || cluster.publish("app").unwrap();

@@ -1,4 +1,4 @@
-//! Runs the crate's examples, which `cargo test --workspace` builds.
+//! Runs the crate's examples, which `cargo xtask test` builds.
 
 use tokio::process::Command;
 

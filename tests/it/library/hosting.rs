@@ -37,7 +37,7 @@ async fn embedded_node_serves_the_api_and_console_until_shutdown() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn embedded_node_and_member_use_certificates_and_roles() {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.init("").await;
     for (name, role) in [("n2", "voter"), ("m1", "member")] {
         let (flags, peer) = (site.flags(name), site.peer("n1"));

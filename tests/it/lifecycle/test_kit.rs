@@ -12,7 +12,7 @@ async fn killed_node_releases_nothing_and_keeps_its_data() {
     let leader = cluster.leader().await.unwrap();
     let (old, other) = (cluster.node(leader), cluster.node((leader + 1) % 3));
     let long = job(&old).acquire().await.unwrap();
-    let short = old.lease("short").unwrap().ttl(Duration::from_secs(1)).acquire().await.unwrap();
+    let short = old.lease("short").unwrap().ttl(Duration::from_secs(3)).acquire().await.unwrap();
     cluster.kill(leader).await;
     assert!(long.check().is_err());
     drop(long);
@@ -40,7 +40,7 @@ async fn minority_loses_its_lease_and_works_again_after_healing() {
     assert_eq!(code(TestCluster::start(2).await), "LW0104");
     let cluster = TestCluster::start(5).await.unwrap();
     let leader = cluster.leader().await.unwrap();
-    let first = job(&cluster.node(leader)).ttl(Duration::from_secs(1)).acquire().await.unwrap();
+    let first = job(&cluster.node(leader)).ttl(Duration::from_secs(3)).acquire().await.unwrap();
     cluster.partition(&[leader, (leader + 1) % 5]);
     let second = within(job(&cluster.node(cluster.leader().await.unwrap())).acquire()).await.unwrap();
     assert!(first.check().is_err() && second.token() > first.token());

@@ -25,7 +25,7 @@ pub(super) struct Nodes {
 
 impl Nodes {
     pub(super) async fn start() -> Self {
-        Self::timed(Timing::fast()).await
+        Self::timed(Timing::default()).await
     }
 
     pub(super) async fn timed(timing: Timing) -> Self {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward::Cluster;
-use leaseward::types::{Settings, Start, StartOptions, Timing};
+use leaseward::types::{Settings, Start, StartOptions};
 use leaseward::voter::{Voter, download_all, upload_all};
 use leaseward_raft::Database;
 use leaseward_raft::postgres::{BULK_WITHIN, Reign, Tables};
@@ -38,8 +38,7 @@ fn restart_without_blobs(lab: &mut Lab, node: usize) {
 /// Starts a node in this process, which allows a shorter `content_kept` than a settings file does.
 async fn embedded(postgres: &Postgres, dir: &Path, content_kept: Duration) -> (Voter, Cluster) {
     let listen = ([127, 0, 0, 1], free_port()).into();
-    let (mut settings, mut options) = (Settings::new("n1", dir, listen), StartOptions::default());
-    settings.timing = Timing::fast();
+    let (settings, mut options) = (Settings::new("n1", dir, listen), StartOptions::default());
     options.database = Some(Database::new(&postgres.url()).expect("a URL"));
     let voter = Voter::start_with(settings, Start::Bootstrap, options, content_kept).await.expect("it starts");
     voter.replica().ready().await;
@@ -80,7 +79,7 @@ async fn node_that_missed_publishes_serves_them_without_the_publisher() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn adopted_drift_outlives_all_local_copies() {
     let Some(postgres) = Postgres::new().await else { return };
-    let mut lab = Lab::start(Plan { machines: 1, ttl: "10s", ..pair(&postgres) }).await;
+    let mut lab = Lab::start(Plan { machines: 1, ..pair(&postgres) }).await;
     lab.works(&["config", "policy", "app", "drift=adopt", "scan_each=200ms"]);
     lab.works(&["config", "put", "app", "a", "--text", "published"]);
     let file = lab.set_dir(0, "app").join("a");
@@ -97,7 +96,7 @@ async fn adopted_drift_outlives_all_local_copies() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_version_is_stored_in_small_commits() {
     let Some(postgres) = Postgres::new().await else { return };
-    let mut lab = Lab::start(Plan { profile: "default", ..pair(&postgres) }).await;
+    let mut lab = Lab::start(pair(&postgres)).await;
     let dir = tempfile::tempdir().unwrap();
     let mut noise = std::io::Read::take(fs::File::open("/dev/urandom").unwrap(), 40 << 20);
     std::io::copy(&mut noise, &mut fs::File::create(dir.path().join("noise")).unwrap()).unwrap();

@@ -114,7 +114,7 @@ async fn tables_stay_bounded_and_a_node_that_was_away_leads_from_the_snapshot() 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn renewals_add_no_writes() {
     let Some(postgres) = Postgres::new().await else { return };
-    let lab = Lab::start(Plan { profile: "default", ..pair(postgres.leasing()) }).await;
+    let lab = Lab::start(pair(postgres.leasing())).await;
     let (lease, client) = (request(&lab, "held").acquire().await.unwrap(), lab.client());
     let session = Cluster::with_client(client.clone()).holder("held").await.unwrap().unwrap().session;
     let renewal = leaseward_raft::net::wire::Renewal { session, known: leaseward_state::Revision(0) };

@@ -1,9 +1,9 @@
 //! Two machines that lose power, each other or the database. Each is a voter and runs a server.
 
 use std::net::IpAddr;
-use std::time::Duration;
 
 use leaseward_test_support::left_out;
+use leaseward_test_support::tolerated::TTL_LONG;
 use leaseward_tests::hosts::database::DATABASE;
 use leaseward_tests::hosts::filter::Filter;
 use leaseward_tests::hosts::outage::Timing;
@@ -16,19 +16,18 @@ use serde_json::json;
 struct Pair {
     hosts: Hosts,
     stamps: [Stamps; 2],
-    ttl: Duration,
 }
 
 impl Pair {
-    async fn start(ttl: Duration) -> Option<Self> {
+    async fn start() -> Option<Self> {
         if !is_installed("nft") {
             left_out!("needs nft");
             return None;
         }
-        let timing = Timing { ttl: format!("{ttl:?}"), ..Timing::default() };
+        let timing = Timing { ttl: format!("{TTL_LONG:?}"), ..Timing::default() };
         let hosts = Hosts::set_up(Setup { count: 2, with_database: true, timing, ..Setup::default() }).await?;
         let stamps = [0, 1].map(|server| Stamps::at(&hosts.dir().join(format!("stamps-{server}"))));
-        let pair = Self { hosts, stamps, ttl };
+        let pair = Self { hosts, stamps };
         for server in [0, 1] {
             let spec = json!({
                 "command": [victim(), "stamp", pair.stamps[server].path(), "--ignore-term"],
@@ -79,7 +78,7 @@ impl Pair {
 
 #[tokio::test]
 async fn either_machine_loses_power_and_the_other_takes_over_its_servers() {
-    let Some(mut pair) = Pair::start(Duration::from_secs(4)).await else { return };
+    let Some(mut pair) = Pair::start().await else { return };
     // The founder fails as the leader, and then the other machine as a follower.
     for (lost, starts) in [(0, [2, 1]), (1, [3, 2])] {
         pair.hosts.lead(0).await;
@@ -93,7 +92,7 @@ async fn either_machine_loses_power_and_the_other_takes_over_its_servers() {
 
 #[tokio::test]
 async fn machines_lose_each_other_and_exactly_one_continues() {
-    let Some(pair) = Pair::start(Duration::from_secs(4)).await else { return };
+    let Some(pair) = Pair::start().await else { return };
     for host in [0, 1] {
         pair.drop_packets(HOSTS[host], Some(pair.hosts.address(1 - host)));
     }
@@ -116,10 +115,10 @@ async fn machines_lose_each_other_and_exactly_one_continues() {
 
 #[tokio::test]
 async fn leader_alone_loses_the_database_and_no_server_restarts() {
-    let Some(pair) = Pair::start(Duration::from_secs(6)).await else { return };
+    let Some(pair) = Pair::start().await else { return };
     pair.hosts.lead(0).await;
     pair.drop_packets(DATABASE, Some(pair.hosts.address(0)));
-    let expired = boot_ns() + pair.ttl.as_nanos() as u64;
+    let expired = boot_ns() + TTL_LONG.as_nanos() as u64;
     let follows = |host| pair.hosts.ask(host, "/v1/cluster").is_some_and(|shown| shown.body["leader"] == HOSTS[1]);
     eventually("both know the new leader", async || follows(0) && follows(1)).await;
     pair.until_both_serve().await;

@@ -11,12 +11,12 @@ use rustix::process::Signal;
 use tokio::time::sleep;
 
 use super::log::{pair, request};
-use crate::story::{LONG_TTL, Story};
+use crate::story::Story;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restart_that_takes_the_survived_outage_stops_nothing() {
     let Some(mut postgres) = Postgres::new().await else { return };
-    let Some(story) = Story::planned(Plan { ttl: "11s", profile: "default", ..pair(postgres.leasing()) }).await else {
+    let Some(story) = Story::planned(Plan { ttl: Duration::from_secs(11), ..pair(postgres.leasing()) }).await else {
         return;
     };
     story.apply(&[], "");
@@ -37,11 +37,11 @@ async fn a_restart_that_takes_the_survived_outage_stops_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_long_outage_stops_servers_in_time_and_they_return() {
     let Some(mut postgres) = Postgres::new().await else { return };
-    let Some(story) = Story::unhurried(pair(postgres.leasing())).await else { return };
+    let Some(story) = Story::planned(pair(postgres.leasing())).await else { return };
     story.apply(&["--ignore-term"], "");
     let life = story.newest().await;
     postgres.kill();
-    let deadline = boot_ns() + LONG_TTL.as_nanos() as u64;
+    let deadline = boot_ns() + story.lab.ttl().as_nanos() as u64;
     eventually("the server stops", async || story.stamps.age() > Some(Duration::from_secs(1)) && boot_ns() > deadline)
         .await;
     postgres.start().await;
@@ -52,7 +52,7 @@ async fn a_long_outage_stops_servers_in_time_and_they_return() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commits_of_a_tenth_of_the_ttl_stop_nothing() {
     let Some(postgres) = Postgres::new().await else { return };
-    let Some(story) = Story::planned(Plan { ttl: "15s", profile: "default", ..pair(postgres.leasing()) }).await else {
+    let Some(story) = Story::planned(Plan { ttl: Duration::from_secs(15), ..pair(postgres.leasing()) }).await else {
         return;
     };
     story.apply(&[], "");
@@ -86,7 +86,7 @@ async fn the_lock_of_an_abandoned_transaction_is_broken() {
 async fn a_frozen_database_neither_renews_nor_expires_a_session() {
     let Some(postgres) = Postgres::new().await else { return };
     // With this machine, the term outlasts the session.
-    let lab = Lab::start(Plan { machines: 1, ttl: "40s", ..pair(postgres.leasing()) }).await;
+    let lab = Lab::start(Plan { machines: 1, ttl: Duration::from_secs(40), ..pair(postgres.leasing()) }).await;
     let (client, open) = (lab.client(), Command::OpenSession { name: "idle".into(), ttl_ms: 4_000 });
     let Reply::Session(session) = client.write(open).await.unwrap() else { panic!("no session") };
     let renew = async || client.renew(vec![Renewal { session, known: Revision(0) }], PATIENCE).await.ok().flatten();

@@ -18,9 +18,9 @@ use tokio::time::Instant;
 
 use crate::story::Story;
 
-/// With these, a recovery waits as briefly as it can.
+/// The lowest limits that admit the TTL of the machines, so that a recovery waits briefly.
 fn leasing(postgres: &Postgres) -> String {
-    format!("{}max_ttl = \"3s\"\nmax_grace = \"2s\"\n", postgres.leasing())
+    format!("{}max_ttl = \"10s\"\nmax_grace = \"2s\"\n", postgres.leasing())
 }
 
 fn pair(postgres: &Postgres) -> Plan {
@@ -175,7 +175,7 @@ async fn a_rollback_while_the_nodes_were_down() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_grant_and_a_recovery_that_only_another_node_saw_are_not_repeated() {
     let Some(mut postgres) = Postgres::new().await else { return };
-    let caps = leasing(&postgres).replace("3s", "4s");
+    let caps = leasing(&postgres).replace("10s", "11s");
     let mut lab = Lab::start(Plan { leasing: Some(caps), ..pair(&postgres) }).await;
     let hooks = json!({ "fence": { "command": ["/bin/true"] } });
     let spec = json!({ "command": ["true"], "requires_fence": "F0", "hooks": hooks });
@@ -197,10 +197,10 @@ async fn a_grant_and_a_recovery_that_only_another_node_saw_are_not_repeated() {
     // Neither lower limits nor the loss of the recorded ones shortens the wait.
     postgres.sql("UPDATE leaseward.head SET wait_ms = 0").await;
     let settings = lab.voter_settings(1);
-    std::fs::write(settings, std::fs::read_to_string(settings).unwrap().replace("\"4s\"", "\"3s\"")).unwrap();
+    std::fs::write(settings, std::fs::read_to_string(settings).unwrap().replace("\"11s\"", "\"10s\"")).unwrap();
     let began = Instant::now();
     assert_eq!(recover(&lab, 1, &["--generation", "1"]).unwrap()["paused"], json!(["hooked"]));
-    assert!(began.elapsed() >= Duration::from_secs(4 + 2));
+    assert!(began.elapsed() >= Duration::from_secs(11 + 2));
     lab.start_voter(1);
     let next = grant(&lab, "lost").await;
     assert!(next > lost);

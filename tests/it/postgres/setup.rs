@@ -10,7 +10,7 @@ use leaseward_tests::{Lab, Plan, eventually, free_port};
 
 /// Returns a machine's flags, with the default TTL.
 fn flags(site: &mut Site, name: &str) -> String {
-    site.flags(name).replace("--lease-ttl 5s", "")
+    site.flags(name).replace(&format!("--lease-ttl {}", site.lease_ttl), "")
 }
 
 #[track_caller]
@@ -27,7 +27,7 @@ async fn until_status(site: &Site, node: &str, pattern: &str) {
 #[tokio::test]
 async fn init_and_join_build_a_pair_whose_lost_node_is_replaced() {
     let Some(postgres) = Postgres::new().await else { return };
-    let (mut site, url) = (Site::new().await, postgres.url());
+    let (mut site, url) = (Site::new(), postgres.url());
     let [n1, n2, m1, other] = ["n1", "n2", "m1", "other"].map(|name| flags(&mut site, name));
     let line = site.works(&format!("LEASEWARD_PG={url} leaseward init {n1} 2>log/init >log/line; cat log/line"));
     site.start("n1");
@@ -77,7 +77,7 @@ async fn init_and_join_build_a_pair_whose_lost_node_is_replaced() {
 #[tokio::test]
 async fn a_failed_init_leaves_nothing_and_an_interrupted_one_is_repeated() {
     let Some(postgres) = Postgres::new().await else { return };
-    let (mut site, url) = (Site::new().await, postgres.url());
+    let (mut site, url) = (Site::new(), postgres.url());
     let (init, public) = (format!("leaseward init {}", site.flags("n1")), Database::new(&url).unwrap());
     postgres.sql("ALTER DATABASE postgres OWNER TO postgres").await;
     for (more, text) in [
@@ -109,6 +109,7 @@ async fn a_failed_init_leaves_nothing_and_an_interrupted_one_is_repeated() {
     // This run fills the tables, and then cannot save the admin token.
     refused(&site, &format!("ln -s missing .config; {init} {pg}"), "admin.token");
     refused(&site, &format!("rm .config; {init}"), "LW0643");
+    site.lease_ttl = "5s";
     site.init(&pg).await;
     until_status(&site, "n1", "any database outage can stop the servers of machine n1").await;
     site.works("chmod 644 password; leaseward agent --check --config n1.toml 2>&1 | grep 'every user can read'");
@@ -123,7 +124,7 @@ async fn a_failed_init_leaves_nothing_and_an_interrupted_one_is_repeated() {
 
 #[tokio::test]
 async fn a_raft_cluster_refuses_a_database() {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     let (line, n2) = (site.init("").await, site.flags("n2"));
     let url = format!("host={} user=app", site.path("none").display());
     refused(&site, &format!("{line} {n2} --pg '{url}'"), "LW0643");
@@ -137,7 +138,7 @@ async fn a_raft_cluster_refuses_a_database() {
 #[tokio::test]
 async fn a_pair_from_one_template_reports_a_node_without_the_database() {
     let Some(postgres) = Postgres::new().await else { return };
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     let [api, _] = ["n1", "n2"].map(|name| site.renumber(name));
     for name in ["n1", "n2"] {
         site.configure(name, &["n1", "n2"], &format!("bootstrap_expect = 2\n{}", postgres.leasing()));
@@ -181,7 +182,7 @@ async fn either_node_of_an_embedded_pair_runs_alone() {
     let Some(postgres) = Postgres::new().await else { return };
     let (dir, database) = (tempfile::tempdir().unwrap(), Database::new(&postgres.url()).unwrap());
     let addresses = [(); 2].map(|()| SocketAddr::from(([127, 0, 0, 1], free_port())));
-    let raft = |i: usize| Cluster::builder().data_dir(dir.path().join(i.to_string())).listen(addresses[i]).fast();
+    let raft = |i: usize| Cluster::builder().data_dir(dir.path().join(i.to_string())).listen(addresses[i]);
     let node = |i| raft(i).bootstrap(addresses.map(|address| address.to_string())).database(database.clone());
     let last_token = async |cluster: Cluster| {
         let token = cluster.lease("job").unwrap().acquire().await.unwrap().token();

@@ -5,12 +5,10 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
 use leaseward_test_support::left_out;
 use leaseward_tests::hosts::{is_installed, network::Network};
-use leaseward_tests::{PATIENCE, binary, owns_machine, print_logs_of};
-use tokio::time::{Instant, sleep};
+use leaseward_tests::{Wait, binary, owns_machine, print_logs_of};
 
 pub(super) const MACHINES: [&str; 3] = ["m1", "m2", "m3"];
 
@@ -106,10 +104,9 @@ impl Machines {
 
     /// Repeats a script on the client until it succeeds.
     pub(super) async fn until(&self, script: &str) {
-        let deadline = Instant::now() + PATIENCE;
+        let mut wait = Wait::start();
         while let Err(why) = self.run("client", script) {
-            assert!(Instant::now() < deadline, "timed out: {why}");
-            sleep(Duration::from_millis(100)).await;
+            assert!(wait.again().await, "timed out: {why}");
         }
     }
 

@@ -11,7 +11,7 @@ use super::{FOR_EVER, GRACE_AND_START, MS, Story};
 #[tokio::test]
 async fn the_cable_is_cut_and_the_server_is_dead_before_it_runs_elsewhere() {
     let Some(host) = Host::with_a_cable().await else { return };
-    let Some(story) = Story::with_our_program_on(host).await else { return };
+    let Some(story) = Story::with_our_program_on(host, TTL_MS).await else { return };
     story.apply(&["--ignore-term", "--daemon"], "");
     story.runs_on("far").await;
     let old = story.life_after(0).await;

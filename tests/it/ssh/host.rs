@@ -146,11 +146,11 @@ impl Host {
         fs::rename(new, login).expect("renamed");
     }
 
-    /// Our program is on it.
-    pub(super) fn with_our_program(&self) {
+    /// Installs `leaseward remote agent` on it, with this TTL.
+    pub(super) fn with_our_program(&self, ttl_ms: u64) {
         let data = self.path("data");
         let text = format!(
-            "[node]\ndata = \"{}\"\n[timing]\nlease_ttl = \"{TTL_MS}ms\"\n[machine]\nrun_dir = \"{}\"\n",
+            "[node]\ndata = \"{}\"\n[timing]\nlease_ttl = \"{ttl_ms}ms\"\n[machine]\nrun_dir = \"{}\"\n",
             data.display(),
             self.path("run").display(),
         );

@@ -20,7 +20,7 @@ async fn both_kinds_of_remote_machine_enrol_and_run_servers() {
         let token = story.lab.dir().join("far.token");
         story.operate(&["token", "create", "far", "--join", "--role", "member", "--to", token.to_str().unwrap()]);
         if control.is_empty() {
-            story.host.with_our_program();
+            story.host.with_our_program(super::TTL_MS);
         } else {
             story.host.with_control_script();
         }

@@ -6,7 +6,7 @@ use leaseward_tests::is_root;
 use leaseward_tests::site::Site;
 
 async fn site() -> Site {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.init("").await;
     site
 }

@@ -43,7 +43,7 @@ async fn completed_after(lab: &Lab, name: &str, time: u64) -> Vec<u64> {
 
 #[tokio::test]
 async fn run_of_a_frozen_dead_or_stopped_worker_is_repeated_without_overlap() {
-    let mut lab = Lab::start(Plan { voters: 1, machines: 4, ttl: "2s", ..Plan::default() }).await;
+    let mut lab = Lab::start(Plan { voters: 1, machines: 4, ..Plan::default() }.short_ttl()).await;
     let stamps = Stamps::at(&lab.dir().join("stamps"));
     define(
         &lab,
@@ -75,7 +75,7 @@ async fn run_of_a_frozen_dead_or_stopped_worker_is_repeated_without_overlap() {
 #[tokio::test]
 async fn agent_restart_keeps_servers_while_a_command_is_slow_to_stop() {
     // The command takes a whole TTL to stop.
-    let mut lab = Lab::start(Plan { voters: 1, machines: 1, ttl: "2s", ..Plan::default() }).await;
+    let mut lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }.short_ttl()).await;
     let [server, job] = ["server", "job"].map(|name| Stamps::at(&lab.dir().join(name)));
     let command = |stamps: &Stamps| json!([victim(), "stamp", stamps.path(), "--ignore-term"]);
     let spec = lab.dir().join("pay.toml");
@@ -94,7 +94,7 @@ async fn agent_restart_keeps_servers_while_a_command_is_slow_to_stop() {
 
 on_both_backends!(leader_change_at_the_due_time_and_an_outage_lose_no_run);
 async fn leader_change_at_the_due_time_and_an_outage_lose_no_run(base: Plan) {
-    let mut lab = Lab::start(Plan { machines: 2, ttl: "3s", ..base }).await;
+    let mut lab = Lab::start(Plan { machines: 2, ..base }.short_ttl()).await;
     for policy in ["run-all", "run-once"] {
         define(&lab, policy, &json!({ "every": "1s", "misfire": policy, "command": ["true"] }));
         completed_after(&lab, policy, 0).await;
@@ -108,7 +108,7 @@ async fn leader_change_at_the_due_time_and_an_outage_lose_no_run(base: Plan) {
     }
     (0..lab.voter_count()).for_each(|voter| lab.kill_voter(voter));
     let missed = wall_millis() / 1_000 + 1;
-    eventually("the outage exceeds the TTL", async || wall_millis() / 1_000 > missed + 2).await;
+    eventually("the outage exceeds the TTL", async || wall_millis() / 1_000 >= missed + lab.ttl().as_secs()).await;
     (0..lab.voter_count()).for_each(|voter| lab.start_voter(voter));
 
     let all = completed_after(&lab, "run-all", wall_millis()).await;

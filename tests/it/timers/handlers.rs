@@ -40,7 +40,7 @@ async fn isolated_stopped_or_killed_worker_drops_its_attempt_before_the_retry() 
     let resource = Arc::new(Mutex::new(()));
     for node in 0..3 {
         let (sender, resource) = (sender.clone(), Arc::clone(&resource));
-        tokio::spawn(cluster.node(node).timer("job").cron(RARELY).ttl(Duration::from_secs(2)).run(move |run| {
+        tokio::spawn(cluster.node(node).timer("job").cron(RARELY).ttl(Duration::from_secs(3)).run(move |run| {
             let guard = Arc::clone(&resource).try_lock_owned();
             sender.send((node, run, guard.is_ok())).ok();
             async move {

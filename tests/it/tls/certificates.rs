@@ -26,7 +26,7 @@ fn make_root(site: &Site) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn renewal_and_rotation_under_load_lose_no_lease_and_restart_no_server() {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.init("").await;
     for (name, role) in [("n2", "voter"), ("n3", "voter"), ("m1", "member")] {
         site.join(name, role).await;
@@ -34,7 +34,7 @@ async fn renewal_and_rotation_under_load_lose_no_lease_and_restart_no_server() {
     site.until_three_vote("n1").await;
     let instance = start_server(&site, "m1");
     let (before, program) = (site.works(instance), site.program("app", "holder:").await);
-    let lease = program.lease("held").unwrap().ttl(Duration::from_secs(5)).acquire().await.unwrap();
+    let lease = program.lease("held").unwrap().ttl(Duration::from_secs(10)).acquire().await.unwrap();
     let done = Arc::new(AtomicBool::new(false));
     let load = tokio::spawn({
         let done = done.clone();
@@ -75,7 +75,7 @@ async fn renewal_and_rotation_under_load_lose_no_lease_and_restart_no_server() {
 
 #[tokio::test]
 async fn old_certificates_renew_themselves_and_only_an_expired_member_needs_a_token() {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.init("").await;
     site.join("m1", "member").await;
     site.join("m2", "member").await;
@@ -98,7 +98,7 @@ async fn old_certificates_renew_themselves_and_only_an_expired_member_needs_a_to
 
 #[tokio::test]
 async fn an_operators_intermediate_issues_certificates_that_curl_accepts() {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     if !make_root(&site) {
         return;
     }
@@ -122,7 +122,7 @@ async fn an_operators_intermediate_issues_certificates_that_curl_accepts() {
 
 #[tokio::test]
 async fn the_expiry_of_a_root_above_the_ca_is_announced_until_a_rotation() {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     if !make_root(&site) {
         return;
     }
@@ -140,7 +140,7 @@ async fn the_expiry_of_a_root_above_the_ca_is_announced_until_a_rotation() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_with_an_operators_certificates_form_a_cluster_and_reload_them() {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     if !make_root(&site) {
         return;
     }

@@ -34,7 +34,7 @@ pub(crate) async fn migrate(lab: &Lab, plain: Lease) {
     enrol(lab, &["m1", "m2"]);
     let (token, ca) = (switch_clients(lab).await, lab.dir().join("n1/tls/ca.pem"));
     let program = Cluster::connect_tls(&lab.peer(1).to_string(), ca, &token).await.expect("it connects");
-    let lease = program.lease("secure").expect("a name").ttl(Duration::from_secs(5)).acquire().await.expect("granted");
+    let lease = program.lease("secure").expect("a name").ttl(Duration::from_secs(10)).acquire().await.expect("granted");
 
     let only_the_holder = async |lab: &Lab| {
         let said = lab.run(&["cert", "require", "--no-wait"]).2;
@@ -54,7 +54,7 @@ pub(crate) async fn migrate(lab: &Lab, plain: Lease) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_cluster_moves_to_tls_without_a_restart_or_a_lost_lease() {
-    let plan = Plan { machines: 2, ttl: "5s", voter_settings: "[tls]\nplain = true\n", ..Plan::default() };
+    let plan = Plan { machines: 2, voter_settings: "[tls]\nplain = true\n", ..Plan::default() };
     let lab = Lab::start(plan).await;
     let spec = lab.dir().join("web.toml");
     std::fs::write(&spec, "command = ['/bin/sleep', '600']\nrequires_fence = 'F0'\ngrace = '1h'").unwrap();

@@ -9,7 +9,7 @@ use super::start_server;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn low_roles_read_no_environment_log_or_private_file() {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.init("").await;
     start_server(&site, "n1");
     site.works("umask 022; mkdir -p t/dir; echo a=1 >t/open.toml; leaseward config publish public --from t");
@@ -54,7 +54,7 @@ async fn low_roles_read_no_environment_log_or_private_file() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn administrative_writes_name_their_principal_once() {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.init("").await;
     let program = site.program("ops", "operator").await;
     site.works("leaseward lease acquire job; leaseward --token-file ops.token machine cordon n1 -m test");
@@ -89,7 +89,7 @@ async fn administrative_writes_name_their_principal_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn templates_read_keys_only_with_the_right_of_their_publisher() {
-    let mut site = Site::new().await;
+    let mut site = Site::new();
     site.init("").await;
     site.join("m1", "member").await;
     site.works("leaseward token create ci --role publisher:lb --to ci; leaseward config policy lb templates=true");

@@ -269,13 +269,17 @@ impl Network {
     /// If something cannot be killed.
     pub fn kill_all(&self, host: &str) {
         let deadline = Instant::now() + PATIENCE;
+        let mut killed = Vec::new();
         loop {
+            // A process leaves the list with its main thread, but its other threads keep its ports and locks.
+            killed.retain(|pid| fs::read_dir(format!("/proc/{pid}/task")).is_ok_and(|threads| threads.count() > 1));
             let left = self.processes(host);
-            if left.is_empty() {
+            if left.is_empty() && killed.is_empty() {
                 return;
             }
-            assert!(Instant::now() < deadline, "never: everything on {host} is dead; left are {left:?}");
-            left.into_iter().for_each(|pid| signal(pid, Signal::KILL));
+            assert!(Instant::now() < deadline, "never: everything on {host} is dead; left are {left:?} {killed:?}");
+            left.iter().for_each(|pid| signal(*pid, Signal::KILL));
+            killed.extend(left);
             std::thread::sleep(Duration::from_millis(1));
         }
     }

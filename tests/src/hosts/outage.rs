@@ -25,8 +25,9 @@ pub struct Timing {
 }
 
 impl Default for Timing {
+    /// The shortest times for which the tolerated faults hold on Raft.
     fn default() -> Self {
-        Self { profile: "fast", ttl: "1s".to_owned() }
+        Self { profile: "default", ttl: "3s".to_owned() }
     }
 }
 

@@ -1,15 +1,21 @@
-//! What the tests of every crate share: reporting a skip, finding system programs, the tolerated faults, and the
-//! key-value workload.
+//! What the tests of every crate share: reporting a skip, finding system programs and free ports, the tolerated faults,
+//! and the key-value workload.
 
 pub mod keys;
+pub mod ports;
 pub mod tolerated;
 
 use std::ffi::OsStr;
+use std::fs::File;
 use std::io::Write;
 use std::process::Command;
 
 /// If set, only skips whose message contains one of its lines are allowed. Lines that start with `#` are comments.
 const ALLOWED: &str = "LEASEWARD_ALLOWED_SKIPS";
+
+/// If set, names a file to which skips are appended. `cargo xtask test` prints it, because nextest hides the output of a
+/// test that passes.
+const REPORT: &str = "LEASEWARD_TEST_REPORT";
 
 /// Reports that the running test leaves something out, with the reason as for `format!`.
 #[macro_export]
@@ -27,8 +33,12 @@ pub fn report_skip(reason: &str) {
         Some(test) => format!("{test}: {reason}"),
         None => reason.to_owned(),
     };
+    let line = format!("left out: {message}\n");
     // The test harness captures only the printing macros, and hides their output when a test passes.
-    std::io::stderr().write_all(format!("left out: {message}\n").as_bytes()).ok();
+    std::io::stderr().write_all(line.as_bytes()).ok();
+    if let Some(report) = std::env::var_os(REPORT) {
+        File::options().append(true).open(report).and_then(|mut file| file.write_all(line.as_bytes())).ok();
+    }
     if let Ok(allowed) = std::env::var(ALLOWED) {
         assert!(is_listed(&allowed, &message), "this skip is not listed in {ALLOWED} (.ci/skips): {message}");
     }

@@ -6,13 +6,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
-use std::sync::{MutexGuard, PoisonError};
 use std::{fs, io};
 
 use leaseward_test_support::left_out;
 use rustix::io::Errno;
 
-use crate::{STORY, text, wait_for};
+use crate::{text, wait_for};
 
 pub(crate) const UNSHARE: u32 = if cfg!(target_arch = "x86_64") { 272 } else { 97 };
 pub(crate) const RENAMEAT2: u32 = if cfg!(target_arch = "x86_64") { 316 } else { 276 };
@@ -28,20 +27,18 @@ pub(crate) struct Sandbox {
     pub(crate) refused: Option<(u32, Errno)>,
     /// A command line that the program runs under.
     wrapper: Vec<&'static str>,
-    _alone: MutexGuard<'static, ()>,
 }
 
 impl Sandbox {
     /// Writes the settings `node.toml`, with `machine` as its `[machine]` section.
     pub(crate) fn new(machine: &str) -> Self {
-        let alone = STORY.lock().unwrap_or_else(PoisonError::into_inner);
         let dir = tempfile::Builder::new().prefix("lw").tempdir().expect("a directory");
         let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
         let [api, peer] = listeners.map(|listener| listener.local_addr().expect("an address").to_string());
         let settings = format!(
             "[node]\nname = 'm1'\nlisten = '{api}'\npeer_listen = '{peer}'\ndata = '@/data'\n[machine]\n{machine}"
         );
-        let sandbox = Self { dir, api, agent: None, refused: None, wrapper: Vec::new(), _alone: alone };
+        let sandbox = Self { dir, api, agent: None, refused: None, wrapper: Vec::new() };
         sandbox.write("node.toml", &settings);
         sandbox
     }

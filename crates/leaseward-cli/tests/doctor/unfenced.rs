@@ -185,7 +185,7 @@ fn run_needs_an_explicit_flag() {
     assert!(!sandbox.path("ran").exists());
     assert!(sandbox.expect(1, "run --lease a --allow-unfenced -- false").contains("warning: fence level F0"));
 
-    let mut run = sandbox.command("run --lease a --ttl 2s --allow-unfenced -- ./server");
+    let mut run = sandbox.command("run --lease a --ttl 3s --allow-unfenced -- ./server");
     let run = run.stderr(Stdio::piped()).spawn().unwrap();
     let daemon = daemon(&sandbox, 0);
     signal(run.id().cast_signed(), Signal::STOP);

@@ -1,15 +1,15 @@
 //! Starts test nodes with their APIs and sends requests to them.
 
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::body::Bytes;
 use leaseward_http::{Api, Base, Content, ContentError, Ready};
-use leaseward_raft::{BoxedFuture, Replica, Settings, Start, Timing};
+use leaseward_raft::{BoxedFuture, Replica, Settings, Start};
 use leaseward_state::command::OpenMachine;
 use leaseward_state::config::delta::InlineDelta;
 use leaseward_state::config::{Digest, Manifest};
@@ -18,6 +18,7 @@ use leaseward_state::propose::Propose;
 use leaseward_state::server::FenceLevel;
 use leaseward_state::session::Incarnation;
 use leaseward_state::{Command, MachineName, Reply, SessionId, SetName};
+use leaseward_test_support::ports::free_address;
 use reqwest::{Method, RequestBuilder, StatusCode};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -173,19 +174,6 @@ impl Answer {
     }
 }
 
-/// Returns an address that nobody listens on: from below the ports that the kernel hands out, so that nobody gets it.
-fn free_address() -> SocketAddr {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let start = (std::process::id() % 20_000) as u16;
-    loop {
-        let port = 10_000 + start.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % 22_000;
-        let address = SocketAddr::from(([127, 0, 0, 1], port));
-        if TcpListener::bind(address).is_ok() {
-            return address;
-        }
-    }
-}
-
 impl Cluster {
     pub(crate) async fn of(count: usize) -> Self {
         Self::of_level(count, leaseward_state::feature::FEATURE_LEVEL).await
@@ -199,7 +187,6 @@ impl Cluster {
         let (mut nodes, mut addresses) = (Vec::new(), Vec::new());
         for (i, peer) in peers.iter().enumerate() {
             let settings = Settings {
-                timing: Timing::fast(),
                 feature_level,
                 segment_bytes: 256 << 10,
                 free_bytes_min: 0,

@@ -9,7 +9,7 @@ use leaseward_state::server::Exit;
 use leaseward_state::token::FencingToken;
 
 use crate::support::node::{TOKEN, log_line, order, pay, shell, supervise, words};
-use crate::support::{PATIENCE, Stage, alone_async, wait_for};
+use crate::support::{PATIENCE, Stage, wait_for};
 
 fn script(text: &str, timeout: Duration) -> Exec {
     Exec::new(["sh", "-c", text].map(str::to_owned).into(), timeout)
@@ -17,7 +17,7 @@ fn script(text: &str, timeout: Duration) -> Exec {
 
 #[tokio::test]
 async fn exec_is_bounded_in_time_and_output() {
-    let (_alone, stage) = (alone_async().await, Stage::new(None));
+    let stage = Stage::new(None);
     let (supervisor, _, _events) = supervise(&stage).await;
     supervisor.start(order(shell("exec sleep 60"))).await.unwrap();
     let run = async |text, timeout| supervisor.exec(&pay(), TOKEN, script(text, timeout)).await.unwrap();
@@ -39,7 +39,7 @@ async fn exec_is_bounded_in_time_and_output() {
 
 #[tokio::test]
 async fn exec_dies_at_the_servers_deadline() {
-    let (_alone, stage) = (alone_async().await, Stage::new(None));
+    let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
     let deadline = BootInstant::now() + Duration::from_secs(3);
     supervisor.start(StartOrder { deadline, ..order(shell("exec sleep 60")) }).await.unwrap();
@@ -52,7 +52,7 @@ async fn exec_dies_at_the_servers_deadline() {
 
 #[tokio::test]
 async fn requested_restarts_do_not_use_the_restart_budget() {
-    let (_alone, stage) = (alone_async().await, Stage::new(None));
+    let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
     supervisor.start(order(shell("exec sleep 60"))).await.unwrap();
     for attempt in 0..4 {
@@ -64,7 +64,7 @@ async fn requested_restarts_do_not_use_the_restart_budget() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_next_agent_resumes_a_suspended_server_when_its_pause_ends() {
-    let (_alone, stage) = (alone_async().await, Stage::new(None));
+    let stage = Stage::new(None);
     let (supervisor, _, _events) = supervise(&stage).await;
     let pid = supervisor.start(order(shell("exec sleep 60"))).await.unwrap().pid;
     let is_stopped = || std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap().contains(") T ");

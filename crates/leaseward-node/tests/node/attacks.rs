@@ -14,7 +14,7 @@ use leaseward_state::server::FenceLevel;
 use leaseward_test_support::left_out;
 use rustix::process::Signal;
 
-use crate::support::{NOBODY, PATIENCE, Stage, alone, is_root, open, signal, wait_for_end};
+use crate::support::{NOBODY, PATIENCE, Stage, is_root, open, signal, wait_for_end};
 
 /// Makes a shim that only its own loop ends.
 const MUTANT: &str = "--mutant-without-kernel-timer";
@@ -50,7 +50,6 @@ fn matrix(level: &str, user: Option<u32>, epsilon_max: Duration) {
 
 #[test]
 fn as_root_nothing_survives_its_deadline_by_a_tenth_of_a_second() {
-    let _alone = alone();
     if !is_root() {
         left_out!("level F2 needs root");
         return;
@@ -60,7 +59,6 @@ fn as_root_nothing_survives_its_deadline_by_a_tenth_of_a_second() {
 
 #[test]
 fn as_an_ordinary_user_nothing_survives_its_deadline_by_two_seconds() {
-    let _alone = alone();
     let user = is_root().then_some(NOBODY);
     let level = Stage::new(user).play(&["level"]).line();
     if level == "F0" {
@@ -72,7 +70,6 @@ fn as_an_ordinary_user_nothing_survives_its_deadline_by_two_seconds() {
 
 #[test]
 fn a_shim_without_the_kernels_timer_lets_its_server_survive() {
-    let _alone = alone();
     if !cfg!(debug_assertions) {
         left_out!("the mutant exists in debug builds only");
         return;
@@ -114,7 +111,6 @@ const WAYS: usize = 2 * 3;
 
 #[test]
 fn no_packet_of_a_fenced_address_crosses_after_its_deadline() {
-    let _alone = alone();
     let stage = Stage::new(None);
     let arena = Arena::new(stage.lab(), stage.path().to_owned(), None).unwrap();
     let attack = |attack, trials| arena.cell(attack, trials, &AtomicBool::new(false));

@@ -8,7 +8,7 @@ use std::time::Duration;
 use leaseward_node::BootInstant;
 use rustix::process::Signal;
 
-use crate::support::{PATIENCE, Player, Stage, alone, is_root, open, signal, wait_for, wait_for_end};
+use crate::support::{PATIENCE, Player, Stage, is_root, open, signal, wait_for, wait_for_end};
 
 /// The victim's main process, found by its parents: caller, shim, init, victim.
 fn init_of(player: &Player) -> u32 {
@@ -29,7 +29,6 @@ fn init_of(player: &Player) -> u32 {
 
 #[test]
 fn whatever_happens_to_the_caller_the_command_dies_with_its_lease() {
-    let _alone = alone();
     for attack in [Signal::KILL, Signal::STOP] {
         let stage = Stage::new(None);
         let mut player = stage.play(&["guard", stage.path().to_str().unwrap(), "2000"]);
@@ -51,7 +50,6 @@ fn whatever_happens_to_the_caller_the_command_dies_with_its_lease() {
 
 #[test]
 fn a_polite_command_ends_at_once_when_its_caller_is_killed() {
-    let _alone = alone();
     let stage = Stage::new(None);
     let mark = stage.path().join("asked");
     // The caller's first deadline is twenty seconds away.
@@ -66,7 +64,6 @@ fn a_polite_command_ends_at_once_when_its_caller_is_killed() {
 
 #[test]
 fn it_reads_and_writes_what_its_caller_does_and_its_code_comes_back() {
-    let _alone = alone();
     let stage = Stage::new(None);
     let script = "cat; echo $GREETING $LEASEWARD_TOKEN $LEASEWARD_LEASE; exit 3";
     let mut run = Command::new(stage.lab());

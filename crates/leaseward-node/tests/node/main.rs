@@ -1,4 +1,4 @@
-//! Tests with real shims and servers. Most take turns, because the servers keep every processor busy.
+//! Tests with real shims and servers. Those whose servers keep every processor busy run alone (`.config/nextest.toml`).
 
 #[path = "../support/mod.rs"]
 mod support;

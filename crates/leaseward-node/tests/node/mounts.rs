@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use crate::support::around::{Ground, at_steps, hook, lines, mounted, run, tmpfs};
 use crate::support::node::{TOKEN, next, order, pay, shell, supervise, words};
-use crate::support::{PATIENCE, Stage, alone_async, is_root, lives, open, signal, wait_for, wait_for_end};
+use crate::support::{PATIENCE, Stage, is_root, lives, open, signal, wait_for, wait_for_end};
 
 /// A process that stands in a directory; gone when dropped.
 struct Squatter(Child);
@@ -78,7 +78,6 @@ async fn exited(events: &mut Receiver<NodeEvent>) -> Exit {
 
 #[tokio::test]
 async fn a_busy_mount_keeps_the_stop_waiting_and_its_holder_is_named() {
-    let _alone = alone_async().await;
     if needs_root() {
         return;
     }
@@ -113,7 +112,6 @@ async fn a_busy_mount_keeps_the_stop_waiting_and_its_holder_is_named() {
 
 #[tokio::test]
 async fn the_deadline_leads_to_the_same_way_down() {
-    let _alone = alone_async().await;
     if needs_root() {
         return;
     }
@@ -135,7 +133,6 @@ async fn the_deadline_leads_to_the_same_way_down() {
 
 #[tokio::test]
 async fn a_disk_goes_with_its_server_although_later_servers_copied_its_mount() {
-    let _alone = alone_async().await;
     if needs_root() {
         return;
     }
@@ -186,7 +183,6 @@ async fn a_disk_goes_with_its_server_although_later_servers_copied_its_mount() {
 
 #[tokio::test]
 async fn a_mount_whose_device_lost_its_name_is_unmounted_all_the_same() {
-    let _alone = alone_async().await;
     if needs_root() {
         return;
     }
@@ -222,7 +218,6 @@ async fn a_mount_whose_device_lost_its_name_is_unmounted_all_the_same() {
 
 #[tokio::test]
 async fn a_mount_that_was_moved_with_its_directory_is_unmounted_where_it_stands() {
-    let _alone = alone_async().await;
     if needs_root() {
         return;
     }
@@ -259,7 +254,6 @@ async fn a_mount_that_was_moved_with_its_directory_is_unmounted_where_it_stands(
 
 #[tokio::test]
 async fn what_may_be_a_mount_that_nobody_noted_keeps_the_stop_waiting() {
-    let _alone = alone_async().await;
     if needs_root() {
         return;
     }
@@ -298,7 +292,6 @@ async fn what_may_be_a_mount_that_nobody_noted_keeps_the_stop_waiting() {
 
 #[tokio::test]
 async fn hooks_that_mount_are_not_believed_but_looked_after() {
-    let _alone = alone_async().await;
     if needs_root() {
         return;
     }
@@ -327,7 +320,6 @@ async fn hooks_that_mount_are_not_believed_but_looked_after() {
 
 #[tokio::test]
 async fn an_agent_killed_at_any_time_leaves_its_successor_the_way_down() {
-    let _alone = alone_async().await;
     if needs_root() {
         return;
     }
@@ -413,7 +405,6 @@ async fn an_agent_killed_at_any_time_leaves_its_successor_the_way_down() {
 /// Starts a server with a disk, has `keep` use the disk by other means, and stops the server. The stop must wait until
 /// the returned function has ended that use.
 async fn stop_waits_for<F: FnOnce()>(reason: &str, keep: impl FnOnce(&str, String) -> F) {
-    let _alone = alone_async().await;
     if needs_root() {
         return;
     }
@@ -457,7 +448,6 @@ async fn lazily_unmounted_disk_keeps_the_server_stuck() {
 
 #[tokio::test]
 async fn mount_point_behind_symbolic_links_is_mounted_and_unmounted() {
-    let _alone = alone_async().await;
     if needs_root() {
         return;
     }
@@ -477,7 +467,6 @@ async fn mount_point_behind_symbolic_links_is_mounted_and_unmounted() {
 
 #[tokio::test]
 async fn faulty_mount_ends_the_server_unless_it_is_paused() {
-    let _alone = alone_async().await;
     if needs_root() {
         return;
     }

@@ -10,13 +10,12 @@ use tokio::time::timeout;
 
 use crate::support::around::{Ground, at_steps, hook, lines, mounted, tmpfs};
 use crate::support::node::{TOKEN, log_line, next, order, pay, shell, supervise, words};
-use crate::support::{PATIENCE, Stage, alone_async, is_root, lives, wait_for};
+use crate::support::{PATIENCE, Stage, is_root, lives, wait_for};
 
 const GRACEFUL: StopMode = StopMode::Graceful { grace: PATIENCE };
 
 #[tokio::test]
 async fn every_step_comes_in_its_place_and_a_restart_keeps_what_stands() {
-    let _alone = alone_async().await;
     if !is_root() {
         left_out!("mounts need root");
         return;
@@ -97,7 +96,6 @@ async fn every_step_comes_in_its_place_and_a_restart_keeps_what_stands() {
 
 #[tokio::test]
 async fn a_hook_is_told_everything_in_its_contract() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let told = stage.path().join("told");
     let mut spec = shell("exec sleep 60");
@@ -150,7 +148,6 @@ async fn a_hook_is_told_everything_in_its_contract() {
 
 #[tokio::test]
 async fn a_start_that_fails_half_way_is_undone_and_says_why() {
-    let _alone = alone_async().await;
     if !is_root() {
         left_out!("mounts need root");
         return;
@@ -195,7 +192,6 @@ async fn a_start_that_fails_half_way_is_undone_and_says_why() {
 
 #[tokio::test]
 async fn a_hook_that_hangs_is_killed_with_all_that_it_started() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let pids = stage.path().join("pids");
     // A stubborn leader, a stubborn child, and a daemon that shed session, parent and environment.
@@ -254,7 +250,6 @@ async fn a_hook_that_hangs_is_killed_with_all_that_it_started() {
 
 #[tokio::test]
 async fn a_stop_is_not_over_before_its_hook_is_done() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let (mended, done) = (stage.path().join("mended"), stage.path().join("done"));
     let mut spec = shell("exec sleep 60");
@@ -282,7 +277,6 @@ async fn a_stop_is_not_over_before_its_hook_is_done() {
 
 #[tokio::test]
 async fn what_a_failed_hook_means_decides_what_follows() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let tries = stage.path().join("tries");
     let mut spec = shell("sleep 0.1; exit 1");
@@ -319,7 +313,6 @@ async fn what_a_failed_hook_means_decides_what_follows() {
 
 #[tokio::test]
 async fn limits_are_enforced_or_the_server_is_not_started() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
     let mut spec = shell("for i in $(seq 20); do sleep 60 & done; echo forked all; exec sleep 60");
@@ -363,7 +356,6 @@ async fn only_listed_exit_codes_prove_a_fence() {
 
 #[tokio::test]
 async fn unlisted_exit_code_of_a_stop_hook_keeps_the_server_stuck() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let mut spec = shell("exec sleep 60");
     spec.hooks.insert(HookStep::PostStop, hook("exit 4", 5_000).with_success_codes(&[0]));
@@ -393,7 +385,7 @@ async fn unreadable_record_does_not_prove_that_a_server_is_gone() {
 
 #[tokio::test]
 async fn reopening_standard_output_keeps_the_log() {
-    let (_alone, stage) = (alone_async().await, Stage::new(None));
+    let stage = Stage::new(None);
     let print = |who| format!("echo {who} 1; echo {who} 2 >/dev/stderr; echo {who} 3 >/dev/stdout");
     let mut spec = shell(&format!("{}; exec sleep 60", print("server")));
     spec.user = is_root().then(|| "nobody".to_owned());
@@ -408,7 +400,7 @@ async fn reopening_standard_output_keeps_the_log() {
 
 #[tokio::test]
 async fn output_needs_no_agent() {
-    let (_alone, stage) = (alone_async().await, Stage::new(None));
+    let stage = Stage::new(None);
     let dir = stage.path().to_str().unwrap();
     let print = |who| format!("while [ -e {dir}/spec.json ]; do sleep 0.05; done; seq 100000 && echo {who} done");
     let mut spec = shell(&print("server"));
@@ -426,7 +418,7 @@ async fn output_needs_no_agent() {
 
 #[tokio::test]
 async fn correction_interrupts_a_hanging_teardown_hook() {
-    let (_alone, stage) = (alone_async().await, Stage::new(None));
+    let stage = Stage::new(None);
     let with = |script: &str, directory: &str| {
         let mut spec = shell("exec sleep 60");
         spec.hooks.insert(HookStep::PostStop, hook(script, 600_000));

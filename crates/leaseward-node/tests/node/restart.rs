@@ -12,11 +12,10 @@ use tokio::sync::mpsc::Receiver;
 use tokio::sync::watch::Sender;
 
 use crate::support::node::{TOKEN, log_line, next, order, pay, shell, spec, supervise, words};
-use crate::support::{PATIENCE, Stage, alone_async, lives, wait_for};
+use crate::support::{PATIENCE, Stage, lives, wait_for};
 
 #[tokio::test]
 async fn a_crashing_server_is_restarted_within_its_budget_and_then_given_up() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
     supervisor.start(order(shell("exit 3"))).await.unwrap();
@@ -73,7 +72,6 @@ async fn well(stage: &Stage, script: &str) -> (Supervisor, Receiver<NodeEvent>, 
 
 #[tokio::test]
 async fn one_that_hangs_while_it_is_held_is_left_alone_and_looked_at_still() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let (supervisor, mut events, set) = well(&stage, "exec sleep 60").await;
     supervisor.hold([pay()].into()).await.unwrap();
@@ -95,7 +93,6 @@ async fn one_that_hangs_while_it_is_held_is_left_alone_and_looked_at_still() {
 
 #[tokio::test]
 async fn one_that_is_asked_to_end_need_not_answer_and_has_its_time() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let script = "trap 'sleep 0.5; exit 5' TERM; echo it listens; while :; do sleep 0.01; done";
     let (supervisor, _events, set) = well(&stage, script).await;
@@ -108,7 +105,6 @@ async fn one_that_is_asked_to_end_need_not_answer_and_has_its_time() {
 
 #[tokio::test]
 async fn a_hung_server_is_killed_and_restarted_in_place() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
     let (set, check) = answering().await;
@@ -131,7 +127,6 @@ async fn a_hung_server_is_killed_and_restarted_in_place() {
 
 #[tokio::test]
 async fn other_checks_tcp_and_a_command_that_hangs() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -164,7 +159,6 @@ async fn other_checks_tcp_and_a_command_that_hangs() {
 
 #[tokio::test]
 async fn a_server_that_nobody_extends_ends_at_its_deadline() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
     let deadline = BootInstant::now() + Duration::from_secs(2);

@@ -18,13 +18,10 @@ use tokio::time::timeout;
 
 use crate::support::around::hook;
 use crate::support::node::{TOKEN, config, later, log_line, order, pay, shell, spec, supervise, words};
-use crate::support::{
-    NOBODY, PATIENCE, Stage, alone, alone_async, is_root, lives, open, signal, wait_for, wait_for_end,
-};
+use crate::support::{NOBODY, PATIENCE, Stage, is_root, lives, open, signal, wait_for, wait_for_end};
 
 #[tokio::test]
 async fn a_stopped_server_leaves_a_certificate_and_no_process() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let (supervisor, adopted, mut events) = supervise(&stage).await;
     assert!(adopted.is_empty());
@@ -61,7 +58,6 @@ async fn a_stopped_server_leaves_a_certificate_and_no_process() {
 async fn a_server_that_prints_without_end_does_not_fill_the_disk() {
     use std::os::unix::fs::MetadataExt;
 
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
     // More than it may keep, at once; then a line from time to time.
@@ -81,7 +77,6 @@ async fn a_server_that_prints_without_end_does_not_fill_the_disk() {
 
 #[tokio::test]
 async fn a_server_inherits_nothing_of_ours() {
-    let _alone = alone_async().await;
     let files_open = getrlimit(Resource::Nofile).current.map_or("unlimited".to_owned(), |files| files.to_string());
     file_limit::raise();
     let mask = umask(Mode::from_bits_truncate(0o077));
@@ -117,7 +112,6 @@ async fn a_server_inherits_nothing_of_ours() {
 
 #[tokio::test]
 async fn one_that_a_real_time_signal_ends_is_started_again() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
     supervisor.start(order(shell("kill -37 $$"))).await.unwrap();
@@ -128,7 +122,6 @@ async fn one_that_a_real_time_signal_ends_is_started_again() {
 
 #[tokio::test]
 async fn what_a_running_server_need_not_be_restarted_for_counts_at_once() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
     let mut spec = shell("exec sleep 60");
@@ -153,7 +146,6 @@ async fn what_a_running_server_need_not_be_restarted_for_counts_at_once() {
 
 #[tokio::test]
 async fn old_tokens_passed_deadlines_and_second_copies_are_refused() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let (supervisor, _, _events) = supervise(&stage).await;
     supervisor.start(order(shell("exec sleep 60"))).await.unwrap();
@@ -195,7 +187,6 @@ async fn old_tokens_passed_deadlines_and_second_copies_are_refused() {
 /// Somebody was told, or is about to be, that nothing runs here under a token: a start that was ordered before may come after.
 #[tokio::test]
 async fn what_is_retired_is_started_by_nobody_again() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let (supervisor, _, _events) = supervise(&stage).await;
     let run = || shell("exec sleep 60");
@@ -235,7 +226,6 @@ async fn what_is_retired_is_started_by_nobody_again() {
 
 #[tokio::test]
 async fn what_runs_under_a_token_that_nobody_holds_is_not_extended() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
     let deadline = BootInstant::now() + Duration::from_secs(5);
@@ -253,7 +243,6 @@ async fn what_runs_under_a_token_that_nobody_holds_is_not_extended() {
 #[tokio::test]
 async fn a_shim_refuses_what_is_not_for_it_and_survives_nonsense() {
     use std::io::{BufRead, BufReader, Write};
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let (supervisor, _, _events) = supervise(&stage).await;
     supervisor.start(order(shell("exec sleep 60"))).await.unwrap();
@@ -283,7 +272,6 @@ async fn a_shim_refuses_what_is_not_for_it_and_survives_nonsense() {
 
 #[tokio::test]
 async fn a_polite_server_is_asked_in_its_own_way() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let (supervisor, _, _events) = supervise(&stage).await;
     let script = "trap 'exit 5' TERM; trap 'exit 6' USR1; echo up; while :; do sleep 0.01; done";
@@ -304,7 +292,6 @@ async fn a_polite_server_is_asked_in_its_own_way() {
 
 #[tokio::test]
 async fn shims_may_die_or_stop_and_the_proof_still_comes() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
     supervisor.start(order(shell("exec sleep 60"))).await.unwrap();
@@ -335,7 +322,6 @@ async fn shims_may_die_or_stop_and_the_proof_still_comes() {
 
 #[tokio::test]
 async fn a_new_agent_adopts_what_lives_and_proves_what_does_not() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let mut agent = stage.play(&["attack", "agent", stage.path().to_str().unwrap(), "3", "5000", "5000", "full"]);
     agent.wait_until_ready();
@@ -371,7 +357,6 @@ async fn a_new_agent_adopts_what_lives_and_proves_what_does_not() {
 
 #[tokio::test]
 async fn a_server_runs_as_the_user_it_names() {
-    let _alone = alone_async().await;
     if !is_root() {
         left_out!("running a server as another user needs root");
         return;
@@ -394,7 +379,6 @@ async fn a_server_runs_as_the_user_it_names() {
 
 #[test]
 fn an_ordinary_user_gets_the_same_from_a_user_namespace() {
-    let _alone = alone();
     let stage = Stage::new(is_root().then_some(NOBODY));
     let level = stage.play(&["level"]).line();
     if level == "F0" {
@@ -425,7 +409,6 @@ fn waiting_shims(stage: &Stage) -> Vec<u32> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shim_waits_before_it_is_needed_and_is_not_needed() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
     let spare = || waiting_shims(&stage);

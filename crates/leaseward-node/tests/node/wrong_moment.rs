@@ -16,11 +16,10 @@ use tokio::time::timeout;
 
 use crate::support::around::{at_steps, lines};
 use crate::support::node::{TOKEN, later, order, pay, shell, supervise, words};
-use crate::support::{PATIENCE, Stage, alone_async, lives, signal, wait_for};
+use crate::support::{PATIENCE, Stage, lives, signal, wait_for};
 
 #[tokio::test]
 async fn records_that_a_power_cut_left_unreadable_are_in_nobodys_way() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let run = stage.path().join("run");
     fs::create_dir(&run).unwrap();
@@ -45,7 +44,6 @@ async fn records_that_a_power_cut_left_unreadable_are_in_nobodys_way() {
 
 #[tokio::test]
 async fn a_disk_without_room_keeps_no_dead_server_here() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let done = stage.path().join("done");
     let mut spec = shell("exec sleep 60");
@@ -63,7 +61,6 @@ async fn a_disk_without_room_keeps_no_dead_server_here() {
 
 #[tokio::test]
 async fn a_shim_whose_agent_died_before_it_began_begins_nothing() {
-    let _alone = alone_async().await;
     let stage = Stage::new(None);
     let began = stage.path().join("began");
     let (supervisor, _, mut events) = supervise(&stage).await;
@@ -124,7 +121,6 @@ enum Gone {
 
 #[tokio::test]
 async fn a_hook_ends_with_its_lease_whatever_became_of_its_agent() {
-    let _alone = alone_async().await;
     for gone in [Gone::Agent, Gone::AgentStands, Gone::GuardThenAgent, Gone::AgentThenGuard] {
         let mut ttl = Duration::from_secs(1);
         while !is_ended_in_time(&gone, ttl).await {

@@ -18,26 +18,12 @@ use leaseward_node::BootInstant;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
-use tokio::sync::{Mutex, MutexGuard};
 
 /// How long anything may take on a bad day.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
 /// The user that stands for everybody without privileges.
 pub(crate) const NOBODY: u32 = 65_534;
-
-/// Victims keep both of a small machine's processors busy: one story at a time.
-static STORY: Mutex<()> = Mutex::const_new(());
-
-/// Waits for this story's turn, in a test without a runtime.
-pub(crate) fn alone() -> MutexGuard<'static, ()> {
-    STORY.blocking_lock()
-}
-
-/// Waits for this story's turn.
-pub(crate) async fn alone_async() -> MutexGuard<'static, ()> {
-    STORY.lock().await
-}
 
 pub(crate) fn is_root() -> bool {
     nix::unistd::geteuid().is_root()

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use leaseward_raft::{Replica, Settings, Start, Timing};
+use leaseward_raft::{Replica, Settings, Start};
 use leaseward_state::command::Acquire;
 use leaseward_state::propose::Propose;
 use leaseward_state::server::ServerSpec;
@@ -51,7 +51,6 @@ impl Cluster {
     pub(crate) fn settings(&self, i: usize) -> Settings {
         let data: PathBuf = self.dir.path().join(format!("n{i}"));
         let mut settings = Settings {
-            timing: Timing::fast(),
             segment_bytes: 256 << 10,
             snapshot_after_bytes: 16 << 10,
             free_bytes_min: 0,

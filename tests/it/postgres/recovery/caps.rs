@@ -29,7 +29,7 @@ async fn times_above_the_caps_are_refused_through_every_node() {
             ttl_ms: 1_000,
         };
         let atomic = Command::Atomic { conditions: Vec::new(), commands: vec![put.clone()] };
-        [Command::OpenSession { name: "s".into(), ttl_ms: 3_000 + over }, Command::OpenMachine(watchdog), put, atomic]
+        [Command::OpenSession { name: "s".into(), ttl_ms: 10_000 + over }, Command::OpenMachine(watchdog), put, atomic]
     };
     for (fits, exceeds) in commands(0).into_iter().zip(commands(1)) {
         lab.client().write(fits).await.unwrap();
@@ -39,14 +39,14 @@ async fn times_above_the_caps_are_refused_through_every_node() {
     }
     let delayed = Cluster::with_client(lab.client()).lease("x").unwrap().lock_delay(Duration::from_secs(3));
     assert_eq!(delayed.acquire().await.unwrap_err().code(), "LW0644");
-    assert!(lab.run(&["lease", "acquire", "x", "--ttl", "4s"]).2.contains("leasing.max_ttl"));
+    assert!(lab.run(&["lease", "acquire", "x", "--ttl", "11s"]).2.contains("leasing.max_ttl"));
     let timer = json!({ "cron": "0 3 * * *", "command": ["true"], "grace": "3s" });
     let (status, problem) = lab.call(Method::PUT, "/v1/timers/report", Some(&timer)).await.unwrap();
     assert_eq!((status / 100, &problem["code"]), (4, &json!("LW0644")), "{problem}");
 
     lab.kill_machine(0);
     let (settings, log) = (lab.dir().join("m1.toml"), lab.dir().join("log/m1.log"));
-    fs::write(&settings, fs::read_to_string(&settings).unwrap().replace("\"1s\"", "\"4s\"")).unwrap();
+    fs::write(&settings, fs::read_to_string(&settings).unwrap().replace("\"10000ms\"", "\"11s\"")).unwrap();
     lab.start_machine(0);
     eventually("the agent says why", async || fs::read_to_string(&log).unwrap().contains("leasing.max_ttl")).await;
 }

@@ -51,7 +51,7 @@ fn interrupt(site: &Site, name: &str, generation: u16, command: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_round_trip_keeps_state_certificates_and_token_order() {
     let Some(postgres) = Postgres::new().await else { return };
-    let (mut site, mut token) = (Site::new().await, 0);
+    let (mut site, mut token) = (Site::new(), 0);
     site.init("").await;
     site.join("n2", "voter").await;
     site.join("n3", "voter").await;
@@ -117,7 +117,7 @@ async fn a_round_trip_keeps_state_certificates_and_token_order() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_database_or_a_backup_outlives_all_nodes() {
     let Some(postgres) = Postgres::new().await else { return };
-    let (mut site, mut token) = (Site::new().await, 0);
+    let (mut site, mut token) = (Site::new(), 0);
     postgres.sql(&format!("SET ROLE app; {}", site.works("leaseward leasing ddl"))).await;
     site.init("").await;
     site.join("m1", "member").await;
