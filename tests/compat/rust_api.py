@@ -64,6 +64,9 @@ class Api:
         while modules:
             prefix, module = modules.popleft()
             for name, item in self.children(module):
+                # Modules of this name are unstable.
+                if name == "internal" and "module" in self.json(item)["inner"]:
+                    continue
                 self.paths.setdefault(item, []).append(f"{prefix}::{name}")
                 if "module" in self.json(item)["inner"]:
                     modules.append((f"{prefix}::{name}", item))

@@ -1,18 +1,45 @@
 //! What the baseline releases stored and accepted (`tests/compat`) still works.
 
 mod data;
+mod documents;
 mod upgrade;
 
+use std::collections::BTreeMap;
 use std::fs;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use leaseward_tests::{Lab, binary};
+use serde_json::Value;
 
-const RELEASES: [&str; 2] = ["6acb461", "c21254e2"];
+const RELEASES: [&str; 3] = ["6acb461", "c21254e2", "07c39ee1"];
 
 fn recorded(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("compat").join(name)
+}
+
+fn recorded_json(name: &str) -> Value {
+    serde_json::from_slice(&fs::read(recorded(name)).expect(name)).expect("JSON")
+}
+
+/// Returns whether `now` has every key and value of `then`.
+fn includes(now: &Value, then: &Value) -> bool {
+    match (now, then) {
+        (Value::Object(now), Value::Object(then)) => {
+            then.iter().all(|(key, then)| now.get(key).is_some_and(|now| includes(now, then)))
+        }
+        (Value::Array(now), Value::Array(then)) => then.iter().all(|then| now.iter().any(|now| includes(now, then))),
+        _ => now == then,
+    }
+}
+
+/// Returns a command that calls the etcd API of a TLS node, in JSON. The files are in the site's directory.
+fn etcd_call(address: SocketAddr, token_file: &str, call: &str, body: &str) -> String {
+    format!(
+        "curl -sSf --noproxy '*' --cacert n1/tls/ca.pem -H \"Authorization: $(cat {token_file})\" -d '{body}' \
+         https://{address}/v3/{call}"
+    )
 }
 
 fn output(command: &mut Command) -> String {
@@ -30,12 +57,23 @@ fn field(lab: &Lab, command: &str, path: &str) -> String {
 fn check_list(list: &str, current: impl Fn(&str) -> Vec<String>) {
     let text = RELEASES.map(|release| fs::read_to_string(recorded(release).join(list)).expect("readable")).concat();
     assert!(text.lines().count() > 200);
+    let mut subjects = BTreeMap::<_, Vec<_>>::new();
     for (subject, names) in text.lines().map(|line| line.rsplit_once(':').expect("a subject")) {
+        subjects.entry(subject).or_default().extend(names.split_whitespace());
+    }
+    for (subject, names) in subjects {
         let current = current(subject);
-        for name in names.split_whitespace() {
+        for name in names {
             assert!(current.iter().any(|known| known == name), "`{subject}` has lost {name}");
         }
     }
+}
+
+#[test]
+fn every_baseline_is_checked() {
+    let baselines: Vec<_> = include_str!("../compat/BASELINES").lines().collect();
+    assert_eq!(baselines.len(), RELEASES.len());
+    assert!(baselines.iter().zip(RELEASES).all(|(commit, release)| commit.starts_with(release)), "{baselines:?}");
 }
 
 #[test]

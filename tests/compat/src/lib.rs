@@ -5,6 +5,7 @@
 //!
 #![doc = include_str!("../6acb461/rust-generic.md")]
 #![doc = include_str!("../c21254e2/rust-generic.md")]
+#![doc = include_str!("../07c39ee1/rust-generic.md")]
 #![allow(unused, deprecated, irrefutable_let_patterns, clippy::all, reason = "items are named, not used")]
 
 /// A struct has exactly these fields. One more would break the programs that construct it.
@@ -111,3 +112,4 @@ macro_rules! implements {
 
 include!("../6acb461/rust.in");
 include!("../c21254e2/rust.in");
+include!("../07c39ee1/rust.in");

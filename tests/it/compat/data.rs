@@ -9,7 +9,7 @@ use leaseward_tests::site::Site;
 use leaseward_tests::{Lab, Plan, eventually};
 use serde_json::Value;
 
-use super::{field, output, recorded};
+use super::{field, includes, output, recorded, recorded_json};
 
 fn unpack(archive: &str, dir: &Path) {
     fs::remove_dir_all(dir).ok();
@@ -76,11 +76,11 @@ async fn released_backup_is_restored() {
     start_and_check_data(&mut lab).await;
 }
 
-/// Returns a site whose stopped node `n1` has the directory that c21254e2 recorded on this backend.
-async fn recorded_site(backend: &str, more_settings: &str) -> Site {
-    let (mut site, from) = (Site::new(), recorded("c21254e2").join(backend));
+/// Returns a site whose stopped node `n1` has the directory that a release recorded on this backend.
+pub(super) fn recorded_site(release: &str, backend: &str, more_settings: &str) -> Site {
+    let (mut site, from) = (Site::new(), recorded(release).join(backend));
     let api = site.renumber("n1");
-    unpack(&format!("c21254e2/{backend}/node.tar.gz"), &site.path("n1"));
+    unpack(&format!("{release}/{backend}/node.tar.gz"), &site.path("n1"));
     site.configure("n1", &[], &format!("[tls]\ndir = {:?}\n{more_settings}", site.path("n1/tls")));
     site.works(&format!(
         "install -m 600 {}/*.token .; cp n1/tls/ca.pem .
@@ -90,23 +90,10 @@ async fn recorded_site(backend: &str, more_settings: &str) -> Site {
     site
 }
 
-/// Returns whether `now` has every key and value of `then`.
-fn includes(now: &Value, then: &Value) -> bool {
-    match (now, then) {
-        (Value::Object(now), Value::Object(then)) => {
-            then.iter().all(|(key, then)| now.get(key).is_some_and(|now| includes(now, then)))
-        }
-        (Value::Array(now), Value::Array(then)) => then.iter().all(|then| now.iter().any(|now| includes(now, then))),
-        _ => now == then,
-    }
-}
-
 /// Checks that each object reads as it did, and that the stored settings still take effect.
-async fn start_and_check_objects(site: &mut Site) {
-    site.start("n1");
+pub(super) async fn check_objects(site: &Site, release: &str) {
     site.until("leaseward machine ls | grep '^n1 .*connected'").await;
-    let objects: Value =
-        serde_json::from_slice(&fs::read(recorded("c21254e2/objects.json")).expect("readable")).expect("JSON");
+    let objects = recorded_json(&format!("{release}/objects.json"));
     for (command, then) in objects.as_object().expect("by command") {
         let now: Value = serde_json::from_str(&site.works(&format!("leaseward {command} -o json"))).expect("JSON");
         assert!(includes(&now, then), "`{command}` printed {then}, and now prints {now}");
@@ -122,7 +109,7 @@ async fn start_and_check_objects(site: &mut Site) {
     site.works("leaseward timer run report");
 }
 
-fn renew_recorded_leases(site: &Site) {
+pub(super) fn renew_recorded_leases(site: &Site) {
     for (lease, holder) in [("job/before", "first"), ("job/after", "second")] {
         assert_eq!(site.works(&format!("leaseward lease get {lease} -o field=.holder")), holder);
         site.works(&format!(
@@ -134,11 +121,12 @@ fn renew_recorded_leases(site: &Site) {
 #[tokio::test]
 async fn a_released_tls_node_opens_with_every_object() {
     for keeps_state_store in [true, false] {
-        let mut site = recorded_site("raft", "").await;
+        let mut site = recorded_site("c21254e2", "raft", "");
         if !keeps_state_store {
             site.works("rm -r n1/state");
         }
-        start_and_check_objects(&mut site).await;
+        site.start("n1");
+        check_objects(&site, "c21254e2").await;
         renew_recorded_leases(&site);
         site.works(
             r#"for key in ca cert key; do echo "tls.$key = \"$PWD/n1/tls/$key.pem\""; done >own.toml
@@ -148,10 +136,9 @@ async fn a_released_tls_node_opens_with_every_object() {
     }
 }
 
-#[tokio::test]
-async fn a_released_database_opens_with_every_object() {
-    let Some(postgres) = Postgres::new().await else { return };
-    let dump = output(Command::new("zcat").arg(recorded("c21254e2/postgres/database.sql.gz")));
+/// Loads a release's database. Returns the `[leasing]` section for it.
+pub(super) async fn load_database(postgres: &Postgres, release: &str) -> String {
+    let dump = output(Command::new("zcat").arg(recorded(release).join("postgres/database.sql.gz")));
     // The nodes refuse a restored dump. These columns make it the original again.
     let original =
         "RESET ROLE; UPDATE leaseward.head SET written_in = tableoid, written_by = pg_current_xact_id()::xid";
@@ -159,18 +146,30 @@ async fn a_released_database_opens_with_every_object() {
     let (url, password) = (postgres.path("url"), postgres.path("password"));
     fs::write(&url, postgres.url().replace(&format!(":{PASSWORD}"), "")).expect("written");
     fs::write(&password, PASSWORD).expect("written");
-    let leasing = format!("[leasing]\nbackend = 'postgres'\nurl_file = {url:?}\npassword_file = {password:?}");
-    let mut site = recorded_site("postgres", &leasing).await;
-    start_and_check_objects(&mut site).await;
+    format!("[leasing]\nbackend = 'postgres'\nurl_file = {url:?}\npassword_file = {password:?}")
+}
+
+/// Replaces the directory of `n1` with a release's backup, and keeps its certificates.
+pub(super) fn restore_backup(site: &Site, release: &str) {
+    site.works(&format!(
+        "cp {} .; mv n1 lost; leaseward backup restore backup.lwb --to n1; mv lost/tls n1",
+        recorded(release).join("raft/backup.lwb").display()
+    ));
+}
+
+#[tokio::test]
+async fn a_released_database_opens_with_every_object() {
+    let Some(postgres) = Postgres::new().await else { return };
+    let mut site = recorded_site("c21254e2", "postgres", &load_database(&postgres, "c21254e2").await);
+    site.start("n1");
+    check_objects(&site, "c21254e2").await;
     renew_recorded_leases(&site);
 }
 
 #[tokio::test]
 async fn a_released_tls_backup_is_restored_with_every_object() {
-    let mut site = recorded_site("raft", "").await;
-    site.works(&format!(
-        "cp {} .; mv n1 lost; leaseward backup restore backup.lwb --to n1; mv lost/tls n1",
-        recorded("c21254e2/raft/backup.lwb").display()
-    ));
-    start_and_check_objects(&mut site).await;
+    let mut site = recorded_site("c21254e2", "raft", "");
+    restore_backup(&site, "c21254e2");
+    site.start("n1");
+    check_objects(&site, "c21254e2").await;
 }

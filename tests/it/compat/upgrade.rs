@@ -1,28 +1,34 @@
-//! Rolling upgrades from the baseline releases. `cargo xtask upgrade` builds those, and runs each test with its binary.
+//! Rolling upgrades from the baseline releases. `cargo xtask test` builds the newest, and `cargo xtask upgrade` all.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use leaseward::Cluster;
 use leaseward_test_support::left_out;
 use leaseward_tests::postgres::Postgres;
 use leaseward_tests::site::Site;
-use leaseward_tests::{Lab, PATIENCE, Plan, binary};
+use leaseward_tests::{Lab, PATIENCE, Plan, binary, local};
 use serde_json::Value;
 
-use super::{field, output};
+use super::{etcd_call, field, output};
 
-fn released() -> Option<PathBuf> {
-    let binary = std::env::var_os("LEASEWARD_BASELINE_BIN").map(PathBuf::from);
-    if binary.is_none() {
-        left_out!("it needs the baseline's binary: cargo xtask upgrade");
+/// Returns the binary that `cargo xtask` has built for a release.
+fn released(release: &str) -> Option<PathBuf> {
+    let commit = include_str!("../../compat/BASELINES").lines().find(|commit| commit.starts_with(release));
+    let program = std::env::current_exe().expect("the test's own path");
+    let target = program.ancestors().nth(3).expect("the target directory");
+    let binary = target.join(format!("previous/leaseward-debug-{}", commit.expect("a baseline")));
+    if !binary.is_file() {
+        left_out!("it needs the binary of {release}: cargo xtask upgrade");
+        return None;
     }
-    binary
+    Some(binary)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn from_6acb461_no_server_restarts() {
-    let Some(released) = released() else { return };
+    let Some(released) = released("6acb461") else { return };
     let mut lab = Lab::start(Plan { machines: 2, binary: Some(released.clone()), ..Plan::default() }).await;
     let tree = lab.dir().join("tree");
     fs::create_dir(&tree).expect("created");
@@ -85,7 +91,6 @@ async fn from_6acb461_no_server_restarts() {
 
 /// A server with a service, a timer, and a template that uses a label override.
 const WORKLOAD: &str = r#"
-    for machine in m1 m2; do leaseward machine label $machine zone=east; done
     echo 'command = ["/bin/sleep", "600"]
         candidates = ["m1", "m2"]
         reload_signal = "SIGWINCH"
@@ -106,7 +111,79 @@ const WORKLOAD: &str = r#"
     leaseward lease acquire job-http --ttl 1m --token-file curl.token -o field=.session >session
 "#;
 
-async fn from_c21254e2(released: PathBuf, database: &str, nodes: &[&str]) {
+/// What 07c39ee1 added: replicas, a receiver that keeps a backlog, and a template that reads a key.
+const LATER_WORKLOAD: &str = r#"
+    echo 'command = ["/bin/sleep", "600"]
+        per_machine = true
+        candidates = ["m1", "m2"]' >db.toml
+    echo 'candidates = ["db"]
+        activate = ["/bin/true"]
+        deactivate = ["/bin/true"]
+        position = ["/bin/echo", "7"]
+        follow = ["/bin/true"]' >primary.toml
+    echo "command = ['/bin/sh', '-c', 'cd $PWD; test -e open && echo \$LEASEWARD_EVENT_SEQUENCE >>delivered']
+        events = ['timer_failed']" >ops.toml
+    printf 'cron = "@yearly"\ncommand = ["/bin/false"]\n' >fails.toml
+    leaseward server apply -f db.toml
+    leaseward service apply -f primary.toml
+    leaseward notify apply -f ops.toml
+    leaseward timer apply -f fails.toml
+    leaseward token create etcd --role operator --to etcd.token
+    leaseward kv put app/step none
+    leaseward config policy inputs members.zone=east templates=true keys=app/
+    leaseward config put inputs step.tmpl --text '{{ keys["app/step"] }} {{ services.primary.server }}'
+"#;
+
+/// Runs [`LATER_WORKLOAD`] and an etcd lease through an upgrade.
+struct LaterWorkload {
+    etcd: SocketAddr,
+    /// The primary's server and token.
+    primary: (String, String),
+    failed_runs: usize,
+}
+
+impl LaterWorkload {
+    async fn start(site: &mut Site) -> Self {
+        let etcd = local();
+        site.works(&format!("printf '[etcd]\\nlisten = \"{etcd}\"\\n' >>n1.toml"));
+        site.stop("n1");
+        site.start("n1");
+        site.until("leaseward wait cluster=healthy").await;
+        site.works(LATER_WORKLOAD);
+        site.works(&etcd_call(etcd, "etcd.token", "lease/grant", r#"{"ID": 7, "TTL": 60}"#));
+        site.works(&etcd_call(etcd, "etcd.token", "kv/put", r#"{"key": "aGVsZA==", "value": "eWVz", "lease": 7}"#));
+        Self { etcd, primary: Self::primary(site), failed_runs: 0 }
+    }
+
+    fn primary(site: &Site) -> (String, String) {
+        ["server", "token"].map(|key| site.works(&format!("leaseward service get primary -o field=.{key}"))).into()
+    }
+
+    async fn check(&mut self, site: &Site, step: &str) {
+        let renew = etcd_call(self.etcd, "etcd.token", "lease/keepalive", r#"{"ID": 7}"#);
+        site.until(&format!("{renew} | grep '\"TTL\":\"60\"'")).await;
+        assert_eq!(site.works("leaseward kv get held"), "yes", "{step}");
+
+        site.works(&format!("leaseward kv put app/step '{step}'"));
+        for member in ["m1", "m2"] {
+            site.until(&format!("grep -x '{step} {}' {member}/agent/config/inputs/step", self.primary.0)).await;
+        }
+        assert_eq!(Self::primary(site), self.primary, "{step}");
+
+        site.fails("leaseward timer run fails", "LW0390");
+        self.failed_runs += 1;
+    }
+
+    /// Checks that the backlog has kept the notifications of both releases, in order.
+    async fn finish(self, site: &Site) {
+        site.works("touch open");
+        site.until(&format!("test \"$(uniq delivered)\" = \"$(seq {})\"", self.failed_runs)).await;
+    }
+}
+
+/// Upgrades a TLS cluster from c21254e2 or a later release. `database` holds the flags for PostgreSQL, if any.
+async fn upgrade_site(release: &str, database: &str, nodes: &[&str]) {
+    let Some(released) = released(release) else { return };
     let mut site = Site::new();
     site.set_binary(&released);
     site.lease_ttl = "15s";
@@ -117,14 +194,17 @@ async fn from_c21254e2(released: PathBuf, database: &str, nodes: &[&str]) {
     for member in ["m1", "m2"] {
         site.join(member, "member").await;
     }
-    let all_vote = format!("leaseward status | grep 'all {} voters up'", nodes.len());
+    // The headline of `status` may be the warning about a receiver's backlog.
+    let all_vote = format!("leaseward status | grep -cE '(leader|voter) +● up' | grep -x {}", nodes.len());
     site.until(&all_vote).await;
+    site.works("for machine in m1 m2; do leaseward machine label $machine zone=east; done");
+    let mut later = if release == "c21254e2" { None } else { Some(LaterWorkload::start(&mut site).await) };
     site.works(WORKLOAD);
     let program = site.program("program", "holder:job").await;
     let lease = program.lease("job").expect("a name").ttl(PATIENCE / 4).acquire().await.expect("granted");
     let instances = "leaseward server get web -o field=.pid; leaseward service get queue -o field=.token";
     let before = site.works(instances);
-    let check = |site: &Site, step: &str| {
+    let mut check = async |site: &Site, step: &str| {
         let rendered = site.works(&format!(
             "echo '{step} {{{{ labels.zone }}}}' >tree/step.tmpl
             (leaseward config publish app --from tree; leaseward timer run on-m1; leaseward timer run on-m2
@@ -133,8 +213,11 @@ async fn from_c21254e2(released: PathBuf, database: &str, nodes: &[&str]) {
         ));
         assert_eq!(rendered, format!("{step} east\n{step} east"));
         assert_eq!((site.works(instances), lease.check()), (before.clone(), Ok(())), "{step}");
+        if let Some(later) = &mut later {
+            later.check(site, step).await;
+        }
     };
-    check(&site, "released");
+    check(&site, "released").await;
 
     // One member goes first and the other last, so that each release works with voters of the other.
     site.set_binary(&binary());
@@ -146,23 +229,35 @@ async fn from_c21254e2(released: PathBuf, database: &str, nodes: &[&str]) {
             site.start(name);
             site.until(&all_vote).await;
         }
-        check(&site, name);
+        check(&site, name).await;
     }
     site.set_binary(&released);
-    check(&site, "released command line");
+    check(&site, "released command line").await;
     site.works("leaseward policy set concurrent_starts=5; leaseward server move web --to m2");
     site.until("leaseward service ls | grep '^queue .* active .* m2'").await;
+    if let Some(later) = later {
+        later.finish(&site).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn from_c21254e2_on_raft_nothing_restarts() {
-    let Some(released) = released() else { return };
-    from_c21254e2(released, "", &["n1", "n2", "n3"]).await;
+    upgrade_site("c21254e2", "", &["n1", "n2", "n3"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn from_c21254e2_on_postgres_nothing_restarts() {
-    let Some(released) = released() else { return };
     let Some(postgres) = Postgres::new().await else { return };
-    from_c21254e2(released, &format!("--pg {}", postgres.url()), &["n1", "n2"]).await;
+    upgrade_site("c21254e2", &format!("--pg {}", postgres.url()), &["n1", "n2"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn from_07c39ee1_on_raft_nothing_restarts() {
+    upgrade_site("07c39ee1", "", &["n1", "n2", "n3"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn from_07c39ee1_on_postgres_nothing_restarts() {
+    let Some(postgres) = Postgres::new().await else { return };
+    upgrade_site("07c39ee1", &format!("--pg {}", postgres.url()), &["n1", "n2"]).await;
 }

@@ -1,0 +1,176 @@
+//! Starts nodes from what 07c39ee1 stored: its documents in CBOR, keys, replicas, notifications and template inputs.
+
+use std::fs;
+use std::net::SocketAddr;
+
+use leaseward_test_support::left_out;
+use leaseward_tests::postgres::Postgres;
+use leaseward_tests::site::Site;
+use leaseward_tests::{eventually, local};
+use serde_json::Value;
+
+use super::data::{check_objects, load_database, recorded_site, renew_recorded_leases, restore_backup};
+use super::{etcd_call, includes, recorded, recorded_json};
+
+const RELEASE: &str = "07c39ee1";
+
+/// The recorded node `n1`, with the etcd API.
+struct Node {
+    site: Site,
+    backend: &'static str,
+    etcd: SocketAddr,
+}
+
+impl Node {
+    fn new(backend: &'static str, leasing: &str) -> Option<Self> {
+        let etcd = local();
+        let site = recorded_site(RELEASE, backend, &format!("[etcd]\nlisten = '{etcd}'\n{leasing}"));
+        site.run("command -v curl").inspect_err(|_| left_out!("needs curl")).ok()?;
+        Some(Self { site, backend, etcd })
+    }
+
+    async fn etcd(&self, call: &str, body: &str) -> Value {
+        let line = etcd_call(self.etcd, "admin.token", call, body);
+        self.site.until(&format!("{line} >response")).await;
+        serde_json::from_str(&self.site.works("cat response")).expect("JSON")
+    }
+
+    /// Starts the node, and checks what both a data directory and a backup hold.
+    async fn start_and_check(&mut self) {
+        self.site.start("n1");
+        // First, because the etcd leases expire after a minute.
+        let keys = self.etcd("kv/range", r#"{"key": "AA==", "range_end": "AA=="}"#).await;
+        assert_eq!(keys["kvs"], recorded_json(&format!("{RELEASE}/{}/keys.json", self.backend)));
+        assert_eq!(self.site.works("leaseward kv status -o field=.quota_bytes"), (64 << 20).to_string());
+    }
+
+    async fn check_etcd_leases_and_history(&self) {
+        for id in [71, 72] {
+            let renewed = self.etcd("lease/keepalive", &format!(r#"{{"ID": {id}}}"#)).await;
+            assert_eq!(renewed["result"]["TTL"], "60", "{renewed}");
+        }
+        self.etcd("lease/revoke", r#"{"ID": 71}"#).await;
+        assert_eq!(self.site.works("leaseward kv ls leased/ -o name"), "leased/after");
+
+        // The key `app/before` first had the value `old`.
+        let past = self.etcd("kv/range", r#"{"key": "YXBwL2JlZm9yZQ==", "revision": 2}"#).await;
+        assert_eq!(past["kvs"][0]["value"], "b2xk", "{past}");
+    }
+
+    /// Compares the delivered backlog with what the release itself delivered from the same data.
+    async fn check_backlog(&self, is_restored: bool) {
+        let comparable = |body| comparable(body, is_restored);
+        let then = recorded_json(&format!("{RELEASE}/{}/notifications.json", self.backend));
+        for format in ["json", "slack", "alertmanager"] {
+            let script = format!("cd {}; env >{format}.env; cat >>{format}.jsonl", self.site.path("").display());
+            let spec = format!("command = ['/bin/sh', '-c', '{script}']\nformat = '{format}'");
+            fs::write(self.site.path(&format!("{format}.toml")), spec).expect("written");
+            self.site.works(&format!("leaseward notify apply -f {format}.toml"));
+
+            let expected = then[format].as_array().expect("a list");
+            let delivered = || {
+                let text = fs::read_to_string(self.site.path(&format!("{format}.jsonl"))).unwrap_or_default();
+                let mut bodies: Vec<Value> = text.lines().flat_map(serde_json::from_str).collect();
+                // Delivery is at least once.
+                bodies.dedup_by_key(|body| (body["text"].clone(), body["id"].clone(), body[0]["labels"].clone()));
+                bodies
+            };
+            eventually("the backlog is delivered", async || delivered().len() >= expected.len()).await;
+            for (now, then) in delivered().iter().zip(expected) {
+                assert!(
+                    includes(&comparable(now.clone()), &comparable(then.clone())),
+                    "{format} was {then}, and now is {now}"
+                );
+            }
+        }
+
+        let environment = self.site.works("cut -d= -f1 json.env");
+        for name in then["variables"].as_array().expect("a list") {
+            assert!(environment.lines().any(|known| name == known), "a command no longer gets {name}");
+        }
+        let every_event = recorded(RELEASE).join("every-event.toml");
+        self.site.works(&format!("leaseward notify apply -f {}", every_event.display()));
+    }
+
+    /// The replica with the lower position starts first. It must not win, because the stored floor is higher.
+    async fn check_replicas(&self) {
+        self.site.works("leaseward server start db-a");
+        self.site.until("leaseward explain service/primary | grep 'db-a.*1:5'").await;
+        self.site.works("leaseward explain service/primary | grep 1:9; leaseward server start db-b");
+        self.site.until("leaseward service ls | grep '^primary .* active .*db-b'").await;
+        self.site.works("leaseward server start each; leaseward wait server/each.n1=running");
+    }
+
+    /// The stored version still follows its inputs. `web` runs by now.
+    async fn check_template_inputs(&self) {
+        self.site.until("grep -x '8080 before running' n1/agent/config/inputs/app.conf").await;
+        self.site.works("leaseward kv put app/before changed");
+        self.site.until("grep -x '8080 changed running' n1/agent/config/inputs/app.conf").await;
+    }
+
+    async fn check_objects_and_services(&self) {
+        check_objects(&self.site, RELEASE).await;
+        self.check_template_inputs().await;
+        self.check_replicas().await;
+    }
+
+    async fn check_directory(mut self) {
+        self.start_and_check().await;
+        renew_recorded_leases(&self.site);
+        self.check_etcd_leases_and_history().await;
+        self.check_objects_and_services().await;
+        self.check_backlog(false).await;
+    }
+}
+
+/// Keeps only the presence of the values that may change: text for people, a time that depends on the delivery, and the
+/// cluster's ID after a restore.
+fn comparable(mut body: Value, is_restored: bool) -> Value {
+    let cluster = ["/cluster", "/0/labels/cluster"].into_iter().filter(|_| is_restored);
+    for pointer in ["/text", "/0/annotations/summary", "/0/endsAt"].into_iter().chain(cluster) {
+        if let Some(value) = body.pointer_mut(pointer) {
+            *value = value.is_string().into();
+        }
+    }
+    body
+}
+
+#[tokio::test]
+async fn directory_opens_with_everything() {
+    let Some(node) = Node::new("raft", "") else { return };
+    node.check_directory().await;
+}
+
+#[tokio::test]
+async fn snapshot_and_log_open_with_everything() {
+    let Some(node) = Node::new("raft", "") else { return };
+    node.site.works("rm -r n1/state");
+    node.check_directory().await;
+}
+
+#[tokio::test]
+async fn database_opens_with_everything() {
+    let Some(postgres) = Postgres::new().await else { return };
+    let Some(node) = Node::new("postgres", &load_database(&postgres, RELEASE).await) else { return };
+    node.check_directory().await;
+}
+
+#[tokio::test]
+async fn backup_is_restored_with_everything() {
+    let Some(mut node) = Node::new("raft", "") else { return };
+    restore_backup(&node.site, RELEASE);
+    node.start_and_check().await;
+    node.check_objects_and_services().await;
+    node.check_backlog(true).await;
+}
+
+#[tokio::test]
+async fn every_spec_key_is_still_accepted_and_equals_its_stored_value() {
+    let mut site = Site::new();
+    let api = site.renumber("n1");
+    site.configure("n1", &[], "[machine]\nenabled = false");
+    site.works(&format!("tar --no-same-owner -xpzf {}", recorded(RELEASE).join("every-key.tar.gz").display()));
+    site.start("n1");
+    site.until(&format!("leaseward server get web --addr {api}")).await;
+    site.works(&format!("leaseward diff -f specs --addr {api}"));
+}
