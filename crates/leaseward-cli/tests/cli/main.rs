@@ -1,11 +1,9 @@
-//! Tests that run the binary against fake and real clusters.
+//! Tests that run the binary offline, against a fake cluster, or with a single node.
 
 #[path = "../../src/args.rs"]
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "only the shape of the commands is looked at")]
 mod args;
 mod fake;
-mod redact;
-mod stage;
 #[path = "../../src/timestamp.rs"]
 mod timestamp;
 #[path = "../../src/value.rs"]
@@ -13,9 +11,7 @@ mod timestamp;
 mod value;
 
 mod dry_run;
-mod examples;
 mod export;
-mod golden;
 mod long;
 mod offline;
 mod published;

@@ -1,0 +1,16 @@
+//! Runs every command and every example of the help against a real cluster.
+
+#[path = "../../src/args.rs"]
+#[allow(dead_code, unreachable_pub, unused_imports, reason = "only the shape of the commands is looked at")]
+mod args;
+mod redact;
+#[path = "../support/stage.rs"]
+mod stage;
+#[path = "../../src/timestamp.rs"]
+mod timestamp;
+#[path = "../../src/value.rs"]
+#[allow(dead_code, reason = "as above")]
+mod value;
+
+mod examples;
+mod golden;
