@@ -1,4 +1,4 @@
-//! The README's first command, as a newcomer runs it.
+//! The options and interruptions of `leaseward dev`. The CLI's `smoke` tests run the demo itself.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -8,56 +8,8 @@ use std::io::{BufRead, BufReader};
 use leaseward_tests::{binary, signal};
 use rustix::process::Signal;
 
-/// Starts the demo, reads all it says, and looks that nothing of it lives on.
 #[test]
-fn dev_tells_its_story_and_leaves_nothing_behind() {
-    let home = tempfile::tempdir().expect("a directory");
-    let mut child = Command::new(binary())
-        .args(["dev", "--exit-after-demo"])
-        .env("HOME", home.path())
-        .env_remove("XDG_CONFIG_HOME")
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .expect("it starts");
-    let stdout = child.stdout.take().expect("piped");
-    let (send, lines) = std::sync::mpsc::channel();
-    std::thread::spawn(move || {
-        for line in BufReader::new(stdout).lines().map_while(Result::ok) {
-            send.send(line).ok();
-        }
-    });
-    let first = lines.recv_timeout(Duration::from_secs(1)).expect("the first line comes within a second");
-    let dir = first.rsplit(' ').next().expect("it names its directory").to_owned();
-    assert!(first.contains("state in"), "{first}");
-    let mut said = vec![first];
-    while let Ok(line) = lines.recv_timeout(Duration::from_secs(60)) {
-        said.push(line);
-    }
-    let output = child.wait_with_output().expect("it ends");
-    let said = said.join("\n");
-    assert!(output.status.success(), "{said}\n{}", String::from_utf8_lossy(&output.stderr));
-    for part in [
-        "3 voters",
-        "config set `demo` v1 published",
-        "server `hello` on m",
-        "The demo now kills m",
-        "not renewed in time",
-        "out of service for",
-        "/console/\n",
-        "/console/#/failover",
-        "`demo` v2 published",
-        "the page shows: \"config set demo: version two\"",
-        "is back and has `demo` v2 (version two)",
-    ] {
-        assert!(said.contains(part), "it never said {part:?}:\n{said}");
-    }
-    assert!(!std::path::Path::new(&dir).exists(), "{dir} is still there");
-    assert_eq!(processes_of(&dir), 0, "processes of the demo live on");
-}
-
-#[tokio::test]
-async fn dev_starts_with_any_accepted_number_of_nodes() {
+fn dev_starts_with_any_accepted_number_of_nodes() {
     let site = leaseward_tests::site::Site::new();
     for (flags, expected) in [
         ("1", "skips the failover"),
@@ -70,8 +22,8 @@ async fn dev_starts_with_any_accepted_number_of_nodes() {
     site.fails("leaseward dev --nodes 0", "LW0104");
 }
 
-#[tokio::test]
-async fn dev_ignores_what_a_process_with_the_same_id_left_behind() {
+#[test]
+fn dev_ignores_what_a_process_with_the_same_id_left_behind() {
     let site = leaseward_tests::site::Site::new();
     site.works("TMPDIR=$PWD sh -c 'touch leaseward-dev-$$; exec leaseward dev --exit-after-demo --no-demo --nodes 1'");
 }

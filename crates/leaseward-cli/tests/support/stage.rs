@@ -221,8 +221,21 @@ impl Stage {
         if found.is_some() && early.is_none() { Ok(()) } else { Err(said.try_iter().collect()) }
     }
 
-    /// Kills a machine's agent, and waits until the cluster knows.
-    pub(crate) fn lose_machine(&self, name: &str) {
+    /// Runs a line that must succeed, and returns its standard output.
+    #[track_caller]
+    pub(crate) fn works(&self, line: &str) -> String {
+        let output = self.run(line);
+        assert!(output.status.success(), "{line}: {}: {}", output.status, String::from_utf8_lossy(&output.stderr));
+        String::from_utf8_lossy(&output.stdout).trim().to_owned()
+    }
+
+    /// Returns the data directory of a voter or machine.
+    pub(crate) fn data(&self, name: &str) -> PathBuf {
+        Path::new(&self.state).join(name)
+    }
+
+    /// Kills the process of a voter, or the agent of a machine.
+    pub(crate) fn kill(&self, name: &str) {
         let settings = format!("{}/{name}.toml", self.state);
         for entry in fs::read_dir("/proc").expect("readable").filter_map(Result::ok) {
             let line = fs::read(entry.path().join("cmdline")).unwrap_or_default();
@@ -233,7 +246,13 @@ impl Stage {
                 kill_process(pid, Signal::KILL).ok();
             }
         }
-        let line = format!("until [ \"$(leaseward machine get {name} -o field=.connected)\" = false ]; do :; done");
+    }
+
+    /// Kills a machine's agent, and waits until the cluster knows.
+    pub(crate) fn lose_machine(&self, name: &str) {
+        self.kill(name);
+        let line =
+            format!("until [ \"$(leaseward machine get {name} -o field=.connected)\" = false ]; do sleep 0.1; done");
         assert!(self.run(&line).status.success(), "{name} lives on");
     }
 }
