@@ -15,17 +15,21 @@ mod links;
 mod packaged;
 mod previous;
 mod sim;
+mod suites;
 mod surface;
+mod test;
 mod tidy;
 mod upgrade;
 
-use std::io::{BufRead, BufReader};
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Command, ExitCode};
 use std::time::Instant;
 
 const USAGE: &str = "cargo xtask TASK
-  check        the gate that CI runs; changes nothing
+  check        the gate that CI runs; changes nothing. --rest leaves out the README's tests
+  test         run every test, or those that nextest's arguments select (tests/README.md)
+  lint         run clippy and rustdoc
   fix          apply clippy's and rustfmt's fixes
   tidy         check the source tree and the docs, without a build
   book         build the manual in target/book/site and check its links; needs mdbook
@@ -43,15 +47,18 @@ const PEERS: &str = "--features=leaseward-benches/peers";
 
 fn main() -> ExitCode {
     let wanted = std::env::args().nth(1).unwrap_or_default();
+    let arguments: Vec<_> = std::env::args().skip(2).collect();
     let done = match wanted.as_str() {
-        "check" => check(),
+        "check" if arguments.iter().all(|word| word == "--rest") => check(&arguments),
+        "test" => test::run(&arguments),
+        "lint" => lint(),
         "fix" => fix(),
-        "deb" => report("deb", deb::run(&std::env::args().skip(2).collect::<Vec<_>>()).err().as_slice()),
-        "bench" => bench::run(&std::env::args().skip(2).collect::<Vec<_>>()),
-        "chaos" => chaos::chaos(&std::env::args().skip(2).collect::<Vec<_>>()),
+        "deb" => report("deb", deb::run(&arguments).err().as_slice()),
+        "bench" => bench::run(&arguments),
+        "chaos" => chaos::chaos(&arguments),
         "upgrade" => upgrade::run(),
-        "fuzz" => report("fuzz", &fuzz::run(std::env::args().skip(2))),
-        "sim" => sim::run(&std::env::args().skip(2).collect::<Vec<_>>()),
+        "fuzz" => report("fuzz", &fuzz::run(arguments.into_iter())),
+        "sim" => sim::run(&arguments),
         "client-only" => step("client-only", client_only::check),
         "surface" => report("surface", &surface::update(&root())),
         "tidy" => step("tidy", is_tidy),
@@ -71,26 +78,56 @@ fn root() -> PathBuf {
 }
 
 fn target() -> PathBuf {
-    std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), Into::into)
+    // Cargo runs in the root, so a relative path starts there.
+    root().join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
 
 /// Runs all checks, the cheapest first.
-fn check() -> bool {
-    step("format", || cargo(&["fmt", "--all", "--check"], &[]))
+fn check(arguments: &[String]) -> bool {
+    let mut build = None;
+    let is_built = step("format", || cargo(&["fmt", "--all", "--check"], &[]))
         && step("tidy", is_tidy)
         && step("book", build_book)
         && step("dependencies", || report("dependencies", &dependencies::problems(&root())))
         && step("features", || report("features", &sim::shipped()))
-        && step("clippy", || {
-            cargo(&["clippy", "--workspace", "--all-targets", PEERS, "--locked", "--", "-D", "warnings"], &[])
-        })
-        && step("client-only", client_only::check)
         && step("advisories", advisories)
-        // The README's second command.
-        && step("tests", tests)
-        && step("docs", || {
-            cargo(&["doc", "--workspace", "--no-deps", "--locked"], &[("RUSTDOCFLAGS", "-D warnings")])
-        })
+        && step("build", || {
+            build = test::Build::new(arguments);
+            build.is_some()
+        });
+    let Some(build) = build.filter(|_| is_built) else { return false };
+    step("doctests", || build.run_doctests()) && lint_during(|| step("tests", || build.run()))
+}
+
+/// Runs [`lint`] at the lowest priority beside `work`, which leaves the processors partly idle. Returns whether both passed.
+fn lint_during(work: impl FnOnce() -> bool) -> bool {
+    let path = target().join("lint.log");
+    let start = || {
+        let log = File::create(&path)?;
+        let mut lint = Command::new("nice");
+        lint.args(["-n", "19"]).arg(std::env::current_exe()?).arg("lint").stdout(log.try_clone()?).stderr(log).spawn()
+    };
+    let Ok(mut lint) = start().inspect_err(|error| eprintln!("cannot start the lint: {error}")) else { return false };
+    let worked = work();
+
+    let is_clean = lint.wait().is_ok_and(|status| status.success());
+    // CI may keep only the end of the output, which must show what failed.
+    let log = fs::read_to_string(&path).unwrap_or_default();
+    log.lines().filter(|line| !is_clean || line.starts_with("== ")).for_each(|line| println!("{line}"));
+    worked && is_clean
+}
+
+fn lint() -> bool {
+    step("clippy", || clippy(&["--locked", "--", "-D", "warnings"]))
+        && step("client-only", client_only::check)
+        && step("docs", || cargo(&["doc", "--workspace", "--no-deps", "--locked"], &[("RUSTDOCFLAGS", "-D warnings")]))
+}
+
+fn clippy(options: &[&str]) -> bool {
+    // `--all-targets` leaves out the tests that have `test = false`, and overrides their names.
+    ["--all-targets", "--test=*"]
+        .into_iter()
+        .all(|targets| cargo(&[&["clippy", "--workspace", targets, PEERS], options].concat(), &[]))
 }
 
 /// Checks the dependencies for known vulnerabilities. `dependencies.rs` always checks licences, bans and sources.
@@ -115,7 +152,7 @@ fn build_binaries(profile: &str) -> bool {
 }
 
 fn is_tidy() -> bool {
-    let checks = [tidy::problems, claims::problems, links::problems, surface::problems];
+    let checks = [tidy::problems, claims::problems, links::problems, surface::problems, suites::problems];
     report("tidy", &checks.map(|problems| problems(&root())).concat())
 }
 
@@ -124,8 +161,7 @@ fn build_book() -> bool {
 }
 
 fn fix() -> bool {
-    cargo(&["clippy", "--workspace", "--all-targets", PEERS, "--fix", "--allow-dirty", "--allow-staged"], &[])
-        && cargo(&["fmt", "--all"], &[])
+    clippy(&["--fix", "--allow-dirty", "--allow-staged"]) && cargo(&["fmt", "--all"], &[])
 }
 
 fn step(name: &str, run: impl FnOnce() -> bool) -> bool {
@@ -148,34 +184,16 @@ fn cargo(arguments: &[&str], environment: &[(&str, &str)]) -> bool {
     cargo_command(arguments, environment).status().is_ok_and(|status| status.success())
 }
 
-/// Runs the tests, and repeats their panic messages last. Failed tests print long logs, and CI may keep only the end.
-fn tests() -> bool {
-    let mut command = cargo_command(&["test", "--workspace", "--locked"], &[]);
-    let Ok(mut child) = command.stdout(Stdio::piped()).spawn() else { return false };
-    let (mut panics, mut wanted) = (String::new(), 0);
-    for line in BufReader::new(child.stdout.take().expect("stdout is piped")).split(b'\n').map_while(Result::ok) {
-        let line = String::from_utf8_lossy(&line);
-        println!("{line}");
-        if line.contains(" panicked at ") {
-            wanted = 4;
-        }
-        if wanted > 0 {
-            wanted -= 1;
-            panics.extend(line.chars().take(300).chain(['\n']));
-        }
-    }
-    let passed = child.wait().is_ok_and(|status| status.success());
-    if !passed {
-        print!("{panics}");
-    }
-    passed
-}
-
 fn cargo_command(arguments: &[&str], environment: &[(&str, &str)]) -> Command {
     let mut command = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".into()));
     command.args(arguments).current_dir(root()).envs(environment.iter().copied());
     // Tests that rewrite their expected output could not fail.
     command.env_remove("UPDATE_GOLDENFILES").env_remove("UPDATE_EXPECT");
+    forget_own_package(&mut command);
+    command
+}
+
+fn forget_own_package(command: &mut Command) {
     // `cargo run` sets these for xtask. ring's build script watches them, so a plain `cargo build` and a task would each
     // rebuild what the other has built.
     for (name, _) in std::env::vars_os() {
@@ -183,5 +201,4 @@ fn cargo_command(arguments: &[&str], environment: &[(&str, &str)]) -> Command {
             command.env_remove(name);
         }
     }
-    command
 }

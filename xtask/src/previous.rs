@@ -1,10 +1,13 @@
 //! Builds the binary of an earlier commit, for upgrade tests.
 //!
-//! The build uses its own tree below `target/previous`, and its result is cached.
+//! The build uses its own tree below `target/previous`, and its result is cached. It shares the dependencies that the
+//! current tree has built.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+
+use crate::forget_own_package;
 
 /// Makes a debug build of a commit unless it is cached. Returns the binary's path, or an error message.
 pub(crate) fn binary(root: &Path, target: &Path, commit: &str) -> Result<PathBuf, String> {
@@ -20,6 +23,10 @@ pub(crate) fn binary(root: &Path, target: &Path, commit: &str) -> Result<PathBuf
     let mut cargo = Command::new("cargo");
     // It has a toolchain file of its own.
     cargo.env_remove("RUSTUP_TOOLCHAIN").env("CARGO_TARGET_DIR", &out).current_dir(&tree);
+    // Cargo keeps the crates of a workspace apart by the name of their wrapper. Without one, the old crates would replace
+    // the current ones in the shared directory.
+    cargo.env("CARGO_BUILD_BUILD_DIR", target).env("RUSTC_WORKSPACE_WRAPPER", "/usr/bin/env");
+    forget_own_package(&mut cargo);
     cargo.args(["build", "--locked", "-p", "leaseward-cli", "--bin", "leaseward"]);
     if !cargo.status().is_ok_and(|status| status.success()) {
         return Err(format!("{hash} could not be built"));

@@ -1,15 +1,19 @@
 //! `cargo xtask upgrade`: builds each baseline release, and upgrades running clusters from it.
 
-use crate::{cargo, previous, root, target};
+use crate::{previous, root, target, test};
 
+/// The commits, oldest first.
 const BASELINES: &str = include_str!("../../tests/compat/BASELINES");
 
 pub(crate) fn run() -> bool {
-    BASELINES.lines().all(|commit| {
-        let built = previous::binary(&root(), &target(), commit);
-        let Ok(binary) = built.inspect_err(|why| eprintln!("{why}")) else { return false };
-        let filter = format!("compat::upgrade::from_{}", &commit[..7]);
-        let test = ["test", "--workspace", "--locked", "--test=it", &filter, "--", "--nocapture"];
-        cargo(&test, &[("LEASEWARD_BASELINE_BIN", &binary.to_string_lossy())])
-    })
+    BASELINES.lines().all(build) && test::run(&["compat::upgrade::".to_owned()])
+}
+
+/// Builds the newest baseline, from which every full run of the tests upgrades.
+pub(crate) fn build_newest() -> bool {
+    BASELINES.lines().next_back().is_some_and(build)
+}
+
+fn build(commit: &str) -> bool {
+    previous::binary(&root(), &target(), commit).inspect_err(|why| eprintln!("{why}")).is_ok()
 }

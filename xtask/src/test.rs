@@ -1,0 +1,174 @@
+//! `cargo xtask test`: runs the tests with nextest, and reports their skips and times (tests/README.md).
+//!
+//! `.config/nextest.toml` decides which tests overlap. `tests/timed` and `left_out!` append to the report.
+
+use std::collections::BTreeSet;
+use std::fmt::Write;
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+
+use crate::suites::{self, Suite, Target};
+use crate::{cargo, cargo_command, report, root, target, upgrade};
+
+/// The number of slowest tests to print.
+const SLOWEST: usize = 20;
+
+/// Test binaries that are built and ready to run.
+pub(crate) struct Build {
+    /// Whether to leave out the README's suite.
+    is_rest: bool,
+    /// Arguments for `cargo nextest run`. Without any, every test runs.
+    arguments: Vec<String>,
+    /// The targets to run.
+    targets: Vec<Target>,
+    dir: PathBuf,
+}
+
+/// Builds and runs the tests. Returns whether they passed.
+pub(crate) fn run(arguments: &[String]) -> bool {
+    Build::new(arguments).is_some_and(|build| {
+        let passed = build.run();
+        (!build.is_whole() || build.run_doctests()) && passed
+    })
+}
+
+impl Build {
+    /// Builds the tests, and the programs that they start. `--rest` in `arguments` leaves out the README's suite.
+    pub(crate) fn new(arguments: &[String]) -> Option<Self> {
+        let (rest, arguments): (Vec<_>, _) = arguments.iter().cloned().partition(|word| word == "--rest");
+        let is_rest = !rest.is_empty();
+        let mut targets = suites::targets().inspect_err(|why| eprintln!("{why}")).ok()?;
+        targets.retain(|target| !is_rest || target.suite == Some(Suite::Rest));
+        let build = Self { is_rest, arguments, targets, dir: target().join("tests") };
+
+        if !cargo_command(&["nextest", "--version"], &[]).output().is_ok_and(|output| output.status.success()) {
+            eprintln!("cannot run cargo-nextest; install it with `cargo install --locked cargo-nextest`");
+            return None;
+        }
+        let created = fs::create_dir_all(&build.dir).and_then(|()| File::create(build.binaries()));
+        let list = created.inspect_err(|error| eprintln!("cannot write to {}: {error}", build.dir.display())).ok()?;
+
+        // The saved list lets nextest run without cargo's lock, so that the gate can lint at the same time.
+        let mut nextest = cargo_command(&["nextest", "list", "--locked"], &[]);
+        nextest.args(build.targets.iter().map(|target| &target.flag).collect::<BTreeSet<_>>());
+        nextest.args(build.packages()).args(["--list-type=binaries-only", "--message-format=json"]).stdout(list);
+        let is_built = nextest.status().is_ok_and(|status| status.success())
+            && build.cargo(&["build", "--locked", "--examples"])
+            // That release takes minutes to build, so a selection of tests uses it only if it is there.
+            && (!build.is_whole() || upgrade::build_newest());
+        is_built.then_some(build)
+    }
+
+    fn is_whole(&self) -> bool {
+        self.arguments.is_empty()
+    }
+
+    fn binaries(&self) -> PathBuf {
+        self.dir.join("binaries.json")
+    }
+
+    fn packages(&self) -> Vec<String> {
+        if self.is_rest { suites::rest_packages() } else { vec!["--workspace".to_owned()] }
+    }
+
+    fn cargo(&self, arguments: &[&str]) -> bool {
+        let packages = self.packages();
+        cargo(&arguments.iter().copied().chain(packages.iter().map(String::as_str)).collect::<Vec<_>>(), &[])
+    }
+
+    /// Runs the doctests, which nextest does not.
+    pub(crate) fn run_doctests(&self) -> bool {
+        self.cargo(&["test", "--locked", "--doc", "--quiet"])
+    }
+
+    /// Runs the tests, and prints the report. Returns whether they passed.
+    pub(crate) fn run(&self) -> bool {
+        self.try_run().unwrap_or_else(|why| report("test", &[why]))
+    }
+
+    fn try_run(&self) -> Result<bool, String> {
+        // A test that runs as another user appends its skips too.
+        let path = self.dir.join("report.txt");
+        let failed = |error| format!("cannot write {}: {error}", path.display());
+        File::create(&path).and_then(|file| file.set_permissions(Permissions::from_mode(0o666))).map_err(failed)?;
+
+        let mut nextest = cargo_command(&["nextest", "run"], &[]);
+        nextest.arg("--binaries-metadata").arg(self.binaries()).env("LEASEWARD_TEST_REPORT", &path);
+        nextest.arg(format!("--config=target.'cfg(unix)'.runner = [{:?}]", root().join("tests/timed")));
+        if self.is_whole() {
+            // `--lib` also builds the libraries that have no tests, or that the README's command has tested.
+            nextest.args(self.targets.iter().map(|target| format!("--filterset=binary_id(={})", target.id)));
+        }
+        let passed = nextest.args(&self.arguments).status().is_ok_and(|status| status.success());
+
+        let text = fs::read_to_string(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+        print!("{}", summary(&text));
+        let idle = self.targets.iter().filter(|target| self.is_whole() && !has_run(&text, &target.id));
+        let idle: Vec<_> = idle.map(|target| format!("no test of {} has run", target.id)).collect();
+        Ok(report("test", &idle) && passed)
+    }
+}
+
+/// One line of `tests/timed`. Times are in seconds.
+struct Ran<'a> {
+    wall: f64,
+    /// Includes the child processes that the test waited for.
+    cpu: f64,
+    binary: &'a str,
+    test: &'a str,
+}
+
+fn ran(report: &str) -> impl Iterator<Item = Ran<'_>> {
+    report.lines().filter_map(|line| {
+        let ["ran:", wall, user, system, binary, test] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
+        Some(Ran {
+            wall: wall.parse().ok()?,
+            cpu: user.parse::<f64>().ok()? + system.parse::<f64>().ok()?,
+            binary,
+            test,
+        })
+    })
+}
+
+fn has_run(report: &str, binary: &str) -> bool {
+    ran(report).any(|test| test.binary == binary)
+}
+
+/// Returns the slowest tests, the totals and the skips.
+fn summary(report: &str) -> String {
+    let mut tests: Vec<_> = ran(report).collect();
+    tests.sort_by(|a, b| b.wall.total_cmp(&a.wall));
+    let mut text = format!("{:>8} {:>8}  slowest tests\n", "wall s", "CPU s");
+    for Ran { wall, cpu, binary, test } in tests.iter().take(SLOWEST) {
+        writeln!(text, "{wall:8.1} {cpu:8.1}  {binary} {test}").ok();
+    }
+    let (wall, cpu) = tests.iter().fold((0.0, 0.0), |(wall, cpu), test| (wall + test.wall, cpu + test.cpu));
+    writeln!(text, "{wall:8.1} {cpu:8.1}  sum of all {}", tests.len()).ok();
+
+    for skip in report.lines().filter(|line| line.starts_with("left out: ")) {
+        writeln!(text, "{skip}").ok();
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const REPORT: &str = "ran: 1.5 0.2 0.1 a::it quick\nleft out: slow: needs root\nran: 30.0 4.0 1.0 b slow\n";
+
+    #[test]
+    fn summary_has_the_slowest_test_first_and_the_skips_last() {
+        let summary = summary(REPORT);
+        let lines: Vec<_> = summary.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+        let expected =
+            ["30.0 5.0 b slow", "1.5 0.3 a::it quick", "31.5 5.3 sum of all 2", "left out: slow: needs root"];
+        assert_eq!(lines[1..], expected);
+    }
+
+    #[test]
+    fn library_has_not_run_because_its_integration_test_has() {
+        assert_eq!(["a", "a::it", "b"].map(|binary| has_run(REPORT, binary)), [false, true, true]);
+    }
+}
