@@ -4,12 +4,16 @@ on:
   push:
     branches: [main]
   pull_request:
+  # These two also run `.ci/slow`.
+  schedule:
+    - cron: "17 1 * * 6"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
 jobs:
@@ -29,10 +33,56 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          # The upgrade tests build earlier commits.
+          fetch-depth: 0
       - uses: actions/setup-node@v5
         with:
           node-version: 22
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-nextest
       # The checkout belongs to the runner's user.
       - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup toolchain install
       - run: .ci/run
+
+  slow:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    strategy:
+      fail-fast: false
+      # The whole suite would exceed the six hours that a job may take.
+      matrix:
+        steps:
+          - sim repeats crash power-cut
+          - chaos overlap postgres keys keys-postgres peer
+          - tolerated tolerated-postgres exceeded load soak
+          - upgrade upgrade-chaos install etcd-clients fuzz
+          - systemd ansible nfs kernel
+    container:
+      image: rust:1-bookworm
+      options: --privileged --init
+      volumes:
+        - /dev:/dev
+        - /tmp
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+          fetch-depth: 0
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 22
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-nextest
+      - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - run: rustup toolchain install
+      - run: .ci/run --install
+      - run: .ci/slow ${{ matrix.steps }}
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: slow-${{ strategy.job-index }}
+          path: target/slow

@@ -11,7 +11,7 @@ case "$0 $*" in
     *--for\ 10m*) echo 'left out: upgrade needs --previous BINARY' ;;
     *--exceed*) echo '"failure":"the server on h1 stopped"'; exit 1 ;;
     *'xtask sim'*) echo "$*" ;;
-    *--no-fail-fast | *'xtask upgrade') echo "left out: it needs the baseline's binary" ;;
+    *'--profile slow' | *'xtask upgrade') echo "left out: it needs the binary of 6acb461" ;;
     tests/vm/nfs*) echo 'left out: the guest needs root' ;;
     *crash::*) echo 'test crash::no_acknowledged_write_is_lost ... left out: needs root' ;;
 esac
@@ -58,7 +58,7 @@ fn only_a_step_that_ran_in_full_passes() {
     let expected = [
         "FAILED overlap",
         "INCOMPLETE upgrade",
-        "left out: it needs the baseline's binary",
+        "left out: it needs the binary of 6acb461",
         "INCOMPLETE nfs",
         "left out: the guest needs root",
         "INCOMPLETE crash",
@@ -72,4 +72,16 @@ fn only_a_step_that_ran_in_full_passes() {
     assert_eq!(slow(&dir, &["nfs", "overlap"]).0, 1);
     assert_eq!(slow(&dir, &["chaos", "caos"]), (2, Vec::new()));
     fs::remove_dir_all(&dir).ok();
+}
+
+#[test]
+fn scheduled_workflow_runs_every_step_once() {
+    let (_, script) = include_str!("../../.ci/slow").split_once("\nsteps=(").expect("the list of steps");
+    let mut steps: Vec<_> = script.split(')').next().unwrap().split_whitespace().collect();
+    let (_, matrix) = include_str!("../../.github/workflows/ci.yml").split_once("matrix:\n").expect("the matrix");
+    let jobs = matrix.lines().skip(1).map_while(|line| line.trim().strip_prefix("- "));
+    let mut scheduled: Vec<_> = jobs.flat_map(str::split_whitespace).collect();
+    steps.sort_unstable();
+    scheduled.sort_unstable();
+    assert_eq!(scheduled, steps);
 }
