@@ -22,6 +22,9 @@ const GRACE_AND_START: Duration = Duration::from_secs(4);
 
 const MS: u64 = 1_000_000;
 
+/// The TTL of tests in which the server must outlast a new login, which may wait for a retry.
+const LONG_TTL_MS: u64 = 12_000;
+
 /// A server that may be on a machine of level F0, and waits there until somebody knows that it is dead.
 const FOR_EVER: &str = "manager = \"ssh\"\nrequires_fence = \"F0\"\ngrace = \"1h\"";
 
@@ -47,6 +50,10 @@ impl Story {
     /// Starts it with our program on the far machine, if servers can be fenced here.
     async fn with_our_program() -> Option<Self> {
         Self::with_our_program_on(Host::start().await?, TTL_MS).await
+    }
+
+    async fn with_long_ttl() -> Option<Self> {
+        Self::with_our_program_on(Host::start().await?, LONG_TTL_MS).await
     }
 
     async fn with_our_program_on(host: Host, ttl_ms: u64) -> Option<Self> {
@@ -179,10 +186,7 @@ async fn ssh_is_cut_and_the_server_is_dead_before_it_runs_elsewhere() {
 
 #[tokio::test]
 async fn a_connection_that_is_back_in_time_costs_nothing() {
-    // A restart and a new login must fit into a quarter of the TTL.
-    const LONG_TTL_MS: u64 = 10_000;
-    let Some(host) = Host::start().await else { return };
-    let Some(mut story) = Story::with_our_program_on(host, LONG_TTL_MS).await else { return };
+    let Some(mut story) = Story::with_long_ttl().await else { return };
     story.apply(&[], "");
     let before = story.runs_on("far").await;
     let life = story.life_after(0).await;

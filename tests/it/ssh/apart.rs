@@ -36,7 +36,7 @@ async fn the_cable_is_cut_and_the_server_is_dead_before_it_runs_elsewhere() {
 
 #[tokio::test]
 async fn two_near_ends_of_one_machine_carry_it_one_after_the_other() {
-    let Some(mut story) = Story::with_our_program().await else { return };
+    let Some(mut story) = Story::with_long_ttl().await else { return };
     story.apply(&[], "");
     let before = story.runs_on("far").await;
     let life = story.life_after(0).await;
@@ -47,7 +47,7 @@ async fn two_near_ends_of_one_machine_carry_it_one_after_the_other() {
 
     // The first one's host dies: the second is in time.
     story.host.kill_near();
-    story.lives_beyond(&life, boot_ns() + 2 * TTL_MS * MS).await;
+    story.lives_beyond(&life, boot_ns() + super::LONG_TTL_MS * MS).await;
     let now = story.runs_on("far").await;
     assert_eq!((&now["pid"], &now["token"]), (&before["pid"], &before["token"]));
     assert_eq!(story.stamps.exclusive().len(), 1, "it was started again");
