@@ -104,8 +104,10 @@ fn lint_during(work: impl FnOnce() -> bool) -> bool {
     let path = target().join("lint.log");
     let start = || {
         let log = File::create(&path)?;
+        // The tests' build has replaced this program's file.
+        let own = format!("/proc/{}/exe", std::process::id());
         let mut lint = Command::new("nice");
-        lint.args(["-n", "19"]).arg(std::env::current_exe()?).arg("lint").stdout(log.try_clone()?).stderr(log).spawn()
+        lint.args(["-n", "19", &own, "lint"]).stdout(log.try_clone()?).stderr(log).spawn()
     };
     let Ok(mut lint) = start().inspect_err(|error| eprintln!("cannot start the lint: {error}")) else { return false };
     let worked = work();
