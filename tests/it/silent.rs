@@ -16,6 +16,7 @@ use tokio::time::Instant;
 const MACHINES: usize = 3;
 
 /// Publication included. A delta from the silent voter would cost a member 5 s, and each question for content 20 s.
+/// A member needs half its TTL to leave a silent voter, so these tests use a short one.
 const WITHIN: Duration = Duration::from_millis(4_500);
 
 /// Makes a directory of incompressible files: what is no log entry, and no delta either.
@@ -84,7 +85,7 @@ async fn reaches_everybody(lab: &Lab, silence: impl AsyncFnOnce(&Lab, usize)) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_voter_keeps_no_version_from_any_member() {
-    let lab = Lab::start(Plan { machines: MACHINES, ..Plan::default() }).await;
+    let lab = Lab::start(Plan { machines: MACHINES, ..Plan::default() }.short_ttl()).await;
     let stop = async |lab: &Lab, voter: usize| {
         lab.signal_voter(voter, Signal::STOP);
         let leads = async |lab: &Lab| {
@@ -99,7 +100,7 @@ async fn a_stopped_voter_keeps_no_version_from_any_member() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_voter_whose_packets_are_lost_keeps_no_version_from_a_member_that_hears_no_other_way() {
     // m1 reaches voters through relays alone.
-    let lab = Lab::start(Plan { machines: MACHINES, relayed: true, ..Plan::default() }).await;
+    let lab = Lab::start(Plan { machines: MACHINES, relayed: true, ..Plan::default() }.short_ttl()).await;
     let cut = async |lab: &Lab, voter: usize| lab.relays()[voter].set(Who::Client, Link::Silent);
     reaches_everybody(&lab, cut).await;
 }
