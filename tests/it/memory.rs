@@ -63,8 +63,8 @@ struct Tally {
     renewals: [AtomicU64; PROGRAMS],
     /// Watchers who know from where on they are told.
     listening: AtomicU64,
-    /// Events that watchers were told of.
-    seen: AtomicU64,
+    /// Watchers that have received all of their events, or a notice that they missed some.
+    told: AtomicU64,
 }
 
 impl Default for Tally {
@@ -75,7 +75,7 @@ impl Default for Tally {
             over: AtomicU64::default(),
             renewals: [const { AtomicU64::new(0) }; PROGRAMS],
             listening: AtomicU64::default(),
-            seen: AtomicU64::default(),
+            told: AtomicU64::default(),
         }
     }
 }
@@ -118,8 +118,9 @@ async fn a_voter_with_much_to_do_and_clients_who_never_listen_has_a_bound() {
     println!("{LEASES} leases granted after {:?}", began.elapsed());
     memory.holds();
 
-    // Who listened was told of everything, who did not is told of what is gone.
-    let told = async || tally.seen.load(Ordering::Relaxed) == (WATCHERS * LEASES_EACH) as u64;
+    // No client misses an event without notice. The ledger holds only seconds of this load, so a watcher that reads can
+    // fall behind too.
+    let told = async || tally.told.load(Ordering::Relaxed) == WATCHERS as u64;
     eventually("watchers are told", told).await;
     for (number, deaf) in late.into_iter().enumerate() {
         timeout(PATIENCE, deaf.hears_what_it_missed())
@@ -277,18 +278,20 @@ async fn watch(http: reqwest::Client, url: String, tally: Arc<Tally>) {
         }
     };
     // A line at a time: a piece may end anywhere.
-    let mut line = Vec::new();
+    let (mut line, mut changes, mut is_told) = (Vec::new(), 0, false);
     while let Some(Ok(piece)) = stream.next().await {
         for byte in piece {
             if byte != b'\n' {
                 line.push(byte);
                 continue;
             }
-            match line.as_slice() {
-                b"event: snapshot" => tally.listening.fetch_add(1, Ordering::Relaxed),
-                b"event: change" => tally.seen.fetch_add(1, Ordering::Relaxed),
-                _ => 0,
-            };
+            tally.listening.fetch_add(u64::from(line == b"event: snapshot"), Ordering::Relaxed);
+            changes += usize::from(line == b"event: change");
+            assert!(changes <= LEASES_EACH, "an event was repeated");
+            if !is_told && (changes == LEASES_EACH || line == b"event: compacted") {
+                is_told = true;
+                tally.told.fetch_add(1, Ordering::Relaxed);
+            }
             line.clear();
         }
     }
