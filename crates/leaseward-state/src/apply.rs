@@ -151,6 +151,8 @@ fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<E
             NamedCommand::Kv(command) => apply_kv(state, command),
             NamedCommand::KeyToken(command) => create_key_token(state, command, events),
             NamedCommand::Notify(command) => apply_notify(state, command, events),
+            NamedCommand::Machine(command) => crate::machine::apply::apply_machine(state, command),
+            NamedCommand::KeyHistory(command) => crate::policy::apply::set_key_history(state, &command.0, events),
             NamedCommand::Drain(command) => apply_drain(state, command, events),
         },
         Command::Extended { put, extension } => put_extended(state, put, extension.get()?, events),

@@ -240,6 +240,10 @@ codes! {
     ShutDown = "LW0630",
     /// The node stopped after a fatal error.
     NodeFailed = "LW0631",
+    /// The node is opening its data directory.
+    NodeOpening = "LW0632",
+    /// The node's disk is slow or stalled.
+    DiskSlow = "LW0633",
     /// The leasing database is unreachable, or did not complete a statement.
     DatabaseUnavailable = "LW0640",
     /// The settings or privileges for the leasing database are wrong.

@@ -6,7 +6,7 @@
 //! - The level only rises, through an entry that the leader proposes after checking every node.
 
 /// The level that this build can read. A new cluster begins with it.
-pub const FEATURE_LEVEL: u32 = 27;
+pub const FEATURE_LEVEL: u32 = 28;
 
 /// From this level on, only a successor of the last agent ([`crate::session::Incarnation::follows`]) supersedes its
 /// session and has its sweep trusted. Earlier releases chose instance numbers at random.
@@ -172,3 +172,8 @@ pub const TEMPLATE_INPUTS: u32 = 26;
 /// From this level on, the state has receivers and their notifications.
 #[doc(hidden)]
 pub const NOTIFICATIONS: u32 = 27;
+
+/// From this level on, the state tells a rebooted machine from its copy, a machine's session can change its TTL, the
+/// limits of the key history are a policy, and nodes report slow and stalled disks.
+#[doc(hidden)]
+pub const ENDURANCE: u32 = 28;

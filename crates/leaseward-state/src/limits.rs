@@ -234,3 +234,6 @@ pub(crate) const BACKLOG_MAX: u64 = 1_000;
 
 /// A text in a notification, which must fit in a chat message.
 pub(crate) const NOTIFICATION_CHARS_MAX: usize = 512;
+
+/// Claims of other agents that are kept for one machine's name. An image may have been copied many times.
+pub(crate) const CLAIMS_KEPT_MAX: usize = 16;

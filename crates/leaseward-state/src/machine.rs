@@ -3,8 +3,10 @@
 //! Invariant: a machine has at most one open session, and nothing is assigned to a machine without one.
 
 pub(crate) mod apply;
+pub(crate) mod command;
 pub(crate) mod disk;
 pub(crate) mod drain;
+pub(crate) mod host;
 pub(crate) mod poll;
 mod query;
 
@@ -103,6 +105,9 @@ pub(crate) struct Machines {
     /// The latest report of each machine's session, with its sequence number.
     networks: Table<MachineName, (u64, Arc<NetworkReport>)>,
     disks: Table<MachineName, Arc<disk::DiskStatus>>,
+    hosts: Table<MachineName, Arc<host::HostRecord>>,
+    /// The latest request of each machine's session for a TTL.
+    ttl_changes: Table<MachineName, Arc<host::TtlChange>>,
     drains: Table<MachineName, Arc<DrainProgress>>,
     /// By the entry that ended the drain. Kept at least as long as that entry's events.
     drain_outcomes: Table<(MachineName, Revision), Arc<DrainOutcome>>,

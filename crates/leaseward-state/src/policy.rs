@@ -3,6 +3,9 @@
 //! Invariant: a policy only restrains the leader and bounds what is stored. It never weakens a lease or a fence.
 
 pub(crate) mod apply;
+pub(crate) mod history;
+
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -89,4 +92,5 @@ pub(crate) struct ClusterPolicy {
     current: Single<Policy>,
     /// The feature level at which the cluster was created. Not recorded below level 16.
     initial_level: Table<(), u32>,
+    key_history: Table<(), Arc<history::KeyHistory>>,
 }

@@ -86,6 +86,14 @@ pub enum SafetyRule {
     StalledPreVote,
     /// A commit index that no entry carries is sent on its own.
     CommitNotice,
+    /// Another host gets a machine's name only once the machine's servers are fenced.
+    OtherHost,
+    /// A leader whose workers are stuck sends no heartbeats.
+    StuckSilence,
+    /// A node whose workers are stuck does not campaign.
+    StuckCampaign,
+    /// A leader whose disk is much slower than a quorum of its followers' transfers the leadership.
+    SlowLeader,
 }
 
 #[cfg(feature = "mutants")]

@@ -116,6 +116,12 @@ impl Sessions {
         }
     }
 
+    pub(crate) fn set_ttl(&mut self, id: SessionId, ttl_ms: u64) {
+        if let Some(session) = self.all.get_mut(&id) {
+            Arc::make_mut(session).ttl_ms = ttl_ms;
+        }
+    }
+
     pub(crate) fn add_lease(&mut self, lease: &LeaseName, id: SessionId, revision: Revision) {
         let session = Arc::make_mut(self.all.get_mut(&id).expect("grants go to open sessions only"));
         session.leases.insert(lease.clone());

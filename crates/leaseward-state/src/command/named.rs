@@ -53,6 +53,8 @@ named_commands! {
     Kv(crate::kv::command::KvCommand),
     KeyToken(CreateKeyToken),
     Notify(crate::notify::command::NotifyCommand),
+    Machine(crate::machine::command::MachineCommand),
+    KeyHistory(crate::policy::history::SetKeyHistory),
 }
 
 /// Returns the command that creates a token, which also has the role `keys:PREFIX` for each of `prefixes`.

@@ -17,6 +17,7 @@ use crate::command::Outcome;
 use crate::feature::KEYS;
 use crate::limits::keys::QUOTA_BYTES_MAX;
 use crate::limits::{ANEW_REVISIONS, TEXT_BYTES_MAX};
+use crate::policy::history::HistoryLimits;
 use crate::refusal::Refusal;
 use crate::rules::SafetyRule;
 use crate::state::State;
@@ -54,7 +55,10 @@ pub(crate) fn apply_kv(state: &mut State, command: &KvCommand) -> Outcome {
         KvCommand::BeginImport => return import::begin(state).map(number),
         KvCommand::Import { id, step } => import::step(state, *id, step)?,
         _ if state.kv.head.import.is_some() => return Err(KvError::Importing.into()),
-        KvCommand::Txn(txn) => return Ok(transact(&mut state.kv, txn)?.reply()),
+        KvCommand::Txn(txn) => {
+            let limits = state.history_limits();
+            return Ok(transact(&mut state.kv, limits, txn)?.reply());
+        }
         KvCommand::Grant { id, ttl } => return leases::grant(state, *id, *ttl).map(number),
         KvCommand::Revoke { id } => leases::revoke(state, *id)?,
         KvCommand::Compact { revision } => compact::compact(&mut state.kv, *revision)?,
@@ -62,7 +66,7 @@ pub(crate) fn apply_kv(state: &mut State, command: &KvCommand) -> Outcome {
     Ok(number(state.kv.revision()))
 }
 
-fn transact(store: &mut KvStore, txn: &Txn) -> Result<TxnOutcome, KvError> {
+fn transact(store: &mut KvStore, limits: HistoryLimits, txn: &Txn) -> Result<TxnOutcome, KvError> {
     txn.check()?;
     let (mut ops, mut versions, revision) = (Vec::new(), Vec::new(), store.revision() + 1);
     let succeeded = store.choose_ops(txn, &mut ops, &mut 0)?;
@@ -95,7 +99,7 @@ fn transact(store: &mut KvStore, txn: &Txn) -> Result<TxnOutcome, KvError> {
     let wrote = store.history.last().0 == revision;
     if wrote {
         store.head.edit().changes += 1;
-        compact::make_room(store, written);
+        compact::make_room(store, limits, written);
     }
     Ok(TxnOutcome { revision: store.revision(), succeeded, wrote })
 }

@@ -35,16 +35,30 @@ pub const QUOTA_BYTES: u64 = 256 << 20;
 /// The largest quota, in bytes, which is etcd's default. A node reads all keys when it starts.
 pub const QUOTA_BYTES_MAX: u64 = 2 << 30;
 
-/// Bytes of old versions and tombstones beyond which the oldest revisions are compacted.
+/// The default of `key_history_bytes`: the size of old versions and tombstones beyond which revisions are compacted.
+pub(crate) const HISTORY_BYTES_DEFAULT: u64 = 32 << 20;
+
+/// The default of `key_history_revisions`. A client that makes 100 writes a second fills it in over five minutes,
+/// which is how often Kubernetes compacts.
+pub(crate) const HISTORY_REVISIONS_DEFAULT: u64 = 32_000;
+
+/// The values of `key_history_bytes`. The least holds a few of the largest values.
+pub(crate) const HISTORY_BYTES_RANGE: RangeInclusive<u64> = 4 << 20..=QUOTA_BYTES_MAX;
+
+/// The values of `key_history_revisions`. With fewer, watchers could not follow a burst of writes.
+pub(crate) const HISTORY_REVISIONS_RANGE: RangeInclusive<u64> = 1_000..=10_000_000;
+
+/// The default of `key_history_bytes` in a cluster that was created below feature level 28.
 pub const HISTORY_BYTES_MAX: u64 = 64 << 20;
 
-/// Revisions of history beyond which the oldest are compacted.
+/// The default of `key_history_revisions` in such a cluster.
 pub const HISTORY_REVISIONS_MAX: i64 = 100_000;
 
 /// How long the records of a transaction stay in memory, in milliseconds of cluster time: longer than a proposal takes.
 pub(crate) const SETTLED_AFTER_MS: u64 = 15_000;
 
-/// Bytes of later puts that end this wait early, so that memory stays bounded at any rate of writes.
+/// Bytes of later puts that end this wait early, so that memory stays bounded at any rate of writes. It does not follow
+/// `key_history_bytes`, because a node needs the same time for a result whatever the limit.
 pub(crate) const SETTLED_AFTER_BYTES: u64 = HISTORY_BYTES_MAX / 2;
 
 /// Compacted records that any command may free. A full log entry then spends under 100 ms on it.

@@ -2,18 +2,21 @@
 
 pub(crate) mod disk;
 pub(crate) mod drain;
+mod host;
 pub(crate) mod label;
 pub(crate) mod network;
+mod ttl;
 
 use std::sync::Arc;
 
 use self::label::declare_profile;
+use super::command::MachineCommand;
 use super::{Cordon, Machine, Machines};
 use crate::command::{OpenMachine, Outcome, Reply};
 use crate::event::Event;
 use crate::feature::{INCARNATIONS_COUNTED, PROFILES_FOLLOW, REBOOTS_NEED_BOOT_IDS, SAFEGUARDS};
 use crate::limits::{LOSSES_KEPT_MAX, MACHINES_MAX, META_BYTES_MAX, SESSIONS_MAX, TEXT_BYTES_MAX};
-use crate::name::MachineName;
+use crate::name::{MachineName, ServerName};
 use crate::record::stored::stored;
 use crate::refusal::{Refusal, not_found};
 use crate::server::apply::failover_target::clear_failover_targets;
@@ -26,7 +29,7 @@ use crate::state::capability::{Capability, Hooks};
 use crate::state::{CAPABILITIES, State};
 use crate::token::SessionId;
 
-stored!(Machines: all, labels, networks, disks, drains, drain_outcomes);
+stored!(Machines: all, labels, networks, disks, hosts, ttl_changes, drains, drain_outcomes);
 
 impl Capability for Machines {
     const HOOKS: Hooks = Hooks {
@@ -45,6 +48,16 @@ impl Capability for Machines {
     };
 }
 
+pub(crate) fn apply_machine(state: &mut State, command: &MachineCommand) -> Outcome {
+    match command {
+        MachineCommand::Identify { machine, incarnation, host } => host::identify(state, machine, incarnation, host),
+        MachineCommand::ConfirmRivals { machine, upto, .. } => Ok(host::confirm_rivals(state, machine, *upto)),
+        MachineCommand::SetTtl { machine, session, sequence, ttl_ms, waited_ms } => {
+            ttl::set_ttl(state, machine, (*session, *sequence), *ttl_ms, *waited_ms)
+        }
+    }
+}
+
 pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut Vec<Event>) -> Outcome {
     let labels: usize = open.profile.labels.iter().map(|(key, value)| key.len() + value.len()).sum();
     if labels > META_BYTES_MAX {
@@ -56,11 +69,13 @@ pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut V
     if known.is_none() && state.machines.all.len() >= MACHINES_MAX {
         return Err(Refusal::TooMany { what: "machines".into(), max: MACHINES_MAX as u64 });
     }
-    // The same run registers again: the reply was lost, or the next agent resumes its session.
+    // The same run registers again: the reply was lost, or the next agent resumes its session. That agent may not know
+    // whether a change of the TTL was committed.
+    let has_changed_ttl = state.machines.ttl_changes.get(&open.machine).is_some();
     if let Some(machine) = &known
         && machine.incarnation == open.incarnation
         && let Some(session) = machine.session
-        && state.session(session).is_some_and(|session| session.ttl_ms == open.ttl_ms)
+        && state.session(session).is_some_and(|session| session.ttl_ms == open.ttl_ms || has_changed_ttl)
     {
         let profile = declare_profile(state, &open.machine, &open.profile);
         if state.feature_level() >= PROFILES_FOLLOW && machine.profile != profile {
@@ -100,6 +115,11 @@ pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut V
                 .into(),
         });
     }
+    let is_successor = known.as_ref().is_some_and(|machine| open.incarnation.follows(&machine.incarnation));
+    if let Some(known) = &known {
+        host::check_host(state, known, open)?;
+    }
+
     if let Some(old) = old {
         finish_sessions(state, &[old], SessionEnd::Superseded, events);
     }
@@ -118,6 +138,8 @@ pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut V
         orders_revision: state.revision(),
     };
     state.machines.all.insert(open.machine.clone(), Arc::new(machine));
+    host::admit(state, open, is_successor);
+
     if rebooted && (are_boot_ids_known || state.feature_level() < REBOOTS_NEED_BOOT_IDS) {
         // An OCF resource can survive a reboot. The agent has checked, and says whether it found none.
         let covers_ocf = open.swept || state.feature_level() < SAFEGUARDS;
@@ -168,6 +190,7 @@ fn machine_lost_session(state: &mut State, session: &Session, why: SessionEnd) {
     }
     state.machines.networks.remove(name);
     state.machines.disks.remove(name);
+    state.machines.ttl_changes.remove(name);
 }
 
 /// Records that an agent has missed two renewals, or is reachable again. Its leases do not change, but other machines
@@ -271,11 +294,7 @@ pub(crate) fn remove_machine(state: &mut State, name: &MachineName, events: &mut
     if machine.session.is_some() {
         return Err(in_use("its agent is connected: stop it first".into()));
     }
-    let unfenced = state.servers().find(|(_, server)| match &server.placement {
-        Placement::Expired(expired) => expired.machine == *name && expired.fence.is_none(),
-        _ => false,
-    });
-    if let Some((server, _)) = unfenced {
+    if let Some(server) = unfenced_server(state, name) {
         return Err(in_use(format!("server/{server} is not fenced and may still be running on it")));
     }
     for capability in CAPABILITIES {
@@ -283,9 +302,19 @@ pub(crate) fn remove_machine(state: &mut State, name: &MachineName, events: &mut
     }
     state.machines.all.remove(name);
     state.machines.labels.remove(name);
+    state.machines.hosts.remove(name);
     state.machines.drains.remove(name);
     events.push(Event::MachineRemoved { machine: name.clone() });
     Ok(Reply::Done)
+}
+
+/// Returns a server that lost its lease on a machine, and is not known to be dead.
+fn unfenced_server<'a>(state: &'a State, name: &MachineName) -> Option<&'a ServerName> {
+    let is_unfenced = |server: &Server| match &server.placement {
+        Placement::Expired(expired) => expired.machine == *name && expired.fence.is_none(),
+        _ => false,
+    };
+    state.servers().find(|(_, server)| is_unfenced(server)).map(|(server, _)| server)
 }
 
 /// Returns an existing machine, marked as modified by this entry.
@@ -297,6 +326,7 @@ fn edit_machine<'a>(state: &'a mut State, name: &MachineName) -> &'a mut Machine
 }
 
 fn restore_machines(state: &mut State) {
+    state.machines.ttl_changes.remove_where(|_, _| true);
     for name in state.machines.all.clone().keys() {
         let machine = edit_machine(state, name);
         (machine.suspected, machine.confirmed_dead) = (None, false);

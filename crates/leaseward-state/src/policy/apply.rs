@@ -1,5 +1,6 @@
 //! Changes the cluster policy and the feature level, and ends expired pauses and cordons.
 
+use super::history::KeyHistory;
 use super::{ClusterPolicy, Pause, Policy, VOTERS_MIN_DEFAULT};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
@@ -15,7 +16,7 @@ use crate::state::State;
 use crate::state::capability::{Capability, Hooks};
 use crate::token::{Revision, UnixMillis};
 
-stored!(ClusterPolicy: current, initial_level);
+stored!(ClusterPolicy: current, initial_level, key_history);
 
 impl Capability for ClusterPolicy {
     const HOOKS: Hooks = Hooks {
@@ -86,6 +87,16 @@ pub(crate) fn put_policy(
         all_orders_changed(state);
     }
     Ok(Reply::Version(current + 1))
+}
+
+pub(crate) fn set_key_history(state: &mut State, limits: &KeyHistory, events: &mut Vec<Event>) -> Outcome {
+    let limits = KeyHistory::new(limits.revisions, limits.bytes)?;
+    if limits != state.key_history() {
+        state.policy.key_history.set(&(), limits);
+        state.policy.current.edit().version += 1;
+        events.push(Event::PolicyChanged { version: state.policy().version });
+    }
+    Ok(Reply::Version(state.policy().version))
 }
 
 /// Ends expired pauses and cordons, as of this entry.

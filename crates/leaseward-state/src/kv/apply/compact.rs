@@ -8,10 +8,8 @@ use std::sync::Arc;
 
 use crate::kv::KvStore;
 use crate::kv::error::KvError;
-use crate::limits::keys::{
-    HISTORY_BYTES_MAX, HISTORY_REVISIONS_MAX, RECORD_OVERHEAD_BYTES, SETTLED_AFTER_BYTES, SETTLED_AFTER_MS,
-    SWEPT_PER_COMMAND,
-};
+use crate::limits::keys::{RECORD_OVERHEAD_BYTES, SETTLED_AFTER_BYTES, SETTLED_AFTER_MS, SWEPT_PER_COMMAND};
+use crate::policy::history::HistoryLimits;
 use crate::state::State;
 
 pub(super) fn compact(store: &mut KvStore, revision: i64) -> Result<(), KvError> {
@@ -25,7 +23,7 @@ pub(super) fn compact(store: &mut KvStore, revision: i64) -> Result<(), KvError>
 
 /// Runs after every command, of any capability.
 pub(super) fn follow(state: &mut State) {
-    let (now, store) = (state.elapsed(), &mut state.kv);
+    let (now, limits, store) = (state.elapsed(), state.history_limits(), &mut state.kv);
     let (revision, (settling, since)) = (store.revision(), store.head.settling);
     if revision == 1 || store.head.import.is_some() {
         return;
@@ -36,22 +34,23 @@ pub(super) fn follow(state: &mut State) {
         let head = store.head.edit();
         (head.settled, head.settling, head.written) = (settling, (revision, now), 0);
     }
-    if revision - HISTORY_REVISIONS_MAX > store.compacted() {
-        store.head.edit().compacted = Some(revision - HISTORY_REVISIONS_MAX);
+    let oldest = revision - limits.revisions.cast_signed();
+    if oldest > store.compacted() {
+        store.head.edit().compacted = Some(oldest);
     }
-    sweep(store, SWEPT_PER_COMMAND);
+    sweep(store, limits, SWEPT_PER_COMMAND);
 }
 
 /// Runs after a transaction has put this many bytes. Each put may later cause a tombstone, so it pays for two records.
-pub(super) fn make_room(store: &mut KvStore, written: u64) {
+pub(super) fn make_room(store: &mut KvStore, limits: HistoryLimits, written: u64) {
     store.head.edit().written += written;
-    sweep(store, 2 * written / RECORD_OVERHEAD_BYTES);
+    sweep(store, limits, 2 * written / RECORD_OVERHEAD_BYTES);
 }
 
 /// While the history is too large, this also moves the compaction point.
-fn sweep(store: &mut KvStore, records: u64) {
+fn sweep(store: &mut KvStore, limits: HistoryLimits, records: u64) {
     for _ in 0..records {
-        let is_too_large = store.history.index().old_bytes > HISTORY_BYTES_MAX;
+        let is_too_large = store.history.index().old_bytes > limits.bytes;
         let end = (store.head.settled + 1).min(if is_too_large { store.revision() } else { store.compacted() });
         if store.head.swept.0 >= end {
             return;
