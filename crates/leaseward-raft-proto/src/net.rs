@@ -43,7 +43,7 @@ pub mod internal {
     use super::connector::Connector;
     #[cfg(feature = "server")]
     pub use super::executor::{Executor, Executors};
-    pub use super::resolver::last_known;
+    pub use super::resolver::{ADDRESSES_FILE, keep_addresses_in, last_known};
     #[cfg(feature = "server")]
     pub use super::slots::shares::{Traffic, local_slots};
     #[cfg(feature = "server")]

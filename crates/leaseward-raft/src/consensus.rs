@@ -2,6 +2,7 @@
 
 pub(crate) mod cluster_time;
 pub mod confirm;
+pub(crate) mod disk_pace;
 pub mod election;
 pub(crate) mod freshness;
 pub mod leader_contact;
@@ -17,3 +18,4 @@ pub mod sessions;
 pub(crate) mod state_digest;
 pub mod state_machine;
 pub mod wakeups;
+pub(crate) mod workers;

@@ -29,6 +29,8 @@ pub use replica::blobs::{BlobSender, Blobs, Frames, PublishCheck};
 pub use replica::forward::Internal;
 pub use replica::leasing::LeasingStatus;
 pub use replica::rpc::polls::machine_view;
+#[doc(hidden)]
+pub use replica::unopened::refuse_peers;
 pub use replica::{Replica, Start, StartError, StartOptions};
 pub use runtime::BoxedFuture;
 pub use settings::{Settings, Timing};

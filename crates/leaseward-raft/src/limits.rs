@@ -245,3 +245,44 @@ pub(crate) const RECENT_SYNCS: usize = 256;
 
 /// How often a node verifies its newest snapshot, if no transfer has failed.
 pub(crate) const SNAPSHOT_VERIFY_EACH: Duration = Duration::from_secs(3_600);
+
+/// A leader whose syncs take less than this keeps leading, however fast its followers are.
+pub(crate) const OUTPACED_SYNC_MIN: Duration = Duration::from_millis(50);
+
+/// A follower outpaces its leader if the leader's sync takes this many times as long as the follower's round trip.
+pub(crate) const OUTPACED_FACTOR: u32 = 4;
+
+/// The appends in a row that a follower must outpace. One stall of a busy disk delays fewer.
+pub(crate) const OUTPACED_APPENDS: u32 = 5;
+
+/// How often a node syncs its data directory, so that an idle node notices a stalled disk too.
+pub(crate) const DISK_PROBE_EACH: Duration = Duration::from_secs(5);
+
+/// A disk is reported as stalled once a write has waited for this long.
+pub(crate) const DISK_STALLED_AFTER: Duration = Duration::from_secs(2);
+
+/// A disk is reported as slow after [`SLOW_SYNCS`] syncs in a row of this length.
+pub(crate) const SLOW_SYNC: Duration = Duration::from_millis(500);
+
+/// See [`SLOW_SYNC`].
+pub(crate) const SLOW_SYNCS: u32 = 3;
+
+/// How long that report lasts without another sync.
+pub(crate) const SLOW_REPORTED_FOR: Duration = Duration::from_secs(60);
+
+/// The usual size of a value in sled, in bytes. A page has up to 16 values, and sled keeps a page of more than 128 KiB
+/// in a file of its own, which it may never delete.
+pub(crate) const SLED_PIECE_BYTES: usize = 4 << 10;
+
+/// The state store is rewritten once its files exceed this multiple of its content, plus [`STORE_SLACK_BYTES`]. A store
+/// that was just written takes up to twice its content.
+pub(crate) const STORE_WASTE_FACTOR: u64 = 4;
+
+/// See [`STORE_WASTE_FACTOR`].
+pub(crate) const STORE_SLACK_BYTES: u64 = 32 << 20;
+
+/// The shortest interval between two measurements of the state store's files.
+pub(crate) const STORE_MEASURE_EACH: Duration = Duration::from_secs(10);
+
+/// Damaged state stores that are kept for inspection.
+pub(crate) const DAMAGED_STORES_KEPT: usize = 2;

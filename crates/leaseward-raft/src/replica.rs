@@ -23,6 +23,7 @@ pub(crate) mod blobs;
 mod certificates;
 mod error;
 pub mod forward;
+mod give_way;
 mod health;
 pub(crate) mod housekeeping;
 pub(crate) mod leasing;
@@ -36,6 +37,7 @@ mod start;
 mod stats;
 mod stop;
 pub mod survivor;
+pub(crate) mod unopened;
 mod view;
 
 use std::sync::Arc;
@@ -241,6 +243,20 @@ impl Replica {
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
         self.parts.health.is_disk_full()
+    }
+
+    /// Says for how long this node's disk has been stalled, if it is.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stalled_disk(&self) -> Option<String> {
+        self.parts.health.stalled_disk()
+    }
+
+    /// Says how this node's disk is slow or stalled, if it is.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn slow_disk(&self) -> Option<String> {
+        self.parts.health.slow_disk()
     }
 
     /// Returns how long the log has waited for its disk since this process began, all its syncs together.

@@ -1,6 +1,7 @@
 //! A voter's data directory: its identity, the write-ahead log, snapshots and the stored state.
 
 pub mod identity;
+mod sled_files;
 pub mod sled_store;
 pub mod snapshot;
 pub(crate) mod store_writer;

@@ -1,14 +1,15 @@
 //! Histograms of one node's syncs, commits and renewals.
 //!
-//! Invariant: an observation only updates atomics. It takes no lock and allocates nothing.
+//! Invariant: an observation allocates nothing. Except for that of a sync, it takes no lock either.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use prometheus::{Histogram, HistogramOpts};
 use tokio::time::Instant;
 
-use crate::limits::RECENT_SYNCS;
+use crate::limits::{RECENT_SYNCS, SLOW_REPORTED_FOR, SLOW_SYNC, SLOW_SYNCS};
 
 const LATENCY_BUCKETS: &[f64] =
     &[0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
@@ -92,6 +93,8 @@ pub(crate) struct SyncTimes {
     /// A ring of durations in microseconds. Zero marks an unused slot.
     recent: [AtomicU64; RECENT_SYNCS],
     next: AtomicUsize,
+    /// The number of slow syncs in a row, with the end and the duration of the last.
+    slow: Mutex<Option<(u32, Instant, Duration)>>,
 }
 
 impl Default for SyncTimes {
@@ -101,6 +104,7 @@ impl Default for SyncTimes {
             all: histogram("storage_fsync_seconds", help, LATENCY_BUCKETS),
             recent: [const { AtomicU64::new(0) }; RECENT_SYNCS],
             next: AtomicUsize::new(0),
+            slow: Mutex::default(),
         }
     }
 }
@@ -110,6 +114,15 @@ impl SyncTimes {
         self.all.observe(took.as_secs_f64());
         let slot = self.next.fetch_add(1, Ordering::Relaxed) % RECENT_SYNCS;
         self.recent[slot].store((took.as_micros() as u64).max(1), Ordering::Relaxed);
+        let mut slow = self.slow.lock().expect("lock is not poisoned");
+        let count = slow.map_or(1, |(count, ..)| count.saturating_add(1));
+        *slow = (took >= SLOW_SYNC).then(|| (count, Instant::now(), took));
+    }
+
+    /// Returns the duration of the last sync, if the last few were all slow.
+    pub(crate) fn slow(&self) -> Option<Duration> {
+        let (count, at, took) = (*self.slow.lock().expect("lock is not poisoned"))?;
+        (count >= SLOW_SYNCS && at.elapsed() < SLOW_REPORTED_FOR).then_some(took)
     }
 
     pub(crate) fn recent_p99_us(&self) -> Option<u64> {
@@ -122,6 +135,21 @@ impl SyncTimes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn disk_is_slow_only_after_several_slow_syncs_and_not_for_ever() {
+        let times = SyncTimes::default();
+        let after = |syncs: &[u64]| {
+            syncs.iter().for_each(|ms| times.observe(Duration::from_millis(*ms)));
+            times.slow().map(|took| took.as_millis())
+        };
+        assert_eq!(
+            [after(&[900, 900]), after(&[800]), after(&[2]), after(&[900; 3])],
+            [None, Some(800), None, Some(900)]
+        );
+        tokio::time::sleep(SLOW_REPORTED_FOR).await;
+        assert_eq!(after(&[]), None);
+    }
 
     #[test]
     fn percentile_covers_only_recent_syncs() {

@@ -34,6 +34,14 @@ impl Executor {
         start()
     }
 
+    /// Returns at once, unless this is a simulated host whose general workers are stuck. Their tasks begin with it.
+    pub async fn scheduled() {
+        #[cfg(feature = "simulation")]
+        if let Some(workers) = crate::runtime::simulation::host().map(|host| host.workers_run()) {
+            workers.await;
+        }
+    }
+
     /// Runs `work` on this runtime, and passes on its panic. Dropping the future cancels the work.
     pub async fn run<T: Send + 'static>(&self, work: crate::runtime::BoxedFuture<'static, T>) -> T {
         let Some(runtime) = &self.0 else { return work.await };

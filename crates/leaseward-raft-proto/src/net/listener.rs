@@ -263,6 +263,9 @@ async fn exchange<S: Serve>(
         let stays = is_consensus(&ask);
         // Boxed, because spawning would copy this large future several times.
         let respond = Box::pin(async move {
+            if !stays {
+                Executor::scheduled().await;
+            }
             // Until the answer has its room among those that wait: what is not begun costs nothing.
             let _content = match content {
                 Some(content) => Some(content.acquire_owned().await.expect("the semaphore is never closed")),

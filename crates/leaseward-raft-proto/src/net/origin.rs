@@ -123,9 +123,12 @@ fn owner_by_netlink(client: SocketAddr, server: SocketAddr) -> io::Result<Option
 }
 
 fn owner_by_proc(client: SocketAddr, server: SocketAddr) -> Option<u32> {
-    ["/proc/net/tcp", "/proc/net/tcp6"]
-        .iter()
-        .find_map(|table| owner_in(&std::fs::read_to_string(table).ok()?, client, server))
+    // The kernel lists every socket of the host, which can take seconds.
+    crate::runtime::background::may_block(|| {
+        ["/proc/net/tcp", "/proc/net/tcp6"]
+            .iter()
+            .find_map(|table| owner_in(&std::fs::read_to_string(table).ok()?, client, server))
+    })
 }
 
 pub(super) fn owner_in(table: &str, client: SocketAddr, server: SocketAddr) -> Option<u32> {

@@ -6,20 +6,80 @@
 //! - A name has at most one lookup in progress. It runs on its own thread, so that a silent DNS server neither fills
 //!   a runtime's blocking pool nor delays its shutdown.
 //! - A lookup outlives its callers, so a result that comes too late for one connection serves the next.
+//! - Saved addresses never replace the result of a lookup.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::sync::{Mutex, PoisonError};
+use std::path::{Path, PathBuf};
+use std::sync::{LazyLock, Mutex, PoisonError};
 
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
-use tracing::warn;
+use tokio::time::{Instant, sleep, timeout_at};
+use tracing::{debug, warn};
 
 use crate::limits::{HOST_NAMES_MAX, PREFETCH_EACH, RESOLVE_WITHIN};
 
 /// Shared by the whole process, as the system's resolver is.
 static NAMES: Mutex<BTreeMap<String, Name>> = Mutex::new(BTreeMap::new());
+
+/// Changes whenever a name resolves to other addresses than before.
+static CHANGED: LazyLock<watch::Sender<()>> = LazyLock::new(Default::default);
+
+/// The usual name of the file for [`keep_addresses_in`].
+pub const ADDRESSES_FILE: &str = "peer-addresses";
+
+/// Loads the addresses that an earlier process saved in `file`, so that a restart does not need DNS. Returns a future
+/// that keeps the file current until it is dropped. Each line of the file has a name and one of its addresses.
+pub fn keep_addresses_in(file: PathBuf) -> impl Future<Output = ()> + Send + 'static {
+    let mut saved = std::fs::read_to_string(&file).unwrap_or_default();
+    let mut known = BTreeMap::<_, Vec<_>>::new();
+    for (name, address) in saved.lines().filter_map(|line| line.split_once(' ')) {
+        known.entry(name).or_default().extend(address.parse::<SocketAddr>());
+    }
+    for (name, addresses) in known {
+        Name::of(name).0.send_if_modified(|lookups| {
+            if lookups.addresses.is_empty() {
+                lookups.addresses = addresses;
+            }
+            false
+        });
+    }
+
+    let mut changed = CHANGED.subscribe();
+    async move {
+        loop {
+            let text = known_addresses();
+            if text != saved {
+                let (file, content) = (file.clone(), text.clone());
+                match tokio::task::spawn_blocking(move || save(&file, &content)).await {
+                    Ok(Ok(())) => saved = text,
+                    failed => {
+                        debug!(?failed, "cannot save the addresses of the peers; retrying");
+                        sleep(PREFETCH_EACH).await;
+                        continue;
+                    }
+                }
+            }
+            changed.changed().await.ok();
+        }
+    }
+}
+
+fn known_addresses() -> String {
+    let names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
+    let lines = names.iter().flat_map(|(name, lookups)| {
+        let addresses = lookups.0.borrow().addresses.clone();
+        addresses.into_iter().map(move |address| format!("{name} {address}\n"))
+    });
+    lines.collect()
+}
+
+fn save(file: &Path, text: &str) -> io::Result<()> {
+    let temporary = file.with_extension("tmp");
+    std::fs::write(&temporary, text)?;
+    std::fs::rename(temporary, file)
+}
 
 /// Returns the IP addresses of `host:port`. Cancel safe.
 pub(super) async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
@@ -36,7 +96,7 @@ pub fn last_known(address: &str) -> Option<SocketAddr> {
     address.parse().ok().or_else(|| {
         let name = Name::of(address);
         let Lookups { addresses, began, .. } = name.0.borrow().clone();
-        if addresses.is_empty() && began.is_none_or(|began| began.elapsed() >= PREFETCH_EACH) {
+        if began.is_none_or(|began| addresses.is_empty() && began.elapsed() >= PREFETCH_EACH) {
             name.refresh(address, system_lookup);
         }
         addresses.first().copied()
@@ -95,6 +155,9 @@ impl Name {
         {
             warn!(address, %error, "cannot resolve a peer's name; using its last known address");
         }
+        // DNS servers rotate the order of their answers.
+        let is_known = |address| self.0.borrow().addresses.contains(address);
+        let is_new = result.as_ref().is_ok_and(|addresses| !addresses.iter().all(is_known));
         self.0.send_modify(|lookups| {
             lookups.is_running = false;
             match result {
@@ -102,6 +165,9 @@ impl Name {
                 Err(error) => lookups.error = Some((error.kind(), error.to_string())),
             }
         });
+        if is_new {
+            CHANGED.send_replace(());
+        }
     }
 
     /// Waits for the lookup in progress, but only briefly if there is an earlier result.

@@ -1,6 +1,7 @@
 //! Runs blocking work on separate threads, and lowers the priority of threads whose work can wait.
 
 use rustix::process::{getpriority_process, setpriority_process};
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tracing::debug;
 
 /// The niceness increment, which gives a tenth of an ordinary thread's weight. Background threads still progress on a
@@ -19,6 +20,16 @@ pub async fn blocking<T: Send + 'static>(
         return Ok(work());
     }
     tokio::task::spawn_blocking(work).await
+}
+
+/// Runs `work`, which may block, in the calling task. The other tasks of a multi-threaded runtime move to another
+/// thread meanwhile. Do not call it in a `LocalSet`.
+#[doc(hidden)]
+pub fn may_block<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
+        _ => work(),
+    }
 }
 
 /// Lowers the scheduling priority of this thread, and of the threads that it starts later.

@@ -18,7 +18,10 @@ const STICKY: u32 = 0o1000;
 /// # Errors
 /// Those of the file system.
 pub fn restrict_dir(path: &Path, mode: u32) -> io::Result<()> {
-    fs::create_dir_all(path)?;
+    // Even the attempt to create a directory waits for a frozen file system.
+    if !path.is_dir() {
+        fs::create_dir_all(path)?;
+    }
     let found = fs::metadata(path)?;
     let is_shared =
         found.uid() != geteuid().as_raw() || found.mode() & STICKY != 0 || path.canonicalize()?.ancestors().count() < 3;

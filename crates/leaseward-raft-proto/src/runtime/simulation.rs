@@ -44,6 +44,11 @@ pub trait Host: Send + Sync {
     /// Waits for as long as a write to the log takes now.
     fn log_written(&self) -> BoxedFuture<'static, ()>;
 
+    /// Waits while the workers of the node's general runtime are stuck. The consensus thread runs meanwhile.
+    fn workers_run(&self) -> BoxedFuture<'static, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
     /// Returns the store of the state in this directory.
     fn state_store(&self, dir: &Path) -> Box<dyn StateStore>;
 

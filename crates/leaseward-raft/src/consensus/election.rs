@@ -21,6 +21,7 @@ use tracing::{debug, info};
 
 use crate::consensus::confirm::is_quorum;
 use crate::consensus::log_store::LogStore;
+use crate::consensus::workers::Workers;
 use crate::limits::VOTE_WITHIN;
 use crate::net::connection::CallError;
 use crate::net::links::Links;
@@ -164,6 +165,7 @@ pub(crate) struct Elections {
     pub(crate) heard: Arc<LeaderContact>,
     pub(crate) timing: Timing,
     pub(crate) started: Instant,
+    pub(crate) workers: Workers,
 }
 
 impl Elections {
@@ -171,7 +173,8 @@ impl Elections {
     pub(crate) fn would_vote(&self, candidate: Option<NodeId>, term: u64, last: Option<LogPosition>) -> bool {
         // A vote needs the disk. A grant without it would let the other voters depose each other, each without asking
         // the other.
-        if self.log.waits_for_disk() >= self.timing.election_min / 2 && !SafetyRule::StalledPreVote.is_disabled() {
+        let waited = self.log.waits_for_disk().max(self.log.vote_waits());
+        if waited >= self.timing.election_min / 2 && !SafetyRule::StalledPreVote.is_disabled() {
             return false;
         }
         let metrics = self.raft.metrics();
@@ -222,6 +225,7 @@ impl Elections {
             // The jitter keeps the voters from campaigning together.
             let early = (self.timing.heartbeat / SETTLE_SHARE).saturating_sub(self.heard.silence(self.started));
             sleep(early + random::between(Duration::ZERO, Duration::from_millis(15))).await;
+            self.workers.responsive().await;
             if self.heard.holds_back() || !self.has_lost_leader() {
                 self.wait(Duration::from_millis(20)).await;
                 continue;

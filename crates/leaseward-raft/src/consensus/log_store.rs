@@ -23,6 +23,7 @@ use openraft::{
     AnyError, ErrorSubject, ErrorVerb, LogId, LogState, OptionalSend, RaftLogReader, StorageError, StorageIOError,
 };
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use crate::codec;
 use crate::consensus::leader_contact::LastLeaderAck;
@@ -99,6 +100,8 @@ struct Index {
     cached: usize,
     appended: u64,
     next_stamp: u64,
+    /// When the write of a vote began, until it is durable.
+    voting_since: Option<Instant>,
 }
 
 /// The log, shared by openraft's core and its readers.
@@ -132,6 +135,7 @@ impl LogStore {
             cached: 0,
             appended: 0,
             next_stamp: 1,
+            voting_since: None,
         };
         let (word, sync) = Default::default();
         Self { writer: Arc::new(writer), index: Arc::new(Mutex::new(index)), promise, word, sync }
@@ -170,6 +174,11 @@ impl LogStore {
     #[must_use]
     pub fn waits_for_disk(&self) -> Duration {
         self.sync.waited()
+    }
+
+    /// Returns for how long a vote has been waiting for the disk.
+    pub(crate) fn vote_waits(&self) -> Duration {
+        self.lock().voting_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     pub(crate) fn sync(&self) -> &LogSync {
@@ -398,10 +407,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &openraft::Vote<NodeId>) -> Result<(), Failure> {
         let vote = Vote::from(*vote);
         self.promise.raise(vote);
+        self.lock().voting_since = Some(Instant::now());
         self.write_and_wait(Record::new(RecordKind::Vote, codec::encode(&vote)))
             .await
             .map_err(|error| failure(ErrorSubject::Vote, ErrorVerb::Write, &error))?;
-        self.lock().vote = Some(vote);
+        let mut index = self.lock();
+        (index.vote, index.voting_since) = (Some(vote), None);
         Ok(())
     }
 

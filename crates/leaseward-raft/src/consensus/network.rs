@@ -7,7 +7,8 @@
 //!   which on a slow link would cost the leadership.
 //! - A node receives the entry that removes its vote only once that entry is committed.
 //! - openraft sees a follower's acknowledgement only once the leader's own disk has those entries.
-//! - A leader whose disk has stalled for a heartbeat interval sends nothing, so that its followers replace it.
+//! - A leader whose disk or workers have stalled for a heartbeat interval sends nothing, so that its followers replace
+//!   it.
 
 pub(crate) mod commit_notice;
 mod snapshot;
@@ -26,10 +27,12 @@ use tokio::time::{Instant, sleep};
 
 use self::commit_notice::{Burst, Readers};
 use self::snapshot::{SnapshotSender, UnexpectedResponse};
+use crate::consensus::disk_pace::DiskPace;
 use crate::consensus::leader_contact::Ballots;
 use crate::consensus::log_store::Promise;
 use crate::consensus::log_sync::{CoreMetrics, LogSync};
 use crate::consensus::outgoing_snapshots::Outgoing;
+use crate::consensus::workers::Workers;
 use crate::limits::{APPENDED_WITHIN, VOTE_WITHIN};
 use crate::net::connection::CallError;
 use crate::net::internal::Executor;
@@ -56,6 +59,8 @@ pub(crate) struct Network {
     pub(crate) sync: LogSync,
     pub(crate) readers: Readers,
     pub(crate) general: Executor,
+    pub(crate) workers: Workers,
+    pub(crate) pace: DiskPace,
 }
 
 /// openraft's connection to one node.
@@ -138,8 +143,9 @@ impl Peer {
         } else {
             let is_search = previous.is_some() && self.agreed != previous.map(|previous| (vote, previous));
             let way = FollowerRoute { links, node, address, patience: within.max(APPENDED_WITHIN) };
-            let sync = self.network.sync.clone();
+            let (sync, pace) = (self.network.sync.clone(), self.network.pace.clone());
             let asked = tokio::spawn(async move {
+                let sent = Instant::now();
                 let found = if is_search { way.search(vote, previous, &entries).await } else { Ok(None) };
                 let answer = match found {
                     Ok(None) => {
@@ -151,6 +157,8 @@ impl Peer {
                 };
                 let received = Instant::now();
                 sync.synced(last).await;
+                let synced = sent.elapsed();
+                pace.observe(vote.term, node, if answer.is_ok() { received - sent } else { synced }, synced);
                 (answer, received)
             });
             self.underway = Some(InFlightAppend { vote, previous, last, asked, answer: None });
@@ -273,7 +281,8 @@ impl RaftNetwork<TypeConfig> for Peer {
                 sleep(option.hard_ttl() / HELD_BACK_TRIES).await;
             }
         }
-        let Network { sync, readers, .. } = &self.network;
+        let Network { sync, readers, workers, .. } = &self.network;
+        workers.unless_stuck(option.hard_ttl()).await;
         sync.unless_stalled(option.hard_ttl()).await;
         let (answer, last) = if entries.is_empty() {
             if wanted.is_none() && !readers.contains(self.node) && self.burst.replaces_notice(sync, previous).await {
@@ -403,6 +412,8 @@ mod tests {
             sync: LogSync::default(),
             readers: Readers::default(),
             general: Executor::default(),
+            workers: Workers::default(),
+            pace: DiskPace::default(),
         }
         .new_client(2, &node)
         .await

@@ -15,12 +15,14 @@
 //! `leaseward-state` defines what a session holds, and what happens when it ends.
 
 mod backlog;
+mod rivals;
 mod suspicion;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
+use leaseward_state::internal::MachineCommand;
 use leaseward_state::propose::Propose;
 use leaseward_state::session::Owner;
 use leaseward_state::{Command, FencingToken, LeaseName, Request, Revision, SessionId, State, Term};
@@ -29,6 +31,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
 use self::backlog::{Backlog, Unconfirmed};
+use self::rivals::Rivals;
 use self::suspicion::{Checks, Suspicion};
 use crate::consensus::confirm::Confirmer;
 use crate::consensus::leader_contact::{AckTimes, Ballots};
@@ -98,6 +101,7 @@ struct Table {
     /// The sessions for which a change of suspicion is being proposed.
     judging: BTreeSet<SessionId>,
     checks: Checks,
+    rivals: Rivals,
 }
 
 /// What the leader knows of the renewals that previous leaders acknowledged.
@@ -241,6 +245,9 @@ fn renew_one(table: &mut Table, state: &State, now: Reading, renewal: &Renewal, 
         if was_early == Some(true) || matches!(session.owner, Owner::Machine(_)) {
             table.backlog.observe(now, left, ttl);
         }
+    }
+    if let Owner::Machine(name) = &session.owner {
+        table.rivals.observe(name, state.unconfirmed_claim(name), now, ttl);
     }
     let leases = (session.leases_revision != renewal.known)
         .then(|| HeldLeases { revision: session.leases_revision, leases: state.held(session) });
@@ -430,7 +437,7 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
             let published = published.borrow_and_update();
             (Arc::clone(&published.state), published.began)
         };
-        let (wait, sessions, delays, suspicions) = {
+        let (wait, sessions, delays, suspicions, rivals) = {
             let mut table = shared.lock();
             let now = shared.clock.now();
             if table.term != term {
@@ -472,14 +479,18 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
             awake = now;
             let (sessions, delays) = if term.is_some() { table.take_due(now) } else { Default::default() };
             let suspicions = if term.is_some() { table.judge(now) } else { Vec::new() };
+            let rivals = std::mem::take(&mut table.rivals.due);
             // A delayed expiry is checked again at the next tick.
-            (table.next(now).filter(|wait| !wait.is_zero()), sessions, delays, suspicions)
+            (table.next(now).filter(|wait| !wait.is_zero()), sessions, delays, suspicions, rivals)
         };
         // A follower would keep this state in memory while it waits.
         drop(state);
         if let Some(term) = term {
             close(&shared, &propose, term, sessions);
-            end_delays(&shared, &propose, term, delays);
+            let delays = delays.into_iter().map(|(lease, token)| Command::EndDelay { lease, token, term });
+            let rivals =
+                rivals.into_iter().map(|(machine, upto)| MachineCommand::ConfirmRivals { machine, upto, term });
+            propose_each(&shared, &propose, term, delays.chain(rivals.map(Command::from)));
             suspect(&shared, &propose, term, suspicions);
         }
         // Timers are exact. The tick only detects stalls, and runs only while there are deadlines.
@@ -520,12 +531,10 @@ fn close(shared: &Arc<Shared>, propose: &impl Propose, term: Term, sessions: Vec
     });
 }
 
-fn end_delays(shared: &Arc<Shared>, propose: &impl Propose, term: Term, delays: Vec<Delay>) {
-    for (lease, token) in delays {
+fn propose_each(shared: &Arc<Shared>, propose: &impl Propose, term: Term, commands: impl Iterator<Item = Command>) {
+    for command in commands {
         let (shared, propose) = (Arc::clone(shared), propose.clone());
-        tokio::spawn(async move {
-            insist(&shared, &propose, term, Command::EndDelay { lease, token, term }).await;
-        });
+        tokio::spawn(async move { insist(&shared, &propose, term, command).await });
     }
 }
 

@@ -1,20 +1,21 @@
-//! [`Health`]: whether this node is starting, quarantined, diverged or out of disk space.
+//! [`Health`]: whether this node is starting, quarantined, diverged, or has trouble with its disk.
 
+mod disk;
 pub(super) mod divergence;
 pub(super) mod marker;
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use leaseward_state::Code;
-use rustix::fs::StatVfs;
 use tokio::sync::watch;
-use tracing::{error, info};
+use tracing::error;
 
 use crate::consensus::state_digest::DigestHistory;
-use crate::limits::FREE_INODES_MIN;
+use crate::limits::DISK_STALLED_AFTER;
 use crate::net::wire::NodeStatus;
 use crate::replica::blobs::Content;
+use crate::replica::health::disk::DiskWatch;
 use crate::replica::health::marker::Divergence;
 use crate::replica::local::LocalNode;
 use crate::replica::view::NodeView;
@@ -24,7 +25,7 @@ pub(crate) struct Health {
     quarantined: Mutex<Option<String>>,
     divergence: watch::Sender<Option<Divergence>>,
     digests: DigestHistory,
-    disk_full: AtomicBool,
+    disk: DiskWatch,
     core_started: watch::Sender<bool>,
     content: Arc<Content>,
     view: Arc<NodeView>,
@@ -39,9 +40,10 @@ impl Health {
         digests: DigestHistory,
         divergence: Option<Divergence>,
     ) -> Self {
-        let (quarantined, disk_full, core_started) = Default::default();
+        let (quarantined, core_started) = Default::default();
+        let disk = DiskWatch::new(node.settings().data.clone(), node.settings().free_bytes_min);
         let divergence = watch::Sender::new(divergence);
-        Self { quarantined, divergence, digests, disk_full, core_started, content, view, node }
+        Self { quarantined, divergence, digests, disk, core_started, content, view, node }
     }
 
     pub(crate) fn status(&self) -> NodeStatus {
@@ -113,53 +115,24 @@ impl Health {
         self.divergence().or_else(stopped).or_else(|| self.quarantined.lock().expect("lock is not poisoned").clone())
     }
 
-    /// Returns the result of the last [`Health::check_disk`].
+    pub(crate) fn disk(&self) -> &DiskWatch {
+        &self.disk
+    }
+
+    /// Returns the result of the last [`DiskWatch::check`].
     pub(crate) fn is_disk_full(&self) -> bool {
-        self.disk_full.load(Ordering::Relaxed)
+        self.disk.is_full()
     }
 
-    fn free_bytes(&self) -> Option<u64> {
-        rustix::fs::statvfs(&self.node.settings().data).ok().as_ref().map(usable_bytes)
+    pub(crate) fn stalled_disk(&self) -> Option<String> {
+        let log = self.view.log_store();
+        let waited = self.disk.probe_waits().max(log.waits_for_disk()).max(log.vote_waits());
+        (waited >= DISK_STALLED_AFTER).then(|| format!("a write has waited for {} s", waited.as_secs()))
     }
 
-    /// Returns whether a snapshot of this size leaves the free space that the log needs.
-    pub(crate) fn has_room_for(&self, last_bytes: u64) -> bool {
-        self.free_bytes().is_none_or(|free| free >= last_bytes + self.node.settings().free_bytes_min)
-    }
-
-    pub(crate) fn check_disk(&self) {
-        let Some(free) = self.free_bytes() else { return };
-        let full = free < self.node.settings().free_bytes_min;
-        if self.disk_full.swap(full, Ordering::Relaxed) != full {
-            if full {
-                error!(dir = %self.node.settings().data.display(), "{}: the disk is nearly full; refusing proposals", Code::DiskFull);
-            } else {
-                info!("the disk has enough free space again");
-            }
-        }
-    }
-}
-
-/// Returns the free bytes of a file system, or zero if it is nearly out of inodes. Some have no inode limit.
-fn usable_bytes(stat: &StatVfs) -> u64 {
-    if stat.f_files > 0 && stat.f_favail < FREE_INODES_MIN { 0 } else { stat.f_bavail * stat.f_frsize }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_disk_without_inodes_is_full() {
-        let usable = |f_files, f_favail| {
-            usable_bytes(&StatVfs {
-                f_files,
-                f_favail,
-                f_bavail: 10,
-                f_frsize: 10,
-                ..rustix::fs::statvfs("/").unwrap()
-            })
-        };
-        assert_eq!([usable(1_000, 500), usable(1_000, 1), usable(0, 0)], [100, 0, 100]);
+    /// Says how the disk is slow or stalled, if it is.
+    pub(crate) fn slow_disk(&self) -> Option<String> {
+        let slow = || self.view.log_store().writer().sync_times.slow();
+        self.stalled_disk().or_else(|| slow().map(|took| format!("a sync takes {} ms", took.as_millis())))
     }
 }

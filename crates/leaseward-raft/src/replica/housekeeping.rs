@@ -4,13 +4,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use leaseward_state::Code;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, interval};
-use tracing::{info, warn};
+use tracing::warn;
 
 use crate::consensus::outgoing_snapshots::Outgoing;
-use crate::limits::{ENTRIES_KEPT, HELD_FOR_SNAPSHOTS, REMEMBER_EACH, SNAPSHOT_VERIFY_EACH, STEPS_ASIDE_EACH};
+use crate::limits::{ENTRIES_KEPT, HELD_FOR_SNAPSHOTS, REMEMBER_EACH, SNAPSHOT_VERIFY_EACH};
 use crate::net::internal::prefetch;
+use crate::replica::give_way::GiveWay;
 use crate::replica::health::Health;
 use crate::replica::local::LocalNode;
 use crate::replica::log::RaftLog;
@@ -53,23 +53,20 @@ pub(crate) async fn run(
     // The indexes up to which the log may be purged, and has been.
     let (mut purgeable, mut purged) = (0, 0);
     let mut persister = PeerAckPersister::default();
-    let mut stepped_aside = None;
-    let mut verified = Instant::now();
+    let mut give_way = GiveWay::default();
+    // The start has read only the head of the snapshot, so the first verification is due soon.
+    let (mut verified, mut is_verified) = (Instant::now(), false);
     loop {
         ticks.tick().await;
         let parts = (node.upgrade(), view.upgrade(), health.upgrade(), members.upgrade());
         let (Some(node), Some(view), Some(health), Some(members)) = parts else { return };
         let Some(core) = view.core().filter(|_| !health.is_halted()) else { return };
-        health.check_disk();
+        health.disk().check().await;
         // Followers may first connect to each other when the leader is lost.
         for peer in view.published().borrow().applied.membership.membership.nodes.values() {
             prefetch(node.links().connector(), &peer.peer_address);
         }
-        let is_stuck = health.is_disk_full() && core.leadership.borrow().is_some();
-        let is_time = |(at, task): &(Instant, JoinHandle<()>)| task.is_finished() && at.elapsed() > STEPS_ASIDE_EACH;
-        if is_stuck && stepped_aside.as_ref().is_none_or(is_time) {
-            stepped_aside = Some((Instant::now(), tokio::spawn(step_aside(Arc::clone(&members), Arc::clone(&health)))));
-        }
+        give_way.check(&view, &health, &members);
         // A database's log is compacted by its leader.
         let Some(RaftLog { raft, log, .. }) = core.log.raft() else { continue };
         let snapshot = raft.metrics().borrow().snapshot.map_or(0, |at| at.index);
@@ -79,7 +76,9 @@ pub(crate) async fn run(
         if snapshot_index != Some(snapshot) {
             snapshot_index = Some(snapshot);
             behind = log.bytes_after(snapshot);
-            last_bytes = snapshots.newest_head().ok().flatten().map_or(0, |(file, _)| file.size);
+            let files = snapshots.clone();
+            let newest = background::blocking(move || files.newest_head().ok().flatten()).await;
+            last_bytes = newest.ok().flatten().map_or(0, |(file, _)| file.size);
             let too_large = log.index_before(node.settings().log_bytes_kept).unwrap_or(0);
             purgeable = too_large.max(snapshot.saturating_sub(ENTRIES_KEPT)).min(snapshot);
         }
@@ -98,15 +97,15 @@ pub(crate) async fn run(
             }
         }
         let least = node.settings().snapshot_after_bytes;
-        if is_due(behind, least, last_bytes, |more| health.has_room_for(last_bytes + more)) {
+        if is_due(behind, least, last_bytes, |more| health.disk().has_room_for(last_bytes + more)) {
             behind = 0;
             raft.trigger().snapshot().await.ok();
         }
         if verified.elapsed() > SNAPSHOT_VERIFY_EACH
-            || verified.elapsed() > Duration::from_secs(1) && outgoing.take_suspicion()
+            || verified.elapsed() > Duration::from_secs(1) && (!is_verified || outgoing.take_suspicion())
         {
             rebuild_if_damaged(snapshots.clone(), raft, snapshot).await;
-            verified = Instant::now();
+            (verified, is_verified) = (Instant::now(), true);
         }
         persister.persist_if_due(&view, core, raft).await;
     }
@@ -119,14 +118,6 @@ async fn rebuild_if_damaged(snapshots: Snapshots, raft: &Raft, index: u64) {
     {
         warn!(%error, "{}: writing a new snapshot from memory; check this node's disk", Code::CorruptData);
         raft.trigger().snapshot().await.ok();
-    }
-}
-
-/// Transfers leadership to a voter with free space, if there is one. A leader whose disk is nearly full refuses even
-/// its own proposals, so no session would expire and no server would be placed.
-async fn step_aside(members: Arc<Members>, health: Arc<Health>) {
-    if let Ok(to) = members.hand_over(|| health.is_disk_full()).await {
-        info!(to, "transferred leadership because this node's disk is nearly full");
     }
 }
 

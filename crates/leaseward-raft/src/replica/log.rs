@@ -14,6 +14,7 @@ use openraft::error::{ClientWriteError, RaftError};
 use tokio::sync::{oneshot, watch};
 
 use crate::consensus::confirm::is_quorum;
+use crate::consensus::disk_pace::DiskPace;
 use crate::consensus::election::Elections;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::network::commit_notice::Readers;
@@ -34,6 +35,7 @@ pub(crate) struct RaftLog {
     pub(crate) log: LogStore,
     pub(crate) elections: Elections,
     pub(crate) readers: Readers,
+    pub(crate) pace: DiskPace,
 }
 
 impl Append for Log {

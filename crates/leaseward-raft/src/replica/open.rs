@@ -24,7 +24,7 @@ use crate::runtime::{background, private};
 use crate::settings::Settings;
 use crate::storage::identity::{DataDir, Identity};
 use crate::storage::sled_store::SledStore;
-use crate::storage::snapshot::{SnapshotError, Snapshots};
+use crate::storage::snapshot::{SnapshotError, SnapshotHead, Snapshots};
 use crate::storage::store::{AppliedTo, StateStore};
 use crate::storage::wal::{Wal, WalError, WalIdentity, Writer};
 use crate::stored::Membership;
@@ -72,17 +72,14 @@ pub(crate) async fn stores(
         let log = LogStore::new(writer, recovered).with_word(word);
 
         let mut store = state_store(&state_dir).map_err(io("cannot open the state store"))?;
-        let newest = snapshots.newest().map_err(io("cannot read the snapshots"))?;
-        let newest = newest.filter(|(_, head, _)| head.applied.position.map_or(0, |at| at.index) >= purged);
         let stored = load_store(store.as_mut(), purged);
-        let current = newest.as_ref().map(|(file, head, _)| (head.applied.clone(), file.clone()));
-        let newest =
-            newest.filter(|(_, head, _)| stored.as_ref().is_none_or(|(applied, _)| is_newer(&head.applied, applied)));
-        let installed = newest.as_ref().and_then(|(_, head, _)| head.applied.position);
+        let (current, newest) = load_snapshot(&snapshots, stored.as_ref().map(|(applied, _)| applied), purged)
+            .map_err(io("cannot read the snapshots"))?;
+        let installed = newest.as_ref().and_then(|(applied, _)| applied.position);
         // What it holds then is older, of nobody, or half readable: nothing may be written beside it.
         let is_kept = stored.is_some() && newest.is_none();
         let (applied, state) = match (stored, newest) {
-            (_, Some((_, head, state))) => (head.applied, state),
+            (_, Some(newest)) => newest,
             (Some(stored), None) => stored,
             (None, None) if purged > 0 => {
                 return Err(StartError::Log(WalError::Hole(format!(
@@ -161,6 +158,29 @@ fn introduce(
     // Those that join get this one.
     let file = snapshots.write(state, &applied)?;
     Ok((applied.clone(), Some((applied, file))))
+}
+
+/// Returns the newest snapshot from which the log continues, and its state if that is newer than the stored one.
+fn load_snapshot(
+    snapshots: &Snapshots,
+    stored: Option<&AppliedTo>,
+    purged: u64,
+) -> io::Result<(Current, Option<(AppliedTo, State)>)> {
+    let continues = |head: &SnapshotHead| head.applied.position.map_or(0, |at| at.index) >= purged;
+    let is_needed = |head: &SnapshotHead| stored.is_none_or(|stored| is_newer(&head.applied, stored));
+
+    // Decoding takes as long again as loading the store. The housekeeping verifies the file once the node runs.
+    if let Some((file, head)) = snapshots.newest_head()?
+        && head.cluster == snapshots.cluster()
+        && !is_needed(&head)
+    {
+        return Ok((continues(&head).then_some((head.applied, file)), None));
+    }
+
+    let Some((file, head, state)) = snapshots.newest()?.filter(|(_, head, _)| continues(head)) else {
+        return Ok((None, None));
+    };
+    Ok((Some((head.applied.clone(), file)), is_needed(&head).then_some((head.applied, state))))
 }
 
 /// Returns whether a snapshot is newer than the stored state.

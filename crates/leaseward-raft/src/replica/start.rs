@@ -33,7 +33,7 @@ use crate::replica::start::log::LogStarter;
 use crate::replica::view::{Core, NodeView};
 use crate::replica::{Parts, Replica, Start, StartOptions, housekeeping, stop};
 use crate::runtime::clock::{GrantClock, KernelClock};
-use crate::runtime::{BoxedFuture, random};
+use crate::runtime::{BoxedFuture, background, random};
 use crate::settings::Settings;
 use crate::storage::cluster_id::ClusterId;
 use crate::storage::identity::{DataDir, Identity};
@@ -270,6 +270,6 @@ async fn start_core(
 async fn finish_bootstrap(node: Weak<LocalNode>, mut leadership: watch::Receiver<Option<Term>>) {
     let leads = leadership.wait_for(Option::is_some).await.is_ok();
     if leads && let Some(node) = node.upgrade() {
-        node.record_bootstrap();
+        background::blocking(move || node.record_bootstrap()).await.ok();
     }
 }

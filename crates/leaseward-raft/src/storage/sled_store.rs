@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - There is one tree. A key is a kind byte followed by big-endian parts, so disk order equals memory order.
-//! - Values are at most [`SLED_VALUE_BYTES_MAX`], because sled leaks space with larger ones.
+//! - A record is split into small values, because sled leaks space with larger ones. A store whose files still grow far
+//!   beyond its content is copied into new ones.
 //! - sled's flush is not an fsync on Linux, so the durability barrier is a flush followed by `fdatasync`.
 //! - Batches are small, because sled retains every replaced page until a batch ends. A larger change is written
 //!   while the store is marked as empty.
@@ -17,17 +18,18 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use leaseward_state::record::{Record, RecordKey};
-use tracing::warn;
+use tracing::{info, warn};
 
 use crate::codec::{self, Kind};
 use crate::limits::{
-    SLED_CACHE_BYTES, SLED_CLOSE_WITHIN, SLED_LOCK_RETRY, SLED_LOCK_WITHIN, SLED_VALUE_BYTES_MAX, STORE_BATCH_BYTES,
-    STORE_BATCH_RECORDS,
+    SLED_CACHE_BYTES, SLED_CLOSE_WITHIN, SLED_LOCK_RETRY, SLED_LOCK_WITHIN, SLED_PIECE_BYTES, SLED_VALUE_BYTES_MAX,
+    STORE_BATCH_BYTES, STORE_BATCH_RECORDS, STORE_MEASURE_EACH,
 };
 use crate::runtime::background;
+use crate::storage::sled_files::{self, Waste, remove_half_snapshots, set_aside};
 use crate::storage::store::{AppliedTo, Change, StateStore, Unusable};
 
 const STORED: Kind = Kind { name: "state record", code: 0x20, version: 1, max: STORED_BYTES_MAX };
@@ -53,12 +55,18 @@ pub struct SledStore {
     long: BTreeMap<Vec<u8>, u8>,
     /// The sum over all pairs; `None`: what the marker says.
     sum: Option<Sum>,
+    waste: Waste,
+    measured: Option<Instant>,
 }
 
 /// A sum over pairs, in any order. sled checks each page, and takes an older one where the newest is damaged: each pair is right
 /// then, and together they are a state that never was.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Sum(u128);
+struct Sum {
+    hash: u128,
+    /// The size of the pairs. It is not stored, so it is complete only after the store was read or replaced.
+    bytes: i64,
+}
 
 impl Sum {
     fn of(key: &[u8], value: &[u8]) -> Self {
@@ -66,11 +74,12 @@ impl Sum {
         hasher.update(&(key.len() as u64).to_le_bytes()).update(key).update(value);
         let mut part = [0; size_of::<u128>()];
         part.copy_from_slice(&hasher.finalize().as_bytes()[..size_of::<u128>()]);
-        Self(u128::from_le_bytes(part))
+        Self { hash: u128::from_le_bytes(part), bytes: (key.len() + value.len()) as i64 }
     }
 
     fn put(&mut self, old: Self, new: Self) {
-        self.0 = self.0.wrapping_sub(old.0).wrapping_add(new.0);
+        self.hash = self.hash.wrapping_sub(old.hash).wrapping_add(new.hash);
+        self.bytes += new.bytes - old.bytes;
     }
 }
 
@@ -104,7 +113,7 @@ impl Changes {
 
     /// Says up to where everything is here now.
     fn mark(&mut self, applied: &AppliedTo) {
-        self.batch.insert(APPLIED_KEY, codec::seal(APPLIED, &codec::encode(&(applied, self.sum.0))));
+        self.batch.insert(APPLIED_KEY, codec::seal(APPLIED, &codec::encode(&(applied, self.sum.hash))));
     }
 }
 
@@ -117,6 +126,7 @@ impl SledStore {
     pub fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         remove_half_snapshots(dir)?;
+        sled_files::remove_copies(dir);
         if let Some((_, db)) = file_id(dir).and_then(|file| parked().remove(&file)) {
             return Ok(Self::with(dir, db));
         }
@@ -157,7 +167,8 @@ impl SledStore {
     }
 
     fn with(dir: &Path, db: sled::Db) -> Self {
-        Self { dir: dir.to_owned(), db: Some(db), file: file_id(dir), long: BTreeMap::new(), sum: None }
+        let (long, sum, waste, measured) = Default::default();
+        Self { dir: dir.to_owned(), db: Some(db), file: file_id(dir), long, sum, waste, measured }
     }
 
     fn db(&self) -> &sled::Db {
@@ -171,7 +182,7 @@ impl SledStore {
         };
         let opened = codec::open(APPLIED, &marker).and_then(|bytes| codec::decode(APPLIED.name, bytes));
         let (applied, sum) = opened.map_err(|error| Unusable(error.to_string()))?;
-        Ok(Some((applied, Sum(sum))))
+        Ok(Some((applied, Sum { hash: sum, bytes: 0 })))
     }
 
     fn alone<T>(&self, change: impl FnOnce(&sled::Db) -> sled::Result<T>) -> Result<T, Unusable> {
@@ -182,7 +193,7 @@ impl SledStore {
     fn put(&mut self, changes: &mut Changes, key: &RecordKey, record: Option<&Record>) -> Result<(), Unusable> {
         let name = key_bytes(key);
         let value = record.map(|record| codec::seal(STORED, &codec::encode(&(key, record))));
-        let pieces: Vec<&[u8]> = value.iter().flat_map(|value| value.chunks(SLED_VALUE_BYTES_MAX)).collect();
+        let pieces: Vec<&[u8]> = value.iter().flat_map(|value| value.chunks(piece_bytes(value))).collect();
         if pieces.len() > usize::from(PARTS_MAX) {
             return Err(Unusable(format!("{key:?} is too large")));
         }
@@ -200,11 +211,57 @@ impl SledStore {
     }
 }
 
-impl Drop for SledStore {
-    fn drop(&mut self) {
+impl SledStore {
+    /// Copies the store into new files if its own are mostly dead space.
+    fn shrink(&mut self) -> Result<(), Unusable> {
+        if self.measured.is_some_and(|at| at.elapsed() < STORE_MEASURE_EACH) {
+            return Ok(());
+        }
+        self.measured = Some(Instant::now());
+        let content = self.sum.map_or(0, |sum| sum.bytes.max(0).cast_unsigned());
+        let Some(before) = self.waste.excessive_size(&self.dir, content) else { return Ok(()) };
+
+        // The store stays complete until its copy is, and a crash between the two renames leaves it empty.
+        let copy = sled_files::copy_of(&self.dir);
+        let copied = self.copy_to(&copy);
+        Self::close_unused(&copy);
+        self.park();
+        Self::close_unused(&self.dir);
+        let replaced = copied.and_then(|()| sled_files::replace_with_copy(&self.dir));
+
+        let mut reopened = Self::open(&self.dir).map_err(|error| Unusable(error.to_string()))?;
+        (self.db, self.file) = (reopened.db.take(), reopened.file);
+        if self.marker()?.map(|(_, sum)| sum.hash) != self.sum.map(|sum| sum.hash) {
+            return Err(Unusable("it was lost while its files were replaced".into()));
+        }
+        let after = self.waste.accept_size(&self.dir, content);
+        match replaced {
+            Ok(()) => info!(before, after, "rewrote the state store to free dead space"),
+            Err(error) => warn!(%error, "cannot rewrite the state store to free dead space"),
+        }
+        Ok(())
+    }
+
+    fn copy_to(&self, dir: &Path) -> io::Result<()> {
+        crate::runtime::private::restrict_dir(dir, 0o700)?;
+        let mut copy = Self::with(dir, open_guarded(dir)?);
+        for pair in self.db().iter() {
+            let (key, value) = pair?;
+            copy.alone(|db| db.insert(key, value)).map_err(io::Error::other)?;
+        }
+        copy.make_durable().map_err(io::Error::other)
+    }
+
+    fn park(&mut self) {
         if let (Some(db), Some(file)) = (self.db.take(), self.file) {
             parked().insert(file, (self.dir.clone(), db));
         }
+    }
+}
+
+impl Drop for SledStore {
+    fn drop(&mut self) {
+        self.park();
     }
 }
 
@@ -255,6 +312,11 @@ const PARTS_MAX: u8 = 128;
 
 /// What they hold together.
 const STORED_BYTES_MAX: usize = PARTS_MAX as usize * SLED_VALUE_BYTES_MAX;
+
+/// Returns the size of the values into which a record is split. Only a very large record needs larger ones.
+fn piece_bytes(record: &[u8]) -> usize {
+    record.len().div_ceil(PARTS_MAX.into()).clamp(SLED_PIECE_BYTES, SLED_VALUE_BYTES_MAX)
+}
 
 /// Splits records into batches, by number and by size.
 fn batches<T: serde::Serialize>(records: &[T]) -> Vec<&[T]> {
@@ -399,7 +461,7 @@ impl SledStore {
             sum.put(Sum::default(), Sum::of(&key, &value));
         }
         finish(&mut whole, &mut records)?;
-        if noted != sum {
+        if noted.hash != sum.hash {
             return Err(unusable(&"the records do not match the store's checksum"));
         }
         self.sum = Some(sum);
@@ -445,7 +507,7 @@ impl StateStore for SledStore {
             self.alone(|db| db.apply_batch(some.batch))?;
         }
         self.sum = Some(sum);
-        Ok(())
+        self.shrink()
     }
 
     fn replace(&mut self, records: &[(RecordKey, Record)], applied: &AppliedTo) -> Result<(), Unusable> {
@@ -477,19 +539,6 @@ impl StateStore for SledStore {
         // sled's flush is no fsync on Linux; this one is.
         File::open(self.dir.join("db")).and_then(|file| file.sync_data()).map_err(|error| Unusable(error.to_string()))
     }
-}
-
-/// A crash inside sled's own recovery leaves a file that its next recovery trusts and fails on.
-fn remove_half_snapshots(dir: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        let name = entry.file_name();
-        let name = name.to_string_lossy();
-        if name.starts_with("snap.") && name.ends_with(".generating") {
-            fs::remove_file(entry.path())?;
-        }
-    }
-    Ok(())
 }
 
 /// Waits for a former handle of this process to let go: sled's own threads end a little after it is dropped. Nobody
@@ -526,17 +575,5 @@ fn open_guarded(dir: &Path) -> io::Result<sled::Db> {
         Ok(Err(sled::Error::Io(error))) => Err(error),
         Ok(Err(error)) => Err(io::Error::other(error)),
         Err(_) => Err(io::Error::other("sled panicked while opening the store")),
-    }
-}
-
-fn set_aside(dir: &Path) -> io::Result<()> {
-    let mut number = 0;
-    loop {
-        let aside = dir.with_extension(format!("bad-{number}"));
-        if !aside.exists() {
-            fs::rename(dir, aside)?;
-            return fs::create_dir_all(dir);
-        }
-        number += 1;
     }
 }

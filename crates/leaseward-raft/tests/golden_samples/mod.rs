@@ -2,6 +2,7 @@
 //! them.
 
 mod access;
+mod hosts;
 pub(crate) mod keys;
 mod log;
 mod notify;

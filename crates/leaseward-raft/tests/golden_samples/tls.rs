@@ -182,6 +182,7 @@ pub(crate) fn all_commands() -> Vec<Command> {
         vec![LeaseCommand::ReplaceMaxTtl { from_ms: 5, to_ms: 6 }.into()],
         console_commands(),
         super::notify::commands(),
+        super::hosts::commands(),
     ]
     .concat()
 }
@@ -321,6 +322,7 @@ pub(crate) fn all_asks() -> Vec<RpcRequest> {
             }
             .into(),
         ),
+        RpcRequest::Poll(leaseward_state::internal::DiskHealthPoll.into()),
     ];
     [super::asks(), own, timers::queries().into_iter().map(RpcRequest::Timers).collect(), leasing].concat()
 }

@@ -30,7 +30,7 @@ fn allowed(name: &str) -> String {
         "View" | "Drained" | "Questions" | "ServiceOrder" | "Poll" => "n1 n2 m1",
         "Keys" => "n1 n2 operator admin",
         "Needed" => "n1 n2 m1",
-        "Orders" | "Clock" => "n1 n2",
+        "Orders" | "Clock" | "DiskHealth" => "n1 n2",
         // This cluster does not restrict reads.
         "Names" | "Get" => "n1 n2 READERS",
         "Answered" => "n1 n2 m1 m2",
@@ -61,7 +61,9 @@ fn allowed(name: &str) -> String {
         "rearrange" | "step_instances" | "hand_over_service" | "roll_back_service" => "",
         "create_console_link" | "console_sign_in" | "console_sign_out" => "n1 n2",
         "put_receiver" | "remove_receiver" | "test_receiver" => "n1 n2 admin",
-        "record_delivery" | "record_observations" => "",
+        "record_delivery" | "record_observations" | "confirm_rivals" => "",
+        "identify_host" | "set_ttl" => "n1 n2 m1",
+        "set_key_history" => "n1 n2 operator admin",
         "report_service" => "n1 n2 m1 m2",
         "grant_service" | "time_out_service" | "advance_timers" | "end_drain" => "",
         "put_timer" | "remove_timer" | "pause_timer" | "run_timer" | "stop_timer_run" | "declare_timer"
@@ -113,6 +115,7 @@ async fn every_request_is_allowed_only_to_its_callers() {
     let check = async |request: RpcRequest| {
         let name = match &request {
             RpcRequest::Poll(poll) if variant(&poll.get().unwrap()) == "TimerStops" => "Orders".to_owned(),
+            RpcRequest::Poll(poll) if variant(&poll.get().unwrap()) == "DiskHealth" => "DiskHealth".to_owned(),
             RpcRequest::Timers(query) => variant(query),
             RpcRequest::Poll(poll) if variant(&poll.get().unwrap()).starts_with("Key") => "Keys".to_owned(),
             _ => variant(&request),

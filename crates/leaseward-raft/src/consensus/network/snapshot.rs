@@ -12,6 +12,7 @@ use crate::consensus::outgoing_snapshots::Outgoing;
 use crate::limits::{SNAPSHOT_INSTALL_BYTES_PER_SECOND, SNAPSHOT_PIECE_BYTES};
 use crate::net::links::Links;
 use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
+use crate::runtime::background::may_block;
 use crate::stored::{StoredMembership, Vote};
 use crate::types::{NodeId, TypeConfig};
 
@@ -46,7 +47,7 @@ impl SnapshotSender {
             self.outgoing.suspect_damage();
             later(&error)
         };
-        let file = File::open(&snapshot.snapshot.path).map_err(unreadable)?;
+        let file = may_block(|| File::open(&snapshot.snapshot.path)).map_err(unreadable)?;
         let size = file.metadata().map_err(unreadable)?.len();
         let transfer = format!("{}-{size}", snapshot.meta.snapshot_id);
         let last_index = snapshot.meta.last_log_id.map_or(0, |last| last.index);
@@ -58,7 +59,7 @@ impl SnapshotSender {
         };
         while at < size {
             let mut bytes = vec![0; SNAPSHOT_PIECE_BYTES.min((size - at) as usize)];
-            file.read_exact_at(&mut bytes, at).map_err(unreadable)?;
+            may_block(|| file.read_exact_at(&mut bytes, at)).map_err(unreadable)?;
             let length = bytes.len() as u64;
             match call(&RpcRequest::SnapshotPiece { transfer: transfer.clone(), offset: at, bytes }, piece_within)
                 .await?

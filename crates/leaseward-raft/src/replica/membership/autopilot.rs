@@ -12,6 +12,7 @@ use std::io::ErrorKind;
 use std::sync::Weak;
 use std::time::Duration;
 
+use leaseward_state::Code;
 use leaseward_state::{Command, MachineName, Revision, State, Term};
 use openraft::ChangeMembers;
 use tokio::task::JoinSet;
@@ -19,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::limits::{ASK_NODES_EACH, GONE_SHARE, MISSED_AFTER, STEADY_SHARE};
+use crate::net::connection::CallError;
 use crate::net::wire::{MemberChange, NodeStatus, Purpose, RpcRequest, RpcResponse};
 use crate::replica::local::PROBE_TIMEOUT;
 use crate::replica::membership::Members;
@@ -119,6 +121,7 @@ impl Members {
                 {
                     Ok(RpcResponse::Status(status)) if status.quarantined.is_none() => ProbeResult::Status(status),
                     Ok(_) => ProbeResult::Unavailable,
+                    Err(CallError::Refused { code, .. }) if code == Code::NodeFailed => ProbeResult::Refused,
                     Err(_) => match timeout(PROBE_TIMEOUT, links.connector().connect(&address)).await {
                         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => ProbeResult::Refused,
                         _ => ProbeResult::Unavailable,

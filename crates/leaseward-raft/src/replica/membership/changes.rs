@@ -189,21 +189,24 @@ impl Members {
             return Ok(false);
         }
         self.keeps_quorum(core, &self.view.membership(), *id).await?;
-        self.hand_over(|| true).await.map(|_| true)
+        self.hand_over(|_| true).await.map(|_| true)
     }
 
-    /// Offers leadership to each caught-up voter in turn, while `is_wanted` holds. Returns the new leader.
+    /// Offers leadership to each caught-up voter in turn, if `is_wanted` holds for it. Returns the new leader.
     ///
     /// # Errors
     /// The reason why the last transfer failed.
-    pub(crate) async fn hand_over(&self, is_wanted: impl Fn() -> bool + Send + Sync) -> Result<NodeId, RpcResponse> {
+    pub(crate) async fn hand_over(
+        &self,
+        is_wanted: impl Fn(NodeId) -> bool + Send + Sync,
+    ) -> Result<NodeId, RpcResponse> {
         let Some(core) = self.view.core() else { return Err(no_leader()) };
         let (membership, caught_up) = (self.view.membership(), self.view.caught_up(core));
         let others = membership.voters.iter().flatten().copied().filter(|id| *id != self.node.id());
         let mut refused = failed(Code::TransferFailed, "cannot transfer leadership: no other voter has caught up");
         for id in others.filter(|id| caught_up.contains(id)).collect::<BTreeSet<_>>() {
-            if !is_wanted() {
-                break;
+            if !is_wanted(id) {
+                continue;
             }
             match self.change_members(MemberChange::Transfer(Some(id))).await {
                 RpcResponse::Done => return Ok(id),

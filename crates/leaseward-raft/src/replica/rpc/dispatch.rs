@@ -62,6 +62,11 @@ impl PeerServer {
             RpcRequest::Poll(poll) => boxed(async move {
                 self.core_for(from)?;
                 let poll = poll.get().map_err(|refusal| (Code::Unsupported, refusal.to_string()))?;
+                if matches!(poll, leaseward_state::internal::NamedPoll::DiskHealth(_))
+                    && let Some(why) = self.health.slow_disk()
+                {
+                    return Err((Code::DiskSlow, why));
+                }
                 self.state_for(poll.rules()).await.map(|state| RpcResponse::Polled(poll.respond(&state)))
             }),
             RpcRequest::Drained { machine, known } => boxed(async move {
@@ -120,7 +125,7 @@ impl PeerServer {
             RpcRequest::Digest(index) => RpcResponse::Digest(active()?.health.digest_at(index)),
             RpcRequest::TakeOver { term } => take_over(self, core()?, term).await,
 
-            RpcRequest::SnapshotBegin { transfer, size, .. } => active()?.snapshot_begin(&transfer, size),
+            RpcRequest::SnapshotBegin { transfer, size, .. } => active()?.snapshot_begin(transfer, size).await,
             RpcRequest::SnapshotPiece { transfer, offset, bytes } => {
                 active()?.snapshot_piece(transfer, offset, bytes).await
             }

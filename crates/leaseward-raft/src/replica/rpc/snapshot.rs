@@ -21,12 +21,16 @@ fn is_plain(name: &str) -> bool {
 }
 
 impl PeerServer {
-    pub(super) fn snapshot_begin(&self, transfer: &str, size: u64) -> RpcResponse {
-        if !is_plain(transfer) {
+    pub(super) async fn snapshot_begin(&self, transfer: String, size: u64) -> RpcResponse {
+        if !is_plain(&transfer) {
             return failed(Code::MalformedMessage, "invalid snapshot transfer ID");
         }
-        self.snapshots.forget_incoming(transfer).ok();
-        let have = std::fs::metadata(self.snapshots.incoming(transfer)).map_or(0, |meta| meta.len());
+        let snapshots = self.snapshots.clone();
+        let resume = move || {
+            snapshots.forget_incoming(&transfer).ok();
+            std::fs::metadata(snapshots.incoming(&transfer)).map_or(0, |meta| meta.len())
+        };
+        let have = background::blocking(resume).await.unwrap_or(0);
         RpcResponse::SnapshotAt(if have <= size { have } else { 0 })
     }
 
@@ -76,7 +80,7 @@ impl PeerServer {
             Err(error) => return failed(Code::DiskFull, error.to_string()),
             Ok(Err(error)) => {
                 warn!(%error, "cannot read the snapshot received from the leader; it will be transferred again");
-                std::fs::remove_file(&path).ok();
+                background::blocking(move || std::fs::remove_file(path)).await.ok();
                 return failed(Code::CorruptData, error.to_string());
             }
         };

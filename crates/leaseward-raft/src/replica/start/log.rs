@@ -12,12 +12,14 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::consensus::confirm::{Confirmer, Rounds};
+use crate::consensus::disk_pace::DiskPace;
 use crate::consensus::election::{self, Elections};
 use crate::consensus::leader_contact::Ballots;
 use crate::consensus::leader_ready;
 use crate::consensus::network::Network;
 use crate::consensus::network::commit_notice::Readers;
 use crate::consensus::outgoing_snapshots::Outgoing;
+use crate::consensus::workers::Workers;
 use crate::database::{DatabaseLog, Node};
 use crate::limits::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, DISK_WAIT_MIN, FRAME_BYTES_MAX};
 use crate::net::internal::Executors;
@@ -100,6 +102,7 @@ impl LogStarter<'_> {
         };
         let (metrics, readers) = (log.sync().core_metrics(), Readers::default());
         let Executors { consensus, general } = self.node.executors();
+        let (workers, pace) = (Workers::of(general.clone()), DiskPace::default());
         let network = Network {
             links: self.node.links().clone(),
             ballots: self.ballots.clone(),
@@ -109,6 +112,8 @@ impl LogStarter<'_> {
             sync: log.sync().clone(),
             readers: readers.clone(),
             general: general.clone(),
+            workers: workers.clone(),
+            pace: pace.clone(),
         };
         let raft = match consensus.run(Box::pin(Raft::new(self.node.id(), config, network, log.clone(), machine))).await
         {
@@ -141,6 +146,7 @@ impl LogStarter<'_> {
             heard: Arc::clone(self.view.leader_contact()),
             timing: self.node.settings().timing,
             started: Instant::now(),
+            workers,
         };
         let confirmer = consensus.enter(|| {
             self.node.spawn(leader_ready::follow(raft.clone(), reign));
@@ -148,6 +154,6 @@ impl LogStarter<'_> {
             Confirmer::start(rounds)
         });
         self.node.spawn(housekeeping::watchdog(raft.clone(), self.node.settings().fatal.clone()));
-        Ok((Log::Raft(Arc::new(RaftLog { raft, log, elections, readers })), confirmer))
+        Ok((Log::Raft(Arc::new(RaftLog { raft, log, elections, readers, pace })), confirmer))
     }
 }
