@@ -22,9 +22,10 @@ use leaseward_state::token::FencingToken;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{HOOK_TAIL_BYTES, SOCKET_PATH_BYTES_MAX};
+use crate::limits::{DISK_WRITE_WITHIN, HOOK_TAIL_BYTES, SOCKET_PATH_BYTES_MAX};
 use crate::os::clock::BootInstant;
 use crate::os::process::ProcessId;
+use crate::os::stall;
 use crate::shim::protocol::Order;
 
 /// The suffixes of the records that lose their meaning in a reboot.
@@ -57,7 +58,7 @@ pub(crate) struct CauseRecord {
 }
 
 /// The highest token seen for a server. Written before a shim starts, and before a token is reported as retired.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct TokenRecord {
     pub(crate) token: FencingToken,
     /// Nothing is started under this token again, either.
@@ -83,6 +84,11 @@ impl Files {
             format!("{head}-{:016x}", fnv1a(server))
         };
         Self { dir: dir.to_owned(), stem }
+    }
+
+    /// Returns the name of the files without their suffixes.
+    pub(crate) fn stem(&self) -> &str {
+        &self.stem
     }
 
     fn path(&self, suffix: &str) -> PathBuf {
@@ -162,9 +168,9 @@ impl Files {
 
     /// Removes what says that it lives. Only for whoever has proof that it does not.
     pub(crate) fn forget_live(&self) {
-        let _ = fs::remove_file(self.socket());
-        let _ = fs::remove_file(self.context());
-        let _ = fs::remove_file(self.live());
+        let _ = stall::remove_file(self.socket());
+        let _ = stall::remove_file(self.context());
+        let _ = stall::remove_file(self.live());
     }
 
     /// Returns the exit record of exactly this run, if its shim wrote one.
@@ -176,9 +182,19 @@ impl Files {
 
 /// Takes a server's lock, for as long as what is returned lives.
 pub(crate) fn lock(path: &Path) -> io::Result<OwnedFd> {
-    let file = fs::OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
+    let file = open_lock(path)?;
     rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive)?;
     Ok(file.into())
+}
+
+/// Opens or creates a lock file. An existing one is opened for reading, which does not wait for a frozen file system.
+pub(crate) fn open_lock(path: &Path) -> io::Result<fs::File> {
+    let create = || fs::OpenOptions::new().create(true).append(true).mode(0o600).open(path);
+    match fs::File::open(path) {
+        // NFS locks only a file that is open for writing.
+        Ok(file) if rustix::fs::fstatfs(&file).is_ok_and(|disk| disk.f_type != rustix::fs::NFS_SUPER_MAGIC) => Ok(file),
+        _ => stall::may_block(create),
+    }
 }
 
 /// Returns the longest path a run directory may have.
@@ -195,9 +211,11 @@ pub(crate) fn write<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     let mut text = serde_json::to_vec(value)?;
     text.push(b'\n');
     let new = path.with_added_extension("new");
-    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-    file.write_all(&text)?;
-    fs::rename(&new, path)
+    stall::may_block(|| {
+        let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+        file.write_all(&text)?;
+        fs::rename(&new, path)
+    })
 }
 
 /// As [`write`], but the file survives a power cut.
@@ -213,18 +231,42 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
 
 /// Opens a log for appending; one that takes up too much is set aside first.
 pub(crate) fn open_log(path: &Path, bytes_max: u64) -> io::Result<fs::File> {
-    // Not by its length: of a server's log the oldest lines go while it is written, and it keeps that.
-    if fs::metadata(path).is_ok_and(|log| log.blocks() * 512 > bytes_max) {
+    if is_too_large(path, bytes_max) {
         fs::rename(path, set_aside(path))?;
     }
     fs::OpenOptions::new().append(true).create(true).mode(0o640).open(path)
+}
+
+/// Returns the length that a log has after [`open_log`].
+pub(crate) fn log_start(path: &Path, bytes_max: u64) -> u64 {
+    fs::metadata(path).ok().filter(|_| !is_too_large(path, bytes_max)).map_or(0, |log| log.len())
+}
+
+/// Where trimming leaves a hole, the length keeps growing. That counts too, but only once it is much larger.
+fn is_too_large(log: &Path, bytes_max: u64) -> bool {
+    fs::metadata(log).is_ok_and(|log| log.blocks() * 512 > bytes_max || log.len() > 4 * bytes_max)
+}
+
+/// As [`open_log`], but returns `/dev/null` if the log cannot be opened in time. Nothing must fail for its log's sake.
+pub(crate) async fn open_log_or_discard(path: &Path, bytes_max: u64) -> io::Result<fs::File> {
+    let owned = path.to_owned();
+    let opening = tokio::task::spawn_blocking(move || open_log(&owned, bytes_max));
+    let why = match tokio::time::timeout(DISK_WRITE_WITHIN, opening).await {
+        Ok(Ok(Ok(log))) => return Ok(log),
+        Ok(Ok(Err(error))) => error.to_string(),
+        Ok(Err(_)) | Err(_) => "its disk does not respond".to_owned(),
+    };
+    tracing::warn!(log = %path.display(), why, "cannot open a log; discarding its output");
+    fs::File::options().write(true).open("/dev/null")
 }
 
 /// Appends to a reason the last lines that were added to a log since it was `from` bytes long.
 pub(crate) fn with_log_tail(why: String, path: &Path, from: u64) -> String {
     let read = || {
         let log = fs::File::open(path)?;
-        let from = log.metadata()?.len().saturating_sub(HOOK_TAIL_BYTES as u64).max(from);
+        // A log that is shorter than before was trimmed meanwhile.
+        let length = log.metadata()?.len();
+        let from = length.saturating_sub(HOOK_TAIL_BYTES as u64).max(if from > length { 0 } else { from });
         let mut output = vec![0; HOOK_TAIL_BYTES];
         let length = log.read_at(&mut output, from)?;
         output.truncate(length);

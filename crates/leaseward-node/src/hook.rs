@@ -41,6 +41,7 @@ use crate::os::kernel;
 use crate::os::log_pipe;
 use crate::os::process::ProcessId;
 use crate::os::spawn::spawn;
+use crate::os::stall;
 use crate::shim::{DEFAULT_PATH, launch};
 use guard::Guard;
 use time::HookDeadline;
@@ -184,13 +185,9 @@ impl Program {
         };
         // On the way down a full disk is no reason to stay: what it cannot be told of, nobody misses while we live.
         let goes_on = self.step.is_stop_side();
-        let (log, from) = match open_log(&self.log) {
+        let (log, from) = match open_log(&self.log).await {
             Ok(opened) => opened,
-            Err(_) if goes_on => match File::options().write(true).open("/dev/null") {
-                Ok(nowhere) => (nowhere, 0),
-                Err(error) => return fail(HookOutcome::Transient, format!("open /dev/null: {error}")),
-            },
-            Err(error) => return fail(HookOutcome::Transient, format!("open {}: {error}", self.log.display())),
+            Err(error) => return fail(HookOutcome::Transient, format!("open /dev/null: {error}")),
         };
         let output = match output::connect(&log, self.guard.as_ref()) {
             Ok(output) => output,
@@ -214,7 +211,7 @@ impl Program {
                 Err(error) if goes_on => warn!(step = self.step.name(), %error, "hook runs without a timeout guard"),
                 Err(error) => {
                     tree.fell();
-                    let _ = std::fs::remove_file(&self.record);
+                    let _ = stall::remove_file(&self.record);
                     return fail(HookOutcome::Transient, format!("start the hook's timeout guard: {error}"));
                 }
             }
@@ -238,7 +235,7 @@ impl Program {
             Err(error) => {
                 time.dismiss_guard();
                 tree.fell();
-                let _ = std::fs::remove_file(&self.record);
+                let _ = stall::remove_file(&self.record);
                 let wrong = matches!(error.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::PermissionDenied);
                 let outcome = if wrong { HookOutcome::WrongHere } else { HookOutcome::Transient };
                 return fail(outcome, format!("run {}: {error}", self.argv.first().map_or("", String::as_str)));
@@ -287,7 +284,7 @@ impl Program {
         };
         time.dismiss_guard();
         tree.fell();
-        let _ = std::fs::remove_file(&self.record);
+        let _ = stall::remove_file(&self.record);
         let _ = tokio::task::spawn_blocking(move || log_pipe::flush(&output)).await;
         if ended.is_ok() && self.reports_leftovers {
             tokio::spawn(report_leftovers(tree, self.step, self.label.clone(), log));
@@ -354,8 +351,8 @@ async fn report_leftovers(tree: Tree, step: HookStep, label: String, mut log: Fi
     });
 }
 
-fn open_log(path: &Path) -> std::io::Result<(File, u64)> {
-    let log = files::open_log(path, LOG_BYTES_MAX)?;
+async fn open_log(path: &Path) -> std::io::Result<(File, u64)> {
+    let log = files::open_log_or_discard(path, LOG_BYTES_MAX).await?;
     let from = log.metadata()?.len();
     Ok((log, from))
 }

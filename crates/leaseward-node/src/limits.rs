@@ -67,6 +67,30 @@ pub(crate) const LOG_CHUNK_BYTES: usize = 64 << 10;
 /// How long a program's last output may take to reach its log. After that, an error message goes without it.
 pub(crate) const LOG_FLUSH_WAIT: Duration = Duration::from_secs(2);
 
+/// A log writer lets its program wait this long for one write to the log. After that it buffers the output.
+pub(crate) const LOG_STALLED_AFTER: Duration = Duration::from_millis(250);
+
+/// Bytes that a log writer buffers while its disk is stalled. Further output is dropped and counted.
+pub(crate) const LOG_BUFFER_BYTES: usize = 1 << 20;
+
+/// The pause before a log writer that died is replaced.
+pub(crate) const LOG_WRITER_PAUSE: Duration = Duration::from_millis(100);
+
+/// How long a start or a report waits for a file that it can do without.
+pub(crate) const DISK_WRITE_WITHIN: Duration = Duration::from_millis(500);
+
+/// How long the logs and records of a server stay after its last run on this machine.
+pub(crate) const FORMER_SERVER_KEPT_FOR: Duration = Duration::from_secs(7 * 86_400);
+
+/// The number of such servers whose files stay. The newest are kept.
+pub(crate) const FORMER_SERVERS_MAX: usize = 100;
+
+/// The bytes of their logs that stay.
+pub(crate) const FORMER_LOG_BYTES_MAX: u64 = 512 << 20;
+
+/// Their files stay this long in any case: an order to start may still be on its way, and an operator may want the log.
+pub(crate) const FORMER_SERVER_KEPT_MIN: Duration = Duration::from_secs(60);
+
 /// Interval between checks of a log writer's progress.
 pub(crate) const LOG_FLUSH_POLL: Duration = Duration::from_micros(500);
 

@@ -11,6 +11,7 @@ pub(crate) mod kernel;
 pub(crate) mod log_pipe;
 pub(crate) mod process;
 pub(crate) mod spawn;
+pub(crate) mod stall;
 pub mod watchdog;
 
 /// Returns a random part for a temporary name. A process ID would repeat, and so find what a killed process left behind.

@@ -33,6 +33,7 @@ use crate::hook::{Program, end_left_over};
 use crate::limits::OCF_CLEANUP_MIN;
 use crate::os::cgroup;
 use crate::os::clock::BootInstant;
+use crate::os::stall;
 use crate::shim::ocf::Cleanup;
 use crate::shim::protocol::{Order, Work};
 use crate::shim::{DEFAULT_PATH, launch, marks, ocf};
@@ -178,7 +179,7 @@ impl ServerResources {
         self.unmount_all(&record).await?;
         cgroup::remove(&self.order.server).await;
         let path = self.files.around();
-        let gone = std::fs::remove_file(&path);
+        let gone = stall::remove_file(&path);
         gone.map_err(|e| transient(HookStep::Unmount, format!("remove {}: {e}", path.display())))?;
         drop(lock);
         Ok(())

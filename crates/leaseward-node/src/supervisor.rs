@@ -274,7 +274,12 @@ impl Supervisor {
         let (events, happened) = mpsc::channel(EVENTS_WAITING_MAX);
         let (commands, ordered) = mpsc::channel(COMMANDS_WAITING_MAX);
         let kept = Arc::new(config.clone());
-        let (owner, adopted) = Owner::open(config, events).await?;
+        let (owner, adopted) = {
+            // In a task, where a wait for the disk can leave its thread to the other tasks.
+            let mut opening = tokio::task::JoinSet::new();
+            opening.spawn(Owner::open(config, events));
+            opening.join_all().await.pop().ok_or(Error::Closed)??
+        };
         let (addresses, leftovers) = (owner.addresses.clone(), owner.leftovers.subscribe());
         let room = tokio::spawn(log_rotation::keep(kept.log_dir.clone()));
         tokio::spawn(async move {
@@ -341,7 +346,10 @@ impl Supervisor {
     /// [`Error::BadOrder`]; [`Error::Launch`] when it could not be executed and [`Error::Hook`] when a step before that
     /// failed, and then no process of it lives and nothing around it stands.
     pub async fn start(&self, order: StartOrder) -> Result<Started> {
-        self.ask(|answer| Command::Start(Box::new(order), answer)).await?
+        let (order, writing) = self.ask(|answer| Command::Admit(Box::new(order), answer)).await??;
+        writing.done().await?;
+        // The order is checked again, because its token may have been retired meanwhile.
+        self.ask(|answer| Command::Start(order, answer)).await?
     }
 
     /// Moves a server's deadline forward and returns once its shim has acknowledged it. An earlier deadline changes
@@ -382,7 +390,7 @@ impl Supervisor {
     /// # Errors
     /// [`Error::Closed`]; [`Error::Io`] if it could not be noted for later supervisors: it holds for this one.
     pub async fn retire(&self, server: &ServerName, token: FencingToken) -> Result<()> {
-        self.ask(|answer| Command::Retire { server: server.clone(), token, if_over: false, answer }).await?.map(drop)
+        self.retire_token(server, token, false).await.map(drop)
     }
 
     /// As [`Supervisor::retire`], for whoever heard that a run of the server is over: does nothing if another run under the same
@@ -391,7 +399,15 @@ impl Supervisor {
     /// # Errors
     /// As [`Supervisor::retire`].
     pub async fn retire_if_over(&self, server: &ServerName, token: FencingToken) -> Result<bool> {
-        self.ask(|answer| Command::Retire { server: server.clone(), token, if_over: true, answer }).await?
+        self.retire_token(server, token, true).await
+    }
+
+    /// The token is retired in memory at once. A stalled disk must not delay the stop or the report that follows.
+    async fn retire_token(&self, server: &ServerName, token: FencingToken, if_over: bool) -> Result<bool> {
+        let retired = self.ask(|answer| Command::Retire { server: server.clone(), token, if_over, answer }).await??;
+        let Some(writing) = retired else { return Ok(false) };
+        let written = tokio::time::timeout(crate::limits::DISK_WRITE_WITHIN, writing.done()).await;
+        written.map_err(|late| crate::error::io_error("write to", &self.config.run_dir)(late.into()))?.map(|()| true)
     }
 
     /// Stops a server and returns the kernel's proof that every process of it is gone; at once if it is over

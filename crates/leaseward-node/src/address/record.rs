@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::error::{AddressError, failed};
 use crate::files;
+use crate::os::stall;
 
 const SUFFIX: &str = "address";
 
@@ -41,7 +42,7 @@ impl Records {
     }
 
     pub(super) fn write(&self, record: &Record) -> Result<(), AddressError> {
-        let written = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
+        let written = stall::may_block(|| DirBuilder::new().recursive(true).mode(0o700).create(&self.dir));
         written.and_then(|()| files::write(&self.path(record.ip), record)).map_err(failed("record an address"))
     }
 
@@ -71,7 +72,7 @@ impl Records {
     }
 
     pub(super) fn remove(&self, ip: IpAddr) -> Result<(), AddressError> {
-        match fs::remove_file(self.path(ip)) {
+        match stall::remove_file(self.path(ip)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("delete an address record")(error)),
             _ => Ok(()),
         }

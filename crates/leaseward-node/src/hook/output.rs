@@ -23,7 +23,8 @@ pub(super) fn connect(log: &File, shim: Option<&Program>) -> io::Result<File> {
         {
             return;
         }
-        if let Err(error) = std::thread::Builder::new().name("log".to_owned()).spawn(|| log_pipe::copy(reader, log)) {
+        if let Err(error) = std::thread::Builder::new().name("log".to_owned()).spawn(|| log_pipe::copy_to(reader, log))
+        {
             warn!(%error, "cannot copy a hook's output to its log");
         }
     });

@@ -19,6 +19,7 @@ use crate::limits::TREE_KILL_WAIT;
 use crate::os::cgroup;
 use crate::os::clock::BootInstant;
 use crate::os::process::{self, ProcessId, is_gone, is_hidden, processes};
+use crate::os::stall;
 
 /// What is known of a program and all that it started.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -161,7 +162,7 @@ pub(crate) async fn end_left_over(record: PathBuf) -> Result<(), String> {
         tokio::time::sleep(Duration::from_millis(2)).await;
         tree.fell();
     }
-    let _ = fs::remove_file(&record);
+    let _ = stall::remove_file(&record);
     Ok(())
 }
 

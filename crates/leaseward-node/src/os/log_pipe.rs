@@ -1,17 +1,23 @@
 //! The pipe between a program's output and its log. If the output were the file itself, `>/dev/stderr` would truncate it.
 //!
 //! Invariants:
-//! - The log writer reads until every writing end is closed. It drops what a full disk refuses.
-//! - Output leaves the pipe only after it was written, so an empty pipe means that the log is complete.
+//! - The log writer reads until every writing end is closed, whatever happens to the disk.
+//! - Unless the disk is stalled, output leaves the pipe only after it was written. An empty pipe then means that the
+//!   log is complete.
+
+mod backlog;
 
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
 
 use rustix::fs::{Mode, fchmod};
 use rustix::pipe::{SpliceFlags, tee};
 
-use crate::limits::{LOG_CHUNK_BYTES, LOG_FLUSH_POLL, LOG_FLUSH_WAIT};
+use self::backlog::{Backlog, Log};
+use crate::files;
+use crate::limits::{LOG_BYTES_MAX, LOG_CHUNK_BYTES, LOG_FLUSH_POLL, LOG_FLUSH_WAIT};
 use crate::os::clock::BootInstant;
 
 /// The shim's first argument for the role of [`serve`].
@@ -25,31 +31,51 @@ pub(crate) fn open() -> io::Result<(File, File)> {
     Ok((OwnedFd::from(reader).into(), OwnedFd::from(writer).into()))
 }
 
-/// Runs a log writer process, which has the pipe as standard input and the log as standard output.
-pub(crate) fn serve() -> io::Result<()> {
+/// Runs a log writer process, which has the pipe as standard input. Without a path, the log is its standard output.
+pub(crate) fn serve(path: Option<&Path>) -> io::Result<()> {
     let _ = nix::sys::prctl::set_name(c"leaseward-log");
     let _ = std::fs::write("/proc/self/oom_score_adj", "-1000");
-    copy(io::stdin().as_fd().try_clone_to_owned()?.into(), io::stdout().as_fd().try_clone_to_owned()?.into())
+    let pipe = io::stdin().as_fd().try_clone_to_owned()?.into();
+    match path.map(Path::to_owned) {
+        Some(path) => copy(pipe, move || files::open_log(&path, LOG_BYTES_MAX)),
+        None => copy_to(pipe, io::stdout().as_fd().try_clone_to_owned()?.into()),
+    }
 }
 
-/// Copies a pipe to a log. Blocks until every writing end is closed.
-pub(crate) fn copy(mut pipe: File, mut log: File) -> io::Result<()> {
+/// Copies a pipe to an open log. Blocks until every writing end is closed.
+pub(crate) fn copy_to(pipe: File, log: File) -> io::Result<()> {
+    copy(pipe, move || log.try_clone())
+}
+
+/// Copies a pipe to the log that `open` returns. A second thread does the writing, so that this one can always read.
+fn copy(mut pipe: File, open: impl Fn() -> io::Result<File> + Sync) -> io::Result<()> {
     let (mut peeked, peek) = io::pipe()?;
-    let mut buffer = vec![0; LOG_CHUNK_BYTES];
-    loop {
-        let (length, is_peeked) = match tee(&pipe, &peek, buffer.len(), SpliceFlags::empty()) {
-            Ok(length) => (peeked.read_exact(&mut buffer[..length]).map(|()| length)?, true),
-            // A sandbox may forbid `tee`. A flush can then return one write early.
-            Err(_) => (rustix::io::retry_on_intr(|| rustix::io::read(&pipe, &mut buffer[..]))?, false),
+    let (backlog, mut buffer) = (Backlog::default(), vec![0; LOG_CHUNK_BYTES]);
+    std::thread::scope(|scope| {
+        let writer = std::thread::Builder::new().spawn_scoped(scope, || backlog.write_all(Log::open(&open)));
+        // At the limit on threads, a stalled disk is the smaller risk.
+        let mut direct = writer.is_err().then(|| Log::open(&open));
+        let mut read = || loop {
+            let (length, is_peeked) = match tee(&pipe, &peek, buffer.len(), SpliceFlags::empty()) {
+                Ok(length) => (peeked.read_exact(&mut buffer[..length]).map(|()| length)?, true),
+                // A sandbox may forbid `tee`. A flush can then return one write early.
+                Err(_) => (rustix::io::retry_on_intr(|| rustix::io::read(&pipe, &mut buffer[..]))?, false),
+            };
+            if length == 0 {
+                return Ok(());
+            }
+            match &mut direct {
+                Some(log) => log.write(&buffer[..length], 0),
+                None => backlog.push(&buffer[..length]),
+            }
+            if is_peeked {
+                pipe.read_exact(&mut buffer[..length])?;
+            }
         };
-        if length == 0 {
-            return Ok(());
-        }
-        let _ = log.write_all(&buffer[..length]);
-        if is_peeked {
-            pipe.read_exact(&mut buffer[..length])?;
-        }
-    }
+        let outcome = read();
+        backlog.close();
+        outcome
+    })
 }
 
 /// Blocks until the log has all that was written to the pipe, for at most [`LOG_FLUSH_WAIT`].
@@ -62,14 +88,46 @@ pub(crate) fn flush(pipe: &File) {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write;
+
     use super::*;
+    use crate::limits::LOG_BUFFER_BYTES;
 
     #[test]
     fn full_disk_neither_blocks_nor_fails_the_program() {
         let (reader, mut output) = open().unwrap();
-        let writer = std::thread::spawn(|| copy(reader, File::options().write(true).open("/dev/full").unwrap()));
+        let writer = std::thread::spawn(|| copy_to(reader, File::options().write(true).open("/dev/full").unwrap()));
         output.write_all(&vec![0; 20 * LOG_CHUNK_BYTES]).unwrap();
         drop(output);
         writer.join().unwrap().unwrap();
+    }
+
+    #[test]
+    fn stalled_log_drops_output_and_says_how_much() {
+        let ((reader, mut output), (mut stalled, log)) = (open().unwrap(), open().unwrap());
+        let writer = std::thread::spawn(|| copy_to(reader, log));
+        output.write_all(&vec![b'x'; 3 * LOG_BUFFER_BYTES]).unwrap();
+        drop(output);
+
+        let mut text = String::new();
+        stalled.read_to_string(&mut text).unwrap();
+        writer.join().unwrap().unwrap();
+        let notes = text.lines().filter_map(|line| line.strip_prefix("leaseward: dropped ")?.split(' ').next());
+        let dropped: usize = notes.map(|bytes| bytes.parse::<usize>().unwrap()).sum();
+        assert!(dropped > LOG_BUFFER_BYTES, "{dropped}");
+        assert_eq!(text.matches('x').count() + dropped, 3 * LOG_BUFFER_BYTES);
+    }
+
+    #[test]
+    fn log_that_cannot_be_opened_is_tried_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("later/web.log");
+        let open = || files::open_log(&path, LOG_BYTES_MAX);
+        let mut log = Log::open(&open);
+        log.write(b"lost\n", 0);
+        std::fs::create_dir(dir.path().join("later")).unwrap();
+        log.write(b"kept\n", 0);
+        let text = std::fs::read_to_string(&path).unwrap();
+        assert!(text.contains("dropped 5 bytes") && text.ends_with("\nkept\n"), "{text}");
     }
 }

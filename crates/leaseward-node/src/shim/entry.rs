@@ -46,7 +46,7 @@ fn run(arguments: Vec<OsString>) -> Result<(), String> {
         return hook::guard();
     }
     if arguments.first().is_some_and(|first| first == log_pipe::WRITES_A_LOG) {
-        return log_pipe::serve().map_err(|e| format!("copy output to the log: {e}"));
+        return log_pipe::serve(None).map_err(|e| format!("copy output to the log: {e}"));
     }
     if let [role, record, options @ ..] = &arguments[..]
         && role == ocf::CLEANS_UP

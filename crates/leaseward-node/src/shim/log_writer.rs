@@ -1,18 +1,22 @@
-//! The child of the shim that copies a server's output to its log.
+//! The processes that copy a server's output to its log: a writer, and a keeper that replaces the writer if it dies.
+//!
+//! The shim cannot replace the writer itself, because its later children would be inside the server's PID namespace.
 //!
 //! Invariants:
-//! - It needs neither the agent nor the shim, and holds none of their sockets or locks.
-//! - It is outside the server's namespaces, so it still writes the last output of a killed server.
+//! - They need neither the agent nor the shim, and hold none of their sockets or locks.
+//! - They are outside the server's namespaces, so the last output of a killed server is still written.
+//! - Both hold the pipe's reading end, so the death of either sends the server no SIGPIPE.
 
 use std::fs::File;
 use std::io;
 use std::path::Path;
 
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
-use nix::unistd::{Pid, dup2_stdin, dup2_stdout};
+use nix::unistd::{Pid, dup2_stdin};
 
+use super::exec::silence_stdout;
 use crate::files;
-use crate::limits::{LOG_BYTES_MAX, LOG_FLUSH_POLL, SHIM_LINGER};
+use crate::limits::{LOG_BYTES_MAX, LOG_FLUSH_POLL, LOG_WRITER_PAUSE, SHIM_LINGER};
 use crate::os::clock::BootInstant;
 use crate::os::{kernel, log_pipe};
 
@@ -23,16 +27,16 @@ pub(super) struct LogWriter {
 }
 
 impl LogWriter {
-    /// Forks the writer. Returns it with the server's output.
+    /// Forks the keeper. Returns it with the server's output.
     pub(super) fn start(log: &Path) -> io::Result<(Self, File)> {
-        let log = files::open_log(log, LOG_BYTES_MAX)?;
-        let (log_start, (reader, output)) = (log.metadata()?.len(), log_pipe::open()?);
+        let (log_start, (reader, output)) = (files::log_start(log, LOG_BYTES_MAX), log_pipe::open()?);
         let pid = kernel::fork(|| {
-            if dup2_stdin(&reader).and_then(|()| dup2_stdout(&log)).is_err() {
+            if dup2_stdin(&reader).is_err() || silence_stdout().is_err() {
                 return 1;
             }
             kernel::close_inherited();
-            i32::from(log_pipe::serve().is_err())
+            keep_writing(log);
+            0
         })?;
         Ok((Self { pid: Pid::from_raw(pid), log_start }, output))
     }
@@ -44,5 +48,22 @@ impl LogWriter {
         {
             std::thread::sleep(LOG_FLUSH_POLL);
         }
+    }
+}
+
+/// Runs writers, one after another, until one has read the pipe to its end.
+fn keep_writing(log: &Path) {
+    let _ = nix::sys::prctl::set_name(c"leaseward-keep");
+    let _ = std::fs::write("/proc/self/oom_score_adj", "-1000");
+    let write = || i32::from(log_pipe::serve(Some(log)).is_err());
+    loop {
+        let is_done = match kernel::fork(write) {
+            Ok(writer) => matches!(waitpid(Pid::from_raw(writer), None), Ok(WaitStatus::Exited(_, 0))),
+            Err(_) => write() == 0,
+        };
+        if is_done {
+            return;
+        }
+        std::thread::sleep(LOG_WRITER_PAUSE);
     }
 }

@@ -255,7 +255,10 @@ impl Shim {
         if let Work::Server { stop_lead_ms: lead @ 1.., .. } = self.order.work {
             let at = BootInstant(self.timer.deadline().0.saturating_sub(lead.saturating_mul(1_000_000)));
             // If the time has passed, the agent was alive a moment ago and stops the server itself.
-            self.stop_at = Some(at).filter(|at| *at > BootInstant::now());
+            let now = BootInstant::now();
+            // The lead suits the TTL at the server's start. A shorter TTL needs half of its time for renewals.
+            let half = now + self.timer.deadline().saturating_since(now) / 2;
+            self.stop_at = Some(at).filter(|at| *at > now).map(|at| at.max(half));
         }
     }
 

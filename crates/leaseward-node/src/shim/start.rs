@@ -52,7 +52,7 @@ impl Shim {
         let (files, stop_grace) = match &order.work {
             Work::Server { run_dir, spec, log, .. } => {
                 let _ = nix::unistd::setsid();
-                let (writer, output) = LogWriter::start(log).map_err(|e| format!("open {}: {e}", log.display()))?;
+                let (writer, output) = LogWriter::start(log).map_err(|e| format!("start the log writer: {e}"))?;
                 let output = Rc::new(output);
                 (log_writer, job.output) = (Some(writer), Some([Rc::clone(&output), output]));
                 (Some(Files::of(run_dir, &order.server)), Duration::from_millis(spec.stop_grace_ms))

@@ -1,7 +1,7 @@
 //! Limits the disk usage of server and hook logs while they are being written.
 //!
-//! Invariant: the oldest lines are dropped without disturbing the writer or losing new output. Punching a hole frees
-//! the blocks but keeps the file's length, so reading from the end still works.
+//! Invariant: the oldest lines are dropped without disturbing the writer or losing new output. Where the file system
+//! can, the start of the file is cut out. Otherwise a hole frees its blocks, and the file keeps its length.
 
 use std::fs::{self, File};
 use std::io;
@@ -52,7 +52,8 @@ fn trim(path: &Path) -> io::Result<()> {
     let log = File::options().write(true).open(path)?;
     let keep_from = (meta.len().saturating_sub(LOG_BYTES_MAX / 2)) / BLOCK * BLOCK;
     let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-    match fallocate(&log, punch, 0, keep_from) {
+    let cut = fallocate(&log, FallocateFlags::COLLAPSE_RANGE, 0, keep_from);
+    match cut.or_else(|_| fallocate(&log, punch, 0, keep_from)) {
         Ok(()) => Ok(()),
         // No such thing on this file system: all of it goes. Whoever writes appends.
         Err(rustix::io::Errno::OPNOTSUPP) => log.set_len(0),
@@ -67,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_lines_go_and_the_newest_stay_where_they_are() {
+    fn the_oldest_lines_go_and_the_newest_stay() {
         let dir = tempfile::tempdir().unwrap();
         let (long, short) = (dir.path().join("long.log"), dir.path().join("short.log"));
         let mut log = File::create(&long).unwrap();
@@ -77,12 +78,11 @@ mod tests {
         }
         log.write_all(b"the last line\n").unwrap();
         fs::write(&short, "short\n").unwrap();
-        let length = log.metadata().unwrap().len();
         trim_all(dir.path()).unwrap();
         let meta = fs::metadata(&long).unwrap();
         assert!(meta.blocks() * 512 <= LOG_BYTES_MAX / 2 + (2 << 20), "{} blocks", meta.blocks());
         assert_eq!(fs::read(&short).unwrap(), b"short\n");
-        if meta.len() == length {
+        if meta.len() > 0 {
             log.seek(SeekFrom::End(0)).unwrap();
             log.write_all(b"and on\n").unwrap();
             let text = fs::read(&long).unwrap();

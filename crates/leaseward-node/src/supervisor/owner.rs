@@ -1,13 +1,16 @@
 //! The supervisor's event loop, which owns the state of every server on this machine.
 //!
-//! Invariant: the loop never waits for a shim, a server or a disk, except for its own small files. Slow work runs in a
-//! task that sends a [`Notice`] tagged with a run number. Notices from older runs are ignored.
+//! Invariant: the loop extends the deadlines, so it never waits for a shim or a server, and writes no file. It reads only
+//! its own small records. Slow work runs in a task that sends a [`Notice`] tagged with a run number. Notices from older
+//! runs are ignored.
 
 mod actions;
 mod adopt;
+mod former;
 mod leftovers;
 mod lifecycle;
 mod setup;
+mod tokens;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -25,13 +28,14 @@ use tracing::{error, info, warn};
 use self::actions::Action;
 use self::leftovers::Leftovers;
 use self::setup::launch_in;
+use self::tokens::{Tokens, Writing};
 use super::entry::{Conclusion, Entry, Notice, State, check, order};
 use super::{NodeConfig, NodeEvent, NodeEventKind, ServerReport, StartOrder, Started, StopMode};
 use crate::Result;
 use crate::address::Addresses;
-use crate::error::{Error, io_error};
-use crate::files::{self, Files, TokenRecord};
-use crate::limits::{NOTICES_WAITING_MAX, STOP_MARGIN, WATCHDOG_NONE, WATCHDOG_PETS};
+use crate::error::Error;
+use crate::files::{Files, TokenRecord};
+use crate::limits::{FORMER_SERVER_KEPT_MIN, NOTICES_WAITING_MAX, STOP_MARGIN, WATCHDOG_NONE, WATCHDOG_PETS};
 use crate::os::clock::BootInstant;
 use crate::os::watchdog::Watchdog;
 use crate::resources::ServerResources;
@@ -47,6 +51,8 @@ type Extended = Vec<(ServerName, Result<()>)>;
 
 /// What a handle asks.
 pub(super) enum Command {
+    /// Checks an order, and records its token. [`Command::Start`] may follow once that is written.
+    Admit(Box<StartOrder>, oneshot::Sender<Result<(Box<StartOrder>, Writing)>>),
     Start(Box<StartOrder>, oneshot::Sender<Result<Started>>),
     Extend {
         which: ExtendTarget,
@@ -64,7 +70,7 @@ pub(super) enum Command {
         token: FencingToken,
         /// Whether nothing is done about a token under which something lives.
         if_over: bool,
-        answer: oneshot::Sender<Result<bool>>,
+        answer: oneshot::Sender<Result<Option<Writing>>>,
     },
     Revise {
         server: ServerName,
@@ -101,10 +107,10 @@ impl ExtendTarget {
     }
 }
 
-fn pets(each: Duration) -> Interval {
-    let mut pets = interval(each);
-    pets.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    pets
+fn ticks(each: Duration) -> Interval {
+    let mut ticks = interval(each);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticks
 }
 
 /// Owns every server of this machine.
@@ -112,7 +118,7 @@ pub(super) struct Owner {
     pub(super) config: NodeConfig,
     pub(super) boot_id: String,
     pub(super) entries: BTreeMap<ServerName, Entry>,
-    seen: BTreeMap<ServerName, TokenRecord>,
+    tokens: Tokens,
     /// Left as they are when they end or hang.
     pub(super) held: BTreeSet<ServerName>,
     pub(super) addresses: Addresses,
@@ -145,13 +151,13 @@ impl Owner {
         let program = Program { exe: config.shim_exe.clone(), arguments: config.shim_arguments.clone(), unfenced };
         Self {
             spares: Arc::new(Spares::of(program)),
+            tokens: Tokens::new(config.run_dir.clone()),
             held: BTreeSet::new(),
             overdue: None,
             addresses,
             config,
             boot_id,
             entries: BTreeMap::new(),
-            seen: BTreeMap::new(),
             runs: 0,
             stop_lead: Duration::ZERO,
             events,
@@ -166,7 +172,8 @@ impl Owner {
 
     /// Runs until the last handle is gone. Servers live on.
     pub(super) async fn run(mut self, mut ordered: mpsc::Receiver<Command>) {
-        let (mut watchdog, mut pets) = (None, pets(WATCHDOG_NONE));
+        let (mut watchdog, mut pets) = (None, ticks(WATCHDOG_NONE));
+        let (mut scans, mut scanning) = (ticks(FORMER_SERVER_KEPT_MIN), JoinSet::new());
         let spares = Arc::clone(&self.spares);
         self.tasks.spawn(async move { spares.refill_soon().await });
         loop {
@@ -174,13 +181,17 @@ impl Owner {
             tokio::select! {
                 command = ordered.recv() => match command {
                     Some(Command::Guard(dog)) => {
-                        pets = self::pets(dog.timeout() / WATCHDOG_PETS);
+                        pets = ticks(dog.timeout() / WATCHDOG_PETS);
                         watchdog = Some(dog);
                     }
                     Some(command) => self.obey(command),
                     None => break,
                 },
                 _ = pets.tick(), if watchdog.is_some() => self.pet(watchdog.as_mut()),
+                _ = scans.tick(), if scanning.is_empty() => {
+                    scanning.spawn_blocking(self.scan_former());
+                }
+                Some(found) = scanning.join_next() => self.remove_former(found.unwrap_or_default()),
                 Some((server, run, notice)) = self.noticed.recv() => self.handle_notice(&server, run, notice),
                 Some(ended) = self.tasks.join_next() => if let Err(error) = ended
                     && !error.is_cancelled()
@@ -224,6 +235,11 @@ impl Owner {
 
     fn obey(&mut self, command: Command) {
         match command {
+            Command::Admit(order, answer) => {
+                let record = TokenRecord { token: order.token, retired: false };
+                let writing = self.may_start(&order).and_then(|()| self.tokens.raise(&order.server, record));
+                let _ = answer.send(writing.map(|writing| (order, writing)));
+            }
             Command::Start(order, answer) => self.start(*order, answer),
             Command::Extend { which, deadline, answer } => {
                 let _ = answer.send(self.extend(&which, deadline));
@@ -231,7 +247,8 @@ impl Owner {
             Command::Retire { server, token, if_over, answer } => {
                 let lives = |entry: &Entry| entry.token == token && !matches!(entry.state, State::Over(_));
                 let spares = if_over && self.entries.get(&server).is_some_and(lives);
-                let _ = answer.send(if spares { Ok(false) } else { self.retire(&server, token).map(|()| true) });
+                let retire = || self.tokens.raise(&server, TokenRecord { token, retired: true });
+                let _ = answer.send((!spares).then(retire).transpose());
             }
             Command::Stop { server, token, mode, answer } => {
                 let _ = answer.send(self.stop(&server, token, mode));
@@ -297,12 +314,12 @@ impl Owner {
         self.launch(&server);
     }
 
-    /// Returns why an order must not be carried out; notes its token if it may.
+    /// Returns why an order must not be carried out.
     fn may_start(&mut self, order: &StartOrder) -> Result<()> {
         let StartOrder { server, spec, token, deadline, .. } = order;
         let name = || server.to_string();
         check(spec).map_err(|why| Error::BadOrder { server: name(), why })?;
-        let seen = self.seen(server)?;
+        let seen = self.tokens.seen(server)?;
         if let Some(TokenRecord { token: seen, .. }) = seen.filter(|seen| *token < seen.token) {
             return Err(Error::StaleToken { server: name(), token: *token, seen });
         }
@@ -326,42 +343,7 @@ impl Owner {
         if let Some(why) = self.leftovers.borrow().get(&Files::of(&self.config.run_dir, server.as_str()).ocf()) {
             return Err(Error::Launch { server: name(), why: why.clone() });
         }
-        if seen.is_none_or(|seen| seen.token < *token) {
-            self.note(server, TokenRecord { token: *token, retired: false })?;
-        }
         Ok(())
-    }
-
-    /// Returns the greatest token that was seen of a server, by this supervisor or an earlier one.
-    fn seen(&mut self, server: &ServerName) -> Result<Option<TokenRecord>> {
-        if let Some(seen) = self.seen.get(server) {
-            return Ok(Some(*seen));
-        }
-        let path = Files::of(&self.config.run_dir, server.as_str()).token();
-        if !path.try_exists().map_err(io_error("read", &path))? {
-            return Ok(None);
-        }
-        let seen = files::read(&path).map_err(io_error("read", &path))?;
-        self.seen.insert(server.clone(), seen);
-        Ok(Some(seen))
-    }
-
-    /// Notes a token for later supervisors. This one knows it also if that fails.
-    fn note(&mut self, server: &ServerName, seen: TokenRecord) -> Result<()> {
-        let path = Files::of(&self.config.run_dir, server.as_str()).token();
-        let noted = files::write(&path, &seen).map_err(io_error("write", &path));
-        if noted.is_ok() || seen.retired {
-            self.seen.insert(server.clone(), seen);
-        }
-        noted
-    }
-
-    fn retire(&mut self, server: &ServerName, token: FencingToken) -> Result<()> {
-        let seen = self.seen(server)?;
-        if seen.is_some_and(|seen| seen.token > token || seen == TokenRecord { token, retired: true }) {
-            return Ok(());
-        }
-        self.note(server, TokenRecord { token, retired: true })
     }
 
     /// Starts the shim of an entry that has none.

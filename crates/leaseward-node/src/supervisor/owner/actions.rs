@@ -18,6 +18,7 @@ use tracing::{error, info};
 use super::{Command, Owner};
 use crate::files::{self, Files};
 use crate::limits::{CONTEXT_CALL_MARGIN, PID_FILE_POLL};
+use crate::os::stall;
 use crate::shim::context::{Call, Context, Exec, ExecFailure, ExecOutput};
 use crate::shim::ocf;
 use crate::supervisor::Supervisor;
@@ -260,7 +261,7 @@ impl Owner {
             }
             let result = call(&context, Call::SetSuspended(suspended), Duration::ZERO).await;
             if !suspended {
-                let _ = std::fs::remove_file(marker);
+                let _ = stall::remove_file(marker);
             }
             result
         }

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +28,7 @@ use crate::limits::{ADOPT_WAIT, DYING_AGENT_WAIT};
 use crate::os::cgroup;
 use crate::os::clock::{BootInstant, boot_id};
 use crate::os::process::Pidfd;
+use crate::os::stall;
 use crate::shim::protocol::{Order, Work};
 use crate::shim::{launch, unfenced};
 use crate::supervisor::{Adopted, NodeConfig, NodeEvent, NodeEventKind};
@@ -59,7 +60,7 @@ impl Owner {
         let lock = lock_soon(&run_dir).await?;
         cgroup::remove_left_ones();
         let boot_id = boot_id().map_err(io_error("read", "/proc/sys/kernel/random/boot_id"))?;
-        if let Err(error) = forget_torn_records(&run_dir, &boot_id) {
+        if let Err(error) = stall::may_block(|| forget_torn_records(&run_dir, &boot_id)) {
             warn!(%error, "failed to clean up corrupt records from the previous boot");
         }
         let mut owner = Self::new(config, boot_id, events, lock, forbidden.is_some());
@@ -208,7 +209,7 @@ impl Owner {
             if stands.order.boot_id != self.boot_id {
                 // A boot leaves no mount, no address and no process.
                 for path in [files.around(), files.hook()] {
-                    let _ = fs::remove_file(path);
+                    let _ = stall::remove_file(path);
                 }
             } else if !ended.as_ref().is_some_and(|ended| ended.order.is_same_run(&stands.order)) {
                 // The agent was killed before the shim started the server. No shim starts one without a record, and
@@ -221,7 +222,7 @@ impl Owner {
             return Ok(());
         };
         if order.boot_id != self.boot_id {
-            return fs::remove_file(files.exit()).map_err(io_error("remove", files.exit()));
+            return stall::remove_file(files.exit()).map_err(io_error("remove", files.exit()));
         }
         let (Work::Server { spec, .. }, Ok(name)) = (order.work, ServerName::new(order.server)) else {
             return Ok(());
@@ -259,7 +260,7 @@ fn forget_torn_records(run_dir: &Path, boot_id: &str) -> io::Result<()> {
         let is_record = path.extension().is_some_and(|suffix| files::RECORDS.iter().any(|known| suffix == *known));
         if is_record && fs::read(&path).is_ok_and(|text| serde_json::from_slice::<IgnoredAny>(&text).is_err()) {
             warn!(path = %path.display(), "deleting a corrupt record from the previous boot");
-            fs::remove_file(&path)?;
+            stall::remove_file(&path)?;
         }
     }
     let new = path.with_extension("new");
@@ -275,7 +276,9 @@ fn unknown(record: std::path::PathBuf, why: &str) -> Error {
 }
 
 fn make_dir(path: &Path, mode: u32) -> Result<std::path::PathBuf> {
-    fs::DirBuilder::new().recursive(true).mode(mode).create(path).map_err(io_error("create", path))?;
+    if !path.is_dir() {
+        fs::DirBuilder::new().recursive(true).mode(mode).create(path).map_err(io_error("create", path))?;
+    }
     fs::canonicalize(path).map_err(io_error("resolve", path))
 }
 
@@ -292,7 +295,7 @@ async fn lock_soon(run_dir: &Path) -> Result<File> {
 
 fn lock(run_dir: &Path) -> Result<File> {
     let path = run_dir.join("agent-lock");
-    let file = File::options().create(true).append(true).mode(0o600).open(&path).map_err(io_error("open", &path))?;
+    let file = files::open_lock(&path).map_err(io_error("open", &path))?;
     match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(file),
         Err(rustix::io::Errno::WOULDBLOCK) => Err(Error::Busy { path: run_dir.to_owned() }),

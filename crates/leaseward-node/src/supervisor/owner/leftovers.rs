@@ -4,7 +4,6 @@
 //! Meanwhile its server does not start on this machine.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,6 +16,7 @@ use super::Owner;
 use crate::address::Addresses;
 use crate::files::{self, Files};
 use crate::limits::{STUCK_PAUSE, STUCK_PAUSE_MAX};
+use crate::os::stall;
 use crate::resources::ServerResources;
 use crate::shim::launch::Program;
 use crate::shim::ocf::Cleanup;
@@ -43,7 +43,7 @@ impl Leftover {
         };
         if when == Cleanup::AfterReboot {
             // Its process IDs are those of the earlier boot.
-            let _ = fs::remove_file(self.files.hook());
+            let _ = stall::remove_file(self.files.hook());
         }
         let resources = ServerResources::of(order, Arc::default(), self.addresses.clone(), self.shim.clone());
         let resources = resources.ok_or_else(|| format!("{} names no server", record.display()))?;

@@ -287,13 +287,13 @@ pub(super) async fn launch_in(
             *cgroup = made;
         }
     }
+    let log = files::open_log_or_discard(shim_log, SHIM_LOG_BYTES_MAX).await;
+    let log = log.map_err(|e| Failure::launch(format!("open /dev/null: {e}")))?;
     // The deadline may have been extended meanwhile.
     order.deadline = *until.borrow();
     if order.deadline == BootInstant(0) {
         return Err(Failure::launch("the start was cancelled"));
     }
-    let log = files::open_log(shim_log, SHIM_LOG_BYTES_MAX);
-    let log = log.map_err(|e| Failure::launch(format!("open {}: {e}", shim_log.display())))?;
     let missing = Arc::clone(spares);
     tokio::spawn(async move { missing.refill_soon().await });
     launch::server(spares, &order, log).await.map_err(Failure::launch)
