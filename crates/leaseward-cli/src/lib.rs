@@ -99,7 +99,8 @@ fn start() -> ExitCode {
     let outcome = runtime.block_on(work);
     // Work on other threads, such as a name that is being looked up, must not hold us back.
     runtime.shutdown_background();
-    outcome.unwrap_or_else(|diagnostic| {
+    let has_failed = outcome.is_err();
+    let code = outcome.unwrap_or_else(|diagnostic| {
         if diagnostic.code.is_empty() {
             if !diagnostic.what().is_empty() {
                 note!("{}", diagnostic.what());
@@ -108,7 +109,9 @@ fn start() -> ExitCode {
             output::printer::error(&diagnostic);
         }
         ExitCode::from(diagnostic.exit_code())
-    })
+    });
+    telemetry::flush(has_failed);
+    code
 }
 
 /// Returns what the command line says, and the environment where it says nothing: a context that is named here is not overruled by

@@ -5,6 +5,7 @@ pub(crate) mod escape;
 pub(crate) mod password;
 pub(crate) mod prediction;
 pub(crate) mod printer;
+pub(crate) mod queue;
 pub(crate) mod style;
 mod yaml;
 

@@ -62,7 +62,7 @@ pub(crate) const UNIT_CONFIG: &str = "/etc/leaseward/leaseward.toml";
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Node {
-    /// The name of the node and its machine. Default: the host name.
+    /// The name of the node and its machine. Default: the host name at the first start.
     pub(crate) name: String,
     /// The node's role. A member has no API.
     pub(crate) role: Role,
@@ -328,9 +328,16 @@ impl Settings {
     /// As [`Settings::parse`], without checking that the values fit together.
     pub(crate) fn decode(text: &str, origin: &str) -> Result<Self, Diagnostic> {
         let mut settings: Self = file::parse(text, origin, "docs/reference/settings.md lists every key")?;
-        let has_ttl = |all: toml::Table| all.get("timing").is_some_and(|timing| timing.get("lease_ttl").is_some());
-        if settings.leasing.backend == Backend::Postgres && !toml::from_str(text).is_ok_and(has_ttl) {
+        let all: toml::Table = toml::from_str(text).unwrap_or_default();
+        let has = |section: &str, key: &str| all.get(section).is_some_and(|keys| keys.get(key).is_some());
+        if settings.leasing.backend == Backend::Postgres && !has("timing", "lease_ttl") {
             settings.timing.lease_ttl.0 = leasing::LEASE_TTL;
+        }
+        // Specs and certificates name the machine, so a new host name must not rename it.
+        if !has("node", "name")
+            && let Some(name) = leaseward::internal::saved_machine_name(&settings.agent_dir())
+        {
+            settings.node.name = name.to_string();
         }
         Ok(settings)
     }
@@ -484,7 +491,6 @@ impl Settings {
         settings.snapshot_after_bytes = self.storage.snapshot_after_bytes;
         settings.log_bytes_kept = self.storage.log_bytes_kept;
         settings.transport = self.transport();
-        settings.fatal = std::sync::Arc::new(crate::telemetry::exit_after_fatal_error);
         let start = if self.cluster.join.is_empty() {
             Start::Bootstrap
         } else {
@@ -493,6 +499,11 @@ impl Settings {
             Start::Join { addresses: self.cluster.join.clone(), replace }
         };
         (settings, start)
+    }
+
+    /// Returns the directory of the machine's part.
+    pub(crate) fn agent_dir(&self) -> PathBuf {
+        self.node.data.join("agent")
     }
 
     /// Whether this node runs servers and keeps config sets.

@@ -1,20 +1,23 @@
 //! Sets up logging to stderr: by default text on a terminal, and JSON otherwise.
 //!
-//! Invariant: an event is one line, whatever its message and fields contain.
+//! Invariants:
+//! - An event is one line, whatever its message and fields contain.
+//! - Logging never blocks: the lines go through a queue.
 
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, IsTerminal, Write, stderr};
+use std::panic::PanicHookInfo;
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use leaseward_raft::{REPETITIONS, STALE_MESSAGES};
-use leaseward_state::Code;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _, Registry, fmt, reload};
 
-use crate::output::printer::note;
-use crate::output::{escape, style};
+use crate::output::{escape, queue, style};
 use crate::settings::{Format, Log};
 
 /// Installs the log subscriber of this process.
@@ -27,10 +30,12 @@ pub(crate) fn init(log: &Log) {
     };
     let (filter, handle) = reload::Layer::new(filter);
     FILTER.set(handle).ok();
-    // Whoever writes to a terminal that is gone, or to a full disk, goes on without a word: saying so there would end it.
-    let lines = fmt::layer().with_writer(stderr).with_target(false).log_internal_errors(false);
+    queue::start();
+    std::panic::set_hook(Box::new(report_panic));
+    let lines =
+        fmt::layer().with_writer(move || EventWriter { is_json: json }).with_target(false).log_internal_errors(false);
     let lines = match json {
-        true => lines.json().flatten_event(true).with_writer(|| JsonWriter).boxed(),
+        true => lines.json().flatten_event(true).boxed(),
         false => lines.with_ansi(style::has_color(&stderr())).fmt_fields(TextFields).boxed(),
     };
     tracing_subscriber::registry().with(filter).with(lines).init();
@@ -47,28 +52,39 @@ impl<'writer> FormatFields<'writer> for TextFields {
     }
 }
 
-/// Escapes the JSON log on its way to stderr. The subscriber passes each event in one write.
-struct JsonWriter;
+/// Queues an event for stderr. The subscriber passes each one in a single write.
+struct EventWriter {
+    is_json: bool,
+}
 
-impl Write for JsonWriter {
+impl Write for EventWriter {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        stderr().write_all(escape::json(&String::from_utf8_lossy(event)).as_bytes())?;
+        match self.is_json {
+            true => queue::write(escape::json(&String::from_utf8_lossy(event)).as_bytes()),
+            false => queue::write(event),
+        }
         Ok(event.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        stderr().flush()
+        Ok(())
     }
 }
 
-/// Reports a fatal error of this process's node, also if nothing is logged, and exits with status 70.
-pub(crate) fn exit_after_fatal_error(why: &str) {
-    if tracing::enabled!(tracing::Level::ERROR) {
-        tracing::error!(why, "{}: fatal error; exiting", Code::NodeFailed);
-    } else {
-        note!("{}: fatal error; exiting: {why}", Code::NodeFailed);
+/// Prints a panic through the queue, because the default hook would block its worker on an unread stderr.
+fn report_panic(panic: &PanicHookInfo<'_>) {
+    let (thread, trace) = (std::thread::current(), Backtrace::capture());
+    let trace = if trace.status() == BacktraceStatus::Captured { trace.to_string() } else { String::new() };
+    queue::write(format!("thread '{}' {panic}\n{trace}", thread.name().unwrap_or("<unnamed>")).as_bytes());
+    // The process ends with its main thread.
+    if thread.name() == Some("main") {
+        flush(true);
     }
-    std::process::exit(70);
+}
+
+/// Waits for the log before the process exits. A restart must not wait for a stuck reader, but an error may.
+pub(crate) fn flush(has_failed: bool) {
+    queue::flush(if has_failed { Duration::from_secs(5) } else { Duration::from_millis(200) });
 }
 
 /// What this process lets through.

@@ -5,42 +5,46 @@
 //!   stops the server at its deadline.
 //! - An agent restarted within the same boot resumes its session and adopts the live shims. Otherwise it stops the
 //!   servers of earlier runs, and collects proofs of their death, before it opens a new session.
+//! - Between its start and the renewal that resumes a session, an agent writes no file and needs no particular node.
 
+pub(crate) mod address_book;
 mod directories;
+pub(crate) mod identity;
+pub(crate) mod own_node;
 mod queries;
 pub(crate) mod reports;
 pub(crate) mod resume;
 pub(crate) mod session;
 #[doc(hidden)]
 pub mod simulated;
+pub(crate) mod ttl;
 
 use std::collections::BTreeMap;
-use std::io;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_node::{Adopted, NodeConfig, NodeEvent, Supervisor, Watchdog, boot_id, fence};
-use leaseward_raft::net::wire::Renewed;
 use leaseward_raft::runtime::BoxedFuture;
 use leaseward_state::command::{OpenMachine, ServerReport};
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::server::{Certificate, FenceLevel};
 use leaseward_state::session::Incarnation;
-use leaseward_state::{Code, Command, Revision, ServerName, SessionId};
+use leaseward_state::{Code, Command, ServerName};
 use leaseward_sync::member::{Report, Wanted};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tracing::{info, warn};
 
-use crate::agent::resume::SavedSession;
+use crate::agent::own_node::OwnNode;
+use crate::agent::resume::{SavedSession, SessionFile};
+use crate::agent::ttl::TtlChange;
 use crate::client::Client;
-use crate::client::clock::Moment;
 use crate::client::keepalive::Keeper;
 use crate::error::{Error, Result};
 use crate::limits::REPORTS_WAITING_MAX;
@@ -68,6 +72,11 @@ const RESUME_WITHIN: Duration = Duration::from_millis(500);
 
 fn failed(code: impl Into<String>, why: String) -> Error {
     Error::Start { code: code.into(), why }
+}
+
+/// Runs work that may wait for the disk.
+async fn on_own_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
 /// Opens the machine's watchdog. Opening pets it, so a running one is left to reset the machine while a server is
@@ -115,6 +124,9 @@ pub struct Agent {
     boot_id: String,
     /// Identifies the run directory. A wiped one gets a new mark, because it has lost its records of servers.
     run_mark: String,
+    host: String,
+    file: SessionFile,
+    own_node: OwnNode,
     supervisor: Supervisor,
     events: mpsc::Receiver<NodeEvent>,
     profile: MachineProfile,
@@ -134,7 +146,7 @@ impl Agent {
     /// a supervisor or network fence failure.
     pub fn open(config: AgentConfig, client: Client) -> BoxedFuture<'static, Result<(Self, Vec<Adopted>)>> {
         Box::pin(async move {
-            directories::prepare(&config)?;
+            let config = on_own_thread(move || directories::prepare(&config).map(|()| config)).await?;
             client
                 .known()
                 .remember_in(config.data.join("cluster"))
@@ -155,7 +167,9 @@ impl Agent {
                 None => None,
                 Some((path, timeout)) => guard(&supervisor, path, *timeout).await?,
             };
-            let run_mark = resume::mark(&config.run_dir).map_err(|error| failed(Code::Io, error.to_string()))?;
+            let run_dir = config.run_dir.clone();
+            let run_mark = on_own_thread(move || resume::mark(&run_dir)).await;
+            let run_mark = run_mark.map_err(|error| failed(Code::Io, error.to_string()))?;
             let (real_time, network_fence) = (config.real_time, config.network_fence);
             let level = tokio::task::spawn_blocking(move || fence::level(real_time)).await.unwrap_or_default();
             if network_fence {
@@ -178,6 +192,9 @@ impl Agent {
             let (gateways, kills, tasks) = (BTreeMap::new(), Kills::default(), TaskTracker::new());
             Ok((
                 Self {
+                    host: identity::host_id(&config.data),
+                    file: SessionFile::in_dir(&config.data),
+                    own_node: OwnNode::default(),
                     config,
                     client,
                     boot_id,
@@ -201,6 +218,13 @@ impl Agent {
         Self { gateways, ..self }
     }
 
+    /// Lets the agent read config content from a voter in this process, whenever that runs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_own_node(self, own_node: OwnNode) -> Self {
+        Self { own_node, ..self }
+    }
+
     /// Returns a handle for use while [`Agent::run`] runs.
     #[must_use]
     pub fn handle(&self) -> AgentHandle {
@@ -214,7 +238,7 @@ impl Agent {
     /// Not cancel safe: dropping the future leaves background tasks running. Cancel `stop` and await the future
     /// instead.
     pub fn run(mut self, adopted: Vec<Adopted>, stop: CancellationToken) -> BoxedFuture<'static, ()> {
-        Box::pin(async move {
+        let run: BoxedFuture<'static, ()> = Box::pin(async move {
             let (reports, report_queue) = mpsc::channel(REPORTS_WAITING_MAX);
             let reporter = tokio::spawn(crate::agent::reports::send(self.client.clone(), report_queue));
             let (machine, log_dir) = (self.config.machine.clone(), self.config.log_dir.clone());
@@ -223,8 +247,10 @@ impl Agent {
             let actions = Actions::new(self.supervisor.clone(), self.kills.clone());
             let sets = config::agent::locations(&self.config);
             let answering = tokio::spawn(queries::answer(self.client.sharing(), machine, log_dir, sets, actions));
+            let (given, own_node) = (self.config.blobs.clone(), self.own_node.clone());
+            let own_blobs = move || given.clone().or_else(|| own_node.blobs());
             let (member, wanted, mut synced) =
-                config::agent::start(&self.config, &self.client, &self.supervisor, &stop);
+                config::agent::start(&self.config, &self.client, &self.supervisor, own_blobs, &stop);
             // A reload or a timer's command may take longer to end than the session lives, so renewals continue meanwhile.
             let (stop_requested, stop, renewed) = (stop, CancellationToken::new(), self.config.renewed_while_stopping);
             let member_stopped = tokio::spawn({
@@ -255,6 +281,13 @@ impl Agent {
             tasks.wait().await;
             reporter.abort();
             drained.abort();
+        });
+        // In a task, where a wait for the disk leaves the thread to the other tasks.
+        Box::pin(async move {
+            if let Err(Ok(panic)) = AbortOnDropHandle::new(tokio::spawn(run)).await.map_err(|end| end.try_into_panic())
+            {
+                std::panic::resume_unwind(panic);
+            }
         })
     }
 
@@ -277,22 +310,24 @@ impl Agent {
         let (publish, disks) = watch::channel(None);
         let directories = vec![self.config.data.clone(), self.config.run_dir.clone(), self.config.log_dir.clone()];
         monitor.spawn(disks::monitor(directories, publish));
-        let inherited = SavedSession::load(&self.session_path(), &self.boot_id).map(|saved| saved.session());
+        let inherited = self.file.load(&self.boot_id).map(|saved| saved.session());
+        let mut saved = self.saved_session(!adopted.is_empty());
         let (specs, session) = loop {
-            let (keeper, incarnation) = tokio::select! {
-                session = self.session(&mut adopted, reports) => session,
+            let session = tokio::select! {
+                session = self.session(saved, &mut adopted, reports) => session,
                 () = stop.cancelled() => return,
                 // A restarted agent needs a moment to resume the session that keeps its servers alive.
                 () = async { self.requests.hand_over_requested().await; sleep(RESUME_WITHIN).await } => {
                     break (adopted.into_iter().map(|server| (server.server, server.spec)).collect(), None);
                 }
             };
-            let (mut reporters, session) = (JoinSet::new(), keeper.session());
-            let reporter = || Reporter { client: self.client.clone(), machine: self.config.machine.clone(), session };
-            reporters.spawn(reporter().run(network.clone(), inherited == Some(session)));
-            reporters.spawn(reporter().run(disks.clone(), inherited == Some(session)));
+            let (mut reporters, keeper, id) = (JoinSet::new(), &session.keeper, session.keeper.session());
+            let reporter =
+                || Reporter { client: self.client.clone(), machine: self.config.machine.clone(), session: id };
+            reporters.spawn(reporter().run(network.clone(), inherited == Some(id)));
+            reporters.spawn(reporter().run(disks.clone(), inherited == Some(id)));
             let (config, client, supervisor) = (&self.config, &self.client, &self.supervisor);
-            let context = AgentContext { config, client, supervisor, keeper: &keeper, fence: self.profile.fence };
+            let context = AgentContext { config, client, supervisor, keeper, fence: self.profile.fence };
             let stop_tasks = stop_requested.child_token();
             let _tasks = capabilities::start_agents(&context, &self.tasks, &stop_tasks);
             let reconciler = Reconciler {
@@ -306,17 +341,20 @@ impl Agent {
                 wanted,
                 synced,
                 set_reports: &mut set_reports,
-                keeper: &keeper,
+                keeper,
             };
-            let ended = reconciler.run(&adopted, stop).await;
+            let (ended, is_ours) = tokio::select! {
+                ended = reconciler.run(&adopted, stop) => (ended, true),
+                () = session.until_foreign(config, client, &self.file, &self.host) => (Ended::SessionOver, false),
+            };
             stop_tasks.cancel();
             self.requests.leave_loop();
             match ended {
                 Ended::Stopped => return,
-                Ended::HandOver(specs) => break (specs, Some((keeper, self.opening(incarnation, false)))),
+                Ended::HandOver(specs) => break (specs, Some((session.keeper, session.open))),
                 Ended::SessionOver => {
                     warn!(machine = %self.config.machine, "session ended; stopping all servers on this machine");
-                    adopted = Vec::new();
+                    (adopted, saved) = (Vec::new(), self.saved_session(false).filter(|_| is_ours));
                 }
             }
         };
@@ -327,46 +365,60 @@ impl Agent {
         stop.cancelled().await;
     }
 
-    fn session_path(&self) -> PathBuf {
-        self.config.data.join("session.json")
+    /// Returns the record of this boot, unless it is another machine's. Only this host can have adopted its servers.
+    fn saved_session(&self, has_servers: bool) -> Option<SavedSession> {
+        let saved = self.file.load(&self.boot_id).filter(|saved| saved.is_of(&self.config.run_dir, &self.run_mark))?;
+        if let Some(former) = saved.machine.as_ref().filter(|name| **name != self.config.machine) {
+            warn!(%former, machine = %self.config.machine, "the machine has a new name; its servers fail over");
+            return None;
+        }
+        (has_servers || saved.host.as_ref().is_none_or(|host| *host == self.host)).then_some(saved)
     }
 
-    /// Returns the session of this machine: the one of an earlier run in this boot, or a new one.
-    async fn session(&self, adopted: &mut Vec<Adopted>, reports: &mpsc::Sender<Command>) -> (Keeper, Incarnation) {
-        let memory = SavedSession::load(&self.session_path(), &self.boot_id)
-            .filter(|memory| memory.is_of(&self.config.run_dir, &self.run_mark));
-        let has_rebooted = SavedSession::read(&self.session_path()).is_some_and(|saved| saved.boot_id != self.boot_id);
-        if let Some(memory) = &memory
-            && memory.ttl_ms == self.config.ttl.as_millis() as u64
-            && let Some(incarnation) = memory.incarnation()
-            && let Some(keeper) = self.resume(memory.session()).await
+    /// Returns the session of this machine: the saved one, or a new one.
+    async fn session(
+        &self,
+        memory: Option<SavedSession>,
+        adopted: &mut Vec<Adopted>,
+        reports: &mpsc::Sender<Command>,
+    ) -> Session {
+        if let Some(saved) = &memory
+            && let Some(incarnation) = saved.incarnation()
+            && saved.ttl_ms > 0
+            && let Some(keeper) = session::resume(&self.client, saved.session(), saved.safe_ttl(self.config.ttl)).await
         {
             info!(
                 machine = %self.config.machine, session = %keeper.session(), servers = adopted.len(),
                 "session resumed"
             );
-            let open = Command::OpenMachine(self.opening(incarnation.clone(), false));
-            tokio::spawn(update_profile(self.client.another(), open, keeper.standing(), self.config.ttl));
-            return (keeper, incarnation);
+            let open = OpenMachine { ttl_ms: saved.opened_ttl_ms(), ..self.opening(incarnation, false) };
+            return Session { keeper, open, resumed: memory };
         }
-        let (certificates, all) = self.sweep(adopted).await;
+
         // Without a saved session of this boot, there may be servers whose records are lost.
+        let (certificates, all) = self.sweep(adopted).await;
+        let has_rebooted = self.file.read().is_some_and(|saved| saved.boot_id != self.boot_id);
         let knows_all =
             has_rebooted || memory.as_ref().is_some_and(|memory| memory.had_session() && !memory.lost_records);
         let swept = all && knows_all && self.supervisor.leftovers().borrow().is_empty();
-        let incarnation = self.incarnation(memory.as_ref());
+
+        let open = self.opening(self.incarnation(memory.as_ref()).await, swept);
+        let identification = identity::identification(&open.machine, &open.incarnation, &self.host);
         let refused = |is_refused| self.config.readiness.set_refused(is_refused);
-        let (session, sent) = session::open(&self.client, self.opening(incarnation.clone(), swept), refused).await;
-        if let Err(error) = self.save_session(session, &incarnation, self.config.ttl.as_millis() as u64) {
+        let (session, sent) = session::open(&self.client, open.clone(), Some(&identification), refused).await;
+        let keeper = Keeper::start(self.client.clone(), session, self.config.ttl, sent);
+        let saved = SavedSession { session: session.0, ttl_ms: open.ttl_ms, ..self.record(&open.incarnation) };
+        if let Err(error) = self.file.save(saved).await {
             warn!(%error, "failed to persist the session; restarting the agent will end it");
         }
+
         for (server, certificate) in certificates {
             let token = certificate.token;
             let report = ServerReport::Dead { certificate, failure: None };
             reports.send(Command::ReportServer { server, token, report }).await.ok();
         }
         info!(machine = %self.config.machine, %session, swept, "session opened");
-        (Keeper::start(self.client.clone(), session, self.config.ttl, sent), incarnation)
+        Session { keeper, open: OpenMachine { swept: false, ..open }, resumed: None }
     }
 
     fn opening(&self, incarnation: Incarnation, swept: bool) -> OpenMachine {
@@ -379,33 +431,14 @@ impl Agent {
         }
     }
 
-    async fn resume(&self, session: SessionId) -> Option<Keeper> {
-        loop {
-            let sent = Moment::now();
-            let renewal = leaseward_raft::net::wire::Renewal { session, known: Revision(0) };
-            match self.client.renew(vec![renewal], crate::limits::resume_timeout(self.config.ttl)).await {
-                Ok(Some(answers)) => {
-                    return match answers.first() {
-                        Some(Renewed::Alive { .. }) => {
-                            Some(Keeper::start(self.client.clone(), session, self.config.ttl, sent))
-                        }
-                        _ => None,
-                    };
-                }
-                Ok(None) | Err(_) => sleep(Duration::from_millis(50)).await,
-            }
-        }
-    }
-
     /// Returns this run's incarnation. It is persisted first, so that the next run succeeds this one even if this one
     /// dies before it learns its session.
-    fn incarnation(&self, memory: Option<&SavedSession>) -> Incarnation {
+    async fn incarnation(&self, memory: Option<&SavedSession>) -> Incarnation {
         let mut incarnation =
             Incarnation { boot_id: self.boot_id.clone(), instance: SavedSession::next_instance(memory) };
-        let before = memory.map_or(SessionId(0), SavedSession::session);
-        // The previous session keeps the TTL with which it was opened.
-        let ttl_ms = memory.map_or(0, |memory| memory.ttl_ms);
-        if let Err(error) = self.save_session(before, &incarnation, ttl_ms) {
+        // Without a TTL, no agent resumes the previous session.
+        let saved = SavedSession { session: memory.map_or(0, |memory| memory.session), ..self.record(&incarnation) };
+        if let Err(error) = self.file.save(saved).await {
             warn!(%error, "failed to persist the agent's incarnation; waiting for the previous session to end");
             // The next run would give itself the same name.
             incarnation.instance = SavedSession::next_instance(None);
@@ -413,19 +446,19 @@ impl Agent {
         incarnation
     }
 
-    fn save_session(&self, session: SessionId, incarnation: &Incarnation, ttl_ms: u64) -> io::Result<()> {
-        let lost_records = SavedSession::load(&self.session_path(), &self.boot_id)
-            .is_some_and(|saved| saved.lost_records || !saved.is_of(&self.config.run_dir, &self.run_mark));
-        let memory = SavedSession {
-            lost_records,
-            session: session.0,
+    /// Returns the record of a run that has no session yet.
+    fn record(&self, incarnation: &Incarnation) -> SavedSession {
+        let before = self.file.load(&self.boot_id);
+        SavedSession {
+            lost_records: before.is_some_and(|it| it.lost_records || !it.is_of(&self.config.run_dir, &self.run_mark)),
             boot_id: incarnation.boot_id.clone(),
             instance: format!("{:032x}", incarnation.instance),
-            ttl_ms,
+            machine: Some(self.config.machine.clone()),
+            host: Some(self.host.clone()),
             run_dir: self.config.run_dir.clone(),
             run_mark: Some(self.run_mark.clone()),
-        };
-        memory.save(&self.session_path())
+            ..SavedSession::default()
+        }
     }
 
     /// Ends every server of an earlier run. Returns the proofs that came in time, and whether these are all.
@@ -457,5 +490,42 @@ impl Agent {
             }
         }
         (proofs, all)
+    }
+}
+
+/// A session of this machine.
+struct Session {
+    keeper: Keeper,
+    /// The command that updates the machine's profile.
+    open: OpenMachine,
+    /// The record from which the session was resumed.
+    resumed: Option<SavedSession>,
+}
+
+impl Session {
+    /// Gives the cluster the machine's host, and the new profile and TTL of a resumed session. Returns only if the
+    /// session is another machine's, which a record without a name can hide.
+    async fn until_foreign(&self, config: &AgentConfig, client: &Client, file: &SessionFile, host: &str) {
+        let (keeper, machine) = (&self.keeper, &config.machine);
+        if self.resumed.is_some() {
+            let open = Command::OpenMachine(self.open.clone());
+            match update_profile(client.another(), open, keeper.standing(), keeper.ttl()).await {
+                Some(session) if session != keeper.session() => return,
+                Some(session) => {
+                    let names = (Some(machine.clone()), Some(host.to_owned()));
+                    file.update(session, |saved| (saved.machine, saved.host) = names).await.ok();
+                }
+                None => {}
+            }
+        }
+
+        let change_ttl = async {
+            if let Some(saved) = &self.resumed {
+                TtlChange { client, machine, keeper, file, wanted: config.ttl }.run(saved).await;
+            }
+        };
+        let (sharing, command) = (client.sharing(), identity::identification(machine, &self.open.incarnation, host));
+        tokio::join!(change_ttl, identity::register(&sharing, &command));
+        std::future::pending().await
     }
 }

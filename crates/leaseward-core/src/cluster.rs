@@ -1,7 +1,7 @@
 //! The entry point of the library: one handle for both remote and embedded clusters.
 
 #[cfg(feature = "server")]
-mod builder;
+pub(crate) mod builder;
 #[cfg(feature = "config")]
 mod config;
 #[cfg(feature = "server")]

@@ -54,8 +54,8 @@ pub(crate) trait LocalVoter: Send + Sync + 'static {
 /// The voters that an agent knows.
 pub(crate) struct FromVoters {
     client: Client,
-    /// What the voter of this process holds, if there is one.
-    here: Option<Box<dyn LocalVoter>>,
+    /// Returns the voter of this process, while one runs.
+    here: Box<dyn Fn() -> Option<Box<dyn LocalVoter>> + Send + Sync>,
     voters: Mutex<BTreeMap<String, Arc<Voter>>>,
     /// [`BLOBS_WITHIN`], but in tests.
     blobs_within: Duration,
@@ -164,7 +164,13 @@ impl Voter {
 impl FromVoters {
     /// Returns the voters that `client` knows, now and later.
     pub(crate) fn of(client: &Client) -> Self {
-        Self { client: client.clone(), here: None, voters: Mutex::default(), blobs_within: BLOBS_WITHIN, offset: 0 }
+        Self {
+            client: client.clone(),
+            here: Box::new(|| None),
+            voters: Mutex::default(),
+            blobs_within: BLOBS_WITHIN,
+            offset: 0,
+        }
     }
 
     /// Starts the round-robin at a random voter, so that members do not all fetch from the same one.
@@ -173,8 +179,8 @@ impl FromVoters {
     }
 
     /// Returns them, with what a voter of this process holds.
-    pub(crate) fn beside(self, here: Option<impl LocalVoter>) -> Self {
-        Self { here: here.map(|here| Box::new(here) as _), ..self }
+    pub(crate) fn beside<V: LocalVoter>(self, here: impl Fn() -> Option<V> + Send + Sync + 'static) -> Self {
+        Self { here: Box::new(move || here().map(|here| Box::new(here) as _)), ..self }
     }
 
     /// Returns the voters: first those on this machine, from the one whose turn it is; then those that are slow, or
@@ -280,19 +286,19 @@ impl Source for FromVoters {
     }
 
     fn is_here(&self, digest: Digest) -> bool {
-        self.here.as_ref().is_some_and(|here| here.store().lacking(&[digest]).is_empty())
+        (self.here)().is_some_and(|here| here.store().lacking(&[digest]).is_empty())
     }
 
     fn wait_here<'a>(&'a self, digests: Vec<Digest>, came: &'a (dyn Fn(&[Digest]) + Sync)) -> Waiting<'a> {
         Box::pin(async move {
-            if let Some(here) = &self.here {
+            if let Some(here) = (self.here)() {
                 here.watch(digests, came).await;
             }
         })
     }
 
     fn read_here(&self, digest: Digest) -> Option<Blob> {
-        let read = self.here.as_ref()?.store().get_stored(digest);
+        let read = (self.here)()?.store().get_stored(digest);
         // It was collected since, or is damaged: others are asked.
         let frame =
             read.inspect_err(|error| debug!(%digest, %error, "failed to read a blob from the local voter")).ok()?;
@@ -308,10 +314,10 @@ impl Source for FromVoters {
 
     fn delta<'a>(&'a self, set: &'a SetName, base: Digest, next: Digest) -> FetchingDelta<'a> {
         Box::pin(async move {
-            if let Some(given) = self.here.as_ref().and_then(|here| here.committed(set, base, next)) {
+            if let Some(given) = (self.here)().and_then(|here| here.committed(set, base, next)) {
                 return Some(GivenBy { who: "this machine's voter".to_owned(), given });
             }
-            if let Some(here) = self.here.as_ref().filter(|here| here.brings(&[next])) {
+            if let Some(here) = (self.here)().filter(|here| here.brings(&[next])) {
                 here.watch(vec![next], &|_| ()).await;
             }
             let mut may_lag = base != leaseward_sync::empty_tree();

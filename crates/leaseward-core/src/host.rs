@@ -24,24 +24,37 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
+use leaseward_raft::BoxedFuture;
 use leaseward_raft::net::connector::Connector;
+use leaseward_raft::net::internal::{ADDRESSES_FILE, keep_addresses_in};
 use leaseward_raft::tls::{Tls, TlsFiles};
 use leaseward_state::{Code, MachineName};
 use leaseward_sync::member::template::{self, Filler};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::Cluster;
+use crate::agent::address_book::AddressBook;
+use crate::agent::own_node::OwnNode;
 use crate::agent::{Agent, AgentConfig, AgentHandle};
 use crate::background::Background;
 use crate::client::balance::Balancer;
 use crate::client::{Client, enrolment};
+use crate::cluster::builder::Contacts;
+use crate::cluster::{Builder, Cluster};
 use crate::error::{Error, Result};
+use crate::voter::embedded::AgentRuntime;
 
 const SHIM: &str = "--leaseward-shim";
 const RENDERER: &str = "--leaseward-render";
+
+/// How often an agent reads its node's certificate and port.
+const FOLLOW_NODE_EACH: Duration = Duration::from_millis(500);
 
 /// Whether this executable acts as a helper. Otherwise, starting one would run the host program again.
 static RUNS_HELPERS: AtomicBool = AtomicBool::new(false);
@@ -90,15 +103,18 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::connect_tls`], and if the directory has no valid certificate.
     pub async fn connect_member(addresses: &str, tls_dir: impl Into<PathBuf>) -> Result<Self> {
-        let tls = Tls::open(TlsFiles::in_dir(tls_dir.into()), false)?;
+        let tls_dir = tls_dir.into();
+        let saved_addresses = keep_addresses_in(tls_dir.join(ADDRESSES_FILE));
+        let tls = Tls::open(TlsFiles::in_dir(tls_dir), false)?;
         tls.enrolled()?;
         let addresses = leaseward_state::value::peers(addresses)?;
         let client = Client::with_connector(addresses, Connector::Machine(tls));
+        client.keep(Some(Arc::new(AbortOnDropHandle::new(tokio::spawn(saved_addresses)))));
         client.learn().await?;
         Ok(Self::with_client(client))
     }
 
-    /// Runs an agent in the background: this machine then runs servers and syncs config sets, and its certificate is
+    /// Runs an agent on threads of its own: this machine then runs servers and syncs config sets, and its certificate is
     /// renewed. Get `config` from [`agent_config`].
     ///
     /// # Errors
@@ -106,36 +122,96 @@ impl Cluster {
     /// [`AgentConfig::shim_exe`] does not exist.
     pub async fn agent(&self, mut config: AgentConfig) -> Result<RunningAgent> {
         let client = self.client().another();
-        let tls = if self.voter().is_some() { None } else { member_credentials(&client, &config.machine)? };
-        if config.shim_exe.is_absolute() && !config.shim_exe.is_file() {
-            let why = format!("{} does not exist: install it, or use `host::agent_config`", config.shim_exe.display());
-            return Err(refused(Code::BadValue, &why));
-        }
-        if config.filler.is_none() && config.shim_arguments == ["shim"] {
-            // The `leaseward` binary. In this process, a template could exhaust the host's memory.
-            config.filler = Some(Filler { exe: config.shim_exe.clone(), ..Filler::this_program() });
+        let (has_node, mut upkeep) = (self.local_addr().is_some(), Upkeep::new());
+        if !has_node {
+            if let Some(tls) = member_credentials(&client, &config.machine)? {
+                upkeep.push(Box::pin(enrolment::keep_current(client.clone(), tls)));
+            }
+            upkeep.push(Box::pin(Balancer::new(&client, config.machine.clone(), None).run()));
         }
         config.blobs = config.blobs.or_else(|| self.voter().map(|voter| voter.content().arrivals().clone()));
-        let balancer = self.voter().is_none().then(|| Balancer::new(&client, config.machine.clone(), None));
-        let (agent, adopted) = Agent::open(config, client.clone()).await?;
-        let (handle, exit) = (agent.handle(), CancellationToken::new());
-        let task = Background::spawn(self.client(), |stop| {
-            let (handle, exit) = (handle.clone(), exit.clone());
-            async move {
-                let _balancer = balancer.map(|balancer| AbortOnDropHandle::new(tokio::spawn(balancer.run())));
-                let _renewal =
-                    tls.map(|tls| AbortOnDropHandle::new(tokio::spawn(enrolment::keep_current(client, tls))));
-                let hand_over = async {
-                    stop.cancelled().await;
-                    let outcome = if exit.is_cancelled() { Ok(()) } else { handle.hand_over().await };
-                    exit.cancel();
-                    outcome
-                };
-                tokio::join!(agent.run(adopted, exit.clone()), hand_over).1
-            }
-        });
-        Ok(RunningAgent { handle, exit, task })
+        start(config, client, upkeep).await
     }
+}
+
+impl Builder {
+    /// Runs the agent of this node's machine in the background, as [`Cluster::agent`] does, but without waiting for the
+    /// node. Call it before [`Builder::start`]: the agent then keeps its servers through the other nodes while this one
+    /// opens a large data directory, or cannot start at all.
+    ///
+    /// The agent is independent of the node's [`Cluster`]. Stop it before you shut that down.
+    ///
+    /// ```no_run
+    /// # async fn program(node: leaseward::Builder) -> leaseward::Result<()> {
+    /// let agent = node.agent(leaseward::host::agent_config("m1", "/var/lib/myapp/agent")?).await?;
+    /// let cluster = node.start().await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Cluster::agent`], and `LW0104` if a required setting is missing.
+    pub async fn agent(&self, config: AgentConfig) -> Result<RunningAgent> {
+        let Contacts { peers, tls, transport } = self.contacts()?;
+        let saved_addresses = keep_addresses_in(config.data.join(ADDRESSES_FILE));
+        let book = AddressBook::open(&config.data, &peers);
+        let mut addresses = book.addresses(&config.machine);
+        // The own node comes last, because it may listen long before it responds.
+        let own = self.own_address();
+        addresses.retain(|address| Some(address) != own.as_ref());
+        addresses.extend(own);
+        let client = Client::with_connector(addresses, Connector::Migrating(transport, tls.clone()));
+
+        let balancer = Balancer::new(&client, config.machine.clone(), None);
+        let (node, learner) = (self.clone(), client.clone());
+        // The node gets its certificate and its port at its first start, and renews the certificate later.
+        let follow_node = async move {
+            loop {
+                tls.reload().await.ok();
+                learner.add_addresses(node.own_address().iter());
+                sleep(FOLLOW_NODE_EACH).await;
+            }
+        };
+        let keep_book = book.keep(client.clone(), balancer, OwnNode::default());
+        start(config, client, vec![Box::pin(saved_addresses), Box::pin(keep_book), Box::pin(follow_node)]).await
+    }
+}
+
+/// The tasks that run for as long as an agent does.
+type Upkeep = Vec<BoxedFuture<'static, ()>>;
+
+async fn start(mut config: AgentConfig, client: Client, upkeep: Upkeep) -> Result<RunningAgent> {
+    if config.shim_exe.is_absolute() && !config.shim_exe.is_file() {
+        let why = format!("{} does not exist: install it, or use `host::agent_config`", config.shim_exe.display());
+        return Err(refused(Code::BadValue, &why));
+    }
+    if config.filler.is_none() && config.shim_arguments == ["shim"] {
+        // The `leaseward` binary. In this process, a template could exhaust the host's memory.
+        config.filler = Some(Filler { exe: config.shim_exe.clone(), ..Filler::this_program() });
+    }
+
+    let runtime = AgentRuntime::start()?;
+    let (agent, adopted) = runtime.run(Agent::open(config, client.clone())).await?;
+    let (handle, exit) = (agent.handle(), CancellationToken::new());
+    let task = Background::spawn(&client, |stop| {
+        let (handle, exit) = (handle.clone(), exit.clone());
+        let run = async move {
+            let _upkeep = JoinSet::from_iter(upkeep);
+            let hand_over = async {
+                stop.cancelled().await;
+                let outcome = if exit.is_cancelled() { Ok(()) } else { handle.hand_over().await };
+                exit.cancel();
+                outcome
+            };
+            tokio::join!(agent.run(adopted, exit.clone()), hand_over).1
+        };
+        // The host may block its own runtime from now on, so the agent must not wait to be polled there.
+        let outcome = runtime.run(run);
+        async move {
+            let _runtime = runtime;
+            outcome.await
+        }
+    });
+    Ok(RunningAgent { handle, exit, task })
 }
 
 /// Refuses credentials with which the agent would only retry for ever.

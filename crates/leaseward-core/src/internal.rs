@@ -3,6 +3,9 @@
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 
+pub use crate::agent::address_book::AddressBook;
+pub use crate::agent::identity::saved_machine_name;
+pub use crate::agent::own_node::OwnNode;
 pub use crate::authorities::{Authorities, certificate_expiries, expiring_certificates};
 use crate::client::Client;
 use crate::cluster::{self, Cluster};

@@ -7,8 +7,9 @@ mod settings;
 use std::time::Duration;
 
 use leaseward_node::Supervisor;
+use leaseward_state::propose::Committed;
 use leaseward_state::server::FenceLevel;
-use leaseward_state::{Code, Command};
+use leaseward_state::{Code, Command, Reply, SessionId};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{debug, warn};
@@ -29,23 +30,29 @@ pub(crate) struct AgentContext<'a> {
 }
 
 /// Updates the labels, capacity and fence level of a session by repeating its `open` command. The command is sent only
-/// while the session is certainly alive; later it would open a new session that is never renewed.
+/// while the session is certainly alive; later it would open a new session that is never renewed. Returns the session
+/// that the cluster has for the command.
 pub(crate) async fn update_profile(
     client: Client,
     open: Command,
     standing: watch::Receiver<SessionStatus>,
     ttl: Duration,
-) {
+) -> Option<SessionId> {
     while !standing.borrow().over && standing.has_changed().is_ok() {
         if standing.borrow().validity.confirmed() > ttl / 2 {
             match client.write_within(open.clone(), ttl / 4).await {
-                Ok(_) => return,
+                Ok(Committed { reply: Reply::Session(session), .. }) => return Some(session),
+                Ok(_) => break,
                 Err(error) if error.is_retryable() || error.code() == Code::Quarantined => {
                     debug!(%error, "failed to update the machine profile; retrying");
                 }
-                Err(error) => return warn!(%error, "failed to update the machine profile; the old one still applies"),
+                Err(error) => {
+                    warn!(%error, "failed to update the machine profile; the old one still applies");
+                    break;
+                }
             }
         }
         sleep(REPORTED_AGAIN_AFTER).await;
     }
+    None
 }

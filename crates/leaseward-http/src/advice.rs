@@ -9,9 +9,11 @@ use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::tls::internal::CaValidity;
 use leaseward_state::State;
 use leaseward_state::config::spec::SetSpec;
+use leaseward_state::internal::HostConflict;
 use leaseward_state::policy::VOTERS_MIN_DEFAULT;
 use leaseward_state::server::{HookStep, ServerKind, ServerSpec};
 
+use crate::limits::TAKEOVER_REPORTED_FOR;
 use crate::model::{Duration, Time};
 
 pub(crate) fn all(replica: &Replica, state: &State, nodes: usize) -> Vec<String> {
@@ -30,6 +32,7 @@ pub(crate) fn all(replica: &Replica, state: &State, nodes: usize) -> Vec<String>
         .chain(shrinking_warning(state, nodes).filter(|_| replica.voters_needed(nodes) > 1))
         .chain(hooks)
         .chain(reloads)
+        .chain(takeover_warnings(replica, state))
         .chain(tls_warnings(replica, state))
         .chain(authority_warnings(replica, state, wall_millis()))
         .collect()
@@ -49,6 +52,19 @@ pub(crate) fn blocks_clients(state: &State) -> bool {
     state.restore_wait().is_some()
         && (state.leases().any(|(_, lease)| !lease.waiters.is_empty())
             || state.timer_workers().any(|worker| state.session_machine(worker.id).is_none()))
+}
+
+fn takeover_warnings<'a>(replica: &'a Replica, state: &'a State) -> impl Iterator<Item = String> {
+    state.host_conflicts().filter_map(|(name, conflict)| {
+        let HostConflict::TakenOver(at, revision) = conflict else { return None };
+        (replica.age_of(at, revision) < TAKEOVER_REPORTED_FOR).then(|| {
+            format!(
+                "a copy of machine {name} has had its name since {}; give one of the two hosts its own name and an \
+                 empty data directory",
+                Time::from(at)
+            )
+        })
+    })
 }
 
 fn tls_warnings(replica: &Replica, state: &State) -> Vec<String> {

@@ -210,9 +210,9 @@ impl Spec {
     /// Returns the spec as the cluster would show it after storing it, or `None` if it is invalid.
     fn normalized(&self) -> Option<Self> {
         Some(match self {
-            Self::Policy(file) => {
-                Self::Policy(PolicyFile::new(&file.to_policy(&Policy::default()), Some(file.max_ttl)))
-            }
+            Self::Policy(file) => Self::Policy(
+                PolicyFile::new(&file.to_policy(&Policy::default()), Some(file.max_ttl)).with_keys(&file.keys()),
+            ),
             Self::Receiver(file) => Self::Receiver(ReceiverFile::from_stored(&file.to_stored().ok()?)),
             Self::Set(file) => {
                 let (mut spec, added) = file.to_stored();

@@ -82,7 +82,9 @@ pub mod internal {
     };
     pub use crate::kv::view::key_text;
     pub use crate::listener::embedded::serve_beside;
+    pub use crate::listener::unopened::{serve_unopened, serve_unopened_local};
     pub use crate::model::machine::DrainMachine;
+    pub use crate::model::policy::KeyPolicy;
     pub use crate::model::policy_file::PolicyFile;
     pub use crate::model::problem::{ProblemBody, Reason};
     pub use crate::model::sign_in::{ConsoleLink, ConsoleSignIn, CreateConsoleLink};

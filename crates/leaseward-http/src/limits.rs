@@ -140,3 +140,9 @@ pub(crate) const APPLY_BYTES_MAX: usize = 16 << 20;
 
 /// A transaction takes no further spec once its files have this many bytes: a quarter of the largest command.
 pub(crate) const APPLY_ROUND_BYTES: usize = 256 << 10;
+
+/// How long `status` reports a host that claimed a machine's name. Its agent repeats the claim every 5 s.
+pub(crate) const CLAIM_REPORTED_FOR: Duration = Duration::from_secs(15);
+
+/// How long `status` reports that a copy of a machine got its name.
+pub(crate) const TAKEOVER_REPORTED_FOR: Duration = Duration::from_secs(86_400);

@@ -6,6 +6,7 @@
 pub(crate) mod embedded;
 pub(crate) mod local;
 mod middleware;
+pub(crate) mod unopened;
 
 use std::convert::Infallible;
 use std::io;
@@ -49,7 +50,7 @@ use crate::limits::{CONNECTIONS_MAX, DRAIN_WITHIN};
 /// Those of the listener; none in practice, as failed connections are skipped.
 pub fn serve(listener: TcpListener, api: Api) -> BoxedFuture<'static, io::Result<()>> {
     Box::pin(async move {
-        serve_until(listener, api, CancellationToken::new()).await;
+        serve_until(listener, Server::new(api), CancellationToken::new()).await;
         Ok(())
     })
 }
@@ -64,15 +65,17 @@ struct Server {
 
 impl Server {
     fn new(api: Api) -> Arc<Self> {
-        let (tls, (handshakes, requests)) = (api.replica.tls().cloned(), Default::default());
-        Arc::new(Self { tls, router: router(api), handshakes, requests })
+        Self::with_router(api.replica.tls().cloned(), router(api))
+    }
+
+    fn with_router(tls: Option<Tls>, router: Router) -> Arc<Self> {
+        Arc::new(Self { tls, router, handshakes: Throttle::default(), requests: Throttle::default() })
     }
 }
 
 /// Serves until `stop` is cancelled, lets the requests in progress finish, and closes every connection.
-async fn serve_until(mut listener: TcpListener, api: Api, stop: CancellationToken) {
-    let (server, slots) = (Server::new(api), Slots::new(CONNECTIONS_MAX));
-    let mut connections = JoinSet::new();
+async fn serve_until(mut listener: TcpListener, server: Arc<Server>, stop: CancellationToken) {
+    let (slots, mut connections) = (Slots::new(CONNECTIONS_MAX), JoinSet::new());
     while let Some((stream, _)) = stop.run_until_cancelled(Listener::accept(&mut listener)).await {
         while connections.try_join_next().is_some() {}
         if let Some(slot) = slots.admit().await {

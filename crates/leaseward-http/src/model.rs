@@ -20,7 +20,7 @@ pub(crate) mod machine;
 #[doc(hidden)]
 pub mod number;
 mod operation;
-mod policy;
+pub(crate) mod policy;
 pub(crate) mod policy_file;
 pub(crate) mod problem;
 pub(crate) mod sign_in;

@@ -125,6 +125,12 @@ pub use leaseward_core::{
 #[doc(hidden)]
 pub use legacy::*;
 
+/// Unstable items for the daemon.
+#[doc(hidden)]
+pub mod internal {
+    pub use leaseward_core::internal::{AddressBook, OwnNode, saved_machine_name};
+}
+
 pub mod agent {
     //! Control of a running [agent](crate::Agent). Start one as [`host`](crate::host) describes.
 

@@ -1,5 +1,6 @@
 //! `leaseward policy` and `leaseward maintenance`: cluster-wide failover settings.
 
+use leaseward_http::internal::KeyPolicy;
 use leaseward_http::model::{BeginPause, Duration, LeasePolicy, Policy};
 use leaseward_state::Code;
 use leaseward_state::limits::{TTL_MS_MAX, TTL_MS_MIN};
@@ -7,53 +8,84 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::args::{MaintenanceCommand, PolicyCommand};
+use crate::desired::live::if_served;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field, line, note};
 use crate::session::Session;
 
 const LEASE_POLICY: &str = "/v1/policy/leases";
+const KEY_POLICY: &str = "/v1/policy/keys";
 
 pub(crate) async fn run(session: &Session, command: PolicyCommand) -> Result<(), Diagnostic> {
     match command {
-        PolicyCommand::Get => {
-            session
-                .show(|| async {
-                    let mut policy: Value = session.api.get("/v1/policy").await?;
-                    match session.api.get::<LeasePolicy>(LEASE_POLICY).await {
-                        Ok(leases) => policy["max_ttl"] = json!(leases.max_ttl),
-                        // The node runs an earlier release.
-                        Err(error) if error.code == Code::NoSuchRoute => {}
-                        Err(error) => return Err(error),
-                    }
-                    show(session, &policy)
-                })
-                .await
-        }
-        PolicyCommand::Set { values } => {
-            let mut policy: Value = session.api.get("/v1/policy").await?;
-            let mut max_ttl = None;
-            for pair in &values {
-                match pair.strip_prefix("max_ttl=") {
-                    Some(text) => max_ttl = Some(parse_max_ttl(text)?),
-                    None => set(&mut policy, pair)?,
-                }
-            }
-            if values.iter().any(|pair| !pair.starts_with("max_ttl=")) {
-                let condition = match policy["version"].as_u64().unwrap_or(0) {
-                    0 => ("If-None-Match", "*".to_owned()),
-                    version => ("If-Match", format!("\"v{version}\"")),
+        PolicyCommand::Get => session.show(|| async { show(session, &get(session).await?) }).await,
+        PolicyCommand::Set { values } => change(session, &values).await,
+    }
+}
+
+/// Returns all keys of the policy. A node of an earlier release lacks some of the routes.
+async fn get(session: &Session) -> Result<Value, Diagnostic> {
+    let mut policy: Value = session.api.get("/v1/policy").await?;
+    if let Some(LeasePolicy { max_ttl, .. }) = if_served(session.api.get(LEASE_POLICY).await)? {
+        policy["max_ttl"] = json!(max_ttl);
+    }
+    if let Some(keys) = if_served::<KeyPolicy>(session.api.get(KEY_POLICY).await)? {
+        policy["key_history_revisions"] = json!(keys.effective_revisions);
+        policy["key_history_bytes"] = json!(keys.effective_bytes);
+    }
+    Ok(policy)
+}
+
+async fn change(session: &Session, pairs: &[String]) -> Result<(), Diagnostic> {
+    // All values are checked before the first request, so that a bad one leaves the other keys unchanged.
+    let mut policy: Value = session.api.get("/v1/policy").await?;
+    let (mut max_ttl, mut keys, mut has_other_keys) = (None, None, false);
+    for pair in pairs {
+        match pair.split_once('=') {
+            Some(("max_ttl", text)) => max_ttl = Some(parse_max_ttl(text)?),
+            Some((key @ ("key_history_revisions" | "key_history_bytes"), text)) => {
+                let known = match keys {
+                    Some(known) => known,
+                    None => session.api.get(KEY_POLICY).await?,
                 };
-                let policy: Policy = session.api.send(Method::PUT, "/v1/policy", Some(&policy), &[condition]).await?;
-                note!("✓ policy version {}", policy.version);
+                keys = Some(with_key_limit(known, key, text)?);
             }
-            if let Some(max_ttl) = max_ttl {
-                let _: Value =
-                    session.api.call(Method::PUT, LEASE_POLICY, Some(&json!({ "max_ttl": max_ttl }))).await?;
-                note!("✓ max_ttl is {max_ttl}; earlier backups keep their own limit");
+            _ => {
+                set(&mut policy, pair)?;
+                has_other_keys = true;
             }
-            Ok(())
         }
     }
+
+    if has_other_keys {
+        let condition = match policy["version"].as_u64().unwrap_or(0) {
+            0 => ("If-None-Match", "*".to_owned()),
+            version => ("If-Match", format!("\"v{version}\"")),
+        };
+        let policy: Policy = session.api.send(Method::PUT, "/v1/policy", Some(&policy), &[condition]).await?;
+        note!("✓ policy version {}", policy.version);
+    }
+    if let Some(max_ttl) = max_ttl {
+        let _: Value = session.api.call(Method::PUT, LEASE_POLICY, Some(&json!({ "max_ttl": max_ttl }))).await?;
+        note!("✓ max_ttl is {max_ttl}; earlier backups keep their own limit");
+    }
+    if let Some(keys) = keys {
+        let KeyPolicy { effective_revisions, effective_bytes, .. } =
+            session.api.call(Method::PUT, KEY_POLICY, Some(&keys)).await?;
+        note!("✓ the history of keys keeps at most {effective_revisions} revisions and {effective_bytes} bytes");
+    }
+    Ok(())
+}
+
+fn with_key_limit(mut keys: KeyPolicy, key: &str, text: &str) -> Result<KeyPolicy, Diagnostic> {
+    let bad = |why: String| Diagnostic::new(Code::BadValue, format!("`{key}`: {why}")).hint("0 selects the default");
+    if key == "key_history_bytes" {
+        keys.key_history_bytes = leaseward_state::value::size(text).map_err(|error| bad(error.to_string()))?;
+    } else {
+        keys.key_history_revisions = text.parse().map_err(|_| bad(format!("`{text}` is not a whole number")))?;
+    }
+    keys.validate().map_err(|problem| Diagnostic::new(&problem.code, problem.detail).hint("0 selects the default"))?;
+    Ok(keys)
 }
 
 /// Checks the range too, so that a bad value leaves the other keys unchanged.
@@ -69,7 +101,7 @@ fn show(session: &Session, policy: &Value) -> Result<(), Diagnostic> {
     match session.output {
         Output::Table | Output::Wide => {
             for (key, _) in policy.as_object().into_iter().flatten() {
-                line(&format!("{key:<20} {}", field(policy, key)));
+                line(&format!("{key:<21} {}", field(policy, key)));
             }
             Ok(())
         }

@@ -87,7 +87,9 @@ impl Live {
 pub(super) async fn policy(session: &Session) -> Result<LiveObject, Diagnostic> {
     let policy: Policy = session.api.get("/v1/policy").await?;
     let leases: Option<LeasePolicy> = if_served(session.api.get("/v1/policy/leases").await)?;
-    Ok(LiveObject::new(Spec::Policy(PolicyFile::new(&policy, leases.map(|it| it.max_ttl))), policy.version))
+    let keys = if_served(session.api.get("/v1/policy/keys").await)?.unwrap_or_default();
+    let file = PolicyFile::new(&policy, leases.map(|it| it.max_ttl)).with_keys(&keys);
+    Ok(LiveObject::new(Spec::Policy(file), policy.version))
 }
 
 /// Refuses a caller from whom the cluster hides the values of variables.
@@ -101,7 +103,7 @@ pub(super) async fn check_unrestricted(session: &Session) -> Result<(), Diagnost
 }
 
 /// Returns `None` if the node runs a release without the route.
-fn if_served<T>(response: Result<T, Diagnostic>) -> Result<Option<T>, Diagnostic> {
+pub(crate) fn if_served<T>(response: Result<T, Diagnostic>) -> Result<Option<T>, Diagnostic> {
     match response {
         Err(error) if error.code == Code::NoSuchRoute => Ok(None),
         other => other.map(Some),

@@ -19,7 +19,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::output::diagnostic::Diagnostic;
-use crate::output::{escape, style, yaml};
+use crate::output::{escape, queue, style, yaml};
 
 /// Prints one line on stderr, ignoring write errors. `--quiet` omits a success message, which starts with `✓`.
 macro_rules! note {
@@ -301,7 +301,7 @@ fn written(done: io::Result<()>) {
 pub(crate) fn say(text: fmt::Arguments<'_>) {
     let text = text.to_string();
     if !(crate::output::flags().quiet && text.starts_with("✓ ")) {
-        writeln!(stderr(), "{}", style::render(&text, &stderr())).ok();
+        queue::write(format!("{}\n", style::render(&text, &stderr())).as_bytes());
     }
 }
 

@@ -3,10 +3,13 @@
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::PathBuf;
+use std::sync::mpsc;
+use std::time::Duration;
 
 use leaseward::agent::AgentConfig;
 use leaseward::agent::readiness::Readiness;
 use leaseward::{MachineName, SetName};
+use leaseward_raft::net::internal::last_known;
 use leaseward_state::Code;
 use leaseward_sync::format::secret::{Key, Keys};
 use leaseward_sync::member::template::Filler;
@@ -14,11 +17,14 @@ use leaseward_sync::member::template::Filler;
 use crate::output::diagnostic::Diagnostic;
 use crate::settings::{Role, Settings};
 
+/// How long a start waits for DNS, if it has no saved address.
+const RESOLVE_WITHIN: Duration = Duration::from_millis(300);
+
 pub(crate) fn agent_config(settings: &Settings) -> Result<AgentConfig, Diagnostic> {
     let name = MachineName::new(settings.node.name.clone())
         .map_err(|error| Diagnostic::new(Code::Invalid, format!("node.name: {error}")))?;
     let shim = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("leaseward"));
-    let mut config = AgentConfig::new(name, settings.node.data.join("agent"), shim);
+    let mut config = AgentConfig::new(name, settings.agent_dir(), shim);
     config.filler = Some(Filler::this_program());
     if let Some(dir) = &settings.machine.run_dir {
         config.run_dir.clone_from(dir);
@@ -52,15 +58,31 @@ fn machine_address(settings: &Settings) -> String {
     let listen = settings.node.listen.ip();
     // A member listens nowhere, so it usually has the default, which is a loopback address.
     let is_unknown = settings.node.role == Role::Member && (listen.is_loopback() || listen.is_unspecified());
-    let detected = || is_unknown.then(|| own_address(settings.cluster.join.first().map(String::as_str))).flatten();
+    let detected = || {
+        is_unknown.then(|| source_address(settings.cluster.join.first().and_then(|peer| resolve_soon(peer)))).flatten()
+    };
     settings.node.advertise.clone().unwrap_or_else(|| detected().unwrap_or(listen).to_string())
 }
 
 /// Returns the source address of the route to `peer`, or else of the first route. No packet is sent.
 pub(crate) fn own_address(peer: Option<&str>) -> Option<IpAddr> {
+    source_address(peer.and_then(|peer| peer.to_socket_addrs().ok()).into_iter().flatten())
+}
+
+/// Resolves a name without waiting for a silent DNS server, because the servers' leases run out meanwhile.
+fn resolve_soon(peer: &str) -> Option<SocketAddr> {
+    last_known(peer).or_else(|| {
+        let ((found, result), peer) = (mpsc::channel(), peer.to_owned());
+        let lookup = move || found.send(peer.to_socket_addrs().ok().and_then(|mut all| all.next()));
+        std::thread::Builder::new().spawn(lookup).ok()?;
+        result.recv_timeout(RESOLVE_WITHIN).ok()?
+    })
+}
+
+fn source_address(peers: impl IntoIterator<Item = SocketAddr>) -> Option<IpAddr> {
     let table = fs::read_to_string("/proc/net/route").unwrap_or_default();
     let routed = route_targets(&table);
-    peer.and_then(|peer| peer.to_socket_addrs().ok()).into_iter().flatten().chain(routed).find_map(|to| {
+    peers.into_iter().chain(routed).find_map(|to| {
         let any = if to.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
         let socket = UdpSocket::bind((any, 0)).ok()?;
         socket.connect(to).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())

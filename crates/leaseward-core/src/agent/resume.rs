@@ -1,25 +1,38 @@
 //! Persists the agent's session, so that a restarted agent resumes it and keeps its servers.
 //!
 //! Invariants:
-//! - The record is valid only within the same boot.
+//! - The session is resumed only within the same boot, under the same name and on the same host.
+//! - The saved TTL is never longer than the session's.
 //! - The supervisor's lock restricts the directory to one process.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use leaseward_raft::runtime::random;
-use leaseward_state::SessionId;
 use leaseward_state::session::Incarnation;
+use leaseward_state::{MachineName, SessionId};
 use serde::{Deserialize, Serialize};
 
 /// The session record on the agent's disk.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SavedSession {
     pub(crate) session: u64,
     pub(crate) boot_id: String,
     pub(crate) instance: String,
+    /// The session has at least this TTL.
     pub(crate) ttl_ms: u64,
+    /// The TTL with which the session was opened, once an agent has requested another one.
+    #[serde(default)]
+    pub(crate) opened_ttl_ms: Option<u64>,
+    /// The machine's name. Like `host`, it is missing in the records of agents below feature level 28.
+    #[serde(default)]
+    pub(crate) machine: Option<MachineName>,
+    /// The ID of the host that wrote the record.
+    #[serde(default)]
+    pub(crate) host: Option<String>,
     /// Where the sockets and proofs of running servers are: nothing is known of servers elsewhere.
     pub(crate) run_dir: PathBuf,
     /// Which of the directories that stood there; releases before this one did not remember it.
@@ -57,22 +70,81 @@ impl SavedSession {
         SessionId(self.session)
     }
 
-    /// Returns what was remembered in this boot, if anything readable.
-    pub(crate) fn load(path: &Path, boot_id: &str) -> Option<Self> {
-        Self::read(path).filter(|memory| memory.boot_id == boot_id)
+    /// Returns the TTL on which an agent with this setting may rely when it resumes the session.
+    pub(crate) fn safe_ttl(&self, configured: Duration) -> Duration {
+        configured.min(Duration::from_millis(self.ttl_ms))
     }
 
-    /// As [`SavedSession::load`], for any boot.
-    pub(crate) fn read(path: &Path) -> Option<Self> {
-        serde_json::from_slice(&fs::read(path).ok()?).ok()
+    /// Returns the TTL that a repeated `OpenMachine` must name. Any other would replace the session.
+    pub(crate) fn opened_ttl_ms(&self) -> u64 {
+        self.opened_ttl_ms.unwrap_or(self.ttl_ms)
+    }
+}
+
+/// The file with the record. Clones write one at a time.
+#[derive(Clone)]
+pub(crate) struct SessionFile {
+    path: PathBuf,
+    writing: Arc<Mutex<()>>,
+}
+
+impl SessionFile {
+    pub(crate) fn in_dir(data: &Path) -> Self {
+        Self { path: data.join("session.json"), writing: Arc::default() }
     }
 
-    pub(crate) fn save(&self, path: &Path) -> io::Result<()> {
-        let temporary = path.with_extension("tmp");
+    /// Returns the record of any boot, if it is readable.
+    pub(crate) fn read(&self) -> Option<SavedSession> {
+        serde_json::from_slice(&fs::read(&self.path).ok()?).ok()
+    }
+
+    /// Returns the record of this boot.
+    pub(crate) fn load(&self, boot_id: &str) -> Option<SavedSession> {
+        self.read().filter(|saved| saved.boot_id == boot_id)
+    }
+
+    /// Replaces the record, and makes all names in its directory durable.
+    pub(crate) async fn save(&self, saved: SavedSession) -> io::Result<()> {
+        self.replace(move |_| Some(saved)).await
+    }
+
+    /// Changes the record, unless it is about another session by now.
+    pub(crate) async fn update(
+        &self,
+        session: SessionId,
+        change: impl FnOnce(&mut SavedSession) + Send + 'static,
+    ) -> io::Result<()> {
+        let changed = move |old: Option<SavedSession>| {
+            let mut saved = old.filter(|saved| saved.session() == session)?;
+            change(&mut saved);
+            Some(saved)
+        };
+        self.replace(changed).await
+    }
+
+    async fn replace(
+        &self,
+        new: impl FnOnce(Option<SavedSession>) -> Option<SavedSession> + Send + 'static,
+    ) -> io::Result<()> {
+        let this = self.clone();
+        let write = move || {
+            let _alone = this.writing.lock().unwrap_or_else(PoisonError::into_inner);
+            let old = this.read();
+            match new(old.clone()) {
+                Some(saved) if Some(&saved) != old.as_ref() => this.write(&saved),
+                _ => Ok(()),
+            }
+        };
+        tokio::task::spawn_blocking(write).await?
+    }
+
+    fn write(&self, saved: &SavedSession) -> io::Result<()> {
+        let temporary = self.path.with_extension("tmp");
         let mut file = File::create(&temporary)?;
-        file.write_all(&serde_json::to_vec(self).map_err(io::Error::other)?)?;
+        file.write_all(&serde_json::to_vec(saved).map_err(io::Error::other)?)?;
         file.sync_all()?;
-        fs::rename(temporary, path)
+        fs::rename(temporary, &self.path)?;
+        self.path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
     }
 }
 

@@ -1,31 +1,66 @@
-//! Opens a machine's session, retrying until the cluster grants it.
+//! Resumes or opens a machine's session, retrying until the cluster responds.
 //!
 //! Invariant (rule R1): validity counts from the first attempt. An unanswered request may have opened the session, and
 //! a retry then returns that same session.
 
 use std::time::Duration;
 
+use leaseward_raft::net::wire::{Renewal, Renewed};
 use leaseward_state::command::OpenMachine;
-use leaseward_state::{Command, Reply, SessionId};
-use tokio::time::sleep;
+use leaseward_state::{Command, Reply, Revision, SessionId};
+use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
+use super::identity::identify;
 use crate::client::Client;
 use crate::client::clock::Moment;
+use crate::client::keepalive::Keeper;
 use crate::error::Error;
+use crate::limits::resume_timeout;
 
 /// From one question to the next, at first and at most. Each is an entry of the log, and a machine whose name another one has asks for
 /// ever.
 const AGAIN: Duration = Duration::from_millis(100);
 const AGAIN_MAX: Duration = Duration::from_secs(1);
 
+/// A refused agent repeats its identification so often, which keeps the warning in the cluster's status.
+const IDENTIFY_EACH: Duration = Duration::from_secs(5);
+
+/// Renews a saved session, relying on `ttl`. Returns `None` if it has ended, and retries while there is no answer.
+pub(crate) async fn resume(client: &Client, session: SessionId, ttl: Duration) -> Option<Keeper> {
+    loop {
+        let sent = Moment::now();
+        if let Ok(Some(answers)) =
+            client.renew(vec![Renewal { session, known: Revision(0) }], resume_timeout(ttl)).await
+        {
+            let is_alive = matches!(answers.first(), Some(Renewed::Alive { .. }));
+            return is_alive.then(|| Keeper::start(client.clone(), session, ttl, sent));
+        }
+        sleep(AGAIN / 2).await;
+    }
+}
+
 /// Returns the session of this run of a machine's agent, and from when on it may be believed. `refused` hears after each
 /// question whether the cluster said no, which an outage does not.
-pub(crate) async fn open(client: &Client, open: OpenMachine, refused: impl Fn(bool)) -> (SessionId, Moment) {
+///
+/// The cluster gets the `identification` of the host first. Otherwise it could take a copy's boot ID for a reboot.
+pub(crate) async fn open(
+    client: &Client,
+    open: OpenMachine,
+    identification: Option<&Command>,
+    refused: impl Fn(bool),
+) -> (SessionId, Moment) {
     let sent = Moment::now();
-    let (mut pause, mut said) = (AGAIN, String::new());
+    let (mut pause, mut said, mut identified) = (AGAIN, String::new(), None::<Instant>);
     loop {
-        let answer = client.write(Command::OpenMachine(open.clone())).await;
+        let attempt = async {
+            if let Some(command) = identification.filter(|_| identified.is_none_or(|at| at.elapsed() > IDENTIFY_EACH)) {
+                identify(client, command).await?;
+                identified = Some(Instant::now());
+            }
+            client.write(Command::OpenMachine(open.clone())).await
+        };
+        let answer = attempt.await;
         refused(matches!(answer, Err(Error::Refused(_))));
         let why = match answer {
             Ok(Reply::Session(session)) => return (session, sent),
@@ -52,12 +87,11 @@ mod tests {
     use leaseward_raft::net::wire::{Hello, Outcome, RpcRequest, RpcResponse, Welcome};
     use leaseward_state::machine::MachineProfile;
     use leaseward_state::session::Incarnation;
-    use leaseward_state::{MachineName, Request, Revision};
+    use leaseward_state::{MachineName, Request};
     use tokio::net::TcpListener;
 
     use super::*;
     use crate::client::clock::Validity;
-    use crate::client::keepalive::Keeper;
 
     const TTL: Duration = Duration::from_secs(10);
 
@@ -109,7 +143,7 @@ mod tests {
             swept: true,
             ttl_ms: TTL.as_millis() as u64,
         };
-        let (session, sent) = open(&client, asked, drop).await;
+        let (session, sent) = open(&client, asked, None, drop).await;
         let believed = Keeper::start(client, session, TTL, sent).standing().borrow().validity;
         let questions = node.opened.lock().unwrap().clone();
         serving.abort();

@@ -80,6 +80,16 @@ impl Validity {
         Self { sent, span: ttl.mul_f64((1.0 - r) / (1.0 + r)), defers_until: Duration::ZERO }
     }
 
+    /// Returns the TTL, less the margin for the clocks' rates.
+    pub(crate) fn ttl(&self) -> Duration {
+        self.span
+    }
+
+    /// Changes the TTL. A renewal that was sent under it must follow.
+    pub(super) fn set_ttl(&mut self, ttl: Duration) {
+        self.span = Self::from_send(self.sent, ttl).span;
+    }
+
     /// Counts from a later renewal. One that was sent before a step neither confirms the session nor defers the step.
     pub(super) fn renew(&mut self, sent: Moment) {
         self.sent = sent;

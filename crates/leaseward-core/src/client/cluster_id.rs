@@ -35,23 +35,19 @@ struct Inner {
 }
 
 impl ClusterPin {
-    /// Remembers in this file, and what it says.
+    /// Loads the pin from this file, and saves it there from now on. It syncs nothing, so that a restart does not wait
+    /// for the disk. The process that wrote the file may have died before its name was durable, so the caller must sync
+    /// the directory before it opens a session.
     ///
     /// # Errors
     /// What the operating system says; a file that does not hold what it should.
     pub(crate) fn remember_in(&self, file: PathBuf) -> io::Result<()> {
-        self.remember_with(file, sync_names)
-    }
-
-    fn remember_with(&self, file: PathBuf, sync_names: fn(&Path) -> io::Result<()>) -> io::Result<()> {
         let mut inner = self.lock();
         match fs::read_to_string(&file) {
             Ok(text) => {
                 let wrong =
                     |_| io::Error::new(io::ErrorKind::InvalidData, format!("invalid cluster ID in {}", file.display()));
                 let cluster = u128::from_str_radix(text.trim(), 16).map_err(wrong)?;
-                // Whoever wrote it may have died before its name was durable: the next start must not go back.
-                sync_names(&file)?;
                 inner.cluster = Some(cluster);
                 inner.is_remembered = true;
             }
@@ -168,10 +164,6 @@ mod tests {
         again.remember_in(file.clone()).unwrap();
         assert!(again.meet(first.id()).is_err(), "back after a restart");
         assert!(again.meet(second.id()).is_ok());
-        let broken = |_: &Path| Err(io::Error::from_raw_os_error(5));
-        ClusterPin::default()
-            .remember_with(file.clone(), broken)
-            .expect_err("what may be gone tomorrow is not believed");
         fs::write(&file, "nonsense").unwrap();
         assert!(ClusterPin::default().remember_in(file).is_err());
     }

@@ -5,6 +5,7 @@
 //! - The list of leases comes from the same response, so it was accurate at some point within the validity.
 //! - A forward step of the wall clock triggers a renewal.
 //! - When the cluster reports that the session has ended, it is invalid immediately.
+//! - A longer TTL counts only for renewals that are sent after the cluster has committed it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -90,7 +91,7 @@ impl SessionStatus {
 #[derive(Debug)]
 pub struct Keeper {
     session: SessionId,
-    ttl: Duration,
+    ttl: watch::Sender<Duration>,
     standing: watch::Receiver<SessionStatus>,
     now: Arc<Notify>,
     task: JoinHandle<()>,
@@ -123,11 +124,11 @@ impl Keeper {
     ) -> Self {
         let (publish, standing) = watch::channel(SessionStatus::opened(sent, ttl, &Moment::now()));
         let now = Arc::new(Notify::new());
-        let early = Arc::clone(&now);
+        let (early, (ttl, ttls)) = (Arc::clone(&now), watch::channel(ttl));
         let task = tokio::spawn(async move {
             tokio::select! {
                 biased;
-                () = keep(client, session, ttl, &publish, &early) => {}
+                () = keep(client, session, ttls, &publish, &early) => {}
                 () = watch_clock(&publish, &early, check) => {}
             }
         });
@@ -143,7 +144,13 @@ impl Keeper {
     /// Returns the session's time to live.
     #[must_use]
     pub fn ttl(&self) -> Duration {
-        self.ttl
+        *self.ttl.borrow()
+    }
+
+    /// Relies on a longer TTL from the next renewal on. The cluster must have committed it.
+    pub(crate) fn raise_ttl(&self, ttl: Duration) {
+        self.ttl.send_modify(|known| *known = ttl.max(*known));
+        self.renew_now();
     }
 
     /// Subscribes to the session's status. Local expiry sends no update: check [`SessionStatus::remaining`].
@@ -200,18 +207,27 @@ pub(super) fn retry_pause(period: Duration) -> Duration {
     (period / 8).min(Duration::from_millis(50))
 }
 
-async fn keep(client: Client, session: SessionId, ttl: Duration, publish: &watch::Sender<SessionStatus>, now: &Notify) {
-    let period = ttl / RENEWALS_PER_TTL;
+async fn keep(
+    client: Client,
+    session: SessionId,
+    ttls: watch::Receiver<Duration>,
+    publish: &watch::Sender<SessionStatus>,
+    now: &Notify,
+) {
     loop {
-        // Rule R1: the clock is read before the question leaves.
-        let sent = Moment::now();
+        // Rule R1: the clock and the TTL are read before the request leaves.
+        let (sent, ttl) = (Moment::now(), *ttls.borrow());
+        let period = ttl / RENEWALS_PER_TTL;
         let next = Instant::now() + period;
         let renewal = Renewal { session, known: publish.borrow().held_revision };
         // Slower than this is as good as lost, and another node may be quicker: whoever is tied to a node that lost its
         // power must be heard elsewhere before it is suspected.
         match client.renew(vec![renewal], period.max(ANSWERED_WITHIN_MIN)).await {
             Ok(Some(answers)) => match answers.into_iter().next() {
-                Some(alive @ Renewed::Alive { .. }) => publish.send_modify(|standing| standing.record(sent, alive)),
+                Some(alive @ Renewed::Alive { .. }) => publish.send_modify(|standing| {
+                    standing.validity.set_ttl(ttl);
+                    standing.record(sent, alive);
+                }),
                 Some(Renewed::Over) | None => {
                     warn!(%session, "the cluster reports that the session has ended");
                     publish.send_modify(|standing| standing.over = true);

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use leaseward_raft_proto::net::connection::Connection;
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
-use leaseward_state::Code;
 use leaseward_state::feature::TIMERS_AND_SERVICES;
+use leaseward_state::{Code, Command, Reply};
 use tokio::time::{Instant, sleep};
 
 use crate::client::{Client, is_of_one_node};
@@ -79,6 +79,17 @@ impl Negotiator {
             }
             sleep(RETRY_PAUSE).await;
         }
+    }
+}
+
+/// Commits a command. Returns `None` if the node or the cluster is below the command's feature level.
+pub(crate) async fn write_if_supported(client: &Client, command: Command) -> Result<Option<Reply>> {
+    if client.status().await?.feature_level < command.feature_level() {
+        return Ok(None);
+    }
+    match client.write(command).await {
+        Err(error) if error.code() == Code::FeatureLevelTooLow => Ok(None),
+        written => written.map(Some),
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_raft::net::connector::Connector;
+use leaseward_raft::net::internal::{ADDRESSES_FILE, keep_addresses_in};
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::runtime::random;
 use leaseward_raft::tls::tokens::Secret;
@@ -48,6 +49,13 @@ pub struct Builder {
     creates_ca: bool,
     join_token: Option<Secret>,
     database: Option<Database>,
+}
+
+/// How the machine of a node reaches the other nodes.
+pub(crate) struct Contacts {
+    pub(crate) peers: Vec<String>,
+    pub(crate) tls: Tls,
+    pub(crate) transport: Transport,
 }
 
 impl Builder {
@@ -197,6 +205,7 @@ impl Builder {
 
     /// Starts the node on its own threads, and waits until it participates in the cluster. A joining node keeps
     /// retrying, since its peers may also be starting. A restarted Raft node waits until a majority of the voters runs.
+    /// A program that also runs servers should start its [agent](Builder::agent) first.
     ///
     /// # Errors
     /// [`Error::Start`], with a code such as `LW0104` if a required setting is missing, or `LW0603` if the data
@@ -260,7 +269,12 @@ impl Builder {
             } else {
                 Start::Join { addresses: self.peers, replace: self.replaces || self.forms_cluster }
             };
-            let node = EmbeddedNode::start(Launch { settings, start, options, creates_ca }, &client).await?;
+            let saved_addresses = keep_addresses_in(data.join(ADDRESSES_FILE));
+            let node = EmbeddedNode::start(
+                Launch { settings, start, options, creates_ca, saved_addresses: Box::pin(saved_addresses) },
+                &client,
+            )
+            .await?;
             if chooses_port {
                 remember(&data.join(PORT_FILE), &listen.port().to_string())?;
             }
@@ -275,6 +289,24 @@ impl Builder {
                 node,
             ))
         })
+    }
+
+    /// Returns what an agent needs to reach the cluster before this node runs.
+    pub(crate) fn contacts(&self) -> Result<Contacts> {
+        let (data, _) = self.check()?;
+        let peers = self.peers.iter().map(|peer| value::address(peer, value::PEER_PORT)).collect::<Result<_, _>>()?;
+        let tls = Tls::open(TlsFiles::in_dir(self.tls.clone().unwrap_or_else(|| data.join("tls"))), self.plain)?;
+        let transport = if self.plain { Transport::PlainAnywhere } else { Transport::PlainLoopback };
+        Ok(Contacts { peers, tls, transport })
+    }
+
+    /// Returns the node's address. With port 0, it has one only after its first start.
+    pub(crate) fn own_address(&self) -> Option<String> {
+        let (data, mut listen) = self.check().ok()?;
+        if listen.port() == 0 {
+            listen.set_port(recall(&data.join(PORT_FILE))?.parse().ok()?);
+        }
+        value::address(&self.settings(String::new(), data, listen).advertise, listen.port()).ok()
     }
 
     /// Checks that the settings fit together, and returns the required ones.

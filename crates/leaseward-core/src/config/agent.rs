@@ -19,6 +19,7 @@ use self::paced_inputs::PacedInputs;
 use self::reload::Reloader;
 use crate::client::Client;
 use crate::config::inputs::ClusterInputs;
+use crate::content::Arrivals;
 use crate::fetch::FromVoters;
 use crate::machine::AgentConfig;
 
@@ -34,6 +35,7 @@ pub(crate) fn start(
     config: &AgentConfig,
     client: &Client,
     supervisor: &Supervisor,
+    own_blobs: impl Fn() -> Option<Arrivals> + Send + Sync + 'static,
     stop: &CancellationToken,
 ) -> (Member, watch::Sender<Wanted>, mpsc::Receiver<Report>) {
     let (want, wanted) = watch::channel(Wanted::new());
@@ -43,7 +45,7 @@ pub(crate) fn start(
     member.keys = config.keys.clone();
     member.filler = config.filler.clone();
     let gate = Arc::new(DrainSlots::new(client.another(), config.machine.clone(), Arc::clone(&config.readiness)));
-    let source = Arc::new(FromVoters::of(client).spread().beside(config.blobs.clone()));
+    let source = Arc::new(FromVoters::of(client).spread().beside(own_blobs));
     let inputs = ClusterInputs::new(client.sharing(), Some(config.machine.clone()));
     let inputs = Arc::new(PacedInputs { inputs, slots: Arc::clone(&gate), supervisor: supervisor.clone() });
     let (client, machine) = (client.sharing(), config.machine.clone());

@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use leaseward_raft::runtime::background::may_block;
 use leaseward_state::{MachineName, SetName};
 use leaseward_sync::member::{cut_short, had_sets};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -53,7 +54,11 @@ const POLL_RETRY_AFTER: Duration = Duration::from_secs(2);
 /// probes with [`Readiness::serve`].
 #[derive(Debug)]
 pub struct Readiness {
+    /// Never locked during a write, because a stalled disk would then stop every worker that needs it.
     now: Mutex<ReadinessState>,
+    agent_check: Mutex<AgentCheck>,
+    /// Orders the writes of `bare_at`.
+    writing: Mutex<()>,
     /// The local ports whose client connections a drain waits for.
     ports: Vec<u16>,
     /// Whether load balancers can probe this machine.
@@ -102,7 +107,6 @@ struct ReadinessState {
     /// The sets that are persisted for the next agent.
     bare: BTreeSet<SetName>,
     checkers: Checkers,
-    agent_check: AgentCheck,
 }
 
 impl Readiness {
@@ -128,10 +132,21 @@ impl Readiness {
             known_before,
             out_before: &bare | &cut_short(&data.join("sync")),
             bare,
-            agent_check: AgentCheck::new(data.join("balancers")),
             ..ReadinessState::default()
         };
-        Arc::new(Self { now: Mutex::new(now), ports, asked, drained_at, introduced_at, added_at, known_at, bare_at })
+        let (agent_check, writing) = (Mutex::new(AgentCheck::new(data.join("balancers"))), Mutex::default());
+        Arc::new(Self {
+            now: Mutex::new(now),
+            agent_check,
+            writing,
+            ports,
+            asked,
+            drained_at,
+            introduced_at,
+            added_at,
+            known_at,
+            bare_at,
+        })
     }
 
     fn now(&self) -> MutexGuard<'_, ReadinessState> {
@@ -190,7 +205,7 @@ impl Readiness {
 
     /// Persists that the machine is no longer new.
     fn introduce(&self) {
-        match std::fs::write(&self.introduced_at, "") {
+        match may_block(|| std::fs::write(&self.introduced_at, "")) {
             Ok(()) => self.now().sets_ask_until = None,
             Err(error) => {
                 debug!(
@@ -224,7 +239,7 @@ impl Readiness {
         let notes = [(&self.added_at, Some(added), now.added.clone()), (&self.known_at, before, known)];
         drop(now);
         for (path, _, sets) in notes.iter().filter(|(_, was, is)| self.asked && was.as_ref() != Some(is)) {
-            write_sets(path, sets);
+            may_block(|| write_sets(path, sets));
         }
         self.persist_missing_sets();
     }
@@ -234,8 +249,13 @@ impl Readiness {
         let mut now = self.now();
         let bare = now.out.intersection(&now.lacking).chain(&now.out_before).cloned().collect();
         if self.asked && now.bare != bare {
-            write_sets(&self.bare_at, &bare);
             now.bare = bare;
+            drop(now);
+            may_block(|| {
+                let _alone = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+                let newest = self.now().bare.clone();
+                write_sets(&self.bare_at, &newest);
+            });
         }
     }
 
@@ -309,7 +329,8 @@ impl Readiness {
 
     fn set_drained(&self, drained: bool) {
         self.now().drained = drained.then(Instant::now);
-        let kept = if drained { std::fs::write(&self.drained_at, "") } else { std::fs::remove_file(&self.drained_at) };
+        let path = &self.drained_at;
+        let kept = may_block(|| if drained { std::fs::write(path, "") } else { std::fs::remove_file(path) });
         if let Err(error) = kept
             && error.kind() != std::io::ErrorKind::NotFound
         {
@@ -364,7 +385,8 @@ impl Readiness {
             None => {
                 let out = self.probe_result(None).is_some();
                 self.now().checkers.record(Checker::Agent(from), out);
-                self.now().agent_check.reply(from, line, out).to_owned()
+                let check = || self.agent_check.lock().unwrap_or_else(PoisonError::into_inner);
+                may_block(|| check().reply(from, line, out)).to_owned()
             }
             Some((known, set)) => {
                 let why = self.probe_result(set);
@@ -405,9 +427,15 @@ impl Readiness {
     async fn sessions_end(&self) {
         // The reply, and a request that was forwarded just before it, may still be in flight.
         sleep(IN_FLIGHT_FOR).await;
-        while sessions(&self.ports) > 0 {
+        while self.open_sessions().await > 0 {
             sleep(SESSIONS_LOOK_EACH).await;
         }
+    }
+
+    /// The kernel can take seconds to list the connections of a busy host.
+    async fn open_sessions(&self) -> usize {
+        let ports = self.ports.clone();
+        tokio::task::spawn_blocking(move || sessions(&ports)).await.unwrap_or(0)
     }
 
     /// Returns whether a drain for this set would stop any traffic. Some load balancers probe only one set.

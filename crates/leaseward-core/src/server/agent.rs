@@ -47,7 +47,7 @@ use crate::client::keepalive::Keeper;
 use crate::config::agent::wanted_sets;
 use crate::machine::AgentConfig;
 use crate::machine::handle::Requests;
-use grants::{extend_deadlines, retire, start_granted};
+use grants::{extend_deadlines, renew_last, retire, start_granted};
 use kills::{Kill, Kills};
 use sets::{SetAvailability, Sets};
 use views::follow_views;
@@ -199,7 +199,7 @@ impl Reconciler<'_> {
         helpers.spawn(follow_views(
             self.client.sharing(),
             self.config.machine.clone(),
-            self.config.ttl,
+            self.keeper.ttl(),
             self.keeper.standing(),
             publish,
             move |extensions| supervisor.set_extensions(&extensions),
@@ -213,14 +213,17 @@ impl Reconciler<'_> {
         helpers.spawn(extend_deadlines(self.supervisor.clone(), self.keeper.standing()));
         let mut steps: JoinSet<Step> = JoinSet::new();
         let mut standing = self.keeper.standing();
-        let budget = super::outage::stop_budget(self.config.ttl, false);
-        // Later than the agent's own stop, so that a shim acts only if the agent does not.
-        self.supervisor.stop_before_deadlines(budget.mul_f64(0.8)).await.ok();
-        let mut gave_warning = false;
+        let (mut shim_budget, mut gave_warning) = (None, false);
         let mut previous = MachineView::default();
         let mut tick = Instant::now() + RETRY_AFTER;
         loop {
             self.requests.begin_iteration();
+            // After the TTL was raised, the remaining time still follows the old one until the next renewal.
+            let budget = super::outage::stop_budget(standing.borrow().validity.ttl(), false);
+            if shim_budget.replace(budget) != Some(budget) {
+                // Later than the agent's own stop, so that a shim acts only if the agent does not.
+                self.supervisor.stop_before_deadlines(budget.mul_f64(0.8)).await.ok();
+            }
             let left = standing.borrow_and_update().remaining();
             if standing.borrow().over {
                 self.requests.leave_loop();
@@ -239,7 +242,12 @@ impl Reconciler<'_> {
             }
             let warning = Instant::now() + left.saturating_sub(budget).max(Duration::from_millis(5));
             tokio::select! {
-                () = stop.cancelled() => return Ended::Stopped,
+                () = stop.cancelled() => {
+                    if !here.running.is_empty() && !self.config.renewed_while_stopping.is_zero() {
+                        renew_last(self.supervisor, self.keeper).await;
+                    }
+                    return Ended::Stopped;
+                }
                 () = self.requests.hand_over_requested() => {
                     steps.shutdown().await;
                     return Ended::HandOver(here.into_specs(&views.borrow()));

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - The saved position never passes a line that is not durable. After a crash, a line may appear twice.
 //! - Records that the state dropped while this node was away are reported in a `missed` line.
-//! - The file is opened for each write, so it can be rotated by renaming.
+//! - The file is opened for each write, so it can be rotated by renaming. Otherwise the node rotates it by size.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -20,6 +20,12 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use crate::limits::AUDIT_EACH;
+
+/// The size at which the log is rotated.
+const BYTES_MAX: u64 = 16 << 20;
+
+/// The rotated files that are kept: `audit.log.1` is the newest.
+const ROTATED_KEPT: u32 = 4;
 
 const POSITION: &str = "audit.position";
 
@@ -68,7 +74,18 @@ fn lines(records: &[AuditRecord], written: u64) -> String {
         .collect()
 }
 
+fn rotate_if_large(dir: &Path) -> io::Result<()> {
+    let name = |age| dir.join(if age == 0 { "audit.log".to_owned() } else { format!("audit.log.{age}") });
+    if fs::metadata(name(0)).is_ok_and(|log| log.len() >= BYTES_MAX) {
+        for age in (0..ROTATED_KEPT).rev().filter(|age| name(*age).exists()) {
+            fs::rename(name(age), name(age + 1))?;
+        }
+    }
+    Ok(())
+}
+
 fn append(dir: &Path, text: &str, position: Position) -> io::Result<()> {
+    rotate_if_large(dir)?;
     let mut file = File::options().read(true).append(true).create(true).mode(0o600).open(dir.join("audit.log"))?;
     let mut last = [b'\n'];
     match file.metadata()?.len() {
@@ -90,6 +107,17 @@ mod tests {
     use leaseward_state::audit::{Action, Principal};
 
     use super::*;
+
+    #[test]
+    fn a_large_log_is_rotated_and_the_oldest_file_dropped() {
+        let dir = tempfile::tempdir().unwrap();
+        for round in 0..7 {
+            append(dir.path(), &format!("{round}\n"), (Revision(round), round)).unwrap();
+            File::options().write(true).open(dir.path().join("audit.log")).unwrap().set_len(BYTES_MAX).unwrap();
+        }
+        let first = |suffix| Some(fs::read(dir.path().join(format!("audit.log{suffix}"))).ok()?[0]);
+        assert_eq!(["", ".1", ".4", ".5"].map(first), [Some(b'6'), Some(b'5'), Some(b'2'), None]);
+    }
 
     #[test]
     fn a_gap_is_reported_and_a_torn_line_does_not_damage_the_next() {

@@ -12,8 +12,9 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
 use leaseward_raft::storage::sled_store::SledStore;
-use leaseward_raft::{DatabaseError, Replica, Settings, Start, StartOptions};
+use leaseward_raft::{BoxedFuture, DatabaseError, Replica, Settings, Start, StartOptions};
 use leaseward_state::Code;
+use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
@@ -46,6 +47,8 @@ pub(crate) struct Launch {
     pub(crate) options: StartOptions,
     /// Whether to create a CA first.
     pub(crate) creates_ca: bool,
+    /// Saves the peers' IP addresses for as long as the node runs.
+    pub(crate) saved_addresses: BoxedFuture<'static, ()>,
 }
 
 /// The handle that the clones of a `Cluster` share.
@@ -191,8 +194,47 @@ impl From<DatabaseError> for Error {
     }
 }
 
+fn own_runtime(log: &NodeLog, workers: usize, name: &str) -> Result<Runtime> {
+    let log = log.clone();
+    let install = move || log.install();
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(workers)
+        .thread_name(name)
+        .on_thread_start(install.clone())
+        .on_thread_unpark(install)
+        .enable_all()
+        .build()
+        .map_err(|error| no_threads(&error))
+}
+
+/// The threads of an embedded agent, so that a busy host cannot delay its renewals. Dropping it ends their tasks.
+pub(crate) struct AgentRuntime(Option<Runtime>);
+
+impl AgentRuntime {
+    pub(crate) fn start() -> Result<Self> {
+        Ok(Self(Some(own_runtime(&NodeLog::new(), WORKERS, "leaseward-agent")?)))
+    }
+
+    /// Starts `work` at once. The returned future has its result, or passes on its panic.
+    pub(crate) fn run<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> BoxedFuture<'static, T> {
+        let task = self.0.as_ref().expect("it is taken only when it is dropped").spawn(work);
+        Box::pin(async { task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())) })
+    }
+}
+
+impl Drop for AgentRuntime {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
 fn no_threads(error: &std::io::Error) -> Error {
-    Error::Start { code: Code::Io.into(), why: format!("cannot start the node's threads: {error}") }
+    Error::Start { code: Code::Io.into(), why: format!("cannot start threads: {error}") }
 }
 
 fn failure(why: &str) -> Error {
@@ -203,18 +245,7 @@ impl Shared {
     /// The body of the node's thread.
     fn run(self: &Arc<Self>, mut launch: Launch, client: Client, log: NodeLog) -> Result<()> {
         log.install();
-        let install = move || log.install();
-        let start = |workers, name: &str| {
-            tokio::runtime::Builder::new_multi_thread()
-                .worker_threads(workers)
-                .thread_name(name)
-                .on_thread_start(install.clone())
-                .on_thread_unpark(install.clone())
-                .enable_all()
-                .build()
-                .map_err(|error| no_threads(&error))
-        };
-        let (runtime, consensus) = (start(WORKERS, "leaseward")?, start(1, "leaseward-raft")?);
+        let (runtime, consensus) = (own_runtime(&log, WORKERS, "leaseward")?, own_runtime(&log, 1, "leaseward-raft")?);
         launch.options.consensus_runtime = Some(consensus.handle().clone());
         // On a worker, because only workers pick up a subscriber that the host sets later.
         let served = runtime.block_on(runtime.spawn(Arc::clone(self).serve(launch, client)));
@@ -224,7 +255,8 @@ impl Shared {
     }
 
     async fn serve(self: Arc<Self>, launch: Launch, client: Client) -> Result<()> {
-        let Launch { settings, start, options, creates_ca } = launch;
+        let Launch { settings, start, options, creates_ca, saved_addresses } = launch;
+        tokio::spawn(saved_addresses);
         if creates_ca && let Some(tls) = options.tls.clone() {
             security::create_cluster(settings.clone(), tls, options.database.clone()).await?;
         }

@@ -6,7 +6,9 @@ use std::path::Path;
 
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::internal::notify::{NotifyCommand, ReceiverName, ReceiverSpec};
-use leaseward_state::internal::{LeaseCommand, ServerExtension, ServiceExtension, SetExtension, TimerExtension};
+use leaseward_state::internal::{
+    KeyHistory, LeaseCommand, ServerExtension, ServiceExtension, SetExtension, SetKeyHistory, TimerExtension,
+};
 use leaseward_state::policy::Policy;
 use leaseward_state::server::ServerSpec;
 use leaseward_state::service::{ServiceAction, ServiceSpec};
@@ -23,7 +25,7 @@ use crate::timer;
 /// An object with its new spec, or with `None` to remove it.
 pub(super) enum Target {
     /// With `max_ttl` in milliseconds.
-    Policy(Box<Policy>, u64),
+    Policy(Box<Policy>, u64, KeyHistory),
     Receiver(ReceiverName, Option<Box<ReceiverSpec>>),
     Set(SetName, Option<Box<(SetSpec, SetExtension)>>),
     Server(ServerName, Option<Box<(ServerSpec, ServerExtension)>>),
@@ -90,7 +92,9 @@ impl Change {
             spec == Some(&new.0) && *added.unwrap_or(&E::default()) == new.1
         }
         match &self.target {
-            Target::Policy(new, ttl_ms) => **new == *state.policy() && *ttl_ms == state.max_ttl_ms(),
+            Target::Policy(new, ttl_ms, history) => {
+                **new == *state.policy() && *ttl_ms == state.max_ttl_ms() && *history == state.key_history()
+            }
             Target::Receiver(name, Some(new)) => state.receiver_spec(name).is_some_and(|old| **old == **new),
             Target::Set(name, Some(new)) => has(new, state.set(name).map(|it| &*it.spec), state.set_extension(name)),
             Target::Server(name, Some(new)) => {
@@ -130,10 +134,12 @@ impl Change {
                 .extended(added, state.set_extension(set))
         };
         vec![match &self.target {
-            Target::Policy(policy, to_ms) => {
+            Target::Policy(policy, to_ms, history) => {
                 let (from_ms, to_ms) = (state.max_ttl_ms(), *to_ms);
                 let ttl = (from_ms != to_ms).then(|| Command::from(LeaseCommand::ReplaceMaxTtl { from_ms, to_ms }));
-                return [Command::PutPolicy { policy: policy.clone(), if_version }].into_iter().chain(ttl).collect();
+                let history = (*history != state.key_history()).then(|| SetKeyHistory(history.clone()).into());
+                let put = Command::PutPolicy { policy: policy.clone(), if_version };
+                return [put].into_iter().chain(ttl).chain(history).collect();
             }
             Target::Receiver(name, Some(spec)) => {
                 NotifyCommand::Put { name: name.clone(), spec: spec.clone(), if_version }.into()
@@ -174,7 +180,7 @@ fn stored(state: &State, own: &str, spec: &Spec) -> Result<Target, Fault> {
             let live = state.policy();
             let new = file.to_policy(&live.into()).into_stored()?;
             let new = Policy { version: live.version, maintenance: live.maintenance.clone(), ..new };
-            Target::Policy(new.into(), file.max_ttl.millis())
+            Target::Policy(new.into(), file.max_ttl.millis(), file.keys().to_stored()?)
         }
         Spec::Receiver(file) => Target::Receiver(name(own)?, Some(file.to_stored()?.into())),
         Spec::Set(file) => {

@@ -103,7 +103,7 @@ fn restarts_in_place(before: &State, after: &State) -> Vec<String> {
 
 fn side_effect(before: &State, change: &Change) -> Option<String> {
     match &change.target {
-        Target::Policy(new, _) if new.voters_max < before.policy().voters_max => {
+        Target::Policy(new, ..) if new.voters_max < before.policy().voters_max => {
             Some(format!("any voters beyond {} are demoted", new.voters_max))
         }
         Target::Timer(name, None) => {

@@ -58,6 +58,7 @@ impl Scratch {
             Spec::Policy(file) => {
                 let policy = Box::new(file.to_policy(&Policy::from(state.policy())).into_stored()?);
                 self.apply(Command::PutPolicy { policy, if_version: None })?;
+                file.keys().validate()?;
                 LeaseCommand::SetMaxTtl { ttl_ms: file.max_ttl.millis() }.into()
             }
             Spec::Receiver(file) => {

@@ -11,7 +11,7 @@ use tokio::net::TcpListener;
 use tracing::info;
 
 use crate::api::Api;
-use crate::listener::serve_until;
+use crate::listener::{Server, serve_until};
 
 /// Serves the HTTP API and the console of an embedded node in the background, with the node's certificate and the same
 /// access rules as the daemon. Port 0 picks a free port.
@@ -22,7 +22,8 @@ use crate::listener::serve_until;
 pub async fn serve_embedded(cluster: &Cluster, listen: SocketAddr) -> Result<HttpServer> {
     let started = serve_beside(cluster, listen, |voter, (listener, address), stop| {
         info!(%address, "API listening");
-        Box::pin(serve_until(listener, Api::new(voter.replica().clone(), Arc::new(voter.content().clone())), stop))
+        let api = Api::new(voter.replica().clone(), Arc::new(voter.content().clone()));
+        Box::pin(serve_until(listener, Server::new(api), stop))
     });
     started.await
 }

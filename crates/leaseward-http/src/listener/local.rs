@@ -2,6 +2,7 @@
 //!
 //! Invariant: all other users are refused, whatever the socket's mode.
 
+use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 
@@ -22,18 +23,20 @@ use crate::limits::CONNECTIONS_MAX;
 ///
 /// # Errors
 /// Those of the listener; none in practice, as failed connections are skipped.
-pub fn serve_local(mut listener: UnixListener, api: Api, own: u32) -> BoxedFuture<'static, io::Result<()>> {
-    Box::pin(async move {
-        let (server, slots, mut connections) = (Server::new(api), local_slots(CONNECTIONS_MAX), JoinSet::new());
-        loop {
-            let (stream, user) = accept(&mut listener, own).await;
-            while connections.try_join_next().is_some() {}
-            if let Some(slot) = slots.admit().await {
-                let (stream, source) = (Box::new(slot.track(stream)), Source::Socket(user));
-                connections.spawn(exchange(stream, source, slot, Arc::clone(&server), CancellationToken::new()));
-            }
+pub fn serve_local(listener: UnixListener, api: Api, own: u32) -> BoxedFuture<'static, io::Result<()>> {
+    Box::pin(async move { match run(listener, Server::new(api), own).await {} })
+}
+
+pub(super) async fn run(mut listener: UnixListener, server: Arc<Server>, own: u32) -> Infallible {
+    let (slots, mut connections) = (local_slots(CONNECTIONS_MAX), JoinSet::new());
+    loop {
+        let (stream, user) = accept(&mut listener, own).await;
+        while connections.try_join_next().is_some() {}
+        if let Some(slot) = slots.admit().await {
+            let (stream, source) = (Box::new(slot.track(stream)), Source::Socket(user));
+            connections.spawn(exchange(stream, source, slot, Arc::clone(&server), CancellationToken::new()));
         }
-    })
+    }
 }
 
 /// Returns the next connection from root or from `own`, with its user.

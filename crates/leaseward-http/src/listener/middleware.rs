@@ -128,7 +128,7 @@ fn text(value: &str) -> HeaderValue {
     HeaderValue::from_str(value).unwrap_or_else(|_| HeaderValue::from_static("?"))
 }
 
-fn write_problem(response: &mut Response, problem: &Problem) {
+pub(super) fn write_problem(response: &mut Response, problem: &Problem) {
     let body = ProblemBody { problem: problem.clone(), reason: response.extensions_mut().remove() };
     let body = serde_json::to_vec(&body).expect("a problem always serializes to JSON");
     let headers = response.headers_mut();

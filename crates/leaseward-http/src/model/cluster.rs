@@ -99,7 +99,7 @@ pub struct Node {
     pub version: Option<String>,
     /// The highest feature level that the node supports.
     pub feature_level: Option<u32>,
-    /// The reason, if the node is out of service: quarantined, removed or diverged.
+    /// The reason, if the node is out of service: quarantined, removed, diverged, failed or still opening its data.
     pub quarantined: Option<String>,
     /// The response of a different node that was found at this node's address, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -1,6 +1,7 @@
 //! Types for the cluster policy and for pauses.
 
-use leaseward_state::{MachineName, policy};
+use leaseward_state::internal::KeyHistory;
+use leaseward_state::{MachineName, State, policy};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -142,4 +143,47 @@ pub struct LeasePolicy {
     /// The longest TTL and lock delay with which a client may acquire a lease. A restored cluster grants no lease for
     /// this long, plus the longest lock delay. Default and maximum: 1d.
     pub max_ttl: Duration,
+}
+
+/// The limits on the history of the key-value store, which every voter keeps in memory. The oldest revisions are
+/// compacted when the history exceeds either.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct KeyPolicy {
+    /// The number of revisions that are kept. 0: the cluster's default.
+    pub key_history_revisions: u64,
+    /// The size of the old versions and tombstones that are kept, in bytes. 0: the cluster's default.
+    #[serde(deserialize_with = "super::number::size")]
+    pub key_history_bytes: u64,
+    /// The limit on revisions that is in force. Ignored in requests.
+    pub effective_revisions: u64,
+    /// The limit on bytes that is in force. Ignored in requests.
+    pub effective_bytes: u64,
+}
+
+impl KeyPolicy {
+    pub(crate) fn of(state: &State) -> Self {
+        let (set, effective) = (state.key_history(), state.history_limits());
+        Self {
+            key_history_revisions: set.revisions.unwrap_or(0),
+            key_history_bytes: set.bytes.unwrap_or(0),
+            effective_revisions: effective.revisions,
+            effective_bytes: effective.bytes,
+        }
+    }
+
+    /// Checks the ranges of the limits.
+    ///
+    /// # Errors
+    /// LW0101, with the range.
+    pub fn validate(&self) -> Result<(), Box<Problem>> {
+        self.to_stored().map(drop)
+    }
+
+    pub(crate) fn to_stored(&self) -> Result<KeyHistory, Box<Problem>> {
+        let given = |limit| Some(limit).filter(|limit| *limit > 0);
+        let stored = KeyHistory::new(given(self.key_history_revisions), given(self.key_history_bytes));
+        stored.map_err(|refusal| invalid(refusal.to_string()))
+    }
 }

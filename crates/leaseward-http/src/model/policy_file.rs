@@ -6,6 +6,7 @@ use leaseward_state::policy::VOTERS_MIN_DEFAULT;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::policy::KeyPolicy;
 use super::{Duration, Policy, Problem, toml_file};
 
 /// The cluster's failover policy and limits. An omitted key takes its default.
@@ -43,6 +44,17 @@ pub struct PolicyFile {
     pub config_bytes_max: u64,
     /// The longest TTL and lock delay that a client may request. It bounds the wait after a restore.
     pub max_ttl: Duration,
+    /// The revisions of keys that are kept for watchers. 0: 32000, or 100000 if the cluster was created below feature
+    /// level 28.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub key_history_revisions: u64,
+    /// The size of the old values of keys that are kept. 0: 32 MiB, or 64 MiB in such a cluster.
+    #[serde(deserialize_with = "super::number::size", skip_serializing_if = "is_zero")]
+    pub key_history_bytes: u64,
+}
+
+fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 impl Default for PolicyFile {
@@ -71,7 +83,20 @@ impl PolicyFile {
             voter_silence: policy.voter_silence,
             config_bytes_max: policy.config_bytes_max,
             max_ttl: max_ttl.unwrap_or(Duration::from_millis(TTL_MS_MAX)),
+            key_history_revisions: 0,
+            key_history_bytes: 0,
         }
+    }
+
+    /// Sets the limits on the history of keys.
+    #[must_use]
+    pub fn with_keys(self, keys: &KeyPolicy) -> Self {
+        Self { key_history_revisions: keys.key_history_revisions, key_history_bytes: keys.key_history_bytes, ..self }
+    }
+
+    pub(crate) fn keys(&self) -> KeyPolicy {
+        let Self { key_history_revisions, key_history_bytes, .. } = *self;
+        KeyPolicy { key_history_revisions, key_history_bytes, ..KeyPolicy::default() }
     }
 
     /// Parses the TOML form.

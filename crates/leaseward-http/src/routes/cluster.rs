@@ -6,6 +6,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::{Extension, Json};
 use leaseward_state::config::{MemberSync, SyncState};
+use leaseward_state::internal::HostConflict;
 use leaseward_state::server::FenceLevel;
 use leaseward_state::state::ConfigSet;
 use leaseward_state::{Code, MachineName, SetName, State as ClusterState};
@@ -16,6 +17,7 @@ use utoipa_axum::routes;
 
 use crate::api::Api;
 use crate::extract::{Consistency, Freshness, NoParams, Params};
+use crate::limits::CLAIM_REPORTED_FOR;
 use crate::model::{
     ClusterStatus, Count, DatabaseProblem, Duration, Health, Leasing, Node, NodeRole, ServerPhase, StatusReport,
 };
@@ -62,7 +64,9 @@ async fn status(
     let leader = api.leader_name().filter(|_| answers);
     let cluster = format!("{:032x}", api.replica.cluster());
     let leasing = Leasing { node_problems, ..leasing::local(&api.replica, &state) };
-    let mut said = summary(cluster, &state, nodes, leader, status.term, &leasing, &api.content.lost_versions());
+    let faults =
+        samples.disk_warnings().chain(host_warnings(&api, &state)).chain(lost_content(&api.content.lost_versions()));
+    let mut said = summary(cluster, &state, nodes, leader, status.term, &leasing, faults.collect());
     said.warnings.extend_from_slice(&leasing.warnings);
     said.warnings.extend(crate::advice::all(&api.replica, &state, status.membership.nodes.len()));
     said.warnings.extend(crate::notify::view::warnings(&state));
@@ -81,7 +85,29 @@ async fn status(
     Ok(At(state.revision(), Json(StatusReport { status: said, leasing: Some(leasing), node_stats, restore_wait })))
 }
 
-/// Returns the whole picture: pure.
+/// Describes the machines whose names a second host uses, or has lately taken.
+fn host_warnings<'a>(api: &'a Api, state: &'a ClusterState) -> impl Iterator<Item = String> {
+    state.host_conflicts().filter_map(|(name, conflict)| match conflict {
+        HostConflict::Claimed(at, revision) => (api.replica.age_of(at, revision) < CLAIM_REPORTED_FOR).then(|| {
+            format!(
+                "another host claims the name of machine {name}, probably with a copy of its disk; stop that host's \
+                 agent, or give it its own name and an empty data directory"
+            )
+        }),
+        HostConflict::TakenOver(..) => None,
+    })
+}
+
+fn lost_content(lost: &[(SetName, u64)]) -> Vec<String> {
+    let describe = |versions: &[(SetName, u64)]| {
+        let numbers: Vec<_> = versions.iter().map(|(_, number)| format!("v{number}")).collect();
+        let fix = "publish the same files again, or lower keep_versions to drop old versions (LW0801)";
+        format!("the content of config {} {} is lost: {fix}", versions[0].0, numbers.join(", "))
+    };
+    lost.chunk_by(|a, b| a.0 == b.0).map(describe).collect()
+}
+
+/// Returns the whole picture: pure. `faults` are the warnings that the state alone does not show.
 pub(crate) fn summary(
     cluster: String,
     state: &ClusterState,
@@ -89,17 +115,13 @@ pub(crate) fn summary(
     leader: Option<String>,
     term: u64,
     leasing: &Leasing,
-    lost: &[(SetName, u64)],
+    faults: Vec<String>,
 ) -> ClusterStatus {
     let (voters, learners): (Vec<_>, Vec<_>) =
         nodes.into_iter().partition(|node| matches!(node.role, NodeRole::Leader | NodeRole::Voter));
     let mut warnings = warnings(state, &voters, &learners, leasing);
     warnings.extend(crate::advice::restore_wait(state).filter(|_| crate::advice::blocks_clients(state)));
-    warnings.extend(lost.chunk_by(|a, b| a.0 == b.0).map(|versions| {
-        let numbers: Vec<_> = versions.iter().map(|(_, number)| format!("v{number}")).collect();
-        let fix = "publish the same files again, or lower keep_versions to drop old versions (LW0801)";
-        format!("the content of config {} {} is lost: {fix}", versions[0].0, numbers.join(", "))
-    }));
+    warnings.extend(faults);
     warnings.extend(capabilities::warnings(state));
     let (health, sentence) = health(&voters, leader.as_deref(), &warnings, leasing);
     let mut in_sync = Count::default();
@@ -359,7 +381,7 @@ mod tests {
             Some("n1".into()),
             1,
             leasing,
-            &[],
+            Vec::new(),
         );
         format!("{:?}: {}", status.health, status.sentence)
     }

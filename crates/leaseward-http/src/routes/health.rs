@@ -49,6 +49,11 @@ async fn readyz(State(api): State<Api>) -> Result<String, Fault> {
     if api.replica.is_disk_full() {
         return Err(problem::of(Code::DiskFull, "this node's disk is nearly full").into());
     }
+    if let Some(why) = api.replica.stalled_disk() {
+        return Err(
+            problem::of(Code::Unavailable, format!("this node's disk is stalled: {why} ({})", Code::DiskSlow)).into()
+        );
+    }
     // Anyone may probe, so one check at a time serves all callers.
     let began = Instant::now();
     let mut last = api.shared.readiness.lock().await;

@@ -69,12 +69,12 @@ pub(crate) async fn nodes(api: &Api) -> Vec<Node> {
                         );
                     (id, Ok((*status, took, is_full)))
                 }
-                Err(CallError::Refused { code, why }) if code == Code::WrongCluster => (id, Err(Some(why))),
+                Err(CallError::Refused { code, why }) => (id, Err(Some((code, why)))),
                 _ => (id, Err(None)),
             }
         });
     }
-    let (mut statuses, mut instead) = (Vec::new(), BTreeMap::new());
+    let (mut statuses, mut instead, mut unopened) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
     let mut full = BTreeMap::from([(own.node, api.replica.is_disk_full())]);
     for (id, said) in asked.join_all().await {
         match said {
@@ -82,7 +82,11 @@ pub(crate) async fn nodes(api: &Api) -> Vec<Node> {
                 statuses.push((id, status, took));
                 full.insert(id, is_full);
             }
-            Err(Some(why)) => _ = instead.insert(id, why),
+            Err(Some((code, why))) => match Code::parse(&code) {
+                Some(Code::WrongCluster) => _ = instead.insert(id, why),
+                Some(Code::NodeFailed | Code::NodeOpening) => _ = unopened.insert(id, why),
+                _ => {}
+            },
             Err(None) => {}
         }
     }
@@ -105,7 +109,7 @@ pub(crate) async fn nodes(api: &Api) -> Vec<Node> {
                 applied: status.map(|status| status.applied_index),
                 version: status.map(|status| status.version.clone()),
                 feature_level: status.map(|status| status.feature_level),
-                quarantined: status.and_then(|status| status.quarantined.clone()),
+                quarantined: status.map_or(unopened.get(id), |status| status.quarantined.as_ref()).cloned(),
                 instead: instead.get(id).cloned(),
                 disk_full: full.get(id) == Some(&true),
                 lacks_content: status.is_some_and(|status| is_late(api, &state, status.content_complete)),

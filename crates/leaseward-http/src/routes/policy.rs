@@ -7,7 +7,7 @@ use axum::response::Response;
 use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::feature::CLOCK_STEPS;
-use leaseward_state::internal::LeaseCommand;
+use leaseward_state::internal::{LeaseCommand, SetKeyHistory};
 use leaseward_state::policy::{self, Pause};
 use leaseward_state::propose::NotCommitted;
 use leaseward_state::{Command, UnixMillis};
@@ -17,12 +17,17 @@ use utoipa_axum::routes;
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write};
 use crate::limits::LEADER_CLOCK_WITHIN;
+use crate::model::policy::KeyPolicy;
 use crate::model::{BeginPause, Duration, LeasePolicy, Policy};
 use crate::problem;
 use crate::response::{At, Fault, tagged};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new().routes(routes!(get, put)).routes(routes!(get_leases, put_leases)).routes(routes!(begin, end))
+    OpenApiRouter::new()
+        .routes(routes!(get, put))
+        .routes(routes!(get_leases, put_leases))
+        .routes(routes!(get_keys, put_keys))
+        .routes(routes!(begin, end))
 }
 
 /// Returns the policy of the cluster.
@@ -96,6 +101,32 @@ async fn put_leases(
     let (revision, _) =
         api.commit(&write, 0, Vec::new(), LeaseCommand::SetMaxTtl { ttl_ms: body.max_ttl.millis() }.into()).await?;
     Ok(At(revision, Json(body)))
+}
+
+/// Returns the cluster's limits on the history of keys.
+#[utoipa::path(get, path = "/v1/policy/keys", responses((status = 200, body = KeyPolicy)))]
+async fn get_keys(
+    State(api): State<Api>,
+    fresh: Freshness,
+    Params(NoParams {}): Params<NoParams>,
+) -> Result<At<Json<KeyPolicy>>, Fault> {
+    let state = api.read(&fresh).await?;
+    Ok(At(state.revision(), Json(KeyPolicy::of(&state))))
+}
+
+/// Replaces the cluster's limits on the history of keys.
+///
+/// Lower limits compact the history, so a watcher that is further behind must list the keys again.
+#[utoipa::path(put, path = "/v1/policy/keys", request_body = KeyPolicy, responses((status = 200, body = KeyPolicy)))]
+async fn put_keys(
+    State(api): State<Api>,
+    Params(NoParams {}): Params<NoParams>,
+    write: Write,
+    Body(body): Body<KeyPolicy>,
+) -> Result<At<Json<KeyPolicy>>, Fault> {
+    write.without_condition()?;
+    let (revision, _) = api.commit(&write, 0, Vec::new(), SetKeyHistory(body.to_stored()?).into()).await?;
+    Ok(At(revision, Json(KeyPolicy::of(&*api.after(revision, "the policy")?))))
 }
 
 /// Starts maintenance.

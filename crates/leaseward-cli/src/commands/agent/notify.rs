@@ -17,7 +17,8 @@ pub(super) fn is_expected() -> bool {
 }
 
 /// Sends newline-separated assignments, such as `READY=1`.
-pub(super) async fn send(state: &'static str) {
+pub(super) async fn send(state: impl Into<String>) {
+    let state = state.into();
     let Some(path) = env::var_os("NOTIFY_SOCKET") else { return };
     let send = move || -> io::Result<usize> {
         let address = match path.as_bytes().strip_prefix(b"@") {
@@ -29,7 +30,7 @@ pub(super) async fn send(state: &'static str) {
         socket.send_to_addr(state.as_bytes(), &address)
     };
     if let Ok(Err(error)) = tokio::task::spawn_blocking(send).await {
-        warn!(state, %error, "cannot notify systemd");
+        warn!(%error, "cannot notify systemd");
     }
 }
 

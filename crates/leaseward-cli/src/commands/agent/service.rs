@@ -1,29 +1,31 @@
 //! The daemon's duties as a systemd service: readiness, watchdog pings and the control socket.
 //!
-//! Invariant: waiting for peers or for a quorum neither blocks the boot nor stops the pings.
+//! Invariant: waiting for peers, for a quorum or for the voter's disk neither blocks the boot nor stops the pings.
 
 pub(super) mod control;
 
-use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use leaseward::agent::AgentHandle;
-use leaseward_raft::Replica;
 use tokio::sync::watch;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::notify;
+use super::voter::Phase;
 use crate::output::diagnostic::Diagnostic;
+use crate::output::escape;
 
 /// A node that is still waiting for its cluster reports readiness after this.
 const READY_WITHIN: Duration = Duration::from_secs(5);
 
+const RUNNING: &str = "Running";
+
 /// The parts of a started daemon.
 #[derive(Clone)]
 pub(super) struct Parts {
-    replica: Option<Replica>,
+    voter: Option<watch::Receiver<Phase>>,
     agent: Option<AgentHandle>,
 }
 
@@ -35,7 +37,7 @@ pub(super) struct Service {
 
 impl Service {
     /// Call this before anything that may wait for other nodes.
-    pub(super) fn begin(data: &Path, control_socket: Option<&Path>) -> Result<Self, Diagnostic> {
+    pub(super) fn begin(control_socket: Option<&Path>) -> Result<Self, Diagnostic> {
         let (parts, mut tasks) = (watch::Sender::new(None), JoinSet::new());
         if let Some(path) = control_socket {
             tasks.spawn(control::serve(control::listen(path)?, parts.subscribe()));
@@ -44,14 +46,14 @@ impl Service {
             tasks.spawn(report_readiness(parts.subscribe()));
         }
         if let Some(limit) = notify::watchdog_timeout() {
-            tasks.spawn(ping_watchdog(limit, parts.subscribe(), data.to_owned()));
+            tasks.spawn(ping_watchdog(limit, parts.subscribe()));
         }
         Ok(Self { parts, tasks })
     }
 
-    /// Records that every part of this node has started.
-    pub(super) fn started(&self, replica: Option<Replica>, agent: Option<AgentHandle>) {
-        self.parts.send_replace(Some(Parts { replica, agent }));
+    /// Records that the machine's part has started. The voter may still be opening.
+    pub(super) fn started(&self, voter: Option<watch::Receiver<Phase>>, agent: Option<AgentHandle>) {
+        self.parts.send_replace(Some(Parts { voter, agent }));
     }
 
     /// Reports that the daemon is about to exit.
@@ -66,35 +68,71 @@ async fn started(mut parts: watch::Receiver<Option<Parts>>) -> Option<Parts> {
     parts.wait_for(Option::is_some).await.ok()?.clone()
 }
 
+/// Reports readiness once, and then each change of the voter's phase.
 async fn report_readiness(parts: watch::Receiver<Option<Parts>>) {
-    let mut serving = Box::pin(async {
-        let Some(Parts { replica: Some(replica), .. }) = started(parts).await else { return };
-        while replica.read().await.is_err() {
-            sleep(Duration::from_millis(100)).await;
+    let (status, mut statuses) = watch::channel(None);
+    let follow = async {
+        let Some(Parts { voter: Some(mut phases), .. }) = started(parts).await else {
+            return drop(status.send_replace(Some(RUNNING.to_owned())));
+        };
+        loop {
+            let phase = phases.borrow_and_update().clone();
+            let describe = async {
+                status.send_replace(Some(describe(phase).await));
+                std::future::pending().await
+            };
+            tokio::select! {
+                Ok(()) = phases.changed() => {}
+                () = describe => {}
+            }
         }
-    });
-    if timeout(READY_WITHIN, &mut serving).await.is_err() {
-        notify::send("READY=1\nSTATUS=Waiting for the cluster").await;
-        serving.await;
-    }
-    notify::send("READY=1\nSTATUS=Running").await;
+    };
+    let report = async {
+        // A first failure may still end the daemon, and then the start must fail.
+        let is_running = |status: &Option<String>| status.as_deref() == Some(RUNNING);
+        timeout(READY_WITHIN, statuses.wait_for(is_running)).await.ok();
+        loop {
+            let text = statuses.borrow_and_update().clone().unwrap_or_else(|| "Waiting for the cluster".to_owned());
+            notify::send(format!("READY=1\nSTATUS={text}")).await;
+            if statuses.changed().await.is_err() {
+                return;
+            }
+        }
+    };
+    tokio::join!(follow, report);
 }
 
-/// Each ping follows a round trip through every started part, so a part that hangs stops the pings.
-async fn ping_watchdog(limit: Duration, parts: watch::Receiver<Option<Parts>>, data: PathBuf) {
+/// Returns the unit's status for a phase, once there is more to say than that the node waits.
+async fn describe(phase: Phase) -> String {
+    match phase {
+        Phase::Opening => std::future::pending().await,
+        Phase::Down(failure) => format!("The voter is down: {}", escape::line(&failure.why())),
+        Phase::Running(replica) => {
+            while replica.read().await.is_err() {
+                sleep(Duration::from_millis(100)).await;
+            }
+            RUNNING.to_owned()
+        }
+    }
+}
+
+/// Each ping follows a round trip through the machine's part. A stalled voter must not stop the pings, because the next
+/// agent could not open that disk either, and the servers would die. Only a node without that part follows its voter.
+async fn ping_watchdog(limit: Duration, parts: watch::Receiver<Option<Parts>>) {
     loop {
         let parts = parts.borrow().clone();
-        if let Some(Parts { replica, agent }) = parts {
-            if let Some(replica) = replica {
-                let data = data.clone();
-                // Blocks on a deadlocked replica or a hung disk. The replica handles I/O errors itself.
-                let inner = replica.clone();
-                spawn_blocking(move || (inner.status(), File::open(data).and_then(|dir| dir.sync_all()))).await.ok();
-                replica.responsive().await;
+        match parts {
+            Some(Parts { agent: Some(agent), .. }) => agent.responsive().await,
+            Some(Parts { voter: Some(mut phases), .. }) => {
+                let phase = phases.borrow_and_update().clone();
+                if let Phase::Running(replica) = phase {
+                    tokio::select! {
+                        () = replica.responsive() => {}
+                        _ = phases.changed() => {}
+                    }
+                }
             }
-            if let Some(agent) = agent {
-                agent.responsive().await;
-            }
+            _ => {}
         }
         notify::send("WATCHDOG=1").await;
         sleep(limit / 4).await;

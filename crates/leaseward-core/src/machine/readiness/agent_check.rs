@@ -39,7 +39,9 @@ impl AgentCheck {
         if drain {
             self.resuming.remove(&from);
             // Synced, because a marker that reappeared after a power loss would leave the machine drained.
-            if let Err(error) = fs::remove_file(&marker).and_then(|()| File::open(&self.dir)?.sync_all())
+            // Even a failing removal waits for a frozen file system.
+            if marker.exists()
+                && let Err(error) = fs::remove_file(&marker).and_then(|()| File::open(&self.dir)?.sync_all())
                 && error.kind() != ErrorKind::NotFound
             {
                 warn!(path = %marker.display(), %error, "failed to record a drain; remove this file to let it end");

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use leaseward_raft::net::wire::{MachineView, Renewal, Renewed};
+use leaseward_raft::net::wire::MachineView;
 use leaseward_raft::runtime::BoxedFuture;
 use leaseward_state::command::OpenMachine;
 use leaseward_state::machine::MachineProfile;
@@ -18,11 +18,13 @@ use leaseward_state::session::Incarnation;
 use leaseward_state::{Code, Command, FencingToken, Reply, Revision, ServerName};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use crate::agent::resume::SavedSession;
+use crate::agent::resume::{SavedSession, SessionFile};
+use crate::agent::session;
+use crate::agent::ttl::TtlChange;
 use crate::client::Client;
 use crate::client::clock::Moment;
 use crate::client::keepalive::{Keeper, SessionStatus};
@@ -55,8 +57,9 @@ pub fn run(config: ControlConfig, client: Client, stop: CancellationToken) -> Bo
         let (reports, queue) = mpsc::channel(REPORTS_WAITING_MAX);
         let reporter = tokio::spawn(crate::agent::reports::send(client.clone(), queue));
         let asker = ScriptClient::new(config.ssh.clone(), config.control.clone());
+        let file = SessionFile::in_dir(&config.data);
         let mut manager =
-            Manager { asker, memory, reports, tended: BTreeMap::new(), ended: BTreeMap::new(), client, config };
+            Manager { asker, memory, file, reports, tended: BTreeMap::new(), ended: BTreeMap::new(), client, config };
         manager.serve_while_alone(&stop).await;
         reporter.abort();
         Ok(())
@@ -68,6 +71,7 @@ struct Manager {
     client: Client,
     asker: ScriptClient,
     memory: StartedServers,
+    file: SessionFile,
     reports: mpsc::Sender<Command>,
     tended: BTreeMap<ServerName, ControllerHandle>,
     /// The last token of each server whose end was reported: nothing is done under it again, whatever a view says that
@@ -145,8 +149,20 @@ impl Manager {
                     continue;
                 }
             };
-            let keeper = self.session(boot_id).await;
-            self.follow(keeper).await;
+            let (keeper, resumed) = self.session(boot_id).await;
+            let (client, machine, file) = (self.client.clone(), self.config.machine.clone(), self.file.clone());
+            let change =
+                TtlChange { client: &client, machine: &machine, keeper: &keeper, file: &file, wanted: self.config.ttl };
+            let change_ttl = async {
+                if let Some(saved) = &resumed {
+                    change.run(saved).await;
+                }
+                std::future::pending().await
+            };
+            tokio::select! {
+                () = self.follow(&keeper) => {}
+                () = change_ttl => {}
+            }
         }
     }
 
@@ -155,22 +171,18 @@ impl Manager {
         self.config.ttl.max(Duration::from_secs(1))
     }
 
-    async fn session(&self, boot_id: String) -> Keeper {
+    /// Returns the machine's session, with its record if it was resumed.
+    async fn session(&self, boot_id: String) -> (Keeper, Option<SavedSession>) {
         // Without a boot to tell apart, nothing may be concluded from another one.
         let boot_id = if boot_id == "-" { Incarnation::unknown_boot(&self.config.machine) } else { boot_id };
-        let path = self.config.data.join("session.json");
         let ttl_ms = u64::try_from(self.config.ttl.as_millis()).unwrap_or(u64::MAX);
-        let memory = SavedSession::load(&path, &boot_id);
-        if let Some(memory) = memory.as_ref().filter(|memory| memory.ttl_ms == ttl_ms) {
-            let session = memory.session();
-            let sent = Moment::now();
-            let renewal = Renewal { session, known: Revision(0) };
-            if let Ok(Some(answers)) =
-                self.client.renew(vec![renewal], crate::limits::resume_timeout(self.config.ttl)).await
-                && matches!(answers.first(), Some(Renewed::Alive { .. }))
-            {
-                info!(machine = %self.config.machine, %session, "session resumed");
-                return Keeper::start(self.client.clone(), session, self.config.ttl, sent);
+        let memory = self.file.load(&boot_id);
+        if let Some(saved) = &memory {
+            let resume = session::resume(&self.client, saved.session(), saved.safe_ttl(self.config.ttl));
+            // Without an answer in time, the servers must be told to stop.
+            if let Ok(Some(keeper)) = timeout(crate::limits::resume_timeout(self.config.ttl), resume).await {
+                info!(machine = %self.config.machine, session = %keeper.session(), "session resumed");
+                return (keeper, memory);
             }
         }
         // Every right of the session before is over; the next one's orders ask for the proofs.
@@ -197,16 +209,9 @@ impl Manager {
                 Ok(Reply::Session(session)) => {
                     let instance = format!("{:032x}", incarnation.instance);
                     let (boot_id, run_dir) = (incarnation.boot_id, self.config.data.clone());
-                    let memory = SavedSession {
-                        session: session.0,
-                        boot_id,
-                        instance,
-                        ttl_ms,
-                        run_dir,
-                        run_mark: None,
-                        lost_records: false,
-                    };
-                    if let Err(error) = memory.save(&path) {
+                    let saved =
+                        SavedSession { session: session.0, boot_id, instance, ttl_ms, run_dir, ..Default::default() };
+                    if let Err(error) = self.file.save(saved).await {
                         warn!(%error, "failed to persist the session; restarting this process will end it");
                     }
                     warn!(
@@ -214,7 +219,7 @@ impl Manager {
                         "session opened at fence level F0: server deadlines are not enforced; if the machine is lost, \
                          failover waits for each server's `grace` or an operator's confirmation (LW0377)"
                     );
-                    return Keeper::start(self.client.clone(), session, self.config.ttl, sent);
+                    return (Keeper::start(self.client.clone(), session, self.config.ttl, sent), None);
                 }
                 Ok(other) => warn!(?other, "unexpected response while opening a session"),
                 Err(error) => warn!(%error, "cannot open a session; retrying"),
@@ -224,16 +229,16 @@ impl Manager {
     }
 
     /// Does what is ordered, until the session is over or ssh has not answered for too long.
-    async fn follow(&mut self, keeper: Keeper) {
+    async fn follow(&mut self, keeper: &Keeper) {
         let mut helpers = JoinSet::new();
         let (publish, mut views) = watch::channel(MachineView::default());
         helpers.spawn(follow_views(self.client.another(), self.config.machine.clone(), publish));
         helpers.spawn(look(self.asker.clone(), self.config.poll.min(self.config.ttl / 3), self.patience()));
         let mut standing = keeper.standing();
-        let budget = crate::server::outage::stop_budget(self.config.ttl, true);
         let began = Instant::now();
         let mut unwilling = false;
         loop {
+            let budget = crate::server::outage::stop_budget(standing.borrow().validity.ttl(), true);
             let left = standing.borrow_and_update().remaining();
             let heard = self.asker.answered().map_or(began, |answered| answered.max(began));
             if standing.borrow().over || left.is_zero() {
@@ -247,7 +252,7 @@ impl Manager {
             if left > budget {
                 unwilling = false;
                 let view = views.borrow_and_update().clone();
-                self.reconcile(&view, &keeper).await;
+                self.reconcile(&view, keeper).await;
             } else if !unwilling {
                 unwilling = true;
                 warn!(machine = %self.config.machine, "cannot renew the session; stopping all servers");

@@ -101,6 +101,10 @@ fn load<T: DeserializeOwned + Default>(path: &Path) -> io::Result<T> {
 }
 
 fn save(path: &Path, value: &impl Serialize) -> io::Result<()> {
+    leaseward_raft::runtime::background::may_block(|| write(path, value))
+}
+
+fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
     let temporary = path.with_extension("tmp");
     // Environments may hold secrets.
     let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;

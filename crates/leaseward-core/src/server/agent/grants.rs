@@ -10,10 +10,13 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
-use crate::client::keepalive::SessionStatus;
+use crate::client::keepalive::{Keeper, SessionStatus};
 
 /// An order is stale unless a renewal confirms its token within this time.
 const GRANT_WITHIN: Duration = Duration::from_secs(2);
+
+/// A stopping agent waits at most this long for its last renewal.
+const LAST_RENEWAL_WITHIN: Duration = Duration::from_millis(750);
 
 /// Starts a server once a renewal confirms its token.
 pub(super) async fn start_granted(
@@ -57,23 +60,41 @@ pub(super) async fn retire_if_over(supervisor: &Supervisor, server: &ServerName,
 /// Extends the deadlines of the instances whose tokens the session holds, after each acknowledged renewal.
 pub(super) async fn extend_deadlines(supervisor: Supervisor, mut standing: watch::Receiver<SessionStatus>) {
     while standing.changed().await.is_ok() {
-        let (held, deadline) = {
-            let standing = standing.borrow_and_update();
-            if standing.remaining().is_zero() {
-                continue;
-            }
-            let held = standing.held.iter().filter_map(|(lease, token)| Some((lease.server()?, *token))).collect();
-            (held, BootInstant::after(|| standing.remaining()))
-        };
-        match supervisor.extend_all(held, deadline).await {
-            Ok(outcomes) => {
-                for (server, outcome) in outcomes {
-                    if let Err(error) = outcome {
-                        debug!(%server, %error, "failed to extend the server's deadline");
-                    }
+        extend(&supervisor, &mut standing).await;
+    }
+}
+
+/// Renews the session of a stopping agent, so that its servers have a whole TTL for the next agent to start.
+pub(super) async fn renew_last(supervisor: &Supervisor, keeper: &Keeper) {
+    let mut standing = keeper.standing();
+    standing.mark_unchanged();
+    keeper.renew_now();
+    let renewal = async {
+        standing.changed().await.ok();
+        extend(supervisor, &mut standing).await;
+    };
+    if timeout((keeper.ttl() / 4).min(LAST_RENEWAL_WITHIN), renewal).await.is_err() {
+        debug!("timed out waiting for the last renewal");
+    }
+}
+
+async fn extend(supervisor: &Supervisor, standing: &mut watch::Receiver<SessionStatus>) {
+    let (held, deadline) = {
+        let standing = standing.borrow_and_update();
+        if standing.remaining().is_zero() {
+            return;
+        }
+        let held = standing.held.iter().filter_map(|(lease, token)| Some((lease.server()?, *token))).collect();
+        (held, BootInstant::after(|| standing.remaining()))
+    };
+    match supervisor.extend_all(held, deadline).await {
+        Ok(outcomes) => {
+            for (server, outcome) in outcomes {
+                if let Err(error) = outcome {
+                    debug!(%server, %error, "failed to extend the server's deadline");
                 }
             }
-            Err(error) => warn!(%error, "failed to extend server deadlines"),
         }
+        Err(error) => warn!(%error, "failed to extend server deadlines"),
     }
 }

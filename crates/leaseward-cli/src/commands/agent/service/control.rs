@@ -17,7 +17,8 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, error, info};
 
 use super::{Parts, started};
-use crate::commands::agent::{bind, notify};
+use crate::commands::agent::notify;
+use crate::commands::agent::ports::bind_socket;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer;
 
@@ -52,7 +53,8 @@ pub(crate) async fn request_hand_over(socket: Option<&Path>) -> Result<(), Diagn
 }
 
 pub(super) fn listen(path: &Path) -> Result<UnixListener, Diagnostic> {
-    bind(path).and_then(|listener| listener.ok_or_else(|| io::ErrorKind::AddrInUse.into())).map_err(|error| {
+    let bound = bind_socket(path).and_then(|listener| listener.ok_or_else(|| io::ErrorKind::AddrInUse.into()));
+    bound.and_then(UnixListener::from_std).map_err(|error| {
         Diagnostic::new(Code::Io, format!("cannot listen on {}: {error}", path.display()))
             .hint("another agent may be running; stop it, or change --control-socket")
     })

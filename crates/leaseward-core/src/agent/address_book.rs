@@ -4,36 +4,47 @@
 
 use std::path::{Path, PathBuf};
 
-use leaseward::client::Client;
-use leaseward::client::balance::Balancer;
+use leaseward_state::MachineName;
 use tracing::{debug, warn};
 
+use super::own_node::OwnNode;
+use crate::client::Client;
+use crate::client::balance::{Balancer, rank};
+
 /// A file in the agent's directory: `cluster.join` in its first line, then an address in each.
-pub(super) struct AddressBook {
+pub struct AddressBook {
     path: PathBuf,
-    join: String,
+    join: Vec<String>,
     nodes: Vec<String>,
 }
 
 impl AddressBook {
     /// Returns what is known under this `cluster.join`.
-    pub(super) fn open(data: &Path, join: &[String]) -> Self {
-        let (path, join) = (data.join("nodes"), join.join(","));
+    #[must_use]
+    pub fn open(data: &Path, join: &[String]) -> Self {
+        let (path, join) = (data.join("nodes"), join.to_vec());
         let text = std::fs::read_to_string(&path).unwrap_or_default();
         // Whoever has a machine forget its cluster means another one.
         let has_cluster = data.join("cluster").exists();
-        let nodes =
-            text.split_once('\n').filter(|(known, _)| has_cluster && *known == join).map_or("", |(_, nodes)| nodes);
+        let nodes = text
+            .split_once('\n')
+            .filter(|(known, _)| has_cluster && *known == join.join(","))
+            .map_or("", |(_, nodes)| nodes);
         Self { path, join, nodes: nodes.lines().map(str::to_owned).collect() }
     }
 
-    /// Returns these addresses, and the others that are known after them.
-    pub(super) fn after(&self, first: &[String]) -> Vec<String> {
-        first.iter().chain(self.nodes.iter().filter(|node| !first.contains(node))).cloned().collect()
+    /// Returns the configured addresses and then the saved ones, each in this machine's order of preference.
+    #[must_use]
+    pub fn addresses(&self, machine: &MachineName) -> Vec<String> {
+        let mut saved: Vec<_> = self.nodes.iter().filter(|node| !self.join.contains(node)).cloned().collect();
+        let mut configured = self.join.clone();
+        rank(machine, &mut configured);
+        rank(machine, &mut saved);
+        [configured, saved].concat()
     }
 
     /// Keeps the client and the file up to date, until it is dropped.
-    pub(super) async fn keep(mut self, client: Client, mut balancer: Balancer) {
+    pub async fn keep(mut self, client: Client, mut balancer: Balancer, own: OwnNode) {
         let mut was_heard = true;
         loop {
             let learned = balancer.learn().await;
@@ -46,12 +57,16 @@ impl AddressBook {
                 _ => {}
             }
             was_heard = learned.is_ok();
-            balancer.rebalance().await;
+            tokio::select! {
+                () = balancer.rebalance() => {}
+                // The agent needs the other nodes as soon as its own voter fails.
+                () = own.members_changed() => {}
+            }
         }
     }
 
     async fn write(&mut self, nodes: &[String]) {
-        let (path, text) = (self.path.clone(), format!("{}\n{}\n", self.join, nodes.join("\n")));
+        let (path, text) = (self.path.clone(), format!("{}\n{}\n", self.join.join(","), nodes.join("\n")));
         let write = move || {
             let next = path.with_extension("tmp");
             std::fs::write(&next, text)?;
@@ -72,7 +87,8 @@ mod tests {
     #[test]
     fn a_machine_that_is_sent_elsewhere_knows_nobody_of_before() {
         let data = tempfile::tempdir().unwrap();
-        let known = |join: &str| AddressBook::open(data.path(), &[join.to_owned()]).after(&[join.to_owned()]);
+        let known =
+            |join: &str| AddressBook::open(data.path(), &[join.to_owned()]).addresses(&MachineName::new("m1").unwrap());
         std::fs::write(data.path().join("nodes"), "a:1\nb:1\na:1\n").unwrap();
         assert_eq!(known("a:1"), ["a:1"], "it has forgotten its cluster");
         std::fs::write(data.path().join("cluster"), "").unwrap();

@@ -1,0 +1,159 @@
+//! One run of the daemon's voter, from opening its data directory to the end of its threads.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use leaseward::voter::Voter;
+use leaseward_etcd::internal as etcd;
+use leaseward_http::Api;
+use leaseward_raft::storage::sled_store::SledStore;
+use leaseward_raft::{Replica, StartOptions};
+use leaseward_state::Code;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use super::{Phase, Shared, has_identity};
+use crate::commands::agent::credentials;
+use crate::commands::agent::ports::{Listeners, Ports};
+use crate::output::diagnostic::Diagnostic;
+use crate::output::queue;
+
+pub(super) struct Run {
+    pub(super) shared: Arc<Shared>,
+    pub(super) ports: Arc<Ports>,
+    pub(super) had_identity: bool,
+}
+
+impl Run {
+    /// Starts the run on a thread of its own. The future completes when the data directory is free again.
+    pub(super) fn start(self) -> impl Future {
+        let ((alive, ended), shared) = (oneshot::channel::<()>(), Arc::clone(&self.shared));
+        let body = move || {
+            let run = std::panic::AssertUnwindSafe(|| self.on_own_runtimes());
+            match std::panic::catch_unwind(run) {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => self.fail(Diagnostic::new(Code::Io, format!("cannot start threads: {error}"))),
+                Err(_) => self.fail(Diagnostic::new(Code::Internal, "the voter panicked")),
+            }
+            SledStore::close_unused(&self.shared.settings.node.data.join("state"));
+            drop(alive);
+        };
+        if let Err(error) = std::thread::Builder::new().name("voter".into()).spawn(body) {
+            shared.fail(Diagnostic::new(Code::Io, format!("cannot start threads: {error}")), false);
+        }
+        ended
+    }
+
+    fn on_own_runtimes(&self) -> std::io::Result<()> {
+        let consensus =
+            Builder::new_multi_thread().worker_threads(1).thread_name("leaseward-raft").enable_all().build()?;
+        let general = Builder::new_multi_thread().thread_name("leaseward-voter").enable_all().build()?;
+        general.block_on(async {
+            match self.shared.stop.run_until_cancelled(self.open(consensus.handle().clone())).await {
+                Some(Ok(voter)) => self.serve(&voter).await,
+                Some(Err(error)) => self.fail(error),
+                None => {}
+            }
+        });
+        Ok(())
+    }
+
+    fn fail(&self, error: Diagnostic) {
+        use Code::{CorruptData, DatabaseUnavailable, DiskFull, Internal, Io, NodeFailed, Quarantined};
+        let code = Code::parse(&error.code);
+        let is_fault = matches!(
+            code,
+            Some(CorruptData | DatabaseUnavailable | DiskFull | Internal | Io | NodeFailed | Quarantined)
+        );
+        self.shared.fail(error, !is_fault);
+    }
+
+    async fn open(&self, consensus: Handle) -> Result<Voter, Diagnostic> {
+        let Shared { settings, tls, .. } = &*self.shared;
+        if self.had_identity && !has_identity(settings) {
+            let what = format!(
+                "{} has lost its identity; check its mount, or restart the agent",
+                settings.node.data.display()
+            );
+            return Err(Diagnostic::new(Code::CorruptData, what));
+        }
+
+        let (mut replica, start) = settings.replica();
+        // The failure is logged when it is published.
+        replica.fatal = Arc::new(|_| ());
+        let mut options = StartOptions::default();
+        (options.tls, options.form_cluster) = (Some(tls.clone()), settings.cluster.bootstrap_expect.is_some());
+        (options.listener, options.consensus_runtime) = (Some(Arc::clone(&self.ports.peer)), Some(consensus));
+        options.database = settings.leasing.database()?;
+        let voter = Voter::start_with(replica, start, options, settings.storage.content_kept.0).await?;
+
+        if let Some(trust) = settings.access.trust_local_users {
+            voter.replica().trust_local_users(trust);
+        }
+        credentials::protect_if_enrolled(settings, tls);
+        Ok(voter)
+    }
+
+    /// Serves until the voter fails or the daemon stops.
+    async fn serve(&self, voter: &Voter) {
+        let (Shared { settings, own_node, phase, stop, stopped, .. }, replica) = (&*self.shared, voter.replica());
+        let failure = match self.serve_apis(voter) {
+            Ok(_apis) => {
+                info!(api = %settings.node.listen, peers = %settings.peer_listen(), node = replica.node(), "voter started");
+                phase.send_replace(Phase::Running(replica.clone()));
+                tokio::select! {
+                    why = replica.failed() => Some(Diagnostic::new(Code::NodeFailed, why)),
+                    () = stop.cancelled() => None,
+                    () = own_node.offer(voter) => None,
+                }
+            }
+            Err(error) => Some(Diagnostic::new(Code::Io, format!("cannot use the API's sockets: {error}"))),
+        };
+
+        // Published first, because a stalled disk can delay the stop.
+        if let Some(error) = failure {
+            self.fail(error);
+        }
+        voter.stop().await;
+        if stop.is_cancelled() {
+            stopped.cancel();
+        }
+    }
+
+    fn serve_apis(&self, voter: &Voter) -> std::io::Result<JoinSet<()>> {
+        let Listeners { api: listener, etcd: etcd_listener, local } = self.ports.listeners()?;
+        let (replica, mut tasks) = (voter.replica().clone(), JoinSet::new());
+        replica.registry().register(Box::new(queue::DROPPED.clone())).ok();
+        tasks.spawn(warn_of_open_access(replica.clone()));
+
+        let api = Api::new(replica.clone(), Arc::new(voter.content().clone()));
+        if let Some(local) = local {
+            let serve = leaseward_http::serve_local(local, api.clone(), rustix::process::geteuid().as_raw());
+            tasks.spawn(async { drop(serve.await) });
+        }
+        tasks.spawn(async { drop(leaseward_http::serve(listener, api).await) });
+
+        let (advertise, draining) = (self.shared.settings.etcd.advertise.clone(), self.shared.draining.clone());
+        match etcd_listener {
+            Some(listener) => {
+                let address = listener.local_addr()?;
+                tasks.spawn(etcd::serve(replica, (listener, address), advertise, draining))
+            }
+            None => tasks.spawn(etcd::withdraw_client_url(replica)),
+        };
+        Ok(tasks)
+    }
+}
+
+async fn warn_of_open_access(replica: Replica) {
+    // Only a current state shows the age of the cluster, and whether it has tokens.
+    while replica.read().await.is_err() {
+        sleep(Duration::from_secs(1)).await;
+    }
+    if let Some(warning) = leaseward_http::open_access_warning(&replica) {
+        warn!("{warning}");
+    }
+}

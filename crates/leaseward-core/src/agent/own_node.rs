@@ -1,0 +1,60 @@
+//! The agent's link to a voter in the same process, which may start later, fail and return.
+//!
+//! Invariant: the agent only saves work through this link. It never waits for the voter.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+use crate::content::Arrivals;
+use crate::voter::Voter;
+
+/// A busy cluster must not wake the link for every entry.
+const CHECK_EACH: Duration = Duration::from_millis(100);
+
+/// What an agent may use of its own voter. Clones share it.
+#[derive(Clone, Default)]
+pub struct OwnNode {
+    blobs: Arc<Mutex<Option<Arrivals>>>,
+    members_changed: Arc<Notify>,
+}
+
+impl OwnNode {
+    /// Offers this voter until the future is dropped.
+    pub async fn offer(&self, voter: &Voter) {
+        *self.lock() = Some(voter.content().arrivals().clone());
+        let _withdraw = Withdraw(self);
+        let mut published = voter.replica().published();
+        let mut known = published.borrow().applied.membership.at;
+        while published.changed().await.is_ok() {
+            let current = published.borrow_and_update().applied.membership.at;
+            if std::mem::replace(&mut known, current) != current {
+                self.members_changed.notify_one();
+            }
+            sleep(CHECK_EACH).await;
+        }
+        std::future::pending().await
+    }
+
+    pub(super) fn blobs(&self) -> Option<Arrivals> {
+        self.lock().clone()
+    }
+
+    pub(super) async fn members_changed(&self) {
+        self.members_changed.notified().await;
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Arrivals>> {
+        self.blobs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+struct Withdraw<'a>(&'a OwnNode);
+
+impl Drop for Withdraw<'_> {
+    fn drop(&mut self) {
+        *self.0.lock() = None;
+    }
+}
