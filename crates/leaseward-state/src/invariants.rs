@@ -9,10 +9,17 @@ impl State {
     /// # Errors
     /// A sentence that names the objects that contradict each other.
     pub fn check_invariants(&self) -> Result<(), String> {
+        let level = |key: RecordKey| match self.record(&key)? {
+            Record::Doc(doc) => Some((doc.level(), key)),
+            _ => None,
+        };
+        self.check_invariants_with(self.document_keys().filter_map(level).max())
+    }
+
+    /// Takes the document with the highest feature level from the caller, because finding it encodes every document.
+    pub(crate) fn check_invariants_with(&self, newest: Option<(u32, RecordKey)>) -> Result<(), String> {
         CAPABILITIES.iter().try_for_each(|capability| (capability.check_invariants)(self))?;
-        let is_too_new =
-            |key: &RecordKey| matches!(self.record(key), Some(Record::Doc(doc)) if doc.level() > self.feature_level());
-        let too_new = self.document_keys().find(is_too_new);
-        too_new.map_or(Ok(()), |key| Err(format!("{key:?} has a field that the cluster's feature level lacks")))
+        let too_new = newest.filter(|(level, _)| *level > self.feature_level());
+        too_new.map_or(Ok(()), |(_, key)| Err(format!("{key:?} has a field that the cluster's feature level lacks")))
     }
 }

@@ -53,7 +53,13 @@ impl State {
     /// [`InconsistentState`] if a record is unreadable or missing, or if the objects contradict each other.
     pub fn restore(records: impl IntoIterator<Item = (RecordKey, Record)>) -> Result<Self, InconsistentState> {
         let (mut state, mut meta, mut deferred) = (Self::default(), None, Vec::new());
+        let mut newest: Option<(u32, RecordKey)> = None;
         for (key, record) in records {
+            if let Record::Doc(doc) = &record
+                && newest.as_ref().is_none_or(|(level, _)| doc.level() > *level)
+            {
+                newest = Some((doc.level(), key.clone()));
+            }
             match (key, record) {
                 (RecordKey::Meta, Record::Meta(found)) => meta = Some(found),
                 // A config version may precede its set.
@@ -70,7 +76,7 @@ impl State {
         for capability in CAPABILITIES {
             (capability.loaded)(&mut state);
         }
-        state.check_invariants().map_err(InconsistentState)?;
+        state.check_invariants_with(newest).map_err(InconsistentState)?;
         Ok(state)
     }
 
