@@ -9,7 +9,7 @@ use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::tls::internal::CaValidity;
 use leaseward_state::State;
 use leaseward_state::config::spec::SetSpec;
-use leaseward_state::internal::HostConflict;
+use leaseward_state::internal::{HostConflict, host_conflicts};
 use leaseward_state::policy::VOTERS_MIN_DEFAULT;
 use leaseward_state::server::{HookStep, ServerKind, ServerSpec};
 
@@ -55,7 +55,7 @@ pub(crate) fn blocks_clients(state: &State) -> bool {
 }
 
 fn takeover_warnings<'a>(replica: &'a Replica, state: &'a State) -> impl Iterator<Item = String> {
-    state.host_conflicts().filter_map(|(name, conflict)| {
+    host_conflicts(state).filter_map(|(name, conflict)| {
         let HostConflict::TakenOver(at, revision) = conflict else { return None };
         (replica.age_of(at, revision) < TAKEOVER_REPORTED_FOR).then(|| {
             format!(

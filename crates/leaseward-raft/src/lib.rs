@@ -29,8 +29,6 @@ pub use replica::blobs::{BlobSender, Blobs, Frames, PublishCheck};
 pub use replica::forward::Internal;
 pub use replica::leasing::LeasingStatus;
 pub use replica::rpc::polls::machine_view;
-#[doc(hidden)]
-pub use replica::unopened::refuse_peers;
 pub use replica::{Replica, Start, StartError, StartOptions};
 pub use runtime::BoxedFuture;
 pub use settings::{Settings, Timing};
@@ -39,6 +37,12 @@ pub use types::{NodeId, NodeInfo, VotingEligibility};
 
 #[doc(hidden)]
 pub use legacy::*;
+
+/// Items that only Leaseward's own crates use. They can change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::replica::unopened::refuse_peers;
+}
 
 /// Log targets under which openraft reports every failed attempt to reach a peer, dozens of times a second. Fatal
 /// errors of the core are logged under other targets.

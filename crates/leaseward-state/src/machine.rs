@@ -8,7 +8,7 @@ pub(crate) mod disk;
 pub(crate) mod drain;
 pub(crate) mod host;
 pub(crate) mod poll;
-mod query;
+pub(crate) mod query;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

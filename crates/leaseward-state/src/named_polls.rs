@@ -46,7 +46,7 @@ macro_rules! named_polls {
 }
 
 named_polls! {
-    DiskHealth(crate::machine::disk::DiskHealthPoll) = since crate::feature::ENDURANCE,
+    DiskHealth(crate::machine::poll::DiskHealthPoll) = since crate::feature::ENDURANCE,
     Inputs(crate::config::inputs::poll::InputsPoll) = since crate::feature::TEMPLATE_INPUTS,
     KeyChanges(crate::kv::poll::KeyChangesPoll) = since crate::feature::KEYS,
     Keys(crate::kv::poll::KeysPoll) = since crate::feature::KEYS,

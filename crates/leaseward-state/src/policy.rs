@@ -4,6 +4,7 @@
 
 pub(crate) mod apply;
 pub(crate) mod history;
+pub(crate) mod query;
 
 use std::sync::Arc;
 

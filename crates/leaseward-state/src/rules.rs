@@ -88,6 +88,8 @@ pub enum SafetyRule {
     CommitNotice,
     /// Another host gets a machine's name only once the machine's servers are fenced.
     OtherHost,
+    /// A session's TTL is shortened only after the old one has passed.
+    TtlWait,
     /// A leader whose workers are stuck sends no heartbeats.
     StuckSilence,
     /// A node whose workers are stuck does not campaign.

@@ -8,7 +8,8 @@ use serde::de::DeserializeOwned;
 
 mod model {
     pub(super) use leaseward_http::internal::{
-        ApplySpecs, ConsoleSignIn, CreateConsoleLink, DrainMachine, KvBatch, KvFinish, KvPut, KvQuota, ReceiverFile,
+        ApplySpecs, ConsoleSignIn, CreateConsoleLink, DrainMachine, KeyPolicy, KvBatch, KvFinish, KvPut, KvQuota,
+        ReceiverFile,
     };
     pub(super) use leaseward_http::model::*;
 }
@@ -51,6 +52,7 @@ pub const BODIES: &[Body] = bodies! {
     KvPut: r#"{"value":"blue"}"#, r#"{"value_base64":"/wA="}"#;
     KvQuota: r#"{"bytes":1048576}"#, r#"{"bytes":"64MiB"}"#;
     LabelMachine: r#"{"set":{"zone":"a"},"remove":["disk"],"reset":["rack"]}"#;
+    KeyPolicy: r#"{"key_history_revisions":5000,"key_history_bytes":"8MiB"}"#;
     LeasePolicy: r#"{"max_ttl":"10m"}"#;
     CreateToken: r#"{"secret_hash":"00","roles":["admin","config:app"],"ttl":"30d","by":"me"}"#;
     CreateJoinToken: r#"{"secret_hash":"00","role":"member","machine":"alfa","replace":true,"ttl":"1h"}"#;

@@ -34,6 +34,9 @@ use crate::output::printer;
 use crate::settings::{Role, Settings};
 use crate::telemetry;
 
+/// The exit status after a fatal error of the voter: `EX_SOFTWARE`.
+const EXIT_FATAL: u8 = 70;
+
 /// How long a machine's part that cannot open waits for the voter's error, which may explain its own.
 const VOTER_ERROR_WITHIN: Duration = Duration::from_millis(500);
 
@@ -117,7 +120,15 @@ pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<
         }
     }
     if outcome.is_ok() {
-        told.cancelled().await;
+        // Without servers to keep, the daemon leaves the voter's restart to its service manager.
+        match voter.as_ref().filter(|_| running.is_none()) {
+            Some(voter) => {
+                if let Some(failure) = told.run_until_cancelled(voter.failure()).await {
+                    return Err(failure.error.hint("repair the cause, then start the agent again").exit(EXIT_FATAL));
+                }
+            }
+            None => told.cancelled().await,
+        }
         info!("shutting down; servers keep running until their lease deadlines");
     }
 

@@ -50,7 +50,9 @@ fn every_key_survives_the_canonical_form() {
     for (kind, name, text) in samples() {
         assert_eq!(Spec::parse(kind, text).unwrap().to_file(&name).unwrap(), text);
         let schema = match kind {
-            Kind::Policy => json!({ "allOf": [{ "$ref": "Policy" }, { "$ref": "LeasePolicy" }] }),
+            Kind::Policy => {
+                json!({ "allOf": [{ "$ref": "Policy" }, { "$ref": "LeasePolicy" }, { "$ref": "KeyPolicy" }] })
+            }
             Kind::Set => json!({ "$ref": "SetPolicy" }),
             _ => json!({ "$ref": format!("{kind:?}File") }),
         };
@@ -60,7 +62,14 @@ fn every_key_survives_the_canonical_form() {
         assert!(keys.contains_key(key), "{key}");
     }
     let unset: Vec<_> = keys.into_iter().filter(|(_, is_set)| !is_set).map(|(key, _)| key).collect();
-    let status = ["Pause.reason", "Pause.until", "Policy.maintenance", "Policy.version"];
+    let status = [
+        "KeyPolicy.effective_bytes",
+        "KeyPolicy.effective_revisions",
+        "Pause.reason",
+        "Pause.until",
+        "Policy.maintenance",
+        "Policy.version",
+    ];
     assert_eq!(unset, status, "give each new key a value other than its default in every-key.txt");
 }
 
@@ -191,6 +200,7 @@ fn export_skips_instances_and_keeps_the_files_of_hidden_receivers() {
         "/v1/whoami" => ok(&json!({ "roles": ["operator"], "may_read_logs": true })),
         "/v1/policy" => ok(&json!(Policy::default())),
         "/v1/policy/leases" => ok(&json!({ "max_ttl": "1d" })),
+        "/v1/policy/keys" => ok(&json!({ "key_history_revisions": 0, "key_history_bytes": 0 })),
         "/v1/servers" => ok(&servers),
         "/v1/receivers" => ok(&json!({ "revision": "1", "items": [receiver] })),
         _ => ok(&json!({ "revision": "1", "items": [] })),

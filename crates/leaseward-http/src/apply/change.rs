@@ -8,6 +8,7 @@ use leaseward_state::config::spec::SetSpec;
 use leaseward_state::internal::notify::{NotifyCommand, ReceiverName, ReceiverSpec};
 use leaseward_state::internal::{
     KeyHistory, LeaseCommand, ServerExtension, ServiceExtension, SetExtension, SetKeyHistory, TimerExtension,
+    key_history,
 };
 use leaseward_state::policy::Policy;
 use leaseward_state::server::ServerSpec;
@@ -93,7 +94,7 @@ impl Change {
         }
         match &self.target {
             Target::Policy(new, ttl_ms, history) => {
-                **new == *state.policy() && *ttl_ms == state.max_ttl_ms() && *history == state.key_history()
+                **new == *state.policy() && *ttl_ms == state.max_ttl_ms() && *history == key_history(state)
             }
             Target::Receiver(name, Some(new)) => state.receiver_spec(name).is_some_and(|old| **old == **new),
             Target::Set(name, Some(new)) => has(new, state.set(name).map(|it| &*it.spec), state.set_extension(name)),
@@ -137,7 +138,7 @@ impl Change {
             Target::Policy(policy, to_ms, history) => {
                 let (from_ms, to_ms) = (state.max_ttl_ms(), *to_ms);
                 let ttl = (from_ms != to_ms).then(|| Command::from(LeaseCommand::ReplaceMaxTtl { from_ms, to_ms }));
-                let history = (*history != state.key_history()).then(|| SetKeyHistory(history.clone()).into());
+                let history = (*history != key_history(state)).then(|| SetKeyHistory(history.clone()).into());
                 let put = Command::PutPolicy { policy: policy.clone(), if_version };
                 return [put].into_iter().chain(ttl).chain(history).collect();
             }

@@ -6,9 +6,8 @@
 //! - Each connection serves one request, so that no client stays here once the node is back.
 
 use axum::Router;
-use axum::http::{StatusCode, header};
+use axum::http::{StatusCode, Uri, header};
 use axum::response::IntoResponse;
-use axum::routing::get;
 use leaseward_core::CancellationToken;
 use leaseward_raft::tls::Tls;
 use leaseward_state::Code;
@@ -32,10 +31,12 @@ fn router(why: &str) -> Router {
     const CLOSE: [(header::HeaderName, &str); 1] = [(header::CONNECTION, "close")];
     let mut problem = problem::of(Code::Unavailable, format!("this node is out of service: {why}"));
     "try another node; this one retries by itself, and its machine keeps its servers".clone_into(&mut problem.hint);
-    let refuse = move || {
+    Router::new().fallback(move |uri: Uri| async move {
+        if uri.path() == "/livez" {
+            return (CLOSE, "ok\n").into_response();
+        }
         let mut response = (StatusCode::SERVICE_UNAVAILABLE, CLOSE).into_response();
         write_problem(&mut response, &problem);
-        std::future::ready(response)
-    };
-    Router::new().route("/livez", get(async || (CLOSE, "ok\n"))).fallback(refuse)
+        response
+    })
 }

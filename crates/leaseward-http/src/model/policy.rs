@@ -1,6 +1,6 @@
 //! Types for the cluster policy and for pauses.
 
-use leaseward_state::internal::KeyHistory;
+use leaseward_state::internal::{KeyHistory, history_limits, key_history};
 use leaseward_state::{MachineName, State, policy};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -164,7 +164,7 @@ pub struct KeyPolicy {
 
 impl KeyPolicy {
     pub(crate) fn of(state: &State) -> Self {
-        let (set, effective) = (state.key_history(), state.history_limits());
+        let (set, effective) = (key_history(state), history_limits(state));
         Self {
             key_history_revisions: set.revisions.unwrap_or(0),
             key_history_bytes: set.bytes.unwrap_or(0),

@@ -44,11 +44,12 @@ pub struct PolicyFile {
     pub config_bytes_max: u64,
     /// The longest TTL and lock delay that a client may request. It bounds the wait after a restore.
     pub max_ttl: Duration,
-    /// The revisions of keys that are kept for watchers. 0: 32000, or 100000 if the cluster was created below feature
-    /// level 28.
+    /// The revisions of keys that are kept for watchers; 0 selects the default. Default: 32000, or 100000 in a cluster
+    /// that was created below feature level 28.
     #[serde(skip_serializing_if = "is_zero")]
     pub key_history_revisions: u64,
-    /// The size of the old values of keys that are kept. 0: 32 MiB, or 64 MiB in such a cluster.
+    /// The size of the old values of keys that are kept; 0 selects the default. Default: 32 MiB, or 64 MiB in a cluster
+    /// that was created below feature level 28.
     #[serde(deserialize_with = "super::number::size", skip_serializing_if = "is_zero")]
     pub key_history_bytes: u64,
 }

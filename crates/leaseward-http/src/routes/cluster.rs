@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::{Extension, Json};
 use leaseward_state::config::{MemberSync, SyncState};
-use leaseward_state::internal::HostConflict;
+use leaseward_state::internal::{HostConflict, host_conflicts};
 use leaseward_state::server::FenceLevel;
 use leaseward_state::state::ConfigSet;
 use leaseward_state::{Code, MachineName, SetName, State as ClusterState};
@@ -87,7 +87,7 @@ async fn status(
 
 /// Describes the machines whose names a second host uses, or has lately taken.
 fn host_warnings<'a>(api: &'a Api, state: &'a ClusterState) -> impl Iterator<Item = String> {
-    state.host_conflicts().filter_map(|(name, conflict)| match conflict {
+    host_conflicts(state).filter_map(|(name, conflict)| match conflict {
         HostConflict::Claimed(at, revision) => (api.replica.age_of(at, revision) < CLAIM_REPORTED_FOR).then(|| {
             format!(
                 "another host claims the name of machine {name}, probably with a copy of its disk; stop that host's \

@@ -21,6 +21,7 @@ fn writes(Furniture { session, token, manifest }: &Furniture) -> Vec<Asked> {
         ask("POST", "/v1/leases:keepalive", Some(json!({ "name": "held", "token": token }))),
         ask("POST", "/v1/leases:revoke", Some(json!({ "name": "held" }))),
         ask("POST", "/v1/leases:resume", None),
+        ask("PUT", "/v1/policy/keys", Some(json!({ "key_history_revisions": 5000 }))),
         ask("PUT", "/v1/policy/leases", Some(json!({ "max_ttl": "2h" }))),
         ask("POST", "/v1/leases:renew", Some(json!({ "sessions": [{ "session": session }] }))),
         ask("POST", "/v1/sessions", Some(json!({ "name": "x" }))),

@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
-use leaseward_state::internal::MachineCommand;
+use leaseward_state::internal::{MachineCommand, unconfirmed_claim};
 use leaseward_state::propose::Propose;
 use leaseward_state::session::Owner;
 use leaseward_state::{Command, FencingToken, LeaseName, Request, Revision, SessionId, State, Term};
@@ -247,7 +247,7 @@ fn renew_one(table: &mut Table, state: &State, now: Reading, renewal: &Renewal, 
         }
     }
     if let Owner::Machine(name) = &session.owner {
-        table.rivals.observe(name, state.unconfirmed_claim(name), now, ttl);
+        table.rivals.observe(name, unconfirmed_claim(state, name), now, ttl);
     }
     let leases = (session.leases_revision != renewal.known)
         .then(|| HeldLeases { revision: session.leases_revision, leases: state.held(session) });

@@ -331,3 +331,29 @@ fn store_that_cannot_close_blocks_no_other_and_is_replaced() {
     });
     finished.recv_timeout(Duration::from_secs(90)).expect("both stores work");
 }
+
+#[test]
+fn store_with_much_dead_space_is_rewritten_and_keeps_its_records() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let state = dir.path().join("state");
+    let mut changes = events(0, 100);
+    changes.push((RecordKey::Lease(LeaseName::new("large").expect("a name")), Some(lease(1_000))));
+    sled(&state).write(&changes, &applied(1)).expect("usable");
+
+    // sled never deletes such a file once the page that it held is gone.
+    let dead = state.join("blobs/1");
+    std::fs::write(&dead, vec![1; 40 << 20]).expect("written");
+    let mut store = sled(&state);
+    for index in [2, 3] {
+        let change = events(1_000 + index, 1);
+        store.write(&change, &applied(index)).expect("usable");
+        changes.extend(change);
+    }
+    assert!(!dead.exists());
+    assert_eq!(std::fs::read_dir(dir.path()).expect("a list").count(), 1, "a copy is left");
+
+    drop(store);
+    SledStore::close_unused(&state);
+    let model = changes.into_iter().filter_map(|(key, record)| Some((key, record?))).collect();
+    check(sled(&state).as_mut(), &model, 3);
+}

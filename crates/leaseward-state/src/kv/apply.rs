@@ -18,6 +18,7 @@ use crate::feature::KEYS;
 use crate::limits::keys::QUOTA_BYTES_MAX;
 use crate::limits::{ANEW_REVISIONS, TEXT_BYTES_MAX};
 use crate::policy::history::HistoryLimits;
+use crate::policy::query::history_limits;
 use crate::refusal::Refusal;
 use crate::rules::SafetyRule;
 use crate::state::State;
@@ -56,7 +57,7 @@ pub(crate) fn apply_kv(state: &mut State, command: &KvCommand) -> Outcome {
         KvCommand::Import { id, step } => import::step(state, *id, step)?,
         _ if state.kv.head.import.is_some() => return Err(KvError::Importing.into()),
         KvCommand::Txn(txn) => {
-            let limits = state.history_limits();
+            let limits = history_limits(state);
             return Ok(transact(&mut state.kv, limits, txn)?.reply());
         }
         KvCommand::Grant { id, ttl } => return leases::grant(state, *id, *ttl).map(number),

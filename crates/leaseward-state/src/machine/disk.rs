@@ -8,13 +8,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::audit::Principal;
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::{Document, document};
 use crate::feature::QUERIES;
 use crate::name::MachineName;
-use crate::poll::{Poll, Respond};
-use crate::state::State;
 use crate::token::SessionId;
 
 /// What is wrong with a disk.
@@ -62,28 +59,4 @@ impl ReportDisks {
     pub(crate) fn info(&self) -> CommandInfo<'_> {
         Proposer::Agent(Some(&self.machine)).command("report_disks")
     }
-}
-
-/// Asks a node about its own disk. The request fails with `LW0633` while that is slow or stalled. Only for nodes.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct DiskHealthPoll;
-
-impl Poll for DiskHealthPoll {
-    fn permits(&self, _: &State, _: &Principal) -> bool {
-        false
-    }
-
-    fn is_unprivileged(&self) -> bool {
-        false
-    }
-
-    fn is_linearizable(&self) -> bool {
-        false
-    }
-}
-
-impl Respond for DiskHealthPoll {
-    type Response = ();
-
-    fn respond(&self, _: &State) {}
 }

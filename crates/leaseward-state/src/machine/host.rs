@@ -8,9 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::doc::document;
 use crate::feature::ENDURANCE;
-use crate::name::MachineName;
 use crate::session::Incarnation;
-use crate::state::State;
 use crate::token::{Revision, UnixMillis};
 
 document! {
@@ -56,25 +54,4 @@ pub enum HostConflict {
     Claimed(UnixMillis, Revision),
     /// A host that ran beside the machine got the name after the machine was lost.
     TakenOver(UnixMillis, Revision),
-}
-
-impl State {
-    /// Returns the first entry of the newest claim to a machine's name that no renewal has followed yet.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn unconfirmed_claim(&self, machine: &MachineName) -> Option<Revision> {
-        let claims = self.machines.hosts.get(machine)?.claims.iter();
-        claims.filter(|claim| !claim.ran_beside).map(|claim| claim.first).max()
-    }
-
-    /// Returns the conflicts over machines' names, however old.
-    #[doc(hidden)]
-    pub fn host_conflicts(&self) -> impl Iterator<Item = (&MachineName, HostConflict)> {
-        self.machines.hosts.iter().flat_map(|(name, record)| {
-            let claimed = record.claims.iter().rfind(|claim| record.is_other_host(claim));
-            let claimed = claimed.map(|claim| HostConflict::Claimed(claim.latest.0, claim.latest.1));
-            let taken_over = record.taken_over.map(|(at, revision)| HostConflict::TakenOver(at, revision));
-            claimed.into_iter().chain(taken_over).map(move |conflict| (name, conflict))
-        })
-    }
 }

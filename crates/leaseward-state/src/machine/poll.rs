@@ -111,3 +111,27 @@ impl Orders for MachineView {
         servers.chain(self.sets.iter_mut().map(|(name, order)| OrderedSpec::Set(name, &mut order.spec))).collect()
     }
 }
+
+/// Asks a node about its own disk. The request fails with `LW0633` while that is slow or stalled. Only for nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskHealthPoll;
+
+impl Poll for DiskHealthPoll {
+    fn permits(&self, _: &State, _: &Principal) -> bool {
+        false
+    }
+
+    fn is_unprivileged(&self) -> bool {
+        false
+    }
+
+    fn is_linearizable(&self) -> bool {
+        false
+    }
+}
+
+impl Respond for DiskHealthPoll {
+    type Response = ();
+
+    fn respond(&self, _: &State) {}
+}

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::Machine;
 use super::disk::DiskFault;
 use super::drain::{DrainOutcome, DrainProgress};
+use super::host::HostConflict;
 use crate::config::spec::{SetHook, SetSpec};
 use crate::label::LabelSources;
 use crate::name::MachineName;
@@ -133,4 +134,21 @@ impl State {
         });
         servers.flat_map(|server| report.faults_of(&server.spec)).map(|link| (link.interface, link)).collect()
     }
+}
+
+/// Returns the first entry of the newest claim to a machine's name that no renewal has followed yet.
+#[must_use]
+pub fn unconfirmed_claim(state: &State, machine: &MachineName) -> Option<Revision> {
+    let claims = state.machines.hosts.get(machine)?.claims.iter();
+    claims.filter(|claim| !claim.ran_beside).map(|claim| claim.first).max()
+}
+
+/// Returns the conflicts over machines' names, however old.
+pub fn host_conflicts(state: &State) -> impl Iterator<Item = (&MachineName, HostConflict)> {
+    state.machines.hosts.iter().flat_map(|(name, record)| {
+        let claimed = record.claims.iter().rfind(|claim| record.is_other_host(claim));
+        let claimed = claimed.map(|claim| HostConflict::Claimed(claim.latest.0, claim.latest.1));
+        let taken_over = record.taken_over.map(|(at, revision)| HostConflict::TakenOver(at, revision));
+        claimed.into_iter().chain(taken_over).map(move |conflict| (name, conflict))
+    })
 }

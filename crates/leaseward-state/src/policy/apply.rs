@@ -1,6 +1,7 @@
 //! Changes the cluster policy and the feature level, and ends expired pauses and cordons.
 
 use super::history::KeyHistory;
+use super::query::key_history;
 use super::{ClusterPolicy, Pause, Policy, VOTERS_MIN_DEFAULT};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
@@ -8,13 +9,18 @@ use crate::feature::{REPLICAS, SAFE_DEFAULTS};
 use crate::lease::apply::restore_wait::follow_restore_wait;
 use crate::limits::{NAMES_MAX, VOTER_SILENCE_MS_MIN, VOTERS_MAX};
 use crate::machine::apply::{all_orders_changed, set_cordon};
-use crate::record::stored::stored;
+use crate::record::stored::{DocRow, stored};
 use crate::refusal::Refusal;
 use crate::server::apply::rearrange::exempt_misplaced;
 use crate::server::apply::{check_pause, pause_server};
 use crate::state::State;
 use crate::state::capability::{Capability, Hooks};
 use crate::token::{Revision, UnixMillis};
+
+impl DocRow for KeyHistory {
+    const TABLE: &str = "key_history";
+    type Key = ();
+}
 
 stored!(ClusterPolicy: current, initial_level, key_history);
 
@@ -91,7 +97,7 @@ pub(crate) fn put_policy(
 
 pub(crate) fn set_key_history(state: &mut State, limits: &KeyHistory, events: &mut Vec<Event>) -> Outcome {
     let limits = KeyHistory::new(limits.revisions, limits.bytes)?;
-    if limits != state.key_history() {
+    if limits != key_history(state) {
         state.policy.key_history.set(&(), limits);
         state.policy.current.edit().version += 1;
         events.push(Event::PolicyChanged { version: state.policy().version });

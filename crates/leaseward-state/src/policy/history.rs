@@ -5,13 +5,8 @@ use serde::{Deserialize, Serialize};
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::{Document, document};
 use crate::feature::ENDURANCE;
-use crate::limits::keys::{
-    HISTORY_BYTES_DEFAULT, HISTORY_BYTES_MAX, HISTORY_BYTES_RANGE, HISTORY_REVISIONS_DEFAULT, HISTORY_REVISIONS_MAX,
-    HISTORY_REVISIONS_RANGE,
-};
-use crate::record::stored::DocRow;
+use crate::limits::keys::{HISTORY_BYTES_RANGE, HISTORY_REVISIONS_RANGE};
 use crate::refusal::Refusal;
-use crate::state::State;
 
 document! {
     /// The limits that an operator has set. The others have the cluster's defaults.
@@ -21,11 +16,6 @@ document! {
         /// The size of the old versions and tombstones that are kept, in bytes.
         pub bytes: Option<u64> = since ENDURANCE,
     }
-}
-
-impl DocRow for KeyHistory {
-    const TABLE: &str = "key_history";
-    type Key = ();
 }
 
 impl KeyHistory {
@@ -67,26 +57,5 @@ impl Document for SetKeyHistory {
 impl SetKeyHistory {
     pub(crate) fn info(&self) -> CommandInfo<'_> {
         Proposer::Operator.command("set_key_history").in_transactions()
-    }
-}
-
-impl State {
-    /// Returns the limits that an operator has set.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn key_history(&self) -> KeyHistory {
-        self.policy.key_history.get(&()).map(|set| KeyHistory::clone(set)).unwrap_or_default()
-    }
-
-    /// Returns the limits in force. An upgraded cluster keeps the larger defaults with which it was created.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn history_limits(&self) -> HistoryLimits {
-        let (revisions, bytes) = match self.policy.initial_level.get(&()) {
-            Some(ENDURANCE..) => (HISTORY_REVISIONS_DEFAULT, HISTORY_BYTES_DEFAULT),
-            _ => (HISTORY_REVISIONS_MAX.cast_unsigned(), HISTORY_BYTES_MAX),
-        };
-        let set = self.key_history();
-        HistoryLimits { revisions: set.revisions.unwrap_or(revisions), bytes: set.bytes.unwrap_or(bytes) }
     }
 }

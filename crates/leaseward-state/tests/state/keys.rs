@@ -6,7 +6,7 @@ use leaseward_state::access::{AccessToken, Credential, Role};
 use leaseward_state::audit::Principal;
 use leaseward_state::config::Digest;
 use leaseward_state::internal::kv::*;
-use leaseward_state::internal::{Topic, create_token};
+use leaseward_state::internal::{KeyHistory, SetKeyHistory, Topic, create_token, history_limits};
 use leaseward_state::{ClusterMillis, Command, Entry, Refusal, Reply, State, Term, UnixMillis};
 
 use crate::driver::{Driver, acquire};
@@ -116,14 +116,27 @@ fn history_stays_bounded_while_no_time_passes() {
         apply(&mut state, large.clone());
         assert!(state.kv().usage().history_bytes <= HISTORY_BYTES_MAX + (2 << 20));
     }
-    assert!((60..=66).contains(&(state.kv().revision() - state.kv().compacted())));
+    assert!((30..=66).contains(&(state.kv().revision() - state.kv().compacted())));
+}
 
-    let (mut state, small) = (Driver::new().state, Command::from(write(put("small", "", 0))));
-    for _ in 0..HISTORY_REVISIONS_MAX + 10 {
-        apply(&mut state, small.clone());
-        state.take_touched();
+#[test]
+fn history_follows_the_policy_and_an_upgraded_cluster_keeps_its_defaults() {
+    let limits = |state: &State| (history_limits(state).revisions, history_limits(state).bytes >> 20);
+    let mut upgraded = State::default();
+    for to in [27, 28] {
+        apply(&mut upgraded, Command::RaiseFeatureLevel { to, term: Term(1) });
     }
-    assert_eq!(state.kv().compacted(), 11);
+    let mut state = Driver::new().state;
+    assert_eq!([limits(&upgraded), limits(&state)], [(100_000, 64), (32_000, 32)]);
+
+    for (revisions, bytes) in [(Some(999), None), (None, Some(1))] {
+        KeyHistory::new(revisions, bytes).unwrap_err();
+    }
+    apply(&mut state, SetKeyHistory(KeyHistory::new(Some(1_000), None).unwrap()));
+    for _ in 0..1_010 {
+        apply(&mut state, write(put("small", "", 0)));
+    }
+    assert_eq!((state.kv().compacted(), limits(&state)), (11, (1_000, 32)));
 }
 
 #[test]

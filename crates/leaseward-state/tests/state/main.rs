@@ -6,6 +6,7 @@ mod walk_commands;
 
 mod callers;
 mod herd;
+mod hosts;
 mod invariants;
 mod keys;
 mod machine_return;

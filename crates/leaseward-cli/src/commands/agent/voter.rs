@@ -101,6 +101,17 @@ impl LocalVoter {
         }
     }
 
+    /// Waits until the voter is down. Cancel safe.
+    pub(super) async fn failure(&self) -> Failure {
+        let mut phases = self.phase.clone();
+        loop {
+            if let Phase::Down(failure) = &*phases.borrow_and_update() {
+                return failure.clone();
+            }
+            phases.changed().await.ok();
+        }
+    }
+
     /// Stops the voter, and waits for it if it is running. Cancel safe.
     pub(super) async fn stop(&self) {
         self.shared.stop.cancel();
@@ -150,8 +161,8 @@ impl Shared {
         };
         let failure = Failure { error, is_setup, has_run };
         match before {
-            Some(before) if before != failure.why() => report(&failure),
-            // The daemon reports the first failure, because it may exit with it instead.
+            Some(before) if before != failure.why() && self.settings.is_machine() => report(&failure),
+            // The daemon itself reports a failure with which it may exit.
             _ => debug!(why = failure.why(), "the voter cannot start"),
         }
         self.phase.send_replace(Phase::Down(failure));

@@ -10,6 +10,7 @@ use crate::kv::KvStore;
 use crate::kv::error::KvError;
 use crate::limits::keys::{RECORD_OVERHEAD_BYTES, SETTLED_AFTER_BYTES, SETTLED_AFTER_MS, SWEPT_PER_COMMAND};
 use crate::policy::history::HistoryLimits;
+use crate::policy::query::history_limits;
 use crate::state::State;
 
 pub(super) fn compact(store: &mut KvStore, revision: i64) -> Result<(), KvError> {
@@ -23,7 +24,7 @@ pub(super) fn compact(store: &mut KvStore, revision: i64) -> Result<(), KvError>
 
 /// Runs after every command, of any capability.
 pub(super) fn follow(state: &mut State) {
-    let (now, limits, store) = (state.elapsed(), state.history_limits(), &mut state.kv);
+    let (now, limits, store) = (state.elapsed(), history_limits(state), &mut state.kv);
     let (revision, (settling, since)) = (store.revision(), store.head.settling);
     if revision == 1 || store.head.import.is_some() {
         return;

@@ -7,6 +7,7 @@ use crate::machine::host::TtlChange;
 use crate::name::MachineName;
 use crate::record::stored::DocRow;
 use crate::refusal::Refusal;
+use crate::rules::SafetyRule;
 use crate::session::check_ttl;
 use crate::state::State;
 use crate::token::SessionId;
@@ -31,7 +32,7 @@ pub(super) fn set_ttl(
     }
     state.machines.ttl_changes.set(name, TtlChange { sequence });
 
-    if ttl_ms == current || ttl_ms < current && waited_ms < current {
+    if ttl_ms == current || ttl_ms < current && waited_ms < current && !SafetyRule::TtlWait.is_disabled() {
         return Ok(Reply::Version(current));
     }
     state.sessions.set_ttl(session, ttl_ms);
