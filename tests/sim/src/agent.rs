@@ -19,6 +19,7 @@ use leaseward_raft::net::wire::{MachineView, Renewal, Renewed};
 use leaseward_raft::runtime::clock::{ClockKind, read};
 use leaseward_raft::runtime::random::between;
 use leaseward_state::command::{OpenMachine, ServerReport};
+use leaseward_state::internal::MachineCommand;
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::order::Action;
 use leaseward_state::server::{Certificate, Exit, FenceLevel, ServerStatus};
@@ -57,6 +58,8 @@ pub struct Habits {
     pub voters: Vec<String>,
     /// The time to live of its session.
     pub ttl: Duration,
+    /// Whether that is shorter than the TTL of the session that it resumes.
+    pub shortens_ttl: bool,
     /// Servers that have a file system of their own. Then each machine has a watchdog.
     pub mounts: BTreeSet<ServerName>,
     /// The optional workloads. Those with a service run the real service agent.
@@ -127,6 +130,20 @@ async fn report(client: Client, mut queue: mpsc::Receiver<Command>) {
     }
 }
 
+/// Requests a shorter TTL until the cluster has accepted it.
+async fn shorten_ttl(client: Client, machine: MachineName, session: SessionId, ttl: Duration) {
+    let (began, ttl_ms) = (read(ClockKind::Boot), ttl.as_millis() as u64);
+    loop {
+        let waited_ms = read(ClockKind::Boot).saturating_sub(began).as_millis() as u64;
+        let (machine, sequence) = (machine.clone(), began.as_nanos() as u64);
+        match client.write(MachineCommand::SetTtl { machine, session, sequence, ttl_ms, waited_ms }.into()).await {
+            Ok(Reply::Version(current)) if current == ttl_ms => return,
+            Err(error) if !error.is_retryable() => return,
+            _ => sleep(Duration::from_millis(200)).await,
+        }
+    }
+}
+
 /// Pets the watchdog while nothing here is overdue. Whoever opens it pets it.
 async fn pet_watchdog(host: Arc<Host>, judge: Judge, mutant: Option<Mutant>) {
     host.pet(WATCHDOG);
@@ -160,6 +177,14 @@ impl Agent {
             && let Some(sent) = self.resume(SessionId(session)).await
         {
             self.host.say(&format!("goes on with session {session}"));
+            if self.habits.shortens_ttl {
+                tokio::spawn(shorten_ttl(
+                    self.client.another(),
+                    self.machine.clone(),
+                    SessionId(session),
+                    self.habits.ttl,
+                ));
+            }
             return Keeper::start(self.client.clone(), SessionId(session), self.habits.ttl, sent);
         }
         let all_dead = self.kill_all().await || self.habits.mutant == Some(Mutant::Sweep);

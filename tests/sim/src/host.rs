@@ -67,6 +67,7 @@ struct Inner {
     died: Option<String>,
     asleep: bool,
     stalled_until: At,
+    are_workers_stuck: bool,
     /// How long its disk takes for each write to the log.
     writes_take: Duration,
     disk: SimDisk,
@@ -95,6 +96,7 @@ impl Host {
             died: None,
             asleep: false,
             stalled_until: 0,
+            are_workers_stuck: false,
             writes_take: Duration::from_millis(1),
             disk: SimDisk::default(),
             store: MemoryStore::default(),
@@ -244,6 +246,11 @@ impl Host {
         self.lock().stalled_until = until;
     }
 
+    /// Blocks or frees the workers of its voter. The consensus thread keeps running.
+    pub fn stick_workers(&self, is_stuck: bool) {
+        self.lock().are_workers_stuck = is_stuck;
+    }
+
     /// Its disk takes so long for each write from now on.
     pub fn slow_disk(&self, writes_take: Duration) {
         self.lock().writes_take = writes_take;
@@ -344,6 +351,15 @@ impl simulation::Host for Host {
             let takes = me.lock().writes_take;
             sleep(takes).await;
             while me.now() < me.lock().stalled_until {
+                sleep(Duration::from_millis(5)).await;
+            }
+        })
+    }
+
+    fn workers_run(&self) -> BoxedFuture<'static, ()> {
+        let me = self.me.upgrade().expect("the world keeps its hosts");
+        Box::pin(async move {
+            while me.lock().are_workers_stuck {
                 sleep(Duration::from_millis(5)).await;
             }
         })

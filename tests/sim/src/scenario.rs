@@ -6,6 +6,7 @@ mod churn;
 mod disks;
 mod divergence;
 mod elections;
+mod endurance;
 mod fencing;
 mod inputs;
 mod keys;

@@ -155,14 +155,7 @@ impl Stage {
         }
         self.define_service(servers.clone());
         for id in self.agents() {
-            let habits = agent::Habits {
-                voters: voters.clone(),
-                ttl: self.cast.ttl,
-                mounts: mounts.clone(),
-                workloads: self.cast.workloads,
-                mutant: self.mutant,
-            };
-            self.world.install(id, agent::program(habits, self.judge.clone()));
+            self.install_agent(id, self.cast.ttl);
             self.world.boot(id);
         }
         let habits = client::Habits {
@@ -190,6 +183,19 @@ impl Stage {
         }
         let servers = self.all_servers();
         self.until("servers run", 60 * SECOND, |stage| stage.judge.executing() == servers);
+    }
+
+    /// Sets the program of an agent's host, from its next start on.
+    pub(crate) fn install_agent(&mut self, id: usize, ttl: Duration) {
+        let habits = agent::Habits {
+            voters: self.voters().map(|id| address(id).to_string()).collect(),
+            ttl,
+            shortens_ttl: ttl < self.cast.ttl,
+            mounts: (0..self.cast.mounts).filter_map(|i| ServerName::new(format!("s{i}")).ok()).collect(),
+            workloads: self.cast.workloads,
+            mutant: self.mutant,
+        };
+        self.world.install(id, agent::program(habits, self.judge.clone()));
     }
 
     fn install_voter(&mut self, id: usize, first: Option<SocketAddr>, replace: bool) {

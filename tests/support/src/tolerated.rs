@@ -36,12 +36,16 @@ pub enum Kind {
     Blackout,
     Delay,
     DiskStall,
+    DiskSlow,
+    DiskFull,
     AllDisksStall,
     DatabaseLatency,
     DnsOutage,
     LeaderTransfer,
     LeaderLoss,
     Restart,
+    PlannedRestart,
+    LogStall,
     Requests,
     Starvation,
     KeyLoad,
@@ -64,19 +68,23 @@ enum Bound {
 
 impl Kind {
     /// Every kind.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 19] = [
         Self::ClockBack,
         Self::ClockForward,
         Self::Loss,
         Self::Blackout,
         Self::Delay,
         Self::DiskStall,
+        Self::DiskSlow,
+        Self::DiskFull,
         Self::AllDisksStall,
         Self::DatabaseLatency,
         Self::DnsOutage,
         Self::LeaderTransfer,
         Self::LeaderLoss,
         Self::Restart,
+        Self::PlannedRestart,
+        Self::LogStall,
         Self::Requests,
         Self::Starvation,
         Self::KeyLoad,
@@ -92,12 +100,18 @@ impl Kind {
             Self::Blackout => ("blackout", "One machine loses all packets", Lasts(8)),
             Self::Delay => ("delay", "Packets are delayed, each way", Adds(50, Duration::from_millis(100))),
             Self::DiskStall => ("disk-stall", "One voter's disk stalls", Endless),
+            Self::DiskSlow => ("disk-slow", "Each sync of one voter's disk is slow", Adds(10, Duration::MAX)),
+            Self::DiskFull => ("disk-full", "One voter's disk is full", Endless),
             Self::AllDisksStall => ("all-disks-stall", "All voters' disks stall", Lasts(4)),
             Self::DatabaseLatency => ("db-latency", "Each database commit is slow", Adds(10, Duration::MAX)),
             Self::DnsOutage => ("dns-outage", "DNS fails or is silent", Endless),
             Self::LeaderTransfer => ("leader-transfer", "Leadership is transferred", Instant),
             Self::LeaderLoss => ("leader-loss", "The leader loses its power or network", Endless),
-            Self::Restart => ("restart", "A voter or agent restarts, including its startup", Lasts(4)),
+            Self::Restart => ("restart", "An agent is killed and starts again", Lasts(4)),
+            Self::PlannedRestart => {
+                ("planned-restart", "An agent is stopped and starts again, also with another TTL", Lasts(2))
+            }
+            Self::LogStall => ("log-stall", "Nothing reads the agents' standard error", Endless),
             Self::Requests => ("requests", "Clients send a burst of writes", Instant),
             Self::Starvation => ("starvation", "A voter or agent gets no CPU time", Lasts(4)),
             Self::KeyLoad => ("key-load", "etcd clients send requests without pause", Endless),
@@ -113,7 +127,7 @@ impl Kind {
     /// Returns whether it is a background fault. The others are interruptions, which come one at a time.
     fn is_background(self, ttl: Duration) -> bool {
         match self {
-            Self::ClockBack | Self::DnsOutage | Self::Requests => true,
+            Self::ClockBack | Self::DnsOutage | Self::LogStall | Self::Requests => true,
             Self::Loss | Self::Delay => ttl >= TTL_LONG,
             _ => false,
         }
@@ -122,8 +136,6 @@ impl Kind {
     /// Returns the background faults that must not overlap this interruption.
     fn excludes(self) -> &'static [Self] {
         match self {
-            // A new process knows no addresses.
-            Self::Restart => &[Self::DnsOutage],
             // Two commits leave only a twentieth of the TTL before a renewal times out.
             Self::DatabaseLatency => &[Self::Loss, Self::Delay],
             _ => &[],

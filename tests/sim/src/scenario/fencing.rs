@@ -4,13 +4,13 @@ use crate::clocks::{At, MS, SECOND};
 use crate::stage::Stage;
 
 /// The machine that runs the server, once there is one.
-fn runner(stage: &mut Stage) -> usize {
+pub(super) fn runner(stage: &mut Stage) -> usize {
     stage.until("the server runs", 30 * SECOND, |stage| stage.judge.runner().is_some());
     stage.judge.runner().unwrap_or_default()
 }
 
 /// Waits until another machine runs the server.
-fn moves_on(stage: &mut Stage, before: usize) {
+pub(super) fn moves_on(stage: &mut Stage, before: usize) {
     stage.happens(8 * SECOND, |stage| stage.judge.runner().is_some_and(|runner| runner != before));
 }
 

@@ -1,7 +1,7 @@
 //! Injects only the faults of `docs/reference/tolerated-faults.md`, and fails at the first stop or lost lease.
 //!
-//! Every holder is judged by the largest stop budget, a third of the TTL. Hosts have no names and no CPU limit, so DNS and
-//! key-value load are left to the chaos harness.
+//! Every holder is judged by the largest stop budget, a third of the TTL. Hosts have no names, logs or CPU limit, and
+//! agents are models. So DNS, unread logs, key-value load and planned restarts are left to the chaos harness.
 
 use std::time::Duration;
 
@@ -47,10 +47,10 @@ fn play(stage: &mut Stage) {
     let mut kinds = Kind::ALL.to_vec();
     let has_database = matches!(stage.cast.backend, Backend::Database(_));
     kinds.retain(|kind| match kind {
-        Kind::DnsOutage | Kind::KeyLoad => false,
+        Kind::DnsOutage | Kind::KeyLoad | Kind::LogStall | Kind::PlannedRestart => false,
         Kind::DatabaseLatency => has_database,
         // Only the disk of a Raft log is simulated.
-        Kind::DiskStall | Kind::AllDisksStall => !has_database,
+        Kind::DiskStall | Kind::AllDisksStall | Kind::DiskFull | Kind::DiskSlow => !has_database,
         _ => true,
     });
     let actions = match stage.mutant {
@@ -92,7 +92,7 @@ fn aim(stage: &Stage, fault: Fault) -> usize {
     match fault.kind {
         Kind::LeaderTransfer => (leader + 1 + any % (voters - 1)) % voters,
         _ if fault.kind == Kind::LeaderLoss || fault.choice % 2 == 1 => leader,
-        Kind::DiskStall | Kind::Requests => any % voters,
+        Kind::DiskStall | Kind::DiskFull | Kind::DiskSlow | Kind::Requests => any % voters,
         // A program that restarts gives up its leases.
         Kind::Restart => any % stage.agents().end,
         _ => (stage.agents().start + any) % stage.ops(),
@@ -110,6 +110,15 @@ fn set(stage: &mut Stage, fault: Fault, host: usize, is_on: bool) {
         Kind::LeaderLoss if variant => stage.boot(host),
         Kind::LeaderLoss | Kind::Blackout => stage.isolate(host, 0..=stage.ops(), is_on),
         Kind::DiskStall => stall(host),
+        Kind::DiskSlow => {
+            stage.world.machines[host].host.slow_disk(if is_on { fault.size } else { Duration::from_millis(1) });
+        }
+        Kind::DiskFull => {
+            stage.world.machines[host].host.disk().leave_room(is_on.then_some(0));
+            if !is_on {
+                stage.boot(host);
+            }
+        }
         Kind::AllDisksStall => stage.voters().for_each(stall),
         Kind::Restart if is_on => stage.crash(host, false),
         Kind::Restart => stage.boot(host),
@@ -119,7 +128,7 @@ fn set(stage: &mut Stage, fault: Fault, host: usize, is_on: bool) {
                 model.set_commit_latency(fault.size * u32::from(is_on));
             }
         }
-        Kind::DnsOutage | Kind::KeyLoad => unreachable!("it is not scheduled"),
+        Kind::DnsOutage | Kind::KeyLoad | Kind::LogStall | Kind::PlannedRestart => unreachable!("it is not scheduled"),
         _ if !is_on => {}
         Kind::ClockBack | Kind::ClockForward => {
             let by = if fault.kind == Kind::ClockBack { -size.cast_signed() } else { size.cast_signed() };

@@ -40,6 +40,7 @@ impl Stage {
             machine.sleep(now, false);
             machine.pause(now, false);
             machine.host.stall_disk(0);
+            machine.host.stick_workers(false);
             machine.host.disk().break_syncs(None);
             machine.host.disk().leave_room(None);
             machine.host.disk().keep_power();
