@@ -58,6 +58,7 @@ jobs:
           - sim repeats crash power-cut
           - chaos overlap postgres keys keys-postgres peer
           - tolerated tolerated-postgres exceeded load soak
+          - aged aged-postgres restart
           - upgrade upgrade-chaos install etcd-clients fuzz
           - systemd ansible nfs kernel
     container:

@@ -368,8 +368,10 @@ async fn a_machine_with_a_full_disk_keeps_what_runs_and_what_it_cannot_start_goe
     for part in ["m1", "run/m1"] {
         relocate(&story.path(part), &small.path().join(part.replace('/', "-")));
     }
-    story.lab.start_machine(0);
+    // The copied directory does not resume the old session.
     let connected = async |lab: &Lab| lab.status().await?["machines"]["connected"].as_u64();
+    story.lab.until("the old session has ended", connected, 2).await;
+    story.lab.start_machine(0);
     story.lab.until("all machines are connected", connected, 3).await;
     story.apply(&[], "candidates = [\"m1\", \"m2\", \"m3\"]\n[restart]\nbackoff = [\"0s\"]");
     let old = story.next_life(0).await;

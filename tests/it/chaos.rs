@@ -10,9 +10,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use leaseward_test_support::left_out;
+use leaseward_test_support::tolerated::{Kind, TTL_LONG};
+use leaseward_tests::aged::Age;
 use leaseward_tests::chaos::nemesis::{DATABASE_NEMESES, Fault, NEMESES, Nemesis, Target, schedule};
 use leaseward_tests::chaos::report::Report;
-use leaseward_tests::chaos::{Plan, WORKLOADS, Workload, left_out, missing, run};
+use leaseward_tests::chaos::{Plan, WORKLOADS, Workload, left_out, missing, run, tolerated};
 use leaseward_tests::hosts::{HOSTS, Hosts, Setup, clock};
 use leaseward_tests::stamps::Stamps;
 use leaseward_tests::{binary, is_root, owns_machine, print_logs_of, victim};
@@ -195,6 +197,36 @@ async fn a_short_run_on_postgres_finds_nothing() {
     for nemesis in plan.nemeses {
         assert!(report.faults.contains_key(nemesis.name()), "{nemesis:?} never happened");
     }
+}
+
+/// The faults that test the agent's independence of its voter. `.ci/slow aged` has every kind, and far more data.
+async fn aged_cluster_keeps_its_servers(with_database: bool) {
+    let kinds = vec![Kind::DiskFull, Kind::PlannedRestart, Kind::LogStall, Kind::DnsOutage];
+    let mut out = Out::new();
+    let plan = tolerated::Plan {
+        with_database,
+        seed: first_seed(),
+        lasting: Duration::ZERO,
+        ttl: TTL_LONG,
+        age: Some(Age::SHORT),
+        only: Some(kinds.clone()),
+        exceeds: false,
+        out: out.path().to_owned(),
+    };
+    let Some(report) = tolerated::run(&plan).await else { return };
+    out.report = json!(report).to_string();
+    assert_eq!(report.failure, None);
+    assert_eq!(report.by_kind.len(), kinds.len());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_aged_cluster_tolerates_faults() {
+    aged_cluster_keeps_its_servers(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_aged_cluster_tolerates_faults_on_postgres() {
+    aged_cluster_keeps_its_servers(true).await;
 }
 
 /// Nobody leads for as long as a leader's disk stands still and the others believe that it does. They must not believe it:

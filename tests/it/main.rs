@@ -29,6 +29,7 @@ mod connections;
 mod console;
 mod crash;
 mod demo;
+mod endurance;
 mod etcd_clients;
 mod etcd_differential;
 mod etcd_faults;

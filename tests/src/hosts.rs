@@ -13,6 +13,7 @@ pub mod disk;
 pub(crate) mod dns;
 pub mod filter;
 pub mod knock;
+mod log_pipe;
 pub mod monitor;
 pub mod network;
 pub mod outage;
@@ -20,7 +21,7 @@ pub mod probe;
 pub mod service;
 pub mod watch;
 
-use std::fs::{self, File};
+use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -86,6 +87,8 @@ pub struct Setup {
     pub with_names: bool,
     /// Whether the agents serve the etcd API.
     pub with_etcd: bool,
+    /// Whether the agents log to pipes, which can stall.
+    pub with_log_pipes: bool,
     /// Further sections of each agent's settings.
     pub more_settings: &'static str,
 }
@@ -105,6 +108,7 @@ impl Default for Setup {
             with_database: false,
             with_names: false,
             with_etcd: false,
+            with_log_pipes: false,
             more_settings: "",
         }
     }
@@ -120,6 +124,7 @@ pub struct Hosts {
     dns: Option<Dns>,
     disks: Vec<Disk>,
     wall_clocks: Vec<WallClock>,
+    log_pipes: Vec<log_pipe::LogPipe>,
     names: Vec<&'static str>,
     clients: Vec<&'static str>,
     agents: Vec<Option<Child>>,
@@ -192,6 +197,7 @@ impl Hosts {
             dns: None,
             disks: Vec::new(),
             wall_clocks: Vec::new(),
+            log_pipes: Vec::new(),
             clients: [&[CLIENT], &setup.more_clients[..]].concat(),
             agents: names.iter().map(|_| None).collect(),
             is_reachable: vec![true; names.len()],
@@ -229,6 +235,9 @@ impl Hosts {
         hosts.dns = setup.with_names.then(|| Dns::start(&hosts.network));
         if setup.with_database {
             hosts.add_database().await?;
+        }
+        if setup.with_log_pipes {
+            hosts.log_pipes = (0..setup.count).map(|host| log_pipe::LogPipe::to(hosts.open_log(host))).collect();
         }
         if !setup.with_agents {
             return Some(hosts);
@@ -420,8 +429,7 @@ impl Hosts {
     pub fn start_agent(&mut self, host: usize) {
         let newest = binary();
         self.old_among_new += usize::from(self.binaries[host] != newest && self.binaries.contains(&newest));
-        let log = self.dir.path().join("log").join(format!("{}.log", self.names[host]));
-        let log = File::options().create(true).append(true).open(log).expect("a log");
+        let log = self.log_pipes.get(host).map_or_else(|| self.open_log(host).into(), log_pipe::LogPipe::stdio);
         let mut command = self.network.command(self.names[host], &self.binaries[host]);
         command.args(["agent", "--config"]).arg(self.settings(host)).stdout(Stdio::null()).stderr(log);
         self.agents[host] = Some(command.spawn().expect("the binary starts"));

@@ -3,6 +3,7 @@
 //! It starts the `leaseward` binary as an operator would, and kills everything that it started when dropped. It waits
 //! for conditions with a timeout, never for a fixed time.
 
+pub mod aged;
 mod asking;
 pub mod chaos;
 pub mod etcd;

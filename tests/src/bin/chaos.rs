@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use leaseward_test_support::system_command;
 use leaseward_test_support::tolerated::{TTL_LONG, TTL_MIN};
+use leaseward_tests::aged::Age;
 use leaseward_tests::chaos::nemesis::{DATABASE_NEMESES, NEMESES, Nemesis};
 use leaseward_tests::chaos::peer::{compare, no_difference, table};
 use leaseward_tests::chaos::{Plan, WORKLOADS, Workload, left_out, run, tolerated};
@@ -141,10 +142,12 @@ fn tolerated_plan(words: &[String]) -> Result<tolerated::Plan, String> {
         seed: boot_ns() / 1_000_000,
         lasting: Duration::from_secs(120),
         ttl: TTL_LONG,
+        age: words.iter().any(|word| word == "--aged").then_some(Age::FULL),
+        only: None,
         exceeds: words.iter().any(|word| word == "--exceed"),
         out: PathBuf::from(OUT),
     };
-    let mut words = words.iter().filter(|word| !["--tolerated", "--exceed"].contains(&word.as_str()));
+    let mut words = words.iter().filter(|word| !["--tolerated", "--aged", "--exceed"].contains(&word.as_str()));
     while let Some(word) = words.next() {
         let value = words.next().ok_or_else(|| format!("{word} needs a value"))?;
         let wrong = |why: &str| format!("{word} {value}: {why}");
@@ -167,7 +170,7 @@ fn usage() -> String {
     format!(
         "cargo xtask chaos [--nemesis LIST] [--workload LIST] [--for 60s] [--seed N] [--hosts 5] [--overlap 1]\n\
          \x20                 [--backend raft|postgres] [--out DIR] [--previous BINARY | --from-commit COMMIT]\n\
-         cargo xtask chaos --tolerated [--backend raft|postgres] [--for 2m] [--ttl 10s] [--seed N] [--out DIR] [--exceed]\n\
+         cargo xtask chaos --tolerated [--aged] [--backend raft|postgres] [--for 2m] [--ttl 10s] [--seed N] [--out DIR] [--exceed]\n\
          cargo xtask chaos --peer etcd [--stalls 3] [--out DIR]\n\
          nemeses:   all, or some of {}\n\
          \x20          and with --backend postgres {}\n\

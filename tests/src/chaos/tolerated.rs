@@ -24,12 +24,16 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::inject::Injector;
+use crate::aged::Age;
 use crate::hosts::outage::Timing;
 use crate::hosts::{CLIENT, HOSTS, Hosts, Setup};
 use crate::{PATIENCE, owns_machine};
 
 /// The host without a server.
 const SPARE: usize = 2;
+
+/// Room for an aged cluster's store, its copy, three snapshots and the log.
+const DISK_BYTES_PER_KEY: u64 = 8 << 10;
 
 /// The client writes this often, so that a stalled disk has an effect.
 const WRITE_EACH: Duration = Duration::from_millis(500);
@@ -45,6 +49,10 @@ pub struct Plan {
     pub lasting: Duration,
     /// The TTL of the machines and the leases.
     pub ttl: Duration,
+    /// The data that the cluster gets before the first fault.
+    pub age: Option<Age>,
+    /// Injects each of these faults once, instead of all kinds for `lasting`.
+    pub only: Option<Vec<Kind>>,
     /// Whether to inject a fault beyond the bounds instead, so that the run must fail.
     pub exceeds: bool,
     /// Where the logs of a failed run are kept.
@@ -57,7 +65,8 @@ pub struct Report {
     seed: u64,
     seconds: u64,
     faults: usize,
-    by_kind: BTreeMap<&'static str, usize>,
+    /// How often each kind was injected.
+    pub by_kind: BTreeMap<&'static str, usize>,
     /// The successful requests of `key-load`.
     key_requests: usize,
     /// The first stop or lost lease.
@@ -76,14 +85,26 @@ pub async fn run(plan: &Plan) -> Option<Report> {
     }
     let setup = Setup {
         timing: Timing { profile: "default", ttl: format!("{}ms", plan.ttl.as_millis()) },
-        disk_bytes: Some(super::DISK_BYTES),
+        disk_bytes: Some(super::DISK_BYTES + plan.age.map_or(0, |age| age.keys as u64 * DISK_BYTES_PER_KEY)),
         wall_clocks: true,
         with_names: true,
         with_etcd: true,
+        with_log_pipes: true,
         with_database: plan.with_database,
         ..Setup::default()
     };
     let mut hosts = Hosts::set_up(setup).await?;
+    if let Some(age) = plan.age {
+        let (api, peer, etcd) = (hosts.all_apis()[0], hosts.all_peers().swap_remove(0), hosts.all_etcd()[0]);
+        let ((done, aged), began) = (oneshot::channel(), Instant::now());
+        hosts.network().spawn(CLIENT, move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+            runtime.block_on(age.apply(api, &peer, etcd));
+            done.send(()).ok();
+        });
+        aged.await.expect("the cluster takes the data");
+        println!("aged in {:.0?}: {age:?}", began.elapsed());
+    }
     let servers = join_all((0..SPARE).map(|host| start_server(&hosts, host))).await;
     let (bursts, mut losses) = start_client(&hosts, plan.ttl).await;
     let mut injector = Injector::new(&mut hosts, plan.ttl, bursts).await;
@@ -93,12 +114,13 @@ pub async fn run(plan: &Plan) -> Option<Report> {
         biased;
         host = first_stop(&servers) => Some(format!("the server on {host} stopped")),
         lost = losses.recv() => Some(lost.unwrap_or_else(|| "the client ended".to_owned())),
-        () = sleep(plan.lasting) => None,
-        why = play(plan, &mut injector, &mut by_kind) => Some(why),
+        () = sleep(plan.lasting), if plan.only.is_none() => None,
+        played = play(plan, &mut injector, &mut by_kind) => played.err(),
     };
     let seconds = began.elapsed().as_secs();
     let key_requests = injector.key_requests;
     drop(injector);
+    hosts.stall_logs(false);
     let logs = failure.is_some().then(|| plan.out.join(format!("tolerated-{}.logs", plan.seed)));
     if let Some(to) = &logs {
         super::report::copy_logs(&hosts.dir().join("log"), to);
@@ -106,10 +128,14 @@ pub async fn run(plan: &Plan) -> Option<Report> {
     Some(Report { seed: plan.seed, seconds, faults: by_kind.values().sum(), by_kind, key_requests, failure, logs })
 }
 
-/// Plays one schedule after another. Returns only if a fault cannot be injected, with the reason.
-async fn play(plan: &Plan, injector: &mut Injector<'_>, counts: &mut BTreeMap<&'static str, usize>) -> String {
+/// Plays one schedule after another. Fails if a fault cannot be injected, or a voter does not recover from it.
+async fn play(
+    plan: &Plan,
+    injector: &mut Injector<'_>,
+    counts: &mut BTreeMap<&'static str, usize>,
+) -> Result<(), String> {
     let (began, mut random) = (Instant::now(), SmallRng::seed_from_u64(plan.seed));
-    let mut kinds = Kind::ALL.to_vec();
+    let mut kinds = plan.only.clone().unwrap_or_else(|| Kind::ALL.to_vec());
     kinds.retain(|kind| plan.with_database || *kind != Kind::DatabaseLatency);
     loop {
         let actions = match plan.exceeds {
@@ -120,21 +146,21 @@ async fn play(plan: &Plan, injector: &mut Injector<'_>, counts: &mut BTreeMap<&'
         for action in actions {
             match action {
                 Action::Begin(fault) => {
-                    let host = match injector.aim(fault).await {
-                        Ok(host) => host,
-                        Err(why) => return why,
-                    };
+                    let host = injector.aim(fault).await?;
                     let (at, name) = (began.elapsed().as_secs_f64(), fault.kind.name());
                     println!("{at:>7.1} s  {name} {}, {:.2?}", HOSTS[host], fault.size);
                     *counts.entry(name).or_default() += 1;
                     unplanned = injector.begin(fault, host).await;
                 }
                 Action::End(fault) => {
-                    injector.end(fault).await;
+                    injector.end(fault).await?;
                     println!("{:>7.1} s  {} ends", began.elapsed().as_secs_f64(), fault.kind.name());
                 }
                 Action::Wait(time) => sleep(time.saturating_sub(std::mem::take(&mut unplanned))).await,
             }
+        }
+        if plan.only.is_some() {
+            return Ok(());
         }
     }
 }

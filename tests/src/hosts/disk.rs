@@ -30,6 +30,10 @@ const FILLER: &str = "filler";
 /// Thaws the disk `$0` when its standard input ends: when whoever froze it says so, or is gone.
 const GUARD: &str = "trap '' INT TERM HUP; timeout 120 cat; fsfreeze -u \"$0\" 2>/dev/null; exit 0";
 
+/// Freezes the disk `$0` for `$1` seconds at a time, until its standard input ends.
+const SLOW: &str =
+    "trap '' INT TERM HUP; until timeout 0.03 cat; do fsfreeze -f \"$0\"; sleep \"$1\"; fsfreeze -u \"$0\"; done";
+
 /// What the kernel writes or loses as one.
 const PAGE: u64 = 4 << 10;
 
@@ -83,6 +87,13 @@ impl Disk {
         guard.args(["-c", GUARD]).arg(&self.at).stdin(Stdio::piped()).stdout(Stdio::null());
         self.guard = Some(guard.spawn().expect("a guard"));
         run(system_command("fsfreeze").arg("-f").arg(&self.at));
+    }
+
+    /// Makes nearly every write wait for up to `delay`, until [`Disk::thaw`].
+    pub(crate) fn slow_down(&mut self, delay: Duration) {
+        let mut guard = system_command("sh");
+        guard.args(["-c", SLOW]).arg(&self.at).arg(format!("{:.3}", delay.as_secs_f64()));
+        self.guard = Some(guard.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("a guard"));
     }
 
     /// Lets it go on, if it stands still.

@@ -127,6 +127,19 @@ impl Hosts {
             .find_map(|told| quarantined(&told.body, self.names[host]))
     }
 
+    /// Stops the agent of a host with SIGTERM, and sets the TTL of its next start.
+    pub(crate) async fn stop_agent(&mut self, host: usize, next_ttl: std::time::Duration) {
+        self.signal_agent(host, Signal::TERM);
+        let deadline = tokio::time::Instant::now() + crate::PATIENCE;
+        while self.agent_lives(host) {
+            assert!(tokio::time::Instant::now() < deadline, "the agent of {} does not stop", self.names[host]);
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        }
+        let (old, new) =
+            (format!("lease_ttl = \"{}\"", self.timing.ttl), format!("lease_ttl = \"{}ms\"", next_ttl.as_millis()));
+        std::fs::write(self.settings(host), self.settings_text(host, false).replace(&old, &new)).expect("written");
+    }
+
     /// Returns how the agent of a host ended, if nobody ended it.
     pub fn end_of_agent(&mut self, host: usize) -> Option<ExitStatus> {
         self.agents[host].as_mut()?.try_wait().ok().flatten()

@@ -3,15 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use leaseward_raft::limits::SEGMENT_BYTES;
 use leaseward_test_support::tolerated::{Fault, Kind, LOSS_PERCENT};
 use rustix::process::Signal;
-use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::SPARE;
 use crate::PATIENCE;
 use crate::chaos::eye::Eye;
 use crate::chaos::net::{Line, Lines};
+use crate::etcd::Client;
 use crate::hosts::delay::{Delay, Latency};
 use crate::hosts::dns::Mode;
 use crate::hosts::filter::Filter;
@@ -25,6 +27,9 @@ const SLOW_COMMITS: &str = "
         AS 'BEGIN PERFORM pg_sleep(seconds) FROM public.latency; RETURN NULL; END';
     CREATE CONSTRAINT TRIGGER delay AFTER UPDATE ON leaseward.head INITIALLY DEFERRED
         FOR EACH ROW EXECUTE FUNCTION public.delay()";
+
+/// The size of each value that `disk-full` writes.
+const FILLER_BYTES: usize = 512 << 10;
 
 /// A wall clock stays within 40 years of the true time, and so after 1970.
 const OFFSET_SECONDS_MAX: i64 = 40 * 365 * 86_400;
@@ -106,6 +111,16 @@ impl<'a> Injector<'a> {
                 self.settle().await;
             }
             Kind::DiskStall => self.hosts.disk(host).freeze(),
+            Kind::DiskSlow => self.hosts.disk(host).slow_down(fault.size),
+            Kind::DiskFull => {
+                self.hosts.disk(host).fill();
+                self.outgrow_log(host).await;
+            }
+            Kind::LogStall => self.hosts.stall_logs(true),
+            Kind::PlannedRestart => {
+                self.hosts.stop_agent(host, self.ttl * if variant { 1 } else { 2 }).await;
+                return began.elapsed();
+            }
             Kind::AllDisksStall => {
                 (0..HOSTS.len()).for_each(|host| self.hosts.disk(host).freeze());
                 return began.elapsed();
@@ -130,7 +145,8 @@ impl<'a> Injector<'a> {
         Duration::ZERO
     }
 
-    pub(super) async fn end(&mut self, fault: Fault) {
+    /// Heals a fault. An interruption ends when every voter has caught up.
+    pub(super) async fn end(&mut self, fault: Fault) -> Result<(), String> {
         let host = self.targets[&fault.kind];
         match fault.kind {
             Kind::ClockBack | Kind::ClockForward | Kind::LeaderTransfer | Kind::Requests => {}
@@ -140,6 +156,10 @@ impl<'a> Injector<'a> {
                 self.settle().await;
             }
             Kind::DiskStall | Kind::AllDisksStall => (0..HOSTS.len()).for_each(|host| self.hosts.disk(host).thaw()),
+            Kind::DiskSlow => self.hosts.disk(host).thaw(),
+            Kind::DiskFull => self.hosts.disk(host).empty(),
+            Kind::LogStall => self.hosts.stall_logs(false),
+            Kind::PlannedRestart => self.hosts.start_agent(host),
             Kind::DatabaseLatency => self.slow_commits(Duration::ZERO).await,
             Kind::DnsOutage => self.hosts.dns().set(Mode::Works),
             Kind::LeaderLoss => self.hosts.plug_in(host),
@@ -150,6 +170,39 @@ impl<'a> Injector<'a> {
             Kind::Starvation => self.hosts.signal_agent(host, Signal::CONT),
             Kind::KeyLoad => self.key_requests += self.load.take().map_or(0, |load| load.served()),
         }
+        match fault.kind {
+            Kind::Restart | Kind::PlannedRestart | Kind::DiskFull | Kind::LeaderLoss => {
+                self.until_caught_up(host).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Writes more than a log segment through another node, so that the voter on a full disk fails.
+    async fn outgrow_log(&self, host: usize) {
+        let (node, (done, written)) = (self.hosts.all_etcd()[(host + 1) % HOSTS.len()], oneshot::channel());
+        let write = async move {
+            let Ok(client) = Client::connect(node).await else { return };
+            for _ in 0..SEGMENT_BYTES / FILLER_BYTES as u64 + 1 {
+                timeout(PATIENCE, client.put("filler", vec![b'x'; FILLER_BYTES])).await.ok();
+            }
+        };
+        self.hosts.network().spawn(CLIENT, move || {
+            tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(write);
+            done.send(()).ok();
+        });
+        written.await.ok();
+    }
+
+    async fn until_caught_up(&self, host: usize) -> Result<(), String> {
+        let (deadline, url) = (Instant::now() + 2 * PATIENCE, format!("http://{}/readyz", self.hosts.all_apis()[host]));
+        while self.hosts.fetch(&url).is_none() {
+            if Instant::now() > deadline {
+                return Err(format!("the voter on {} does not recover", HOSTS[host]));
+            }
+            sleep(Duration::from_millis(200)).await;
+        }
+        Ok(())
     }
 
     /// Waits after a link was rewired, which drops its packets for a moment.
