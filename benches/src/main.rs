@@ -15,6 +15,7 @@ mod outage;
 mod peers;
 mod postgres;
 mod publish;
+mod restart;
 mod scale;
 mod singleton;
 mod soak;
@@ -62,6 +63,7 @@ const LONG: &[(&str, Bench)] = &[
     ("peers", |runtime| failover::on_hosts(runtime, peers::all())),
     ("keys", |runtime| failover::on_hosts(runtime, peers::key_value())),
     ("scale", |runtime| failover::on_hosts(runtime, scale::scale())),
+    ("restart", |runtime| runtime.block_on(restart::restart())),
     ("tls", |runtime| runtime.block_on(tls::cost())),
     ("postgres", |runtime| runtime.block_on(postgres::leasing())),
     ("soak", |runtime| runtime.block_on(soak::soak())),

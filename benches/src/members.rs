@@ -192,14 +192,22 @@ fn cpu_ms(lab: &Lab) -> u64 {
 
 /// Returns the processor time of a voter's process, in milliseconds.
 pub(crate) fn cpu_ms_of(lab: &Lab, voter: usize) -> u64 {
+    process_cpu_ms(lab.voter_pid(voter))
+}
+
+pub(crate) fn process_cpu_ms(pid: u32) -> u64 {
     let tick_ms = 1_000 / rustix::param::clock_ticks_per_second().max(1);
-    let stat = fs::read_to_string(format!("/proc/{}/stat", lab.voter_pid(voter))).unwrap_or_default();
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let fields = stat.rsplit_once(") ").map_or("", |(_, rest)| rest).to_owned();
     fields.split(' ').skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum::<u64>() * tick_ms
 }
 
 pub(crate) fn rss_mb(lab: &Lab, voter: usize) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{}/status", lab.voter_pid(voter))).unwrap_or_default();
+    resident_mb(lab.voter_pid(voter))
+}
+
+pub(crate) fn resident_mb(pid: u32) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap_or_default();
     line.split_whitespace().next().and_then(|kb| kb.parse::<u64>().ok()).unwrap_or(0) / 1_024
 }
