@@ -54,6 +54,22 @@ pub trait StateStore: Send + 'static {
     /// [`Unusable`]; what is written is unknown then.
     fn replace(&mut self, records: &[(RecordKey, Record)], applied: &AppliedTo) -> Result<(), Unusable>;
 
+    /// As [`StateStore::write`], for more changes than should be in memory at once.
+    #[doc(hidden)]
+    fn write_from(&mut self, changes: &mut dyn Iterator<Item = Change>, applied: &AppliedTo) -> Result<(), Unusable> {
+        self.write(&changes.collect::<Vec<_>>(), applied)
+    }
+
+    /// As [`StateStore::replace`], for more records than should be in memory at once.
+    #[doc(hidden)]
+    fn replace_from(
+        &mut self,
+        records: &mut dyn Iterator<Item = (RecordKey, Record)>,
+        applied: &AppliedTo,
+    ) -> Result<(), Unusable> {
+        self.replace(&records.collect::<Vec<_>>(), applied)
+    }
+
     /// Makes everything written so far durable. Takes a while.
     ///
     /// # Errors

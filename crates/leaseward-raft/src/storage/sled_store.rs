@@ -18,9 +18,10 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use leaseward_state::record::{Record, RecordKey};
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::codec::{self, Kind};
@@ -221,16 +222,7 @@ impl SledStore {
         let content = self.sum.map_or(0, |sum| sum.bytes.max(0).cast_unsigned());
         let Some(before) = self.waste.excessive_size(&self.dir, content) else { return Ok(()) };
 
-        // The store stays complete until its copy is, and a crash between the two renames leaves it empty.
-        let copy = sled_files::copy_of(&self.dir);
-        let copied = self.copy_to(&copy);
-        Self::close_unused(&copy);
-        self.park();
-        Self::close_unused(&self.dir);
-        let replaced = copied.and_then(|()| sled_files::replace_with_copy(&self.dir));
-
-        let mut reopened = Self::open(&self.dir).map_err(|error| Unusable(error.to_string()))?;
-        (self.db, self.file) = (reopened.db.take(), reopened.file);
+        let replaced = self.rewrite(Self::copy_to)?;
         if self.marker()?.map(|(_, sum)| sum.hash) != self.sum.map(|sum| sum.hash) {
             return Err(Unusable("it was lost while its files were replaced".into()));
         }
@@ -240,6 +232,21 @@ impl SledStore {
             Err(error) => warn!(%error, "cannot rewrite the state store to free dead space"),
         }
         Ok(())
+    }
+
+    /// Changes to new files, which `fill` creates. After the inner error, the store continues in its old files.
+    fn rewrite(&mut self, fill: fn(&Self, &Path) -> io::Result<()>) -> Result<io::Result<()>, Unusable> {
+        // The store stays complete until its copy is, and a crash between the two renames leaves it empty.
+        let copy = sled_files::copy_of(&self.dir);
+        let copied = fill(self, &copy);
+        Self::close_unused(&copy);
+        self.park();
+        Self::close_unused(&self.dir);
+        let replaced = copied.and_then(|()| sled_files::replace_with_copy(&self.dir));
+
+        let mut reopened = Self::open(&self.dir).map_err(|error| Unusable(error.to_string()))?;
+        (self.db, self.file) = (reopened.db.take(), reopened.file);
+        Ok(replaced)
     }
 
     fn copy_to(&self, dir: &Path) -> io::Result<()> {
@@ -318,17 +325,17 @@ fn piece_bytes(record: &[u8]) -> usize {
     record.len().div_ceil(PARTS_MAX.into()).clamp(SLED_PIECE_BYTES, SLED_VALUE_BYTES_MAX)
 }
 
-/// Splits records into batches, by number and by size.
-fn batches<T: serde::Serialize>(records: &[T]) -> Vec<&[T]> {
-    let (mut all, mut start, mut bytes) = (Vec::new(), 0, 0);
-    for (end, record) in (1..).zip(records) {
-        bytes += codec::encoded_len(record);
-        if end == records.len() || end - start == STORE_BATCH_RECORDS || bytes >= STORE_BATCH_BYTES {
-            all.push(&records[start..end]);
-            (start, bytes) = (end, 0);
-        }
+/// Takes the records of one batch, which is limited by their number and their size.
+fn next_batch<T: serde::Serialize>(records: &mut impl Iterator<Item = T>) -> Vec<T> {
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    while batch.len() < STORE_BATCH_RECORDS
+        && bytes < STORE_BATCH_BYTES
+        && let Some(record) = records.next()
+    {
+        bytes += codec::encoded_len(&record);
+        batch.push(record);
     }
-    all
+    batch
 }
 
 fn part_key(name: &[u8], part: u8) -> Vec<u8> {
@@ -483,49 +490,72 @@ impl StateStore for SledStore {
     }
 
     fn write(&mut self, changes: &[Change], applied: &AppliedTo) -> Result<(), Unusable> {
+        self.write_from(&mut changes.iter().cloned(), applied)
+    }
+
+    fn write_from(&mut self, changes: &mut dyn Iterator<Item = Change>, applied: &AppliedTo) -> Result<(), Unusable> {
         let mut sum = match self.sum.take() {
             Some(sum) => sum,
             None => self.marker()?.map_or_else(Sum::default, |(_, sum)| sum),
         };
-        let pieces = batches(changes);
-        if pieces.len() > 1 {
+        let mut changes = changes.peekable();
+        let mut piece = next_batch(&mut changes);
+        if changes.peek().is_some() {
             // Without the marker the store counts as empty, so a crash in between costs a snapshot's reading.
             self.alone(|db| db.remove(APPLIED_KEY))?;
         }
-        let mut pieces = pieces.into_iter().peekable();
-        let mut is_first = true;
-        while is_first || pieces.peek().is_some() {
-            is_first = false;
+
+        loop {
             let mut some = Changes { sum, ..Changes::default() };
-            for (key, record) in pieces.next().into_iter().flatten() {
+            for (key, record) in &piece {
                 self.put(&mut some, key, record.as_ref())?;
             }
-            if pieces.peek().is_none() {
+            piece = next_batch(&mut changes);
+            if piece.is_empty() {
                 some.mark(applied);
             }
             sum = some.sum;
             self.alone(|db| db.apply_batch(some.batch))?;
+            if piece.is_empty() {
+                break;
+            }
         }
         self.sum = Some(sum);
         self.shrink()
     }
 
     fn replace(&mut self, records: &[(RecordKey, Record)], applied: &AppliedTo) -> Result<(), Unusable> {
+        self.replace_from(&mut records.iter().cloned(), applied)
+    }
+
+    fn replace_from(
+        &mut self,
+        records: &mut dyn Iterator<Item = (RecordKey, Record)>,
+        applied: &AppliedTo,
+    ) -> Result<(), Unusable> {
         // Without the marker the store counts as empty, so a crash in between leaves nothing half.
         self.alone(|db| db.remove(APPLIED_KEY))?;
         self.make_durable()?;
+        // Damage in the files of an earlier run can hide records from `clear`, and they would reappear later.
+        if self.db().was_recovered()
+            && let Err(error) = self.rewrite(|_, empty| crate::runtime::private::restrict_dir(empty, 0o700))?
+        {
+            warn!(%error, "cannot replace the files of the state store; clearing them instead");
+        }
         self.alone(|db| db.clear())?;
         self.long.clear();
         self.sum = None;
-        let mut sum = Sum::default();
-        for piece in batches(records) {
+
+        let (mut sum, mut records) = (Sum::default(), records.peekable());
+        while records.peek().is_some() {
             let mut some = Changes { sum, ..Changes::default() };
-            for (key, record) in piece {
+            for (key, record) in &next_batch(&mut records) {
                 self.put(&mut some, key, Some(record))?;
             }
             sum = some.sum;
             self.alone(|db| db.apply_batch(some.batch))?;
         }
+
         self.make_durable()?;
         let mut last = Changes { sum, ..Changes::default() };
         last.mark(applied);

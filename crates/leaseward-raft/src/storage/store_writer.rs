@@ -177,12 +177,12 @@ impl Target {
     fn write(&mut self, Pending { state, applied, dirty, .. }: Pending) -> bool {
         let old = std::mem::replace(&mut self.stored, Arc::clone(&state));
         let outcome = match dirty {
-            Dirty::Keys(keys) => self.store.write(&changes(&old, &state, keys.into_iter()), &applied),
+            Dirty::Keys(keys) => self.store.write_from(&mut changes(&old, &state, keys.into_iter()), &applied),
             Dirty::Many => {
                 let removed = old.keys().filter(|key| state.record(key).is_none());
-                self.store.write(&changes(&old, &state, removed.chain(state.keys())), &applied)
+                self.store.write_from(&mut changes(&old, &state, removed.chain(state.keys())), &applied)
             }
-            Dirty::All => self.store.replace(&state.records().collect::<Vec<_>>(), &applied),
+            Dirty::All => self.store.replace_from(&mut state.records(), &applied),
         };
         outcome
             .inspect_err(
@@ -193,14 +193,14 @@ impl Target {
 }
 
 /// A record that was added and removed again between two writes costs nothing.
-fn changes(old: &State, new: &State, keys: impl Iterator<Item = RecordKey>) -> Vec<Change> {
+fn changes(old: &State, new: &State, keys: impl Iterator<Item = RecordKey>) -> impl Iterator<Item = Change> {
     // Every state has these two, whether or not they were ever stored.
     let is_implied = |key: &RecordKey| matches!(key, RecordKey::Meta | RecordKey::Policy);
-    let change = |key| {
+    let change = move |key| {
         let record = new.record(&key);
         (is_implied(&key) || record != old.record(&key)).then_some((key, record))
     };
-    keys.filter_map(change).collect()
+    keys.filter_map(change)
 }
 
 #[cfg(feature = "simulation")]
@@ -273,7 +273,7 @@ mod tests {
         let mut state = State::default();
         apply(&mut state, open());
         apply(&mut state, Command::EndSession { session: SessionId(1) });
-        assert_eq!(changes(&State::default(), &state, sessions(2).into_iter()), []);
+        assert_eq!(changes(&State::default(), &state, sessions(2).into_iter()).next(), None);
     }
 
     #[test]
