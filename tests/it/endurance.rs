@@ -38,7 +38,7 @@ async fn damaged_voter_is_reported_keeps_its_servers_and_recovers() {
     site.until_three_vote("n1").await;
     start_server(&site, &["n3", "n1"]).await;
     site.stop("n3");
-    site.works("cp n3/identity good; echo damaged >n3/identity");
+    site.works("rm log/n3; cp n3/identity good; echo damaged >n3/identity");
     site.start("n3");
 
     site.until("leaseward status | grep 'voter n3 is out of service: .*identity.*LW0604'").await;
@@ -47,6 +47,10 @@ async fn damaged_voter_is_reported_keeps_its_servers_and_recovers() {
     assert_eq!(probe("livez"), "ok\n 200");
     assert!(probe("readyz").contains("LW0604") && probe("readyz").ends_with(" 503"), "{}", probe("readyz"));
     site.works(&format!("leaseward --addr {},{} kv put a 1", site.api("n3"), site.api("n1")));
+
+    // The certificate must not expire meanwhile.
+    site.works("leaseward cert renew n3");
+    site.until("grep -q 'certificate renewed' log/n3").await;
 
     // A directory that looks new may only be unmounted.
     site.works("rm n3/identity");

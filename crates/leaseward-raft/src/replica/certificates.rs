@@ -228,11 +228,20 @@ impl Certificates {
         if trust.revision < known || self.view.state_age().is_none_or(|age| age > self.node.settings().propose_within) {
             return Err(TlsError::new(Code::Unavailable, "this node is behind the cluster"));
         }
-        self.report(&own.subject, status).await?;
+
+        // A node checks in only while its voter is down. It fetches no CA key meanwhile, so a rotation must still wait
+        // for it. Its API keeps responding under the same names.
+        let (mut reported, mut hosts) = (status, BTreeSet::new());
+        if own.subject.role.is_node() {
+            reported.trusts = state.enrolment(&own.subject.key).and_then(|known| known.status?.trusts);
+            hosts.clone_from(&own.hosts);
+        }
+        self.report(&own.subject, reported).await?;
+
         let mut certificate = None;
         if self.must_renew(trust, &own.subject, &status) {
             self.check_enrolled(&own.subject).await?;
-            certificate = Some(self.issue(trust, &own.subject, &own.public_key, &BTreeSet::new()).await?);
+            certificate = Some(self.issue(trust, &own.subject, &own.public_key, &hosts).await?);
         }
         let trust = (trust.revision > known).then(|| Arc::clone(trust));
         Ok(RpcResponse::Issued(Box::new(Issued { role: own.subject.role, trust, certificate, nodes: Vec::new() })))

@@ -25,7 +25,7 @@ fn allowed(name: &str) -> String {
     let names = match name {
         "Enrol" => "anonymous",
         "Join" => "n1",
-        "CheckIn" => "m1 m2",
+        "CheckIn" => "n1 n2 m1 m2",
         "Members" | "AuthorityKey" => "n1 n2",
         "View" | "Drained" | "Questions" | "ServiceOrder" | "Poll" => "n1 n2 m1",
         "Keys" => "n1 n2 operator admin",

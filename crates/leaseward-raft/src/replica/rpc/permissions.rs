@@ -15,9 +15,9 @@ pub(super) fn permits(state: &State, who: Option<&Principal>, request: &RpcReque
     match request {
         RpcRequest::Enrol(_) | RpcRequest::Authenticate(_) => false,
         RpcRequest::Join { info, .. } => matches!(who, Principal::Node(name) if name.as_str() == info.name),
-        RpcRequest::CheckIn { .. } => is_member,
         _ if is_node => true,
 
+        RpcRequest::CheckIn { .. } => is_member,
         RpcRequest::Ping | RpcRequest::UsesDatabase => true,
         RpcRequest::Status | RpcRequest::Full | RpcRequest::ReadPoint | RpcRequest::Propose(_) => is_member || reads(),
         RpcRequest::Renew(renewals) => {
