@@ -23,8 +23,11 @@ const NODE: usize = 2;
 const REST: Duration = Duration::from_secs(35);
 
 /// The soak makes this many rounds of revisions. Each is longer than the history.
-const SOAK_ROUNDS: usize = 10;
+const SOAK_ROUNDS: usize = 30;
 const ROUND_REVISIONS: usize = 100_000;
+
+/// A busy store is written once a minute, which takes memory. Each half of the soak must include two such writes.
+const ROUND_MIN: Duration = Duration::from_secs(10);
 
 pub(crate) async fn restart() -> Value {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
@@ -119,7 +122,7 @@ async fn etcd(keys: usize) -> Value {
 async fn soak(rounds: usize) -> Vec<u64> {
     let (lab, mut sizes) = (Lab::start(Plan { etcd: true, ..quiet() }).await, Vec::new());
     for _ in 0..rounds {
-        rewrite_keys(lab.etcd(0), ROUND_REVISIONS).await;
+        tokio::join!(rewrite_keys(lab.etcd(0), ROUND_REVISIONS), sleep(ROUND_MIN));
         sizes.extend((0..3).map(|voter| resident_mb(lab.voter_pid(voter))).max());
     }
     sizes
