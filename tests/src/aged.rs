@@ -57,7 +57,7 @@ impl Age {
 
         // Each change of the policy is an event and an audit record.
         in_parallel(ADMIN_WRITES, async |n| {
-            put("/v1/policy/leases", json!({ "max_ttl": format!("{}s", 3_600 + n) })).await
+            put("/v1/policy/leases", json!({ "max_ttl": format!("{}s", 3_600 + n) })).await;
         })
         .await;
         let cluster = Cluster::connect_plain(peer).await.expect("it connects");
@@ -90,7 +90,7 @@ pub async fn create_keys(etcd: SocketAddr, count: usize) {
 pub async fn rewrite_keys(etcd: SocketAddr, revisions: usize) {
     let client = Client::connect(etcd).await.expect("it connects");
     in_parallel(revisions, async |n| {
-        insist(async || client.put(format!("/busy/{}", n % 3), &VALUE[..100]).await).await
+        insist(async || client.put(format!("/busy/{}", n % 3), &VALUE[..100]).await).await;
     })
     .await;
 }

@@ -284,7 +284,8 @@ impl Agent {
         });
         // In a task, where a wait for the disk leaves the thread to the other tasks.
         Box::pin(async move {
-            if let Err(Ok(panic)) = AbortOnDropHandle::new(tokio::spawn(run)).await.map_err(|end| end.try_into_panic())
+            if let Err(Ok(panic)) =
+                AbortOnDropHandle::new(tokio::spawn(run)).await.map_err(tokio::task::JoinError::try_into_panic)
             {
                 std::panic::resume_unwind(panic);
             }
@@ -526,6 +527,6 @@ impl Session {
         };
         let (sharing, command) = (client.sharing(), identity::identification(machine, &self.open.incarnation, host));
         tokio::join!(change_ttl, identity::register(&sharing, &command));
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 }

@@ -4,6 +4,8 @@
 //! - No caller waits for the reader of standard error, except in [`flush`].
 //! - A full queue drops its oldest lines and counts them, so the last lines of a failing process are kept.
 
+#![expect(clippy::disallowed_methods, reason = "the log thread has no runtime")]
+
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{Write, stderr};

@@ -35,7 +35,7 @@ impl OwnNode {
             }
             sleep(CHECK_EACH).await;
         }
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 
     pub(super) fn blobs(&self) -> Option<Arrivals> {

@@ -8,6 +8,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 /// Runs `work`, which may wait for a disk, in the calling task. The other tasks of a multi-threaded runtime move to
 /// another thread meanwhile. Unlike with `spawn_blocking`, a cancelled task leaves no write behind that could overtake
 /// a later one.
+#[expect(clippy::disallowed_methods, reason = "a stalled disk must not block the other tasks")]
 pub(crate) fn may_block<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),

@@ -25,6 +25,7 @@ pub async fn blocking<T: Send + 'static>(
 /// Runs `work`, which may block, in the calling task. The other tasks of a multi-threaded runtime move to another
 /// thread meanwhile. Do not call it in a `LocalSet`.
 #[doc(hidden)]
+#[expect(clippy::disallowed_methods, reason = "a stalled disk must not block the other tasks")]
 pub fn may_block<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),

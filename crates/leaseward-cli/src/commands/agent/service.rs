@@ -79,7 +79,7 @@ async fn report_readiness(parts: watch::Receiver<Option<Parts>>) {
             let phase = phases.borrow_and_update().clone();
             let describe = async {
                 status.send_replace(Some(describe(phase).await));
-                std::future::pending().await
+                std::future::pending::<()>().await;
             };
             tokio::select! {
                 Ok(()) = phases.changed() => {}

@@ -157,7 +157,7 @@ impl Manager {
                 if let Some(saved) = &resumed {
                     change.run(saved).await;
                 }
-                std::future::pending().await
+                std::future::pending::<()>().await;
             };
             tokio::select! {
                 () = self.follow(&keeper) => {}

@@ -4,6 +4,8 @@
 //! - The program waits for at most [`LOG_STALLED_AFTER`] of one write, and the backlog is bounded.
 //! - Every dropped byte is counted in the log, once the log can be written again.
 
+#![expect(clippy::disallowed_methods, reason = "the log writer has no runtime")]
+
 use std::fs::File;
 use std::io::{self, Write};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};

@@ -144,6 +144,7 @@ mod tests {
     const DAY: Duration = Duration::from_secs(86_400);
 
     #[test]
+    #[expect(clippy::disallowed_methods, reason = "files have wall-clock times")]
     fn only_old_files_of_finished_servers_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let create = |name: &str, days: u32| {
