@@ -525,10 +525,17 @@ pub fn logs(log_dir: &Path, server: &ServerName, last_lines: usize) -> Result<Ve
 /// Returns the last lines of a file, from at most [`LOG_TAIL_BYTES_MAX`] of it.
 fn tail(path: &Path, last_lines: usize) -> std::io::Result<Vec<String>> {
     let mut log = File::open(path)?;
-    let mut tail = Vec::new();
-    let from = log.metadata()?.len().saturating_sub(LOG_TAIL_BYTES_MAX);
-    log.seek(SeekFrom::Start(from))?;
-    log.take(LOG_TAIL_BYTES_MAX).read_to_end(&mut tail)?;
+    let (from, tail) = loop {
+        let (length, mut tail) = (log.metadata()?.len(), Vec::new());
+        let from = length.saturating_sub(LOG_TAIL_BYTES_MAX);
+        log.seek(SeekFrom::Start(from))?;
+        (&log).take(LOG_TAIL_BYTES_MAX).read_to_end(&mut tail)?;
+        // A trim may have cut out the start of the file meanwhile, which moves its end.
+        if log.metadata()?.len() >= length {
+            break (from, tail);
+        }
+    };
+
     let text = String::from_utf8_lossy(&tail);
     // The first line of a cut log is a part of one.
     let mut lines: Vec<String> = text.lines().skip(usize::from(from > 0)).map(str::to_owned).collect();
