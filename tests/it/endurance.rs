@@ -10,7 +10,7 @@ use leaseward_tests::site::Site;
 async fn start_server(site: &Site, candidates: &[&str]) {
     let script = format!("echo $LEASEWARD_MACHINE >>{}; exec sleep 999", site.path("starts").display());
     let spec = format!("command = ['sh', '-c', '{script}']\ncandidates = {candidates:?}\n");
-    fs::write(site.path("s.toml"), spec).unwrap();
+    fs::write(site.path("s.toml"), spec).expect("written");
     site.until(&format!("leaseward machine ls | grep '^{} .*connected'", candidates[0])).await;
     site.works("leaseward server apply -f s.toml");
     site.until("test -s starts").await;
@@ -24,9 +24,9 @@ fn assert_undisturbed(site: &Site, machine: &str) {
 
 fn edit(site: &Site, machine: &str, from: &str, to: &str) {
     let path = site.path(&format!("{machine}.toml"));
-    let text = fs::read_to_string(&path).unwrap();
+    let text = fs::read_to_string(&path).expect("the settings");
     assert!(text.contains(from), "{text}");
-    fs::write(path, text.replace(from, to)).unwrap();
+    fs::write(path, text.replace(from, to)).expect("written");
 }
 
 #[tokio::test]
