@@ -41,7 +41,7 @@ impl LogPipe {
         *self.is_stalled.0.lock().expect("not poisoned") = is_stalled;
         self.is_stalled.1.notify_all();
         if is_stalled {
-            // Opened anew, because the agent shares the flags of the first descriptor.
+            // The harness opens the pipe again, because O_NONBLOCK on the first descriptor would also affect the agent.
             let (path, flags) = (format!("/proc/self/fd/{}", self.writer.as_raw_fd()), OFlags::NONBLOCK.bits());
             let mut filler =
                 File::options().write(true).custom_flags(flags.cast_signed()).open(path).expect("our pipe");
