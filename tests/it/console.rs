@@ -221,10 +221,10 @@ async fn the_console_shows_sets_members_and_differences_as_they_come_and_no_secr
     browser
         .evaluate("[...document.querySelectorAll('main button')].find((it) => it.textContent === 'sign in').click()");
     browser.until(&lab, &["Config sets", "vault"]).await;
-    // A browser notes each refusal; nothing else went wrong.
-    browser
-        .complaints
-        .retain(|complaint| !["status of 401", "net::ERR_"].iter().any(|known| complaint.contains(known)));
+    // A browser notes each refusal, also those of the restarted voter while it opened its data.
+    browser.complaints.retain(|complaint| {
+        !["status of 401", "status of 503", "net::ERR_"].iter().any(|known| complaint.contains(known))
+    });
     assert_eq!(browser.complaints, Vec::<String>::new());
 }
 
