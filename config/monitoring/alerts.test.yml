@@ -348,3 +348,35 @@ tests:
               summary: A certificate of the database connection of n1 expires within 3 days
               runbook_url:
                 https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewarddatabasecertificateexpiring
+  - interval: 1m
+    input_series:
+      - series: leaseward_raft_has_leader{job="leaseward",instance="n1"}
+        values: 1+0x30
+      - series: leaseward_raft_has_leader{job="leaseward-ok",instance="n1"}
+        values: 1+0x30
+      - series: leaseward_receiver_failing{job="leaseward",instance="n1",receiver="ops"}
+        values: 1+0x30
+      - series: leaseward_receiver_failing{job="leaseward-ok",instance="n1",receiver="ops"}
+        values: 0+0x30
+      - series: leaseward_problem_start_time_seconds{job="leaseward",instance="n1",problem="disk_full",object="node/n2",severity="warning"}
+        values: 7+0x30
+      - series: leaseward_problem_start_time_seconds{job="leaseward-ok",instance="n1",problem="ca_rotating",object="cluster/access",severity="info"}
+        values: 7+0x30
+    alert_rule_test:
+      - {alertname: LeasewardProblem, eval_time: 0m, exp_alerts: []}
+      - alertname: LeasewardReceiverFailing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: leaseward, severity: warning, receiver: ops}
+            exp_annotations:
+              summary: Notifications to ops fail
+              runbook_url:
+                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardreceiverfailing
+      - alertname: LeasewardProblem
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: leaseward, severity: warning, problem: disk_full, object: node/n2}
+            exp_annotations:
+              summary: node/n2 has the problem disk_full
+              runbook_url:
+                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardproblem

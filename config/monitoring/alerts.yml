@@ -182,3 +182,32 @@ groups:
           summary: "A certificate of the database connection of {{ $labels.instance }} expires within 3 days"
           runbook_url:
             https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewarddatabasecertificateexpiring
+      - alert: LeasewardReceiverFailing
+        expr: |
+          max by (job, receiver) (
+            leaseward_receiver_failing
+            and on (job, instance) leaseward_raft_has_leader == 1
+          ) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Notifications to {{ $labels.receiver }} fail"
+          runbook_url:
+            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardreceiverfailing
+      # Every other problem, including the kinds of later releases. The alert has the problem's severity.
+      - alert: LeasewardProblem
+        expr: |
+          min by (job, problem, object, place, severity) (
+            leaseward_problem_start_time_seconds{
+              severity!="info",
+              problem!~"(server|service)_(down|failed|halted|flapping)|timer_.*|(machine|voter)_lost|no_leader",
+              problem!~"database_unusable|disk_slow|clock_offset|keys_near_quota|config_(rejected|drifted)",
+              problem!~"receiver_failing|maintenance"
+            }
+            and on (job, instance) leaseward_raft_has_leader == 1
+          )
+        for: 10m
+        annotations:
+          summary: "{{ $labels.object }} has the problem {{ $labels.problem }}"
+          runbook_url:
+            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardproblem

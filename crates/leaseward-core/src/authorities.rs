@@ -11,7 +11,7 @@ use leaseward_state::tls::Enrolment;
 use leaseward_state::{State, UnixMillis};
 
 /// A new CA needs a person, and a new file on every client.
-const WARN_MS: u64 = 30 * 86_400_000;
+pub(crate) const WARN_MS: u64 = 30 * 86_400_000;
 
 /// The CA certificates that machines' certificates depend on.
 pub struct Authorities<'a> {

@@ -9,13 +9,26 @@ pub use crate::agent::own_node::OwnNode;
 pub use crate::authorities::{Authorities, certificate_expiries, expiring_certificates};
 use crate::client::Client;
 use crate::cluster::{self, Cluster};
-pub use crate::notify::leader::{Sender, run_notifications};
-pub use crate::notify::send::webhook::{check_webhook, webhook_origin};
+pub use crate::notify::leader::{LostVersions, run_notifications};
+pub use crate::notify::term::Sender;
 pub use crate::service::agent::run_services;
 pub use crate::service::hosts::{HostCommand, HostPhase, ServiceHost, ServiceHosts};
 pub use crate::timer::dialect::{check_zone, make_portable, schedule_warnings};
 pub use crate::timer::leader::run_timers;
 pub use crate::voter::backup::recover::back_up;
+pub use crate::webhook::{Undelivered, check_webhook, webhook_origin};
+
+/// The list of problems, and the descriptions that it shares with the API's views.
+pub mod problems {
+    pub use crate::problems::advice::{database_risks, fence_hook_warning, open_access_warning, reload_warning};
+    pub use crate::problems::kinds::{KINDS, Kind};
+    pub use crate::problems::objects::{OVERDUE_MS, overdue_ms, restore_wait};
+    pub use crate::problems::servers::{fit_counts, halt, is_stuck, is_unreachable, link_outage, status_text};
+    pub use crate::problems::services::{ServiceStage, force_command, service_status};
+    pub use crate::problems::survey::{NodeResponse, Survey, SurveyedNode};
+    pub use crate::problems::text::duration_text;
+    pub use crate::problems::{Sources, list};
+}
 
 /// Like [`Cluster::with_client`], with a name that does not depend on the process ID.
 #[must_use]

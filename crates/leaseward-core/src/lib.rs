@@ -51,6 +51,8 @@ mod machine;
 #[cfg(feature = "server")]
 mod notify;
 #[cfg(feature = "server")]
+mod problems;
+#[cfg(feature = "server")]
 pub mod remote;
 #[cfg(feature = "server")]
 mod server;
@@ -60,6 +62,8 @@ mod service;
 pub mod testing;
 #[cfg(feature = "server")]
 pub mod voter;
+#[cfg(feature = "server")]
+mod webhook;
 
 #[doc(hidden)]
 pub use background::Background;

@@ -335,14 +335,90 @@ pub(crate) const DELIVERY_RETRY_MAX: Duration = Duration::from_secs(15);
 /// How often a failing receiver's error is updated at most, since that takes a log entry.
 pub(crate) const DELIVERY_ERROR_EACH: Duration = Duration::from_secs(60);
 
-/// The interval and the timeout of the probes that find lost voters.
-pub(crate) const VOTER_PROBE_EACH: Duration = Duration::from_secs(1);
+/// The longest `Retry-After` that is obeyed. A mistaken one must not silence a receiver for days.
+#[cfg(feature = "server")]
+pub(crate) const RETRY_AFTER_MAX: Duration = Duration::from_secs(900);
 
-/// Consecutive failed probes that make a voter lost. An ordinary restart takes fewer.
-pub(crate) const VOTER_LOST_PROBES: u32 = 5;
+/// Refusals of one notification after which a later one is tried, to learn whether the fault is in the message.
+#[cfg(feature = "server")]
+pub(crate) const REFUSALS_BEFORE_OVERTAKING: u32 = 3;
 
-/// Rounds of probes for each check of the certificates, which visits every machine.
-pub(crate) const CERTIFICATES_EACH_PROBES: u64 = 10;
+/// How often the alerts of lasting problems are sent again. Alertmanager forgets them when it restarts.
+#[cfg(feature = "server")]
+pub(crate) const ALERT_RESEND_EACH: Duration = Duration::from_secs(30);
 
-/// Observations in one log entry. The rest follow with the next check.
-pub(crate) const OBSERVATIONS_MAX: usize = 256;
+/// Certificates in a receiver's `ca` up to which their expiry is watched. More are a general bundle.
+#[cfg(feature = "server")]
+pub(crate) const PINNED_CERTIFICATES_MAX: usize = 8;
+
+/// The pause between two looks of the leader for problems.
+#[cfg(feature = "server")]
+pub(crate) const PROBLEM_ROUND: Duration = Duration::from_secs(1);
+
+/// The longest such pause, in a cluster where a look takes long.
+#[cfg(feature = "server")]
+pub(crate) const PROBLEM_ROUND_MAX: Duration = Duration::from_secs(10);
+
+/// How long a problem must stay away to end. It grows fourfold each time that the problem returns.
+#[cfg(feature = "server")]
+pub(crate) const PROBLEM_GONE_AFTER: Duration = Duration::from_secs(5);
+
+/// The longest such wait, and the time without a return after which it is short again.
+#[cfg(feature = "server")]
+pub(crate) const PROBLEM_GONE_AFTER_MAX: Duration = Duration::from_secs(900);
+
+/// How often a critical problem is recalled. Alertmanager has the same default.
+#[cfg(feature = "server")]
+pub(crate) const REMIND_CRITICAL_EACH: Duration = Duration::from_secs(4 * 3_600);
+
+/// How often any other problem is recalled.
+#[cfg(feature = "server")]
+pub(crate) const REMIND_EACH: Duration = Duration::from_secs(86_400);
+
+/// Observations in one log entry. Each has up to three texts of 512 characters.
+#[cfg(feature = "server")]
+pub(crate) const OBSERVATIONS_MAX: usize = 64;
+
+/// The timeout of each request in a survey of the nodes.
+#[cfg(feature = "server")]
+pub(crate) const SURVEY_WITHIN: Duration = Duration::from_millis(500);
+
+/// How often a node checks the receivers' files and commands, and how long one check may take.
+#[cfg(feature = "server")]
+pub(crate) const LOCAL_CHECK_EACH: Duration = Duration::from_secs(5);
+
+/// The shortest time between two such checks, and between two looks for a changed receiver.
+#[cfg(feature = "server")]
+pub(crate) const LOCAL_CHECK_PAUSE: Duration = Duration::from_millis(50);
+
+/// Failures of a server within [`FLAPPING_WITHIN_MS`] that are a problem even while it runs.
+#[cfg(feature = "server")]
+pub(crate) const FLAPPING_FAILURES: usize = 3;
+
+/// How long a failure counts as recent, in milliseconds.
+#[cfg(feature = "server")]
+pub(crate) const FLAPPING_WITHIN_MS: u64 = 900_000;
+
+/// Age of a version at which a node that lacks its content is reported. A commit needs the content on a quorum only.
+#[cfg(feature = "server")]
+pub(crate) const CONTENT_LATE_AFTER: Duration = Duration::from_secs(10);
+
+/// Clock difference that is a problem: above the error of a probe, and below the 5 s that put timers on hold.
+#[cfg(feature = "server")]
+pub(crate) const CLOCK_OFFSET_WARN_MS: u64 = 1_000;
+
+/// Share of the key-value store's quota that is a problem, in percent.
+#[cfg(feature = "server")]
+pub(crate) const KV_QUOTA_WARN_PERCENT: u64 = 80;
+
+/// How long a host that claimed a machine's name is reported. Its agent repeats the claim every 5 s.
+#[cfg(feature = "server")]
+pub(crate) const CLAIM_REPORTED_FOR: Duration = Duration::from_secs(15);
+
+/// How long it is reported that a copy of a machine got its name.
+#[cfg(feature = "server")]
+pub(crate) const TAKEOVER_REPORTED_FOR: Duration = Duration::from_secs(86_400);
+
+/// How long an adopted server without a health check keeps its status before it is reported as starting.
+#[cfg(feature = "server")]
+pub(crate) const ADOPTED_READY_WITHIN: Duration = Duration::from_secs(5);

@@ -1,8 +1,10 @@
 //! Notifications. `docs/design/notifications.md` explains the design.
 //!
-//! The state machine queues most of them itself, and `observe.rs` adds what only the leader can see. `leader.rs` works
-//! through each receiver's backlog, and `send.rs` makes one attempt.
+//! The state machine queues events itself, and `tracker.rs` adds the starts and ends of problems. `leader.rs` runs the
+//! loops of one term. `courier.rs` works through one receiver's backlog, and `send.rs` makes one attempt.
 
+mod courier;
 pub(crate) mod leader;
-mod observe;
 pub(crate) mod send;
+pub(crate) mod term;
+mod tracker;

@@ -85,6 +85,7 @@ impl Voter {
             tasks.spawn(content.clone().catch_up());
             tasks.spawn(content.clone().maintain_home());
             tasks.spawn(audit_log::run(replica.published(), settings_data.clone()));
+            tasks.spawn(crate::problems::local::run(replica.clone()));
             tasks.spawn(lead(replica.clone(), content, settings_data));
             Ok(Self { replica, content: shared, _tasks: tasks })
         })

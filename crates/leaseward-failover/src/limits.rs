@@ -31,6 +31,9 @@ pub const QUARANTINED_PERCENT_MAX: usize = 25;
 /// Planning rounds after which a dry run stops, in case it never converges.
 pub const FORESEEN_ROUNDS_MAX: usize = 1_000;
 
+/// Waiting servers above which a dry run starts them all in one round.
+pub(crate) const FORESEEN_QUEUE_MAX: usize = 32;
+
 /// How long another machine must have been better before a server leaves an unusable link. A failed switch takes all
 /// links, and their reports arrive one by one.
 pub const LINK_SETTLE: Duration = Duration::from_millis(300);

@@ -17,6 +17,7 @@ import { failoverPage, incidentPage } from "./pages/failover.js";
 import { keyPage, keysPage } from "./pages/kv.js";
 import { leasePage, leasesPage } from "./pages/leases.js";
 import { machinePage, machinesPage } from "./pages/machines.js";
+import { receiversPage } from "./pages/receivers.js";
 import { serverPage, serversPage, servicePage } from "./pages/servers.js";
 import { timerPage, timersPage } from "./pages/timers.js";
 import { whatIfPage } from "./pages/whatif.js";
@@ -47,6 +48,7 @@ const PAGES = [
   [/^#\/keys$/, keysPage],
   [/^#\/key$/, keyPage],
   [/^#\/failover$/, failoverPage],
+  [/^#\/receivers$/, receiversPage],
   [/^#\/admin$/, adminPage],
   [/^#\/whatif$/, whatIfPage],
   [/^#\/server\/(.+)$/, serverPage],

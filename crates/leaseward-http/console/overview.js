@@ -5,7 +5,8 @@ import { state } from "./state.js";
 import { h, same, table } from "./dom.js";
 import { story } from "./events.js";
 import { loss } from "./quorum.js";
-import { link, prose, warning } from "./ui/links.js";
+import { link, prose } from "./ui/links.js";
+import { problemList } from "./ui/problems.js";
 import { summary } from "./ui/status.js";
 import { duration } from "./ui/time.js";
 import { ask } from "./voter.js";
@@ -36,7 +37,7 @@ export async function overview() {
       summary("Leases", "#/leases", cluster.leases),
       summary("Config members", "#/config", { "in sync": cluster.in_sync.of, "out of sync": cluster.in_sync.all - cluster.in_sync.of }, false)),
     h("p", { class: "dim" }, "leader ", link("node", cluster.leader) ?? "none", ` · term ${cluster.term} · cluster ${cluster.cluster} · ${backend(cluster.leasing)}`),
-    cluster.warnings.length > 0 && [h("h2", {}, "Warnings"), h("ul", { "data-warnings": true }, cluster.warnings.map((/** @type {string} */ text) => h("li", {}, warning(text))))],
+    problemList(cluster.problems),
     h("h2", {}, "Voters"),
     table([["voter"], ...NODE_COLUMNS], cluster.voters.map((/** @type {any} */ voter) => row(cluster, voter, loss(cluster.voters, voter, cluster.leasing))), "Voters"),
     cluster.learners.length > 0 && [

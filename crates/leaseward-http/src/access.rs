@@ -228,6 +228,7 @@ pub(crate) fn need(method: &Method, path: &str) -> Option<Permission> {
         (true, _) => Permission::Look,
         // `kv/request.rs` checks the keys.
         (false, "kv") if matches!(name, "key" | "keys") => Permission::Look,
+        (false, "apply") if name == "compare" => Permission::Look,
         (false, "console") if path == "/v1/console/sign-in" => return None,
         (false, "console") => Permission::Look,
         (false, "nodes" | "receivers") => Permission::Administer,

@@ -40,6 +40,8 @@ pub(crate) struct Shared {
     /// Turns to work on a patch.
     pub(crate) patches: Arc<Semaphore>,
     pub(crate) metrics: Metrics,
+    /// Held for each comparison with hidden values.
+    pub(crate) comparisons: tokio::sync::Mutex<()>,
     /// When the last readiness check ended, and its result.
     pub(crate) readiness: tokio::sync::Mutex<Option<(tokio::time::Instant, Result<(), &'static str>)>>,
     started: u64,
@@ -79,6 +81,7 @@ impl Api {
             lists: Mutex::default(),
             patches: Arc::new(Semaphore::new(crate::limits::PATCHES_AT_ONCE)),
             metrics: Metrics::start(&replica),
+            comparisons: tokio::sync::Mutex::default(),
             readiness: tokio::sync::Mutex::default(),
             started,
             requests: AtomicU64::new(0),

@@ -1,4 +1,4 @@
-//! Connects the capabilities to the router, to `explain` and to the cluster status.
+//! Connects the capabilities to the router and to `explain`. `problems.rs` in `leaseward-core` finds their problems.
 //!
 //! Each capability is a folder with these files, of which a small one needs only `model.rs` and `routes.rs`:
 //!
@@ -16,7 +16,6 @@
 //!
 //! By default any role may read a route, and a write needs `operator`. `access::need` lists the exceptions.
 
-use leaseward_state::State;
 use utoipa_axum::router::OpenApiRouter;
 
 use crate::api::Api;
@@ -56,13 +55,4 @@ pub(crate) async fn explain(
         other => return Err(suggest::unknown_word("object kind", other, KINDS).into()),
     };
     found.ok_or_else(|| not_found(kind, object))
-}
-
-/// Returns warnings for the cluster status.
-pub(crate) fn warnings(state: &State) -> impl Iterator<Item = String> {
-    service::view::warnings(state)
-        .chain(server::instances::warnings(state))
-        .chain(timer::view::warning(state))
-        .chain(server::standby::warnings(state))
-        .chain(kv::view::warning(state))
 }

@@ -4,8 +4,10 @@
 //! - Two valid specs have the same canonical form exactly if the cluster would store the same value for them.
 //! - Every name has its own path, which is not hidden.
 
+pub(crate) mod delegation;
 pub(crate) mod schema;
 mod scratch;
+pub(crate) mod secrets;
 mod tidy;
 pub(crate) mod validate;
 

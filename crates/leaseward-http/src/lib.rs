@@ -18,7 +18,6 @@
 //! This crate is part of the implementation of `leaseward`. Programs should depend on that crate instead.
 
 pub mod access;
-mod advice;
 mod api;
 mod apply;
 mod capabilities;
@@ -34,7 +33,6 @@ pub mod limits;
 mod listener;
 mod metrics;
 pub mod model;
-mod node_stats;
 mod notify;
 mod openapi;
 mod page;
@@ -47,11 +45,11 @@ pub mod suggest;
 mod timer;
 mod view;
 
-pub use advice::delegation::delegation_warning;
-pub use advice::{fence_hook_warning, open_access_warning, reload_warning};
 pub use api::Api;
 pub use content::{Backup, Base, Content, ContentError, Ready};
+pub use desired::delegation::delegation_warning;
 pub use extract::can_be_tried;
+pub use leaseward_core::internal::problems::{fence_hook_warning, open_access_warning, reload_warning};
 pub use legacy::server::server;
 pub use listener::embedded::{HttpServer, serve_embedded};
 pub use listener::local::serve_local;
@@ -69,10 +67,12 @@ pub mod internal {
 
     pub use leaseward_core::internal::check_zone;
 
-    pub use crate::apply::model::{ApplyPlan, ApplyProgress, ApplySpecs, SpecChange};
+    pub use crate::apply::model::{ApplyPlan, ApplyProgress, ApplySpecs, CompareSpecs, SpecChange, SpecComparison};
     pub use crate::config::model::{ConfigSet, ConfigSetList};
+    pub use crate::config::routes::directory::MemberDirectory;
     pub use crate::config::spec::{SetHookFile, SetPolicy};
     pub use crate::desired::schema::json_schema;
+    pub use crate::desired::secrets::{assume_hidden_values, mask_variables};
     pub use crate::desired::validate::{LoadedSpec, SpecReport, SpecSource, validate_specs};
     pub use crate::desired::{Kind, Spec};
     pub use crate::kv::import::BATCH_LEASES_MAX;

@@ -77,9 +77,6 @@ pub const REVISIONS_EACH_MIN: Duration = Duration::from_millis(100);
 /// Age of a version at which a node that lacks its content is reported. A commit needs the content on a quorum only.
 pub const CONTENT_LATE_AFTER: Duration = Duration::from_secs(10);
 
-/// Clock difference at which the status warns: above the error of a probe, and below the 5 s that put timers on hold.
-pub(crate) const CLOCK_OFFSET_WARN: Duration = Duration::from_secs(1);
-
 /// Pause between two updates of the event counters. The event history lasts this long at 100,000 events a second.
 pub(crate) const COUNT_EVENTS_EACH: Duration = Duration::from_millis(100);
 
@@ -132,17 +129,11 @@ pub(crate) const KV_BODY_BYTES_MAX: usize = 2 << 20;
 /// Bytes of keys after which a page of a list ends, because one key can be as large as a command.
 pub(crate) const KV_PAGE_BYTES: usize = 1 << 20;
 
-/// Share of the key-value store's quota at which the status warns, in percent.
-pub(crate) const KV_QUOTA_WARN_PERCENT: u64 = 80;
-
 /// Maximum size of the changes of a spec folder, in bytes: thousands of commented specs.
 pub(crate) const APPLY_BYTES_MAX: usize = 16 << 20;
 
 /// A transaction takes no further spec once its files have this many bytes: a quarter of the largest command.
 pub(crate) const APPLY_ROUND_BYTES: usize = 256 << 10;
 
-/// How long `status` reports a host that claimed a machine's name. Its agent repeats the claim every 5 s.
-pub(crate) const CLAIM_REPORTED_FOR: Duration = Duration::from_secs(15);
-
-/// How long `status` reports that a copy of a machine got its name.
-pub(crate) const TAKEOVER_REPORTED_FOR: Duration = Duration::from_secs(86_400);
+/// The time that each comparison with hidden values takes at least, because it can confirm a guess.
+pub(crate) const COMPARISON_PAUSE: Duration = Duration::from_millis(100);

@@ -12,7 +12,9 @@ mod servers;
 use std::sync::Arc;
 
 use axum::http::StatusCode;
+use leaseward_core::internal::problems::{Sources, Survey, list};
 use leaseward_raft::Replica;
+use leaseward_state::SetName;
 use prometheus::IntCounterVec;
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
@@ -27,6 +29,7 @@ use crate::model::Node;
 /// What a scrape learned from the other nodes.
 pub(crate) struct Peers {
     pub(crate) nodes: Vec<Node>,
+    pub(crate) survey: Survey,
     pub(crate) has_leader: bool,
     pub(crate) clock_offset_ms: Option<i64>,
 }
@@ -72,7 +75,12 @@ impl Metrics {
     }
 
     /// Renders the text format on a blocking thread, so that a large page delays no renewal.
-    pub(crate) async fn render(&self, replica: Replica, peers: Peers) -> Result<String, JoinError> {
+    pub(crate) async fn render(
+        &self,
+        replica: Replica,
+        peers: Peers,
+        lost_versions: Vec<(SetName, u64)>,
+    ) -> Result<String, JoinError> {
         self.start_counting(&replica);
         let (requests, counters) = (self.requests.clone(), Arc::clone(&self.counters));
         let turn = Arc::clone(&self.rendering).lock_owned().await;
@@ -85,6 +93,10 @@ impl Metrics {
             drop(counters);
             gauges::node(&mut page, &replica, &state, &peers);
             gauges::cluster(&mut page, &state);
+            let (survey, has_leader) = (&peers.survey, peers.has_leader);
+            let sources =
+                Sources { replica: &replica, state: &state, survey, lost_versions: &lost_versions, has_leader };
+            gauges::problems(&mut page, &list(sources));
             replica.histograms().iter().for_each(|histogram| page.collect(histogram));
             collectors.iter().for_each(|collector| page.collect(collector.as_ref()));
             page.collect(&requests);

@@ -9,7 +9,7 @@
 //! The OpenAPI document describes every field.
 
 mod access;
-mod cluster;
+pub(crate) mod cluster;
 mod event;
 mod explain;
 mod fence;
@@ -31,7 +31,7 @@ pub mod toml_file;
 pub(crate) mod transaction;
 
 pub use access::{CreateToken, Identity, RevokeToken, Token, TokenList};
-pub use cluster::{ClusterStatus, Count, Health, Node, NodeList, NodeRole, ReplaceNode, Transfer};
+pub use cluster::{ClusterProblem, ClusterStatus, Count, Health, Node, NodeList, NodeRole, ReplaceNode, Transfer};
 pub use event::{Compacted, EventList, EventRecord, Snapshot};
 pub use explain::{Explanation, Fact, Hint};
 pub use fence::Fence;

@@ -3,6 +3,7 @@
 //! Invariant: an unknown key is LW0103, and the message names the closest valid key if one is similar.
 
 use leaseward_state::Code;
+use leaseward_state::internal::plain_type_error;
 
 use crate::model::Problem;
 use crate::problem;
@@ -22,7 +23,7 @@ pub fn problem(message: &str, otherwise: impl Into<Code>) -> Problem {
         let all = known.iter().map(|known| format!("`{known}`")).collect::<Vec<_>>().join(", ");
         return problem::of(otherwise, format!("`{word}` is not one of {all}{}{place}", meant(word, &known)));
     }
-    problem::of(otherwise, format!("{}{place}", message.trim()))
+    problem::of(otherwise, format!("{}{place}", plain_type_error(message.trim())))
 }
 
 /// Returns the problem for a value that is not in `known`.

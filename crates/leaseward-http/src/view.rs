@@ -3,6 +3,7 @@
 pub(crate) mod describe;
 pub(crate) mod explain;
 pub(crate) mod label;
+pub(crate) mod nodes;
 pub(crate) mod operation;
 pub(crate) mod position;
 pub(crate) mod prediction;

@@ -152,6 +152,11 @@ pub enum NodeEventKind {
         /// Its main process.
         pid: u32,
     },
+    /// The [`Self::Unhealthy`] that follows is the first of the misses that the spec allows.
+    Missed {
+        /// What was seen.
+        why: String,
+    },
     /// A check failed after good ones; or it is hung and will be stopped.
     Unhealthy {
         /// What was seen.

@@ -3,6 +3,7 @@
 use std::error::Error as _;
 
 use leaseward_state::Code;
+use leaseward_state::internal::plain_tls_error;
 use tokio_postgres::error::SqlState;
 
 /// Why the database cannot be used. The text never contains the password.
@@ -39,7 +40,7 @@ impl DatabaseError {
             Some(cause) => cause.kind() == std::io::ErrorKind::InvalidData,
             None => error.as_db_error().is_none(),
         });
-        if is_refused_here { Self::Setup(Self::of(error).to_string()) } else { Self::of(error) }
+        if is_refused_here { Self::Setup(plain_tls_error(&Self::of(error).to_string())) } else { Self::of(error) }
     }
 
     pub(crate) fn of(error: &tokio_postgres::Error) -> Self {

@@ -44,7 +44,7 @@ pub use self::{
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod internal {
-    pub use super::chain::{CaValidity, authority_chain, lacks_root};
+    pub use super::chain::{CaValidity, authority_chain, lacks_root, validity_of};
     pub use super::config::presented_chain;
 
     /// Parses a machine's certificate from DER, without verifying it.

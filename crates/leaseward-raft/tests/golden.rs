@@ -319,7 +319,7 @@ fn the_wire() {
         RpcResponse::Stats { .. }, RpcResponse::Polled(_), RpcResponse::Busy(_));
     check_enum!("about", samples::about(), AgentQueryKind:
         AgentQueryKind::Printed { .. }, AgentQueryKind::Tree { .. }, AgentQueryKind::Pieces { .. },
-        AgentQueryKind::Act(_));
+        AgentQueryKind::Act(_), AgentQueryKind::Directory(_));
     check_enum!("told", samples::told(), AgentQueryResult:
         AgentQueryResult::Lines(_), AgentQueryResult::NotHere, AgentQueryResult::Failed { .. },
         AgentQueryResult::Tree(_), AgentQueryResult::Pieces(_), AgentQueryResult::Pending, AgentQueryResult::Done,

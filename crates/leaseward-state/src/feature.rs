@@ -177,3 +177,8 @@ pub const NOTIFICATIONS: u32 = 27;
 /// limits of the key history are a policy, and nodes report slow and stalled disks.
 #[doc(hidden)]
 pub const ENDURANCE: u32 = 28;
+
+/// From this level on, the state records every lasting problem, a tolerated miss of a health check, and the stops of a
+/// prune. Receivers may use a proxy, and templates may wait for changes to settle.
+#[doc(hidden)]
+pub const PROBLEMS: u32 = 28;

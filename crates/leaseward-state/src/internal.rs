@@ -19,16 +19,19 @@ pub use crate::machine::command::MachineCommand;
 pub use crate::machine::disk::{DiskFault, DiskFaults, ReportDisks};
 pub use crate::machine::drain::{DrainCommand, DrainOutcome, DrainProgress};
 pub use crate::machine::host::HostConflict;
-pub use crate::machine::poll::{DiskHealthPoll, MachinePoll, MachineView, SetOrder, VersionOrder};
+pub use crate::machine::poll::{MachinePoll, MachineView, NodeHealth, NodeHealthPoll, SetOrder, VersionOrder};
 pub use crate::machine::query::{host_conflicts, unconfirmed_claim};
 pub use crate::named_polls::NamedPoll;
+pub use crate::plain_errors::{plain_tls_error, plain_type_error};
 pub use crate::policy::history::{HistoryLimits, KeyHistory, SetKeyHistory};
 pub use crate::policy::query::{history_limits, key_history};
 pub use crate::poll::{Poll, Respond, Topic};
 pub use crate::rules::SafetyRule;
 pub use crate::server::durations::{DRAIN_BASE, DRAIN_MARGIN, INSTANCE_SOAK, cycle_time, stop_time};
 pub use crate::server::instance::{Instance, InstanceAction, InstanceCommand, InstanceStatus, instance_name};
+pub use crate::server::marks::ServerCommand;
 pub use crate::server::poll::TeardownPoll;
+pub use crate::server::query::{is_pruned, is_serving};
 pub use crate::server::rearrange::{Departure, PlannedMove, Rearrange, Violation};
 pub use crate::server::spec::ServerExtension;
 pub use crate::service::poll::ServicePoll;
@@ -66,8 +69,9 @@ pub mod kv {
 pub mod notify {
     pub use crate::name::receiver::ReceiverName;
     pub use crate::notify::command::{NotifyCommand, Observation};
-    pub use crate::notify::notification::{EventKind, Notification};
-    pub use crate::notify::query::Delivery;
+    pub use crate::notify::notification::{EventKind, Notification, Opening};
+    pub use crate::notify::problem::{Problem, Urgency};
+    pub use crate::notify::query::{Delivery, announced_problems, delivery_after, recorded_problems};
     pub use crate::notify::spec::{Format, ReceiverSpec};
-    pub use crate::notify::{DeliveryFailure, Receiver, TestResult};
+    pub use crate::notify::{DeliveryFailure, Ongoing, Receiver, TestResult};
 }

@@ -43,6 +43,7 @@ mod nested;
 pub mod network;
 mod notify;
 pub mod order;
+mod plain_errors;
 pub mod policy;
 mod poll;
 pub mod propose;

@@ -220,6 +220,9 @@ pub const TIMER_CATCH_UP_MAX: usize = 100;
 /// Timer commands that one agent runs at once.
 pub const TIMER_RUNS_PER_AGENT_MAX: usize = 64;
 
+/// A set's `settle`, during which its files are knowingly out of date.
+pub(crate) const SETTLE_MS_MAX: u64 = 300_000;
+
 /// Receivers of notifications. The entry of a failover writes two records for each.
 pub(crate) const RECEIVERS_MAX: usize = 16;
 

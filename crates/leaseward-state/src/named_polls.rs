@@ -46,11 +46,11 @@ macro_rules! named_polls {
 }
 
 named_polls! {
-    DiskHealth(crate::machine::poll::DiskHealthPoll) = since crate::feature::ENDURANCE,
     Inputs(crate::config::inputs::poll::InputsPoll) = since crate::feature::TEMPLATE_INPUTS,
     KeyChanges(crate::kv::poll::KeyChangesPoll) = since crate::feature::KEYS,
     Keys(crate::kv::poll::KeysPoll) = since crate::feature::KEYS,
     Machine(crate::machine::poll::MachinePoll) = since QUERIES,
+    NodeHealth(crate::machine::poll::NodeHealthPoll) = since crate::feature::ENDURANCE,
     Replica(crate::service::replication::poll::ReplicaPoll) = since crate::feature::REPLICAS,
     Service(crate::service::poll::ServicePoll) = since QUERIES,
     Standby(crate::standby::poll::StandbyPoll) = since crate::feature::REPLICAS,

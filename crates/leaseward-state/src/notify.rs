@@ -3,15 +3,19 @@
 //! Invariants:
 //! - A notification is queued by the entry that causes it, so no change of leader can lose it.
 //! - It leaves a backlog only after its delivery, or because that backlog is full. Every drop is counted.
-//! - Nothing is stored while there is no receiver, so these rules change nothing below feature level 27.
+//! - No notification is stored while there is no receiver, so these rules change nothing below feature level 27.
 //!
 //! `spec.rs` defines a receiver, and `notification.rs` what it is sent. `backlog.rs` queues notifications, and `query.rs`
 //! gives the leader the next one. `apply.rs` follows the events, and applies the commands of `command.rs`.
+//! `problem.rs` defines a problem, and `ongoing.rs` announces its start and its end.
 
 pub(crate) mod apply;
-pub(crate) mod backlog;
+mod backlog;
 pub(crate) mod command;
+pub(crate) mod moves;
 pub(crate) mod notification;
+pub(crate) mod ongoing;
+pub(crate) mod problem;
 pub(crate) mod query;
 pub(crate) mod spec;
 
@@ -23,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use self::notification::{EventKind, Notification};
 use self::spec::ReceiverSpec;
 use crate::doc::document;
-use crate::feature::NOTIFICATIONS;
+use crate::feature::{NOTIFICATIONS, PROBLEMS};
 use crate::name::ReceiverName;
 use crate::table::{Single, Table};
 use crate::token::{Revision, UnixMillis};
@@ -63,7 +67,7 @@ impl Receiver {
         self.waiting.values().sum()
     }
 
-    /// Returns how many notifications were dropped from a full backlog.
+    /// Returns how many notifications were dropped from a full backlog, or because the receiver always refused them.
     #[must_use]
     pub fn dropped(&self) -> u64 {
         self.queued.saturating_sub(self.delivered + self.pending())
@@ -91,9 +95,41 @@ pub struct DeliveryFailure {
 }
 
 document! {
-    /// A problem that was announced and has not ended, so that no later leader announces it again.
-    struct Ongoing {
-        notification: Notification = since NOTIFICATIONS,
+    /// A problem that has not ended, so that every node knows its start, and no later leader announces it again.
+    pub struct Ongoing {
+        /// What was announced, or would be.
+        pub notification: Notification = since NOTIFICATIONS,
+        since: Option<UnixMillis> = since PROBLEMS,
+        /// Whether it has not been announced.
+        pub is_pending: bool = since PROBLEMS,
+        /// How many repeated failures and failovers were not announced.
+        pub folded: u64 = since PROBLEMS,
+        had_failover: bool = since PROBLEMS,
+        reminded: Option<(UnixMillis, Revision)> = since PROBLEMS,
+    }
+}
+
+impl Ongoing {
+    /// Returns when the problem began.
+    #[must_use]
+    pub fn since(&self) -> UnixMillis {
+        self.since.unwrap_or(self.notification.at)
+    }
+
+    /// Returns the time and the entry of the last announcement or reminder.
+    #[must_use]
+    pub fn last_announced(&self) -> (UnixMillis, Revision) {
+        self.reminded.unwrap_or((self.notification.at, self.notification.revision))
+    }
+
+    /// Ties a later notification to the first one of this problem.
+    fn follow_up(&self, later: Notification) -> Notification {
+        Notification {
+            since: Some(self.since()),
+            first: Some(self.notification.opening()),
+            folded: self.folded,
+            ..later
+        }
     }
 }
 
@@ -111,7 +147,7 @@ pub(crate) struct Receivers {
     specs: Table<ReceiverName, Arc<ReceiverSpec>>,
     /// Ordered by kind before number, so that a drop needs no scan.
     backlog: Table<(ReceiverName, EventKind, u64), Arc<Notification>>,
-    /// By kind and object.
+    /// `ongoing.rs` defines the key.
     ongoing: Table<(EventKind, String), Arc<Ongoing>>,
     serial: Single<Serial>,
 }

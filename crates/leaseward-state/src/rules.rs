@@ -76,6 +76,8 @@ pub enum SafetyRule {
     KeyRestoreRevision,
     /// A notification stays in the backlog after a failed attempt.
     NotifyRetry,
+    /// A problem is announced only once until it ends.
+    ProblemOnce,
     /// A follower's acknowledgement counts only once the leader's own disk has the entry.
     LeaderSync,
     /// A leader that would resume its term after a restart syncs an entry before it sends or commits it.

@@ -25,9 +25,10 @@ pub(crate) mod apply;
 pub(crate) mod command;
 pub(crate) mod durations;
 pub(crate) mod instance;
+pub(crate) mod marks;
 mod options;
 pub(crate) mod poll;
-mod query;
+pub(crate) mod query;
 pub(crate) mod rearrange;
 mod relations;
 mod signal;
@@ -458,6 +459,7 @@ pub(crate) struct Servers {
     planned_moves: Table<(ServerName, Revision), Arc<rearrange::PlannedMove>>,
     exemptions: Table<ServerName, Arc<rearrange::Exemption>>,
     tried: Table<ServerName, Arc<rearrange::TriedMachines>>,
+    marks: Table<ServerName, Arc<marks::ServerMarks>>,
     /// Not stored: it follows from the specs.
     relations: Relations,
 }

@@ -252,6 +252,9 @@ pub(crate) const INPUT_EXACT_ROUNDS: u32 = 3;
 /// Maximum requests in one render. Only keys that are too large to fetch together need many.
 pub(crate) const INPUT_ROUNDS_MAX: u32 = 256;
 
+/// How many times its `settle` a set waits at most for inputs that keep changing.
+pub(crate) const SETTLE_WAITS_MAX: u32 = 4;
+
 /// How long templates that read the cluster may fail unreported. It covers the gap between a stop and a placement.
 pub(crate) const INPUT_FAILURE_GRACE: Duration = Duration::from_secs(2);
 

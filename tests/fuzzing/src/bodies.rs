@@ -8,8 +8,8 @@ use serde::de::DeserializeOwned;
 
 mod model {
     pub(super) use leaseward_http::internal::{
-        ApplySpecs, ConsoleSignIn, CreateConsoleLink, DrainMachine, KeyPolicy, KvBatch, KvFinish, KvPut, KvQuota,
-        ReceiverFile,
+        ApplySpecs, CompareSpecs, ConsoleSignIn, CreateConsoleLink, DrainMachine, KeyPolicy, KvBatch, KvFinish, KvPut,
+        KvQuota, ReceiverFile,
     };
     pub(super) use leaseward_http::model::*;
 }
@@ -42,6 +42,7 @@ pub const BODIES: &[Body] = bodies! {
     ApplySpecs: r#"{"revision":"7","max_ttl":"1d","changes":[{"path":"policy.toml","version":0,"toml":""},{"path":"sets/a.toml","version":2,"remove":true}]}"#;
     BeginPause: r#"{"reason":"disk","for":"10m"}"#;
     ChangeFiles: r#"{"parent":1,"changes":[{"path":"a/b","content":"x","mode":"600"},{"path":"c","base64":"AAE="},{"path":"d","target":"c"},{"path":"e","remove":true},{"path":"f","blob":{"digest":"00","size":7}}]}"#;
+    CompareSpecs: r#"{"specs":{"servers/a.toml":"command = ['a']"}}"#;
     ConfirmDead: r#"{"confirm":"alfa","by":"me"}"#;
     ConsoleSignIn: r#"{"code":"00.admin"}"#;
     CreateConsoleLink: r#"{"secret_hash":"00"}"#;

@@ -123,6 +123,7 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("key-restore-leases", Mutant::Capability(SafetyRule::KeyRestoreLeases)),
     ("key-restore-revision", Mutant::Capability(SafetyRule::KeyRestoreRevision)),
     ("notify-retry", Mutant::Capability(SafetyRule::NotifyRetry)),
+    ("problem-once", Mutant::Capability(SafetyRule::ProblemOnce)),
     ("leader-sync", Mutant::Capability(SafetyRule::LeaderSync)),
     ("sole-voter-sync", Mutant::Capability(SafetyRule::SoleVoterSync)),
     ("stalled-pre-vote", Mutant::Capability(SafetyRule::StalledPreVote)),

@@ -101,6 +101,10 @@ impl QueryHandler {
             AgentQueryKind::Act(_) => failed(Code::Internal, "an action was handled as a query".to_owned()),
             AgentQueryKind::Printed { server, lines } => printed(&self.log_dir, &server, lines),
             AgentQueryKind::Tree { set, ignore, only, xattrs } => self.tree(set, &ignore, only.as_deref(), xattrs),
+            AgentQueryKind::Directory(set) => {
+                let target = self.sets.dirs(&set).target;
+                AgentQueryResult::Lines(vec![std::path::absolute(&target).unwrap_or(target).display().to_string()])
+            }
             AgentQueryKind::Pieces { set, digests } => self.pieces(&set, &digests),
         }
     }

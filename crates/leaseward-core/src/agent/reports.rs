@@ -6,6 +6,7 @@
 
 use leaseward_raft::runtime::random;
 use leaseward_state::feature::REPORTS_NAME_TERMS;
+use leaseward_state::internal::ServerCommand;
 use leaseward_state::{Code, Command};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -31,6 +32,8 @@ pub(crate) async fn send(client: Client, mut queue: mpsc::Receiver<Command>) {
         while let Some(command) = queue.recv().await {
             match command {
                 Command::ReportServer { .. } => first.deliver(&command).await,
+                // It must precede the status that it qualifies.
+                _ if ServerCommand::of(&command).is_some() => first.deliver(&command).await,
                 // Whoever sends waits for room, too.
                 other => {
                     others.send(other).await.ok();
@@ -86,6 +89,15 @@ impl ReportSender {
 
     /// Writes a report, without its terms where the cluster is below their feature level.
     async fn write(&mut self, command: &Command) -> Result<()> {
+        if ServerCommand::of(command).is_some() {
+            let is_too_old =
+                |error: &Error| error.code() == Code::Unsupported || error.code() == Code::FeatureLevelTooLow;
+            return self
+                .client
+                .write_negotiated(command.clone())
+                .await
+                .or_else(|error| is_too_old(&error).then_some(()).ok_or(error));
+        }
         let Command::ReportSyncUnder { machine, set, applied, state, .. } = command else {
             return self.client.write(command.clone()).await.map(drop);
         };

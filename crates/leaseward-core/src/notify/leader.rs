@@ -1,163 +1,139 @@
-//! The leader's loops that deliver notifications.
+//! The leader's loops that track problems and deliver notifications.
 //!
 //! Invariants:
-//! - A delivery is committed before the next one begins, so a new leader repeats at most one for each receiver.
 //! - Each receiver has its own tasks, so it delays neither another receiver nor the other leader loops.
 //! - The tasks end with the term, and start again with a new spec.
+//! - Certificates are judged only by a wall clock that a quorum agrees with.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use leaseward_raft::Replica;
+use leaseward_raft::runtime::background::may_block;
 use leaseward_raft::runtime::clock::wall_millis;
-use leaseward_raft::{BoxedFuture, Replica};
-use leaseward_state::internal::notify::{Delivery, Notification, NotifyCommand, ReceiverName, TestResult};
-use leaseward_state::propose::Propose;
-use leaseward_state::{Command, Revision, State, Term, UnixMillis};
+use leaseward_raft::tls::Tls;
+use leaseward_state::feature::PROBLEMS;
+use leaseward_state::internal::notify::{Delivery, EventKind, Notification, NotifyCommand, ReceiverName, TestResult};
+use leaseward_state::{Revision, SetName, Term, UnixMillis};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-use tracing::{debug, info, warn};
 
-use super::observe::Observer;
+use super::courier::Courier;
 use super::send::deliver;
+use super::term::{Leader, Sender};
+use super::tracker::{Round, Tracker};
 use crate::leader::LeaderContext;
-use crate::limits::{DELIVERY_ERROR_EACH, DELIVERY_RETRY_MAX, DELIVERY_RETRY_MIN, REPORTED_AGAIN_AFTER};
+use crate::limits::{OBSERVATIONS_MAX, PROBLEM_ROUND, PROBLEM_ROUND_MAX};
+use crate::problems::survey::Survey;
+use crate::problems::{Sources, find};
+use crate::timer::leader::compare;
 
-/// Makes one attempt at a delivery, within the receiver's timeout.
-pub type Sender = Arc<dyn Fn(Delivery) -> BoxedFuture<'static, Result<(), String>> + Send + Sync>;
+/// Returns the config versions whose content is lost.
+pub type LostVersions = Arc<dyn Fn() -> Vec<(SetName, u64)> + Send + Sync>;
 
 /// Runs until the node stops. Cancel safe.
 pub(crate) async fn run(node: &LeaderContext) {
-    let cluster = node.replica.cluster();
-    let send: Sender = Arc::new(move |delivery| Box::pin(async move { deliver(cluster, &delivery).await }));
-    run_notifications(node.replica.clone(), node.reign.clone(), send).await;
+    let (replica, content) = (node.replica.clone(), node.content.clone());
+    let send: Sender = Arc::new(move |delivery| {
+        // With an operator's own CA, the certificates have a name that the operator chose.
+        let certified = replica.tls().and_then(Tls::credentials).map(|it| it.certificate.cluster.clone());
+        let (cluster, name) = (replica.cluster(), certified.unwrap_or_else(|| replica.cluster_name()));
+        Box::pin(async move { deliver(cluster, &name, &delivery).await })
+    });
+    run_notifications(node.replica.clone(), node.reign.clone(), send, Arc::new(move || content.lost_versions())).await;
 }
 
-/// Delivers notifications whenever `reign` holds a term, until the node stops. Cancel safe.
-pub async fn run_notifications(replica: Replica, mut reign: watch::Receiver<Option<Term>>, send: Sender) {
+/// Tracks problems and delivers notifications whenever `reign` holds a term, until the node stops. Cancel safe.
+pub async fn run_notifications(
+    replica: Replica,
+    mut reign: watch::Receiver<Option<Term>>,
+    send: Sender,
+    lost_versions: LostVersions,
+) {
     loop {
         let term = *reign.borrow_and_update();
         let leader = term.map(|term| Leader { replica: replica.clone(), term, send: Arc::clone(&send) });
         tokio::select! {
-            Some(()) = async move { leader?.supervise().await } => {}
+            Some(()) = async { supervise(leader?, Arc::clone(&lost_versions)).await } => {}
             changed = reign.changed() => if changed.is_err() { return },
         }
     }
 }
 
-/// One term. The methods return `None` if the node stops.
-#[derive(Clone)]
-struct Leader {
-    replica: Replica,
-    term: Term,
-    send: Sender,
+/// Keeps the tasks of one term running. Like them, it returns `None` if the node stops.
+async fn supervise(leader: Leader, lost_versions: LostVersions) -> Option<()> {
+    let _tracking = JoinSet::from_iter([track_problems(leader.clone(), lost_versions)]);
+    let mut running: BTreeMap<(ReceiverName, Revision), JoinSet<Option<()>>> = BTreeMap::new();
+    let mut objects = leader.replica.objects();
+    loop {
+        let state = objects.state();
+        running.retain(|(name, modified), _| state.receiver(name).is_some_and(|it| it.modified == *modified));
+        for (name, receiver) in state.receivers() {
+            let tasks = running.entry((name.clone(), receiver.modified)).or_default();
+            if tasks.is_empty() {
+                tasks.spawn(Courier::new(leader.clone(), name.clone(), receiver.modified).run());
+                tasks.spawn(send_samples(leader.clone(), name.clone()));
+            }
+        }
+        drop(state);
+        objects.changed().await.then_some(())?;
+    }
 }
 
-impl Leader {
-    async fn supervise(self) -> Option<()> {
-        let mut running: BTreeMap<(ReceiverName, Revision), JoinSet<Option<()>>> = BTreeMap::new();
-        let (mut objects, mut observer) = (self.replica.objects(), JoinSet::new());
-        loop {
-            let state = objects.state();
-            running.retain(|(name, modified), _| state.receiver(name).is_some_and(|it| it.modified == *modified));
-            for (name, receiver) in state.receivers() {
-                let tasks = running.entry((name.clone(), receiver.modified)).or_default();
-                if tasks.is_empty() {
-                    tasks.spawn(self.clone().send_backlog(name.clone()));
-                    tasks.spawn(self.clone().send_samples(name.clone()));
-                }
-            }
-            drop(state);
-            if running.is_empty() {
-                observer.shutdown().await;
-            } else if observer.is_empty() {
-                observer.spawn(self.clone().observe());
-            }
-            objects.changed().await.then_some(())?;
-        }
+async fn send_samples(leader: Leader, name: ReceiverName) -> Option<()> {
+    loop {
+        let (requested, spec) = leader
+            .until(|state| state.receiver(&name)?.test_requested.zip(state.receiver_spec(&name).cloned()))
+            .await?;
+        let notification = Arc::new(Notification::test(name.as_str(), UnixMillis(wall_millis())));
+        let sample = Delivery { receiver: name.clone(), spec, number: 0, dropped: 0, notification };
+        let error = (leader.send)(sample).await.err().map(|failure| failure.why);
+        let result = TestResult { requested, node: leader.replica.status().name, error };
+        leader.commit(NotifyCommand::Tested { name: name.clone(), result, term: leader.term }).await?;
     }
+}
 
-    async fn send_backlog(self, name: ReceiverName) -> Option<()> {
-        let (mut pause, mut recorded) = (DELIVERY_RETRY_MIN, None::<Instant>);
-        loop {
-            let (delivery, receiver) =
-                self.until(|state| Some((state.next_delivery(&name)?, state.receiver(&name)?.clone()))).await?;
-            // A successor may already have sent later notifications.
-            if self.replica.is_leaderless() {
-                sleep(DELIVERY_RETRY_MIN).await;
-                continue;
-            }
-            let (number, dropped) = (delivery.number, delivery.dropped);
-            let error = (self.send)(delivery).await.err();
-            let has_failed = error.is_some();
-            let is_news = match (&error, &receiver.failure) {
-                (Some(error), Some(known)) => {
-                    !error.starts_with(&known.error) && recorded.is_none_or(|at| at.elapsed() >= DELIVERY_ERROR_EACH)
-                }
-                _ => true,
-            };
-            if is_news {
-                match &error {
-                    Some(error) => warn!(receiver = %name, ?error, "cannot deliver a notification; retrying"),
-                    None if dropped > 0 => warn!(receiver = %name, dropped, "a full backlog dropped notifications"),
-                    None if receiver.failure.is_some() => info!(receiver = %name, "notifications are delivered again"),
-                    None => {}
-                }
-                let (name, modified, term) = (name.clone(), receiver.modified, self.term);
-                self.commit(NotifyCommand::Attempted { name, modified, number, error, term }).await?;
-                recorded = Some(Instant::now());
-            }
-            if has_failed {
-                sleep(pause).await;
-            }
-            pause = if has_failed { (pause * 2).min(DELIVERY_RETRY_MAX) } else { DELIVERY_RETRY_MIN };
+async fn track_problems(leader: Leader, lost_versions: LostVersions) -> Option<()> {
+    let (replica, mut tracker, mut pause) = (&leader.replica, Tracker::default(), PROBLEM_ROUND);
+    loop {
+        // Below that level only receivers need the records, and a new cluster has no level before its first write.
+        leader
+            .until(|state| (state.feature_level() >= PROBLEMS || state.receivers().next().is_some()).then_some(()))
+            .await?;
+        sleep(pause).await;
+        let survey = Survey::take(replica).await;
+        // A leader that is cut off would find every other node lost.
+        if replica.is_leaderless() {
+            continue;
         }
-    }
 
-    async fn send_samples(self, name: ReceiverName) -> Option<()> {
-        loop {
-            let (requested, spec) = self
-                .until(|state| state.receiver(&name)?.test_requested.zip(state.receiver_spec(&name).cloned()))
-                .await?;
-            let notification = Arc::new(Notification::test(name.as_str(), UnixMillis(wall_millis())));
-            let sample = Delivery { receiver: name.clone(), spec, number: 0, dropped: 0, notification };
-            let error = (self.send)(sample).await.err();
-            let result = TestResult { requested, node: self.replica.status().name, error };
-            self.commit(NotifyCommand::Tested { name: name.clone(), result, term: self.term }).await?;
+        let (state, began, now) = (leader.state(), Instant::now(), UnixMillis(wall_millis()));
+        let mut changes = may_block(|| {
+            let sources =
+                Sources { replica, state: &state, survey: &survey, lost_versions: &lost_versions(), has_leader: true };
+            let age_of = |at, revision| replica.age_of(at, revision);
+            tracker.advance(&Round {
+                state: &state,
+                survey: &survey,
+                found: &find(sources),
+                now,
+                length: pause,
+                age_of: &age_of,
+            })
+        });
+        drop(state);
+        // In a large cluster the rounds get longer, so that they take at most 2% of one core.
+        pause = (began.elapsed() * 50).clamp(PROBLEM_ROUND, PROBLEM_ROUND_MAX);
+
+        let is_of_certificate = |it: &Notification| it.kind == EventKind::CertificateExpiring;
+        if changes.iter().any(|it| is_of_certificate(it.notification()))
+            && compare(replica, wall_millis()).await.is_err()
+        {
+            changes.retain(|it| !is_of_certificate(it.notification()));
         }
-    }
-
-    async fn observe(self) -> Option<()> {
-        let mut observer = Observer::default();
-        loop {
-            let changes = observer.next(&self.replica).await;
-            if !changes.is_empty() {
-                self.commit(NotifyCommand::Observed { changes, term: self.term }).await?;
-            }
-        }
-    }
-
-    async fn until<T>(&self, find: impl Fn(&State) -> Option<T>) -> Option<T> {
-        let mut objects = self.replica.objects();
-        loop {
-            if let Some(found) = find(&objects.state()) {
-                return Some(found);
-            }
-            objects.changed().await.then_some(())?;
-        }
-    }
-
-    /// Proposes a command until this node has applied it. Each of these commands is safe to repeat.
-    async fn commit(&self, command: NotifyCommand) -> Option<()> {
-        let (command, mut published) = (Command::from(command), self.replica.published());
-        loop {
-            match self.replica.internal().propose_internal(command.clone().into()).await {
-                Ok(entry) => {
-                    return published.wait_for(|now| now.state.revision() >= entry.revision).await.ok().map(drop);
-                }
-                Err(error) => debug!(%error, command = command.name(), "failed to commit; retrying"),
-            }
-            sleep(REPORTED_AGAIN_AFTER).await;
+        for changes in changes.chunks(OBSERVATIONS_MAX) {
+            leader.commit(NotifyCommand::Observed { changes: changes.to_vec(), term: leader.term }).await?;
         }
     }
 }

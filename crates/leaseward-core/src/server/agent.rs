@@ -9,6 +9,7 @@
 //!   kills what remains at the deadline.
 
 pub(crate) mod actions;
+mod adoptions;
 mod corrections;
 pub(crate) mod disks;
 mod grants;
@@ -122,6 +123,7 @@ enum Step {
 /// The agent's record of the servers on this machine.
 #[derive(Default)]
 struct LocalServers {
+    adoptions: adoptions::Adoptions,
     running: BTreeMap<ServerName, (FencingToken, ServerSpec)>,
     busy: BTreeSet<ServerName>,
     /// Instances that the agent is stopping. Their exit is not a failure.
@@ -192,6 +194,7 @@ impl Reconciler<'_> {
         self.resend_set_reports(&mut here).await;
         for server in adopted {
             here.running.insert(server.server.clone(), (server.token, server.spec.clone()));
+            here.adoptions.add(server);
         }
         let mut helpers = JoinSet::new();
         let (publish, mut views) = watch::channel(MachineView::default());
@@ -283,6 +286,9 @@ impl Reconciler<'_> {
                 _ = client_scans.tick() => self.scan_clients(&mut here, &mut steps),
                 () = sleep_until(tick) => {
                     tick = Instant::now() + RETRY_AFTER;
+                    for report in here.adoptions.overdue(Instant::now()) {
+                        self.reports.send(report).await.ok();
+                    }
                     let view = views.borrow().clone();
                     self.reconcile(&view, &mut here, &mut steps);
                 }

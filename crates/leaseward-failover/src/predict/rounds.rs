@@ -14,15 +14,17 @@ pub fn foresee_rounds(
     next: &mut dyn FnMut(&State) -> Option<Command>,
 ) -> Result<(Vec<Prediction>, State), Refusal> {
     let mut copy = DryRun::of(state);
-    let mut command = next(state);
+    let mut settled = None;
     loop {
-        if let Some(Reply::Refused(refusal)) = command.map(|command| copy.apply(command)) {
-            return Err(refusal);
-        }
-        let servers = copy.settle(state);
-        command = next(&copy.state);
-        if command.is_none() {
-            return Ok((servers, copy.state));
+        // Settling visits every server, so it waits until no command is possible without it.
+        match (next(&copy.state), settled.take()) {
+            (None, Some(servers)) => return Ok((servers, copy.state)),
+            (None, None) => settled = Some(copy.settle(state)),
+            (Some(command), _) => {
+                if let Reply::Refused(refusal) = copy.apply(command) {
+                    return Err(refusal);
+                }
+            }
         }
     }
 }

@@ -19,6 +19,12 @@ const serverState = (server) => [status(server.suspended ? "suspended" : server.
   server.paused && [" ", status("paused")]];
 
 /**
+ * @param {Api.Server} server
+ * @returns {string} its floating addresses
+ */
+const addresses = (server) => (server.spec.vips ?? []).map((vip) => vip.ip).join(", ");
+
+/**
  * @param {Api.Service} service
  * @returns {Mood}
  */
@@ -59,12 +65,13 @@ export function serverList(servers) {
     link("server", server.name),
     serverState(server),
     [link("machine", server.machine), server.moving_to && [" → ", link("machine", server.moving_to)]],
+    addresses(server),
     server.token,
     String(server.restarts),
     time(server.since),
     server.status !== server.phase && prose(server.status, { machine: [server.machine, server.last_machine] }),
   ]);
-  return list([["server"], ["state"], ["machine"], ["token", "number"], ["restarts", "number"], ["since"], ["details", "text"]], rows, "Servers");
+  return list([["server"], ["state"], ["machine"], ["addresses"], ["token", "number"], ["restarts", "number"], ["since"], ["details", "text"]], rows, "Servers");
 }
 
 /**
@@ -114,6 +121,8 @@ export async function serverPage([name]) {
       ...server.instances && { instances: links("server", server.instances) },
       ...server.instance_of && { "instance of": link("server", server.instance_of) },
       machine: link("machine", server.machine),
+      "floating addresses": addresses(server),
+      "machine address": machines.find((machine) => machine.name === server.machine)?.address,
       "fencing token": server.token && link("lease", `server/${name}`, server.token),
       since: time(server.since),
       restarts: String(server.restarts),

@@ -65,15 +65,17 @@ function formatted(text, other) {
   });
 }
 
+/** The pages for the parts of the cluster itself. @type {Record<string, string>} */
+const CLUSTER_PAGES = { keys: "#/keys", leases: "#/leases", policy: "#/servers" };
+
 /**
- * Links a warning of the cluster status to the page that explains it.
- * @param {string} text
+ * Links the text of a problem to the page of its object.
+ * @param {Api.Problem} problem
  * @returns {HTMLElement}
  */
-export function warning(text) {
-  if (text.startsWith("the key-value store")) return h("a", { href: "#/keys" }, formatted(text, () => null));
-  const about = /^(?:the [a-z ]+? of |non-voting )?(server|service|machine|timer|config|node|voter)[ /]([\w.-]+)/.exec(text);
-  const general = /^(maintenance|leases, servers)/.test(text) ? "#/servers" : "#/admin";
-  const href = about ? pageOf(about[1] === "voter" ? "node" : about[1], about[2]) : general;
-  return h("a", { href }, formatted(text, (word) => (word === about?.[2] ? word : null)));
+export function problemLink({ object, text }) {
+  const [kind, ...rest] = object.split("/");
+  const name = rest.join("/");
+  const general = kind === "receiver" ? "#/receivers" : (CLUSTER_PAGES[name] ?? "#/admin");
+  return h("a", { href: KINDS.includes(kind) ? pageOf(kind, name) : general }, formatted(text, () => null));
 }

@@ -2,13 +2,15 @@
 //!
 //! Invariant: every command names the version that it replaces, so the state machine refuses it after another change.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
+use leaseward_state::config::render_inputs::RenderInputs;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::internal::notify::{NotifyCommand, ReceiverName, ReceiverSpec};
 use leaseward_state::internal::{
     KeyHistory, LeaseCommand, ServerExtension, ServiceExtension, SetExtension, SetKeyHistory, TimerExtension,
-    key_history,
+    is_pruned, key_history,
 };
 use leaseward_state::policy::Policy;
 use leaseward_state::server::ServerSpec;
@@ -99,7 +101,7 @@ impl Change {
             Target::Receiver(name, Some(new)) => state.receiver_spec(name).is_some_and(|old| **old == **new),
             Target::Set(name, Some(new)) => has(new, state.set(name).map(|it| &*it.spec), state.set_extension(name)),
             Target::Server(name, Some(new)) => {
-                has(new, state.server(name).map(|it| &it.spec), state.server_extension(name))
+                has(new, state.server(name).map(|it| &it.spec), state.server_extension(name)) && !is_pruned(state, name)
             }
             Target::Service(name, Some(new)) => has(
                 new,
@@ -111,6 +113,16 @@ impl Change {
             }
             _ => self.found(state).is_none(),
         }
+    }
+
+    /// Returns whether the change can make a set's members install it again, and the server that this restarts.
+    pub(super) fn reinstalls(&self, state: &State) -> Option<(&SetName, Option<ServerName>)> {
+        let Target::Set(name, Some(stored)) = &self.target else { return None };
+        let (old, (spec, added)) = (state.set(name).filter(|set| set.head > 0)?, &**stored);
+        let [was, is] = [&*old.spec, spec].map(|it| (RenderInputs::of(0, it, &BTreeMap::new()), &it.members));
+        let has_same_keys = state.set_extension(name).map_or(&[][..], |old| &old.keys) == added.keys;
+        let restarted = spec.reload.as_ref().and_then(|hook| hook.action().server.filter(|_| hook.action().restart));
+        (was != is || !has_same_keys).then_some((name, restarted))
     }
 
     /// Refuses the change if the object is no longer what the client compared.

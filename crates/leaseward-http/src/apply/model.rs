@@ -1,5 +1,7 @@
 //! The request and the responses for applying a spec folder.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -14,7 +16,7 @@ pub struct ApplySpecs {
     /// The `max_ttl` that the client read, which the policy's version does not cover.
     #[serde(default)]
     pub max_ttl: Option<Duration>,
-    /// Accept servers that no machine could run, or that leave no spare capacity.
+    /// Accept servers that no machine could run, or that leave no spare capacity, and restart paused servers.
     #[serde(default)]
     pub force: bool,
     /// One change for each object, in any order.
@@ -54,4 +56,19 @@ pub struct ApplyPlan {
 pub struct ApplyProgress {
     /// The objects whose changes are not complete. Repeat the request, with a new idempotency key, until there are none.
     pub remaining: Vec<String>,
+}
+
+/// Specs to compare with values that the caller may not read.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CompareSpecs {
+    /// Each spec as TOML, by its path in a spec folder.
+    pub specs: BTreeMap<String, String>,
+}
+
+/// Which hidden values differ.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct SpecComparison {
+    /// By path, the keys that differ, such as `env.PASSWORD` of a server or `url` of a receiver.
+    pub changed: BTreeMap<String, Vec<String>>,
 }

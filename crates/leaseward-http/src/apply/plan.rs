@@ -1,9 +1,8 @@
 //! Runs all rounds on a copy of the state, and reports their errors or their effects. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use leaseward_failover::internal::foresee_rounds;
-use leaseward_state::config::render_inputs::RenderInputs;
 use leaseward_state::text::counted;
 use leaseward_state::{Code, ServerName, State};
 
@@ -109,16 +108,10 @@ fn side_effect(before: &State, change: &Change) -> Option<String> {
         Target::Timer(name, None) => {
             before.timer(name)?.running().map(|_| format!("the run of timer {name} is stopped"))
         }
-        Target::Set(name, stored) => {
-            let old = before.set(name).filter(|set| set.head > 0)?;
-            let (spec, added) = stored.as_deref()?;
-            let [was, is] = [&*old.spec, spec].map(|it| (RenderInputs::of(0, it, &BTreeMap::new()), &it.members));
-            let is_alike = was == is && before.set_extension(name).cloned().unwrap_or_default() == *added;
-            let restarted =
-                spec.reload.as_ref().and_then(|hook| hook.action().server.filter(|_| hook.action().restart));
+        Target::Set(..) => change.reinstalls(before).map(|(name, restarted)| {
             let restart = restarted.map(|server| format!(", which restarts {server}")).unwrap_or_default();
-            (!is_alike).then(|| format!("members may install and reload config/{name} without a rollout{restart}"))
-        }
+            format!("members may install and reload config/{name} without a rollout{restart}")
+        }),
         _ => None,
     }
 }

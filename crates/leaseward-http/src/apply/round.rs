@@ -8,7 +8,8 @@
 //! - A server gets an address only after its previous owner has stopped.
 
 use leaseward_state::command::Condition;
-use leaseward_state::internal::ServerExtension;
+use leaseward_state::feature::PROBLEMS;
+use leaseward_state::internal::{ServerCommand, ServerExtension, is_pruned};
 use leaseward_state::limits::ATOMIC_COMMANDS_MAX;
 use leaseward_state::server::{Placement, Server, ServerSpec, Wanted};
 use leaseward_state::{Code, Command, Entry, Event, Reply, ServerName, State, Term};
@@ -17,7 +18,7 @@ use super::change::{Change, Target, put_server};
 use crate::limits::APPLY_ROUND_BYTES;
 use crate::model::Problem;
 use crate::problem;
-use crate::server::routes::check_satisfiable;
+use crate::server::routes::{check_restart, check_satisfiable, check_unpaused};
 
 /// The most commands that one step adds.
 const STEP_COMMANDS_MAX: usize = 2;
@@ -124,6 +125,7 @@ impl<'a> Round<'a> {
                 let (spec, added) = &**stored;
                 if !force {
                     check_satisfiable(&self.state, name, spec, added)?;
+                    check_restart(&self.state, name, spec)?;
                 }
                 if self.awaits_address(name, spec) {
                     // An address that its owner keeps is an error, not a wait.
@@ -131,11 +133,15 @@ impl<'a> Round<'a> {
                     self.is_waiting = true;
                     return Ok(false);
                 }
-                commands.extend(self.state.server(name).and_then(|old| follow_up(name, old, all)));
+                commands.extend(self.state.server(name).and_then(|old| follow_up(&self.state, name, old, all)));
             }
             Target::Server(name, None) if parts(&self.state, name).any(may_be_alive) => {
                 if parts(&self.state, name).any(|server| server.wanted == Wanted::Running) {
-                    self.push(vec![Command::SetWanted { server: name.clone(), wanted: Wanted::Stopped }])?;
+                    // The state remembers this stop, so that a later apply can tell it from an operator's.
+                    self.push(vec![match self.state.feature_level() >= PROBLEMS {
+                        true => ServerCommand::StopForRemoval(name.clone()).into(),
+                        false => Command::SetWanted { server: name.clone(), wanted: Wanted::Stopped },
+                    }])?;
                     self.conditions.push(Condition::Server(name.clone(), change.version_in(&self.before)));
                 }
                 self.is_waiting = true;
@@ -157,6 +163,11 @@ impl<'a> Round<'a> {
                 {
                     let why = format!("server/{server} names it in `config`: add sets/{name}.toml, or change {server}");
                     return Err(problem::of(Code::WrongState, why).into());
+                }
+                if let Some((_, Some(server))) = change.reinstalls(&self.state).filter(|_| !force) {
+                    let instances = self.state.instances(&server).into_iter().map(|(instance, ..)| instance);
+                    let cause = format!("the new policy of config/{name}");
+                    instances.chain([&server]).try_for_each(|server| check_unpaused(&self.state, server, &cause))?;
                 }
                 // The checks of the set's content hold only while nothing is published.
                 self.conditions.push(Condition::Set(name.clone(), self.before.set(name).map_or(0, |set| set.head)));
@@ -214,8 +225,9 @@ fn try_commands(state: &State, commands: &[Command]) -> Result<State, Box<Proble
 }
 
 /// Returns the command that an updated server needs besides its spec.
-fn follow_up(name: &ServerName, old: &Server, all: &[&Change]) -> Option<Command> {
-    if old.wanted == Wanted::Running && matches!(old.placement, Placement::Failed { .. }) {
+fn follow_up(state: &State, name: &ServerName, old: &Server, all: &[&Change]) -> Option<Command> {
+    let has_failed = old.wanted == Wanted::Running && matches!(old.placement, Placement::Failed { .. });
+    if has_failed || is_pruned(state, name) {
         return Some(Command::SetWanted { server: name.clone(), wanted: Wanted::Running });
     }
     // Unlike the agent's own restart, this one reports when the address has been released.

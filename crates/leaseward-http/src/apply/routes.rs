@@ -1,6 +1,7 @@
 //! Routes to plan and to commit the changes of a spec folder.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use axum::Json;
 use axum::extract::{DefaultBodyLimit, State};
@@ -9,19 +10,25 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::change::{Change, Target};
-use super::model::{ApplyPlan, ApplyProgress, ApplySpecs};
+use super::model::{ApplyPlan, ApplyProgress, ApplySpecs, CompareSpecs, SpecComparison};
 use super::plan::plan;
 use super::round::Round;
 use crate::api::{Api, before_next_write};
 use crate::config::routes::policy::check_key_removal;
+use crate::desired::secrets::changed_keys;
+use crate::desired::{Kind, Spec};
 use crate::extract::{Body, NoParams, Params, Write};
-use crate::limits::APPLY_BYTES_MAX;
+use crate::limits::{APPLY_BYTES_MAX, COMPARISON_PAUSE};
 use crate::model::Problem;
 use crate::problem;
 use crate::response::{At, Fault};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new().routes(routes!(commit)).routes(routes!(predict)).layer(DefaultBodyLimit::max(APPLY_BYTES_MAX))
+    OpenApiRouter::new()
+        .routes(routes!(commit))
+        .routes(routes!(predict))
+        .routes(routes!(compare))
+        .layer(DefaultBodyLimit::max(APPLY_BYTES_MAX))
 }
 
 /// Validates changes to several specs, and predicts their combined effect.
@@ -42,6 +49,38 @@ async fn predict(
         return Ok(At(revision, Json(ApplyPlan { errors, ..ApplyPlan::default() })));
     }
     Ok(At(revision, Json(compute(move || Ok(plan(&state, &changes, force))).await?)))
+}
+
+/// Says which hidden values differ from those of some specs, without showing any.
+///
+/// Any role that may read the cluster may ask, so that a pull request needs no write access. A node answers ten requests
+/// per second, each with one spec for an object, which limits guessing.
+#[utoipa::path(
+    post, path = "/v1/apply/compare", request_body = CompareSpecs, responses((status = 200, body = SpecComparison))
+)]
+async fn compare(
+    State(api): State<Api>,
+    Params(NoParams {}): Params<NoParams>,
+    write: Write,
+    Body(request): Body<CompareSpecs>,
+) -> Result<At<Json<SpecComparison>>, Fault> {
+    write.without_condition()?;
+    let _turn = api.shared.comparisons.lock().await;
+    tokio::time::sleep(COMPARISON_PAUSE).await;
+    let state = api.read_now().await?;
+    let revision = state.revision();
+    let comparison = compute(move || {
+        let mut comparison = SpecComparison::default();
+        for (path, text) in request.specs {
+            // Another spelling of a path would be another guess.
+            let named = Kind::name_at(Path::new(&path)).filter(|(kind, name)| kind.path(name).as_os_str() == &*path);
+            let (kind, name) =
+                named.ok_or_else(|| problem::invalid(format!("{path} is not like servers/NAME.toml")))?;
+            comparison.changed.insert(path, changed_keys(&state, &name, Spec::parse(kind, &text)?));
+        }
+        Ok(comparison)
+    });
+    Ok(At(revision, Json(comparison.await?)))
 }
 
 /// Applies changes to several specs, in dependency order.

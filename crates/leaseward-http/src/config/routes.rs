@@ -3,6 +3,7 @@
 mod adopt;
 pub(crate) mod blobs;
 mod changes;
+pub(crate) mod directory;
 mod inputs;
 mod patches;
 pub(crate) mod policy;
@@ -44,6 +45,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .routes(routes!(version))
         .routes(routes!(file))
         .routes(routes!(members))
+        .merge(directory::routes())
         .merge(publish::routes())
         .merge(adopt::routes())
         .merge(changes::routes())

@@ -53,6 +53,10 @@ pub struct SetPolicy {
     /// The prefixes of the keys that templates may read. A publisher needs the right to each.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) keys: Vec<String>,
+    /// How long changed inputs of templates must stay the same before members render them. They wait at most four
+    /// times as long. Default: no wait.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) settle: Option<Duration>,
     /// The fingerprint of the key that every file is encrypted with.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
@@ -267,6 +271,7 @@ impl From<&SetSpec> for SetPolicy {
             overlays: spec.overlays,
             templates: spec.templates,
             keys: Vec::new(),
+            settle: None,
             key: spec.key.clone(),
             owner: spec.owner.clone(),
             drain: match spec.drain {
@@ -331,6 +336,7 @@ impl SetPolicy {
     pub(crate) fn to_stored(&self) -> (SetSpec, SetExtension) {
         let mut added = SetExtension::default();
         added.keys.clone_from(&self.keys);
+        added.settle_ms = self.settle.map_or(0, Duration::millis);
         (self.into(), added)
     }
 
@@ -365,7 +371,8 @@ impl SetPolicy {
 
     /// Returns the written form of a stored spec and its extension.
     pub(crate) fn from_stored(spec: &SetSpec, added: Option<&SetExtension>) -> Self {
-        Self { keys: added.map(|added| added.keys.clone()).unwrap_or_default(), ..spec.into() }
+        let settle = added.map(|added| added.settle_ms).filter(|ms| *ms > 0).map(Duration::from_millis);
+        Self { keys: added.map(|added| added.keys.clone()).unwrap_or_default(), settle, ..spec.into() }
     }
 
     /// Returns where the set's symbolic links may lead.
@@ -404,6 +411,7 @@ impl SetPolicy {
             (self.reload.is_none(), r#"reload = { server = "web", command = ["nginx", "-s", "reload"] }"#),
             (self.key.is_none(), r#"key = "FINGERPRINT""#),
             (self.templates && self.keys.is_empty(), r#"keys = ["app/"]"#),
+            (self.templates && self.settle.is_none(), r#"settle = "2s""#),
             (self.owner.is_none(), r#"owner = "user:group""#),
             (self.quota.is_none(), "quota = 100000000"),
         ];

@@ -96,6 +96,10 @@ pub(crate) fn is_in_sync(state: &State, name: &SetName, set: &ConfigSet, machine
     let Some(sync) = state.sync(name, machine).filter(|_| state.stale(name, set, machine).is_none()) else {
         return false;
     };
+    // The last report of a lost machine says nothing of its disk now.
+    if state.machine(machine).is_none_or(|machine| machine.session.is_none()) {
+        return false;
+    }
     let head = set.head;
     let is_refused = |state: &SyncState| matches!(state, SyncState::Rejected { version, .. } if *version == head);
     // If the reload of a first version failed, its files stay on disk.

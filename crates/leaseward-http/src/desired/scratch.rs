@@ -1,6 +1,7 @@
 //! An empty cluster in memory, so that specs are validated by the state machine's own rules.
 
 use leaseward_core::internal::check_zone;
+use leaseward_core::internal::problems::{fence_hook_warning, reload_warning};
 use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::internal::LeaseCommand;
 use leaseward_state::internal::notify::NotifyCommand;
@@ -9,8 +10,7 @@ use leaseward_state::timer::TimerCommand;
 use leaseward_state::{BadName, Command, Entry, Refusal, Reply, ServerName, State, Term};
 
 use super::Spec;
-use crate::advice::delegation::delegation_warning;
-use crate::advice::{fence_hook_warning, reload_warning};
+use super::delegation::delegation_warning;
 use crate::model::{Policy, Problem};
 use crate::problem::invalid;
 use crate::timer::spec::timer_warnings;

@@ -4,7 +4,6 @@ use leaseward_state::State;
 use leaseward_state::internal::kv::KeyValue;
 
 use super::model::{Base64, KvKey, KvStatus};
-use crate::limits::KV_QUOTA_WARN_PERCENT;
 use crate::model::Wide;
 
 pub(super) fn wide(revision: i64) -> Wide {
@@ -50,16 +49,4 @@ pub(super) fn key_with_value(stored: &KeyValue) -> KvKey {
         Ok(text) => KvKey { value: Some(text), ..key(stored) },
         Err(binary) => KvKey { value_base64: Some(Base64(binary.into_bytes())), ..key(stored) },
     }
-}
-
-pub(crate) fn warning(state: &State) -> Option<String> {
-    let status = status(state);
-    if status.importing {
-        let fix = "if it was interrupted, run `leaseward kv import` again, or with --abort";
-        return Some(format!("the key-value store refuses clients until its import ends: {fix}"));
-    }
-    let percent = status.bytes * 100 / status.quota_bytes.max(1);
-    (percent >= KV_QUOTA_WARN_PERCENT).then(|| {
-        format!("the key-value store uses {percent}% of its quota: delete keys, or run `leaseward kv quota SIZE`")
-    })
 }

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use leaseward_core::internal::problems::{fit_counts, overdue_ms};
 use leaseward_core::internal::{Authorities, certificate_expiries};
 use leaseward_failover::internal::{InstanceRollout, InstanceSet};
 use leaseward_raft::Replica;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::config::SyncState;
-use leaseward_state::internal::notify::Receiver;
+use leaseward_state::internal::notify::{Problem, Receiver};
 use leaseward_state::propose::Propose;
 use leaseward_state::state::ConfigSet;
 use leaseward_state::{Code, MachineName, SetName, State as ClusterState};
@@ -115,6 +116,17 @@ pub(super) fn cluster(page: &mut Page, state: &ClusterState) {
     receivers(page, state);
 }
 
+pub(super) fn problems(page: &mut Page, problems: &[Problem]) {
+    let severities = count(&["critical", "warning", "info"], problems.iter().map(|it| it.severity.as_str()));
+    page.gauges("problems", "Current problems by severity", ["severity"], severities);
+    let objects: Vec<_> = problems.iter().map(Problem::object).collect();
+    let starts = problems.iter().zip(&objects).map(|(it, object)| {
+        ([it.kind.as_str(), object, &it.place, it.severity.as_str()], (it.since.unwrap_or_default().0 / 1_000) as f64)
+    });
+    let labels = ["problem", "object", "place", "severity"];
+    page.gauges("problem_start_time_seconds", "When a current problem began, as Unix time", labels, starts);
+}
+
 fn receivers(page: &mut Page, state: &ClusterState) {
     let mut each = |name, help, value: &dyn Fn(&Receiver) -> u64| {
         page.gauges(name, help, ["receiver"], state.receivers().map(|(name, it)| ([name.as_str()], value(it) as f64)));
@@ -129,7 +141,11 @@ fn receivers(page: &mut Page, state: &ClusterState) {
         page.collect(&totals);
     };
     total("notifications_delivered_total", "Notifications that the receiver confirmed", &|it| it.delivered);
-    total("notifications_dropped_total", "Notifications dropped from the receiver's full backlog", &Receiver::dropped);
+    total(
+        "notifications_dropped_total",
+        "Notifications dropped from a full backlog, or always refused",
+        &Receiver::dropped,
+    );
 }
 
 fn keys(page: &mut Page, state: &ClusterState) {
@@ -171,7 +187,7 @@ fn servers(page: &mut Page, state: &ClusterState) {
     each("server_rollout_halted", "Whether the rollout needs an operator", &|set| {
         matches!(set.rollout(), InstanceRollout::Halted(_) | InstanceRollout::Blocked(_)).into()
     });
-    let standbys = server::standby::fit_counts(state).into_iter().map(|(name, fit)| ([name.as_str()], fit as f64));
+    let standbys = fit_counts(state).into_iter().map(|(name, fit)| ([name.as_str()], fit as f64));
     page.gauges(
         "server_fit_standbys",
         "Machines that could take over a server with a standby check",
@@ -200,9 +216,8 @@ fn timers(page: &mut Page, state: &ClusterState, now_ms: u64) {
     each("timer_paused", "Whether the timer is paused", &|timer| timer.paused.into());
     each("timer_running", "Whether an attempt is in progress", &|timer| timer.running().is_some().into());
     each("timer_failing", "Whether the last finished run did not succeed", &|timer| timer.failing.into());
-    let overdue = state.timers().map(|(name, timer)| {
-        ([name.as_str()], crate::timer::view::overdue_ms(state, name, timer, now_ms) as f64 / 1e3)
-    });
+    let overdue =
+        state.timers().map(|(name, timer)| ([name.as_str()], overdue_ms(state, name, timer, now_ms) as f64 / 1e3));
     page.gauges(
         "timer_overdue_seconds",
         "How long a run has been due while no attempt is in progress",

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Duration, Wide};
+use super::{Duration, Time, Wide};
 
 /// The overall health of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -50,8 +50,34 @@ pub struct ClusterStatus {
     pub sets: u64,
     /// Members of config sets that have the newest version, out of all that ever reported.
     pub in_sync: Count,
-    /// Conditions that need an operator's attention.
+    /// The text of each problem.
     pub warnings: Vec<String>,
+}
+
+/// Something that is wrong with the cluster now.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ClusterProblem {
+    /// Its identity, which stays the same while it lasts. Notifications have it as `problem`.
+    #[schema(example = "server_down:server/pay")]
+    pub id: String,
+    /// Its kind. Later releases may add kinds.
+    #[schema(example = "server_down")]
+    pub kind: String,
+    /// What has the problem.
+    #[schema(example = "server/pay")]
+    pub object: String,
+    /// The node, machine or replica, if the object can have this problem in several places.
+    pub place: Option<String>,
+    /// `critical`, `warning` or `info`.
+    pub severity: String,
+    /// When it began.
+    pub since: Time,
+    /// What is wrong, for a person.
+    pub text: String,
+    /// The command to run next.
+    #[schema(example = "leaseward explain server/pay")]
+    pub next: String,
 }
 
 /// A count out of a total.

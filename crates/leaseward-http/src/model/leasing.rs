@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::ClusterStatus;
+use super::{ClusterProblem, ClusterStatus};
 
 /// The cluster's status, with its leasing backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -14,6 +14,9 @@ pub struct StatusReport {
     /// The summary.
     #[serde(flatten)]
     pub status: ClusterStatus,
+    /// The current problems, the most urgent first. Older nodes leave them out, and have only `warnings`.
+    #[serde(default)]
+    pub problems: Vec<ClusterProblem>,
     /// The backend. Older nodes, which all use Raft, leave it out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leasing: Option<Leasing>,

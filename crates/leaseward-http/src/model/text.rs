@@ -6,6 +6,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use jiff::Timestamp;
+use leaseward_core::internal::problems::duration_text;
 use leaseward_state::value;
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -20,9 +21,6 @@ pub struct Duration(u64);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a duration: {forms}", forms = value::DURATION_FORMS)]
 pub struct BadDuration(pub String);
-
-/// Units by falling length, with their milliseconds.
-const UNITS: [(&str, u64); 5] = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
 impl Duration {
     /// Returns the duration of so many milliseconds.
@@ -51,14 +49,8 @@ impl From<Duration> for std::time::Duration {
 }
 
 impl fmt::Display for Duration {
-    /// In the largest unit that divides it, so that what is read is what was written.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.0 == 0 {
-            return f.write_str("0s");
-        }
-        let (unit, millis) =
-            UNITS.iter().find(|(_, millis)| self.0.is_multiple_of(*millis)).expect("1 divides everything");
-        write!(f, "{}{unit}", self.0 / millis)
+        f.write_str(&duration_text(self.0))
     }
 }
 

@@ -24,7 +24,7 @@ pub struct Receiver {
     pub pending: u64,
     /// Notifications that it has confirmed.
     pub delivered: u64,
-    /// Notifications that were dropped from its full backlog.
+    /// Notifications that were dropped from its full backlog, or because it always refused them.
     pub dropped: u64,
     /// The time of the last delivery.
     pub delivered_at: Option<Time>,

@@ -49,13 +49,22 @@ pub struct ReceiverFile {
     /// A file on every voter that holds `bearer_token`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bearer_token_file: Option<String>,
-    /// Trusted certificates, in PEM format. The server's own certificate pins it, even after its expiry. Default: the
+    /// Trusted certificates, in PEM format. The server's own certificate pins it, until it expires. Default: the
     /// system's CAs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca: Option<String>,
     /// A file on every voter that holds `ca`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_file: Option<String>,
+    /// The HTTP proxy to send through, as `http://host:port`. `user:password@` selects basic authentication.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<String>,
+    /// A file on every voter that holds `proxy`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy_file: Option<String>,
+    /// What messages call the cluster. Default: the cluster's name in its certificates.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_name: Option<String>,
     /// The time limit of an attempt; at most 5m. Default: `10s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout: Option<Duration>,
@@ -93,6 +102,7 @@ impl ReceiverFile {
         let hide_path = |url: &str| format!("{}/{}", webhook_origin(url).unwrap_or_default(), hide(url));
         Self {
             url: self.url.as_deref().map(hide_path),
+            proxy: self.proxy.as_deref().map(|it| if it.contains('@') { hide_path(it) } else { it.to_owned() }),
             secret: self.secret.as_deref().map(hide),
             bearer_token: self.bearer_token.as_deref().map(hide),
             ..self.clone()
@@ -112,6 +122,9 @@ impl ReceiverFile {
             bearer_token_file: self.bearer_token_file.clone(),
             ca: self.ca.clone(),
             ca_file: self.ca_file.clone(),
+            proxy: self.proxy.clone(),
+            proxy_file: self.proxy_file.clone(),
+            cluster_name: self.cluster_name.clone(),
             events: self.events.as_deref().map(events).transpose()?.unwrap_or_default(),
             format: match self.format {
                 Some(NotificationFormat::Json) | None => Format::Json,
@@ -137,9 +150,12 @@ impl ReceiverFile {
             bearer_token_file: spec.bearer_token_file.clone(),
             ca: spec.ca.clone(),
             ca_file: spec.ca_file.clone(),
+            proxy: spec.proxy.clone(),
+            proxy_file: spec.proxy_file.clone(),
+            cluster_name: spec.cluster_name.clone(),
             events: match spec.events.len() {
                 0 => None,
-                count if count == EventKind::ALL.len() => Some(vec!["all".to_owned()]),
+                _ if spec.events.iter().eq(EventKind::ALL) => Some(vec!["all".to_owned()]),
                 _ => Some(spec.events.iter().map(|kind| kind.as_str().to_owned()).collect()),
             },
             format: match spec.format {
@@ -155,11 +171,16 @@ impl ReceiverFile {
         if self.command.first().is_some_and(|it| it.is_empty() || it.contains(['/', ' ']) && !it.starts_with('/')) {
             return Err("`command` must start with a program's name or absolute path; list each argument apart".into());
         }
+        let is_unfit = |name: &String| name.trim().is_empty() || name.len() > 64 || name.contains(char::is_control);
+        if self.cluster_name.as_ref().is_some_and(is_unfit) {
+            return Err("`cluster_name` must be one line of 1 to 64 bytes".into());
+        }
         for (key, value, file) in [
             ("url", &self.url, &self.url_file),
             ("secret", &self.secret, &self.secret_file),
             ("bearer_token", &self.bearer_token, &self.bearer_token_file),
             ("ca", &self.ca, &self.ca_file),
+            ("proxy", &self.proxy, &self.proxy_file),
         ] {
             let given = match (value, file) {
                 (None, None) => continue,
@@ -178,13 +199,19 @@ impl ReceiverFile {
     }
 }
 
+fn selectable() -> impl Iterator<Item = &'static EventKind> {
+    EventKind::ALL.iter().chain(EventKind::OF_PROBLEMS)
+}
+
 fn event_names() -> Vec<&'static str> {
-    EventKind::ALL.iter().map(|kind| kind.as_str()).chain(["default", "all"]).collect()
+    selectable().map(|kind| kind.as_str()).chain(["default", "all"]).collect()
 }
 
 fn events_schema() -> Array {
     ArrayBuilder::new()
-        .description(Some("The events to send. Default: `default`, which stands for all failures."))
+        .description(Some(
+            "The events to send. Default: `default`, which stands for failovers, and every problem and its end.",
+        ))
         .items(ObjectBuilder::new().schema_type(Type::String).enum_values(Some(event_names())))
         .min_items(Some(1))
         .build()
@@ -201,8 +228,12 @@ fn events(names: &[String]) -> Result<BTreeSet<EventKind>, Box<Problem>> {
         kinds.extend(match name.as_str() {
             "default" => EventKind::DEFAULT,
             "all" => EventKind::ALL,
-            name => std::slice::from_ref(EventKind::ALL.iter().find(|kind| kind.as_str() == name).ok_or_else(unknown)?),
+            name => std::slice::from_ref(selectable().find(|kind| kind.as_str() == name).ok_or_else(unknown)?),
         });
+    }
+    // The default events include these, and a spec without them also works before an upgrade is finished.
+    if EventKind::DEFAULT.iter().all(|kind| kinds.contains(kind)) {
+        kinds.retain(|kind| !EventKind::OF_PROBLEMS.contains(kind));
     }
     Ok(if kinds.iter().eq(EventKind::DEFAULT) { BTreeSet::new() } else { kinds })
 }

@@ -2,6 +2,7 @@
 
 use axum::Json;
 use axum::extract::{Path, State};
+use leaseward_core::internal::problems::Survey;
 use leaseward_state::{LeaseName, MachineName};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -10,8 +11,8 @@ use crate::api::Api;
 use crate::extract::{Freshness, NoParams, Params, name, not_found};
 use crate::model::{Explanation, Leasing};
 use crate::response::{At, Fault};
-use crate::routes::nodes::nodes;
 use crate::view::explain;
+use crate::view::nodes::{database_problems, nodes};
 use crate::{capabilities, leasing};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
@@ -49,7 +50,8 @@ async fn object(
         }
         "node" => {
             let state = api.read_here(&fresh.here())?;
-            let (all, node_problems) = tokio::join!(nodes(&api), leasing::node_problems(&api.replica));
+            let survey = Survey::take(&api.replica).await;
+            let (all, node_problems) = (nodes(&survey), database_problems(&survey));
             let leasing = Leasing { node_problems, ..leasing::local(&api.replica, &state) };
             let found = all.iter().find(|node| node.name == what || node.id.to_string() == what);
             let found = found.ok_or_else(|| not_found("node", &what))?;

@@ -6,6 +6,8 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use leaseward_core::internal::problems::Survey;
+use leaseward_state::internal::is_serving;
 use leaseward_state::{Code, ServerName};
 use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
@@ -17,13 +19,12 @@ use crate::api::Api;
 use crate::extract::{Consistency, Freshness, NoParams, Params, name, not_found};
 use crate::limits::READY_FOR;
 use crate::metrics::Peers;
-use crate::model::{self, ServerHealth, ServerPhase};
-use crate::node_stats::Samples;
+use crate::model::{self, ServerHealth};
 use crate::problem;
 use crate::response::{At, Fault};
 use crate::routes::check_not_quarantined;
-use crate::routes::nodes::nodes;
 use crate::server::{instances, view};
+use crate::view::nodes::{nodes, stats};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(livez)).routes(routes!(readyz)).routes(routes!(server)).routes(routes!(metrics))
@@ -87,7 +88,7 @@ struct HealthParams {
     machine: Option<String>,
 }
 
-/// Returns 200 only while a server passes its health checks.
+/// Returns 200 only while a server passes its health checks, or has missed fewer than `misses`.
 ///
 /// Intended for load balancers. Reads the responding node's local state unless `consistency` is set. Also returns 503
 /// if that state is older than the time that the server may run without a renewal.
@@ -111,7 +112,8 @@ async fn server(
     let server = instances::probed(&state, &server, params.machine.as_deref()).cloned().unwrap_or(server);
     let found = state.server(&server).ok_or_else(|| not_found("server", &server))?;
     let object = view::server(&state, &server, found);
-    if object.phase == ServerPhase::Running {
+    let is_serving = is_serving(&state, &server);
+    if is_serving {
         // It ended with its machine's session, which nobody could renew since.
         let session = found.assignment().and_then(|at| state.session(at.session));
         let lasts = Duration::from_millis(session.map_or(0, |session| session.ttl_ms));
@@ -126,11 +128,7 @@ async fn server(
         }
     }
     let is_there = params.machine.is_none() || params.machine == object.machine;
-    let status = if object.phase == ServerPhase::Running && is_there && !object.suspended {
-        StatusCode::OK
-    } else {
-        StatusCode::SERVICE_UNAVAILABLE
-    };
+    let status = if is_serving && is_there { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let health =
         ServerHealth { server: server.to_string(), phase: object.phase, machine: object.machine, token: object.token };
     Ok(At(state.revision(), (status, Json(health)).into_response()))
@@ -139,12 +137,10 @@ async fn server(
 /// Returns metrics in the Prometheus text format.
 #[utoipa::path(get, path = "/metrics", responses((status = 200, body = String, content_type = "text/plain")))]
 async fn metrics(State(api): State<Api>, Params(NoParams {}): Params<NoParams>) -> Result<Response, Fault> {
-    let nodes = nodes(&api).await;
-    let leader = api.leader_heard();
-    let stats = Samples::take(&api.replica, &nodes).await.stats(leader.as_deref());
-    let clock_offset_ms = stats.get(&api.shared.name).and_then(|own| own.clock_offset_ms);
-    let peers = Peers { nodes, has_leader: leader.is_some(), clock_offset_ms };
-    let page = api.shared.metrics.render(api.replica.clone(), peers).await;
+    let (survey, leader) = (Survey::take(&api.replica).await, api.leader_heard());
+    let clock_offset_ms = stats(&survey, leader.as_deref()).get(&api.shared.name).and_then(|own| own.clock_offset_ms);
+    let peers = Peers { nodes: nodes(&survey), survey, has_leader: leader.is_some(), clock_offset_ms };
+    let page = api.shared.metrics.render(api.replica.clone(), peers, api.content.lost_versions()).await;
     let page = page.map_err(|error| problem::of(Code::Internal, format!("cannot render the metrics: {error}")))?;
     Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], page).into_response())
 }

@@ -354,7 +354,8 @@ impl Claim {
                 token: grant.token,
             }),
             None => {
-                let wait = crate::advice::restore_wait(&state).map_or_else(String::new, |wait| format!(": {wait}"));
+                let wait = leaseward_core::internal::problems::restore_wait(&state)
+                    .map_or_else(String::new, |wait| format!(": {wait}"));
                 let detail = format!("lease/{} was not granted in time{wait}", self.lease);
                 problem::of(Code::LeaseHeld, detail).into()
             }

@@ -1,12 +1,12 @@
 //! Explains a server's placement and health.
 
+use leaseward_core::internal::problems::is_unreachable;
 use leaseward_failover::internal::Obstacles;
 use leaseward_failover::placement::{Choice, Load, Ranking, rank};
 use leaseward_state::server::{Cause, Expired, Placement, Readiness, Server, ServerStatus, Wanted};
 use leaseward_state::{Event, ServerName, State};
 
 use super::events::proof;
-use super::outage::is_unreachable;
 use super::view;
 use crate::limits::EXPLAINED_EVENTS;
 use crate::model::{Duration, Explanation, Time};

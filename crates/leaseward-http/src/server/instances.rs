@@ -1,6 +1,8 @@
-//! Describes a per-machine server by its instances: its phase, its warnings and its explanation.
+//! Describes a per-machine server by its instances: its phase and its explanation.
 
+use leaseward_core::internal::problems::halt;
 use leaseward_failover::internal::{InstanceRollout, InstanceSet};
+use leaseward_state::internal::is_serving;
 use leaseward_state::server::{Server, Wanted};
 use leaseward_state::text::counted;
 use leaseward_state::{Refusal, ServerName, State};
@@ -52,36 +54,6 @@ fn summary(state: &State, set: &InstanceSet<'_>) -> (ServerPhase, String) {
     (phase, parts.join("; "))
 }
 
-/// Describes a halt. The failure comes last, because a restricted reader's copy is cut at a hook's output.
-pub(crate) fn halt(state: &State, at: &ServerName) -> String {
-    let failure = state.server(at).and_then(|server| server.failures.last());
-    let why = failure.map_or_else(String::new, |failure| format!(": {}", failure.why));
-    format!("halted until you correct or revert the spec, because {at} failed{why}")
-}
-
-/// Returns warnings for the cluster status. Each instance also has those of an ordinary server.
-pub(crate) fn warnings(state: &State) -> Vec<String> {
-    let mut all = Vec::new();
-    let is_wanted = |set: &InstanceSet<'_>| state.server(set.name).is_some_and(|it| it.wanted == Wanted::Running);
-    for set in InstanceSet::all(state).filter(is_wanted) {
-        let (name, missing) = (set.name, set.missing());
-        match set.rollout() {
-            InstanceRollout::Halted(at) => all.push(format!("the rollout of server {name} is {}", halt(state, &at))),
-            InstanceRollout::Blocked(why) => all.push(format!("the rollout of server {name} is blocked: {why}")),
-            InstanceRollout::Idle | InstanceRollout::Running(_) => {}
-        }
-        if set.rows.is_empty() && missing.is_empty() {
-            all.push(format!("server {name} has no instance: no machine in service matches it"));
-        }
-        all.extend(
-            missing
-                .into_iter()
-                .filter_map(|(on, why)| Some(format!("server {name} has no instance on {on}: {}", why?))),
-        );
-    }
-    all
-}
-
 /// Explains a per-machine server. `None` for any other.
 pub(crate) fn explain(state: &State, name: &ServerName) -> Option<Explanation> {
     let set = InstanceSet::of(state, name)?;
@@ -119,7 +91,7 @@ pub(crate) fn explain(state: &State, name: &ServerName) -> Option<Explanation> {
 /// Returns the instance that answers a health probe of a per-machine server: that of `machine`, or else a healthy one.
 pub(crate) fn probed<'a>(state: &'a State, name: &ServerName, machine: Option<&str>) -> Option<&'a ServerName> {
     let all = state.instances(name).into_iter();
-    Some(all.min_by_key(|row| (Some(row.2.machine.as_str()) != machine, state.ready_host(row.0).is_none()))?.0)
+    Some(all.min_by_key(|row| (Some(row.2.machine.as_str()) != machine, !is_serving(state, row.0)))?.0)
 }
 
 /// Refuses an action on a per-machine server that applies to one process only.

@@ -123,6 +123,9 @@ pub struct Server {
     /// The per-machine server of which this is an instance. Omitted for other servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance_of: Option<String>,
+    /// Whether a prune has stopped the server, but not removed it. Applying its spec starts it again. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub removing: bool,
     /// The server's spec.
     pub spec: ServerFile,
     /// The revision at which the object was created.

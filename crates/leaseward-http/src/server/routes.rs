@@ -111,7 +111,7 @@ fn shown(api: &Api, server: &ServerName, committed: Revision, status: StatusCode
 /// Defines a server, or replaces its spec.
 ///
 /// A running server continues under the new spec. It moves if its machine no longer satisfies `candidates`, `labels` or
-/// `anti_affinity`, and another machine can take it.
+/// `anti_affinity`, and another machine can take it. A spec that restarts a paused server needs `force`.
 #[utoipa::path(
     put, path = "/v1/servers/{name}", params(("name" = String, Path), DefineParams), request_body = ServerFile,
     responses((status = 200, body = Server), (status = 201, body = Server, description = "The server was created"))
@@ -132,12 +132,43 @@ async fn put(
     // A retry must not be refused because of its own effect.
     if !how.force && api.kept(&write, 0, &state).is_none() {
         check_satisfiable(&state, &server, &spec, &added)?;
+        check_restart(&state, &server, &spec)?;
     }
     let command = Command::PutServer { server: server.clone(), spec: spec.into(), if_version: write.version() }
         .extended(added, state.server_extension(&server));
     let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
     let is_new = api.here().server(&server).is_some_and(|found| found.created == revision);
     shown(&api, &server, revision, if is_new { StatusCode::CREATED } else { StatusCode::OK })
+}
+
+/// Refuses a spec that would restart a paused server. The rollout of a per-machine server waits for the pause instead.
+pub(crate) fn check_restart(
+    state: &leaseward_state::State,
+    server: &ServerName,
+    spec: &ServerSpec,
+) -> Result<(), Box<Problem>> {
+    match state.server(server) {
+        Some(old) if !old.spec.runs_alike(spec) => check_unpaused(state, server, "its new spec"),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses what would restart a server, if that is paused or the cluster is in maintenance mode.
+pub(crate) fn check_unpaused(
+    state: &leaseward_state::State,
+    server: &ServerName,
+    cause: &str,
+) -> Result<(), Box<Problem>> {
+    let Some(running) = state.server(server).filter(|it| it.is_staying()) else { return Ok(()) };
+    let Some(pause) = state.pause_of(running) else { return Ok(()) };
+    let (condition, end) = match running.paused {
+        Some(_) => ("it is paused", format!("server resume {server}")),
+        None => ("the cluster is in maintenance mode", "maintenance off".to_owned()),
+    };
+    let mut problem =
+        problem::of(Code::WrongState, format!("{cause} would restart {server}, but {condition}: {}", pause.why));
+    problem.hint = format!("apply again after `leaseward {end}`, or with --force to restart it now");
+    Err(problem.into())
 }
 
 /// Refuses a spec that the cluster cannot satisfy, however long it waits.

@@ -1,9 +1,8 @@
 //! Builds the API's servers from the state.
 
-use leaseward_state::network::{FaultyLink, Severity};
-use leaseward_state::server::{
-    FailoverTarget, FenceEarned, HookStep, Placement, Readiness, Server, ServerStatus, Wanted,
-};
+pub(crate) use leaseward_core::internal::problems::{is_stuck, link_outage, status_text as status};
+use leaseward_state::internal::is_pruned;
+use leaseward_state::server::{FailoverTarget, FenceEarned, Placement, Readiness, Server, ServerStatus, Wanted};
 use leaseward_state::{MachineName, ServerName, State};
 
 use super::model::{self, ServerPhase};
@@ -50,35 +49,6 @@ pub(crate) fn is_suspended(server: &Server) -> bool {
 /// Returns the word under which a server is counted: its phase, or `suspended`.
 pub(crate) fn label(server: &Server) -> &'static str {
     if is_suspended(server) { "suspended" } else { phase(server).as_str() }
-}
-
-/// Returns whether a server's cleanup is blocked. The `pre_stop` hook is tried once and blocks nothing.
-pub(crate) fn is_stuck(status: &ServerStatus) -> bool {
-    matches!(status, ServerStatus::Stuck { step, .. } if step != HookStep::PreStop.name())
-}
-
-/// Returns a reported status as text, with the process ID.
-pub(crate) fn status(status: &ServerStatus) -> (String, Option<u32>) {
-    match status {
-        ServerStatus::Ordered => ("assigned, no report yet".into(), None),
-        ServerStatus::Starting { pid } => ("starting".into(), Some(*pid)),
-        ServerStatus::Running { pid } => ("running".into(), Some(*pid)),
-        _ if status.is_suspended() => ("suspended".into(), None),
-        ServerStatus::Unhealthy { pid, why } => (format!("health check failed: {why}"), Some(*pid)),
-        ServerStatus::Restarting { why } => (format!("restarted in place: {why}"), None),
-        ServerStatus::Stopping => ("stopping".into(), None),
-        ServerStatus::Preparing { step } => (format!("preparing: {step}"), None),
-        ServerStatus::Stuck { step, why } if is_stuck(status) => {
-            (format!("exited; cleanup is stuck at {step}: {why}"), None)
-        }
-        ServerStatus::Stuck { step, why } => (format!("stopping, though {step} failed: {why}"), None),
-    }
-}
-
-/// Returns the machine and the fault, if a server runs on a link that it should leave.
-pub(crate) fn link_outage<'a>(state: &'a State, server: &'a Server) -> Option<(&'a MachineName, FaultyLink<'a>)> {
-    let machine = &server.assignment()?.machine;
-    Some((machine, state.link_fault(machine, &server.spec).filter(|link| link.fault.severity() > Severity::Unproven)?))
 }
 
 /// Returns a server as the API shows it.
@@ -138,6 +108,7 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
         worst_case: assignment.and_then(|assignment| worst_case(state, server, &assignment.machine)),
         instances: Vec::new(),
         instance_of: state.instance(name).map(|instance| instance.of.to_string()),
+        removing: is_pruned(state, name),
         spec: ServerFile::from_stored(name.as_str(), &server.spec, state.server_extension(name)),
         created: server.created.into(),
         modified: server.modified.into(),

@@ -1,11 +1,12 @@
 //! Explains where a service is active, or what keeps each candidate from hosting it.
 
+use leaseward_core::internal::problems::force_command;
 use leaseward_failover::internal::companion_obstacle;
 use leaseward_state::service::{MigrationPolicy, Service, ServiceChange};
 use leaseward_state::{Event, ServiceName, State};
 
 use super::model::ServicePhase;
-use super::{replicas, view};
+use super::view;
 use crate::model::{Explanation, Time};
 use crate::view::explain::begin;
 
@@ -49,7 +50,7 @@ pub(crate) fn explain(name: &ServiceName, state: &State) -> Option<Explanation> 
         let awaited = if replica.awaited { "the round waits for it" } else { "replication" };
         explanation.fact(format!("server/{}", replica.server), format!("{awaited}: {}", replica.status));
     }
-    if let Some(force) = replicas::force_command(state, name, service) {
+    if let Some(force) = force_command(state, name, service) {
         explanation.hint(force, "promote it, and lose the writes that it lacks");
     }
     for (companion, server) in state.companions(name) {

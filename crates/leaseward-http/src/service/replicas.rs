@@ -1,8 +1,8 @@
-//! Renders the replicas of a service, and the warnings about them.
+//! Renders the replicas of a service.
 //!
 //! Invariant: a reason comes last in its string, because a restricted reader's copy ends where program output begins.
 
-use leaseward_state::internal::{Duty, ReplicaRecord, Replication};
+use leaseward_state::internal::{Duty, ReplicaRecord};
 use leaseward_state::service::Service;
 use leaseward_state::{ServerName, ServiceName, State};
 
@@ -33,32 +33,4 @@ pub(crate) fn replicas(state: &State, name: &ServiceName) -> Vec<ServiceReplica>
 
 fn is_active(service: &Service) -> bool {
     service.activation.as_ref().is_some_and(|at| at.active_since.is_some())
-}
-
-/// Returns whether a round without a winner should end without a change to any server.
-pub(super) fn makes_progress(round: &Replication) -> bool {
-    let is_reading = |it: &ReplicaRecord| it.run.is_some() && it.error.is_none() && it.position.is_none();
-    round.leaving().is_some() || round.replicas.values().any(is_reading)
-}
-
-/// Returns the command that ends a blocked round with the smallest known loss.
-pub(super) fn force_command(state: &State, name: &ServiceName, service: &Service) -> Option<String> {
-    let round = state.replication(name).filter(|it| it.is_open && it.leaving().is_none())?;
-    let mut running = state.service_candidates(&service.spec);
-    running.retain(|server| state.ready_host(server).is_some());
-    let best = running.iter().rev().max_by_key(|server| round.position(server))?;
-    (!round.may_promote(best, 0)).then(|| format!("leaseward service move {name} --to {best} --force"))
-}
-
-pub(super) fn warnings(state: &State, name: &ServiceName, service: &Service) -> Vec<String> {
-    let Some(record) = state.replication(name) else { return Vec::new() };
-    let candidates = state.service_candidates(&service.spec);
-    let warning = |(server, it): (&ServerName, &ReplicaRecord)| match &it.error {
-        Some(why) => Some(format!("service {name} on {server}: {why}")),
-        None if it.run.is_some() && !candidates.contains(server) && state.service_holder(name) != Some(server) => {
-            Some(format!("service {name} would wait for its former candidate {server} in a failover: stop that server"))
-        }
-        None => None,
-    };
-    record.replicas.iter().filter_map(warning).collect()
 }

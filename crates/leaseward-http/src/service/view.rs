@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use leaseward_failover::plan::service::next_host;
+use leaseward_core::internal::problems::{ServiceStage, service_status};
 use leaseward_failover::predict::settled_state;
 use leaseward_state::service::Service;
 use leaseward_state::{Command, ServiceName, State};
@@ -41,43 +41,17 @@ pub(crate) fn service(state: &State, name: &ServiceName, service: &Service) -> m
     }
 }
 
-/// Returns a warning for each service that is down because of a failure or a blocked round, and for failing replicas.
-pub(crate) fn warnings(state: &State) -> impl Iterator<Item = String> {
-    state.services().flat_map(|(name, service)| {
-        let (phase, why) = status(state, name, service);
-        let force = replicas::force_command(state, name, service);
-        let has_failed = service.recovering || service.failures.contains_key(&service.home) || force.is_some();
-        let force = force.filter(|_| phase == ServicePhase::Inactive);
-        let fix = force.map_or_else(String::new, |force| format!("; to accept a loss of writes, run `{force}`"));
-        let down = (phase == ServicePhase::Fencing || phase != ServicePhase::Active && has_failed)
-            .then(|| format!("service {name} is not active: {why}{fix}"));
-        down.into_iter().chain(replicas::warnings(state, name, service))
-    })
-}
-
 pub(crate) fn status(state: &State, name: &ServiceName, service: &Service) -> (ServicePhase, String) {
-    if let Some((server, ..)) = state.unfenced_hosts(service).next() {
-        return (ServicePhase::Fencing, format!("waiting until {server} is fenced"));
-    }
-    let Some(at) = &service.activation else {
-        let round = state.replication(name).filter(|it| it.is_open && state.service_halt(name).is_none());
-        return match next_host(state, name, service) {
-            Ok(server) => (ServicePhase::Pending, format!("the next attempt is on {server}")),
-            Err(why) if round.is_some_and(replicas::makes_progress) => (ServicePhase::Pending, why),
-            Err(why) => (ServicePhase::Inactive, why),
-        };
+    let (stage, why) = service_status(state, name, service);
+    let phase = match stage {
+        ServiceStage::Inactive => ServicePhase::Inactive,
+        ServiceStage::Pending => ServicePhase::Pending,
+        ServiceStage::Activating => ServicePhase::Activating,
+        ServiceStage::Active => ServicePhase::Active,
+        ServiceStage::Deactivating => ServicePhase::Deactivating,
+        ServiceStage::Fencing => ServicePhase::Fencing,
     };
-    let server = &at.server;
-    match &at.ending {
-        _ if at.fencing => (ServicePhase::Fencing, format!("killing {server} because deactivate failed")),
-        Some(why) => {
-            let wait = state.deactivation_blocker(name).map(|companion| format!(" once {companion} has stopped"));
-            (ServicePhase::Deactivating, format!("deactivating on {server}{}: {why}", wait.unwrap_or_default()))
-        }
-        None if at.claim.is_none() => (ServicePhase::Pending, format!("waiting for {server} and its agent")),
-        None if at.active_since.is_none() => (ServicePhase::Activating, format!("activating on {server}")),
-        None => (ServicePhase::Active, format!("active on {server}")),
-    }
+    (phase, why)
 }
 
 /// Adds a command's effects on services to the summary of its prediction.

@@ -1,5 +1,6 @@
 //! Builds the API's timers and attempts from the state.
 
+use leaseward_core::internal::problems::{OVERDUE_MS, overdue_ms};
 use leaseward_core::timer::{Calendar, run_id};
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::server::Exit;
@@ -9,9 +10,6 @@ use leaseward_state::{Revision, State, TimerName, UnixMillis};
 use super::model::{self, TimerAttempt};
 use super::spec::{TimerFile, timer_warnings};
 use crate::model::Duration;
-
-/// A run that is this many milliseconds late for no other reason points to the leader's clock.
-const OVERDUE_MS: u64 = 10_000;
 
 pub(crate) fn timer(state: &State, name: &TimerName, timer: &Timer) -> model::Timer {
     let (now, calendar) = (UnixMillis(wall_millis()), Calendar::new(&timer.spec.schedule));
@@ -61,23 +59,6 @@ pub(crate) fn timer(state: &State, name: &TimerName, timer: &Timer) -> model::Ti
         running: timer.running().map(|run| running(name, &run.attempt)),
         last: last.map(|last| entry(state, name, last, false)),
     }
-}
-
-/// Returns how long a run has been due, beyond its random delay, while no attempt is in progress.
-pub(crate) fn overdue_ms(state: &State, name: &TimerName, timer: &Timer, now_ms: u64) -> u64 {
-    let next = timer.next.filter(|_| timer.running().is_none());
-    next.map_or(0, |next| now_ms.saturating_sub(next.0).saturating_sub(state.timer_delay_ms(name, timer)))
-}
-
-/// Returns a warning for `status` if timers that are not paused have failed, or are overdue without a run.
-pub(crate) fn warning(state: &State) -> Option<String> {
-    let is_overdue = |name: &TimerName, timer: &Timer| overdue_ms(state, name, timer, wall_millis()) > OVERDUE_MS;
-    let mut troubled =
-        state.timers().filter(|(name, timer)| !timer.paused && (timer.failing || is_overdue(name, timer)));
-    let (name, timer) = troubled.next()?;
-    let what = if timer.failing { "failed in its last run" } else { "is overdue" };
-    let others = if troubled.next().is_some() { ", and other timers need attention" } else { "" };
-    Some(format!("timer {name} {what}{others}: see `leaseward timer ls -o wide`"))
 }
 
 fn of_run(name: &TimerName, occurrence: Occurrence, result: &str) -> TimerAttempt {

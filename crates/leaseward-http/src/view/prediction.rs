@@ -48,8 +48,8 @@ fn predicted(foreseen: &Foreseen) -> Predicted {
         (Some(_), Some(wait), start) if wait.millis() == 0 => {
             start.map_or_else(String::new, |start| format!(", and needs about {start} to start"))
         }
-        (Some(_), Some(wait), Some(start)) => format!(", out of service for at most {wait}, plus {start} to start"),
-        (Some(_), Some(wait), None) => format!(", out of service for at most {wait}, plus an unknown start time"),
+        (Some(_), Some(wait), Some(start)) => format!(", out of service for about {wait}, plus {start} to start"),
+        (Some(_), Some(wait), None) => format!(", out of service for about {wait}, plus an unknown start time"),
     };
     let why = match why_not {
         Some(why) if is_kept(foreseen) => format!(": {why}"),

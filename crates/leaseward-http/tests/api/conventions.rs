@@ -94,6 +94,7 @@ fn writes(Furniture { session, token, manifest }: &Furniture) -> Vec<Asked> {
         ask("POST", "/v1/console/sign-out", None),
         ask("POST", "/v1/apply", Some(folder())),
         ask("POST", "/v1/apply/plan", Some(folder())),
+        ask("POST", "/v1/apply/compare", Some(json!({ "specs": {} }))),
         ask("POST", "/v1/tls/init", None),
         ask("POST", "/v1/tls/require", None),
         ask("POST", "/v1/tls/renew", None),

@@ -22,6 +22,12 @@ fn validity(certificate: &X509Certificate<'_>) -> CaValidity {
     CaValidity { expires: UnixMillis(seconds * 1_000), subject: certificate.subject().to_string() }
 }
 
+/// Returns the subject and the expiry of a certificate in DER, without verifying it.
+#[must_use]
+pub fn validity_of(der: &[u8]) -> Option<CaValidity> {
+    x509(der).ok().map(|certificate| validity(&certificate))
+}
+
 /// Compares the names, and the key identifiers if both certificates have them.
 fn has_issued(ca: &X509Certificate<'_>, below: &X509Certificate<'_>) -> bool {
     let own = ca.extensions().iter().find_map(|extension| match extension.parsed_extension() {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use leaseward_state::Code;
 use leaseward_state::internal::CodedError;
+use leaseward_state::internal::plain_tls_error;
 use leaseward_state::propose::NotCommitted;
 use rustls::pki_types::UnixTime;
 use rustls::{AlertDescription, CertificateError, OtherError};
@@ -70,7 +71,7 @@ impl From<rustls::Error> for TlsError {
                 let why = "wrong port: a node serves its API on `node.listen`, and peers on `node.peer_listen`";
                 return Self::new(Code::MalformedMessage, why);
             }
-            other => return Self::unusable(other),
+            other => return Self::unusable(plain_tls_error(&other.to_string())),
         };
         match invalid {
             CertificateError::UnknownIssuer | CertificateError::BadSignature => Self::new(
@@ -89,10 +90,11 @@ impl From<rustls::Error> for TlsError {
                     show(time)
                 ),
             ),
-            CertificateError::Other(OtherError(other)) => {
-                other.downcast_ref().cloned().unwrap_or_else(|| Self::unusable(format!("invalid certificate: {other}")))
-            }
-            other => Self::unusable(format!("invalid certificate: {other}")),
+            CertificateError::Other(OtherError(other)) => other
+                .downcast_ref()
+                .cloned()
+                .unwrap_or_else(|| Self::unusable(plain_tls_error(&format!("invalid certificate: {other}")))),
+            other => Self::unusable(plain_tls_error(&format!("invalid certificate: {other}"))),
         }
     }
 }

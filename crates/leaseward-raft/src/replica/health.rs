@@ -8,6 +8,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use leaseward_state::Code;
+use leaseward_state::internal::NodeHealth;
+use leaseward_state::internal::notify::Problem;
 use tokio::sync::watch;
 use tracing::error;
 
@@ -26,6 +28,8 @@ pub(crate) struct Health {
     divergence: watch::Sender<Option<Divergence>>,
     digests: DigestHistory,
     disk: DiskWatch,
+    /// What the layers above found wrong with this node.
+    problems: Mutex<Option<Vec<Problem>>>,
     core_started: watch::Sender<bool>,
     content: Arc<Content>,
     view: Arc<NodeView>,
@@ -40,10 +44,10 @@ impl Health {
         digests: DigestHistory,
         divergence: Option<Divergence>,
     ) -> Self {
-        let (quarantined, core_started) = Default::default();
+        let (quarantined, core_started, problems) = Default::default();
         let disk = DiskWatch::new(node.settings().data.clone(), node.settings().free_bytes_min);
         let divergence = watch::Sender::new(divergence);
-        Self { quarantined, divergence, digests, disk, core_started, content, view, node }
+        Self { quarantined, divergence, digests, disk, problems, core_started, content, view, node }
     }
 
     pub(crate) fn status(&self) -> NodeStatus {
@@ -113,6 +117,16 @@ impl Health {
     pub(crate) fn quarantined(&self) -> Option<String> {
         let stopped = || self.view.core()?.log.health()?.stopped().map(|(code, why)| format!("{why} ({code})"));
         self.divergence().or_else(stopped).or_else(|| self.quarantined.lock().expect("lock is not poisoned").clone())
+    }
+
+    pub(crate) fn set_problems(&self, problems: Vec<Problem>) {
+        *self.problems.lock().expect("lock is not poisoned") = Some(problems);
+    }
+
+    /// Returns what only this node can know.
+    pub(crate) fn local(&self) -> NodeHealth {
+        let problems = self.problems.lock().expect("lock is not poisoned").clone();
+        NodeHealth { slow_disk: self.slow_disk(), problems }
     }
 
     pub(crate) fn disk(&self) -> &DiskWatch {

@@ -1,5 +1,7 @@
 //! Reports a node's measurements to its peers and to the metrics endpoint.
 
+use leaseward_state::internal::NodeHealth;
+use leaseward_state::internal::notify::Problem;
 use prometheus::{Histogram, Registry};
 
 use crate::replica::Replica;
@@ -20,6 +22,19 @@ impl Replica {
     #[must_use]
     pub fn registry(&self) -> &Registry {
         &self.parts.registry
+    }
+
+    /// Replaces the results of this node's local checks, which its peers ask for.
+    #[doc(hidden)]
+    pub fn set_problems(&self, problems: Vec<Problem>) {
+        self.parts.health.set_problems(problems);
+    }
+
+    /// Returns what only this node can know of its health.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn local_health(&self) -> NodeHealth {
+        self.parts.health.local()
     }
 
     /// Returns the 99th percentile of this node's last 256 disk syncs in microseconds, or `None` before the first.

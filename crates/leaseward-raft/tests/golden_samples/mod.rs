@@ -6,6 +6,7 @@ mod hosts;
 pub(crate) mod keys;
 mod log;
 mod notify;
+mod problems;
 mod records;
 mod servers;
 pub(crate) mod services;

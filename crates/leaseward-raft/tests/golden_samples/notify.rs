@@ -21,6 +21,7 @@ pub(super) fn commands() -> Vec<Command> {
         bearer_token_file: text(),
         ca_file: text(),
         timeout_ms: 5,
+        ..ReceiverSpec::default()
     };
     let mut it = Notification::test("ops", UnixMillis(1));
     (it.kind, it.from, it.to, it.detail) = (EventKind::Failover, text(), text(), "d".into());

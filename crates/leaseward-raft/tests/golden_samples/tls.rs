@@ -183,6 +183,7 @@ pub(crate) fn all_commands() -> Vec<Command> {
         console_commands(),
         super::notify::commands(),
         super::hosts::commands(),
+        super::problems::commands(),
     ]
     .concat()
 }
@@ -322,7 +323,7 @@ pub(crate) fn all_asks() -> Vec<RpcRequest> {
             }
             .into(),
         ),
-        RpcRequest::Poll(leaseward_state::internal::DiskHealthPoll.into()),
+        RpcRequest::Poll(leaseward_state::internal::NodeHealthPoll.into()),
     ];
     [super::asks(), own, timers::queries().into_iter().map(RpcRequest::Timers).collect(), leasing].concat()
 }

@@ -159,6 +159,7 @@ pub(crate) fn about() -> Vec<AgentQueryKind> {
         act(ServerAction::Resume),
         act(ServerAction::AnnounceKill),
         act(ServerAction::Kill),
+        AgentQueryKind::Directory(set()),
     ]
 }
 

@@ -30,7 +30,7 @@ fn allowed(name: &str) -> String {
         "View" | "Drained" | "Questions" | "ServiceOrder" | "Poll" => "n1 n2 m1",
         "Keys" => "n1 n2 operator admin",
         "Needed" => "n1 n2 m1",
-        "Orders" | "Clock" | "DiskHealth" => "n1 n2",
+        "Orders" | "Clock" | "NodeHealth" => "n1 n2",
         // This cluster does not restrict reads.
         "Names" | "Get" => "n1 n2 READERS",
         "Answered" => "n1 n2 m1 m2",
@@ -57,6 +57,8 @@ fn allowed(name: &str) -> String {
             "n1 n2 operator admin"
         }
         "put_service" | "remove_service" | "move_service" | "Extended" => "n1 n2 operator admin",
+        "report_miss" => "n1 n2 m1",
+        "stop_for_removal" => "n1 n2 operator admin",
         "set_max_ttl" | "end_restore_wait" | "drain" | "force_service" => "n1 n2 operator admin",
         "rearrange" | "step_instances" | "hand_over_service" | "roll_back_service" => "",
         "create_console_link" | "console_sign_in" | "console_sign_out" => "n1 n2",
@@ -115,7 +117,7 @@ async fn every_request_is_allowed_only_to_its_callers() {
     let check = async |request: RpcRequest| {
         let name = match &request {
             RpcRequest::Poll(poll) if variant(&poll.get().unwrap()) == "TimerStops" => "Orders".to_owned(),
-            RpcRequest::Poll(poll) if variant(&poll.get().unwrap()) == "DiskHealth" => "DiskHealth".to_owned(),
+            RpcRequest::Poll(poll) if variant(&poll.get().unwrap()) == "NodeHealth" => "NodeHealth".to_owned(),
             RpcRequest::Timers(query) => variant(query),
             RpcRequest::Poll(poll) if variant(&poll.get().unwrap()).starts_with("Key") => "Keys".to_owned(),
             _ => variant(&request),

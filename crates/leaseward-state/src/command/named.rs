@@ -9,6 +9,7 @@ use crate::access::sign_in::SignInCommand;
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::{Doc, Document};
 use crate::name::{ServiceName, TokenName};
+use crate::server::marks::ServerCommand;
 use crate::service::replication::command::{ReplicaAction, ReplicaCommand};
 
 macro_rules! named_commands {
@@ -54,6 +55,7 @@ named_commands! {
     KeyToken(CreateKeyToken),
     Notify(crate::notify::command::NotifyCommand),
     Machine(crate::machine::command::MachineCommand),
+    Server(ServerCommand),
     KeyHistory(crate::policy::history::SetKeyHistory),
 }
 
@@ -81,6 +83,15 @@ pub fn is_key_traffic(command: &Command) -> bool {
     match command {
         Command::As { command, .. } | Command::Authorized { command, .. } => is_key_traffic(command),
         _ => matches!(command.info().proposer, Proposer::KeyUser),
+    }
+}
+
+impl ServerCommand {
+    /// Returns the command, if it is of this kind.
+    #[must_use]
+    pub fn of(command: &Command) -> Option<&Self> {
+        let Command::Named(named) = command else { return None };
+        if let Ok(NamedCommand::Server(own)) = named.get() { Some(own) } else { None }
     }
 }
 

@@ -2,9 +2,9 @@
 
 use super::spec::SetSpec;
 use crate::doc::document;
-use crate::feature::TEMPLATE_INPUTS;
-use crate::limits::NAME_BYTES_MAX;
+use crate::feature::{PROBLEMS, TEMPLATE_INPUTS};
 use crate::limits::keys::TEMPLATE_PREFIXES_MAX;
+use crate::limits::{NAME_BYTES_MAX, SETTLE_MS_MAX};
 use crate::refusal::Refusal;
 
 document! {
@@ -12,6 +12,8 @@ document! {
     pub struct SetExtension {
         /// The prefixes of the keys that templates may read.
         pub keys: Vec<String> = since TEMPLATE_INPUTS,
+        /// How long the inputs of templates must stay the same before a member renders them, in milliseconds.
+        pub settle_ms: u64 = since PROBLEMS,
         #[cfg(test)]
         pub(crate) example: bool = since crate::feature::FEATURE_LEVEL,
     }
@@ -20,6 +22,13 @@ document! {
 impl SetExtension {
     /// Validates these settings together with their policy.
     pub(super) fn check(&self, spec: &SetSpec) -> Result<(), Refusal> {
+        if self.settle_ms > SETTLE_MS_MAX {
+            return Err(Refusal::Invalid("`settle` must be at most 5m".into()));
+        }
+        if self.settle_ms > 0 && !spec.templates {
+            let why = "`settle` has no effect without templates: set `templates = true`, or remove `settle`";
+            return Err(Refusal::Invalid(why.into()));
+        }
         let is_bad = |it: &String| it.is_empty() || it.len() > NAME_BYTES_MAX || it.contains(char::is_control);
         let why = if self.keys.len() > TEMPLATE_PREFIXES_MAX || self.keys.iter().any(is_bad) {
             format!(

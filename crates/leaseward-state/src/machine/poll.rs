@@ -6,12 +6,15 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::audit::Principal;
+use crate::bytes::SharedBytes;
 use crate::config::rollout::WantedSet;
 use crate::config::spec::SetSpec;
 use crate::config::{Digest, Version};
+use crate::doc::to_cbor;
 use crate::extended::{Extended, Orders};
 use crate::legacy::withheld::OrderedSpec;
 use crate::name::{MachineName, SetName};
+use crate::notify::problem::Problem;
 use crate::order::{Action, Order};
 use crate::poll::{Poll, Respond, Topic};
 use crate::state::State;
@@ -112,11 +115,29 @@ impl Orders for MachineView {
     }
 }
 
-/// Asks a node about its own disk. The request fails with `LW0633` while that is slow or stalled. Only for nodes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DiskHealthPoll;
+/// What only a node itself can know of its health.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeHealth {
+    /// Set while its disk is slow or stalled.
+    pub slow_disk: Option<String>,
+    /// What its last local checks found. `None` before the first.
+    pub problems: Option<Vec<Problem>>,
+}
 
-impl Poll for DiskHealthPoll {
+impl NodeHealth {
+    /// Returns it as the response to a [`NodeHealthPoll`].
+    #[must_use]
+    pub fn encode(&self) -> SharedBytes {
+        to_cbor(self).into()
+    }
+}
+
+/// Asks a node for its [`NodeHealth`], which is not part of the state. Only for nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeHealthPoll;
+
+impl Poll for NodeHealthPoll {
     fn permits(&self, _: &State, _: &Principal) -> bool {
         false
     }
@@ -130,8 +151,10 @@ impl Poll for DiskHealthPoll {
     }
 }
 
-impl Respond for DiskHealthPoll {
-    type Response = ();
+impl Respond for NodeHealthPoll {
+    type Response = NodeHealth;
 
-    fn respond(&self, _: &State) {}
+    fn respond(&self, _: &State) -> NodeHealth {
+        NodeHealth::default()
+    }
 }

@@ -6,11 +6,14 @@ use std::sync::Arc;
 use super::backlog::notify;
 use super::command::{NotifyCommand, Observation};
 use super::notification::{EventKind, Notification, shorten};
+use super::ongoing::{observe, raise};
+use super::query::announced_problems;
 use super::spec::ReceiverSpec;
 use super::{DeliveryFailure, Ongoing, Receiver, Receivers, Serial, TestResult};
 use crate::audit::Action;
 use crate::command::{Outcome, Reply};
 use crate::event::{Event, RolloutChange};
+use crate::feature::PROBLEMS;
 use crate::legacy::error_text::split_hook_output;
 use crate::limits::RECEIVERS_MAX;
 use crate::name::{MachineName, ReceiverName};
@@ -77,12 +80,13 @@ pub(crate) fn apply_notify(state: &mut State, command: &NotifyCommand, events: &
         NotifyCommand::Remove { name, if_version } => {
             let receiver = state.receiver(name).ok_or_else(|| not_found("receiver", name))?;
             check_version("receiver", name.as_str(), Some(receiver.version), *if_version)?;
+            let records_all_problems = state.feature_level() >= PROBLEMS;
             let Receivers { all, specs, backlog, ongoing, .. } = &mut state.receivers;
             all.remove(name);
             specs.remove(name);
             backlog.remove_where(|(receiver, ..), _| receiver == name);
-            // Without a receiver, the end of a problem would go unnoticed.
-            ongoing.remove_where(|_, _| all.is_empty());
+            // Below that level, the end of a problem goes unnoticed without a receiver.
+            ongoing.remove_where(|_, _| all.is_empty() && !records_all_problems);
             events.push(requested(name));
         }
         NotifyCommand::Test { name } => {
@@ -99,6 +103,12 @@ pub(crate) fn apply_notify(state: &mut State, command: &NotifyCommand, events: &
         NotifyCommand::Attempted { name, modified, number, error, .. } => {
             record_attempt(state, name, *modified, *number, error.as_deref())
                 .ok_or_else(|| Refusal::Outdated(format!("receiver/{name} or its backlog has changed")))?;
+        }
+        NotifyCommand::Refused { name, modified, number, .. } => {
+            let is_current = state.receiver(name).is_some_and(|it| it.modified == *modified);
+            if let Some(next) = state.next_delivery(name).filter(|next| is_current && next.number == *number) {
+                state.receivers.pop(name, next.notification.kind);
+            }
         }
         NotifyCommand::Observed { changes, .. } => changes.iter().for_each(|change| observe(state, change)),
     }
@@ -126,10 +136,12 @@ fn put_receiver(state: &mut State, name: &ReceiverName, spec: &ReceiverSpec) -> 
     state.receivers.all.insert(name.clone(), Arc::new(Receiver { version, modified, failure: None, ..receiver }));
     state.receivers.specs.insert(name.clone(), Arc::new(spec.clone()));
 
-    // The first receiver learns of these from the leader, which does not repeat them for a later one.
-    let observed = [EventKind::VoterLost, EventKind::CertificateExpiring].into_iter();
-    let added = observed.filter(|kind| spec.wants(*kind) && old.as_ref().is_none_or(|old| !old.wants(*kind)));
-    let mut missed: Vec<_> = added.flat_map(|kind| state.ongoing_problems(kind)).cloned().collect();
+    // The leader announces a problem only once, so a receiver that did not want it then gets it now.
+    let is_repeated = |it: &Notification| state.feature_level() >= PROBLEMS || it.kind != EventKind::MachineLost;
+    let is_missed = |it: &&Notification| {
+        is_repeated(it) && spec.receives(name, it) && old.as_ref().is_none_or(|old| !old.receives(name, it))
+    };
+    let mut missed: Vec<_> = announced_problems(state).filter(is_missed).cloned().collect();
     missed.sort_by_key(|notification| notification.serial);
     missed.into_iter().for_each(|notification| state.receivers.push(name, Arc::new(notification)));
     Ok(version)
@@ -160,51 +172,38 @@ fn record_attempt(
     Some(())
 }
 
-fn observe(state: &mut State, change: &Observation) {
-    let (Observation::Began(problem) | Observation::Ended(problem) | Observation::Obsolete(problem)) = change;
-    let key = (problem.kind, problem.object());
-    if matches!(change, Observation::Began(_)) {
-        if state.receivers.ongoing.get(&key).is_none_or(|known| known.notification.expires != problem.expires)
-            && let Some(queued) = notify(state, problem.clone())
-        {
-            state.receivers.ongoing.insert(key, Arc::new(Ongoing { notification: Arc::unwrap_or_clone(queued) }));
-        }
-    } else if state.receivers.ongoing.remove(&key).is_some() && matches!(change, Observation::Ended(_)) {
-        let kind = match problem.kind {
-            EventKind::MachineLost => EventKind::MachineRecovered,
-            EventKind::VoterLost => EventKind::VoterRecovered,
-            _ => return,
-        };
-        notify(state, Notification::new(kind, &problem.object_kind, &problem.name));
-    }
-}
-
 /// A reason that is copied from an event becomes part of a document, so it must be the same in every release.
 fn follow(state: &mut State, event: &Event) {
     let lost = |machine: &MachineName| Notification::new(EventKind::MachineLost, "machine", machine.as_str());
     let of = |kind| Notification::new(kind, event.kind(), &event.subject());
     match event {
         Event::SessionEnded { owner: Owner::Machine(machine), why: SessionEnd::Expired, .. } => {
-            observe(state, &Observation::Began(lost(machine)));
+            if state.feature_level() >= PROBLEMS {
+                raise(state, lost(machine));
+            } else {
+                observe(state, &Observation::Began(lost(machine)));
+            }
         }
+        // The leader ends these problems, once they have stayed away.
+        Event::SessionOpened { .. } | Event::MachineRemoved { .. } | Event::Timer(..)
+            if state.feature_level() >= PROBLEMS => {}
         Event::SessionOpened { owner: Owner::Machine(machine), .. } => {
             observe(state, &Observation::Ended(lost(machine)));
         }
         Event::MachineRemoved { machine } => observe(state, &Observation::Obsolete(lost(machine))),
         Event::ServerFailed { why, .. } => {
-            notify(state, of(EventKind::ServerFailed).because(split_hook_output(why).0));
+            raise(state, of(EventKind::ServerFailed).because(split_hook_output(why).0));
         }
-        Event::Timer(_, TimerEvent::Recovered) => drop(notify(state, of(EventKind::TimerRecovered))),
+        Event::Timer(_, TimerEvent::Recovered) => notify(state, of(EventKind::TimerRecovered)),
         Event::RolloutChanged {
             version,
             change: change @ (RolloutChange::Halted(why) | RolloutChange::RolledBack(why)),
             ..
         } => {
             let (version, rolled_back) = (Some(*version), matches!(change, RolloutChange::RolledBack(_)));
-            notify(
-                state,
-                Notification { version, rolled_back, ..of(EventKind::RolloutHalted).because(split_hook_output(why).0) },
-            );
+            let stopped =
+                Notification { version, rolled_back, ..of(EventKind::RolloutHalted).because(split_hook_output(why).0) };
+            if rolled_back { notify(state, stopped) } else { raise(state, stopped) }
         }
         _ => {}
     }

@@ -7,7 +7,7 @@ use super::notification::Notification;
 use super::spec::ReceiverSpec;
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::Document;
-use crate::feature::NOTIFICATIONS;
+use crate::feature::{NOTIFICATIONS, PROBLEMS};
 use crate::name::ReceiverName;
 use crate::token::{Revision, Term};
 
@@ -64,28 +64,54 @@ pub enum NotifyCommand {
         /// The leader's term.
         term: Term,
     },
+    /// Drops the oldest notification, which the receiver refuses although it accepts a later one.
+    Refused {
+        /// The receiver.
+        name: ReceiverName,
+        /// The entry that defined the spec which was used.
+        modified: Revision,
+        /// The notification's number.
+        number: u64,
+        /// The leader's term.
+        term: Term,
+    },
 }
 
 /// A change in a lasting problem. Repeating one has no effect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Observation {
-    /// The problem exists.
+    /// The problem has lasted, and is announced.
     Began(Notification),
     /// Its object has recovered.
     Ended(Notification),
-    /// Its object was removed or replaced.
+    /// Its object was removed or turned off.
     Obsolete(Notification),
+    /// The problem exists, but is not announced yet.
+    Seen(Notification),
+    /// The problem still lasts. The notification's revision is that of the last announcement.
+    Lasts(Notification),
+}
+
+impl Observation {
+    /// Returns the problem.
+    #[must_use]
+    pub fn notification(&self) -> &Notification {
+        let (Self::Began(it) | Self::Ended(it) | Self::Obsolete(it) | Self::Seen(it) | Self::Lasts(it)) = self;
+        it
+    }
+
+    fn level(&self) -> u32 {
+        if matches!(self, Self::Seen(_) | Self::Lasts(_)) { PROBLEMS } else { self.notification().level() }
+    }
 }
 
 impl Document for NotifyCommand {
     fn level(&self) -> u32 {
         match self {
             Self::Put { spec, .. } => spec.level(),
-            Self::Remove { .. }
-            | Self::Test { .. }
-            | Self::Tested { .. }
-            | Self::Attempted { .. }
-            | Self::Observed { .. } => NOTIFICATIONS,
+            Self::Remove { .. } | Self::Test { .. } | Self::Tested { .. } | Self::Attempted { .. } => NOTIFICATIONS,
+            Self::Observed { changes, .. } => changes.iter().map(Observation::level).fold(NOTIFICATIONS, u32::max),
+            Self::Refused { .. } => PROBLEMS,
         }
     }
 }
@@ -100,7 +126,7 @@ impl NotifyCommand {
                 Proposer::Operator.command("remove_receiver").on("receiver", name.as_str()).in_transactions()
             }
             Self::Test { name } => Proposer::Operator.command("test_receiver").on("receiver", name.as_str()),
-            Self::Tested { term, .. } | Self::Attempted { term, .. } => {
+            Self::Tested { term, .. } | Self::Attempted { term, .. } | Self::Refused { term, .. } => {
                 Proposer::Leader(*term).command("record_delivery")
             }
             Self::Observed { term, .. } => Proposer::Leader(*term).command("record_observations"),

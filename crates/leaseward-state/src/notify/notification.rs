@@ -5,8 +5,9 @@
 use serde::{Deserialize, Serialize};
 
 use crate::doc::document;
-use crate::feature::NOTIFICATIONS;
+use crate::feature::{NOTIFICATIONS, PROBLEMS};
 use crate::limits::NOTIFICATION_CHARS_MAX;
+use crate::text::counted;
 use crate::token::{Revision, UnixMillis};
 
 /// What happened. The names and the order of the variants are stored.
@@ -39,10 +40,14 @@ pub enum EventKind {
     VoterRecovered,
     /// A timer's run succeeded after a failed one.
     TimerRecovered,
+    /// A problem has lasted, and no other kind stands for it.
+    Problem,
+    /// A problem has ended, and no other kind stands for that.
+    ProblemResolved,
 }
 
 impl EventKind {
-    /// The kinds that a receiver can choose, the default ones first.
+    /// The kinds that are stored for `all`, the default ones first.
     pub const ALL: &[Self] = &[
         Self::Failover,
         Self::ServerFailed,
@@ -58,8 +63,27 @@ impl EventKind {
         Self::TimerRecovered,
     ];
 
-    /// The kinds that a receiver gets unless it chooses. A change needs a feature level.
+    /// The kinds that are stored for `default`. A receiver that has them all also gets every problem and its end.
     pub const DEFAULT: &[Self] = Self::ALL.split_at(8).0;
+
+    /// The kinds that select the start and the end of every problem.
+    pub const OF_PROBLEMS: &[Self] = &[Self::Problem, Self::ProblemResolved];
+
+    /// Returns the kind that announces a kind of problem: the one of the same name, if there is one.
+    #[must_use]
+    pub fn announcing(problem: &str) -> Self {
+        Self::DEFAULT.iter().copied().find(|kind| kind.as_str() == problem).unwrap_or(Self::Problem)
+    }
+
+    /// Returns the kind that announces the recovery from this one.
+    pub(super) fn recovery(self) -> Self {
+        match self {
+            Self::MachineLost => Self::MachineRecovered,
+            Self::VoterLost => Self::VoterRecovered,
+            Self::TimerFailed => Self::TimerRecovered,
+            _ => Self::ProblemResolved,
+        }
+    }
 
     /// Returns its name in specs and messages.
     #[must_use]
@@ -78,7 +102,27 @@ impl EventKind {
             Self::MachineRecovered => "machine_recovered",
             Self::VoterRecovered => "voter_recovered",
             Self::TimerRecovered => "timer_recovered",
+            Self::Problem => "problem",
+            Self::ProblemResolved => "problem_resolved",
         }
+    }
+}
+
+/// The notification that first announced a problem.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Opening {
+    /// Its kind.
+    pub kind: EventKind,
+    revision: Revision,
+    serial: u64,
+}
+
+impl Opening {
+    /// Returns its ID. Revisions never repeat, even after a restore.
+    #[must_use]
+    pub fn id(&self, cluster: u128) -> String {
+        // A restore keeps the upper half of a cluster's ID.
+        format!("{:08x}-{}-{}", cluster >> 96, self.revision.0, self.serial)
     }
 }
 
@@ -108,6 +152,26 @@ document! {
         /// The entry that caused it.
         pub revision: Revision = since NOTIFICATIONS,
         pub(super) serial: u64 = since NOTIFICATIONS,
+        /// When the problem began. `None` for an event that does not last.
+        pub since: Option<UnixMillis> = since PROBLEMS,
+        /// The kind of the problem, if [`EventKind::Problem`] announces it.
+        pub problem: String = since PROBLEMS,
+        /// The machine or node, if the object can have this problem in several places.
+        pub place: String = since PROBLEMS,
+        /// Whether such a problem is critical.
+        pub is_critical: bool = since PROBLEMS,
+        /// The leader's description of the problem.
+        pub text: String = since PROBLEMS,
+        /// The command to run next.
+        pub next: String = since PROBLEMS,
+        /// Set if an earlier notification has announced the problem.
+        pub first: Option<Opening> = since PROBLEMS,
+        /// Whether it only says that the problem still lasts.
+        pub is_reminder: bool = since PROBLEMS,
+        /// Whether the problem ended because its object was removed or turned off.
+        pub is_withdrawn: bool = since PROBLEMS,
+        /// How many repeated failures and failovers of the problem were not announced.
+        pub folded: u64 = since PROBLEMS,
     }
 }
 
@@ -132,11 +196,34 @@ impl Notification {
         Self { from: Some(from.into()), to: Some(to.into()), ..self }
     }
 
-    /// Returns the ID, which is the same for each attempt and each receiver. Revisions never repeat, even after a restore.
+    /// Returns the ID, which is the same for each attempt and each receiver.
     #[must_use]
     pub fn id(&self, cluster: u128) -> String {
-        // A restore keeps the upper half of a cluster's ID.
-        format!("{:08x}-{}-{}", cluster >> 96, self.revision.0, self.serial)
+        Opening { kind: self.kind, revision: self.revision, serial: self.serial }.id(cluster)
+    }
+
+    /// Returns the notification that first announced its problem, which may be this one.
+    #[must_use]
+    pub fn opening(&self) -> Opening {
+        self.first.unwrap_or(Opening { kind: self.kind, revision: self.revision, serial: self.serial })
+    }
+
+    /// Returns whether it announces the end of a problem.
+    #[must_use]
+    pub fn is_end(&self) -> bool {
+        self.opening().kind != self.kind
+    }
+
+    /// Returns the kind of its problem, such as `server_down`.
+    #[must_use]
+    pub fn problem_kind(&self) -> &str {
+        if self.problem.is_empty() { self.opening().kind.as_str() } else { &self.problem }
+    }
+
+    /// Returns the identity of its problem.
+    #[must_use]
+    pub fn problem_id(&self) -> String {
+        problem_id(self.problem_kind(), &self.object(), &self.place)
     }
 
     /// Returns the object, such as `server/web`.
@@ -148,9 +235,25 @@ impl Notification {
     /// Describes the event for a person. The text is not escaped.
     #[must_use]
     pub fn summary(&self) -> String {
+        let text = match self.kind {
+            EventKind::ProblemResolved if self.is_withdrawn => {
+                format!("closed, because {} was removed or turned off: ", self.object())
+            }
+            EventKind::ProblemResolved => "resolved: ".to_owned(),
+            _ if self.is_reminder => "still unresolved: ".to_owned(),
+            _ => String::new(),
+        };
+        let text = text
+            + &self.describe(if self.kind == EventKind::ProblemResolved { self.opening().kind } else { self.kind });
+        if self.folded == 0 { text } else { format!("{text} ({} folded)", counted(self.folded, "repeat")) }
+    }
+
+    fn describe(&self, kind: EventKind) -> String {
         let (from, to) = (self.from.as_deref().unwrap_or_default(), self.to.as_deref().unwrap_or_default());
         let object = format!("{} {}", self.object_kind, self.name);
-        let text = match self.kind {
+        let text = match kind {
+            _ if !self.text.is_empty() => return self.text.clone(),
+            EventKind::Problem | EventKind::ProblemResolved => format!("{object} needs attention"),
             EventKind::Test => format!("test notification for {object}"),
             EventKind::Failover => format!("{object} is failing over from {from} to {to}"),
             EventKind::ServerMoved => format!("{object} is moving from {from} to {to}"),
@@ -175,8 +278,17 @@ impl Notification {
                 }
             }
         };
-        if self.detail.is_empty() { text } else { format!("{text}: {}", self.detail) }
+        match self.detail.as_str() {
+            "" => text,
+            "crashed" if kind == EventKind::Failover => format!("{text}: it exited, or failed its health check"),
+            detail => format!("{text}: {detail}"),
+        }
     }
+}
+
+/// Returns the identity of a problem, such as `server_down:server/web`. It is stored, so its form cannot change.
+pub(super) fn problem_id(kind: &str, object: &str, place: &str) -> String {
+    if place.is_empty() { format!("{kind}:{object}") } else { format!("{kind}:{object}@{place}") }
 }
 
 pub(super) fn shorten(text: &str) -> String {

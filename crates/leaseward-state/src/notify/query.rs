@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use super::Receiver;
 use super::notification::{EventKind, Notification};
 use super::spec::ReceiverSpec;
+use super::{Ongoing, Receiver};
 use crate::name::ReceiverName;
 use crate::state::State;
 
@@ -15,7 +15,7 @@ pub struct Delivery {
     pub receiver: ReceiverName,
     /// Its spec.
     pub spec: Arc<ReceiverSpec>,
-    /// The position among this receiver's notifications, from 1. A sample has 0.
+    /// The position among this receiver's notifications, from 1. A sample and a resent alert have 0.
     pub number: u64,
     /// How many notifications were dropped between the last delivered one and this one.
     pub dropped: u64,
@@ -48,17 +48,32 @@ impl State {
     #[doc(hidden)]
     #[must_use]
     pub fn next_delivery(&self, name: &ReceiverName) -> Option<Delivery> {
-        let (receiver, spec) = (self.receiver(name)?, Arc::clone(self.receiver_spec(name)?));
-        let oldest = receiver.waiting.keys().filter_map(|kind| self.receivers.oldest(name, *kind));
-        let (number, notification) = oldest.min_by_key(|(number, _)| *number)?;
-        let dropped = number.saturating_sub(receiver.cursor + 1);
-        Some(Delivery { receiver: name.clone(), spec, number, dropped, notification: Arc::clone(notification) })
+        delivery_after(self, name, 0)
     }
 
     /// Returns the problems of one kind that were announced and have not ended.
     #[doc(hidden)]
     pub fn ongoing_problems(&self, kind: EventKind) -> impl Iterator<Item = &Notification> {
-        let from_kind = self.receivers.ongoing.range((kind, String::new())..).map(|(_, it)| &it.notification);
-        from_kind.take_while(move |it| it.kind == kind)
+        announced_problems(self).filter(move |it| it.kind == kind)
     }
+}
+
+/// Returns the oldest notification in a receiver's backlog whose number is greater than `after`.
+#[must_use]
+pub fn delivery_after(state: &State, name: &ReceiverName, after: u64) -> Option<Delivery> {
+    let (receiver, spec) = (state.receiver(name)?, Arc::clone(state.receiver_spec(name)?));
+    let oldest = receiver.waiting.keys().filter_map(|kind| state.receivers.oldest(name, *kind, after));
+    let (number, notification) = oldest.min_by_key(|(number, _)| *number)?;
+    let dropped = number.saturating_sub(receiver.cursor + 1);
+    Some(Delivery { receiver: name.clone(), spec, number, dropped, notification: Arc::clone(notification) })
+}
+
+/// Returns the problems that were recorded and have not ended.
+pub fn recorded_problems(state: &State) -> impl Iterator<Item = &Ongoing> {
+    state.receivers.ongoing.values().map(|it| &**it)
+}
+
+/// Returns the notifications of those that were announced.
+pub fn announced_problems(state: &State) -> impl Iterator<Item = &Notification> {
+    recorded_problems(state).filter(|it| !it.is_pending).map(|it| &it.notification)
 }

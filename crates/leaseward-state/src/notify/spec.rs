@@ -7,10 +7,11 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::notification::EventKind;
+use super::notification::{EventKind, Notification};
 use crate::doc::{Document, is_default};
-use crate::feature::NOTIFICATIONS;
+use crate::feature::{NOTIFICATIONS, PROBLEMS};
 use crate::limits::{RECEIVER_BYTES_MAX, RECEIVER_TIMEOUT_MS_MAX};
+use crate::name::ReceiverName;
 
 /// The form of a notification's body.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,11 +65,22 @@ pub struct ReceiverSpec {
     /// The time after which an attempt fails.
     #[serde(skip_serializing_if = "is_default")]
     pub timeout_ms: u64,
+    /// The URL of the HTTP proxy.
+    #[serde(skip_serializing_if = "is_default")]
+    pub proxy: Option<String>,
+    /// A file on the leader that holds `proxy`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub proxy_file: Option<String>,
+    /// What messages call the cluster.
+    #[serde(skip_serializing_if = "is_default")]
+    pub cluster_name: Option<String>,
 }
 
 impl Document for ReceiverSpec {
     fn level(&self) -> u32 {
-        NOTIFICATIONS
+        let has_later_keys = self.proxy.is_some() || self.proxy_file.is_some() || self.cluster_name.is_some();
+        let has_later_events = EventKind::OF_PROBLEMS.iter().any(|kind| self.events.contains(kind));
+        if has_later_keys || has_later_events { PROBLEMS } else { NOTIFICATIONS }
     }
 }
 
@@ -79,10 +91,37 @@ impl fmt::Debug for ReceiverSpec {
 }
 
 impl ReceiverSpec {
-    /// Returns whether the receiver is sent events of this kind.
+    /// Returns whether the spec selects this kind by its name.
     #[must_use]
     pub fn wants(&self, kind: EventKind) -> bool {
         if self.events.is_empty() { EventKind::DEFAULT.contains(&kind) } else { self.events.contains(&kind) }
+    }
+
+    /// Returns whether the spec has all the default events, and with them every problem and its end.
+    #[must_use]
+    pub fn has_defaults(&self) -> bool {
+        EventKind::DEFAULT.iter().all(|kind| self.wants(*kind))
+    }
+
+    /// Returns whether the receiver `name`, which has this spec, is sent a notification.
+    #[must_use]
+    pub fn receives(&self, name: &ReceiverName, it: &Notification) -> bool {
+        if it.since.is_none() {
+            return self.wants(it.kind);
+        }
+        // That would arrive only once it is no longer true.
+        if it.problem == "receiver_failing" && it.name == name.as_str() {
+            return false;
+        }
+        let is_alertmanager = self.format == Format::Alertmanager;
+        let wants_start = self.has_defaults() || self.wants(it.opening().kind) || self.wants(EventKind::Problem);
+        if it.is_end() {
+            // An alert fires until its end arrives.
+            let follows_start = wants_start && (is_alertmanager || self.has_defaults());
+            return follows_start || self.wants(it.kind) || self.wants(EventKind::ProblemResolved);
+        }
+        // Alertmanager sends its own reminders.
+        wants_start && !(it.is_reminder && is_alertmanager)
     }
 
     /// Checks the rules that need no parser for URLs or certificates.
@@ -90,10 +129,10 @@ impl ReceiverSpec {
     /// # Errors
     /// The first rule that the spec breaks.
     pub fn validate(&self) -> Result<(), String> {
-        let files = [&self.url_file, &self.secret_file, &self.bearer_token_file, &self.ca_file];
+        let files = [&self.url_file, &self.secret_file, &self.bearer_token_file, &self.ca_file, &self.proxy_file];
         let has_url = self.url.is_some() || self.url_file.is_some();
         let texts = || {
-            [&self.url, &self.secret, &self.bearer_token, &self.ca]
+            [&self.url, &self.secret, &self.bearer_token, &self.ca, &self.proxy, &self.cluster_name]
                 .into_iter()
                 .chain(files)
                 .flatten()

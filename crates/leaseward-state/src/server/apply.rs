@@ -5,6 +5,7 @@ pub(crate) mod failover_target;
 pub(crate) mod fence;
 mod group;
 pub(crate) mod instances;
+pub(crate) mod marks;
 pub(crate) mod rearrange;
 pub(crate) mod reports;
 mod validate;
@@ -30,16 +31,17 @@ use crate::lease::apply::grant_lease;
 use crate::lease::{LeaseState, Waiter};
 use crate::limits::{SERVERS_MAX, TEXT_BYTES_MAX};
 use crate::name::{MachineName, ServerName};
-use crate::notify::backlog::notify_move;
+use crate::notify::moves::notify_move;
 use crate::policy::Pause;
 use crate::record::stored::{DocRow, stored};
 use crate::refusal::{Refusal, check_version, not_found};
+use crate::server::marks::ServerMarks;
 use crate::server::spec::ServerExtension;
 use crate::state::State;
 use crate::state::capability::{Capability, Hooks};
 use crate::token::FencingToken;
 
-stored!(Servers: all, extensions, instances, planned_moves, exemptions, tried; relations);
+stored!(Servers: all, extensions, instances, planned_moves, exemptions, tried, marks; relations);
 
 impl Capability for Servers {
     const HOOKS: Hooks = Hooks {
@@ -165,16 +167,28 @@ fn delete_server(state: &mut State, name: &ServerName, events: &mut Vec<Event>) 
     state.servers.extensions.remove(name);
     state.servers.exemptions.remove(name);
     state.servers.tried.remove(name);
+    state.servers.marks.remove(name);
     state.servers.relations.set_service(name, None);
     state.servers.relations.set(name, &ServerOptions::default());
     events.push(Event::ServerRemoved { server: name.clone() });
 }
 
 pub(crate) fn set_wanted(state: &mut State, name: &ServerName, wanted: Wanted, events: &mut Vec<Event>) -> Outcome {
-    match state.instance(name) {
+    let reply = match state.instance(name) {
         Some(_) => instances::want_one(state, name, wanted, events),
         None if state.is_per_machine(name) => instances::want_all(state, name, wanted, events),
         None => change_wanted(state, name, wanted, events),
+    }?;
+    edit_marks(state, name, |marks| marks.is_pruned = false);
+    Ok(reply)
+}
+
+fn edit_marks(state: &mut State, name: &ServerName, edit: impl FnOnce(&mut ServerMarks)) {
+    let before = state.servers.marks.get(name).map(|marks| ServerMarks::clone(marks)).unwrap_or_default();
+    let mut after = before.clone();
+    edit(&mut after);
+    if after != before {
+        state.servers.marks.set(name, after);
     }
 }
 

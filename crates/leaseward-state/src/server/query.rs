@@ -4,6 +4,7 @@ mod rearrange;
 
 use std::sync::Arc;
 
+use super::apply::cut;
 use super::relations::reachable;
 use super::{Cause, Placement, Server, ServerStatus};
 use crate::name::{MachineName, ServerName, ServiceName};
@@ -150,4 +151,23 @@ impl State {
             (at.machine != *machine || at.moving.as_ref().is_some_and(|to| to.machine != *machine)).then_some(member)
         })
     }
+}
+
+/// Returns whether a server should get requests: it passes its health check, or has missed fewer than it may.
+#[must_use]
+pub fn is_serving(state: &State, name: &ServerName) -> bool {
+    let assignment = state.server(name).filter(|server| server.is_staying()).and_then(Server::assignment);
+    assignment.is_some_and(|at| match &at.status {
+        ServerStatus::Running { .. } => true,
+        ServerStatus::Unhealthy { why, .. } => {
+            state.servers.marks.get(name).is_some_and(|marks| marks.tolerated_miss == Some(cut(why)))
+        }
+        _ => false,
+    })
+}
+
+/// Returns whether a prune has stopped a server, but not removed it.
+#[must_use]
+pub fn is_pruned(state: &State, name: &ServerName) -> bool {
+    state.servers.marks.get(name).is_some_and(|marks| marks.is_pruned)
 }

@@ -18,8 +18,9 @@ use crate::lease::apply::{check_token, end_grant, grant_lease, put_lease};
 use crate::lease::{GrantEnd, LeaseState, Waiter};
 use crate::limits::SERVICES_MAX;
 use crate::name::{LeaseName, ServerName, ServiceName};
-use crate::notify::backlog::{is_shut_down, notify};
+use crate::notify::moves::is_shut_down;
 use crate::notify::notification::{EventKind, Notification};
+use crate::notify::ongoing::{notify_failover, raise};
 use crate::record::stored::{DocRow, stored};
 use crate::refusal::{Refusal, check_version, not_found};
 use crate::rules::SafetyRule;
@@ -231,7 +232,7 @@ fn grant_service(state: &mut State, mut edit: Edit, to: &ServerName, events: &mu
     let left = state.server(&edit.service.home).and_then(|server| server.last_machine.as_ref());
     if edit.service.home != *to && (edit.service.recovering || left.is_some_and(|it| is_shut_down(state, it))) {
         let failover = Notification::new(EventKind::Failover, "service", edit.name.as_str());
-        notify(state, failover.moved(edit.service.home.as_str(), to.as_str()));
+        notify_failover(state, failover.moved(edit.service.home.as_str(), to.as_str()));
     }
     let holder = Waiter {
         session: host.session,
@@ -269,7 +270,7 @@ fn store_service(state: &mut State, mut edit: Edit, events: &mut Vec<Event>) {
     }
     if edit.guard.is_halted {
         if state.service_halt(&edit.name).is_none() {
-            notify(state, Notification::new(EventKind::ServiceHalted, "service", edit.name.as_str()));
+            raise(state, Notification::new(EventKind::ServiceHalted, "service", edit.name.as_str()));
         }
         edit.service.recovering = true;
         edit.deactivate("it is halted, because its hosts crash");

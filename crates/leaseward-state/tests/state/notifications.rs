@@ -118,6 +118,18 @@ fn lasting_problem_reaches_each_receiver_once() {
 }
 
 #[test]
+fn refused_notification_is_dropped_once_and_counted() {
+    let mut cluster = Driver::with_receiver();
+    cluster.apply(announce(Failover, 0..2));
+    for _ in 0..2 {
+        cluster.apply(
+            NotifyCommand::Refused { name: ops(), modified: cluster.ops().modified, number: 1, term: TERM }.into(),
+        );
+    }
+    assert_eq!((cluster.ops().dropped(), cluster.head().number, cluster.head().dropped), (1, 2, 1));
+}
+
+#[test]
 fn sample_that_is_requested_during_another_is_sent_too() {
     let mut cluster = Driver::with_receiver();
     let [first, second] = [(); 2].map(|()| {

@@ -22,13 +22,13 @@ use leaseward_state::internal::{InputReads, InputsView, TemplateInputs};
 use leaseward_state::name::SetName;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::backoff::Throttle;
 use super::template::{TiedFiller, reads};
 use super::{Turning, WantedVersion};
 use crate::error::{Error, Result};
-use crate::limits::{INPUT_EXACT_ROUNDS, INPUT_POLL_EACH, INPUT_RETRY_LONGEST, INPUT_ROUNDS_MAX};
+use crate::limits::{INPUT_EXACT_ROUNDS, INPUT_POLL_EACH, INPUT_RETRY_LONGEST, INPUT_ROUNDS_MAX, SETTLE_WAITS_MAX};
 
 /// Why a poll returned no values.
 #[derive(Debug)]
@@ -214,7 +214,7 @@ impl Inputs {
     }
 
     async fn read(&self, version: WantedVersion, reads: &InputReads) -> Values {
-        next(&*self.source, &self.set, version.number, reads, &mut None).await
+        next(&*self.source, &self.set, version.number, reads, &mut Cursor::default()).await
     }
 
     /// Replaces the version's task, so that no response to an earlier request can follow `current`.
@@ -228,9 +228,21 @@ impl Inputs {
         let (set, polled) = (self.set.clone(), reads.clone());
         let mut task = JoinSet::new();
         task.spawn(async move {
-            let (mut seen, mut throttle) = (None, Throttle::default());
+            let (mut cursor, mut throttle) = (Cursor::default(), Throttle::default());
             loop {
-                let values = next(&*source, &set, version.number, &polled, &mut seen).await;
+                let mut values = next(&*source, &set, version.number, &polled, &mut cursor).await;
+
+                // Each further change restarts the wait. Values that never settle are still rendered now and then.
+                let latest = Instant::now() + cursor.settle * SETTLE_WAITS_MAX;
+                while !cursor.settle.is_zero() && values != *publish.borrow() && Instant::now() < latest {
+                    let until = latest.min(Instant::now() + cursor.settle);
+                    match timeout_at(until, next(&*source, &set, version.number, &polled, &mut cursor)).await {
+                        Ok(newer) => values = newer,
+                        Err(_) => break,
+                    }
+                    sleep(INPUT_POLL_EACH.min(cursor.settle)).await;
+                }
+
                 throttle.spend(if values.is_ok() { INPUT_POLL_EACH } else { INPUT_RETRY_LONGEST });
                 drop(publish.send_replace(values));
                 news.notify_one();
@@ -243,24 +255,33 @@ impl Inputs {
     }
 }
 
-/// Returns the first values that differ from `seen`, and updates it. Waits through outages.
+/// What the last response said besides its values.
+#[derive(Default)]
+struct Cursor {
+    /// Its fingerprint.
+    seen: Option<u64>,
+    /// How long changed values must stay the same.
+    settle: Duration,
+}
+
+/// Returns the first values that differ from the cursor's, and updates it. Cancel safe. Waits through outages.
 async fn next(
     source: &dyn InputSource,
     set: &SetName,
     version: u64,
     reads: &InputReads,
-    seen: &mut Option<u64>,
+    cursor: &mut Cursor,
 ) -> Values {
     let mut pause = Duration::ZERO;
     loop {
-        match source.poll(set, version, reads, *seen).await {
-            Ok(InputsView { inputs: Some(inputs), fingerprint, .. }) => {
-                *seen = Some(fingerprint);
+        match source.poll(set, version, reads, cursor.seen).await {
+            Ok(InputsView { inputs: Some(inputs), fingerprint, settle_ms, .. }) => {
+                *cursor = Cursor { seen: Some(fingerprint), settle: Duration::from_millis(settle_ms) };
                 return Ok(Arc::new(inputs));
             }
             Ok(_) => pause = Duration::ZERO,
             Err(InputsError::Refused(why)) => {
-                *seen = None;
+                cursor.seen = None;
                 return Err(why);
             }
             Err(InputsError::Unavailable(why)) => {

@@ -23,6 +23,7 @@ struct Cluster {
     /// The values, and whether the member is cut off.
     state: watch::Sender<(TemplateInputs, bool)>,
     polls: Mutex<Vec<InputReads>>,
+    settle_ms: u64,
 }
 
 impl Cluster {
@@ -64,7 +65,12 @@ impl InputSource for Cluster {
                 let mut hasher = DefaultHasher::new();
                 some.hash(&mut hasher);
                 if seen != Some(hasher.finish()) {
-                    return Ok(InputsView { revision: Revision(1), fingerprint: hasher.finish(), inputs: Some(some) });
+                    return Ok(InputsView {
+                        revision: Revision(1),
+                        fingerprint: hasher.finish(),
+                        inputs: Some(some),
+                        settle_ms: self.settle_ms,
+                    });
                 }
                 state.changed().await.unwrap();
             }
@@ -82,7 +88,11 @@ async fn restart(world: &mut World, cluster: &Arc<Cluster>) {
 
 /// Installs a template as `app/a`. The check refuses `invalid`; the reload logs the file, and refuses `fatal`.
 async fn following(layout: Layout, template: &str) -> (World, Arc<Cluster>) {
-    let (mut world, cluster) = (World::new(), Arc::new(Cluster::default()));
+    following_in(Cluster::default(), layout, template).await
+}
+
+async fn following_in(cluster: Cluster, layout: Layout, template: &str) -> (World, Arc<Cluster>) {
+    let (mut world, cluster) = (World::new(), Arc::new(cluster));
     cluster.put("x", "1");
     cluster.place(Some("m1"));
     restart(&mut world, &cluster).await;
@@ -127,6 +137,26 @@ async fn file_follows_a_server_and_only_what_was_read_is_polled() {
     cluster.place(Some("m3"));
     world.applied("app", 1).await;
     assert_eq!(world.read("app/a"), "m3.lan:81");
+}
+
+#[tokio::test(start_paused = true)]
+async fn settle_renders_a_burst_once_and_endless_changes_now_and_then() {
+    let (world, cluster) = following_in(Cluster { settle_ms: 2_000, ..Cluster::default() }, Layout::Tree, KEY).await;
+    let change_each_second = async |values: std::ops::Range<u32>| {
+        for value in values {
+            cluster.put("x", &value.to_string());
+            sleep(Duration::from_secs(1)).await;
+        }
+    };
+    change_each_second(2..6).await;
+    assert_eq!(world.read("reloads"), "1\n");
+    idle().await;
+    assert_eq!(world.read("reloads"), "1\n5\n");
+
+    change_each_second(10..30).await;
+    assert_eq!(world.read("reloads").lines().count(), 4, "one render in 8 s");
+    idle().await;
+    assert_eq!(world.read("app/a"), "29");
 }
 
 #[tokio::test(start_paused = true)]

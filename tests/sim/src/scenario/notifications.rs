@@ -18,9 +18,10 @@ pub(super) const RAFT: Scenario = Scenario {
     cast,
     play: |stage| {
         outage(stage);
+        lasting_outage(stage);
         Chaos::new(500 * MS).run(stage, 5 * SECOND);
     },
-    notices: &[Capability(SafetyRule::NotifyRetry)],
+    notices: &[Capability(SafetyRule::NotifyRetry), Capability(SafetyRule::ProblemOnce)],
 };
 
 pub(super) const DATABASE: Scenario = Scenario {
@@ -69,4 +70,21 @@ fn outage(stage: &mut Stage) {
     if stage.judge.received(EventKind::VoterLost) > 1 {
         stage.judge.violated(stage.world.now, "one lost voter was announced twice");
     }
+}
+
+/// The server loses all its machines. Its outage is announced, outlasts a leader, and ends when they return.
+fn lasting_outage(stage: &mut Stage) {
+    const OUTAGE: &str = "server_down:server/s0";
+    stage.agents().for_each(|agent| stage.crash(agent, true));
+    stage.until("the outage is announced", WITHIN, |stage| stage.judge.is_problem_open(OUTAGE));
+
+    let leader = stage.leader().unwrap_or_default();
+    stage.crash(leader, true);
+    stage.boot_after(leader, 2 * SECOND);
+    if stage.happens(8 * SECOND, |stage| !stage.judge.is_problem_open(OUTAGE)) {
+        stage.judge.violated(stage.world.now, "the end of an outage was announced while it lasted");
+    }
+
+    stage.agents().for_each(|agent| stage.boot(agent));
+    stage.until("the end of the outage is announced", WITHIN, |stage| !stage.judge.is_problem_open(OUTAGE));
 }

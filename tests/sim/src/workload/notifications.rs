@@ -1,4 +1,4 @@
-//! Runs the leader's delivery loops against simulated receivers.
+//! Runs the leader's loops for problems and deliveries against simulated receivers.
 
 use std::sync::Arc;
 
@@ -22,10 +22,10 @@ pub(crate) fn start(host: Arc<Host>, judge: Judge, replica: &Replica) {
             pause(1, 100).await;
             let is_accepted = judge.receive(host.now(), &delivery);
             pause(50, 150).await;
-            if is_accepted { Ok(()) } else { Err("the receiver is down".to_owned()) }
+            if is_accepted { Ok(()) } else { Err("the receiver is down".to_owned().into()) }
         })
     });
     if let Some(reign) = replica.reign() {
-        tokio::spawn(run_notifications(replica.clone(), reign, send));
+        tokio::spawn(run_notifications(replica.clone(), reign, send, Arc::new(Vec::new)));
     }
 }

@@ -4,26 +4,44 @@
 
 use jiff::Timestamp;
 use leaseward_state::UnixMillis;
-use leaseward_state::internal::notify::{Delivery, EventKind, Format};
+use leaseward_state::internal::notify::{Delivery, EventKind, Format, Notification};
 use serde_json::{Value, json};
 
 use crate::limits::ALERT_ACTIVE_MS;
 
 pub(super) struct Message<'a> {
     pub(super) id: String,
+    /// The ID of the notification that first announced the problem.
+    first_id: String,
     cluster: String,
+    cluster_name: String,
     /// The summary, on one line.
     text: String,
     delivery: &'a Delivery,
 }
 
 impl<'a> Message<'a> {
-    pub(super) fn new(cluster: u128, delivery: &'a Delivery) -> Self {
+    pub(super) fn new(cluster: u128, cluster_name: &str, delivery: &'a Delivery) -> Self {
         let mut text = one_line(&delivery.notification.summary());
         if delivery.dropped > 0 {
-            text += &format!(" (earlier notifications dropped from a full backlog: {})", delivery.dropped);
+            text += &format!(" (earlier notifications dropped: {})", delivery.dropped);
         }
-        Self { id: delivery.notification.id(cluster), cluster: format!("{cluster:032x}"), text, delivery }
+        Self {
+            id: delivery.notification.id(cluster),
+            first_id: delivery.notification.opening().id(cluster),
+            cluster: format!("{cluster:032x}"),
+            cluster_name: one_line(delivery.spec.cluster_name.as_deref().unwrap_or(cluster_name)),
+            text,
+            delivery,
+        }
+    }
+
+    /// Returns the command to run next, while the problem lasts.
+    fn next(&self) -> Option<String> {
+        let event = &self.delivery.notification;
+        let explain = || format!("leaseward explain {}", event.object());
+        event.since.filter(|_| !event.is_end())?;
+        Some(one_line(&if event.next.is_empty() { explain() } else { event.next.clone() }))
     }
 
     pub(super) fn body(&self, format: Format, now: UnixMillis) -> Value {
@@ -53,7 +71,7 @@ impl<'a> Message<'a> {
         json!({
             "id": self.id,
             "event": event.kind.as_str(),
-            "severity": severity(event.kind),
+            "severity": if event.is_end() { "info" } else { severity(event) },
             "at": time(event.at),
             "cluster": self.cluster,
             "kind": event.object_kind,
@@ -68,47 +86,70 @@ impl<'a> Message<'a> {
             "receiver": self.delivery.receiver.as_str(),
             "sequence": self.delivery.number,
             "dropped": self.delivery.dropped,
+            "cluster_name": self.cluster_name,
+            "problem": event.since.map(|_| event.problem_id()),
+            "since": event.since.map(time),
+            "next": self.next(),
+            "reminder": event.is_reminder,
+            "folded": event.folded,
         })
     }
 
     fn slack(&self) -> Value {
-        let text = self.text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+        let next = self.next().filter(|next| !self.text.contains(next));
+        let next = next.map_or_else(String::new, |next| format!("; next: {next}"));
+        let text = format!("Leaseward {}: {}{next}", self.cluster_name, self.text);
+        let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
         // Compatible services may ignore `mrkdwn`. A zero-width space breaks their mentions and Markdown links.
         let text = text.replace('@', "@\u{200b}").replace("](", "]\u{200b}(");
         json!({
-            "text": format!("Leaseward: {text} ({}, ID {})", time(self.delivery.notification.at), self.id),
+            "text": format!("{text} ({}, ID {})", time(self.delivery.notification.at), self.id),
             "mrkdwn": false,
             "unfurl_links": false,
             "unfurl_media": false,
         })
     }
 
-    /// Labels identify an alert, so the ID merges repeated deliveries and separates repeated events.
+    /// Labels identify an alert. They come from a problem's first notification, so later ones update or end its alert.
     fn alerts(&self, now: UnixMillis) -> Value {
         let event = &self.delivery.notification;
-        let name: String = event.kind.as_str().split('_').map(|word| word[..1].to_uppercase() + &word[1..]).collect();
+        let name: String = event.problem_kind().split('_').map(capitalized).collect();
+        let mut annotations = json!({ "summary": self.text, "cluster_name": self.cluster_name });
+        if let Some(next) = self.next() {
+            annotations["next"] = next.into();
+        }
+        // Alertmanager refuses an alert that ends before it starts, as it could after a clock step. It also keeps one
+        // firing that ends in its own future, so an end is dated as early as it can be.
+        let start = event.since.unwrap_or(event.at).min(now);
+        let end = if event.is_end() { event.at.clamp(start, now) } else { UnixMillis(now.0 + ALERT_ACTIVE_MS) };
         json!([{
             "labels": {
                 "alertname": format!("Leaseward{name}"),
-                "id": self.id,
-                "event": event.kind.as_str(),
-                "severity": severity(event.kind),
+                "id": self.first_id,
+                "event": event.opening().kind.as_str(),
+                "severity": severity(event),
                 "cluster": self.cluster,
                 "kind": event.object_kind,
                 "subject": one_line(&event.name),
             },
-            "annotations": { "summary": self.text },
-            // Alertmanager refuses an alert that ends before it starts, as it could after a clock step.
-            "startsAt": time(event.at.min(now)),
-            "endsAt": time(UnixMillis(now.0 + ALERT_ACTIVE_MS)),
+            "annotations": annotations,
+            "startsAt": time(start),
+            "endsAt": time(end),
         }])
     }
 }
 
-fn severity(kind: EventKind) -> &'static str {
-    match kind {
+fn capitalized(word: &str) -> String {
+    let mut letters = word.chars();
+    letters.next().into_iter().flat_map(char::to_uppercase).chain(letters).collect()
+}
+
+/// Returns the severity of an event, or of the problem that it concerns.
+fn severity(event: &Notification) -> &'static str {
+    match event.opening().kind {
         EventKind::ServerFailed | EventKind::ServiceHalted => "critical",
-        _ if EventKind::DEFAULT.contains(&kind) => "warning",
+        EventKind::Problem if event.is_critical => "critical",
+        kind if kind == EventKind::Problem || EventKind::DEFAULT.contains(&kind) => "warning",
         _ => "info",
     }
 }
@@ -143,11 +184,14 @@ mod tests {
     fn text_stays_text_in_every_format() {
         let detail = "<!channel> @here [a](b) & \"x\"\n\0\u{1b}";
         let delivery = delivery(detail);
-        let message = Message::new(7, &delivery);
+        let message = Message::new(7, "prod", &delivery);
         assert_eq!(message.json()["detail"], detail);
         let slack = message.slack()["text"].as_str().unwrap().to_owned();
         assert!(slack.contains("&lt;!channel&gt; @\u{200b}here [a]\u{200b}(b) &amp; \"x\"   "), "{slack}");
-        assert!(slack.contains("backlog: 2") && slack.contains(&message.id), "{slack}");
+        assert!(
+            slack.starts_with("Leaseward prod: ") && slack.contains("dropped: 2") && slack.contains(&message.id),
+            "{slack}"
+        );
         assert!(!message.alerts(UnixMillis(AT))[0]["labels"].to_string().contains("channel"));
         assert!(message.variables().iter().all(|(_, value)| !value.contains(char::is_control)));
     }
@@ -155,7 +199,7 @@ mod tests {
     #[test]
     fn an_alert_is_active_after_a_long_outage_or_a_clock_step() {
         for now in [AT - 10 * ALERT_ACTIVE_MS, AT + 10 * ALERT_ACTIVE_MS].map(UnixMillis) {
-            let (alerts, now) = (Message::new(7, &delivery("")).alerts(now), time(now));
+            let (alerts, now) = (Message::new(7, "prod", &delivery("")).alerts(now), time(now));
             let [start, end] = ["startsAt", "endsAt"].map(|key| alerts[0][key].as_str().unwrap());
             assert!((start..end).contains(&now.as_str()), "{alerts}");
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use leaseward_node::limits::TRY_LATER_PAUSE;
 use leaseward_node::{HookOutcome, NodeEvent, NodeEventKind};
 use leaseward_state::command::ServerReport;
+use leaseward_state::internal::ServerCommand;
 use leaseward_state::order::Action;
 use leaseward_state::server::{Exit, ServerStatus};
 use leaseward_state::{Command, FencingToken, ServerName};
@@ -190,6 +191,11 @@ impl Reconciler<'_> {
                 info!(%server, %token, pid, "server is running");
                 ServerReport::Status { status: ServerStatus::Running { pid }, restarts: attempt }
             }
+            NodeEventKind::Missed { why } => {
+                let machine = self.config.machine.clone();
+                self.reports.send(ServerCommand::TolerateMiss { machine, server, why }.into()).await.ok();
+                return;
+            }
             NodeEventKind::Unhealthy { why } => {
                 let pid = 0;
                 ServerReport::Status { status: ServerStatus::Unhealthy { pid, why }, restarts: attempt }
@@ -239,6 +245,9 @@ impl Reconciler<'_> {
     }
 
     async fn report(&self, here: &mut LocalServers, server: ServerName, token: FencingToken, report: ServerReport) {
+        if here.adoptions.holds_back(&server, token, &report) {
+            return;
+        }
         if matches!(report, ServerReport::Dead { .. } | ServerReport::NotStarted { .. } | ServerReport::Absent) {
             here.ended(&server, token);
             retire(self.supervisor, &server, token).await;

@@ -8,7 +8,7 @@ use leaseward_state::{Event, Revision, ServerName, State};
 
 use super::{Action, step, track};
 use crate::model::{Operation, OperationPhase, OperationWait};
-use crate::server::instances::halt;
+use leaseward_core::internal::problems::halt;
 
 /// Returns the per-machine server and the action, if the event requests one. A rolling restart has no [`Action`].
 pub(super) fn request<'a>(state: &'a State, event: &'a Event) -> Option<(&'a ServerName, Option<Action<'a>>)> {

@@ -220,6 +220,7 @@ impl Owner {
             Verdict::Good => self.run_post_start(server),
             Verdict::Ailing(why) => {
                 warn!(%server, token = %entry.token, why, "server unhealthy");
+                self.emit(server, NodeEventKind::Missed { why: why.clone() });
                 self.emit(server, NodeEventKind::Unhealthy { why });
             }
 

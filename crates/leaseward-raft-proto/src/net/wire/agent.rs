@@ -45,6 +45,8 @@ pub enum AgentQueryKind {
     },
     /// Starts an action, or polls for its result. Only for an agent that answered [`AgentQueryKind::identify`].
     Act(Box<ActionRequest>),
+    /// Requests the path of a set's directory, as one line. Agents know it from feature level 28 on.
+    Directory(SetName),
 }
 
 impl AgentQueryKind {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::TryFutureExt;
 use leaseward_state::Code;
-use leaseward_state::internal::{MachinePoll, ServicePoll};
+use leaseward_state::internal::{MachinePoll, NamedPoll, ServicePoll};
 
 use crate::net::wire::{Hello, RpcRequest, RpcResponse};
 use crate::replica::leasing::LeasingStatus;
@@ -62,10 +62,8 @@ impl PeerServer {
             RpcRequest::Poll(poll) => boxed(async move {
                 self.core_for(from)?;
                 let poll = poll.get().map_err(|refusal| (Code::Unsupported, refusal.to_string()))?;
-                if matches!(poll, leaseward_state::internal::NamedPoll::DiskHealth(_))
-                    && let Some(why) = self.health.slow_disk()
-                {
-                    return Err((Code::DiskSlow, why));
+                if matches!(poll, NamedPoll::NodeHealth(_)) {
+                    return Ok(RpcResponse::Polled(self.health.local().encode()));
                 }
                 self.state_for(poll.rules()).await.map(|state| RpcResponse::Polled(poll.respond(&state)))
             }),

@@ -46,6 +46,9 @@ pub struct InputsView {
     pub fingerprint: u64,
     /// The values, unless the poll has seen them.
     pub inputs: Option<TemplateInputs>,
+    /// How long changed values must stay the same before the member renders them, in milliseconds.
+    #[serde(default, skip_serializing_if = "crate::doc::is_default")]
+    pub settle_ms: u64,
 }
 
 impl InputsPoll {
@@ -134,6 +137,7 @@ impl Respond for InputsPoll {
             revision: state.revision(),
             fingerprint,
             inputs: (self.seen != Some(fingerprint)).then(whole),
+            settle_ms: state.set_extension(&self.set).map_or(0, |added| added.settle_ms),
         })
     }
 }

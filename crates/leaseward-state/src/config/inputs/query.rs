@@ -1,7 +1,7 @@
 //! Collects template inputs from the state.
 //!
 //! Invariant: an input holds no process ID, time or counter, so routine reports change none. States have the names
-//! that the CLI shows.
+//! that the CLI shows, except that a server stays `running` until it has missed as many checks as it may.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -11,6 +11,7 @@ use crate::kv::spec::KeyRange;
 use crate::limits::keys::PREVIEW_BYTES_MAX;
 use crate::machine::Machine;
 use crate::name::{MachineName, ServerName, ServiceName, SetName};
+use crate::server::query::is_serving;
 use crate::server::{HookStep, Placement, Server, ServerStatus, Wanted};
 use crate::state::State;
 
@@ -102,7 +103,8 @@ fn server_input(state: &State, name: &ServerName) -> Option<PlacedInput> {
         Placement::Expired(at) => Some(&at.machine),
         Placement::Unplaced { .. } | Placement::Failed { .. } => None,
     };
-    let mut input = placed(state, name.as_str(), server_state(server), machine, Some(server));
+    let phase = if is_serving(state, name) { "running" } else { server_state(server) };
+    let mut input = placed(state, name.as_str(), phase, machine, Some(server));
     if state.is_per_machine(name) {
         input.instances =
             state.instances(name).into_iter().filter_map(|(name, ..)| server_input(state, name)).collect();

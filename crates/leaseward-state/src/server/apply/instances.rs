@@ -15,8 +15,8 @@ use crate::command::{Outcome, Reply, ServerReport};
 use crate::event::Event;
 use crate::limits::{NAME_BYTES_MAX, SERVERS_MAX};
 use crate::name::{MachineName, ServerName};
-use crate::notify::backlog::notify;
 use crate::notify::notification::{EventKind, Notification};
+use crate::notify::ongoing::raise;
 use crate::policy::Pause;
 use crate::record::stored::DocRow;
 use crate::refusal::Refusal;
@@ -206,7 +206,7 @@ pub(super) fn follow_report(
     } else if status.is_on_trial && is_failure {
         if !status.has_failed {
             let halted = Notification::new(EventKind::RolloutHalted, "server", of.as_str());
-            notify(state, halted.because("instance_failed"));
+            raise(state, halted.because("instance_failed"));
         }
         edit(state, name, |it| it.has_failed = true);
     }

@@ -95,8 +95,12 @@ fn report_assigned(
                 return;
             }
             events.push(reported(status));
-            // An agent that adopts a running server reports it as starting too, but with the same count.
-            if matches!(status, ServerStatus::Starting { .. }) && *restarts > assignment.restarts {
+            // A new run has a higher count. If its agent restarted meanwhile, the first report says that it is running.
+            let may_be_first = match status {
+                ServerStatus::Running { .. } => state.feature_level() >= crate::feature::PROBLEMS,
+                _ => matches!(status, ServerStatus::Starting { .. }),
+            };
+            if may_be_first && *restarts > assignment.restarts {
                 restart_dependents(state, name, events);
             }
             assignment.status = status.clone();

@@ -10,8 +10,8 @@ use crate::lease::apply::{end_grant, grant_lease};
 use crate::lease::{GrantEnd, Lease, Waiter};
 use crate::limits::{TIMER_HISTORY_MAX, TIMER_LOSSES_MAX, TIMER_OUTPUT_BYTES_MAX};
 use crate::name::{LeaseName, TimerName};
-use crate::notify::backlog::notify;
 use crate::notify::notification::{EventKind, Notification};
+use crate::notify::ongoing::raise;
 use crate::refusal::Refusal;
 use crate::rules::SafetyRule;
 use crate::state::State;
@@ -107,7 +107,7 @@ pub(super) fn end_attempt(
     timer.run = retried.then_some(Run { ended: Some(outcome), failures, ..run });
     let is_cut_short = is_stopped && matches!(outcome, Outcome::Interrupted | Outcome::Lost);
     if is_bad && !retried && !is_cut_short {
-        notify(state, Notification::new(EventKind::TimerFailed, "timer", name.as_str()).because(outcome.as_str()));
+        raise(state, Notification::new(EventKind::TimerFailed, "timer", name.as_str()).because(outcome.as_str()));
     }
     if !retried && !is_cut_short && std::mem::replace(&mut timer.failing, is_bad) != is_bad {
         let event = if is_bad { TimerEvent::Failing(outcome) } else { TimerEvent::Recovered };

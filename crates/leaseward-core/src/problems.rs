@@ -1,0 +1,80 @@
+//! The one list of current problems. The status, the console, the metrics and notifications all derive from it.
+//!
+//! To add a problem, define its kind in `kinds.rs`, return it from one of the finders, and describe it in
+//! `docs/reference/problems.md`. What only a node itself can know belongs in `local.rs`.
+//!
+//! 1. `survey.rs` asks every node for its status.
+//! 2. [`find`] derives the problems from the survey and the state. Any node can, also without a leader.
+//! 3. The leader records when each began, and announces it: see `notify/tracker.rs`.
+//! 4. [`list`] adds the recorded times.
+//!
+//! Invariant: a problem's identity depends on its kind, object and place, and never on its text.
+
+pub(crate) mod advice;
+pub(crate) mod kinds;
+pub(crate) mod local;
+mod nodes;
+pub(crate) mod objects;
+pub(crate) mod servers;
+pub(crate) mod services;
+pub(crate) mod survey;
+pub(crate) mod text;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use leaseward_raft::Replica;
+use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_state::internal::notify::{Problem, recorded_problems};
+use leaseward_state::{SetName, State, UnixMillis};
+
+use self::survey::Survey;
+
+/// What the problems are derived from.
+#[derive(Clone, Copy)]
+pub struct Sources<'a> {
+    /// The node that looks.
+    pub replica: &'a Replica,
+    /// The state.
+    pub state: &'a State,
+    /// What the nodes have just said.
+    pub survey: &'a Survey,
+    /// The config versions whose content is lost.
+    pub lost_versions: &'a [(SetName, u64)],
+    /// Whether this node is in contact with a leader.
+    pub has_leader: bool,
+}
+
+/// Returns every problem once, the most urgent first, including the expected ones.
+pub(crate) fn find(sources: Sources<'_>) -> Vec<Problem> {
+    let (Sources { replica, state, survey, .. }, now_ms) = (sources, wall_millis());
+    let mut all = Vec::from_iter((!sources.has_leader).then(|| nodes::no_leader(replica, now_ms)));
+    all.extend(servers::find(state, now_ms));
+    all.extend(nodes::find(survey, state, replica.leasing().database.is_some()));
+    all.extend(objects::machines(replica, state));
+    all.extend(objects::config(state, sources.lost_versions));
+    all.extend(services::find(state));
+    all.extend(objects::others(state, now_ms));
+    all.extend(advice::find(replica, state, survey.nodes.len(), now_ms));
+
+    // Several nodes can report the same problem.
+    let mut ids = BTreeSet::new();
+    all.retain(|problem| ids.insert(problem.id()));
+    all.sort_by_key(|problem| (problem.severity, !problem.degrades));
+    all
+}
+
+/// Returns the current problems, each with its start. One that the leader has not recorded yet starts now.
+#[must_use]
+pub fn list(sources: Sources<'_>) -> Vec<Problem> {
+    let recorded: BTreeMap<_, _> =
+        recorded_problems(sources.state).map(|it| (it.notification.problem_id(), it.since())).collect();
+    let now = UnixMillis(wall_millis());
+    let with_start = |problem: Problem| {
+        let since = match recorded.get(&problem.id()) {
+            None if problem.is_expected => return None,
+            since => since.copied().or(problem.since).unwrap_or(now),
+        };
+        Some(Problem { since: Some(since), ..problem })
+    };
+    find(sources).into_iter().filter_map(with_start).collect()
+}

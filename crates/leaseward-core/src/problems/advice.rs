@@ -1,0 +1,165 @@
+//! Finds risky settings and expiring certificates. None of them makes the cluster degraded.
+
+use std::time::Duration;
+
+use leaseward_raft::Replica;
+use leaseward_raft::net::transport::Transport;
+use leaseward_raft::tls::internal::CaValidity;
+use leaseward_state::config::spec::SetSpec;
+use leaseward_state::internal::notify::Problem;
+use leaseward_state::policy::VOTERS_MIN_DEFAULT;
+use leaseward_state::server::{HookStep, ServerKind, ServerSpec};
+use leaseward_state::{State, UnixMillis};
+
+use super::kinds;
+use super::text::{duration_text, time};
+use crate::authorities::{Authorities, expiring_certificates};
+use crate::server::outage;
+
+const LIST_CERTIFICATES: &str = "leaseward cert ls";
+
+pub(super) fn find(replica: &Replica, state: &State, nodes: usize, now_ms: u64) -> Vec<Problem> {
+    let mut all = Vec::new();
+    let (risks, _) = database_risks(replica, state);
+    if !risks.is_empty() {
+        all.push(kinds::DATABASE_AT_RISK.of_cluster("database", risks.join("; "), "leaseward doctor"));
+    }
+    if let Some(text) = open_access_warning(replica) {
+        all.push(kinds::OPEN_ACCESS.of_cluster("access", text, "leaseward token create admin --role admin"));
+    }
+    if let Some(text) = shrinking_warning(state, nodes).filter(|_| replica.voters_needed(nodes) > 1) {
+        all.push(kinds::LOW_VOTERS_MIN.of_cluster("voters", text, "leaseward policy set voters_min=3"));
+    }
+
+    let defined = state.servers().filter(|(name, _)| state.instance(name).is_none());
+    for (name, server) in state.per_machine_servers().chain(defined) {
+        let problem =
+            fence_hook_warning(name.as_str(), &server.spec).map(|it| kinds::FENCE_HOOK_CODES.of("server", name, it));
+        all.extend(problem.map(|it| it.then(format!("leaseward server get {name} -o toml"))));
+    }
+    for (name, set) in state.sets() {
+        let servers = state.per_machine_servers().chain(state.servers()).map(|(name, it)| (name.as_str(), &it.spec));
+        let problem = reload_warning(name.as_str(), &set.spec, servers)
+            .map(|it| kinds::RELOAD_UNREACHABLE.of("config", name, it));
+        all.extend(problem.map(|it| it.then(format!("leaseward config policy {name}"))));
+    }
+
+    if state.enrolments().next().is_some() && !replica.requires_tls() {
+        let text = "plaintext is still accepted; `leaseward cert ls` lists its callers, and `cert require` ends it";
+        all.push(kinds::PLAINTEXT_ACCEPTED.of_cluster("access", text, LIST_CERTIFICATES));
+    }
+    if state.tls().trust.is_rotating() {
+        let text = "a CA rotation is in progress; `leaseward cert ls` shows the machines it waits for";
+        all.push(kinds::CA_ROTATING.of_cluster("access", text, LIST_CERTIFICATES));
+    }
+    all.extend(certificates(replica, state, now_ms));
+    all
+}
+
+/// Returns the problem of a certificate that `what` names. `rest` continues the sentence.
+pub(super) fn expiring(object: (&str, &str), what: &str, expires: UnixMillis, now_ms: u64, rest: &str) -> Problem {
+    let verb = if expires.0 <= now_ms { "expired" } else { "expires" };
+    let problem =
+        kinds::CERTIFICATE_EXPIRING.of(object.0, object.1, format!("{what} {verb} at {}{rest}", time(expires)));
+    Problem { expires: Some(expires), ..problem.then(LIST_CERTIFICATES) }
+}
+
+fn certificates(replica: &Replica, state: &State, now_ms: u64) -> Vec<Problem> {
+    let is_managed = state.tls().trust.authorities().next().is_some();
+    let fix = if is_managed { "run `leaseward cert rotate-ca`" } else { "renew it on every machine" };
+    let authorities =
+        Authorities::of(replica, state).expiring(now_ms).into_iter().map(|CaValidity { expires, subject }| {
+            let (what, rest) =
+                (format!("the CA certificate {subject:?}"), format!(", and with it all below it; {fix}"));
+            let problem = expiring(("ca", &subject), &what, expires, now_ms, &rest);
+            if is_managed { problem.then("leaseward cert rotate-ca") } else { problem }
+        });
+    let machines = expiring_certificates(state, now_ms).into_iter().map(|(name, at)| {
+        expiring(("machine", name), &format!("the certificate of machine {name}"), UnixMillis(at), now_ms, "")
+    });
+    authorities.chain(machines).collect()
+}
+
+/// Returns the settings that put commits or servers at risk, and the longest database outage that stops no server.
+#[must_use]
+pub fn database_risks(replica: &Replica, state: &State) -> (Vec<String>, Option<Duration>) {
+    let mut own = replica.leasing();
+    let outages = state.machines().filter_map(|(name, machine)| {
+        let resumes_within = own.resumes_within?;
+        let ttl = Duration::from_millis(state.session(machine.session?)?.ttl_ms);
+        Some((outage::survived(ttl, machine.profile.may_have_control_script(), resumes_within), ttl, name))
+    });
+    let shortest = outages.min();
+    if let Some((_, ttl, name)) = shortest.filter(|(survived, ..)| survived.is_zero()) {
+        own.warnings.push(format!(
+            "any database outage can stop the servers of machine {name}; raise its `lease_ttl` of {}",
+            duration_text(ttl.as_millis() as u64)
+        ));
+    }
+    (own.warnings, shortest.map(|(survived, ..)| survived))
+}
+
+/// Returns a warning if this node accepts administrative requests from unidentified clients.
+#[must_use]
+pub fn open_access_warning(replica: &Replica) -> Option<String> {
+    if replica.requires_tls() || !replica.trusts_local_users() || replica.published().borrow().state.access().is_on() {
+        return None;
+    }
+    let (who, fix) = match replica.transport() {
+        Transport::PlainAnywhere => {
+            ("any client that reaches this node", "move to TLS, or create an access token and firewall the peer port")
+        }
+        Transport::PlainLoopback => ("any local user", "set `access.trust_local_users = false`"),
+    };
+    Some(format!(
+        "access is open: {who} can run commands and write files as the agent's user (usually root) on every \
+         machine; {fix}"
+    ))
+}
+
+/// Returns a warning if exit code 4 of a server's fence hook counts as proof by default.
+#[must_use]
+pub fn fence_hook_warning(server: &str, spec: &ServerSpec) -> Option<String> {
+    spec.hooks.get(&HookStep::Fence)?.success_codes().is_none().then(|| {
+        format!(
+            "the fence hook of server {server} counts exit code 4 as proof, which many programs use for a \
+            failure; set `success_codes = [0]`"
+        )
+    })
+}
+
+/// Returns a warning if a set's reload cannot reach its server. `servers` are all of the cluster's, by name.
+#[must_use]
+pub fn reload_warning<'a>(
+    set: &str,
+    policy: &SetSpec,
+    mut servers: impl Iterator<Item = (&'a str, &'a ServerSpec)>,
+) -> Option<String> {
+    let action = policy.reload.as_ref()?.action();
+    let Some(server) = &action.server else {
+        let (server, _) = servers.find(|(_, spec)| spec.needs_sets.iter().any(|needed| needed == set))?;
+        return Some(format!(
+            "the reload of config/{set} runs outside server {server}, and also where that server is not running; \
+             run `leaseward config policy {set} reload.server={server}`"
+        ));
+    };
+    let Some(options) = servers.find(|(name, _)| *name == server.as_str()).map(|(_, spec)| spec.options()) else {
+        return Some(format!(
+            "config/{set} reloads server {server}, which is not defined; apply its spec, or correct `reload.server`"
+        ));
+    };
+    (action.uses_own_reload() && options.reload.is_none() && !matches!(options.kind, ServerKind::Ocf(_))).then(|| {
+        format!("config/{set} cannot reload server {server}; add `reload` or `reload_signal` to the server's spec")
+    })
+}
+
+/// On a newer cluster a low minimum is the operator's choice.
+fn shrinking_warning(state: &State, nodes: usize) -> Option<String> {
+    let policy = state.policy();
+    let could_keep_three = nodes.min(policy.voters_max as usize) >= VOTERS_MIN_DEFAULT as usize;
+    (!state.has_safe_defaults() && could_keep_three && policy.voters_min < VOTERS_MIN_DEFAULT).then(|| {
+        "lost nodes can shrink this cluster to one voter, whose loss stops it; run `leaseward policy set \
+         voters_min=3`"
+            .to_owned()
+    })
+}

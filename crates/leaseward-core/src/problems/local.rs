@@ -1,0 +1,87 @@
+//! Checks what only a node itself can know, and keeps the result for its peers' surveys.
+//!
+//! Any voter may have to notify the receivers after the next election, so each checks their files and commands.
+
+use std::sync::Arc;
+
+use leaseward_node::doctor::program;
+use leaseward_raft::Replica;
+use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_state::internal::notify::{Problem, ReceiverName, ReceiverSpec};
+use leaseward_state::{Revision, State};
+use tokio::time::{sleep, timeout};
+
+use super::advice::expiring;
+use super::kinds;
+use crate::authorities::WARN_MS;
+use crate::limits::{LOCAL_CHECK_EACH, LOCAL_CHECK_PAUSE};
+use crate::webhook::{self, on_own_thread};
+
+/// Runs until the node stops. Cancel safe.
+pub(crate) async fn run(replica: Replica) {
+    let mut objects = replica.objects();
+    loop {
+        let (state, node) = (objects.state(), replica.status().name);
+        let checked = versions(&state);
+        let specs =
+            state.receivers().filter_map(|(name, _)| Some((name.clone(), Arc::clone(state.receiver_spec(name)?))));
+        let specs: Vec<_> = specs.collect();
+        drop(state);
+
+        let mut problems = Vec::new();
+        for (name, spec) in specs {
+            let (receiver, own) = (name.clone(), node.clone());
+            let mut check = std::pin::pin!(on_own_thread(move || check_receiver(&receiver, &spec, &own)));
+            let found = match timeout(LOCAL_CHECK_EACH, &mut check).await {
+                Ok(found) => found,
+                // Another attempt would only block another thread.
+                Err(_) => {
+                    let stalled = unusable(&name, &node, "reading its files takes too long");
+                    replica.set_problems([&problems[..], &[stalled]].concat());
+                    check.await
+                }
+            };
+            problems.extend(found.unwrap_or_else(|why| Some(unusable(&name, &node, &why))));
+        }
+        replica.set_problems(problems);
+
+        // An operator who has changed or tested a receiver wants a current result.
+        let is_outdated = async {
+            while objects.changed().await && versions(&objects.state()) == checked {
+                sleep(LOCAL_CHECK_PAUSE).await;
+            }
+        };
+        tokio::join!(sleep(LOCAL_CHECK_PAUSE), async { timeout(LOCAL_CHECK_EACH, is_outdated).await.ok() });
+    }
+}
+
+/// Returns the entries that last changed and tested each receiver.
+fn versions(state: &State) -> Vec<(Revision, Option<Revision>)> {
+    let tested =
+        state.receivers().map(|(_, it)| (it.modified, it.test_requested.or(it.test.as_ref().map(|it| it.requested))));
+    tested.collect()
+}
+
+fn unusable(name: &ReceiverName, node: &str, why: &str) -> Problem {
+    let text = format!("node {node} could not notify receiver {name} as the leader: {why}");
+    kinds::RECEIVER_UNUSABLE.of("receiver", name, text).on(node).then(format!("leaseward notify test {name}"))
+}
+
+/// Blocks on files.
+fn check_receiver(name: &ReceiverName, spec: &ReceiverSpec, node: &str) -> Option<Problem> {
+    if !spec.command.is_empty() {
+        let found = program::check("command", &spec.command);
+        return (!found.advice.is_empty()).then(|| unusable(name, node, &format!("{}; {}", found.fact, found.advice)));
+    }
+    let first = match webhook::read_files(spec) {
+        Ok(filled) => webhook::first_expiry(filled.ca.as_deref()?)?,
+        Err(why) => return Some(unusable(name, node, &why)),
+    };
+    let now_ms = wall_millis();
+    (first.expires.0 < now_ms + WARN_MS).then(|| {
+        let what = format!("the certificate {:?} that receiver {name} trusts", first.subject);
+        let problem =
+            expiring(("receiver", name.as_str()), &what, first.expires, now_ms, "; renew it, and update `ca`");
+        problem.then(format!("leaseward notify get {name}"))
+    })
+}

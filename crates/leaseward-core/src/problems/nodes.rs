@@ -1,0 +1,188 @@
+//! Finds the problems of nodes and of the quorum.
+
+use leaseward_raft::Replica;
+use leaseward_state::internal::notify::Problem;
+use leaseward_state::{Code, State, UnixMillis};
+
+use super::kinds::{self, Kind};
+use super::survey::{Survey, SurveyedNode};
+use super::text::duration_text;
+use crate::limits::CLOCK_OFFSET_WARN_MS;
+
+const LIST_NODES: &str = "leaseward node ls -o wide";
+
+pub(super) fn no_leader(replica: &Replica, now_ms: u64) -> Problem {
+    let age_ms = replica.state_age().map(|age| age.as_millis() as u64);
+    let ago = age_ms.map_or_else(String::new, |age| format!(", {} ago", duration_text(age)));
+    let text = format!(
+        "leases, servers and machines are shown as of the last contact with a leader{ago}; servers are stopped on \
+         every machine that cannot renew its session"
+    );
+    let next = format!("leaseward explain node/{}", replica.status().name);
+    let since = age_ms.map(|age| UnixMillis(now_ms.saturating_sub(age)));
+    Problem { since, ..kinds::NO_LEADER.of_cluster("voters", text, &next) }
+}
+
+pub(super) fn find(survey: &Survey, state: &State, has_database: bool) -> Vec<Problem> {
+    let (voters, others): (Vec<_>, Vec<_>) = survey.nodes.iter().partition(|node| node.votes);
+    let mut all: Vec<_> = voters.iter().flat_map(|node| of_node(survey, node, has_database)).collect();
+    if let [alone] = voters[..]
+        && others.iter().any(|node| !node.response.is_up)
+    {
+        let text = format!("{} is the only voter: losing it stops the cluster", alone.info.name);
+        all.push(kinds::SINGLE_VOTER.of_cluster("voters", text, LIST_NODES));
+    }
+    all.extend(others.iter().flat_map(|node| of_node(survey, node, has_database)));
+    all.extend(missing_votes(voters.len(), &others, state.policy().voters_max, has_database));
+    all.extend(clock_offset(survey));
+    all
+}
+
+fn of_node(survey: &Survey, node: &SurveyedNode, has_database: bool) -> Vec<Problem> {
+    let (name, response, mut all) = (&node.info.name, &node.response, Vec::new());
+    let coded =
+        |kind: Kind, code: &str, text: String| kind.of("node", name, text).then(format!("leaseward explain {code}"));
+    if !response.is_up {
+        all.push(down(survey, node));
+    } else if let Some((code, why)) = &response.database_problem {
+        let text = format!("node {name} cannot use the database, so it cannot lead: {why} ({code})");
+        all.push(coded(kinds::DATABASE_UNUSABLE, code, text));
+    } else if node.votes && !has_database && is_starting(survey, node) {
+        all.push(kinds::VOTER_STARTING.of(
+            "node",
+            name,
+            format!("voter {name} is still starting, and cannot vote yet"),
+        ));
+    }
+
+    if response.is_disk_full {
+        let text = format!("the disk of node {name} is full: the node cannot store config or lead (LW0605)");
+        all.push(coded(kinds::DISK_FULL, Code::DiskFull.as_str(), text));
+    } else if node.votes && response.is_up && response.lacks_content {
+        // A node that does not vote gets no vote without the content.
+        let what = "it is fetching the rest, and logs any blob that no voter has (LW0801)";
+        let text = format!("voter {name} may be missing config content: {what}");
+        all.push(coded(kinds::CONTENT_MISSING, Code::ContentMissing.as_str(), text));
+    }
+    if let Some(why) = &response.health.slow_disk {
+        let text = format!("the disk of node {name} is slow or stalled: {why}; check that disk ({})", Code::DiskSlow);
+        all.push(coded(kinds::DISK_SLOW, Code::DiskSlow.as_str(), text));
+    }
+    all.extend(response.health.problems.iter().flatten().filter(|_| node.may_vote()).cloned());
+    all
+}
+
+fn down(survey: &Survey, node: &SurveyedNode) -> Problem {
+    let name = &node.info.name;
+    let text = match (&node.response.out_of_service, &node.response.instead) {
+        (Some(why), _) if node.votes => format!("voter {name} is out of service: {why}"),
+        (Some(why), _) => format!("node {name} is out of service: {why}"),
+        (None, _) if !node.votes => format!("non-voting node {name} is unreachable"),
+        (None, Some(why)) => format!("voter {name} is unreachable; another node responds at its address: {why}"),
+        (None, None) => format!("voter {name} is unreachable"),
+    };
+    // A standby counts, because the autopilot soon turns a lost voter into one. A replacement may have the same name.
+    let is_replaced = survey.nodes.iter().any(|other| other.info.name == *name && other.response.is_up);
+    let kind = if node.may_vote() && !is_replaced { kinds::VOTER_LOST } else { kinds::NODE_UNREACHABLE };
+    kind.of("node", name, text)
+}
+
+/// Until a node has replayed its log, it reports an empty one.
+fn is_starting(survey: &Survey, node: &SurveyedNode) -> bool {
+    let leader = survey.nodes.iter().find(|node| node.leads);
+    let whole_log = leader.and_then(|leader| Some(leader.response.status.as_ref()?.0.applied_index));
+    whole_log > Some(0) && node.lag >= whole_log
+}
+
+/// Names the nodes that should vote and do not yet, so that fewer may fail than there are nodes for.
+fn missing_votes(voters: usize, others: &[&SurveyedNode], voters_max: u32, has_database: bool) -> Option<Problem> {
+    let waiting = others.iter().filter(|node| node.response.is_up && node.may_vote());
+    let names: Vec<_> = waiting.map(|node| node.info.name.as_str()).collect();
+    let may_vote = (voters + names.len()).min(voters_max as usize);
+    // With Raft, an even number of voters tolerates no more losses than one less.
+    let wanted = if has_database { voters + names.len() } else { may_vote.saturating_sub(1) | 1 };
+    (!names.is_empty() && wanted > voters).then(|| {
+        let text = format!("only {voters} of {wanted} nodes are voters so far: waiting for {}", names.join(" and "));
+        kinds::VOTERS_MISSING.of_cluster("voters", text, LIST_NODES)
+    })
+}
+
+/// Names the two clocks that differ most, because either may be the wrong one.
+fn clock_offset(survey: &Survey) -> Option<Problem> {
+    let clocks = || survey.nodes.iter().filter_map(|node| Some((node.response.ahead_ms?, &node.info.name)));
+    let ((least, behind), (most, ahead)) = (clocks().min()?, clocks().max()?);
+    (most.abs_diff(least) > CLOCK_OFFSET_WARN_MS).then(|| {
+        let text = format!(
+            "the clock of node {ahead} is {} ahead of node {behind}, which affects timers and the expiry of tokens and \
+             certificates; check time synchronization on both",
+            duration_text(most.abs_diff(least))
+        );
+        kinds::CLOCK_OFFSET.of_cluster("clocks", text, "leaseward doctor")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use leaseward_raft::{NodeInfo, VotingEligibility};
+
+    use super::*;
+    use crate::problems::survey::NodeResponse;
+
+    /// `1` votes, `2s` is a standby, `3sx` is one that does not respond, and `4l` is a learner.
+    fn survey(text: &str) -> Survey {
+        let node = |word: &str| SurveyedNode {
+            id: 1,
+            info: NodeInfo {
+                name: format!("n{}", &word[..1]),
+                peer_address: String::new(),
+                api_address: String::new(),
+                standing: if word.contains('l') { VotingEligibility::Learner } else { VotingEligibility::Voter },
+                replaces: None,
+            },
+            leads: word == "1",
+            votes: !word.contains(['s', 'l']),
+            lag: None,
+            response: NodeResponse { is_up: !word.contains('x'), ..NodeResponse::default() },
+        };
+        Survey { nodes: text.split(' ').map(node).collect() }
+    }
+
+    fn ids(text: &str, has_database: bool) -> String {
+        Vec::from_iter(find(&survey(text), &State::default(), has_database).iter().map(Problem::id)).join(" ")
+    }
+
+    #[test]
+    fn lost_nodes_and_missing_votes_are_found() {
+        for (nodes, expected) in [
+            ("1", ""),
+            ("1 2s", ""),
+            ("1 2s 3s", "voters_missing:cluster/voters"),
+            ("1 2 3s", "voters_missing:cluster/voters"),
+            ("1 2s 3l", ""),
+            ("1 2 3 4s", ""),
+            ("1 2 3 4 5 6s 7s", ""),
+            ("1 2 3x 4s", "voter_lost:node/n3"),
+            ("1 2 3x 3s", "node_unreachable:node/n3"),
+            ("1 2 3 4lx", "node_unreachable:node/n4"),
+            ("1 2s 3sx", "single_voter:cluster/voters voter_lost:node/n3"),
+        ] {
+            assert_eq!(ids(nodes, false), expected, "{nodes}");
+        }
+    }
+
+    #[test]
+    fn with_a_database_every_node_should_vote() {
+        assert_eq!([ids("1 2", true), ids("1 2s", true)], ["", "voters_missing:cluster/voters"]);
+    }
+
+    #[test]
+    fn only_a_large_clock_offset_is_a_problem() {
+        let with_offset = |ms| {
+            let mut both = survey("1 2");
+            (both.nodes[0].response.ahead_ms, both.nodes[1].response.ahead_ms) = (Some(0), Some(ms));
+            clock_offset(&both)
+        };
+        assert_eq!(with_offset(1_000), None);
+        assert!(with_offset(-3_000).unwrap().text.contains("node n1 is 3s ahead of node n2"));
+    }
+}

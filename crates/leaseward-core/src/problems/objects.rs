@@ -1,0 +1,178 @@
+//! Finds the problems of machines, config sets, timers, keys and receivers, and of the cluster's modes.
+
+use leaseward_raft::Replica;
+use leaseward_state::config::SyncState;
+use leaseward_state::internal::notify::{Problem, Receiver, ReceiverName, Urgency};
+use leaseward_state::internal::{HostConflict, host_conflicts};
+use leaseward_state::state::ConfigSet;
+use leaseward_state::timer::Timer;
+use leaseward_state::{SetName, State, TimerName};
+
+use super::kinds;
+use super::text::{and_others, duration_text, time};
+use crate::limits::{CLAIM_REPORTED_FOR, KV_QUOTA_WARN_PERCENT, TAKEOVER_REPORTED_FOR};
+
+/// A run that is this many milliseconds late for no other reason points to the leader's clock.
+pub const OVERDUE_MS: u64 = 10_000;
+
+pub(super) fn machines(replica: &Replica, state: &State) -> Vec<Problem> {
+    let mut all = Vec::new();
+    for (name, machine) in state.machines() {
+        if machine.session.is_none() {
+            let text = format!("machine {name} has been lost since {}", time(machine.since));
+            all.push(Problem { since: Some(machine.since), ..kinds::MACHINE_LOST.of("machine", name, text) });
+        }
+        if let Some(cordon) = machine.cordoned.as_ref().filter(|cordon| cordon.quarantine) {
+            let text = format!("machine {name} is quarantined: {}", cordon.why);
+            all.push(kinds::MACHINE_QUARANTINED.of("machine", name, text));
+        }
+        if let Some(fault) = state.disk_fault(name) {
+            let text = format!("machine {name} may be unable to start servers: {fault}");
+            all.push(kinds::MACHINE_DISK.of("machine", name, text));
+        }
+    }
+    for (name, _) in state.drains().filter(|(_, drain)| drain.has_failed) {
+        all.push(kinds::DRAIN_FAILED.of("machine", name, format!("the drain of machine {name} missed its deadline")));
+    }
+    for (name, report) in state.network_reports() {
+        let faults = state.service_faults(name, report).into_values().map(|link| link.to_string());
+        let texts: Vec<_> = faults.chain(report.alerts.clone()).map(|text| format!("machine {name}: {text}")).collect();
+        all.extend((!texts.is_empty()).then(|| kinds::MACHINE_NETWORK.of("machine", name, texts.join("; "))));
+    }
+    all.extend(host_conflicts(state).filter_map(|(name, conflict)| {
+        let fix = "its own name and an empty data directory";
+        match conflict {
+            HostConflict::Claimed(at, revision) => (replica.age_of(at, revision) < CLAIM_REPORTED_FOR).then(|| {
+                let text = format!(
+                    "another host claims the name of machine {name}, probably with a copy of its disk; stop that \
+                     host's agent, or give it {fix}"
+                );
+                kinds::MACHINE_CLAIMED.of("machine", name, text)
+            }),
+            HostConflict::TakenOver(at, revision) => {
+                (replica.age_of(at, revision) < TAKEOVER_REPORTED_FOR).then(|| {
+                    let text = format!(
+                        "a copy of machine {name} has had its name since {}; give one of the two hosts {fix}",
+                        time(at)
+                    );
+                    Problem { since: Some(at), ..kinds::MACHINE_TAKEN_OVER.of("machine", name, text) }
+                })
+            }
+        }
+    }));
+    all
+}
+
+pub(super) fn config(state: &State, lost_versions: &[(SetName, u64)]) -> Vec<Problem> {
+    let mut all: Vec<_> = state.sets().flat_map(|(name, set)| of_set(state, name, set)).collect();
+    for versions in lost_versions.chunk_by(|a, b| a.0 == b.0) {
+        let (name, numbers) = (&versions[0].0, Vec::from_iter(versions.iter().map(|(_, number)| format!("v{number}"))));
+        let fix = "publish the same files again, or lower keep_versions to drop old versions (LW0801)";
+        let text = format!("the content of config {name} {} is lost: {fix}", numbers.join(", "));
+        all.push(kinds::CONFIG_LOST.of("config", name, text).then("leaseward explain LW0801"));
+    }
+    all
+}
+
+/// One bad version can reach thousands of members, so a set has at most one problem of each kind.
+fn of_set(state: &State, name: &SetName, set: &ConfigSet) -> Vec<Problem> {
+    let (mut rejections, mut drifted) = (Vec::new(), Vec::new());
+    for (machine, _) in state.members_of(name, set) {
+        match state.sync(name, machine).map(|sync| &sync.state) {
+            Some(SyncState::Rejected { version, why }) => rejections.push((machine, version, why)),
+            Some(SyncState::Drifted { .. }) => drifted.push(machine),
+            _ => {}
+        }
+    }
+
+    let (monitor, mut all) = (format!("leaseward config monitor {name}"), Vec::new());
+    if let Some(((machine, version, why), others)) = rejections.split_first() {
+        let text = format!("config {name} v{version} was rejected by {}: {why}", and_others(machine, others.len()));
+        all.push(kinds::CONFIG_REJECTED.of("config", name, text).then(&monitor));
+    }
+    if let Some((machine, others)) = drifted.split_first() {
+        let text = format!("config {name} has drifted on {}", and_others(machine, others.len()));
+        all.push(kinds::CONFIG_DRIFTED.of("config", name, text).then(&monitor));
+    }
+    if let Some((version, why)) = set.rollout.as_ref().and_then(|it| Some((it.version, it.halted.as_ref()?))) {
+        // Every member still has a version that works.
+        let text = format!("the rollout of config {name} v{version} is halted: {why}");
+        all.push(Problem { degrades: false, ..kinds::ROLLOUT_HALTED.of("config", name, text) });
+    }
+    all
+}
+
+pub(super) fn others(state: &State, now_ms: u64) -> Vec<Problem> {
+    let mut all = Vec::new();
+    if let Some(pause) = &state.policy().maintenance {
+        let until = pause.until.map_or_else(String::new, |until| format!(" until {}", time(until)));
+        let text = format!("maintenance{until}: nothing is moved or restarted: {}", pause.why);
+        all.push(kinds::MAINTENANCE.of_cluster("policy", text, "leaseward maintenance off"));
+    }
+    all.extend(restore_wait(state).map(|text| {
+        let problem = kinds::RESTORE_WAIT.of_cluster("leases", text, "leaseward lease resume");
+        if blocks_clients(state) { problem } else { Problem { severity: Urgency::Info, degrades: false, ..problem } }
+    }));
+    for (name, timer) in state.timers().filter(|(_, timer)| !timer.paused) {
+        if timer.failing {
+            all.push(kinds::TIMER_FAILED.of("timer", name, format!("timer {name} failed in its last run")));
+        }
+        if overdue_ms(state, name, timer, now_ms) > OVERDUE_MS {
+            all.push(kinds::TIMER_OVERDUE.of("timer", name, format!("timer {name} is overdue")));
+        }
+    }
+    all.extend(keys(state));
+    all.extend(state.receivers().filter_map(|(name, receiver)| of_receiver(state, name, receiver)));
+    all
+}
+
+fn keys(state: &State) -> Option<Problem> {
+    if state.kv().check_ready().is_err() {
+        let fix = "if it was interrupted, run `leaseward kv import` again, or with --abort";
+        let text = format!("the key-value store refuses clients until its import ends: {fix}");
+        return Some(kinds::KEYS_IMPORTING.of_cluster("keys", text, "leaseward kv status"));
+    }
+    let usage = state.kv().usage();
+    let percent = usage.bytes * 100 / usage.quota.max(1);
+    (percent >= KV_QUOTA_WARN_PERCENT).then(|| {
+        let text =
+            format!("the key-value store uses {percent}% of its quota: delete keys, or run `leaseward kv quota SIZE`");
+        kinds::KEYS_NEAR_QUOTA.of_cluster("keys", text, "leaseward kv status")
+    })
+}
+
+fn of_receiver(state: &State, name: &ReceiverName, receiver: &Receiver) -> Option<Problem> {
+    let what = match &receiver.failure {
+        Some(failure) => format!("is failing: {}", failure.error),
+        None if state.next_delivery(name)?.dropped > 0 => "is too slow".to_owned(),
+        None => return None,
+    };
+    let text =
+        format!("notification receiver {name} {what} ({} pending, {} dropped)", receiver.pending(), receiver.dropped());
+    let problem = kinds::RECEIVER_FAILING.of("receiver", name, text).then(format!("leaseward notify test {name}"));
+    Some(Problem { since: receiver.failure.as_ref().map(|failure| failure.since), ..problem })
+}
+
+/// Describes the wait after a restore.
+#[must_use]
+pub fn restore_wait(state: &State) -> Option<String> {
+    let left = duration_text(state.restore_wait()?.as_secs().saturating_add(1) * 1_000);
+    Some(format!(
+        "clients get no leases for another {left}, because holders from before the restore may still use theirs; once \
+         they have all stopped, run `leaseward lease resume`"
+    ))
+}
+
+/// Returns whether a client or a program's timer is held up by that wait.
+fn blocks_clients(state: &State) -> bool {
+    state.restore_wait().is_some()
+        && (state.leases().any(|(_, lease)| !lease.waiters.is_empty())
+            || state.timer_workers().any(|worker| state.session_machine(worker.id).is_none()))
+}
+
+/// Returns how long a run has been due, beyond its random delay, while no attempt is in progress.
+#[must_use]
+pub fn overdue_ms(state: &State, name: &TimerName, timer: &Timer, now_ms: u64) -> u64 {
+    let next = timer.next.filter(|_| timer.running().is_none());
+    next.map_or(0, |next| now_ms.saturating_sub(next.0).saturating_sub(state.timer_delay_ms(name, timer)))
+}

@@ -1,0 +1,225 @@
+//! Finds the problems of servers. The API's views describe servers with the same functions.
+
+use std::cell::LazyCell;
+
+use leaseward_failover::internal::{InstanceRollout, InstanceSet, Obstacles};
+use leaseward_failover::placement::{Load, Unfit, rank};
+use leaseward_state::internal::is_serving;
+use leaseward_state::internal::notify::Problem;
+use leaseward_state::network::{FaultyLink, Severity};
+use leaseward_state::server::{Failure, FenceLevel, HookStep, Placement, Server, ServerStatus, Wanted};
+use leaseward_state::{MachineName, ServerName, State};
+
+use super::kinds;
+use super::text::time;
+use crate::limits::{FLAPPING_FAILURES, FLAPPING_WITHIN_MS};
+
+/// Returns the problems, with prerequisites before the servers that wait for them.
+pub(super) fn find(state: &State, now_ms: u64) -> Vec<Problem> {
+    let obstacles = Obstacles::new(state);
+    let outages = state.servers().filter_map(|(name, server)| {
+        let problem = outage(state, &obstacles, name, server, now_ms)?;
+        Some((state.start_blocker(name).is_some(), problem))
+    });
+    let mut outages: Vec<_> = outages.collect();
+    outages.sort_by_key(|(is_waiting, _)| *is_waiting);
+    let mut all: Vec<_> = outages.into_iter().map(|(_, problem)| problem).collect();
+
+    all.extend(obstacles.misplaced().into_iter().filter_map(|(name, why)| {
+        let text = format!("server {name} is misplaced on {}: {why}", state.server(name)?.assignment()?.machine);
+        Some(kinds::SERVER_MISPLACED.of("server", name, text))
+    }));
+    all.extend(state.servers().flat_map(|(name, server)| risks(state, name, server, now_ms)));
+    let is_wanted = |set: &InstanceSet<'_>| state.server(set.name).is_some_and(|it| it.wanted == Wanted::Running);
+    all.extend(InstanceSet::all(state).filter(is_wanted).flat_map(|set| of_instances(state, &set)));
+    all.extend(fit_counts(state).into_iter().filter(|(_, count)| *count == 0).map(|(name, _)| {
+        kinds::NO_FIT_STANDBY.of("server", name, format!("server {name} has no fit standby, so it cannot fail over"))
+    }));
+    all
+}
+
+/// Returns why a server is not in the state that its operator wants.
+fn outage(
+    state: &State,
+    obstacles: &Obstacles<'_>,
+    name: &ServerName,
+    server: &Server,
+    now_ms: u64,
+) -> Option<Problem> {
+    let is_wanted = server.wanted == Wanted::Running;
+    let kind = if is_wanted { kinds::SERVER_DOWN } else { kinds::SERVER_STUCK };
+    let blocked = |condition: &str| {
+        let why = obstacles.of(name).map_or_else(String::new, |why| format!(": {why}"));
+        kind.of("server", name, format!("server {name} {condition}{why}"))
+    };
+    let logs = format!("leaseward server logs {name}");
+    let at = match &server.placement {
+        Placement::Failed { why } => {
+            return Some(kinds::SERVER_FAILED.of("server", name, format!("server {name} failed: {why}")));
+        }
+        Placement::Unplaced { .. } => return is_wanted.then(|| blocked("has no machine")),
+        Placement::Expired(lost) => return (is_wanted || lost.fence.is_none()).then(|| blocked("has no machine")),
+        Placement::Assigned(at) => at,
+    };
+
+    let (words, _) = status_text(&at.status);
+    Some(match &at.status {
+        status if is_stuck(status) => kind.of("server", name, format!("server {name}: {words}")),
+        _ if is_unreachable(state, server) => blocked("may be down"),
+        _ if !is_wanted => return None,
+        ServerStatus::Running { .. } => return None,
+        status if status.is_suspended() => {
+            let text = format!("server {name} is suspended, and serves nothing until it is resumed");
+            kinds::SERVER_SUSPENDED.of("server", name, text).then(format!("leaseward server resume {name}"))
+        }
+        ServerStatus::Restarting { .. } if at.moving.is_none() => {
+            blocked("has ended and is being restarted").then(logs)
+        }
+        ServerStatus::Unhealthy { why, .. } if at.moving.is_none() => {
+            let kind = if is_serving(state, name) { kinds::SERVER_UNHEALTHY } else { kind };
+            kind.of("server", name, format!("server {name} is failing its health checks: {why}")).then(logs)
+        }
+        // Every start and every move passes through these states.
+        _ => {
+            let problem = match recent_failures(server, now_ms).last() {
+                Some(Failure { machine, why, .. }) => {
+                    let text = format!("server {name} is down, and was last seen failing on {machine}: {why}");
+                    kind.of("server", name, text).then(logs)
+                }
+                None => kind.of("server", name, format!("server {name} is not running on {}: {words}", at.machine)),
+            };
+            Problem { is_expected: true, ..problem }
+        }
+    })
+}
+
+fn recent_failures(server: &Server, now_ms: u64) -> Vec<&Failure> {
+    server.failures.iter().filter(|it| !it.machine_lost && it.at.0 + FLAPPING_WITHIN_MS > now_ms).collect()
+}
+
+/// Returns what is wrong with a server whether or not it runs.
+fn risks(state: &State, name: &ServerName, server: &Server, now_ms: u64) -> Vec<Problem> {
+    let mut all = Vec::new();
+    if let Some((machine, link)) = link_outage(state, server) {
+        let text = format!("server {name} may be unreachable on {machine}: {link}");
+        all.push(kinds::SERVER_UNREACHABLE.of("server", name, text));
+    }
+    if let Some(at) = server.assignment().filter(|at| at.fence.level == FenceLevel::F0) {
+        let text = format!(
+            "server {name} runs unfenced on {}, which cannot guarantee to stop it in time (fence level F0)",
+            at.machine
+        );
+        all.push(
+            kinds::SERVER_UNFENCED.of("server", name, text).then(format!("leaseward explain machine/{}", at.machine)),
+        );
+    }
+    let failures = recent_failures(server, now_ms);
+    let is_tried = server.wanted == Wanted::Running && !matches!(server.placement, Placement::Failed { .. });
+    if let Some(Failure { at, machine, why, .. }) =
+        failures.last().filter(|_| is_tried && failures.len() >= FLAPPING_FAILURES)
+    {
+        let text = format!("server {name} has failed repeatedly, last at {} on {machine}: {why}", time(*at));
+        all.push(kinds::SERVER_FLAPPING.of("server", name, text).then(format!("leaseward server history {name}")));
+    }
+    all
+}
+
+/// Returns the problems of a per-machine server. Each instance also has those of an ordinary server.
+fn of_instances(state: &State, set: &InstanceSet<'_>) -> Vec<Problem> {
+    let (name, missing, mut all) = (set.name, set.missing(), Vec::new());
+    match set.rollout() {
+        InstanceRollout::Halted(at) => {
+            let text = format!("the rollout of server {name} is {}", halt(state, &at));
+            all.push(kinds::ROLLOUT_HALTED.of("server", name, text));
+        }
+        InstanceRollout::Blocked(why) => {
+            all.push(kinds::ROLLOUT_BLOCKED.of(
+                "server",
+                name,
+                format!("the rollout of server {name} is blocked: {why}"),
+            ));
+        }
+        InstanceRollout::Idle | InstanceRollout::Running(_) => {}
+    }
+    if set.rows.is_empty() && missing.is_empty() {
+        let text = format!("server {name} has no instance: no machine in service matches it");
+        all.push(kinds::SERVER_DOWN.of("server", name, text));
+    }
+    // Without any instance the server is down, and not merely short of one.
+    let kind = if set.rows.is_empty() { kinds::SERVER_DOWN } else { kinds::INSTANCE_MISSING };
+    all.extend(missing.into_iter().filter_map(|(on, why)| {
+        Some(kind.of("server", name, format!("server {name} has no instance on {on}: {}", why?)).on(on))
+    }));
+    all
+}
+
+/// Returns whether a server's cleanup is blocked. The `pre_stop` hook is tried once and blocks nothing.
+#[must_use]
+pub fn is_stuck(status: &ServerStatus) -> bool {
+    matches!(status, ServerStatus::Stuck { step, .. } if step != HookStep::PreStop.name())
+}
+
+/// Returns a reported status as text, with the process ID.
+#[must_use]
+pub fn status_text(status: &ServerStatus) -> (String, Option<u32>) {
+    match status {
+        ServerStatus::Ordered => ("assigned, no report yet".into(), None),
+        ServerStatus::Starting { pid } => ("starting".into(), Some(*pid)),
+        ServerStatus::Running { pid } => ("running".into(), Some(*pid)),
+        _ if status.is_suspended() => ("suspended".into(), None),
+        ServerStatus::Unhealthy { pid, why } => (format!("health check failed: {why}"), Some(*pid)),
+        ServerStatus::Restarting { why } => (format!("restarted in place: {why}"), None),
+        ServerStatus::Stopping => ("stopping".into(), None),
+        ServerStatus::Preparing { step } => (format!("preparing: {step}"), None),
+        ServerStatus::Stuck { step, why } if is_stuck(status) => {
+            (format!("exited; cleanup is stuck at {step}: {why}"), None)
+        }
+        ServerStatus::Stuck { step, why } => (format!("stopping, though {step} failed: {why}"), None),
+    }
+}
+
+/// Returns the machine and the fault, if a server runs on a link that it should leave.
+#[must_use]
+pub fn link_outage<'a>(state: &'a State, server: &'a Server) -> Option<(&'a MachineName, FaultyLink<'a>)> {
+    let machine = &server.assignment()?.machine;
+    Some((machine, state.link_fault(machine, &server.spec).filter(|link| link.fault.severity() > Severity::Unproven)?))
+}
+
+/// Returns whether a server's machine has stopped renewing, so that its last report may be out of date.
+#[must_use]
+pub fn is_unreachable(state: &State, server: &Server) -> bool {
+    server.assignment().and_then(|at| state.machine(&at.machine)).is_some_and(|machine| machine.suspected.is_some())
+}
+
+/// Describes a halt. The failure comes last, because a restricted reader's copy is cut at a hook's output.
+#[must_use]
+pub fn halt(state: &State, at: &ServerName) -> String {
+    let failure = state.server(at).and_then(|server| server.failures.last());
+    let why = failure.map_or_else(String::new, |failure| format!(": {}", failure.why));
+    format!("halted until you correct or revert the spec, because {at} failed{why}")
+}
+
+/// Counts the other machines that could take each running server that has a check. A machine also counts if it only
+/// waits for a start slot or a first result, or if the server would retry it.
+#[must_use]
+pub fn fit_counts(state: &State) -> Vec<(&ServerName, usize)> {
+    let load = LazyCell::new(|| Load::of(state));
+    let counts = state.standby_checked().filter_map(|name| {
+        let mut server = state.server(name).filter(|server| server.is_staying())?.clone();
+        // Without automatic migration, the standbys serve an operator's move.
+        server.spec.migrates = true;
+        let (own, choice) = (&server.assignment()?.machine, rank(state, &load, name, &server).choice);
+        // A companion can go only where its service can.
+        let hosts =
+            state.companion_of(name).and_then(|it| state.service(it)).map(|it| state.service_candidates(&it.spec));
+        let has_host = |machine: &MachineName| {
+            hosts.iter().flatten().filter_map(|host| state.server(host)?.assignment()).any(|at| at.machine == *machine)
+        };
+        let is_fit = |machine: &MachineName| {
+            matches!(choice.unfit.get(machine), None | Some(Unfit::Busy(_) | Unfit::FailedThere(_)))
+                && (hosts.is_none() || has_host(machine))
+        };
+        Some((name, state.machines().filter(|(machine, _)| *machine != own && is_fit(machine)).count()))
+    });
+    counts.collect()
+}

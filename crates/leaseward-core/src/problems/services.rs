@@ -1,0 +1,116 @@
+//! Finds the problems of services and their replicas. The API's views describe services with the same functions.
+
+use leaseward_failover::plan::service::next_host;
+use leaseward_state::internal::notify::Problem;
+use leaseward_state::internal::{ReplicaRecord, Replication};
+use leaseward_state::server::Wanted;
+use leaseward_state::service::Service;
+use leaseward_state::{ServerName, ServiceName, State};
+
+use super::kinds;
+
+/// Where a service is on its way to being active.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ServiceStage {
+    /// No candidate can take it.
+    Inactive,
+    /// It waits for a candidate or its agent.
+    Pending,
+    /// `activate` runs.
+    Activating,
+    /// It is active.
+    Active,
+    /// `deactivate` runs.
+    Deactivating,
+    /// Its last host is not proven dead yet.
+    Fencing,
+}
+
+pub(super) fn find(state: &State) -> Vec<Problem> {
+    let of_service = |(name, service)| outage(state, name, service).into_iter().chain(replicas(state, name, service));
+    state.services().flat_map(of_service).collect()
+}
+
+/// Returns whether an operator has removed a service, or stopped all of its candidates.
+pub(crate) fn is_turned_off(state: &State, service: &Service) -> bool {
+    let candidates = state.service_candidates(&service.spec);
+    let is_stopped = |name: &ServerName| state.server(name).is_some_and(|it| it.wanted == Wanted::Stopped);
+    service.removing || !candidates.is_empty() && candidates.iter().all(is_stopped)
+}
+
+fn outage(state: &State, name: &ServiceName, service: &Service) -> Option<Problem> {
+    let (stage, why) = service_status(state, name, service);
+    if stage == ServiceStage::Active {
+        return None;
+    }
+    let force = force_command(state, name, service);
+    let has_failed = service.recovering || service.failures.contains_key(&service.home) || force.is_some();
+    let is_expected = stage != ServiceStage::Fencing && !has_failed;
+    if is_expected && is_turned_off(state, service) {
+        return None;
+    }
+
+    let force = force.filter(|_| stage == ServiceStage::Inactive);
+    let fix = force.map_or_else(String::new, |force| format!("; to accept a loss of writes, run `{force}`"));
+    let kind = if state.service_halt(name).is_some() { kinds::SERVICE_HALTED } else { kinds::SERVICE_DOWN };
+    Some(Problem { is_expected, ..kind.of("service", name, format!("service {name} is not active: {why}{fix}")) })
+}
+
+fn replicas(state: &State, name: &ServiceName, service: &Service) -> Vec<Problem> {
+    let Some(record) = state.replication(name) else { return Vec::new() };
+    let candidates = state.service_candidates(&service.spec);
+    let problem = |(server, it): (&ServerName, &ReplicaRecord)| {
+        let text = match &it.error {
+            Some(why) => format!("service {name} on {server}: {why}"),
+            None if it.run.is_some() && !candidates.contains(server) && state.service_holder(name) != Some(server) => {
+                format!("service {name} would wait for its former candidate {server} in a failover: stop that server")
+            }
+            None => return None,
+        };
+        Some(kinds::REPLICA_FAILING.of("service", name, text).on(server))
+    };
+    record.replicas.iter().filter_map(problem).collect()
+}
+
+/// Returns the stage of a service, and the reason for it.
+#[must_use]
+pub fn service_status(state: &State, name: &ServiceName, service: &Service) -> (ServiceStage, String) {
+    if let Some((server, ..)) = state.unfenced_hosts(service).next() {
+        return (ServiceStage::Fencing, format!("waiting until {server} is fenced"));
+    }
+    let Some(at) = &service.activation else {
+        let round = state.replication(name).filter(|it| it.is_open && state.service_halt(name).is_none());
+        return match next_host(state, name, service) {
+            Ok(server) => (ServiceStage::Pending, format!("the next attempt is on {server}")),
+            Err(why) if round.is_some_and(makes_progress) => (ServiceStage::Pending, why),
+            Err(why) => (ServiceStage::Inactive, why),
+        };
+    };
+    let server = &at.server;
+    match &at.ending {
+        _ if at.fencing => (ServiceStage::Fencing, format!("killing {server} because deactivate failed")),
+        Some(why) => {
+            let wait = state.deactivation_blocker(name).map(|companion| format!(" once {companion} has stopped"));
+            (ServiceStage::Deactivating, format!("deactivating on {server}{}: {why}", wait.unwrap_or_default()))
+        }
+        None if at.claim.is_none() => (ServiceStage::Pending, format!("waiting for {server} and its agent")),
+        None if at.active_since.is_none() => (ServiceStage::Activating, format!("activating on {server}")),
+        None => (ServiceStage::Active, format!("active on {server}")),
+    }
+}
+
+/// Returns whether a round without a winner should end without a change to any server.
+fn makes_progress(round: &Replication) -> bool {
+    let is_reading = |it: &ReplicaRecord| it.run.is_some() && it.error.is_none() && it.position.is_none();
+    round.leaving().is_some() || round.replicas.values().any(is_reading)
+}
+
+/// Returns the command that ends a blocked round with the smallest known loss.
+#[must_use]
+pub fn force_command(state: &State, name: &ServiceName, service: &Service) -> Option<String> {
+    let round = state.replication(name).filter(|it| it.is_open && it.leaving().is_none())?;
+    let mut running = state.service_candidates(&service.spec);
+    running.retain(|server| state.ready_host(server).is_some());
+    let best = running.iter().rev().max_by_key(|server| round.position(server))?;
+    (!round.may_promote(best, 0)).then(|| format!("leaseward service move {name} --to {best} --force"))
+}

@@ -1,0 +1,194 @@
+//! Asks every node for its status, its clock and what it knows of its own health.
+//!
+//! Invariant: a node is asked for more than its status only if its feature level has the request. An older one would
+//! drop the connection.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use leaseward_raft::net::connection::CallError;
+use leaseward_raft::net::wire::{NodeStatus, Purpose, RpcRequest, RpcResponse};
+use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_raft::{NodeId, NodeInfo, Replica, VotingEligibility};
+use leaseward_state::feature::{ENDURANCE, NODE_STATS, NODES_SAY_FULL};
+use leaseward_state::internal::{NodeHealth, NodeHealthPoll, Respond};
+use leaseward_state::{Code, Revision};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+use crate::limits::{CONTENT_LATE_AFTER, SURVEY_WITHIN};
+
+/// The nodes of the cluster, as one of them sees them.
+#[derive(Debug, Clone, Default)]
+pub struct Survey {
+    /// By ascending ID.
+    pub nodes: Vec<SurveyedNode>,
+}
+
+/// One node.
+#[derive(Debug, Clone)]
+pub struct SurveyedNode {
+    /// Its ID.
+    pub id: NodeId,
+    /// Its name, addresses and right to vote.
+    pub info: NodeInfo,
+    /// Whether it leads.
+    pub leads: bool,
+    /// Whether it votes.
+    pub votes: bool,
+    /// How many entries it is behind the leader, if both responded.
+    pub lag: Option<u64>,
+    /// What it said.
+    pub response: NodeResponse,
+}
+
+/// What a node said. A node that is unreachable has the default.
+#[derive(Debug, Clone, Default)]
+pub struct NodeResponse {
+    /// Its status, and the time that the request took.
+    pub status: Option<(NodeStatus, Duration)>,
+    /// Whether it responded and is in service.
+    pub is_up: bool,
+    /// Why it is out of service.
+    pub out_of_service: Option<String>,
+    /// The response of a different node at its address.
+    pub instead: Option<String>,
+    /// Whether its disk is too full for config content and proposals.
+    pub is_disk_full: bool,
+    /// Whether it lacks config content that it should have by now.
+    pub lacks_content: bool,
+    /// How far its wall clock is ahead of the asking node's. The error is at most half the round trip.
+    pub ahead_ms: Option<i64>,
+    /// The 99th percentile of its recent disk syncs.
+    pub fsync_p99_us: Option<u64>,
+    /// The code and the cause, if it cannot use the leasing database.
+    pub database_problem: Option<(String, String)>,
+    /// What only the node itself can know.
+    pub health: NodeHealth,
+}
+
+impl SurveyedNode {
+    /// Returns whether it may ever vote, and so lead.
+    pub(super) fn may_vote(&self) -> bool {
+        self.info.standing != VotingEligibility::Learner
+    }
+}
+
+impl Survey {
+    /// Asks all nodes at the same time. It needs no leader.
+    pub async fn take(replica: &Replica) -> Self {
+        let (own, mut probes) = (replica.status(), JoinSet::new());
+        let (leader, membership) = (own.leader, own.membership);
+        for (id, info) in membership.nodes {
+            let (replica, leads) = (replica.clone(), leader == Some(id));
+            let votes = votes(&membership.voters, id);
+            probes.spawn(async move {
+                let response = if id == replica.node() { own_response(&replica) } else { ask_node(&replica, id).await };
+                SurveyedNode { id, info, leads, votes: votes || leads, lag: None, response }
+            });
+        }
+        let mut nodes = Vec::new();
+        while let Some(node) = probes.join_next().await {
+            nodes.extend(node);
+        }
+        nodes.sort_by_key(|node| node.id);
+
+        let last_index = |node: &SurveyedNode| Some(node.response.status.as_ref()?.0.last_index);
+        let newest = nodes.iter().find(|node| node.leads).and_then(last_index);
+        for node in &mut nodes {
+            node.lag = newest.zip(last_index(node)).map(|(newest, own)| newest.saturating_sub(own));
+        }
+        Self { nodes }
+    }
+}
+
+/// While the voters change, both the old and the new ones need a quorum, so only a node among both can be counted on.
+fn votes(voters: &[BTreeSet<NodeId>], id: NodeId) -> bool {
+    !voters.is_empty() && voters.iter().all(|voters| voters.contains(&id))
+}
+
+fn of_status(replica: &Replica, status: NodeStatus, took: Duration) -> NodeResponse {
+    NodeResponse {
+        is_up: status.quarantined.is_none(),
+        out_of_service: status.quarantined.clone(),
+        lacks_content: is_late(replica, status.content_complete),
+        status: Some((status, took)),
+        ..NodeResponse::default()
+    }
+}
+
+fn own_response(replica: &Replica) -> NodeResponse {
+    NodeResponse {
+        is_disk_full: replica.is_disk_full(),
+        ahead_ms: Some(0),
+        fsync_p99_us: replica.fsync_p99_us(),
+        database_problem: replica.leasing().problem.map(|(code, why)| (code.into(), why)),
+        health: replica.local_health(),
+        ..of_status(replica, replica.status(), Duration::ZERO)
+    }
+}
+
+/// Returns `None` at the timeout, which also covers the wait for a connection.
+async fn ask(replica: &Replica, node: NodeId, request: RpcRequest) -> Option<Result<RpcResponse, CallError>> {
+    timeout(4 * SURVEY_WITHIN, replica.ask(node, Purpose::Control, &request, SURVEY_WITHIN)).await.ok()
+}
+
+async fn ask_node(replica: &Replica, node: NodeId) -> NodeResponse {
+    let began = Instant::now();
+    let status = match ask(replica, node, RpcRequest::Status).await {
+        Some(Ok(RpcResponse::Status(status))) => *status,
+        Some(Err(CallError::Refused { code, why })) => {
+            return match Code::parse(&code) {
+                Some(Code::WrongCluster) => NodeResponse { instead: Some(why), ..NodeResponse::default() },
+                Some(Code::NodeFailed | Code::NodeOpening) => {
+                    NodeResponse { out_of_service: Some(why), ..NodeResponse::default() }
+                }
+                _ => NodeResponse::default(),
+            };
+        }
+        _ => return NodeResponse::default(),
+    };
+    let (level, mut response) = (status.feature_level, of_status(replica, status, began.elapsed()));
+
+    let ask_if = async |is_known: bool, request| if is_known { ask(replica, node, request).await?.ok() } else { None };
+    let sent = wall_millis();
+    let ((stats, received), full, health, database) = tokio::join!(
+        async { (ask_if(level >= NODE_STATS, RpcRequest::Stats).await, wall_millis()) },
+        ask_if(level >= NODES_SAY_FULL, RpcRequest::Full),
+        ask_if(level >= ENDURANCE, RpcRequest::Poll(NodeHealthPoll.into())),
+        ask_if(replica.leasing().database.is_some(), RpcRequest::DatabaseHealth),
+    );
+
+    if let Some(RpcResponse::Stats { wall_ms, fsync_p99_us }) = stats {
+        // A stall or a clock step on this node would look like an offset.
+        let round_trip = received.checked_sub(sent).filter(|ms| u128::from(*ms) <= SURVEY_WITHIN.as_millis());
+        response.ahead_ms = round_trip.and_then(|round_trip| wall_ms.checked_signed_diff(sent + round_trip / 2));
+        response.fsync_p99_us = fsync_p99_us;
+    }
+    response.is_disk_full = matches!(full, Some(RpcResponse::Yes(true)));
+    if let Some(RpcResponse::Polled(bytes)) = health {
+        response.health = NodeHealthPoll::decode(bytes.as_slice()).unwrap_or_default();
+    }
+    if let Some(RpcResponse::Failed { code, why }) = database {
+        response.database_problem = Some((code, why));
+    }
+    response
+}
+
+/// Returns whether a node that holds all content up to a revision should have more by now.
+fn is_late(replica: &Replica, complete: Revision) -> bool {
+    let state = std::sync::Arc::clone(&replica.published().borrow().state);
+    let newer = state.sets().flat_map(|(_, set)| set.versions.values().rev().take_while(|new| new.revision > complete));
+    newer.map(|version| replica.age_of(version.at, version.revision)).any(|age| age > CONTENT_LATE_AFTER)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_voter_counts_only_once_the_change_is_complete() {
+        let (old, new) = (BTreeSet::from([1]), BTreeSet::from([1, 4, 6]));
+        assert_eq!([votes(&[old, new.clone()], 4), votes(&[new], 4), votes(&[], 4)], [false, true, false]);
+    }
+}

@@ -1,0 +1,56 @@
+//! Asks a member where it keeps a set. Only its own settings say that.
+
+use axum::Json;
+use axum::extract::{Path, State};
+use leaseward_raft::net::wire::{AgentQueryKind, AgentQueryResult};
+use leaseward_state::feature::PROBLEMS;
+use leaseward_state::{Code, MachineName, SetName};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use crate::api::Api;
+use crate::extract::{Freshness, NoParams, Params, name, not_found};
+use crate::problem;
+use crate::response::{At, Fault};
+
+/// A set's directory on a member.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct MemberDirectory {
+    /// Its absolute path.
+    pub path: String,
+}
+
+pub(super) fn routes() -> OpenApiRouter<Api> {
+    OpenApiRouter::new().routes(routes!(directory))
+}
+
+/// Asks a member's agent for the directory in which it keeps the set.
+#[utoipa::path(
+    get, path = "/v1/configs/{set}/members/{machine}/directory",
+    params(("set" = String, Path), ("machine" = String, Path)), responses((status = 200, body = MemberDirectory))
+)]
+async fn directory(
+    State(api): State<Api>,
+    fresh: Freshness,
+    Path((set, machine)): Path<(String, String)>,
+    Params(NoParams {}): Params<NoParams>,
+) -> Result<At<Json<MemberDirectory>>, Fault> {
+    let (set, machine): (SetName, MachineName) = (name(&set)?, name(&machine)?);
+    let state = api.read(&fresh).await?;
+    state.set(&set).ok_or_else(|| not_found("config", &set))?;
+    let is_connected = state.machine(&machine).ok_or_else(|| not_found("machine", &machine))?.session.is_some();
+    if state.feature_level() < PROBLEMS {
+        let why = format!("this request needs feature level {PROBLEMS}: finish the upgrade");
+        return Err(problem::of(Code::FeatureLevelTooLow, why).into());
+    }
+    if is_connected
+        && let Some(AgentQueryResult::Lines(lines)) =
+            api.replica.told(machine.clone(), AgentQueryKind::Directory(set)).await
+    {
+        return Ok(At(state.revision(), Json(MemberDirectory { path: lines.concat() })));
+    }
+    let why = format!("the agent of {machine} did not respond: it is down, or of an earlier release");
+    Err(problem::of(Code::WrongState, why).into())
+}

@@ -1,0 +1,39 @@
+//! Samples of the commands about lasting problems, refused notifications and the marks of servers.
+
+use leaseward_state::internal::ServerCommand;
+use leaseward_state::internal::notify::{EventKind, NotifyCommand, Observation, Problem, ReceiverSpec, Urgency};
+use leaseward_state::{Command, Revision, Term, UnixMillis};
+
+use super::machine;
+
+pub(super) fn commands() -> Vec<Command> {
+    let (name, term, server) = (|| "ops".parse().expect("a name"), Term(2), || "pay".parse().expect("a name"));
+    let problem = Problem {
+        kind: "server_down".into(),
+        object_kind: "server".into(),
+        name: "pay".into(),
+        place: "m1".into(),
+        severity: Urgency::Critical,
+        text: "t".into(),
+        next: "n".into(),
+        ..Problem::default()
+    };
+    let it = problem.notification(UnixMillis(1));
+    let mut later = it.clone();
+    (later.first, later.is_reminder, later.is_withdrawn, later.folded) = (Some(it.opening()), true, true, 2);
+    // It is invalid, so nothing is ever sent.
+    let spec = ReceiverSpec {
+        events: EventKind::OF_PROBLEMS.iter().copied().collect(),
+        proxy: Some("p".into()),
+        proxy_file: Some("f".into()),
+        cluster_name: Some("c".into()),
+        ..ReceiverSpec::default()
+    };
+    vec![
+        NotifyCommand::Put { name: name(), spec: spec.into(), if_version: None }.into(),
+        NotifyCommand::Observed { changes: vec![Observation::Seen(it), Observation::Lasts(later)], term }.into(),
+        NotifyCommand::Refused { name: name(), modified: Revision(3), number: 4, term }.into(),
+        ServerCommand::TolerateMiss { machine: machine(), server: server(), why: "w".into() }.into(),
+        ServerCommand::StopForRemoval(server()).into(),
+    ]
+}

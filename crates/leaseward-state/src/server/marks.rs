@@ -1,0 +1,50 @@
+//! What is known of a server beyond its released record, and the commands that record it.
+
+use serde::{Deserialize, Serialize};
+
+use crate::command::info::{CommandInfo, Proposer};
+use crate::doc::{Document, document};
+use crate::feature::PROBLEMS;
+use crate::name::{MachineName, ServerName};
+
+document! {
+    pub(crate) struct ServerMarks {
+        /// While the server is unhealthy for this reason, it has missed fewer checks than its spec allows.
+        pub(super) tolerated_miss: Option<String> = since PROBLEMS,
+        /// Whether a prune stopped it, and no operator has started or stopped it since.
+        pub(super) is_pruned: bool = since PROBLEMS,
+    }
+}
+
+/// A change to a server's marks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ServerCommand {
+    /// Precedes the report of a failed check that is not the last one allowed.
+    TolerateMiss {
+        /// The server's machine.
+        machine: MachineName,
+        /// The server.
+        server: ServerName,
+        /// The reason in that report.
+        why: String,
+    },
+    /// Stops a server for a prune. An `apply` that has its spec starts it again.
+    StopForRemoval(ServerName),
+}
+
+impl Document for ServerCommand {
+    fn level(&self) -> u32 {
+        PROBLEMS
+    }
+}
+
+impl ServerCommand {
+    pub(crate) fn info(&self) -> CommandInfo<'_> {
+        match self {
+            Self::TolerateMiss { machine, .. } => Proposer::Agent(Some(machine)).command("report_miss"),
+            Self::StopForRemoval(server) => {
+                Proposer::Operator.command("stop_for_removal").on("server", server.as_str()).in_transactions()
+            }
+        }
+    }
+}
