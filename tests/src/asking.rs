@@ -149,7 +149,7 @@ impl Lab {
             let mut command = Command::new(&binary);
             // What a publisher remembers is the lab's own.
             command.env("LEASEWARD_ADDR", &addresses).env("XDG_CACHE_HOME", &cache).env("XDG_CONFIG_HOME", &cache);
-            command.args(arguments).stdin(Stdio::null());
+            command.env("LEASEWARD_STABLE_FOR", "0s").args(arguments).stdin(Stdio::null());
             command
         }
     }

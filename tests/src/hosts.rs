@@ -507,7 +507,7 @@ impl Hosts {
     pub fn cli_command(&self, arguments: &[&str]) -> Command {
         let apis: Vec<String> = self.apis().iter().map(ToString::to_string).collect();
         let mut command = self.network.command(CLIENT, &binary());
-        command.env("XDG_CACHE_HOME", self.dir().join("cache"));
+        command.env("XDG_CACHE_HOME", self.dir().join("cache")).env("LEASEWARD_STABLE_FOR", "0s");
         command.env("LEASEWARD_ADDR", apis.join(",")).args(arguments);
         command
     }

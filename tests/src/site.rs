@@ -148,6 +148,7 @@ impl Site {
             .env("PATH", path)
             .env("HOME", self.dir.path())
             .env("LEASEWARD_YES", "1")
+            .env("LEASEWARD_STABLE_FOR", "0s")
             .env("LEASEWARD_TIMEOUT", "30s");
         command
     }

@@ -26,6 +26,7 @@ use leaseward_http::internal::ProblemBody;
 use leaseward_http::limits::PAGE_MAX;
 use leaseward_http::model::{EventList, Node, NodeList, Prediction};
 use leaseward_state::Code;
+use leaseward_state::internal::plain_type_error;
 use reqwest::{Method, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -146,7 +147,7 @@ impl Api {
             };
             items.append(others);
         }
-        serde_json::from_value(whole).map_err(|error| strange(&error.to_string()))
+        serde_json::from_value(whole).map_err(|error| strange(&plain_type_error(&error.to_string())))
     }
 
     /// Asks for a change.

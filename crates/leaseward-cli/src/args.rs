@@ -5,7 +5,7 @@
 #[path = "args/agent.rs"]
 mod agent;
 #[path = "args/apply.rs"]
-mod apply;
+pub(crate) mod apply;
 #[path = "args/backup.rs"]
 mod backup;
 #[path = "args/cert.rs"]
@@ -32,6 +32,8 @@ mod server;
 mod service;
 #[path = "args/setup.rs"]
 mod setup;
+#[path = "args/steady.rs"]
+pub(crate) mod steady;
 #[path = "timer/args.rs"]
 mod timer;
 #[path = "args/token.rs"]
@@ -286,16 +288,15 @@ pub(crate) enum Command {
         to: PathBuf,
     },
     /// Show how the cluster differs from a spec folder. Exits with 1 if it does.
+    ///
+    /// A read-only token is enough. The values of variables and receivers' secrets are compared, but never printed.
     #[command(after_help = "Examples:\n  leaseward diff -f cluster\n  leaseward diff -f pay-1.toml -o json")]
-    Diff {
-        /// Spec folder or file; - is standard input.
-        #[arg(short, long, value_name = "PATH", value_parser = crate::value::path_flag())]
-        file: PathBuf,
-    },
+    Diff(apply::FolderArguments),
     /// Make the cluster match a spec folder.
     ///
-    /// Validates every file, shows which servers restart or move, and applies the changes together. It is safe to
-    /// repeat after an interruption. Exits with 5 if another client changes one of the objects meanwhile.
+    /// Validates every file, shows which servers restart or move, and applies the changes together. It succeeds
+    /// only if every server and service of the folder that should run then stays up, even if nothing changed. It is safe
+    /// to repeat after an interruption. Exits with 5 if another client changes one of the objects meanwhile.
     #[command(after_help = "Examples:\n  leaseward apply -f cluster\n  leaseward apply -f cluster --prune --dry-run")]
     Apply(apply::ApplyArguments),
     /// Manage the nodes that store the Raft log.

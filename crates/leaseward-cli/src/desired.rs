@@ -6,3 +6,4 @@ pub(crate) mod export;
 pub(crate) mod get;
 pub(crate) mod live;
 pub(crate) mod load;
+mod prune;

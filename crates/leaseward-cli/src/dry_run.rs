@@ -78,7 +78,7 @@ fn acts(command: &Command) -> Option<&'static str> {
         | Command::Events(_)
         | Command::Explain { .. }
         | Command::Apply(_)
-        | Command::Diff { .. }
+        | Command::Diff(_)
         | Command::Export { .. }
         | Command::Whatif { .. }
         | Command::Wait { .. }

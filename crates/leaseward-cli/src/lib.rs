@@ -28,6 +28,7 @@ mod service;
 mod session;
 mod settings;
 mod spec_file;
+mod spec_secrets;
 mod telemetry;
 mod timer;
 mod timestamp;
@@ -207,8 +208,8 @@ async fn client(session: &Session, command: Command) -> Result<ExitCode, Diagnos
         Command::Machine(machine) => commands::machine::run(session, machine).await.map(ok),
         Command::Maintenance(maintenance) => commands::policy::maintenance(session, maintenance).await.map(ok),
         Command::Policy(policy) => commands::policy::run(session, policy).await.map(ok),
-        Command::Diff { file } => desired::diff::run(session, &file).await.map(ExitCode::from),
-        Command::Apply(apply) => desired::apply::run(session, &apply.file, apply.prune, apply.force).await.map(ok),
+        Command::Diff(folder) => desired::diff::run(session, &folder).await.map(ExitCode::from),
+        Command::Apply(apply) => desired::apply::run(session, &apply).await.map(ok),
         Command::Export { to } => desired::export::run(session, &to).await.map(ok),
         Command::Whatif { event } => commands::whatif::run(session, &event).await.map(ok),
         Command::Backup(BackupCommand::Create { file, force }) => {

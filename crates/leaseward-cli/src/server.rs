@@ -12,3 +12,4 @@ pub(crate) mod commands;
 pub(crate) mod operation;
 mod output;
 pub(crate) mod specs;
+pub(crate) mod steady;

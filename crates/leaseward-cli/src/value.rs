@@ -11,6 +11,13 @@ pub(crate) use leaseward_state::value::{duration, version};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 
+/// Returns the directory that a variable names, or else one in the home directory. An empty variable counts as unset,
+/// because the directory would otherwise be the working directory.
+pub(crate) fn user_directory(variable: &str, in_home: &str) -> Option<PathBuf> {
+    let named = |variable| std::env::var_os(variable).filter(|path| !path.is_empty()).map(PathBuf::from);
+    named(variable).or_else(|| Some(named("HOME")?.join(in_home)))
+}
+
 fn expand(path: PathBuf) -> Result<PathBuf, BadValue> {
     // A path that already leads through a directory named `~` keeps its data.
     if path.starts_with("~") && path.exists() {

@@ -69,10 +69,7 @@ pub(crate) struct Context {
 impl Contexts {
     /// Where the file is.
     pub(crate) fn path() -> PathBuf {
-        let base = std::env::var_os("XDG_CONFIG_HOME")
-            .map(PathBuf::from)
-            .or_else(|| std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".config")))
-            .unwrap_or_else(|| PathBuf::from("/etc"));
+        let base = crate::value::user_directory("XDG_CONFIG_HOME", ".config").unwrap_or_else(|| PathBuf::from("/etc"));
         base.join("leaseward").join("contexts.toml")
     }
 
@@ -189,7 +186,9 @@ fn at(addresses: &str, global: &Global) -> Context {
 
 /// The agent of this machine: by its socket if there is one, then by its port.
 fn local() -> Context {
-    let socket = std::env::var_os("LEASEWARD_SOCKET").map_or_else(|| PathBuf::from(SOCKET), PathBuf::from);
+    let socket = std::env::var_os("LEASEWARD_SOCKET")
+        .filter(|path| !path.is_empty())
+        .map_or_else(|| PathBuf::from(SOCKET), PathBuf::from);
     let there = std::fs::metadata(&socket).is_ok_and(|found| found.file_type().is_socket());
     let socket = there.then(|| format!("unix:{}", socket.display()));
     let settings = Settings::read(Path::new(UNIT_CONFIG)).unwrap_or_default();

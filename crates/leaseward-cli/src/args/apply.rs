@@ -1,18 +1,35 @@
-//! Arguments of `leaseward apply`.
+//! Arguments of `leaseward diff` and `leaseward apply`.
 
 use std::path::PathBuf;
 
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+
+use super::steady::Steady;
 
 #[derive(Debug, Args)]
-pub(crate) struct ApplyArguments {
+pub(crate) struct FolderArguments {
     /// Spec folder or file; - is standard input.
     #[arg(short, long, value_name = "PATH", value_parser = crate::value::path_flag())]
     pub(crate) file: PathBuf,
+    /// Of the objects that the folder lacks, consider only those whose names start with this.
+    #[arg(long, value_name = "PREFIX", value_parser = NonEmptyStringValueParser::new())]
+    pub(crate) prune_prefix: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ApplyArguments {
+    #[command(flatten)]
+    pub(crate) folder: FolderArguments,
     /// Stop and remove the objects that the folder lacks, after a confirmation.
     #[arg(long)]
     pub(crate) prune: bool,
-    /// Accept servers that no machine could run, or that leave no spare capacity.
+    /// Restart paused servers, and accept servers that no machine could run or that leave no spare capacity.
     #[arg(long)]
     pub(crate) force: bool,
+    /// Restart the changed servers one at a time, and stop at the first that does not stay up.
+    #[arg(long)]
+    pub(crate) one_at_a_time: bool,
+    #[command(flatten)]
+    pub(crate) steady: Steady,
 }

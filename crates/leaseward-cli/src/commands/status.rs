@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use leaseward_http::model::{Health, Leasing, Node, StatusReport};
+use leaseward_http::model::{ClusterProblem, Health, Leasing, Node, StatusReport};
 
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field, line};
@@ -40,7 +40,7 @@ fn screen(session: &Session, report: &StatusReport) -> Result<(), Diagnostic> {
     let leader = status.leader.as_deref().unwrap_or("none");
     line(&format!("{sign} {}            leader {leader} · term {}", status.sentence, status.term));
     if session.global.output_flags.quiet {
-        status.warnings.iter().for_each(|warning| line(&format!("⚠ {warning}")));
+        problems(report);
         return Ok(());
     }
     line("");
@@ -78,8 +78,19 @@ fn screen(session: &Session, report: &StatusReport) -> Result<(), Diagnostic> {
             line(&format!("servers survive a database outage of {outage:?}"));
         }
     }
-    for warning in &status.warnings {
+    problems(report);
+    Ok(())
+}
+
+fn problems(report: &StatusReport) {
+    // An older node sends only the texts.
+    for warning in report.status.warnings.iter().filter(|_| report.problems.is_empty()) {
         line(&format!("⚠ {warning}"));
     }
-    Ok(())
+    for ClusterProblem { severity, since, text, next, .. } in &report.problems {
+        line(&format!("{} {text}", if severity == "critical" { "✖" } else { "⚠" }));
+        if severity != "info" {
+            line(&format!("  {severity} since {since}; next: {next}"));
+        }
+    }
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use leaseward_http::internal::ConfigSet;
+use leaseward_http::internal::{ConfigSet, MemberDirectory};
 use leaseward_http::model::{MemberSync, MemberSyncList, Resync, SyncPhase};
 use leaseward_state::Code;
 use leaseward_state::config::spec::{Layout, SetSpec};
@@ -40,12 +40,12 @@ struct Member<'a> {
 pub(super) async fn run(session: &Session, set: &str, dir: &Path, machine: &str) -> Result<(), Diagnostic> {
     let member = Member { session, set, machine };
     let status = member.status().await?;
+    let dir = dir.canonicalize().map_err(failed(dir))?;
     if status.phase != SyncPhase::Rejected && status.applied > 0 {
+        member.check_directory(&dir).await?;
         note!("✓ {machine} already has {set} v{}; nothing to take over", status.applied);
-        note!("  if {} is not the set's directory yet, add it to machine.targets and restart the agent", dir.display());
         return Ok(());
     }
-    let dir = dir.canonicalize().map_err(failed(dir))?;
     let takeover = Takeover::of(&dir).map_err(refused)?;
     takeover.request().map_err(refused)?;
     let approved = member.review(&takeover, &dir).await;
@@ -77,6 +77,30 @@ impl Member<'_> {
             Diagnostic::new(Code::NotFound, format!("{machine} is not a member of {set}"))
                 .hint(format!("leaseward config monitor {set}      list the members"))
         })
+    }
+
+    /// Fails unless the member keeps the set in `dir`.
+    async fn check_directory(&self, dir: &Path) -> Result<(), Diagnostic> {
+        use std::os::unix::fs::MetadataExt as _;
+        let Self { session, set, machine } = *self;
+        let fix = format!(
+            "add {set} = {:?} to machine.targets on {machine}, and restart its agent",
+            dir.display().to_string()
+        );
+        let asked = session.api.get(Route::set(set)?.then("members").then(machine).then("directory")).await;
+        let own: MemberDirectory = match asked {
+            Err(error) if error.code == Code::NoSuchRoute || error.code == Code::FeatureLevelTooLow => {
+                note!("warning: an unfinished upgrade hides where {machine} keeps {set}; if it is elsewhere, {fix}");
+                return Ok(());
+            }
+            asked => asked?,
+        };
+        let identity = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
+        if identity(Path::new(&own.path)) == identity(dir) {
+            return Ok(());
+        }
+        let what = format!("{machine} keeps {set} in {}, not in {}; nothing was taken over", own.path, dir.display());
+        Err(Diagnostic::new(Code::BadValue, what).hint(fix))
     }
 
     async fn retry(&self) -> Result<(), Diagnostic> {

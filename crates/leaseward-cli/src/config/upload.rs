@@ -76,8 +76,7 @@ pub(crate) struct PreparedPublish {
 
 /// Returns the path of a directory's scan cache, or `None` if the user has no home directory.
 fn scan_cache_path(dir: &Path) -> Option<PathBuf> {
-    let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
-    let cache = cache.or_else(|| std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache")))?;
+    let cache = crate::value::user_directory("XDG_CACHE_HOME", ".cache")?;
     let whole = std::fs::canonicalize(dir).ok()?;
     // Caches without the suffix may hold an ACL's mask as a mode.
     Some(cache.join(format!("leaseward/published/{}.2", digest_of(whole.as_os_str().as_encoded_bytes()))))

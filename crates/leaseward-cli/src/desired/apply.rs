@@ -2,26 +2,28 @@
 //!
 //! The cluster orders and validates the changes; see `apply.rs` in `leaseward-http`.
 
+mod stages;
+mod wait;
+
 use std::io::{IsTerminal, stdin};
-use std::path::Path;
 use std::time::Duration;
 
-use leaseward_http::internal::{
-    ApplyPlan, ApplyProgress, ApplySpecs, Kind, Server, ServerList, ServiceList, Spec, SpecChange,
-};
+use leaseward_http::internal::{ApplyPlan, ApplyProgress, ApplySpecs, Kind, ServerList, ServiceList, Spec, SpecChange};
 use leaseward_http::model::{Problem, Wide, toml_file};
 use leaseward_state::Code;
 use leaseward_state::text::counted;
 use reqwest::Method;
 use serde_json::json;
 
-use super::diff::{Difference, compare};
+use self::stages::stages;
+use self::wait::{check_startable, wait_for_servers};
+use super::diff::{Difference, Purpose, compare};
 use crate::api::route::Route;
+use crate::args::apply::ApplyArguments;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field, line, note, progress};
-use crate::server::commands::instances::wait_for_rollout;
-use crate::server::commands::wait_until_running;
 use crate::server::specs::Specs;
+use crate::server::steady::{Workload, wait_until_steady};
 use crate::service::commands::{cycle_time, wait_until_active};
 use crate::session::Session;
 
@@ -30,26 +32,35 @@ const TIME_PER_CHANGE: Duration = Duration::from_millis(200);
 
 const REVIEW: &str = "review the conflict with `leaseward diff`, then apply again";
 
-pub(crate) async fn run(session: &Session, path: &Path, prune: bool, force: bool) -> Result<(), Diagnostic> {
+pub(crate) async fn run(session: &Session, arguments: &ApplyArguments) -> Result<(), Diagnostic> {
+    let ApplyArguments { folder, prune, force, one_at_a_time, steady } = arguments;
+    if *one_at_a_time && session.global.no_wait {
+        let what = "--one-at-a-time must wait for each server, so it excludes --no-wait";
+        return Err(Diagnostic::new(Code::BadValue, what).hint("omit one of them"));
+    }
     let revision = Wide(session.revision().await?);
-    let (changes, extra): (Vec<_>, Vec<_>) =
-        compare(session, path, prune).await?.into_iter().partition(|it| prune || it.file.is_some());
+    let (differences, workload) =
+        compare(session, folder, if *prune { Purpose::Prune } else { Purpose::Apply }).await?;
+    let (changes, extra): (Vec<_>, Vec<_>) = differences.iter().partition(|it| *prune || it.file.is_some());
     if !extra.is_empty() {
-        note!("not in {}, and kept without --prune: {}", path.display(), objects(extra.iter()));
+        note!("not in {}, and kept without --prune: {}", folder.file.display(), objects(extra.iter()));
     }
     if changes.is_empty() {
+        // A job that is retried after a bad release must fail again.
+        wait_until_steady(session, &workload, steady.stable_for).await?;
         note!("✓ nothing to change");
         return show(session, &changes, &ApplyPlan::default());
     }
-    let request = request(&changes, revision, force);
-    let patient = &patient(session, changes.len());
-    let shown = plan(patient, &request, &changes).await?;
+
+    let patient = patient(session, changes.len());
+    let job = Job { session, patient, revision, force: *force, stable_for: steady.stable_for };
+    let shown = job.plan(&changes).await?;
     show(session, &changes, &shown)?;
     if session.api.is_dry_run() {
         return Ok(());
     }
-    if confirm(session, &changes, &shown)? {
-        let (accepted, now) = (interruptions(&shown), interruptions(&plan(patient, &request, &changes).await?));
+    if confirm(session, &changes, &shown, *one_at_a_time)? {
+        let (accepted, now) = (interruptions(&shown), interruptions(&job.plan(&changes).await?));
         if let Some(new) = now.iter().find(|it| !accepted.contains(it)) {
             let what = "the cluster changed during the confirmation; nothing was applied";
             return Err(Diagnostic::new(Code::OutdatedView, what)
@@ -57,23 +68,84 @@ pub(crate) async fn run(session: &Session, path: &Path, prune: bool, force: bool
                 .hint("repeat the command to see the new effects"));
         }
     }
+    match one_at_a_time {
+        true => job.apply_in_stages(&changes, &shown, workload).await,
+        false => job.apply(&changes, &shown, &workload).await,
+    }
+}
 
-    let servers: ServerList = session.api.list("/v1/servers").await?;
-    let services: ServiceList = session.api.list("/v1/services").await?;
-    let specs = Specs::fetch(session).await;
-    let stops = shown.servers.iter().filter(|it| it.from.is_some()).map(|it| specs.restart_time(&it.server));
-    let stops = stops.max().unwrap_or_default() + services.items.iter().map(cycle_time).max().unwrap_or_default();
-    commit(&patient.extended(async { stops }).await, &request).await?;
-    note!("✓ applied {}", counted(changes.len(), "change"));
-    if session.global.no_wait {
-        return Ok(());
+/// What stays the same during one apply.
+struct Job<'a> {
+    session: &'a Session,
+    /// For the apply routes.
+    patient: Session,
+    /// From before the comparison.
+    revision: Wide,
+    force: bool,
+    stable_for: Duration,
+}
+
+impl Job<'_> {
+    async fn plan(&self, changes: &[&Difference]) -> Result<ApplyPlan, Diagnostic> {
+        plan(&self.patient, &request(changes, self.revision, self.force), changes).await
     }
-    wait_for_servers(&session.extended(async { stops }).await, &changes, &shown, &servers.items).await?;
-    for change in changes.iter().filter(|it| it.kind == Kind::Service && it.file.is_some()) {
-        let before = services.items.iter().find(|it| it.name == change.name);
-        wait_until_active(session, before, session.api.get(Route::service(&change.name)?).await?, None).await?;
+
+    /// Commits changes, and waits until what they start and all of `workload` stay up.
+    async fn apply(&self, changes: &[&Difference], plan: &ApplyPlan, workload: &Workload) -> Result<(), Diagnostic> {
+        let session = self.session;
+        let servers: ServerList = session.api.list("/v1/servers").await?;
+        let services: ServiceList = session.api.list("/v1/services").await?;
+        let specs = Specs::fetch(session).await;
+        let stops = plan.servers.iter().filter(|it| it.from.is_some()).map(|it| specs.restart_time(&it.server));
+        let stops = stops.max().unwrap_or_default() + services.items.iter().map(cycle_time).max().unwrap_or_default();
+        commit(&self.patient.extended(async { stops }).await, &request(changes, self.revision, self.force)).await?;
+        note!("✓ applied {}", counted(changes.len(), "change"));
+        if session.global.no_wait {
+            return Ok(());
+        }
+
+        let started = wait_for_servers(&session.extended(async { stops }).await, changes, plan, &servers.items).await?;
+        check_startable(plan, workload)?;
+        for change in changes.iter().filter(|it| it.kind == Kind::Service && it.file.is_some()) {
+            let before = services.items.iter().find(|it| it.name == change.name);
+            wait_until_active(session, before, session.api.get(Route::service(&change.name)?).await?, None).await?;
+        }
+        let mut watched = workload.clone();
+        watched.servers.extend(started.iter().filter(|name| !workload.servers.contains(name)).cloned());
+        wait_until_steady(session, &watched, self.stable_for).await?;
+        started.iter().for_each(|name| note!("✓ {name} is running"));
+        Ok(())
     }
-    Ok(())
+
+    /// Applies each change that interrupts a server by itself, and stops at the first failure.
+    async fn apply_in_stages(
+        &self,
+        changes: &[&Difference],
+        whole: &ApplyPlan,
+        workload: Workload,
+    ) -> Result<(), Diagnostic> {
+        // The server at which an earlier job stopped has no change now, and must stop this job too.
+        let is_changed = |name: &String| changes.iter().any(|it| it.kind == Kind::Server && it.name == *name);
+        let unchanged = Workload::of_servers(workload.servers.iter().filter(|name| !is_changed(name)).cloned());
+        let live: ServerList = self.session.api.list("/v1/servers").await?;
+        let stages = stages(changes, whole, &live, async |some| self.plan(some).await.map(drop)).await?;
+        let not_begun =
+            |error: Diagnostic| error.hint("nothing was applied; repair that server, or omit --one-at-a-time");
+        wait_until_steady(self.session, &unchanged, self.stable_for).await.map_err(not_begun)?;
+
+        for (index, stage) in stages.iter().enumerate() {
+            progress!("step {} of {}: {}", index + 1, stages.len(), objects(stage.iter()));
+            let later: Vec<_> = stages[index + 1..].concat();
+            let own = stage.iter().filter(|it| it.kind == Kind::Server && it.file.is_some()).map(|it| it.name.clone());
+            let watched = if later.is_empty() { workload.clone() } else { Workload::of_servers(own) };
+            let applied = async { self.apply(stage, &self.plan(stage).await?, &watched).await };
+            applied.await.map_err(|error| match later.is_empty() {
+                true => error,
+                false => error.hint(format!("not applied: {}", objects(later.iter()))),
+            })?;
+        }
+        Ok(())
+    }
 }
 
 /// Returns a session for the apply routes. It sends the request for a plan even in a dry run, and waits for stops even
@@ -85,7 +157,7 @@ fn patient(session: &Session, changes: usize) -> Session {
     Session { api: session.api.clone().dry_run(None).and_waits(extra), output: session.output.clone(), global }
 }
 
-fn request(changes: &[Difference], revision: Wide, force: bool) -> ApplySpecs {
+fn request(changes: &[&Difference], revision: Wide, force: bool) -> ApplySpecs {
     let max_ttl = changes.iter().find_map(|change| match &change.live.as_ref()?.spec {
         Spec::Policy(policy) => Some(policy.max_ttl),
         _ => None,
@@ -100,7 +172,7 @@ fn request(changes: &[Difference], revision: Wide, force: bool) -> ApplySpecs {
 }
 
 /// Returns the plan, or one error that lists every refusal.
-async fn plan(session: &Session, request: &ApplySpecs, changes: &[Difference]) -> Result<ApplyPlan, Diagnostic> {
+async fn plan(session: &Session, request: &ApplySpecs, changes: &[&Difference]) -> Result<ApplyPlan, Diagnostic> {
     let plan: ApplyPlan = match session.api.call(Method::POST, "/v1/apply/plan", Some(request)).await {
         Err(error) if error.code == Code::NoSuchRoute => {
             return Err(error.hint_alone("upgrade the voters, or apply each file with the command of its kind"));
@@ -124,7 +196,7 @@ async fn plan(session: &Session, request: &ApplySpecs, changes: &[Difference]) -
         .hint(hint))
 }
 
-fn show(session: &Session, changes: &[Difference], plan: &ApplyPlan) -> Result<(), Diagnostic> {
+fn show(session: &Session, changes: &[&Difference], plan: &ApplyPlan) -> Result<(), Diagnostic> {
     let effects = plan.servers.iter().map(|it| &it.sentence).chain(&plan.interruptions);
     if matches!(session.output, Output::Table | Output::Wide) {
         changes.iter().for_each(|change| line(&format!("{} {}", change.action(), change.object())));
@@ -135,7 +207,7 @@ fn show(session: &Session, changes: &[Difference], plan: &ApplyPlan) -> Result<(
     if !matches!(session.output, Output::Json | Output::Yaml) {
         effects.for_each(|effect| note!("{effect}"));
     }
-    let items: Vec<_> = changes.iter().map(Difference::to_json).collect();
+    let items: Vec<_> = changes.iter().map(|change| change.to_json()).collect();
     let document = json!({ "items": items, "servers": plan.servers, "interruptions": plan.interruptions });
     printer::list(&session.output, &document, &[column("OBJECT", |it| field(it, "name"))])
 }
@@ -148,11 +220,11 @@ fn interruptions(plan: &ApplyPlan) -> Vec<String> {
 }
 
 /// Returns whether the user was prompted. As in `server apply`, a script needs no `--yes` for a restart.
-fn confirm(session: &Session, changes: &[Difference], plan: &ApplyPlan) -> Result<bool, Diagnostic> {
+fn confirm(session: &Session, changes: &[&Difference], plan: &ApplyPlan, is_staged: bool) -> Result<bool, Diagnostic> {
     let removed = objects(changes.iter().filter(|change| change.file.is_none()));
     // A failed command that was meant to write a policy leaves an empty file.
     let is_blank =
-        |it: &&Difference| it.live.is_some() && it.file.as_ref().is_some_and(|file| file.text.trim().is_empty());
+        |it: &&&Difference| it.live.is_some() && it.file.as_ref().is_some_and(|file| file.text.trim().is_empty());
     let losses =
         [("This stops and removes", removed), ("An empty file resets", objects(changes.iter().filter(is_blank)))];
     let losses: Vec<_> =
@@ -160,15 +232,16 @@ fn confirm(session: &Session, changes: &[Difference], plan: &ApplyPlan) -> Resul
     if !losses.is_empty() {
         session.confirm(&losses.join(" "))?;
     } else if stdin().is_terminal() && !interruptions(plan).is_empty() {
-        session.confirm("The interruptions above begin at the same time.")?;
+        let when = if is_staged { "one after another" } else { "at the same time" };
+        session.confirm(&format!("The interruptions above begin {when}."))?;
     } else {
         return Ok(false);
     }
     Ok(!session.global.yes)
 }
 
-fn objects<'a>(changes: impl Iterator<Item = &'a Difference>) -> String {
-    changes.map(Difference::object).collect::<Vec<_>>().join(", ")
+fn objects<'a>(changes: impl Iterator<Item = &'a &'a Difference>) -> String {
+    changes.map(|change| change.object()).collect::<Vec<_>>().join(", ")
 }
 
 /// Repeats the request until no change remains.
@@ -188,35 +261,4 @@ async fn commit(session: &Session, request: &ApplySpecs) -> Result<(), Diagnosti
         Some(Code::VersionConflict | Code::AlreadyExists | Code::OutdatedView) => error.hint_alone(REVIEW),
         _ => error.hint("repeat the command to apply what remains"),
     })
-}
-
-/// Waits for the changed servers that the plan starts, and then for the others that it interrupts.
-async fn wait_for_servers(
-    session: &Session,
-    changes: &[Difference],
-    plan: &ApplyPlan,
-    before: &[Server],
-) -> Result<(), Diagnostic> {
-    let specs = Specs::fetch(session).await;
-    let mut starting: Vec<_> = plan.servers.iter().filter(|it| it.to.is_some() && it.why_not.is_none()).collect();
-    for Difference { name, file, .. } in changes {
-        let Some(Spec::Server(spec)) = file.as_ref().map(|file| &file.spec) else { continue };
-        let (count, prefix) = (starting.len(), format!("{name}."));
-        starting.retain(|it| if spec.per_machine { !it.server.starts_with(&prefix) } else { it.server != *name });
-        if starting.len() == count {
-            continue;
-        }
-        if spec.per_machine {
-            wait_for_rollout(session, &session.api.get::<Server>(Route::server(name)?).await?).await?;
-            continue;
-        }
-        // The old process must not end the wait. A control script reports no PID.
-        let old = before.iter().find(|it| it.name == *name && it.pid != Some(0)).map(|it| (it.token, it.pid));
-        let session = session.extended(async { specs.restart_time(name) }).await;
-        wait_until_running(&session, name, |server| old != Some((server.token, server.pid))).await?;
-    }
-    for other in starting.iter().filter(|it| it.from.is_some()) {
-        wait_until_running(session, &other.server, |it| other.from == other.to || it.machine != other.from).await?;
-    }
-    Ok(())
 }

@@ -1,17 +1,22 @@
 //! `leaseward diff`: compares a spec folder with the cluster. `apply` starts from the same comparison.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use leaseward_http::internal::{Kind, ReceiverFile, Spec};
+use leaseward_http::internal::{Kind, ReceiverFile, Spec, assume_hidden_values, mask_variables};
 use leaseward_state::Code;
 use serde_json::{Value, json};
 use similar::TextDiff;
 
 use super::live::{Live, LiveObject};
 use super::load::{Loaded, load};
+use super::prune;
+use crate::args::apply::FolderArguments;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field, line, note};
+use crate::server::steady::Workload;
 use crate::session::Session;
+use crate::spec_secrets;
 
 /// An object that differs.
 pub(super) struct Difference {
@@ -19,6 +24,8 @@ pub(super) struct Difference {
     pub(super) name: String,
     pub(super) live: Option<LiveObject>,
     pub(super) file: Option<Loaded>,
+    /// The keys that differ, if the caller may not read the spec in the cluster.
+    hidden_keys: Option<Vec<String>>,
 }
 
 impl Difference {
@@ -39,8 +46,17 @@ impl Difference {
         json!({ "name": self.object(), "action": self.action(), "file": file })
     }
 
-    /// Returns a unified diff from the cluster to the file, without the secrets of a receiver.
+    /// Returns a unified diff from the cluster to the file, without secrets.
     fn hunks(&self) -> Result<String, Diagnostic> {
+        if let Some(keys) = &self.hidden_keys {
+            return Ok(keys
+                .iter()
+                .map(|key| format!("-{key} = \"(hidden)\"\n+{key} = \"(hidden, changed)\"\n"))
+                .collect());
+        }
+        let (mut old, mut new) =
+            (self.live.as_ref().map(|it| it.spec.clone()), self.file.as_ref().map(|it| it.spec.clone()));
+        mask_variables(old.as_mut(), new.as_mut());
         let text = |spec: Option<&Spec>| match spec {
             None => Ok(String::new()),
             // Masking makes a spec invalid, so its defaults must go first.
@@ -50,8 +66,7 @@ impl Difference {
             }
             Some(spec) => canonical(spec),
         };
-        let (old, new) = (text(self.live.as_ref().map(|it| &it.spec))?, text(self.file.as_ref().map(|it| &it.spec))?);
-        Ok(TextDiff::from_lines(&old, &new).unified_diff().to_string())
+        Ok(TextDiff::from_lines(&text(old.as_ref())?, &text(new.as_ref())?).unified_diff().to_string())
     }
 }
 
@@ -61,59 +76,135 @@ fn canonical(spec: &Spec) -> Result<String, Diagnostic> {
 
 /// Returns whether the object is a difference if the folder lacks it.
 fn is_managed(object: &LiveObject) -> bool {
-    // A set that never had a policy is only content. An interrupted prune must wait for its services again.
+    // A set that never had a policy is only content. An interrupted prune must wait for its servers and services again.
     object.version > 0 && (object.is_prunable() || object.is_removing)
 }
 
-/// Validates the files and returns the differences. With `prunes`, a file cannot refer to what the folder lacks.
-pub(super) async fn compare(session: &Session, path: &Path, prunes: bool) -> Result<Vec<Difference>, Diagnostic> {
-    let Live { mut objects, receivers_hidden } = Live::fetch(session).await?;
-    let live: Vec<_> = objects.iter().map(|((_, name), object)| (name.clone(), object.spec.clone())).collect();
-    let is_pruned = |name: &str, kind: Kind| prunes && objects.get(&(kind, name.to_owned())).is_some_and(is_managed);
-    let files = load(path, &live, &|name, spec| !is_pruned(name, spec.kind()))?;
-    if prunes && (files.is_empty() || !path.is_dir()) {
-        let what = if path.is_dir() { "is empty of specs" } else { "is not a folder" };
-        let what = format!("{} {what}, so --prune would remove all other objects", path.display());
-        return Err(Diagnostic::new(Code::BadValue, what).hint("name the folder that holds every spec of the cluster"));
+/// What a comparison is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// Hidden values are compared by the cluster.
+    Diff,
+    Apply,
+    /// A file cannot refer to what the folder lacks.
+    Prune,
+}
+
+/// Validates the files, and returns the differences and the folder's servers and services.
+pub(super) async fn compare(
+    session: &Session,
+    folder: &FolderArguments,
+    purpose: Purpose,
+) -> Result<(Vec<Difference>, Workload), Diagnostic> {
+    let (path, prefix) = (&folder.file, folder.prune_prefix.as_deref().unwrap_or_default());
+    let mut live =
+        if purpose == Purpose::Diff { Live::fetch_visible(session).await? } else { Live::fetch(session).await? };
+    let is_extra = |name: &str, object: &LiveObject| name.starts_with(prefix) && is_managed(object);
+    let specs: Vec<_> = live.objects.iter().map(|((_, name), object)| (name.clone(), object.spec.clone())).collect();
+    let is_pruned = |name: &str, kind: Kind| {
+        purpose == Purpose::Prune && live.objects.get(&(kind, name.to_owned())).is_some_and(|it| is_extra(name, it))
+    };
+    let files = load(path, &specs, &|name, spec| !is_pruned(name, spec.kind()))?;
+    check_folder(path, &files, purpose)?;
+
+    let mut hidden_keys = compare_hidden(session, &mut live, &files, purpose).await?;
+    let is_in_folder: BTreeSet<_> = files.iter().map(|file| (file.spec.kind(), file.name.as_str())).collect();
+    let extra = live
+        .objects
+        .iter()
+        .filter(|((kind, name), it)| is_extra(name, it) && !is_in_folder.contains(&(*kind, name.as_str())));
+    let extra: Vec<_> = extra.map(|(id, _)| id.clone()).filter(|_| path.is_dir()).collect();
+    if purpose == Purpose::Prune {
+        prune::check(path, &files, &Vec::from_iter(extra.iter().map(|(kind, name)| (*kind, name.as_str()))))?;
     }
-    if files.is_empty() {
-        note!("warning: {} has no specs", path.display());
+
+    let names = |kind| files.iter().filter(|it| it.spec.kind() == kind).map(|it| it.name.clone()).collect();
+    let workload = Workload { servers: names(Kind::Server), services: names(Kind::Service) };
+    let mut differences = Vec::new();
+    let files = files.into_iter().map(|file| ((file.spec.kind(), file.name.clone()), Some(file)));
+    for (id, file) in files.chain(extra.into_iter().map(|id| (id, None))) {
+        let (live, hidden_keys, (kind, name)) = (live.objects.remove(&id), hidden_keys.remove(&id), id);
+        let is_same = match (&live, &file, &hidden_keys) {
+            (Some(_), Some(_), Some(keys)) => keys.is_empty(),
+            (Some(live), Some(file), None) => !live.is_removing && canonical(&live.spec)? == canonical(&file.spec)?,
+            _ => false,
+        };
+        if kind == Kind::Server && file.is_some() && live.as_ref().is_some_and(|it| it.is_off && !it.is_removing) {
+            note!("server {name} is stopped; `leaseward server start {name}` starts it");
+        }
+        differences.extend((!is_same).then_some(Difference { kind, name, live, file, hidden_keys }));
     }
-    if receivers_hidden {
-        if let Some(file) = files.iter().find(|file| file.spec.kind() == Kind::Receiver) {
-            let what = format!("cannot compare {}: only an admin may read receivers", file.origin);
+    Ok((differences, workload))
+}
+
+fn check_folder(path: &Path, files: &[Loaded], purpose: Purpose) -> Result<(), Diagnostic> {
+    let what = match purpose {
+        Purpose::Prune if !path.is_dir() => "is not a folder, so --prune would remove all other objects",
+        _ if !files.is_empty() => return Ok(()),
+        Purpose::Prune => "is empty of specs, so --prune would remove all other objects",
+        Purpose::Apply => "has no specs, so there is nothing to apply",
+        Purpose::Diff => {
+            note!("warning: {} has no specs", path.display());
+            return Ok(());
+        }
+    };
+    Err(Diagnostic::new(Code::BadValue, format!("{} {what}", path.display()))
+        .hint("name the folder that holds the specs, in subfolders such as servers/"))
+}
+
+/// Completes `live` with what the caller may not read, as far as the cluster's comparison shows it. Returns the changed
+/// keys of each hidden receiver.
+async fn compare_hidden(
+    session: &Session,
+    live: &mut Live,
+    files: &[Loaded],
+    purpose: Purpose,
+) -> Result<BTreeMap<(Kind, String), Vec<String>>, Diagnostic> {
+    let mut receivers = std::mem::take(&mut live.hidden_receivers);
+    match files.iter().find(|file| file.spec.kind() == Kind::Receiver) {
+        _ if receivers.is_empty() => {}
+        Some(_) if purpose == Purpose::Diff => {}
+        Some(file) => {
+            let what = format!("cannot apply {}: only an admin may manage receivers", file.origin);
             return Err(
                 Diagnostic::new(Code::PermissionDenied, what).hint("use an admin token, or a folder without notify/")
             );
         }
-        note!("receivers are skipped, because only an admin may read them");
-    }
-    let mut differences = Vec::new();
-    for file in files {
-        let (kind, name) = (file.spec.kind(), file.name.clone());
-        match objects.remove(&(kind, name.clone())) {
-            Some(live) if !live.is_removing && canonical(&live.spec)? == canonical(&file.spec)? => {
-                if live.is_off && kind == Kind::Server {
-                    note!("server {name} is stopped; `leaseward server start {name}` starts it");
-                }
-            }
-            live => differences.push(Difference { kind, name, live, file: Some(file) }),
+        None => {
+            note!("receivers are skipped, because only an admin may read them");
+            receivers.clear();
         }
     }
-    if path.is_dir() {
-        let extra = objects.into_iter().filter(|(_, object)| is_managed(object));
-        differences.extend(extra.map(|((kind, name), live)| Difference { kind, name, live: Some(live), file: None }));
+    let are_variables_hidden = purpose == Purpose::Diff && spec_secrets::are_hidden(session).await?;
+    let is_hidden = |file: &&Loaded| match file.spec.kind() {
+        Kind::Receiver => receivers.contains(&file.name),
+        Kind::Policy | Kind::Set => false,
+        kind => are_variables_hidden && live.objects.contains_key(&(kind, file.name.clone())),
+    };
+    let compared: Vec<_> = files.iter().filter(is_hidden).collect();
+    let mut changed =
+        spec_secrets::changed_keys(session, compared.iter().map(|it| (it.name.as_str(), &it.spec))).await?;
+
+    for file in compared {
+        let id = (file.spec.kind(), file.name.clone());
+        if let Some(object) = live.objects.get_mut(&id) {
+            assume_hidden_values(&mut object.spec, &file.spec, &changed.remove(&id).unwrap_or_default());
+        }
     }
-    Ok(differences)
+    for name in receivers {
+        changed.entry((Kind::Receiver, name.clone())).or_default();
+        live.objects.insert((Kind::Receiver, name), LiveObject::new(Spec::Receiver(ReceiverFile::default()), 1));
+    }
+    Ok(changed)
 }
 
 /// Returns the exit code: 1 if the cluster differs. No error exits with 1.
-pub(crate) async fn run(session: &Session, path: &Path) -> Result<u8, Diagnostic> {
-    show(session, path).await.map_err(|error| if error.exit_code() == 1 { error.exit(2) } else { error })
+pub(crate) async fn run(session: &Session, folder: &FolderArguments) -> Result<u8, Diagnostic> {
+    show(session, folder).await.map_err(|error| if error.exit_code() == 1 { error.exit(2) } else { error })
 }
 
-async fn show(session: &Session, path: &Path) -> Result<u8, Diagnostic> {
-    let (differences, mut items) = (compare(session, path, false).await?, Vec::new());
+async fn show(session: &Session, folder: &FolderArguments) -> Result<u8, Diagnostic> {
+    let ((differences, _), mut items) = (compare(session, folder, Purpose::Diff).await?, Vec::new());
     let is_text = matches!(session.output, Output::Table | Output::Wide);
     for difference in &differences {
         let (mut item, hunks) = (difference.to_json(), difference.hunks()?);
@@ -121,6 +212,9 @@ async fn show(session: &Session, path: &Path) -> Result<u8, Diagnostic> {
             let source = difference.file.as_ref().map_or("only with --prune", |file| file.origin.as_str());
             line(&format!("{} {} ({source})", difference.action(), difference.object()));
             hunks.lines().for_each(line);
+            if difference.file.is_some() && difference.live.as_ref().is_some_and(|it| it.is_removing) {
+                line("an interrupted removal has stopped it");
+            }
         }
         item["diff"] = hunks.into();
         items.push(item);
@@ -128,7 +222,7 @@ async fn show(session: &Session, path: &Path) -> Result<u8, Diagnostic> {
     if !is_text {
         printer::list(&session.output, &json!({ "items": items }), &[column("OBJECT", |it| field(it, "name"))])?;
     } else if differences.is_empty() {
-        note!("the cluster matches {}", path.display());
+        note!("the cluster matches {}", folder.file.display());
     }
     Ok(u8::from(!differences.is_empty()))
 }

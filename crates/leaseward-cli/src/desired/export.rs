@@ -66,7 +66,7 @@ pub(crate) async fn run(session: &Session, dir: &Path) -> Result<(), Diagnostic>
 }
 
 fn warn_about_omissions(live: &Live) {
-    if live.receivers_hidden {
+    if !live.hidden_receivers.is_empty() {
         note!("warning: notify/ is not exported, because only an admin may read the specs of receivers");
     }
     for ((kind, name), _) in live.objects.iter().filter(|(_, object)| object.is_off) {
@@ -79,7 +79,7 @@ fn warn_about_omissions(live: &Live) {
 fn plan(live: &Live, dir: &Path) -> Result<BTreeMap<PathBuf, Action>, Diagnostic> {
     let mut found = BTreeSet::new();
     for kind in Kind::ALL {
-        if kind != Kind::Policy && !(kind == Kind::Receiver && live.receivers_hidden) {
+        if kind != Kind::Policy && (kind != Kind::Receiver || live.hidden_receivers.is_empty()) {
             find_specs(dir, Path::new(kind.folder()), &mut found).map_err(failed(&dir.join(kind.folder())))?;
         }
     }

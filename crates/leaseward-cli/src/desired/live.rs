@@ -1,11 +1,11 @@
 //! Reads the specs that a cluster has.
 //!
-//! Invariant: no spec holds a placeholder for a hidden value, which a later `apply` would store.
+//! Invariant: only [`Live::fetch_visible`] returns placeholders for hidden values. An `apply` of an export would store them.
 
 use std::collections::BTreeMap;
 
 use leaseward_http::internal::{ConfigSetList, Kind, PolicyFile, ReceiverList, ServerList, ServiceList, Spec};
-use leaseward_http::model::{Identity, LeasePolicy, Policy, TimerList, Wanted};
+use leaseward_http::model::{LeasePolicy, Policy, TimerList, Wanted};
 use leaseward_state::Code;
 
 use crate::output::diagnostic::Diagnostic;
@@ -15,8 +15,8 @@ use crate::session::Session;
 #[derive(Debug, Default)]
 pub(crate) struct Live {
     pub(crate) objects: BTreeMap<(Kind, String), LiveObject>,
-    /// Whether receivers are missing from `objects`, because only an admin may read them.
-    pub(crate) receivers_hidden: bool,
+    /// The receivers that are missing from `objects`, because only an admin may read them.
+    pub(crate) hidden_receivers: Vec<String>,
 }
 
 /// An object in the cluster.
@@ -27,7 +27,7 @@ pub(crate) struct LiveObject {
     pub(crate) version: u64,
     /// Whether it is a stopped server or a paused timer.
     pub(crate) is_off: bool,
-    /// Whether it is a service that is deleted once it is inactive.
+    /// Whether it is a service that is deleted once it is inactive, or a server that a prune has stopped.
     pub(crate) is_removing: bool,
 }
 
@@ -51,6 +51,11 @@ impl Live {
     /// Reads one kind after another, so the result is not a snapshot of one revision.
     pub(crate) async fn fetch(session: &Session) -> Result<Self, Diagnostic> {
         check_unrestricted(session).await?;
+        Self::fetch_visible(session).await
+    }
+
+    /// As [`Self::fetch`], also for a caller from whom the values of variables are hidden.
+    pub(super) async fn fetch_visible(session: &Session) -> Result<Self, Diagnostic> {
         let (api, mut live) = (&session.api, Self::default());
         live.add(String::new(), policy(session).await?);
         for set in api.list::<ConfigSetList>("/v1/configs").await?.items {
@@ -59,7 +64,10 @@ impl Live {
         let servers: ServerList = api.list("/v1/servers").await?;
         for server in servers.items.into_iter().chain(servers.per_machine).filter(|it| it.instance_of.is_none()) {
             let object = LiveObject::new(Spec::Server(server.spec), server.version);
-            live.add(server.name, LiveObject { is_off: server.wanted == Wanted::Stopped, ..object });
+            live.add(
+                server.name,
+                LiveObject { is_off: server.wanted == Wanted::Stopped, is_removing: server.removing, ..object },
+            );
         }
         for service in api.list::<ServiceList>("/v1/services").await?.items {
             let object = LiveObject::new(Spec::Service(service.spec), service.version);
@@ -73,7 +81,7 @@ impl Live {
         {
             match receiver.spec {
                 Some(spec) => live.add(receiver.name, LiveObject::new(Spec::Receiver(spec), receiver.version)),
-                None => live.receivers_hidden = true,
+                None => live.hidden_receivers.push(receiver.name),
             }
         }
         Ok(live)
@@ -94,8 +102,7 @@ pub(super) async fn policy(session: &Session) -> Result<LiveObject, Diagnostic> 
 
 /// Refuses a caller from whom the cluster hides the values of variables.
 pub(super) async fn check_unrestricted(session: &Session) -> Result<(), Diagnostic> {
-    // The same rule hides logs and variables.
-    if session.api.get::<Identity>("/v1/whoami").await?.may_read_logs {
+    if !crate::spec_secrets::are_hidden(session).await? {
         return Ok(());
     }
     Err(Diagnostic::new(Code::PermissionDenied, "cannot read complete specs: the cluster hides `env` from this token")

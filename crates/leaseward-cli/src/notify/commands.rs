@@ -5,6 +5,7 @@
 use std::path::PathBuf;
 
 use leaseward_http::internal::{Receiver, ReceiverFile, ReceiverList, ReceiverTest};
+use leaseward_http::model::StatusReport;
 use leaseward_state::Code;
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -91,6 +92,18 @@ async fn send_samples(session: &Session, receivers: Vec<Receiver>) -> Result<(),
             Some(error) => failures.push(format!("node {} cannot notify {name}: {error}", sent.node)),
         }
         results.push(json!({ "name": name, "node": sent.node, "error": sent.error }));
+    }
+    // The leader's success says nothing of the voter that leads next.
+    if failures.is_empty() && !results.is_empty() {
+        let StatusReport { problems, .. } = session.api.get("/v1/cluster").await?;
+        let is_tested = |object: &str| results.iter().any(|it| object.strip_prefix("receiver/") == it["name"].as_str());
+        for problem in problems.into_iter().filter(|it| is_tested(&it.object)) {
+            match problem.kind.as_str() {
+                "receiver_unusable" => failures.push(problem.text),
+                "certificate_expiring" => note!("warning: {}", problem.text),
+                _ => {}
+            }
+        }
     }
     if !matches!(session.output, Output::Table | Output::Wide) {
         printer::list(&session.output, &json!({ "items": results }), &columns()[..1])?;

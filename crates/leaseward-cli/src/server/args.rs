@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use clap::Subcommand;
 
+use crate::args::steady::Steady;
+
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum ServerCommand {
@@ -26,15 +28,19 @@ pub(crate) enum ServerCommand {
         #[arg(short, long = "file", required = true, value_parser = crate::value::path_flag())]
         files: Vec<PathBuf>,
         /// Apply even if no machine can run the server, or if it leaves too little capacity to survive a machine
-        /// failure.
+        /// failure, and restart the server even if it is paused.
         #[arg(long)]
         force: bool,
+        #[command(flatten)]
+        steady: Steady,
     },
     /// Start a stopped or failed server.
     #[command(after_help = "Examples:\n  leaseward server start pay-1\n  leaseward server start pay-1 --no-wait")]
     Start {
         /// Name of the server.
         name: String,
+        #[command(flatten)]
+        steady: Steady,
     },
     /// Stop a server and keep it stopped.
     #[command(after_help = "Examples:\n  leaseward server stop pay-1\n  leaseward server stop pay-1 --yes")]
@@ -80,6 +86,8 @@ pub(crate) enum ServerCommand {
     Restart {
         /// Name of the server.
         name: String,
+        #[command(flatten)]
+        steady: Steady,
     },
     /// Move a server to another machine.
     ///

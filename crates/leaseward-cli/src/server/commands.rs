@@ -10,8 +10,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use leaseward::ServerName;
-use leaseward_http::internal::{Server, ServerFile, ServerList, SetPolicy};
-use leaseward_http::model::{BeginPause, History, ServerOutput, ServerPhase, toml_file};
+use leaseward_http::internal::{Server, ServerFile, ServerList, SetPolicy, Spec, assume_hidden_values, mask_variables};
+use leaseward_http::model::{BeginPause, History, ServerOutput, ServerPhase, Wanted, toml_file};
 use leaseward_state::Code;
 use leaseward_state::config::spec::{Layout, SetSpec};
 use leaseward_state::internal::{instance_name, stop_time};
@@ -22,15 +22,17 @@ use serde_json::Value;
 use super::operation;
 use super::output::{columns, history_lines};
 use super::specs::Specs;
+use super::steady::{Workload, after_log, failed, wait_until_steady};
 use crate::api::absent;
 use crate::api::route::Route;
 use crate::args::ServerCommand;
+use crate::args::steady::Steady;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, content_line, field, line, note};
 use crate::session::Session;
 use crate::settings::Settings;
 use crate::settings::agent::agent_config;
-use crate::spec_file;
+use crate::{spec_file, spec_secrets};
 
 pub(crate) async fn run(session: &Session, command: ServerCommand) -> Result<(), Diagnostic> {
     let api = &session.api;
@@ -53,20 +55,26 @@ pub(crate) async fn run(session: &Session, command: ServerCommand) -> Result<(),
                 })
                 .await
         }
-        ServerCommand::Apply { files, force } => {
+        ServerCommand::Apply { files, force, steady } => {
             if session.api.is_dry_run() && files.len() > 1 {
                 note!("warning: --dry-run predicts only the effect of the first file");
             }
+            let mut applied = Vec::new();
             for file in &files {
-                apply(session, file, force).await?;
+                applied.extend(apply(session, file, force).await?);
             }
+            wait_until_steady(session, &Workload::of_servers(applied.clone()), steady.stable_for).await?;
+            applied.iter().filter(|_| !session.global.no_wait).for_each(|name| note!("✓ {name} is running"));
             Ok(())
         }
         ServerCommand::Logs { name, lines, here: true, config, .. } => logs_here(&name, lines, &config),
         ServerCommand::Logs { name, lines, machine, .. } => logs(session, &name, lines, machine.as_deref()).await,
         ServerCommand::Diff { file } => diff(session, &file).await,
         ServerCommand::History { name } => history(session, &name).await,
-        ServerCommand::Start { name } => operation::start(session, action_route(&name, "start")?, NO_BODY).await,
+        ServerCommand::Start { name, steady } => {
+            let started = operation::start(session, action_route(&name, "start")?, NO_BODY).await;
+            stay_up(session, name, started, steady).await
+        }
         ServerCommand::Stop { name } => {
             let what = format!("This stops {name} until you start it again.");
             operation::confirm_and_start(session, action_route(&name, "stop")?, NO_BODY, &what).await
@@ -85,9 +93,10 @@ pub(crate) async fn run(session: &Session, command: ServerCommand) -> Result<(),
             note!("✓ {name} suspended: `leaseward server resume {name}` continues it");
             Ok(())
         }
-        ServerCommand::Restart { name } => {
+        ServerCommand::Restart { name, steady } => {
             let what = format!("This restarts {name} and interrupts its service.");
-            operation::confirm_and_start(session, action_route(&name, "restart")?, NO_BODY, &what).await
+            let started = operation::confirm_and_start(session, action_route(&name, "restart")?, NO_BODY, &what).await;
+            stay_up(session, name, started, steady).await
         }
         ServerCommand::Move { name, to: machine, no_rollback } => {
             let route = action_route(&name, "move")?.with("to", &machine).with("rollback", !no_rollback);
@@ -123,6 +132,19 @@ const NO_BODY: Option<&()> = None;
 
 fn action_route(name: &str, verb: &str) -> Result<Route, Diagnostic> {
     Ok(Route::server(name)?.then(verb))
+}
+
+/// Succeeds if a server has started, and stays up.
+async fn stay_up(
+    session: &Session,
+    name: String,
+    started: Result<(), Diagnostic>,
+    steady: Steady,
+) -> Result<(), Diagnostic> {
+    match started {
+        Ok(()) => wait_until_steady(session, &Workload::of_servers([name]), steady.stable_for).await,
+        Err(error) => Err(after_log(session, &name, error).await),
+    }
 }
 
 /// Prints a server's logs, fetched from the machine that has them.
@@ -162,9 +184,16 @@ fn logs_here(name: &str, lines: u32, config: &Path) -> Result<(), Diagnostic> {
 async fn diff(session: &Session, file: &Path) -> Result<(), Diagnostic> {
     let (name, spec) = open(file)?;
     let (wanted, added) = spec.to_stored().map_err(|problem| Diagnostic::new(&problem.code, problem.detail))?;
-    let new = serde_json::to_value(ServerFile::from_stored(&name, &wanted, Some(&added))).unwrap_or_default();
-    let old = absent(get(session, &name).await)?;
-    let old = serde_json::to_value(old.map(|server| server.spec)).unwrap_or_default();
+    let mut new = Spec::Server(ServerFile::from_stored(&name, &wanted, Some(&added)));
+    let mut old = absent(get(session, &name).await)?.map(|server| Spec::Server(server.spec));
+    if let Some(old) = &mut old
+        && spec_secrets::are_hidden(session).await?
+    {
+        let changed = spec_secrets::changed_keys(session, [(name.as_str(), &new)]).await?;
+        assume_hidden_values(old, &new, changed.values().next().map_or(&[], Vec::as_slice));
+    }
+    mask_variables(old.as_mut(), Some(&mut new));
+    let [old, new] = [old, Some(new)].map(|spec| serde_json::to_value(spec).unwrap_or_default());
     let keys: BTreeSet<_> =
         [&old, &new].iter().filter_map(|spec| spec.as_object()).flat_map(|spec| spec.keys()).collect();
     let changed = keys.into_iter().filter(|key| old.get(key) != new.get(key));
@@ -212,25 +241,26 @@ pub(crate) async fn wait_until_running(
         return Ok(());
     }
     let mut last_failure = None;
-    session
+    let started = session
         .until(&format!("server {name} to start"), async || {
             let server = get(session, name).await?;
             last_failure = server.failures.last().map(|failure| failure.why.clone());
             if server.phase == ServerPhase::Failed {
-                return Err(Diagnostic::new(Code::ServerFailed, format!("{name} failed: {}", server.status)).exit(1));
+                return Err(failed(&server));
             }
             Ok(server.phase == ServerPhase::Running && !server.suspended && is_new(&server))
         })
-        .await
-        .map_err(|error| match last_failure.filter(|_| error.code == Code::TimedOut) {
-            Some(why) => error.map_what(|what| format!("{what}; its last failure: {why}")),
-            None => error,
-        })?;
-    note!("✓ {name} is running");
-    Ok(())
+        .await;
+    let Err(error) = started else { return Ok(()) };
+    let error = match last_failure.filter(|_| error.code == Code::TimedOut) {
+        Some(why) => error.map_what(|what| format!("{what}; its last failure: {why}")),
+        None => error,
+    };
+    Err(after_log(session, name, error).await)
 }
 
-async fn apply(session: &Session, file: &Path, force: bool) -> Result<(), Diagnostic> {
+/// Returns the servers that it has started or moved, or found running.
+async fn apply(session: &Session, file: &Path, force: bool) -> Result<Vec<String>, Diagnostic> {
     let (name, spec) = open(file)?;
     let known = absent(get(session, &name).await)?;
     if let Ok(spec) = spec.to_spec() {
@@ -247,31 +277,34 @@ async fn apply(session: &Session, file: &Path, force: bool) -> Result<(), Diagno
     }
     let server: Server = session.api.call(Method::PUT, route, Some(&spec)).await?;
     note!("✓ {name} version {}", server.version);
-    if server.wanted == leaseward_http::model::Wanted::Running {
-        if spec.per_machine {
-            return instances::wait_for_rollout(session, &server).await;
-        }
-        let stop = before.as_ref().and_then(|old| old.spec.to_spec().ok()).map(|old| stop_time(&old));
-        let extra = async {
-            let specs = Specs::fetch(session).await;
-            let names = moves.iter().map(|it| &it.server).filter(|other| **other != name).chain([&name]);
-            names.map(|name| specs.restart_time(name)).fold(stop.unwrap_or_default(), Duration::saturating_add)
-        };
-        let session = &session.extended(extra).await;
-        // The prediction may also have moves that were under way before.
-        let is_own = |other: &String| *other == name || spec.anti_affinity.contains(other);
-        for moved in moves.iter().filter(|it| it.to.is_some() && is_own(&it.server)) {
-            wait_until_running(session, &moved.server, |server| server.machine != moved.from).await?;
-        }
-        if moves.iter().any(|it| it.server == name) {
-            return Ok(());
-        }
+    if server.wanted == Wanted::Stopped || server.suspended && before.is_none() {
+        note!("warning: {name} is {}, and stays so", if server.suspended { "suspended" } else { "stopped" });
+        return Ok(Vec::new());
+    }
+    if spec.per_machine {
+        return instances::wait_for_rollout(session, &server).await.map(|()| vec![name]);
+    }
+
+    let stop = before.as_ref().and_then(|old| old.spec.to_spec().ok()).map(|old| stop_time(&old));
+    let extra = async {
+        let specs = Specs::fetch(session).await;
+        let names = moves.iter().map(|it| &it.server).filter(|other| **other != name).chain([&name]);
+        names.map(|name| specs.restart_time(name)).fold(stop.unwrap_or_default(), Duration::saturating_add)
+    };
+    let (session, mut started) = (&session.extended(extra).await, Vec::new());
+    // The prediction may also have moves that were under way before.
+    let is_own = |other: &String| *other == name || spec.anti_affinity.contains(other);
+    for moved in moves.iter().filter(|it| it.to.is_some() && is_own(&it.server)) {
+        wait_until_running(session, &moved.server, |server| server.machine != moved.from).await?;
+        started.push(moved.server.clone());
+    }
+    if !moves.iter().any(|it| it.server == name) {
         // The old process may still be running, and must not end the wait. A control script reports no PID.
-        let named = before.filter(|before| before.pid != Some(0));
-        let old = named.map(|before| (before.token, before.pid));
+        let old = before.filter(|before| before.pid != Some(0)).map(|before| (before.token, before.pid));
         wait_until_running(session, &name, |server| old != Some((server.token, server.pid))).await?;
     }
-    Ok(())
+    started.extend((!started.contains(&name)).then_some(name));
+    Ok(started)
 }
 
 /// Prints warnings about a spec, and about the reloads of its config sets.

@@ -95,6 +95,7 @@ fn shell(home: &Path, line: &str) -> Command {
         .env("EDITOR", "echo '# edited' >>")
         .env("LEASEWARD_YES", "true")
         .env("LEASEWARD_TIMEOUT", "30s")
+        .env("LEASEWARD_STABLE_FOR", "0s")
         .env("LEASEWARD_CONTEXT", "dev")
         .env("LEASEWARD_CONFIG", "leaseward.toml")
         .stdin(Stdio::null())

@@ -8,6 +8,7 @@ use super::get;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{note, progress};
 use crate::server::specs::Specs;
+use crate::server::steady::after_log;
 use crate::session::Session;
 
 /// Prints each step, until every reachable instance runs with the applied spec or a later one.
@@ -42,8 +43,10 @@ pub(crate) async fn wait_for_rollout(session: &Session, applied: &Server) -> Res
             Ok(phase == ServerPhase::Running)
         })
         .await;
-    outcome.map_err(|error| match error.code == Code::TimedOut {
+    let Err(error) = outcome else { return Ok(()) };
+    let error = match error.code == Code::TimedOut {
         true => error.map_what(|what| format!("{what}; it continues")).why(last).hint_alone(hint),
         false => error,
-    })
+    };
+    Err(after_log(session, name, error).await)
 }

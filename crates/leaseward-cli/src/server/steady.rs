@@ -1,0 +1,202 @@
+//! Checks that servers and services stay up, so that exit code 0 means that a start has worked.
+//!
+//! Invariant: a run is identified by its token and its restart count, so a crash between two looks is not missed.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use leaseward_http::internal::{Server, ServerList, Service, ServiceList};
+use leaseward_http::model::{ServerOutput, ServerPhase, ServicePhase, Wanted, Wide};
+use leaseward_state::Code;
+use tokio::time::{Instant, sleep};
+
+use super::specs::Specs;
+use crate::api::route::Route;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::note;
+use crate::session::Session;
+
+/// How many lines of a failed server's log are printed.
+const LOG_LINES: u32 = 20;
+
+/// The longest pause between two looks at what is up.
+const LOOK_EACH: Duration = Duration::from_secs(1);
+
+/// Servers and services, by name.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Workload {
+    pub(crate) servers: Vec<String>,
+    pub(crate) services: Vec<String>,
+}
+
+impl Workload {
+    pub(crate) fn of_servers(names: impl IntoIterator<Item = String>) -> Self {
+        Self { servers: names.into_iter().collect(), services: Vec::new() }
+    }
+}
+
+/// The token and the restart count of each process that an object consists of.
+type Run = Vec<(Option<Wide>, u32)>;
+
+/// The servers and services at one moment.
+struct Snapshot {
+    servers: BTreeMap<String, Server>,
+    services: BTreeMap<String, Service>,
+}
+
+impl Snapshot {
+    async fn take(session: &Session, of: &Workload) -> Result<Self, Diagnostic> {
+        let route = match (&of.servers[..], of.services.is_empty()) {
+            ([only], true) => Route::from("/v1/servers").with("prefix", only),
+            _ => Route::from("/v1/servers"),
+        };
+        let ServerList { items, per_machine, .. } = session.api.list(route).await?;
+        let services = match of.services.is_empty() {
+            true => Vec::new(),
+            false => session.api.list::<ServiceList>("/v1/services").await?.items,
+        };
+        Ok(Self {
+            servers: items.into_iter().chain(per_machine).map(|it| (it.name.clone(), it)).collect(),
+            services: services.into_iter().map(|it| (it.name.clone(), it)).collect(),
+        })
+    }
+
+    fn is_stopped(&self, server: &str) -> bool {
+        self.servers.get(server).is_some_and(|it| it.wanted == Wanted::Stopped)
+    }
+
+    /// Leaves out what an operator has stopped or suspended.
+    fn wanted(&self, all: &Workload) -> Workload {
+        let is_wanted =
+            |name: &&String| self.servers.get(*name).is_some_and(|it| it.wanted == Wanted::Running && !it.suspended);
+        let has_host = |name: &&String| {
+            let candidates = self.services.get(*name).map_or(&[][..], |it| &it.spec.candidates);
+            let is_off = |name: &String| self.is_stopped(name) || self.servers.get(name).is_some_and(|it| it.suspended);
+            !if candidates.is_empty() { self.servers.keys().all(is_off) } else { candidates.iter().all(is_off) }
+        };
+        Workload {
+            servers: all.servers.iter().filter(is_wanted).cloned().collect(),
+            services: all.services.iter().filter(has_host).cloned().collect(),
+        }
+    }
+
+    /// Returns a server's run while it is up. Fails if waiting cannot help.
+    fn server_run(&self, name: &str) -> Result<Option<Run>, Diagnostic> {
+        let Some(server) = self.servers.get(name).filter(|it| it.wanted == Wanted::Running) else {
+            return Err(Diagnostic::new(Code::Superseded, format!("{name} was stopped or removed meanwhile"))
+                .hint(format!("leaseward events --for server/{name}      show who did that")));
+        };
+        if server.phase == ServerPhase::Failed {
+            return Err(failed(server));
+        }
+        let instances = || server.instances.iter().filter_map(|name| self.servers.get(name));
+        let is_running = |it: &&Server| it.phase == ServerPhase::Running;
+        // The rollout of a paused server has not begun, and its instances keep running.
+        let awaits_rollout = server.paused.is_some()
+            && instances().next().is_some()
+            && instances().all(|it| is_running(&it) || it.wanted == Wanted::Stopped);
+        let runs = instances().filter(is_running).chain([server]).map(|it| (it.token, it.restarts));
+        Ok((is_running(&server) || awaits_rollout).then(|| runs.collect()))
+    }
+
+    fn service_run(&self, name: &str) -> Option<Run> {
+        self.services.get(name).filter(|it| it.phase == ServicePhase::Active).map(|it| vec![(it.token, 0)])
+    }
+
+    fn describe(&self, (kind, name): (&str, &str)) -> String {
+        let Some(server) = self.servers.get(name).filter(|_| kind == "server") else {
+            return format!("service {name}: {}", self.services.get(name).map_or("removed", |it| &it.status));
+        };
+        let failure = server.failures.last().map_or_else(String::new, |it| format!("; its last failure: {}", it.why));
+        format!("server {name}: {}{failure}", server.status)
+    }
+}
+
+/// Returns the error for a server that was given up.
+pub(crate) fn failed(server: &Server) -> Diagnostic {
+    let name = &server.name;
+    Diagnostic::new(Code::ServerFailed, format!("{name} failed: {}", server.status))
+        .hint(format!("leaseward server start {name}      try again, once the cause is fixed"))
+        .exit(1)
+}
+
+/// Waits until everything of `all` that should run has been up for `stable_for` without a break.
+pub(crate) async fn wait_until_steady(
+    session: &Session,
+    all: &Workload,
+    stable_for: Duration,
+) -> Result<(), Diagnostic> {
+    if session.global.no_wait || session.api.is_dry_run() || all.servers.is_empty() && all.services.is_empty() {
+        return Ok(());
+    }
+    let first = Snapshot::take(session, all).await?;
+    let wanted = first.wanted(all);
+
+    // What is down now may need a whole restart. The time to stay up is never taken from the user's timeout.
+    let down = wanted.servers.iter().filter(|name| matches!(first.server_run(name), Ok(None)));
+    let (down, has_services): (Vec<_>, _) = (down.take(16).collect(), !wanted.services.is_empty());
+    let restart = async {
+        let specs = if down.is_empty() { Specs::default() } else { Specs::fetch(session).await };
+        let activation =
+            first.services.values().filter(|_| has_services).map(crate::service::commands::cycle_time).max();
+        down.iter().map(|name| specs.restart_time(name)).max().unwrap_or_default() + activation.unwrap_or_default()
+    };
+    let mut session = session.extended(restart).await;
+    session.global.timeout = session.global.timeout.saturating_add(stable_for);
+
+    let (mut up_since, mut unsteady) = (BTreeMap::<_, (Run, Instant)>::new(), Vec::new());
+    let is_steady = async || loop {
+        let (now, mut left) = (Snapshot::take(&session, &wanted).await?, Some(Duration::ZERO));
+        unsteady.clear();
+        let servers = wanted.servers.iter().map(|name| (("server", name.as_str()), now.server_run(name)));
+        let services = wanted.services.iter().map(|name| (("service", name.as_str()), Ok(now.service_run(name))));
+        for (object, run) in servers.chain(services) {
+            let run = run.inspect_err(|_| unsteady = vec![(object, String::new())])?;
+            let since = up_since.remove(&object).filter(|(before, _)| run.as_ref() == Some(before));
+            let since = since.or(run.map(|run| (run, Instant::now())));
+            let own = since.as_ref().map(|(_, at)| stable_for.saturating_sub(at.elapsed()));
+            if own != Some(Duration::ZERO) {
+                unsteady.push((object, now.describe(object)));
+            }
+            left = left.zip(own).map(|(left, own)| left.max(own));
+            up_since.extend(since.map(|since| (object, since)));
+        }
+        match left {
+            Some(left) if !left.is_zero() => sleep(left.min(LOOK_EACH)).await,
+            _ => return Ok(left.is_some()),
+        }
+    };
+    let Err(error) = session.until(&format!("everything to stay up for {stable_for:?}"), is_steady).await else {
+        return Ok(());
+    };
+
+    let Some(((kind, name), _)) = unsteady.first() else { return Err(error) };
+    let error = match error.code == Code::TimedOut {
+        true => error
+            .why_lines(unsteady.iter().map(|(_, why)| why.clone()).collect())
+            .hint(format!("leaseward explain {kind}/{name}      show the cause")),
+        false => error,
+    };
+    Err(if *kind == "server" { after_log(&session, name, error).await } else { error })
+}
+
+/// Prints the end of a server's log, if the error says that the server does not run. Returns the error.
+pub(crate) async fn after_log(session: &Session, name: &str, error: Diagnostic) -> Diagnostic {
+    if error.code != Code::ServerFailed && error.code != Code::TimedOut {
+        return error;
+    }
+    let Ok(now) = Snapshot::take(session, &Workload::of_servers([name.to_owned()])).await else { return error };
+    // Of a per-machine server, an instance that is in trouble has the log.
+    let instances = now.servers.values().filter(|it| it.instance_of.as_deref() == Some(name));
+    let worst = instances.max_by_key(|it| (it.phase != ServerPhase::Running, it.failures.last().map(|it| it.at)));
+    let name = worst.map_or(name, |it| &it.name);
+    let Ok(route) = Route::server(name) else { return error };
+    match session.api.get::<ServerOutput>(route.then("logs").with("lines", LOG_LINES)).await {
+        Ok(output) if !output.lines.is_empty() => {
+            note!("the end of the log of {name}:");
+            output.lines.iter().for_each(|line| note!("  | {line}"));
+        }
+        _ => {}
+    }
+    error
+}
