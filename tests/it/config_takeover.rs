@@ -60,7 +60,9 @@ async fn takeover_shows_differences_asks_and_keeps_a_copy() {
         has etc/app/a old; test "$(ls -A etc)" = app
         takeover
         has etc/app/a 1; test ! -e etc/app/local; test "$(stat -c %i etc/app/key)" = "$inode"
-        publish 2; publish 3; takeover 2>out; grep machine.targets out
+        publish 2; publish 3; takeover 2>out; grep 'nothing to take over' out
+        fails machine.targets leaseward config takeover app src --machine m1
+        fails etc/typo leaseward config takeover app etc/typo --machine m1
         cd etc/.app.leaseward-original-1; test "$(stat -c %a .)" = 700
         has a old; has local mine; has key secret; has ../app/key secret; test "$(stat -c %a local)" = 640
     "#)

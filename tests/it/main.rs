@@ -2,6 +2,7 @@
 
 mod access;
 mod apply;
+mod apply_outcome;
 mod backends;
 mod backup;
 mod bad_input;
@@ -10,6 +11,7 @@ mod care;
 mod chaos;
 mod compat;
 mod config;
+mod config_backends;
 mod config_barrier;
 mod config_cables;
 mod config_edits;

@@ -1,5 +1,8 @@
 //! Tests notifications with real receivers: a web server, commands and Alertmanager.
 
+mod delivery;
+mod problems;
+
 use std::fs;
 use std::net::TcpStream;
 use std::process::{Child, Command};
@@ -19,7 +22,11 @@ struct Listener {
 
 impl Listener {
     async fn start(site: &Site, line: &str) -> Self {
-        let (port, script) = (free_port(), format!("exec {line} 2>log/$PORT"));
+        Self::start_on(site, line, free_port()).await
+    }
+
+    async fn start_on(site: &Site, line: &str, port: u16) -> Self {
+        let script = format!("exec {line} 2>log/$PORT");
         let process =
             Command::new("sh").args(["-c", &script]).env("PORT", port.to_string()).current_dir(site.path("")).spawn();
         let listener = Self { process: process.expect("a shell"), port };
@@ -146,37 +153,4 @@ async fn a_command_gets_the_event_and_is_killed_at_its_timeout() {
     apply(&site, "notify", "ops", "command = ['/no/such/program']");
     site.fails("leaseward notify test ops", "cannot start the command");
     site.fails("leaseward notify rm ops; leaseward notify test", "has no receiver");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn alertmanager_forwards_one_alert_for_each_event() {
-    let Some(site) = site_with("python3 curl prometheus-alertmanager").await else { return };
-    site.works("echo 200 >status");
-    let hook = Listener::start(&site, WEBHOOK).await;
-    let route = "route: {receiver: hook, group_by: [id], group_wait: 0s}";
-    let receivers =
-        format!("receivers: [{{name: hook, webhook_configs: [{{url: 'http://127.0.0.1:{}'}}]}}]", hook.port);
-    fs::write(site.path("am.yml"), format!("{route}\n{receivers}")).unwrap();
-    let flags = "--config.file=am.yml --storage.path=am --cluster.listen-address= --web.listen-address=127.0.0.1:$PORT";
-    let manager = Listener::start(&site, &format!("prometheus-alertmanager {flags}")).await;
-    let url = format!("http://127.0.0.1:{}", manager.port);
-    // Two receivers deliver each event twice.
-    for (name, path) in [("short", ""), ("long", "/api/v2/alerts")] {
-        apply(
-            &site,
-            "notify",
-            name,
-            &format!("url = '{url}{path}'\nformat = 'alertmanager'\nevents = ['timer_failed']"),
-        );
-    }
-    apply(&site, "timer", "job", "cron = '0 3 29 2 *'\ncommand = ['false']");
-    site.fails("leaseward timer run job || leaseward timer run job", "LW0390");
-    site.until("test $(leaseward notify ls -o field=.delivered | grep -cx 2) = 2").await;
-    let alerts: Vec<Value> = serde_json::from_str(&site.works(&format!("curl -sSf {url}/api/v2/alerts"))).unwrap();
-    assert_eq!(alerts.len(), 2, "{alerts:?}");
-    eventually("both alerts are forwarded", async || received(&site).len() >= 2).await;
-    let alert = &received(&site)[0]["body"]["alerts"][0];
-    assert_eq!([&alert["status"], &alert["labels"]["alertname"]], ["firing", "LeasewardTimerFailed"]);
-    assert!(alert["annotations"]["summary"].as_str().unwrap().contains("timer job"), "{alert}");
-    site.works("leaseward notify test");
 }

@@ -47,11 +47,27 @@ async fn every_page_shows_its_objects_with_failures_first() {
     lab.works(&["kv", "put", "/app/a b", &HOSTILE.replace('\n', " ")]);
     define(&lab, "kv/key?key=%FF", json!({ "value_base64": "/wA=" })).await;
 
-    let pages: [(&str, &[&str]); 22] = [
+    define(&lab, "receivers/ops", json!({ "url_file": "/no/such/file", "secret": "hunter2" })).await;
+    let floating = json!({ "vips": [{ "ip": "192.0.2.7" }], "candidates": ["gone"] });
+    define(&lab, "servers/address?force=true", floating).await;
+    for page in ["servers", "server/address"] {
+        browser.open(&format!("#/{page}"));
+        browser.until(&lab, &["addresses", "192.0.2.7"]).await;
+    }
+    lab.works(&["server", "rm", "address"]);
+    browser.open("#/receivers");
+    let seen = browser.until(&lab, &["✖ failing", "could not notify receiver ops", "leaseward notify test ops"]).await;
+    assert!(!seen.contains("hunter2"), "{seen}");
+
+    let pages: [(&str, &[&str]); 23] = [
+        ("receivers", &["ops", "cannot read /no/such/file"]),
         ("key?name=/app/a+b", &[r"<img src=x> forged\u{202e}\u{1b}[2J"]),
         ("keys", &["of 256", "/app/a b", ESCAPED, r"\xff"]),
         ("key?base64=/w==", &[r"\xff", "Value, in base64", "/wA="]),
-        ("overview", &["✖ 1 failed", "● 1 running", "server web-10 failed"]),
+        (
+            "overview",
+            &["✖ 1 failed", "● 1 running", "✖ critical", "server web-10 failed", "leaseward explain server/web-10"],
+        ),
         ("servers", &["✖ failed", "● running", "queue", "● active"]),
         ("server/web-2", &["runs on m1", "eligible", "port 80 <img"]),
         ("server/web-10", &["✖ failed", "no licence", "Start…"]),

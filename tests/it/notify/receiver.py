@@ -1,12 +1,14 @@
 """A webhook receiver for tests. Usage: receiver.py PORT [CERTIFICATE KEY]
 
-Appends each request to the file `received`, and responds with the status in the file `status`.
+Appends each request to the file `received`, and responds with the status in the file `status`. A body with the
+word `poison` always gets 400, and 429 asks for a pause of three seconds.
 """
 
 import hmac
 import json
 import ssl
 import sys
+import time
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from socketserver import TCPServer
@@ -16,9 +18,13 @@ class Handler(BaseHTTPRequestHandler):
     def do_POST(self):
         body = self.rfile.read(int(self.headers["Content-Length"]))
         status = int(Path("status").read_text() or 503)
+        if b"poison" in body:
+            status = 400
         signature = "sha256=" + hmac.new(b"hunter2", body, "sha256").hexdigest()
         request = {
             "status": status,
+            "at": time.monotonic(),
+            "via": self.headers["Via"],
             "path": self.path,
             "id": self.headers["Leaseward-Event-Id"],
             "authorization": self.headers["Authorization"],
@@ -28,6 +34,8 @@ class Handler(BaseHTTPRequestHandler):
         with open("received", "a") as received:
             received.write(json.dumps(request) + "\n")
         self.send_response(status)
+        if status == 429:
+            self.send_header("Retry-After", "3")
         self.end_headers()
 
 
