@@ -28,3 +28,9 @@ pub async fn spawn_job(order: GuardOrder, capture: Capture, stop_grace_ms: u64) 
 pub async fn has_exited(command: &Guarded) -> bool {
     command.has_exited().await
 }
+
+/// Returns whether a server's latest [`crate::NodeEventKind::Unhealthy`] was for a miss that its spec allows.
+#[must_use]
+pub fn is_miss_tolerated(supervisor: &crate::Supervisor, server: &leaseward_state::ServerName) -> bool {
+    supervisor.tolerated.borrow().contains(server)
+}

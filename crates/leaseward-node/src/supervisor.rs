@@ -152,11 +152,6 @@ pub enum NodeEventKind {
         /// Its main process.
         pid: u32,
     },
-    /// The [`Self::Unhealthy`] that follows is the first of the misses that the spec allows.
-    Missed {
-        /// What was seen.
-        why: String,
-    },
     /// A check failed after good ones; or it is hung and will be stopped.
     Unhealthy {
         /// What was seen.
@@ -261,6 +256,7 @@ pub struct Supervisor {
     config: Arc<NodeConfig>,
     addresses: Addresses,
     leftovers: watch::Receiver<BTreeMap<PathBuf, String>>,
+    pub(crate) tolerated: watch::Receiver<BTreeSet<ServerName>>,
 }
 
 impl Supervisor {
@@ -286,12 +282,13 @@ impl Supervisor {
             opening.join_all().await.pop().ok_or(Error::Closed)??
         };
         let (addresses, leftovers) = (owner.addresses.clone(), owner.leftovers.subscribe());
+        let tolerated = owner.tolerated.subscribe();
         let room = tokio::spawn(log_rotation::keep(kept.log_dir.clone()));
         tokio::spawn(async move {
             owner.run(ordered).await;
             room.abort();
         });
-        Ok((Self { commands, config: kept, addresses, leftovers }, adopted, happened))
+        Ok((Self { commands, config: kept, addresses, leftovers, tolerated }, adopted, happened))
     }
 
     /// Watches the resources that may have outlived their lease: a warning for each, by the path of its record.

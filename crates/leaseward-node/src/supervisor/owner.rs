@@ -134,6 +134,8 @@ pub(super) struct Owner {
     pub(super) tasks: JoinSet<()>,
     pub(super) state_files: BTreeMap<ServerName, StateFile>,
     pub(super) leftovers: Leftovers,
+    /// The servers whose latest [`NodeEventKind::Unhealthy`] was for a miss that their spec allows.
+    pub(super) tolerated: watch::Sender<BTreeSet<ServerName>>,
     /// Held as long as we own the run directory.
     _lock: File,
 }
@@ -166,6 +168,7 @@ impl Owner {
             tasks: JoinSet::new(),
             state_files: BTreeMap::new(),
             leftovers: Leftovers::default(),
+            tolerated: watch::Sender::default(),
             _lock: lock,
         }
     }

@@ -191,12 +191,11 @@ impl Reconciler<'_> {
                 info!(%server, %token, pid, "server is running");
                 ServerReport::Status { status: ServerStatus::Running { pid }, restarts: attempt }
             }
-            NodeEventKind::Missed { why } => {
-                let machine = self.config.machine.clone();
-                self.reports.send(ServerCommand::TolerateMiss { machine, server, why }.into()).await.ok();
-                return;
-            }
             NodeEventKind::Unhealthy { why } => {
+                if leaseward_node::internal::is_miss_tolerated(self.supervisor, &server) {
+                    let (machine, server, why) = (self.config.machine.clone(), server.clone(), why.clone());
+                    self.reports.send(ServerCommand::TolerateMiss { machine, server, why }.into()).await.ok();
+                }
                 let pid = 0;
                 ServerReport::Status { status: ServerStatus::Unhealthy { pid, why }, restarts: attempt }
             }

@@ -129,7 +129,7 @@ impl Owner {
         }
         entry.spared = false;
         if entry.suspended {
-            return self.emit(server, NodeEventKind::Unhealthy { why: ServerStatus::SUSPENDED.to_owned() });
+            return self.emit_untolerated(server, ServerStatus::SUSPENDED.to_owned());
         }
         let Some(plan) = health::Plan::of(&entry.spec, *ready) else {
             let (pid, is_ready) = (*pid, *ready);
@@ -220,7 +220,7 @@ impl Owner {
             Verdict::Good => self.run_post_start(server),
             Verdict::Ailing(why) => {
                 warn!(%server, token = %entry.token, why, "server unhealthy");
-                self.emit(server, NodeEventKind::Missed { why: why.clone() });
+                self.tolerated.send_if_modified(|all| all.insert(server.clone()));
                 self.emit(server, NodeEventKind::Unhealthy { why });
             }
 
@@ -228,7 +228,7 @@ impl Owner {
                 if self.held.contains(server) || BootInstant::now() < entry.pause_unknown_until =>
             {
                 if !std::mem::replace(&mut entry.spared, true) {
-                    self.emit(server, NodeEventKind::Unhealthy { why });
+                    self.emit_untolerated(server, why);
                 }
             }
             Verdict::Hung(why) | Verdict::Unfit(why) => {
@@ -236,10 +236,15 @@ impl Owner {
                 entry.outcome = is_permanent.then_some(HookOutcome::WrongHere);
                 let mode = entry.graceful();
                 entry.hung = Some(why.clone());
-                self.emit(server, NodeEventKind::Unhealthy { why });
+                self.emit_untolerated(server, why);
                 self.end(server, mode);
             }
         }
+    }
+
+    fn emit_untolerated(&self, server: &ServerName, why: String) {
+        self.tolerated.send_if_modified(|all| all.remove(server));
+        self.emit(server, NodeEventKind::Unhealthy { why });
     }
 
     /// Reports an unfenced run that has lost its init without a proof of death. Nothing restarts until there is one.
