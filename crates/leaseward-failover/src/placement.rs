@@ -136,6 +136,8 @@ pub struct Load {
     next_late: Option<Duration>,
     /// The number of servers that are stopping in order to start elsewhere.
     moving: usize,
+    /// Whether starts take no time, so that none waits for another. Only dry runs assume that.
+    pub(crate) starts_are_instant: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -147,6 +149,8 @@ struct MachineLoad {
     coming: BTreeSet<ServerName>,
     /// Servers whose lost instances may still be alive here.
     unfenced: BTreeSet<ServerName>,
+    /// Whether one of `servers` or `unfenced` may have an `apart_from`.
+    has_anti_affinity: bool,
 }
 
 impl MachineLoad {
@@ -174,7 +178,9 @@ impl Load {
             if let Placement::Expired(lost) = &server.placement
                 && lost.fence.is_none()
             {
-                load.machines.entry(lost.machine.clone()).or_default().unfenced.insert(name.clone());
+                let carried = load.machines.entry(lost.machine.clone()).or_default();
+                carried.unfenced.insert(name.clone());
+                carried.has_anti_affinity |= !server.spec.apart_from.is_empty();
             }
             if server.assignment().is_none()
                 && should_run(server)
@@ -194,7 +200,7 @@ impl Load {
                     }
                     match is_starting {
                         true => load.give(state, &at.machine, name, server),
-                        false => load.add(&at.machine, name, server.spec.weight, false),
+                        false => load.add(&at.machine, name, server, false),
                     }
                     let next = at.moving.as_ref().filter(|moving| moving.machine != at.machine);
                     load.moving += usize::from(next.is_some() && !matches!(at.status, ServerStatus::Stuck { .. }));
@@ -207,7 +213,7 @@ impl Load {
             // deadlock. A companion reserves nothing, because its service's host may need the room first.
             if let Some(next) = next.filter(|_| server.wanted == Wanted::Running && state.companion_of(name).is_none())
             {
-                load.add(&next.machine, name, server.spec.weight, false);
+                load.add(&next.machine, name, server, false);
                 // Its prerequisite may need the start slot, or never start.
                 if state.start_blocker(name).is_none() {
                     load.machines.entry(next.machine.clone()).or_default().coming.insert(name.clone());
@@ -217,7 +223,7 @@ impl Load {
         // Members start one after another, and the later ones must still find capacity.
         for (name, server, home) in joining {
             if check_joining(state, &load, (name, server), home).err().is_none_or(|why| !why.is_lasting()) {
-                load.add(home, name, server.spec.weight, false);
+                load.add(home, name, server, false);
             }
         }
         load
@@ -225,7 +231,7 @@ impl Load {
 
     /// Adds a server that is assigned to a machine, or moving there.
     pub fn give(&mut self, state: &State, machine: &MachineName, name: &ServerName, server: &Server) {
-        self.add(machine, name, server.spec.weight, true);
+        self.add(machine, name, server, true);
         if awaits_set(state, &server.spec, machine) {
             self.awaiting.insert(name.clone());
         }
@@ -242,15 +248,19 @@ impl Load {
     }
 
     fn in_the_way(&self, starting: &BTreeSet<ServerName>, name: &ServerName, awaits: bool) -> u32 {
+        if self.starts_are_instant {
+            return 0;
+        }
         let others = starting.iter().filter(|other| *other != name && (awaits || !self.awaiting.contains(*other)));
         u32::try_from(others.count()).unwrap_or(u32::MAX)
     }
 
-    fn add(&mut self, machine: &MachineName, name: &ServerName, weight: u32, is_starting: bool) {
+    fn add(&mut self, machine: &MachineName, name: &ServerName, server: &Server, is_starting: bool) {
         let carried = self.machines.entry(machine.clone()).or_default();
         if carried.servers.insert(name.clone()) {
-            carried.weight = carried.weight.saturating_add(weight);
+            carried.weight = carried.weight.saturating_add(server.spec.weight);
         }
+        carried.has_anti_affinity |= !server.spec.apart_from.is_empty();
         if is_starting {
             carried.starting.insert(name.clone());
             self.starting.insert(name.clone());
@@ -260,7 +270,7 @@ impl Load {
     /// Reserves capacity on a machine for the members of a server's group.
     pub(crate) fn reserve_group(&mut self, state: &State, machine: &MachineName, name: &ServerName) {
         for (name, server) in state.group(name).into_iter().filter(|(_, server)| should_run(server)) {
-            self.add(machine, name, server.spec.weight, false);
+            self.add(machine, name, server, false);
         }
     }
 
@@ -271,7 +281,7 @@ impl Load {
 
     /// Reserves capacity, but no start slot.
     pub(crate) fn reserve(&mut self, machine: &MachineName, (name, server): Member<'_>) {
-        self.add(machine, name, server.spec.weight, false);
+        self.add(machine, name, server, false);
     }
 
     pub(crate) fn release_on(&mut self, machine: &MachineName, member: Member<'_>) {

@@ -86,10 +86,22 @@ impl Plan {
 /// Returns what to do now.
 #[must_use]
 pub fn plan(state: &State, observed: &LeaderObservations, now: Duration, term: Term) -> Plan {
+    plan_assuming(false, state, observed, now, term)
+}
+
+/// As [`plan`]. If `starts_are_instant`, no server waits for a start slot or for `concurrent_starts`.
+pub(crate) fn plan_assuming(
+    starts_are_instant: bool,
+    state: &State,
+    observed: &LeaderObservations,
+    now: Duration,
+    term: Term,
+) -> Plan {
     let mut plan = Plan::default();
     relocate::ends(state, observed, &mut plan, term);
     relocate::quarantine(state, observed, &mut plan, term);
     let mut round = Round::new(state, observed, now, term, plan);
+    round.load.starts_are_instant = starts_are_instant;
     let mut servers: Vec<_> = state.servers().collect();
     // Higher priority first, and among equals those for which room was made. Then prerequisites, so that a drain
     // interrupts their dependents only once. The sort is stable and names ascend, so every node plans alike.

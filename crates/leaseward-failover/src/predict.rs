@@ -13,7 +13,6 @@ use leaseward_state::command::ServerReport;
 use leaseward_state::internal::{Duty, DutyResult, Position, ReplicaAction};
 use leaseward_state::internal::{ReportStandby, Standby};
 use leaseward_state::order::Action;
-use leaseward_state::policy::Policy;
 use leaseward_state::server::{Cause, Certificate, Exit, Placement, Server, ServerStatus, Wanted};
 use leaseward_state::service::{ServiceAction, ServiceReport};
 use leaseward_state::{Command, Entry, Event, MachineName, Reply, ServerName, ServiceName, State, Term};
@@ -22,7 +21,7 @@ use crate::limits::{FORESEEN_QUEUE_MAX, FORESEEN_ROUNDS_MAX};
 use crate::obstacle::Obstacles;
 use crate::plan::instances::steps_without_waits;
 use crate::plan::service::next_step;
-use crate::plan::{LeaderObservations, plan};
+use crate::plan::{LeaderObservations, plan_assuming};
 
 #[doc(hidden)]
 pub use Prediction as Foreseen;
@@ -125,7 +124,7 @@ impl DryRun {
             let mut observed = LeaderObservations::default();
             observed.look(&self.state, Duration::ZERO, self.state.now());
             let late = Duration::from_secs(366 * 86_400);
-            let planned = plan(&self.for_planner(), &observed, late, TERM);
+            let planned = plan_assuming(self.has_long_queue(), &self.state, &observed, late, TERM);
             self.why_not = planned.waiting;
             for command in planned.commands.into_iter().chain(steps_without_waits(&self.state, TERM)) {
                 if is_brought_by_time(&command) {
@@ -145,15 +144,11 @@ impl DryRun {
         names.into_iter().filter_map(|name| self.difference(before, &name, misplaced.get(&name))).collect()
     }
 
-    /// Returns the state to plan on. Starts take no time here, so a long queue for `concurrent_starts` would only make
-    /// the planner visit every server once for each few that it places.
-    fn for_planner(&self) -> State {
+    /// Returns whether many servers wait to start. Starts take no time here, so limits on them would only make the
+    /// planner visit every server once for each few that it places.
+    fn has_long_queue(&self) -> bool {
         let is_queued = |server: &Server| server.wanted == Wanted::Running && server.assignment().is_none();
-        if self.state.servers().filter(|(_, server)| is_queued(server)).count() <= FORESEEN_QUEUE_MAX {
-            return self.state.clone();
-        }
-        let policy = Box::new(Policy { concurrent_starts: 0, ..self.state.policy().clone() });
-        state_after(&self.state, Command::PutPolicy { policy, if_version: None }).unwrap_or_else(|| self.state.clone())
+        self.state.servers().filter(|(_, server)| is_queued(server)).count() > FORESEEN_QUEUE_MAX
     }
 
     /// Returns the servers that the change leaves on a machine which violates their rules, with the reasons.

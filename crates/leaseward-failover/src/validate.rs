@@ -134,12 +134,17 @@ fn without_one(
     let capacities = capacities.filter(|all| all.len() > 1)?;
     let (largest, lost) = capacities.iter().max()?;
     let left = capacities.iter().map(|(capacity, _)| capacity).sum::<u64>() - largest;
+    let added = and.filter(|spec| spec.migrates).map_or(0, |spec| u64::from(spec.weight));
+    // Usually every server fits, and no server's pool has to be worked out.
+    if state.servers().map(|(_, server)| u64::from(server.spec.weight)).sum::<u64>() + added <= left {
+        return None;
+    }
     let bound_here = |server: &Server| {
         let theirs = self::pool(state, &server.spec);
         server.spec.migrates && !theirs.is_empty() && theirs.is_subset(pool)
     };
     let others = state.servers().filter(|(name, server)| counts(name) && bound_here(server));
     let weights = others.map(|(_, server)| u64::from(server.spec.weight)).sum::<u64>();
-    let needed = weights + and.filter(|spec| spec.migrates).map_or(0, |spec| u64::from(spec.weight));
+    let needed = weights + added;
     (needed > left).then(|| UnsatisfiableSpec::NoSpare { lost: (*lost).clone(), needed, left })
 }

@@ -130,6 +130,8 @@ impl Request<'_> {
             {
                 return Err(Rejection { why: Unfit::Cordoned(result.to_string()), detail: Some(result.to_string()) });
             }
+            // Without any `apart_from`, the cost of a placement does not grow with the number of servers.
+            let carried = carried.filter(|carried| carried.has_anti_affinity || !server.spec.apart_from.is_empty());
             let mut there = carried.into_iter().flat_map(|carried| carried.servers.iter().chain(&carried.unfenced));
             let other = there.find(|other| are_apart(state, (member, server), other));
             let other = other.filter(|_| !SafetyRule::AntiAffinity.is_disabled());

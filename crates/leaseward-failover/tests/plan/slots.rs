@@ -7,7 +7,7 @@ use leaseward_state::server::{Failback, Wanted};
 use leaseward_state::{Command, SetName, Term};
 
 use crate::care::{check, of, settle};
-use crate::world::machines;
+use crate::world::{machine, machines, server};
 
 #[test]
 fn a_machine_carries_no_more_than_its_capacity() {
@@ -281,4 +281,22 @@ fn a_machine_that_had_a_servers_config_set_is_passed_over_once_that_is_for_other
         }
         check(&mut world, &expect!["assign a to m2 (Started)\n"]);
     }
+}
+
+#[test]
+fn dry_run_places_more_servers_than_it_has_rounds_and_keeps_them_apart() {
+    let mut world = of(&[]);
+    for name in ["m1", "m2"] {
+        world.machine_with(name, |profile| profile.start_slots = 1);
+    }
+    world.policy(|policy| policy.concurrent_starts = 1);
+    // Only `a` names the rule, and m1 is the first choice of both.
+    world.server("a", |spec| (spec.candidates, spec.apart_from) = (machines(&["m1"]), [server("z")].into()));
+    world.server("z", |spec| spec.candidates = machines(&["m1", "m2"]));
+    let many = leaseward_failover::limits::FORESEEN_ROUNDS_MAX * 2;
+    (0..many).for_each(|i| world.server(&format!("s{i}"), |_| {}));
+
+    let targets: Vec<_> = world.foreseen("a", |_| {}).into_iter().filter_map(|(_, to, _)| to).collect();
+    assert_eq!(targets.len(), many + 2);
+    assert_eq!([&targets[0], &targets[many + 1]], [&machine("m1"), &machine("m2")]);
 }
