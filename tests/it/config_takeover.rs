@@ -25,6 +25,8 @@ has() { test "$(cat "$1")" = "$2"; }
 policy() { leaseward config policy app "$@"; }
 publish() { echo "$1" >src/a; leaseward config publish app --from src "${@:2}"; }
 takeover() { leaseward config takeover app etc/app --machine m1 "$@"; }
+# Runs a line with ./etc as /etc.
+at_etc() { unshare -m sh -c "mount --bind etc /etc && $1"; }
 # Mounts $1 at $2 in another mount namespace. $inside is this directory as seen from there.
 container() {
     rm -f mounted
@@ -53,12 +55,12 @@ async fn takeover_shows_differences_asks_and_keeps_a_copy() {
         chmod 640 etc/app/local; inode=$(stat -c %i etc/app/key)
         policy 'ignore=["key"]' templates=true
         fails 'config takeover' publish 1
-        takeover --dry-run >plan
+        at_etc "leaseward config takeover app /etc/app --machine m1 --dry-run" >plan
         test "$(xargs <plan)" = 'DIFFERENCE PATH content a extra local missing new'
         (unset LEASEWARD_YES; fails --yes takeover)
         chmod o+w etc; fails 'another user' takeover; chmod o-w etc
         has etc/app/a old; test "$(ls -A etc)" = app
-        takeover
+        at_etc "leaseward config takeover app /etc/app --machine m1"
         has etc/app/a 1; test ! -e etc/app/local; test "$(stat -c %i etc/app/key)" = "$inode"
         publish 2; publish 3; takeover 2>out; grep 'nothing to take over' out
         fails machine.targets leaseward config takeover app src --machine m1

@@ -114,6 +114,7 @@ async fn prometheus_scrapes_a_failover_and_every_dashboard_query_has_data() {
     for (kind, name, spec) in [
         ("server", "web", "command = ['/bin/sleep', '600']\ncandidates = ['n2', 'n3']"),
         ("service", "queue", "candidates = ['web']\nactivate = ['/bin/true']\ndeactivate = ['/bin/true']"),
+        ("notify", "ops", "command = ['/bin/true']"),
         ("timer", "report", "cron = '0 3 29 2 *'\ncommand = ['/bin/true']\ncandidates = ['n1']"),
     ] {
         fs::write(site.path(&format!("{name}.toml")), spec).unwrap();
@@ -150,6 +151,8 @@ async fn prometheus_scrapes_a_failover_and_every_dashboard_query_has_data() {
     // Each selector of an alert, with its labels. The PostgreSQL test covers that backend's metrics.
     for selector in shipped("alerts.yml").split([' ', '\n', '(', ')', '[']) {
         if selector.starts_with("leaseward_") && !selector.starts_with("leaseward_database_") {
+            // The rule test covers labels that span several lines.
+            let selector = selector.trim_end_matches('{');
             prometheus.until_data(selector).await;
         }
     }

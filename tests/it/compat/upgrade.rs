@@ -140,6 +140,7 @@ struct LaterWorkload {
     /// The primary's server and token.
     primary: (String, String),
     failed_runs: usize,
+    is_finished: bool,
 }
 
 impl LaterWorkload {
@@ -152,7 +153,7 @@ impl LaterWorkload {
         site.works(LATER_WORKLOAD);
         site.works(&etcd_call(etcd, "etcd.token", "lease/grant", r#"{"ID": 7, "TTL": 60}"#));
         site.works(&etcd_call(etcd, "etcd.token", "kv/put", r#"{"key": "aGVsZA==", "value": "eWVz", "lease": 7}"#));
-        Self { etcd, primary: Self::primary(site), failed_runs: 0 }
+        Self { etcd, primary: Self::primary(site), failed_runs: 0, is_finished: false }
     }
 
     fn primary(site: &Site) -> (String, String) {
@@ -171,13 +172,15 @@ impl LaterWorkload {
         assert_eq!(Self::primary(site), self.primary, "{step}");
 
         site.fails("leaseward timer run fails", "LW0390");
-        self.failed_runs += 1;
+        // Once the upgrade is finished, all further failures belong to one problem, which is announced once.
+        self.failed_runs += usize::from(!self.is_finished);
+        self.is_finished |= step == "finish";
     }
 
     /// Checks that the backlog has kept the notifications of both releases, in order.
     async fn finish(self, site: &Site) {
         site.works("touch open");
-        site.until(&format!("test \"$(uniq delivered)\" = \"$(seq {})\"", self.failed_runs)).await;
+        site.until(&format!("uniq delivered >&2; test \"$(uniq delivered)\" = \"$(seq {})\"", self.failed_runs)).await;
     }
 }
 

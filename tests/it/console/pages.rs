@@ -56,7 +56,8 @@ async fn every_page_shows_its_objects_with_failures_first() {
     }
     lab.works(&["server", "rm", "address"]);
     browser.open("#/receivers");
-    let seen = browser.until(&lab, &["✖ failing", "could not notify receiver ops", "leaseward notify test ops"]).await;
+    let seen =
+        browser.until(&lab, &["✖ failing", "is unable to notify receiver ops", "leaseward notify test ops"]).await;
     assert!(!seen.contains("hunter2"), "{seen}");
 
     let pages: [(&str, &[&str]); 23] = [

@@ -27,7 +27,7 @@ async fn an_outage_is_one_problem_on_every_node_and_under_two_leaders() {
 
     // Every voter says that it lacks the file.
     apply(&site, "notify", "ops", &format!("url_file = {:?}\ncluster_name = 'prod'", site.path("url")));
-    site.until("leaseward status 2>&1 | grep -c 'node n. could not notify receiver ops' | grep -x 3").await;
+    site.until("leaseward status 2>&1 | grep -c 'node n. is unable to notify receiver ops' | grep -x 3").await;
     site.works(&format!("echo http://127.0.0.1:{} >url", hook.port));
     site.until("leaseward notify test ops").await;
 

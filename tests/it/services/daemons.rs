@@ -92,7 +92,7 @@ async fn adopting_a_daemon_does_not_restart_its_dependents() {
     apply(&site, "app", "after = ['db']\ncommand = ['sh', '-c', 'echo >>starts; exec sleep 600']");
     site.kill("n1");
     site.start("n1");
-    site.until("test $(leaseward events --for server/db | grep -c ': running') = 2").await;
+    site.until("test $(grep 'server is running' log/n1 | grep -cw db) = 2").await;
     site.works("leaseward wait server/app=running");
     assert_eq!(site.works("wc -l <starts"), "1");
 }

@@ -24,7 +24,6 @@ const BEFORE: &[(&str, &str)] = &[
         "mkdir -p new; (cat pay-1.toml; echo 'reload = [\"true\"]') >new/pay-1.toml; leaseward server apply -f new/pay-1.toml",
     ),
     ("leaseward server rm", "leaseward server stop pay-1"),
-    ("leaseward config takeover", "leaseward wait config/app=synced"),
     ("leaseward diff", "leaseward export --to cluster"),
     ("leaseward apply", "leaseward export --to cluster"),
     ("leaseward kv get", "leaseward kv put /app/mode blue"),
@@ -178,10 +177,13 @@ fn every_example_does_what_its_help_says() {
     assert!(wrong.is_empty(), "{} of {} examples:\n{}", wrong.len(), all.len() + LAST.len(), wrong.join("\n"));
 }
 
-/// Returns the integration test that runs an example which needs PostgreSQL or etcd.
+/// Returns the integration test that runs an example which needs PostgreSQL, etcd or a directory in `/etc`.
 fn test_with_other_server(line: &str) -> Option<&'static str> {
     if line.starts_with("leaseward leasing ") && !line.contains(" ddl") {
         return Some("postgres/recovery/conversion.rs");
+    }
+    if line.starts_with("leaseward config takeover ") {
+        return Some("config_takeover.rs");
     }
     line.starts_with("leaseward kv import --from").then_some("kv/import.rs")
 }

@@ -63,7 +63,7 @@ fn versions(state: &State) -> Vec<(Revision, Option<Revision>)> {
 }
 
 fn unusable(name: &ReceiverName, node: &str, why: &str) -> Problem {
-    let text = format!("node {node} could not notify receiver {name} as the leader: {why}");
+    let text = format!("node {node} is unable to notify receiver {name}: {why}");
     kinds::RECEIVER_UNUSABLE.of("receiver", name, text).on(node).then(format!("leaseward notify test {name}"))
 }
 

@@ -51,7 +51,7 @@ fn loss_crash_and_shutdown_are_failovers_but_an_operators_move_is_not() {
     assert_eq!(lost.announced_later(), ["machine_lost machine/m1", "failover server/a"]);
     lost.machine_again("m1");
     lost.move_to("a", "m1");
-    assert_eq!(lost.announced_later(), ["machine_recovered machine/m1", "server_moved server/a"]);
+    assert_eq!(lost.announced_later(), ["server_moved server/a"]);
     lost.restart("a");
     assert!(lost.announced_later().is_empty());
 

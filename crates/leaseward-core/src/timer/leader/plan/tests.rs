@@ -425,11 +425,11 @@ fn random_delay_spreads_runs_survives_a_leader_change_and_skips_none() {
 }
 
 #[test]
-fn each_failed_run_is_announced_after_its_last_retry() {
+fn failing_timer_is_announced_once_after_the_last_retry_of_a_run() {
     let mut world = World::new(|spec| (spec.retries, spec.retry_delay_ms) = (1, 0));
     let spec = ReceiverSpec { command: vec!["/bin/true".into()], timeout_ms: 1, ..ReceiverSpec::default() }.into();
     world.apply(NotifyCommand::Put { name: "ops".parse().unwrap(), spec, if_version: None });
-    for (hour, queued) in [(1, 0), (1, 1), (2, 1), (2, 2)] {
+    for (hour, queued) in [(1, 0), (1, 1), (2, 1), (2, 1)] {
         world.run(hour * HOUR, Outcome::Failed).unwrap();
         assert_eq!(world.state.receivers().next().unwrap().1.queued, queued);
     }
