@@ -267,9 +267,18 @@ async fn replicas_follow_and_the_highest_position_is_promoted() {
     let token = scene.active_on("b", token).await;
 
     // The round has to cancel `follow` in a.
-    scene.write("at-a", "1 4");
+    scene.write("at-a", "0");
     scene.works("server kill b");
-    scene.until("explain service/queue", "at position 1:4").await;
+    scene.until("explain service/queue", "at position 0").await;
+    let advises_force = || scene.run("explain service/queue").expect("explained").contains("--force");
+    assert!(!advises_force(), "a is empty");
+    scene.write("at-a", "1 4");
+    scene.until("explain service/queue", "--to a --force").await;
+
+    scene.write("at-b", "still loading");
+    scene.works("server start b");
+    assert!(!advises_force(), "b may have more data");
+    scene.works("server kill b");
     scene.until("explain service/queue", "--to a --force").await;
     scene.works("service move queue --to a --force");
     scene.active_on("a", token).await;

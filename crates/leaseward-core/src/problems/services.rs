@@ -2,7 +2,7 @@
 
 use leaseward_failover::plan::service::next_host;
 use leaseward_state::internal::notify::Problem;
-use leaseward_state::internal::{ReplicaRecord, Replication};
+use leaseward_state::internal::{Position, ReplicaRecord, Replication};
 use leaseward_state::server::Wanted;
 use leaseward_state::service::Service;
 use leaseward_state::{ServerName, ServiceName, State};
@@ -43,14 +43,14 @@ fn outage(state: &State, name: &ServiceName, service: &Service) -> Option<Proble
     if stage == ServiceStage::Active {
         return None;
     }
-    let force = force_command(state, name, service);
-    let has_failed = service.recovering || service.failures.contains_key(&service.home) || force.is_some();
+    let is_blocked = blocked_round(state, name, service).is_some();
+    let has_failed = service.recovering || service.failures.contains_key(&service.home) || is_blocked;
     let is_expected = stage != ServiceStage::Fencing && !has_failed;
     if is_expected && is_turned_off(state, service) {
         return None;
     }
 
-    let force = force.filter(|_| stage == ServiceStage::Inactive);
+    let force = force_command(state, name, service).filter(|_| stage == ServiceStage::Inactive);
     let fix = force.map_or_else(String::new, |force| format!("; to accept a loss of writes, run `{force}`"));
     let kind = if state.service_halt(name).is_some() { kinds::SERVICE_HALTED } else { kinds::SERVICE_DOWN };
     Some(Problem { is_expected, ..kind.of("service", name, format!("service {name} is not active: {why}{fix}")) })
@@ -105,12 +105,24 @@ fn makes_progress(round: &Replication) -> bool {
     round.leaving().is_some() || round.replicas.values().any(is_reading)
 }
 
-/// Returns the command that ends a blocked round with the smallest known loss.
-#[must_use]
-pub fn force_command(state: &State, name: &ServiceName, service: &Service) -> Option<String> {
+/// Returns a round that no running candidate may win, and the one of them that has the most data.
+fn blocked_round<'a>(state: &'a State, name: &ServiceName, service: &Service) -> Option<(&'a Replication, ServerName)> {
     let round = state.replication(name).filter(|it| it.is_open && it.leaving().is_none())?;
     let mut running = state.service_candidates(&service.spec);
     running.retain(|server| state.ready_host(server).is_some());
     let best = running.iter().rev().max_by_key(|server| round.position(server))?;
-    (!round.may_promote(best, 0)).then(|| format!("leaseward service move {name} --to {best} --force"))
+    (!round.may_promote(best, 0)).then(|| (round, best.clone()))
+}
+
+/// Returns the command that ends a blocked round with the smallest known loss.
+///
+/// All other instances would copy the new primary. So there is no such advice for an empty instance, or while one that
+/// has not reported its position is alive, and may only be loading its data.
+#[must_use]
+pub fn force_command(state: &State, name: &ServiceName, service: &Service) -> Option<String> {
+    let (round, best) = blocked_round(state, name, service)?;
+    let has_data = round.position(&best) > Some(Position::default());
+    let is_alive = |server| state.server(server).is_some_and(|it| it.assignment().is_some());
+    let may_be_loading = round.replicas.iter().any(|(server, it)| it.position.is_none() && is_alive(server));
+    (has_data && !may_be_loading).then(|| format!("leaseward service move {name} --to {best} --force"))
 }
