@@ -76,7 +76,10 @@ impl Health {
             status.leader = metrics.current_leader;
             status.last_index = metrics.last_log_index.unwrap_or_default();
             status.snapshot_index = metrics.snapshot.map_or(0, |at| at.index);
-            status.membership = metrics.membership_config.membership().into();
+            // A core that has just started has not reported its membership yet.
+            if metrics.membership_config.nodes().next().is_some() {
+                status.membership = metrics.membership_config.membership().into();
+            }
             status.log_syncs = self.view.log_store().writer().stats().syncs.load(Ordering::Relaxed);
         }
         status
