@@ -43,8 +43,9 @@ pub struct TimedResponse {
 /// Returns why a node of this name takes no part, in a list of nodes. One that it replaced has the name, too, until it is let go.
 #[must_use]
 pub fn quarantined(nodes: &Value, name: &str) -> Option<String> {
-    let mut named = nodes["items"].as_array()?.iter().filter(|node| node["name"] == name);
-    named.find_map(|node| node["quarantined"].as_str().map(str::to_owned))
+    let named = nodes["items"].as_array()?.iter().filter(|node| node["name"] == name);
+    // A node that is slow to open its data directory reports that in the same field, and joins by itself.
+    named.filter_map(|node| node["quarantined"].as_str()).find(|why| !why.contains("LW0632")).map(str::to_owned)
 }
 
 impl Hosts {
@@ -210,10 +211,11 @@ mod tests {
     fn a_node_that_takes_no_part_is_seen_beside_the_one_that_it_replaced() {
         let nodes = json!({ "items": [
             { "id": 1, "name": "h1", "quarantined": null },
+            { "id": 2, "name": "h2", "quarantined": "it is opening its data directory (LW0632)" },
             { "id": 4, "name": "h4", "quarantined": null },
             { "id": 739, "name": "h4", "quarantined": "LW0603: its log ends at 1307" },
         ]});
         assert_eq!(quarantined(&nodes, "h4").as_deref(), Some("LW0603: its log ends at 1307"));
-        assert_eq!(quarantined(&nodes, "h1"), None);
+        assert_eq!([quarantined(&nodes, "h1"), quarantined(&nodes, "h2")], [None, None]);
     }
 }
