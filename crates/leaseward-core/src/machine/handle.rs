@@ -42,7 +42,7 @@ impl AgentHandle {
         responded.await;
     }
 
-    /// Leaves the load balancers, stops every server gracefully, releases it to the cluster and ends the machine's
+    /// Leaves the load balancers, moves primaries to their replicas, stops every server gracefully, releases it to the cluster and ends the machine's
     /// session. The agent then runs no servers until it is restarted. A repeated call returns the first call's result.
     ///
     /// # Errors

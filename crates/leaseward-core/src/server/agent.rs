@@ -26,6 +26,7 @@ pub(crate) mod views;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::pin::pin;
 use std::time::Duration;
 
 use leaseward_node::address::connections;
@@ -219,6 +220,9 @@ impl Reconciler<'_> {
         let (mut shim_budget, mut gave_warning) = (None, false);
         let mut previous = MachineView::default();
         let mut tick = Instant::now() + RETRY_AFTER;
+        // The loop goes on meanwhile, because a planned move needs it to stop the service's companions.
+        let mut hand_over =
+            pin!(hand_over::prepare_hand_over(self.requests, self.client.another(), &self.config.machine, self.keeper));
         loop {
             self.requests.begin_iteration();
             // After the TTL was raised, the remaining time still follows the old one until the next renewal.
@@ -251,7 +255,7 @@ impl Reconciler<'_> {
                     }
                     return Ended::Stopped;
                 }
-                () = self.requests.hand_over_requested() => {
+                () = &mut hand_over => {
                     steps.shutdown().await;
                     return Ended::HandOver(here.into_specs(&views.borrow()));
                 }

@@ -1,4 +1,4 @@
-//! Moves the primaries out of a server that its agent is about to restart.
+//! Moves the primaries out of the servers that their agent is about to restart or shut down.
 
 use std::time::Duration;
 
@@ -16,26 +16,27 @@ const STEP_DOWN_WITHIN: Duration = Duration::from_secs(60);
 
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
-/// Failed reads after which the restart goes ahead without the cluster.
+/// Failed reads after which the stop goes ahead without the cluster.
 const FAILURES_MAX: u32 = 3;
 
-/// Waits until no planned move off the server is possible or in progress. If a primary remains, the restart is handled
-/// like a crash. Cancel safe.
-pub(crate) async fn step_down(client: &Client, machine: &MachineName, server: &ServerName) {
+/// Waits until no planned move off the server, or off the whole machine, is possible or in progress. If a primary
+/// remains, its stop is handled like a crash. Cancel safe.
+pub(crate) async fn step_down(client: &Client, machine: &MachineName, server: Option<&ServerName>) {
     let (mut negotiator, mut failures) = (Negotiator::of_level(REPLICAS), 0);
+    let is_leaving = |other: &ServerName| server.is_none_or(|server| server == other);
     let moves = async {
         while failures < FAILURES_MAX {
             match client.replica_view(&mut negotiator, ReplicaPoll(machine.clone(), Revision(0))).await {
                 Ok(view) => {
                     let view = view.unwrap_or_default();
-                    match view.movable.into_iter().find(|(_, run)| run.server == *server) {
+                    match view.movable.into_iter().find(|(_, run)| is_leaving(&run.server)) {
                         Some((service, run)) => drop(client.write(ReplicaAction::StepDown(run).on(&service)).await),
-                        None if view.busy.contains(server) => {}
+                        None if view.busy.iter().any(is_leaving) => {}
                         None => return,
                     }
                 }
                 Err(error) => {
-                    debug!(%server, %error, "cannot read whether the server is a primary");
+                    debug!(%error, "cannot read which servers are primaries");
                     failures += 1;
                 }
             }

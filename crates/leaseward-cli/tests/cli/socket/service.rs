@@ -151,6 +151,29 @@ fn hand_over_stops_dependents_first() {
 }
 
 #[test]
+fn hand_over_moves_a_primary_before_it_stops_the_host() {
+    let (voter, member) = voter_and_member();
+    voter.apply("a", "candidates = ['m2']", 0);
+    voter.apply("b", "candidates = ['m1']", 0);
+    let log = voter.path("a").display().to_string();
+    let hook = |word| format!("['/bin/sh', '-c', 'echo {word}-$LEASEWARD_SERVER >>{log}']");
+    let spec = format!(
+        "candidates = ['a', 'b']\nactivate = {}\ndeactivate = {}\nfollow = ['true']\nposition = ['echo', '1']",
+        hook("on"),
+        hook("off")
+    );
+    fs::write(voter.path("role.toml"), spec).expect("written");
+    voter.ok("service apply -f role.toml");
+    voter.apply("address", "with = 'service/role'", 0);
+    wait_until("b follows", || voter.ok("service get role").contains("follows the primary"));
+
+    member.ok(HAND_OVER);
+    wait_until("the address moves", || voter.log("address") == "m2 pre_stop term post_stop m1");
+    let steps = voter.log("a");
+    assert!(steps.starts_with("m2 on-a off-a") && steps.contains("on-b") && steps.contains("term"), "{steps}");
+}
+
+#[test]
 fn hand_over_without_a_quorum_stops_servers_in_order_and_says_so() {
     let (mut voter, member) = voter_and_member();
     voter.apply("pay", "candidates = ['m2']", 0);

@@ -44,7 +44,7 @@ impl Servers for Reloader {
                 return Err("the server is suspended; resume it, then run `leaseward config sync`".to_owned());
             }
             let outcome = if action.restart {
-                self.bounded(step_down(&self.client, &self.machine, &server)).await?;
+                self.bounded(step_down(&self.client, &self.machine, Some(&server))).await?;
                 self.bounded(self.supervisor.restart_in_place(&server, token)).await?
             } else if action.argv.is_empty() {
                 self.supervisor.reload(&server, token, action.signal.map(Reload::Signal), timeout).await

@@ -4,7 +4,7 @@
 //! that needs no administrative right, leaves an operator's cordon alone, and is undone by the next agent's profile.
 //!
 //! Invariants:
-//! - Stopping a server never waits for the cluster.
+//! - Stopping a server never waits for the cluster, once the primaries have had their limited time to move.
 //! - A server stops after its dependents on this machine, unless its lease is about to run out.
 //! - A token is retired before its instance is reported gone.
 //! - The session ends only after the reports. Otherwise the leader would run fence hooks against this machine.
@@ -18,7 +18,7 @@ use leaseward_node::{StopMode, Supervisor};
 use leaseward_state::command::{OpenMachine, ServerReport};
 use leaseward_state::internal::instance_name;
 use leaseward_state::server::{ServerSpec, ServerStatus};
-use leaseward_state::{Command, FencingToken, ServerName};
+use leaseward_state::{Command, FencingToken, MachineName, ServerName};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -28,7 +28,9 @@ use super::grants::{extend_deadlines, retire};
 use crate::client::Client;
 use crate::client::keepalive::Keeper;
 use crate::error::Error;
+use crate::machine::handle::Requests;
 use crate::machine::update_profile;
+use crate::service::step_down::step_down;
 
 /// Time for a server's addresses and mounts to be released, beyond its stop grace and hook timeouts.
 const TEARDOWN_WITHIN: Duration = Duration::from_secs(30);
@@ -37,6 +39,15 @@ const TEARDOWN_WITHIN: Duration = Duration::from_secs(30);
 const REQUEST_WITHIN: Duration = Duration::from_secs(5);
 
 type Instance = (ServerName, FencingToken);
+
+/// Waits for a request to hand over, and then moves this machine's primaries to their replicas, so that no write is lost.
+pub(super) async fn prepare_hand_over(requests: &Requests, client: Client, machine: &MachineName, keeper: &Keeper) {
+    requests.hand_over_requested().await;
+    let hosts_service = keeper.standing().borrow().held.keys().any(|lease| lease.service().is_some());
+    if hosts_service {
+        step_down(&client, machine, None).await;
+    }
+}
 
 /// One hand-over. No start may be in flight when it begins.
 pub(crate) struct HandOver<'a> {
