@@ -51,9 +51,18 @@ impl Scene {
         self.works("service apply -f queue.toml");
     }
 
-    fn run(&self, line: &str) -> Result<String, String> {
+    fn output(&self, line: &str) -> std::process::Output {
         let words: Vec<_> = ["--yes"].into_iter().chain(line.split(' ')).collect();
-        let output = self.lab.command(&words).current_dir(self.lab.dir()).output().expect("it starts");
+        self.lab.command(&words).current_dir(self.lab.dir()).output().expect("it starts")
+    }
+
+    /// Returns the standard error of a command.
+    fn warning(&self, line: &str) -> String {
+        String::from_utf8_lossy(&self.output(line).stderr).into_owned()
+    }
+
+    fn run(&self, line: &str) -> Result<String, String> {
+        let output = self.output(line);
         let text = |bytes| String::from_utf8_lossy(bytes).trim().to_owned();
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }
@@ -65,6 +74,12 @@ impl Scene {
 
     async fn until(&self, line: &str, text: &str) {
         self.lab.until_some(text, async |_| self.run(line).ok().filter(|shown| shown.contains(text))).await;
+    }
+
+    /// `status` fails while the cluster is degraded.
+    async fn until_problem(&self, text: &str) {
+        let is_listed = || String::from_utf8_lossy(&self.output("status").stdout).contains(text);
+        self.lab.until_some(text, async |_| is_listed().then_some(())).await;
     }
 
     /// Waits until the service executes on a server under a token above `after`, and returns that token.
@@ -272,6 +287,9 @@ async fn replicas_follow_and_the_highest_position_is_promoted() {
     scene.until("explain service/queue", "at position 0").await;
     let advises_force = || scene.run("explain service/queue").expect("explained").contains("--force");
     assert!(!advises_force(), "a is empty");
+    assert!(
+        scene.warning("service move queue --to a --force --dry-run").contains("loses all data, because a is empty")
+    );
     scene.write("at-a", "1 4");
     scene.until("explain service/queue", "--to a --force").await;
 
@@ -280,6 +298,30 @@ async fn replicas_follow_and_the_highest_position_is_promoted() {
     assert!(!advises_force(), "b may have more data");
     scene.works("server kill b");
     scene.until("explain service/queue", "--to a --force").await;
-    scene.works("service move queue --to a --force");
+    let warning = scene.warning("service move queue --to a --force");
+    assert!(warning.contains("loses the writes from position 1:4 to 1:5, and any writes after 1:5 on b"), "{warning}");
     scene.active_on("a", token).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_is_checked_shown_and_repaired() {
+    let scene = Scene::start(10, "exactly-once").await;
+    scene.write("follow", "echo >>follows");
+    scene.write("follow-check", "echo 4321");
+    scene.apply(
+        "candidates = ['a', 'b']\nfollow = ['sh', 'follow']\nposition = ['echo', '1']\nmax_lag = 1000\n\
+         follow_check = { command = ['sh', 'follow-check'], interval = '100ms' }",
+    );
+    scene.until("service get queue", "4321").await;
+    scene.until_problem("its lag of 4321 exceeds `max_lag`").await;
+
+    scene.write("follow-check", "echo no link to $LEASEWARD_PRIMARY >&2; exit 1");
+    scene.until_problem("no link to a").await;
+    scene.until_problem("queue has no healthy replica").await;
+    let follows = || fs::read_to_string(scene.lab.dir().join("follows")).expect("follow has run").lines().count();
+    scene.lab.until_some("follow runs again", async |_| (follows() > 1).then_some(())).await;
+
+    scene.write("follow-check", "echo 987");
+    scene.until("explain service/queue", "follows the primary, with a lag of 987").await;
+    assert!(!scene.works("status").contains("service queue"));
 }

@@ -83,7 +83,7 @@ fn sample(file: &str, table: &str) -> String {
     let last: &str = match (file, table) {
         (_, "") => "",
         ("server", "check") => "[check]\ntype = 'command'\ncommand = ['/a']",
-        (_, "check" | "standby_check" | "reload") => &format!("[{table}]\ncommand = ['/a']"),
+        (_, "check" | "follow_check" | "standby_check" | "reload") => &format!("[{table}]\ncommand = ['/a']"),
         (_, "ocf") => "[ocf]\nagent = 'heartbeat:Dummy'",
         (_, "vips") => "[[vips]]\nip = '10.0.0.1'",
         (_, "remote") => "[[remote]]\nmachine = 'a'\ndestination = 'a'",

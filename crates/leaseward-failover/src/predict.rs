@@ -377,6 +377,9 @@ fn replica_report(state: &State, name: &ServiceName) -> Option<Command> {
         let is_current = state.is_following(name, server) || record.primary.iter().all(|it| it.run.server == *server);
         let result = match it.duty? {
             Duty::Follow(_) => DutyResult::Followed,
+            // These repeat without end.
+            Duty::Check(_) => return None,
+            Duty::Record(_) if !record.awaits_record() => return None,
             _ => DutyResult::At(if is_current { newest } else { Position::default() }),
         };
         Some(ReplicaAction::Report(it.run.clone()?, it.duty?, result).on(name))

@@ -42,7 +42,7 @@ declare namespace Api {
     since: string | null; failures: { server: string; token: string | null; why: string }[];
     spec: { candidates: string[]; policy: string }; replicas?: ServiceReplica[];
   }
-  interface ServiceReplica { server: string; phase: string; status: string; position: string | null; awaited: boolean }
+  interface ServiceReplica { server: string; phase: string; status: string; position: string | null; awaited: boolean; lag?: number }
   interface Machine {
     name: string; connected: boolean; since: string; suspected: string | null; fence: string; address: string;
     cordon: { reason: string; drains: boolean; quarantine: boolean } | null;

@@ -182,3 +182,7 @@ pub const ENDURANCE: u32 = 28;
 /// prune. Receivers may use a proxy, and templates may wait for changes to settle.
 #[doc(hidden)]
 pub const PROBLEMS: u32 = 28;
+
+/// From this level on, followers are checked, a promotion has a lag limit and excludes diverged instances, and a service
+/// whose spec has worked is never halted.
+pub(crate) const WATCHED_REPLICAS: u32 = 28;

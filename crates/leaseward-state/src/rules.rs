@@ -98,6 +98,12 @@ pub enum SafetyRule {
     StuckCampaign,
     /// A leader whose disk is much slower than a quorum of its followers' transfers the leadership.
     SlowLeader,
+    /// An instance that became a primary without `activate` does not win a round.
+    Descendant,
+    /// The winner of a round is within `max_lag` of the last position that the primary reported.
+    LagLimit,
+    /// A follower that fails its check runs `follow` again.
+    FollowRepair,
 }
 
 #[cfg(feature = "mutants")]

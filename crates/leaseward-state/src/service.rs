@@ -20,7 +20,7 @@
 pub(crate) mod apply;
 mod command;
 mod companions;
-mod guard;
+pub(crate) mod guard;
 pub(crate) mod poll;
 mod query;
 pub(crate) mod replication;

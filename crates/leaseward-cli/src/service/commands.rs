@@ -11,7 +11,7 @@ use leaseward_state::Code;
 use reqwest::Method;
 use serde_json::Value;
 
-use super::output::columns;
+use super::output::{columns, print_service};
 use crate::api::absent;
 use crate::api::route::Route;
 use crate::args::ServiceCommand;
@@ -27,7 +27,7 @@ pub(crate) async fn run(session: &Session, command: ServiceCommand) -> Result<()
             session.show(list).await
         }
         ServiceCommand::Get { name } => {
-            session.show(|| async { printer::object(output, &get(session, &name).await?, &columns()) }).await
+            session.show(|| async { print_service(output, &get(session, &name).await?) }).await
         }
         ServiceCommand::History { name } => {
             let route = Route::service(&name)?.then("history");
@@ -49,8 +49,12 @@ pub(crate) async fn run(session: &Session, command: ServiceCommand) -> Result<()
         }
         ServiceCommand::Move { name, to, force } => {
             let before = get(session, &name).await?;
-            let loss = if force { " Writes that have not reached that server are lost." } else { "" };
-            session.confirm(&format!("This deactivates {name} and activates it on {to}.{loss}"))?;
+            // A warning, so that it also appears with `--yes` and `--dry-run`.
+            let target = before.replicas.iter().find(|it| force && it.server == to);
+            if let Some(loss) = target.and_then(|it| it.loss_if_forced.as_ref()) {
+                note!("warning: --force loses {loss}");
+            }
+            session.confirm(&format!("This deactivates {name} and activates it on {to}."))?;
             let is_joining = |service: &Service| {
                 service.spec.position.is_some()
                     && service.replicas.iter().any(|it| it.server == to && it.phase == ReplicaPhase::Joining)

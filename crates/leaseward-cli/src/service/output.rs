@@ -1,6 +1,26 @@
 //! Formats the output of `leaseward service`.
 
-use crate::output::printer::{Column, column, field, wide};
+use leaseward_http::internal::Service;
+use serde_json::json;
+
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Column, Output, column, field, wide};
+
+/// Prints one service. As a table, it is followed by a table of its replicas.
+pub(super) fn print_service(output: &Output, service: &Service) -> Result<(), Diagnostic> {
+    printer::object(output, service, &columns())?;
+    if service.replicas.is_empty() || !matches!(output, Output::Table | Output::Wide) {
+        return Ok(());
+    }
+    let columns = [
+        column("REPLICA", |replica| field(replica, "server")),
+        column("STATE", |replica| field(replica, "phase")),
+        column("LAG", |replica| field(replica, "lag")),
+        column("STATUS", |replica| field(replica, "status")),
+    ];
+    printer::line("");
+    printer::list(output, &json!({ "items": service.replicas }), &columns)
+}
 
 pub(super) fn columns() -> Vec<Column> {
     vec![

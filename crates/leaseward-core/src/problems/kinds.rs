@@ -67,6 +67,8 @@ kinds! {
     ROLLOUT_BLOCKED = "rollout_blocked", Warning, degrades: true, after: 300;
     ROLLOUT_HALTED = "rollout_halted", Warning, degrades: true, after: 2;
     REPLICA_FAILING = "replica_failing", Warning, degrades: true, after: 15;
+    REPLICA_LAGGING = "replica_lagging", Warning, degrades: true, after: 60;
+    NO_FOLLOWER = "no_follower", Warning, degrades: true, after: 15;
     VOTER_LOST = "voter_lost", Warning, degrades: true, after: 5;
     NODE_UNREACHABLE = "node_unreachable", Warning, degrades: true, after: 60;
     VOTER_STARTING = "voter_starting", Warning, degrades: true, after: 300;

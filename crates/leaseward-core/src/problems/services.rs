@@ -1,5 +1,6 @@
 //! Finds the problems of services and their replicas. The API's views describe services with the same functions.
 
+use leaseward_failover::internal::describe_crash_delay;
 use leaseward_failover::plan::service::next_host;
 use leaseward_state::internal::notify::Problem;
 use leaseward_state::internal::{Position, ReplicaRecord, Replication};
@@ -27,7 +28,12 @@ pub enum ServiceStage {
 }
 
 pub(super) fn find(state: &State) -> Vec<Problem> {
-    let of_service = |(name, service)| outage(state, name, service).into_iter().chain(replicas(state, name, service));
+    let of_service = |(name, service)| {
+        outage(state, name, service)
+            .into_iter()
+            .chain(replicas(state, name, service))
+            .chain(alone(state, name, service))
+    };
     state.services().flat_map(of_service).collect()
 }
 
@@ -59,8 +65,15 @@ fn outage(state: &State, name: &ServiceName, service: &Service) -> Option<Proble
 fn replicas(state: &State, name: &ServiceName, service: &Service) -> Vec<Problem> {
     let Some(record) = state.replication(name) else { return Vec::new() };
     let candidates = state.service_candidates(&service.spec);
+    let max_lag = state.service_extension(name).and_then(|added| added.max_lag);
     let problem = |(server, it): (&ServerName, &ReplicaRecord)| {
-        let text = match &it.error {
+        if let Some((lag, max)) = it.lag.zip(max_lag).filter(|(lag, max)| lag > max && !record.is_open) {
+            let text = format!(
+                "service {name} on {server}: its lag of {lag} exceeds `max_lag` ({max}), so it cannot take over"
+            );
+            return Some(kinds::REPLICA_LAGGING.of("service", name, text).on(server));
+        }
+        let text = match replica_failure(record, it) {
             Some(why) => format!("service {name} on {server}: {why}"),
             None if it.run.is_some() && !candidates.contains(server) && state.service_holder(name) != Some(server) => {
                 format!("service {name} would wait for its former candidate {server} in a failover: stop that server")
@@ -72,6 +85,32 @@ fn replicas(state: &State, name: &ServiceName, service: &Service) -> Vec<Problem
     record.replicas.iter().filter_map(problem).collect()
 }
 
+/// Returns why a replica's command or check fails. Without a primary, the result of the check means nothing.
+#[must_use]
+pub fn replica_failure<'a>(record: &Replication, replica: &'a ReplicaRecord) -> Option<&'a String> {
+    replica.error.as_ref().or(replica.fault.as_ref().filter(|_| !record.is_open))
+}
+
+/// Returns the problem of an active primary that no healthy replica follows.
+fn alone(state: &State, name: &ServiceName, service: &Service) -> Option<Problem> {
+    state.service_extension(name)?.follow.as_ref()?;
+    let at = service.activation.as_ref().filter(|at| at.active_since.is_some() && at.ending.is_none())?;
+    let mut others = state.service_candidates(&service.spec);
+    others.retain(|server| *server != at.server && state.ready_host(server).is_some());
+    if others.iter().any(|server| state.is_following(name, server)) {
+        return None;
+    }
+
+    // After each activation, the replicas need a moment to join.
+    let record = state.replication(name)?;
+    let is_joining = |server| record.replicas.get(server).is_some_and(|it| replica_failure(record, it).is_none());
+    let text = format!(
+        "service {name} has no healthy replica: writes that wait for one are blocked, and others exist only on {}",
+        at.server
+    );
+    Some(Problem { is_expected: others.iter().any(is_joining), ..kinds::NO_FOLLOWER.of("service", name, text) })
+}
+
 /// Returns the stage of a service, and the reason for it.
 #[must_use]
 pub fn service_status(state: &State, name: &ServiceName, service: &Service) -> (ServiceStage, String) {
@@ -81,7 +120,10 @@ pub fn service_status(state: &State, name: &ServiceName, service: &Service) -> (
     let Some(at) = &service.activation else {
         let round = state.replication(name).filter(|it| it.is_open && state.service_halt(name).is_none());
         return match next_host(state, name, service) {
-            Ok(server) => (ServiceStage::Pending, format!("the next attempt is on {server}")),
+            Ok(server) => {
+                let delay = describe_crash_delay(state, name).map_or_else(String::new, |why| format!(", {why}"));
+                (ServiceStage::Pending, format!("the next attempt is on {server}{delay}"))
+            }
             Err(why) if round.is_some_and(makes_progress) => (ServiceStage::Pending, why),
             Err(why) => (ServiceStage::Inactive, why),
         };
@@ -110,7 +152,8 @@ fn blocked_round<'a>(state: &'a State, name: &ServiceName, service: &Service) ->
     let round = state.replication(name).filter(|it| it.is_open && it.leaving().is_none())?;
     let mut running = state.service_candidates(&service.spec);
     running.retain(|server| state.ready_host(server).is_some());
-    let best = running.iter().rev().max_by_key(|server| round.position(server))?;
+    let is_descendant = |server| round.replicas.get(server).is_none_or(|it| !it.is_diverged);
+    let best = running.iter().rev().max_by_key(|server| (round.position(server), is_descendant(*server)))?;
     (!round.may_promote(best, 0)).then(|| (round, best.clone()))
 }
 

@@ -19,7 +19,7 @@ use leaseward_state::service::Service;
 use leaseward_state::{Command, MachineName, Revision, ServerName, ServiceName, State, Term};
 
 use super::Plan;
-use super::service::{HandOver, hand_over};
+use super::service::{HandOver, follower_obstacle, hand_over};
 use crate::placement::able;
 
 /// The planner of instances, for one term. It remembers since when the updated instances have been healthy.
@@ -181,18 +181,22 @@ impl<'a> InstanceSet<'a> {
         let local = dependents.find(|(other, _)| {
             state.instance(other).is_none() && state.local_prerequisites(other).any(|of| of == self.name)
         });
-        local.map(|(other, _)| format!("waiting for {other} to move")).or_else(|| self.awaited_primary()).or_else(
-            || {
-                let (updating, ..) = self.live().find(|&row| {
-                    let status = &row.2.status;
-                    (status.replaces.is_some() || status.is_on_trial && !status.has_failed)
-                        && self.hosted(row.0).next().is_none()
-                        && !self.is_draining(row.2)
-                })?;
-                self.is_last_replica(name)
-                    .then(|| format!("waiting for {updating} to follow the primary after its update"))
-            },
-        )
+        local
+            .map(|(other, _)| format!("waiting for {other} to move"))
+            .or_else(|| self.awaited_primary())
+            .or_else(|| self.awaited_update(name))
+            .or_else(|| follower_obstacle(state, name))
+    }
+
+    /// Returns the wait for an instance that a rollout has restarted, if this one is the only other replica.
+    fn awaited_update(&self, name: &ServerName) -> Option<String> {
+        let (updating, ..) = self.live().find(|&row| {
+            let status = &row.2.status;
+            (status.replaces.is_some() || status.is_on_trial && !status.has_failed)
+                && self.hosted(row.0).next().is_none()
+                && !self.is_draining(row.2)
+        })?;
+        self.is_last_replica(name).then(|| format!("waiting for {updating} to follow the primary after its update"))
     }
 
     fn is_draining(&self, instance: &Instance) -> bool {

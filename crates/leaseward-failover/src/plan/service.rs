@@ -5,24 +5,24 @@
 
 mod moves;
 mod promotion;
+pub(crate) mod retry;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use leaseward_state::feature::REPLICAS;
-use leaseward_state::internal::stop_time;
+use leaseward_state::internal::{service_is_retried, stop_time};
 use leaseward_state::limits::SERVICE_STABLE_MS;
 use leaseward_state::server::{Placement, Wanted};
 use leaseward_state::service::{MigrationPolicy, Service, ServiceAction};
 use leaseward_state::{Command, Revision, ServerName, ServiceName, State, Term};
 
+use self::retry::{backoff, crash_delay, list};
 use super::{Fenced, LeaderObservations, Plan, brake, fenced};
-use crate::limits::{
-    COMPANION_STOP_MARGIN, SERVICE_BACKOFF, SERVICE_BACKOFF_MAX, SERVICE_CLAIM_WITHIN, SERVICE_REPORT_MARGIN,
-};
+use crate::limits::{COMPANION_STOP_MARGIN, SERVICE_CLAIM_WITHIN, SERVICE_REPORT_MARGIN};
 use crate::placement::companions::companion_fit;
 
-pub(crate) use self::moves::{HandOver, drain_obstacle, drain_services, hand_over, hand_over_where};
+pub(crate) use self::moves::{HandOver, drain_obstacle, drain_services, follower_obstacle, hand_over, hand_over_where};
 
 /// The planner of services, for one term. It remembers when it first saw each service's latest change.
 #[derive(Debug, Clone, Default)]
@@ -67,8 +67,8 @@ pub(crate) fn next_step(
             Err(why) => return promotion::roll_back(state, name, service, why, term),
         };
         let failures = service.failures.get(&to).filter(|_| service.recovering).map_or(0, |failure| failure.count);
-        let backoff = failures.checked_sub(1).map_or(Duration::ZERO, |n| SERVICE_BACKOFF * 2_u32.saturating_pow(n));
-        return Some((backoff.min(SERVICE_BACKOFF_MAX).max(wait), ServiceAction::Grant { to, seen, term }.on(name)));
+        let wait = wait.max(backoff(failures)).max(crash_delay(state, name));
+        return Some((wait, ServiceAction::Grant { to, seen, term }.on(name)));
     };
     let is_connected = state.server(&at.server)?.assignment().is_some();
     let wait = match at.claim {
@@ -107,7 +107,7 @@ pub fn next_host(state: &State, name: &ServiceName, service: &Service) -> Result
 /// As [`next_host`], with the time for which the leader waits for further positions.
 fn choose_next(state: &State, name: &ServiceName, service: &Service) -> Result<(Duration, ServerName), String> {
     if let Some(hosts) = state.service_halt(name) {
-        let hosts = hosts.iter().map(ServerName::as_str).collect::<Vec<_>>().join(" and ");
+        let hosts = list(hosts);
         return Err(format!(
             "halted, because it brought down {hosts}: apply a corrected spec, or retry with `leaseward service move \
              {name} --to SERVER`"
@@ -144,9 +144,11 @@ fn choose_among<'a>(
     }
     let home = candidates.iter().find(|server| **server == service.home).or(candidates.first());
     let home = home.ok_or("no machine has an instance of its candidates")?;
-    let is_blocked = |server| service.failures.get(server).is_some_and(|failure| failure.blocked);
+    let is_blocked = |server: &ServerName| service.failures.get(server).is_some_and(|failure| failure.blocked);
+    // For a spec that has worked, a blocked server is the last resort.
+    let is_retried = name.is_some_and(|name| service_is_retried(state, name));
     let obstacle = |server| match state.ready_host(server) {
-        _ if is_blocked(server) => Some(format!("{server} is blocked after a failed deactivate")),
+        _ if is_blocked(server) && !is_retried => Some(format!("{server} is blocked after a failed deactivate")),
         None if state.server(server).is_some_and(|it| it.assignment().is_some() && !it.is_staying()) => {
             Some(format!("{server} is due to stop"))
         }
@@ -157,14 +159,16 @@ fn choose_among<'a>(
     if let Some(why) = reason_to_stay(state, service, state.ready_host(home).is_some() && outranked(home).is_some()) {
         return obstacle(home).map_or(Ok(home), |obstacle| Err(format!("{obstacle}, and {why}")));
     }
-    if !service.recovering && obstacle(home).is_none() {
+    if !service.recovering && !is_blocked(home) && obstacle(home).is_none() {
         return Ok(home);
     }
     let failures = |server: &ServerName| service.failures.get(server).map_or(0, |failure| failure.count);
     let fit = |server: &ServerName| name.map(|name| companion_fit(state, name, server));
     let usable = candidates.iter().filter(|server| obstacle(server).is_none());
     usable
-        .min_by_key(|server| (failures(server), fit(server), state.is_on_draining_machine(server), *server == home))
+        .min_by_key(|server| {
+            (is_blocked(server), failures(server), fit(server), state.is_on_draining_machine(server), *server == home)
+        })
         .ok_or_else(|| candidates.iter().filter_map(obstacle).collect::<Vec<_>>().join(", "))
 }
 

@@ -280,6 +280,22 @@ fn drain_moves_the_service_then_stops_the_instance() {
 }
 
 #[test]
+fn drain_of_the_last_follower_waits_until_another_follows() {
+    let mut scene = Scene::replicated();
+    scene.world.drain("m2", "repair");
+    assert_eq!(scene.settle(), "-db.m2");
+    scene.world.drain("m3", "repair");
+    assert_eq!(scene.settle(), "");
+    scene.world.assert_plan("min_followers");
+
+    scene.follows = false;
+    scene.world.uncordon("m2");
+    assert_eq!(scene.settle(), "+db.m2@m2");
+    scene.follows = true;
+    assert_eq!(scene.settle(), "-db.m3");
+}
+
+#[test]
 fn stopped_server_stays_stopped_and_is_removed_with_its_instances() {
     let (mut scene, remove) = (Scene::new(), Command::RemoveServer { server: server("db"), if_version: None });
     scene.world.drain("m1", "repair");

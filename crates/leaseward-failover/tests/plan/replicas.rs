@@ -1,5 +1,7 @@
 //! Services with `position`: rounds, planned moves and drains.
 
+mod followers;
+
 use leaseward_failover::plan::service::{ServicePlanner, next_host};
 use leaseward_failover::predict::{loss_of, settled_state};
 use leaseward_state::audit::Principal;

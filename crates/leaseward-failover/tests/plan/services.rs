@@ -170,13 +170,22 @@ fn spec_that_never_worked_costs_one_host_until_an_operator_acts() {
 }
 
 #[test]
-fn spec_that_has_worked_survives_the_loss_of_one_host() {
+fn spec_that_has_worked_is_retried_with_a_growing_delay() {
     let mut scene = Scene::active(ExactlyOnce);
     assert!(scene.report(Unhealthy("x".into())) && scene.report(DeactivateFailed("y".into())));
     scene.world.converge();
     assert_eq!(scene.host_after(0), "b");
-    assert!([Claim, ActivateFailed("x".into()), DeactivateFailed("y".into())].into_iter().all(|it| scene.report(it)));
-    assert!(scene.world.state.service_halt(&queue()).is_some());
+
+    // Both servers soon are blocked, and are still tried.
+    for seconds in [2, 4, 8, 16, 32, 60, 60] {
+        assert!(
+            [Claim, ActivateFailed("x".into()), DeactivateFailed("y".into())].into_iter().all(|it| scene.report(it))
+        );
+        scene.world.converge();
+        assert_eq!(scene.world.state.service_halt(&queue()), None);
+        assert_eq!(scene.host_after(seconds * 1_000 - 1), "");
+        assert_ne!(scene.host_after(1), "");
+    }
 }
 
 #[test]

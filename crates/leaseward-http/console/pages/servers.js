@@ -83,9 +83,10 @@ function replicaList(replicas) {
     link("server", replica.server),
     status(replica.phase, replica.phase === "failing" || replica.phase === "down" ? "bad" : "good"),
     replica.position,
+    replica.lag?.toLocaleString("en"),
     replica.awaited ? `the round waits for it: ${replica.status}` : replica.status,
   ]);
-  return list([["server"], ["state"], ["position"], ["details", "text"]], rows, "Replicas");
+  return list([["server"], ["state"], ["position"], ["lag", "number"], ["details", "text"]], rows, "Replicas");
 }
 
 /**

@@ -18,6 +18,7 @@ use prometheus::IntCounterVec;
 use super::Peers;
 use super::page::{Page, counter};
 use crate::model::{Leasing, NodeRole, ServicePhase};
+use crate::service::model::ReplicaPhase;
 use crate::{config, kv, server, service};
 
 const SERVER_PHASES: &[&str] = &[
@@ -46,6 +47,15 @@ const SERVICE_PHASES: [(ServicePhase, &str); 6] = [
     (ServicePhase::Active, "active"),
     (ServicePhase::Deactivating, "deactivating"),
     (ServicePhase::Fencing, "fencing"),
+];
+
+const REPLICA_PHASES: [(ReplicaPhase, &str); 6] = [
+    (ReplicaPhase::Primary, "primary"),
+    (ReplicaPhase::Joining, "joining"),
+    (ReplicaPhase::Following, "following"),
+    (ReplicaPhase::Waiting, "waiting"),
+    (ReplicaPhase::Failing, "failing"),
+    (ReplicaPhase::Down, "down"),
 ];
 
 /// Counts label values, with a zero for each known one that does not occur.
@@ -199,14 +209,29 @@ fn servers(page: &mut Page, state: &ClusterState) {
         SERVICE_PHASES.map(|(phase, label)| ([name.as_str(), label], f64::from(phase == current)))
     });
     page.gauges("service_state", "Whether the service is in this phase", ["service", "state"], services);
-    let following = state.services().filter(|(name, _)| state.replication(name).is_some()).map(|(name, _)| {
-        let replicas = service::replicas::replicas(state, name);
-        (
-            [name.as_str()],
-            replicas.iter().filter(|it| it.phase == service::model::ReplicaPhase::Following).count() as f64,
-        )
+    replicas(page, state);
+}
+
+fn replicas(page: &mut Page, state: &ClusterState) {
+    let names = state.services().map(|(name, _)| name).filter(|name| state.replication(name).is_some());
+    let services: Vec<_> = names.map(|name| (name.as_str(), service::replicas::replicas(state, name))).collect();
+    let following = services.iter().map(|(name, replicas)| {
+        ([*name], replicas.iter().filter(|it| it.phase == ReplicaPhase::Following).count() as f64)
     });
     page.gauges("service_replicas_following", "Replicas that follow the service's primary", ["service"], following);
+
+    let all = || services.iter().flat_map(|(name, replicas)| replicas.iter().map(move |it| (*name, it)));
+    let phases = all().flat_map(|(name, it)| {
+        REPLICA_PHASES.map(|(phase, label)| ([name, it.server.as_str(), label], f64::from(phase == it.phase)))
+    });
+    page.gauges(
+        "service_replica_state",
+        "Whether the replica is in this phase",
+        ["service", "server", "state"],
+        phases,
+    );
+    let lags = all().filter_map(|(name, it)| Some(([name, it.server.as_str()], it.lag? as f64)));
+    page.gauges("service_replica_lag", "The lag that the follower's check printed", ["service", "server"], lags);
 }
 
 fn timers(page: &mut Page, state: &ClusterState, now_ms: u64) {

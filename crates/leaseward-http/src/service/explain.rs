@@ -48,7 +48,8 @@ pub(crate) fn explain(name: &ServiceName, state: &State) -> Option<Explanation> 
     }
     for replica in shown.replicas {
         let awaited = if replica.awaited { "the round waits for it" } else { "replication" };
-        explanation.fact(format!("server/{}", replica.server), format!("{awaited}: {}", replica.status));
+        let lag = replica.lag.map_or_else(String::new, |lag| format!(", with a lag of {lag}"));
+        explanation.fact(format!("server/{}", replica.server), format!("{awaited}: {}{lag}", replica.status));
     }
     if let Some(force) = force_command(state, name, service) {
         explanation.hint(force, "promote it, and lose the writes that it lacks");

@@ -69,6 +69,12 @@ pub struct ServiceReplica {
     pub position: Option<String>,
     /// Whether the open round waits for its position.
     pub awaited: bool,
+    /// How far it is behind the primary, as `follow_check` printed it: in bytes, for the shipped hooks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lag: Option<u64>,
+    /// What a forced move to this server would lose, in words. Absent if it would lose nothing, or is impossible.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loss_if_forced: Option<String>,
 }
 
 /// The state of a replica.
@@ -80,11 +86,11 @@ pub enum ReplicaPhase {
     Primary,
     /// `follow` is due or running.
     Joining,
-    /// `follow` succeeded.
+    /// `follow` succeeded, and `follow_check` has not failed.
     Following,
     /// It has no primary to follow.
     Waiting,
-    /// `follow` or `position` failed, and is retried.
+    /// `follow`, `follow_check` or `position` failed, and is retried.
     Failing,
     /// The server is not running.
     Down,

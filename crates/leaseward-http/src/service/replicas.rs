@@ -2,7 +2,8 @@
 //!
 //! Invariant: a reason comes last in its string, because a restricted reader's copy ends where program output begins.
 
-use leaseward_state::internal::{Duty, ReplicaRecord};
+use leaseward_core::internal::problems::replica_failure;
+use leaseward_state::internal::{Duty, Position, ReplicaRecord, Replication};
 use leaseward_state::service::Service;
 use leaseward_state::{ServerName, ServiceName, State};
 
@@ -13,10 +14,13 @@ pub(crate) fn replicas(state: &State, name: &ServiceName) -> Vec<ServiceReplica>
     let host = service.activation.as_ref().map(|at| &at.server);
     let missing: Vec<_> = record.missing().map(|(server, _)| server).filter(|_| record.is_open).collect();
     let render = |(server, it): (&ServerName, &ReplicaRecord)| {
-        let (phase, status) = match (&it.error, it.position) {
+        let (phase, status) = match (replica_failure(record, it), it.position) {
             _ if it.run.is_none() => (ReplicaPhase::Down, "not running".to_owned()),
             (Some(why), _) => (ReplicaPhase::Failing, why.clone()),
             _ if host == Some(server) => (ReplicaPhase::Primary, "the primary".to_owned()),
+            (_, Some(position)) if it.is_diverged => {
+                (ReplicaPhase::Waiting, format!("became a primary without `activate`, at position {position}"))
+            }
             (_, Some(position)) => (ReplicaPhase::Waiting, format!("at position {position}")),
             _ if matches!(it.duty, Some(Duty::Follow(_))) => (ReplicaPhase::Joining, "running follow".to_owned()),
             _ if record.is_open => (ReplicaPhase::Waiting, "its agent has not reported a position".to_owned()),
@@ -25,10 +29,52 @@ pub(crate) fn replicas(state: &State, name: &ServiceName) -> Vec<ServiceReplica>
             }
             _ => (ReplicaPhase::Waiting, "follows no primary".to_owned()),
         };
-        let position = it.position.map(|position| position.to_string());
-        ServiceReplica { server: server.to_string(), phase, status, position, awaited: missing.contains(&server) }
+        let can_be_forced = state.has_position(name) && it.run.is_some() && host != Some(server);
+        ServiceReplica {
+            server: server.to_string(),
+            phase,
+            status,
+            position: it.position.map(|position| position.to_string()),
+            awaited: missing.contains(&server),
+            lag: it.lag.filter(|_| phase == ReplicaPhase::Following),
+            loss_if_forced: can_be_forced.then(|| loss(record, server, it)).flatten(),
+        }
     };
     record.replicas.iter().map(render).collect()
+}
+
+/// Describes what is lost if a running replica is promoted whatever its position, and the others copy it.
+fn loss(record: &Replication, server: &ServerName, it: &ReplicaRecord) -> Option<String> {
+    if !record.is_open {
+        return Some(match it.lag {
+            _ if !it.has_followed || it.fault.is_some() => {
+                format!("every write that {server} lacks, which may be all: it is not known to follow the primary")
+            }
+            Some(lag) => format!("the writes that have not reached {server} yet; its last lag was {lag}"),
+            None => format!("the writes that have not reached {server} yet"),
+        });
+    }
+    let own = match it.position {
+        _ if record.may_promote(server, 0) => return None,
+        None => {
+            return Some(format!(
+                "every write that {server} lacks, which may be all: it has not reported its position"
+            ));
+        }
+        Some(own) if own == Position::default() => return Some(format!("all data, because {server} is empty")),
+        Some(own) => own,
+    };
+
+    // The primary's own report shows more than any survivor can.
+    let newest =
+        record.replicas.values().filter_map(|it| it.position).chain(record.reached).fold(record.floor, Ord::max);
+    let known = (newest > own).then(|| format!("the writes from position {own} to {newest}"));
+    let missing: Vec<_> = record.missing().map(|(other, _)| other.as_str()).collect();
+    let unknown =
+        (!missing.is_empty()).then(|| format!("any writes after {} on {}", newest.max(own), missing.join(" or ")));
+    let parts: Vec<_> = known.into_iter().chain(unknown).collect();
+    let kept = if it.is_diverged { format!("; what was written directly to {server} is kept") } else { String::new() };
+    Some(if parts.is_empty() { format!("no known write{kept}") } else { format!("{}{kept}", parts.join(", and ")) })
 }
 
 fn is_active(service: &Service) -> bool {

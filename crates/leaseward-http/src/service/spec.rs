@@ -56,6 +56,15 @@ pub struct ServiceFile {
     /// The number of missing positions that a promotion accepts after 10s. Default: `0`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub may_miss: Option<u32>,
+    /// The check that runs in each follower, and may print its lag. After a failure, `follow` runs again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub follow_check: Option<ServiceCheckFile>,
+    /// How far behind the primary's last reported offset a replica may be, and still be promoted. Default: no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_lag: Option<u64>,
+    /// The number of healthy followers that a drain must leave. Default: `1` with three or more candidates, else `0`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_followers: Option<u32>,
 }
 
 /// When a service moves by itself.
@@ -75,14 +84,34 @@ pub enum ServicePolicy {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ServiceCheckFile {
-    /// A command that exits with 0 if the service is healthy.
+    /// A command that exits with 0 if the check passes.
     pub command: Vec<String>,
     /// The time before each check. Default: `2s`.
     pub interval: Option<Duration>,
     /// The time limit of a check. Default: `1s`.
     pub timeout: Option<Duration>,
-    /// Consecutive failures after which the service has failed. Default: `3`.
+    /// Consecutive failures after which the check has failed. Default: `3`.
     pub misses: Option<u32>,
+}
+
+impl ServiceCheckFile {
+    fn to_stored(&self) -> ServiceCheck {
+        ServiceCheck {
+            command: self.command.clone(),
+            interval_ms: self.interval.unwrap_or(CHECK_INTERVAL).millis(),
+            timeout_ms: self.timeout.unwrap_or(CHECK_TIMEOUT).millis(),
+            misses: self.misses.unwrap_or(CHECK_MISSES),
+        }
+    }
+
+    fn from_stored(check: &ServiceCheck) -> Self {
+        Self {
+            command: check.command.clone(),
+            interval: Some(Duration::from_millis(check.interval_ms)),
+            timeout: Some(Duration::from_millis(check.timeout_ms)),
+            misses: Some(check.misses),
+        }
+    }
 }
 
 impl ServiceFile {
@@ -109,6 +138,8 @@ impl ServiceFile {
         added.position = hook("position", &self.position, self.position_timeout, POSITION_TIMEOUT)?;
         added.follow = hook("follow", &self.follow, self.follow_timeout, FOLLOW_TIMEOUT)?;
         added.may_miss = self.may_miss.unwrap_or(0);
+        added.follow_check = self.follow_check.as_ref().map(ServiceCheckFile::to_stored);
+        (added.max_lag, added.min_followers) = (self.max_lag, self.min_followers);
         added.validate(&spec).map_err(invalid)?;
         Ok((spec, added))
     }
@@ -131,12 +162,7 @@ impl ServiceFile {
             deactivate: self.deactivate.clone(),
             deactivate_timeout_ms: self.deactivate_timeout.unwrap_or(STOP_GRACE).millis(),
             environment: self.env.clone(),
-            check: self.check.as_ref().map(|check| ServiceCheck {
-                command: check.command.clone(),
-                interval_ms: check.interval.unwrap_or(CHECK_INTERVAL).millis(),
-                timeout_ms: check.timeout.unwrap_or(CHECK_TIMEOUT).millis(),
-                misses: check.misses.unwrap_or(CHECK_MISSES),
-            }),
+            check: self.check.as_ref().map(ServiceCheckFile::to_stored),
         };
         spec.validate().map_err(invalid)?;
         Ok(spec)
@@ -153,6 +179,9 @@ impl ServiceFile {
             position_timeout,
             follow,
             follow_timeout,
+            follow_check: added.and_then(|added| added.follow_check.as_ref()).map(ServiceCheckFile::from_stored),
+            max_lag: added.and_then(|added| added.max_lag),
+            min_followers: added.and_then(|added| added.min_followers),
             name: Some(name.to_owned()),
             candidates: spec.candidates.iter().map(ToString::to_string).collect(),
             policy: match spec.policy {
@@ -165,12 +194,7 @@ impl ServiceFile {
             deactivate: spec.deactivate.clone(),
             deactivate_timeout: Some(Duration::from_millis(spec.deactivate_timeout_ms)),
             env: spec.environment.clone(),
-            check: spec.check.as_ref().map(|check| ServiceCheckFile {
-                command: check.command.clone(),
-                interval: Some(Duration::from_millis(check.interval_ms)),
-                timeout: Some(Duration::from_millis(check.timeout_ms)),
-                misses: Some(check.misses),
-            }),
+            check: spec.check.as_ref().map(ServiceCheckFile::from_stored),
         }
     }
 }

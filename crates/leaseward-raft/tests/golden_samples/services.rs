@@ -1,6 +1,6 @@
 //! Samples of the types for services.
 
-use leaseward_state::internal::{Duty, DutyResult, HostRun, Position, ReplicaAction};
+use leaseward_state::internal::{Duty, DutyResult, HostRun, Position, ReplicaAction, ReplicaHook, ServiceExtension};
 use leaseward_state::service::*;
 use leaseward_state::{ClusterMillis, FencingToken, Revision, ServiceName, Term, UnixMillis};
 
@@ -95,4 +95,18 @@ pub(super) fn replica_commands() -> Vec<leaseward_state::Command> {
         ReplicaAction::Report(run, Duty::Compete(seen), DutyResult::Failed("w".into())),
     ];
     actions.map(|action| action.on(&name())).into()
+}
+
+pub(super) fn follower_commands() -> Vec<leaseward_state::Command> {
+    let run = HostRun { server: server(), machine: machine(), token: super::TOKEN, attempt: 1 };
+    let hook = Some(ReplicaHook { command: vec!["h".into()], timeout_ms: 1_000 });
+    let mut added = ServiceExtension::default();
+    (added.position, added.follow, added.max_lag, added.min_followers) = (hook.clone(), hook, Some(6), Some(2));
+    added.follow_check = Some(ServiceCheck { command: vec!["c".into()], interval_ms: 200, timeout_ms: 300, misses: 4 });
+    let put = ServiceAction::Put { spec: spec(MigrationPolicy::ExactlyOnce), if_version: None };
+    vec![
+        ReplicaAction::Report(run.clone(), Duty::Check(Revision(3)), DutyResult::Healthy(Some(4))).on(&name()),
+        ReplicaAction::Report(run, Duty::Compete(Revision(3)), DutyResult::Diverged(Position(4, 5))).on(&name()),
+        put.on(&name()).extended(added, None),
+    ]
 }

@@ -184,6 +184,7 @@ pub(crate) fn all_commands() -> Vec<Command> {
         super::notify::commands(),
         super::hosts::commands(),
         super::problems::commands(),
+        services::follower_commands(),
     ]
     .concat()
 }

@@ -222,11 +222,12 @@ fn check_following(state: &State, name: &ServiceName, to: &ServerName) -> Result
 
 fn grant_service(state: &mut State, mut edit: Edit, to: &ServerName, events: &mut Vec<Event>) -> Result<Edit, Refusal> {
     let is_inactive = edit.service.activation.is_none() && state.unfenced_hosts(&edit.service).next().is_none();
+    let is_halted = edit.guard.halts(state.feature_level());
     let returning = state.replication(&edit.name).and_then(|it| it.returning().filter(|run| run.server == *to));
     let host = state
         .ready_host(to)
         .or_else(|| state.server(&returning?.server)?.assignment())
-        .filter(|_| is_inactive && !edit.guard.is_halted && state.service_candidates(&edit.service.spec).contains(to));
+        .filter(|_| is_inactive && !is_halted && state.service_candidates(&edit.service.spec).contains(to));
     let host = host.ok_or_else(|| edit.outdated())?.clone();
     rounds::promote(state, &mut edit, to)?;
     let left = state.server(&edit.service.home).and_then(|server| server.last_machine.as_ref());
@@ -265,9 +266,7 @@ fn store_service(state: &mut State, mut edit: Edit, events: &mut Vec<Event>) {
     if edit.events.is_empty() {
         return;
     }
-    if state.feature_level() < SAFEGUARDS {
-        edit.guard = ServiceGuard::default();
-    }
+    edit.guard.restrict_to(state.feature_level());
     if edit.guard.is_halted {
         if state.service_halt(&edit.name).is_none() {
             raise(state, Notification::new(EventKind::ServiceHalted, "service", edit.name.as_str()));

@@ -1,13 +1,14 @@
-//! Halts a service whose spec kills the servers that host it, before it reaches the next one.
+//! Keeps a service that brings down its hosts from taking every candidate in turn.
 //!
-//! One dead host does not show whether the host or the spec is at fault. So a spec that has never worked is halted once
-//! it has cost one host, and any other spec once it has cost two without a stable minute in between.
+//! A spec that has never worked is probably wrong, so the service is halted. With a spec that has worked, the cause is
+//! probably the load, which passes. The guard then only counts the crashes, and the leader delays each retry.
 //!
 //! Invariant: only an operator ends a halt, by a move or a changed spec.
 
 use crate::doc::document;
-use crate::feature::SAFEGUARDS;
-use crate::name::ServerName;
+use crate::feature::{SAFEGUARDS, WATCHED_REPLICAS};
+use crate::name::{ServerName, ServiceName};
+use crate::state::State;
 
 document! {
     /// What the current spec of a service has cost. The default is a spec that has worked, and has cost nothing.
@@ -17,12 +18,41 @@ document! {
         /// The hosts that died since the last stable activation.
         pub(super) lost: Vec<ServerName> = since SAFEGUARDS,
         pub(super) is_halted: bool = since SAFEGUARDS,
+        /// How often a host died since the last stable activation.
+        pub(super) crashes: u32 = since WATCHED_REPLICAS,
     }
+}
+
+/// Returns the hosts that a service has brought down since it was last stable, and how often one went down.
+#[must_use]
+pub fn service_crashes<'a>(state: &'a State, name: &ServiceName) -> (&'a [ServerName], u32) {
+    state.services.guards.get(name).map_or((&[], 0), |guard| (&guard.lost, guard.crashes))
+}
+
+/// Returns whether a service's spec has worked, so that the leader never gives up on it.
+#[must_use]
+pub fn service_is_retried(state: &State, name: &ServiceName) -> bool {
+    state.feature_level() >= WATCHED_REPLICAS && state.services.guards.get(name).is_none_or(|guard| !guard.is_untried)
 }
 
 impl ServiceGuard {
     pub(super) fn of_new_spec() -> Self {
         Self { is_untried: true, ..Self::default() }
+    }
+
+    /// Returns whether the service is halted. Earlier feature levels also halt a spec that has worked.
+    pub(super) fn halts(&self, level: u32) -> bool {
+        self.is_halted && (self.is_untried || level < WATCHED_REPLICAS)
+    }
+
+    /// Drops what a cluster of this feature level does not store.
+    pub(super) fn restrict_to(&mut self, level: u32) {
+        self.is_halted = self.halts(level);
+        if level < SAFEGUARDS {
+            *self = Self::default();
+        } else if level < WATCHED_REPLICAS {
+            self.crashes = 0;
+        }
     }
 
     /// Records that a host is killed, because the service failed there and `deactivate` failed too.
@@ -35,12 +65,18 @@ impl ServiceGuard {
     /// repeatedly under a spec that has worked is probably at fault itself.
     pub(super) fn host_crashed(&mut self, host: &ServerName) {
         self.is_halted |= self.lost.iter().any(|earlier| self.is_untried || earlier != host);
+        self.crashes = self.crashes.saturating_add(1);
         if !self.lost.contains(host) {
             self.lost.push(host.clone());
         }
     }
 
+    pub(super) fn forget_crashes(&mut self) {
+        (self.lost, self.crashes) = (Vec::new(), 0);
+    }
+
     pub(super) fn resume(&mut self) {
-        (self.is_halted, self.lost) = (false, Vec::new());
+        self.is_halted = false;
+        self.forget_crashes();
     }
 }

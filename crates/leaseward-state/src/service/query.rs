@@ -46,7 +46,8 @@ impl State {
     #[doc(hidden)]
     #[must_use]
     pub fn service_halt(&self, name: &ServiceName) -> Option<&[ServerName]> {
-        self.services.guards.get(name).filter(|guard| guard.is_halted).map(|guard| guard.lost.as_slice())
+        let guard = self.services.guards.get(name).filter(|guard| guard.halts(self.feature_level()))?;
+        Some(&guard.lost)
     }
 
     /// Returns the order for a service, if it is granted on this machine and does not wait for a companion to stop.

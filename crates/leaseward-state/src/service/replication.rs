@@ -4,7 +4,8 @@
 //!
 //! Invariants:
 //! - A position counts only for the epoch and the instance in which it was read.
-//! - Unless an operator forces it, the winner reaches the floor and every reported position.
+//! - Unless an operator forces it, the winner reaches the floor, the lag limit and every reported position, and has not
+//!   diverged from the last primary.
 //! - A round does without a candidate only if the winner reaches that candidate's bound, or it is the last primary, or
 //!   `may_miss` allows it.
 
@@ -18,7 +19,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::doc::document;
-use crate::feature::REPLICAS;
+use crate::feature::{REPLICAS, WATCHED_REPLICAS};
 use crate::name::{MachineName, ServerName};
 use crate::rules::SafetyRule;
 use crate::server::ServerSpec;
@@ -68,10 +69,12 @@ pub struct HostRun {
 pub enum Duty {
     /// Run `follow` until it succeeds.
     Follow(Revision),
-    /// Run `position` in the primary until it succeeds.
+    /// Run `position` in the primary until it succeeds. With `max_lag`, go on and report each change.
     Record(Revision),
     /// Run `position` repeatedly, and report each change.
     Compete(Revision),
+    /// Run `follow_check` repeatedly, and report each change.
+    Check(Revision),
 }
 
 /// An activation whose `activate` succeeded.
@@ -119,6 +122,24 @@ document! {
         pub(crate) is_stale: bool = since REPLICAS,
         /// The position with which it won, until an `activate` succeeds. A failed one may have raised its history.
         pub(crate) won_with: Option<Position> = since REPLICAS,
+        /// Why `follow_check` failed. It remains through the repair, until the check passes.
+        pub fault: Option<String> = since WATCHED_REPLICAS,
+        /// The lag that `follow_check` printed last.
+        pub lag: Option<u64> = since WATCHED_REPLICAS,
+        /// Whether it became a primary without `activate`. Its position is then the end of what it has from the primary.
+        pub is_diverged: bool = since WATCHED_REPLICAS,
+    }
+}
+
+impl ReplicaRecord {
+    /// Discards what is known about its replication, so that `follow` runs again.
+    pub(super) fn reset_following(&mut self) {
+        (self.has_followed, self.fault, self.lag) = (false, None, None);
+    }
+
+    /// Discards its report in the open round.
+    pub(super) fn reset_position(&mut self) {
+        (self.position, self.is_diverged) = (None, false);
     }
 }
 
@@ -147,6 +168,10 @@ document! {
         pub(crate) held_spec: Option<(ServerName, FencingToken, ServerSpec)> = since REPLICAS,
         /// Whether there has been no primary since a restore. Instances that the backup does not know may have data.
         pub is_restored: bool = since REPLICAS,
+        /// The last position that the primary reported, if the service has `max_lag`.
+        pub reached: Option<Position> = since WATCHED_REPLICAS,
+        /// That position, less `max_lag`.
+        pub lag_floor: Option<Position> = since WATCHED_REPLICAS,
     }
 }
 
@@ -169,12 +194,29 @@ impl Replication {
         self.replicas.get(server)?.position
     }
 
+    /// Returns whether the service has never had a primary, as far as the record knows.
+    #[must_use]
+    pub fn is_first(&self) -> bool {
+        self.primary.is_none() && self.switchover.is_none() && self.floor == Position::default()
+    }
+
+    /// Returns whether the primary's position is needed for the floor, or for the bound of a stopped replica.
+    #[must_use]
+    pub fn awaits_record(&self) -> bool {
+        !self.is_recorded || self.replicas.values().any(|it| it.is_stopped && it.may_have_data && it.bound.is_none())
+    }
+
+    /// Returns the position that the winner must reach, whatever the candidates report.
+    fn lowest_allowed(&self) -> Position {
+        let floor = Some(self.floor).filter(|_| !SafetyRule::PositionFloor.is_disabled());
+        floor.max(self.lag_floor.filter(|_| !SafetyRule::LagLimit.is_disabled())).unwrap_or_default()
+    }
+
     /// Returns the position that the winner must reach.
     #[must_use]
     pub fn needed(&self) -> Position {
-        let floor = if SafetyRule::PositionFloor.is_disabled() { Position::default() } else { self.floor };
         let reported = self.replicas.values().filter_map(|it| it.position);
-        reported.filter(|_| !SafetyRule::PromoteHighest.is_disabled()).fold(floor, Position::max)
+        reported.filter(|_| !SafetyRule::PromoteHighest.is_disabled()).fold(self.lowest_allowed(), Position::max)
     }
 
     /// Returns the servers that have not reported, and may have writes beyond [`Self::needed`].
@@ -182,7 +224,7 @@ impl Replication {
         let needed = self.needed();
         // Only a replica that ran until the end stands in for the primary.
         let is_current = |it: &ReplicaRecord| {
-            it.may_have_data && !it.is_stale && it.position.is_some_and(|at| at >= self.floor.min(needed))
+            it.may_have_data && !it.is_stale && !it.is_diverged && it.position >= Some(self.lowest_allowed())
         };
         let is_replaced = self.switchover.is_none() && self.replicas.values().any(is_current);
         let replaced = self.primary.as_ref().filter(|_| is_replaced).map(|it| &it.run.server);
@@ -196,12 +238,13 @@ impl Replication {
     /// Returns whether a server may win the round, if that does without `may_miss` reports.
     #[must_use]
     pub fn may_promote(&self, server: &ServerName, may_miss: u32) -> bool {
-        let run = self.replicas.get(server).and_then(|it| it.run.as_ref());
-        let Some(run) = run.filter(|_| self.is_open) else { return false };
+        let replica = self.replicas.get(server).filter(|_| self.is_open);
+        let Some(ReplicaRecord { run: Some(run), is_diverged, .. }) = replica else { return false };
         if self.forced.as_ref() == Some(run) {
             return true;
         }
         match &self.switchover {
+            _ if *is_diverged => false,
             // Without the old primary's position, only that instance is known to have every write.
             Some(Switchover { from, is_abandoned, .. }) if self.missing().any(|(name, _)| *name == from.server) => {
                 *is_abandoned && from == run
@@ -213,8 +256,10 @@ impl Replication {
     /// Lists the reported positions.
     #[must_use]
     pub fn describe_positions(&self) -> String {
-        let reported = self.replicas.iter().filter_map(|(name, it)| Some(format!("{name} at {}", it.position?)));
-        let reported: Vec<_> = reported.collect();
+        let describe = |(name, it): (&ServerName, &ReplicaRecord)| {
+            Some(format!("{name} {}at {}", if it.is_diverged { "diverged " } else { "" }, it.position?))
+        };
+        let reported: Vec<_> = self.replicas.iter().filter_map(describe).collect();
         if reported.is_empty() { "no position reported".to_owned() } else { reported.join(", ") }
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::doc::document;
-use crate::feature::REPLICAS;
+use crate::feature::{REPLICAS, WATCHED_REPLICAS};
 use crate::limits::{FOLLOW_MS_MAX, HOOK_MS_MAX, SERVICE_CANDIDATES_MAX, SERVICE_TIME_MS_MIN, SPEC_BYTES_MAX};
 use crate::name::ServerName;
 
@@ -83,11 +83,19 @@ impl ServiceSpec {
         let mut commands = vec![("activate", &self.activate), ("deactivate", &self.deactivate)];
         let mut times =
             vec![("activate_timeout", self.activate_timeout_ms), ("deactivate_timeout", self.deactivate_timeout_ms)];
-        if let Some(check) = &self.check {
-            commands.push(("check.command", &check.command));
-            times.extend([("check.interval", check.interval_ms), ("check.timeout", check.timeout_ms)]);
+        let checks = [
+            (&self.check, ["check.command", "check.interval", "check.timeout", "check.misses"]),
+            (
+                &added.follow_check,
+                ["follow_check.command", "follow_check.interval", "follow_check.timeout", "follow_check.misses"],
+            ),
+        ];
+        for (check, [command, interval, timeout, misses]) in checks {
+            let Some(check) = check else { continue };
+            commands.push((command, &check.command));
+            times.extend([(interval, check.interval_ms), (timeout, check.timeout_ms)]);
             if check.misses == 0 {
-                return Err("`check.misses` must be at least 1".into());
+                return Err(format!("`{misses}` must be at least 1"));
             }
         }
         if let Some(position) = &added.position {
@@ -131,6 +139,12 @@ document! {
         pub follow: Option<ReplicaHook> = since REPLICAS,
         /// How many candidates' positions a round may do without.
         pub may_miss: u32 = since REPLICAS,
+        /// The check that runs in each follower. It may print the follower's lag.
+        pub follow_check: Option<ServiceCheck> = since WATCHED_REPLICAS,
+        /// How far the winner of a round may be behind the last offset that the primary reported.
+        pub max_lag: Option<u64> = since WATCHED_REPLICAS,
+        /// How many followers a drain must leave. The default depends on the number of candidates.
+        pub min_followers: Option<u32> = since WATCHED_REPLICAS,
         #[cfg(test)]
         pub(crate) example: bool = since crate::feature::FEATURE_LEVEL,
     }
@@ -142,8 +156,16 @@ impl ServiceExtension {
     /// # Errors
     /// A sentence that names the key and its rule.
     pub fn validate(&self, spec: &ServiceSpec) -> Result<(), String> {
-        if self.may_miss > 0 && self.position.is_none() {
-            return Err("`may_miss` needs `position`: add that, or remove `may_miss`".into());
+        let (position, follow) = (("position", self.position.is_some()), ("follow", self.follow.is_some()));
+        for (key, is_set, (needed, is_present)) in [
+            ("may_miss", self.may_miss > 0, position),
+            ("max_lag", self.max_lag.is_some(), position),
+            ("follow_check", self.follow_check.is_some(), follow),
+            ("min_followers", self.min_followers.is_some(), follow),
+        ] {
+            if is_set && !is_present {
+                return Err(format!("`{key}` needs `{needed}`: add that, or remove `{key}`"));
+            }
         }
         spec.validate_with(self)
     }

@@ -1,18 +1,18 @@
-//! Runs `follow` and `position` in the candidates on this machine.
+//! Runs `follow`, `follow_check` and `position` in the candidates on this machine.
 //!
 //! Invariants:
 //! - A command starts only after its order was read, and after the service's previous command there has exited.
 //! - `follow` never runs in a server that was activated after the primary that it names.
-//! - An unchanged result is not reported again.
+//! - An unchanged result is not reported again, except for a failed check.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_state::Revision;
 use leaseward_state::feature::REPLICAS;
 use leaseward_state::internal::{
     Duty, DutyResult, Position, ReplicaAction, ReplicaOrder, ReplicaPoll, join_hook_output,
 };
+use leaseward_state::{Refusal, Revision};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -20,6 +20,7 @@ use tracing::{debug, info, warn};
 
 use super::{Services, command, variables};
 use crate::client::negotiate::Negotiator;
+use crate::error::Error;
 use crate::limits::REPORTED_AGAIN_AFTER;
 use crate::service::hosts::{HostCommand, ServiceHost, ServiceHosts};
 
@@ -34,6 +35,9 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// The shortest time between two reports of failures, whose output may differ each time.
 const FAILURES_APART: Duration = Duration::from_secs(30);
+
+/// The shortest time between two reports of a follower's lag, which changes all the time under load.
+const LAGS_APART: Duration = Duration::from_secs(10);
 
 /// Characters of malformed output that a report quotes.
 const QUOTED_MAX: usize = 100;
@@ -51,7 +55,7 @@ pub(super) async fn run<H: ServiceHosts>(services: &Arc<Services<H>>) {
         let orders;
         (known, orders) = match view {
             Ok(None) => (wanted, Vec::new()),
-            Ok(Some(view)) if view.revision >= wanted => (view.revision, view.orders),
+            Ok(Some(view)) if view.revision >= wanted => (view.revision, [view.orders, view.checks].concat()),
             other => {
                 debug!(error = ?other.err(), "cannot read the orders of replicas; retrying");
                 sleep(REPORTED_AGAIN_AFTER).await;
@@ -76,34 +80,75 @@ async fn carry_out<H: ServiceHosts>(
     order: ReplicaOrder,
     cancel: CancellationToken,
 ) -> Option<()> {
-    let (service, server) = (&order.service, &order.run.server);
-    let is_round = matches!(order.duty, Duty::Compete(_));
-    let (mut pause, mut reported) = (PAUSE_MIN, None::<(DutyResult, Instant)>);
+    let mut progress = Progress { pause: PAUSE_MIN, misses: 0, has_succeeded: false, reported: None };
     loop {
         let result = execute(&services, &order, &cancel).await.filter(|_| !cancel.is_cancelled())?;
-        let is_news = match (&reported, &result) {
-            (Some((last, _)), _) if *last == result => false,
-            (Some((DutyResult::Failed(_), at)), DutyResult::Failed(_)) => at.elapsed() >= FAILURES_APART,
-            _ => true,
-        };
-        if is_news {
-            let report = ReplicaAction::Report(order.run.clone(), order.duty, result.clone()).on(service);
-            // After a refusal, new orders cancel this duty.
-            while let Err(error) = cancel.run_until_cancelled(services.client().write(report.clone())).await? {
-                debug!(%service, %server, %error, "the replica's report was not accepted");
-                cancel.run_until_cancelled(sleep(REPORTED_AGAIN_AFTER)).await?;
-            }
-            match &result {
-                DutyResult::Failed(error) => {
-                    warn!(%service, %server, error, "a command of the service failed; retrying");
-                }
-                _ if !is_round => return Some(()),
-                _ => {}
-            }
-            reported = Some((result, Instant::now()));
+        if progress.observe(&order, &result) {
+            cancel.run_until_cancelled(report(&services, &order, result.clone())).await?;
+            progress.reported = Some((result, Instant::now()));
         }
-        cancel.run_until_cancelled(sleep(pause)).await?;
-        pause = (pause * 3 / 2).min(if is_round { ROUND_PAUSE_MAX } else { RETRY_PAUSE_MAX });
+        cancel.run_until_cancelled(sleep(progress.next_pause(&order)?)).await?;
+    }
+}
+
+/// What a duty's command has returned so far.
+struct Progress {
+    pause: Duration,
+    /// The number of consecutive failures.
+    misses: u32,
+    has_succeeded: bool,
+    reported: Option<(DutyResult, Instant)>,
+}
+
+impl Progress {
+    /// Counts a result, and returns whether to report it.
+    fn observe(&mut self, order: &ReplicaOrder, result: &DutyResult) -> bool {
+        let has_failed = matches!(result, DutyResult::Failed(_));
+        self.misses = if has_failed { self.misses.saturating_add(1) } else { 0 };
+        self.has_succeeded |= !has_failed;
+
+        match (&self.reported, result) {
+            _ if has_failed && order.repeat.is_some_and(|it| self.misses < it.misses) => false,
+            // The leader repairs a follower that was paused only when its check fails again.
+            (Some((last, _)), _) if last == result && !(has_failed && matches!(order.duty, Duty::Check(_))) => false,
+            (Some((DutyResult::Failed(_), at)), DutyResult::Failed(_)) => at.elapsed() >= FAILURES_APART,
+            (Some((DutyResult::Healthy(_), at)), DutyResult::Healthy(_)) => at.elapsed() >= LAGS_APART,
+            _ => true,
+        }
+    }
+
+    /// Returns the time until the next run, or `None` if the duty is done.
+    fn next_pause(&mut self, order: &ReplicaOrder) -> Option<Duration> {
+        let longest = match (order.duty, order.repeat) {
+            (Duty::Compete(_), _) => ROUND_PAUSE_MAX,
+            // In a frozen primary, each run would keep the health check waiting for a whole timeout.
+            (Duty::Record(_), _) if self.has_succeeded && self.misses > 0 => return Some(FAILURES_APART),
+            (Duty::Follow(_) | Duty::Record(_), _) if self.misses > 0 => RETRY_PAUSE_MAX,
+            (_, repeat) => return repeat.map(|it| Duration::from_millis(it.interval_ms)),
+        };
+        let pause = self.pause;
+        self.pause = (pause * 3 / 2).min(longest);
+        Some(pause)
+    }
+}
+
+/// Repeats a report until it is accepted. After a refusal, new orders cancel the duty.
+async fn report<H: ServiceHosts>(services: &Services<H>, order: &ReplicaOrder, mut result: DutyResult) {
+    let (service, server) = (&order.service, &order.run.server);
+    loop {
+        let command = ReplicaAction::Report(order.run.clone(), order.duty, result.clone()).on(service);
+        match services.client().write(command).await {
+            Ok(_) => break,
+            // A cluster that is not upgraded yet must still not promote this instance.
+            Err(Error::Refused(Refusal::FeatureLevel { .. })) if matches!(result, DutyResult::Diverged(_)) => {
+                result = DutyResult::Failed("it became a primary without `activate`".into());
+            }
+            Err(error) => debug!(%service, %server, %error, "the replica's report was not accepted"),
+        }
+        sleep(REPORTED_AGAIN_AFTER).await;
+    }
+    if let DutyResult::Failed(error) = result {
+        warn!(%service, %server, error, "a command of the service failed; retrying");
     }
 }
 
@@ -125,23 +170,32 @@ async fn execute<H: ServiceHosts>(
         env.insert("LEASEWARD_PRIMARY".to_owned(), primary.run.server.to_string());
         env.insert("LEASEWARD_PRIMARY_ADDRESS".to_owned(), address.clone());
     }
-    let (is_check, cancel) = (primary.is_none(), cancel.clone());
+    let (is_check, cancel) = (!matches!(order.duty, Duty::Follow(_)), cancel.clone());
     let command = HostCommand { is_check, env, cancel, ..command(&hook.command, hook.timeout_ms) };
-    Some(match (services.hosts.run_command(&host, run.attempt, command).await, primary) {
-        (Ok(_), Some((primary, _))) => {
-            info!(%service, server = %run.server, primary = %primary.run.server, "the replica follows the primary");
+    let result = services.hosts.run_command(&host, run.attempt, command).await;
+
+    Some(match (order.duty, result) {
+        (Duty::Follow(_), Ok(_)) => {
+            let primary = primary.as_ref().map(|(primary, _)| primary.run.server.as_str());
+            info!(%service, server = %run.server, primary, "the replica follows the primary");
             DutyResult::Followed
         }
-        (Ok(output), None) => read_position(&String::from_utf8_lossy(&output)),
-        (Err(why), Some(_)) => DutyResult::Failed(format!("follow failed: {why}")),
-        (Err(why), None) => DutyResult::Failed(format!("position failed: {why}")),
+        (Duty::Follow(_), Err(why)) => DutyResult::Failed(format!("follow failed: {why}")),
+        // The exit code decides. Other output, such as that of a monitoring plugin, only leaves the lag unknown.
+        (Duty::Check(_), Ok(output)) => DutyResult::Healthy(String::from_utf8_lossy(&output).trim().parse().ok()),
+        (Duty::Check(_), Err(why)) => DutyResult::Failed(format!("follow_check failed: {why}")),
+        (_, Ok(output)) => read_position(&String::from_utf8_lossy(&output)),
+        (_, Err(why)) => DutyResult::Failed(format!("position failed: {why}")),
     })
 }
 
 fn read_position(output: &str) -> DutyResult {
-    let malformed = || {
+    let result = match output.trim_end().strip_suffix(" diverged") {
+        Some(fork) => Position::parse(fork).map(DutyResult::Diverged),
+        None => Position::parse(output).map(DutyResult::At),
+    };
+    result.unwrap_or_else(|| {
         let quoted: String = output.trim().escape_debug().take(QUOTED_MAX).collect();
         DutyResult::Failed(join_hook_output("position must print one or two non-negative integers".into(), &quoted))
-    };
-    Position::parse(output).map_or_else(malformed, DutyResult::At)
+    })
 }

@@ -119,7 +119,8 @@ pub(super) fn is_due(round: &mut Round<'_>, due: Duration) -> bool {
 }
 
 fn drain(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineName) {
-    if let Some(why) = crate::plan::service::drain_obstacle(round.state, name) {
+    let of_primary = crate::plan::service::drain_obstacle(round.state, name);
+    if let Some(why) = of_primary.or_else(|| crate::plan::service::follower_obstacle(round.state, name)) {
         return round.wait(name, why);
     }
     let is_overdue = round.state.drain(from).is_some_and(|drain| drain.deadline <= round.state.elapsed());

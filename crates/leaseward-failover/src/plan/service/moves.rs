@@ -77,6 +77,33 @@ pub(crate) fn drain_obstacle(state: &State, server: &ServerName) -> Option<Strin
     })
 }
 
+/// Returns why a drain must not stop a follower yet: its primary would have too few, which blocks synchronous writes.
+pub(crate) fn follower_obstacle(state: &State, server: &ServerName) -> Option<String> {
+    state.services().find_map(|(name, service)| {
+        let added = state.service_extension(name).filter(|it| it.follow.is_some())?;
+        let (primary, candidates) = (state.service_holder(name)?, state.service_candidates(&service.spec));
+        // With two candidates, a default of 1 would keep both machines from ever being drained.
+        let wanted = added.min_followers.map_or(usize::from(candidates.len() > 2), |count| count as usize);
+        let replica = state.replication(name)?.replicas.get(server)?;
+        let is_useful = state.ready_host(server).is_some() && replica.error.is_none() && replica.fault.is_none();
+
+        // Of several followers that are being drained, the first by name goes, so that they do not wait for each other.
+        let remains = |other: &&ServerName| {
+            let machine = state.ready_host(other).and_then(|at| state.machine(&at.machine));
+            machine.is_some_and(|it| it.suspected.is_none())
+                && state.is_following(name, other)
+                && (!state.is_on_draining_machine(other) || *other > server)
+        };
+        let left = candidates.iter().filter(|other| *other != primary).filter(remains).count();
+        (is_useful && primary != server && candidates.contains(server) && left < wanted).then(|| {
+            format!(
+                "service {name} would be left with {left} of the {wanted} healthy replicas that `min_followers` requires: \
+                 bring another replica back, or accept that with `leaseward server stop {server}`"
+            )
+        })
+    })
+}
+
 /// Moves services off draining machines, and off hosts whose stop waits for that. Call it after the servers are planned.
 pub(crate) fn drain_services(plan: &mut Plan, state: &State, term: Term) {
     for (name, service) in state.services().filter(|_| state.feature_level() >= REPLICAS) {

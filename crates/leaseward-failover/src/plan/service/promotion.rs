@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use leaseward_state::internal::{Position, ReplicaAction, Replication};
+use leaseward_state::internal::{ReplicaAction, Replication};
 use leaseward_state::server::Server;
 use leaseward_state::service::Service;
 use leaseward_state::{Command, MachineName, ServerName, ServiceName, State, Term};
@@ -28,7 +28,11 @@ pub(super) fn choose_winner(
     let may_miss = state.service_extension(name).map_or(0, |added| added.may_miss);
     let missing: Vec<_> = round.missing().map(|(server, _)| server.as_str()).collect();
     if !missing.is_empty() && !candidates.iter().any(|server| round.may_promote(server, may_miss)) {
-        return Err(format!("waiting for the position of {} ({})", missing.join(" and "), round.describe_positions()));
+        let best = round.replicas.values().filter_map(|it| it.position).max();
+        let lag = round.reached.filter(|_| best.is_some() && best < round.lag_floor);
+        let lag = lag.map_or_else(String::new, |reached| format!("; none is within `max_lag` of {reached}"));
+        let (missing, reported) = (missing.join(" and "), round.describe_positions());
+        return Err(format!("waiting for the position of {missing} ({reported}{lag})"));
     }
     let absent = unheard_machines(state, service, round);
     if let Some(machine) = absent.first().filter(|_| absent.len() + missing.len() > may_miss as usize) {
@@ -39,6 +43,9 @@ pub(super) fn choose_winner(
     }
     let outranked = |server: &ServerName| match round.position(server) {
         _ if round.may_promote(server, may_miss) => None,
+        _ if round.replicas.get(server).is_some_and(|it| it.is_diverged) => {
+            Some(format!("{server} became a primary without `activate`"))
+        }
         Some(position) => Some(format!("{server} is at position {position} and has not reached {}", round.needed())),
         None => Some(format!("{server} has not reported its position")),
     };
@@ -58,8 +65,7 @@ pub(super) fn choose_winner(
 /// Returns, in the first round and after a restore, the machines that have yet to get their instance of a per-machine
 /// candidate. One may hold the newest data, which `follow` would discard.
 fn unheard_machines<'a>(state: &'a State, service: &Service, round: &Replication) -> Vec<&'a MachineName> {
-    let is_first = round.primary.is_none() && round.switchover.is_none() && round.floor == Position::default();
-    if !is_first && !round.is_restored {
+    if !round.is_first() && !round.is_restored {
         return Vec::new();
     }
     let mut absent = Vec::new();

@@ -33,7 +33,7 @@ impl Edit {
         let active_ms = healthy.and_then(|at| at.active_since).map(|since| now.0.saturating_sub(since.0));
         if active_ms >= Some(SERVICE_STABLE_MS) {
             service.failures.retain(|_, failure| failure.blocked);
-            guard.lost.clear();
+            guard.forget_crashes();
         }
         let was_untried = guard.is_untried;
         // Unless this change shows otherwise.

@@ -11,7 +11,7 @@ use crate::refusal::Refusal;
 use crate::rules::SafetyRule;
 use crate::server::apply::cut;
 use crate::service::replication::command::{DutyResult, ReplicaAction, ReplicaCommand};
-use crate::service::replication::{Duty, HostRun, Position, Replication};
+use crate::service::replication::{Duty, HostRun, Position, ReplicaRecord, Replication};
 use crate::service::spec::ServiceExtension;
 use crate::state::State;
 
@@ -49,7 +49,7 @@ pub(crate) fn apply_replica(state: &mut State, command: &ReplicaCommand, events:
             edit
         }
         ReplicaAction::Report(run, duty, result) => {
-            report(&mut record, run, *duty, result).ok_or_else(outdated)?;
+            report(&mut record, run, *duty, result, state.is_paused(&run.server)).ok_or_else(outdated)?;
             edit_service(state, name)?
         }
     };
@@ -75,14 +75,25 @@ fn roll_back(state: &State, record: &mut Replication, edit: &mut Edit, why: &str
     Some(())
 }
 
-fn report(record: &mut Replication, run: &HostRun, duty: Duty, result: &DutyResult) -> Option<()> {
+fn report(record: &mut Replication, run: &HostRun, duty: Duty, result: &DutyResult, is_paused: bool) -> Option<()> {
+    let is_first = record.is_first();
     let replica = record.replicas.get_mut(&run.server);
     let replica = replica.filter(|it| it.run.as_ref() == Some(run) && it.duty == Some(duty))?;
     replica.error = None;
     match (duty, result) {
-        (_, DutyResult::Failed(why)) => (replica.error, replica.position) = (Some(cut(why)), None),
+        (Duty::Check(_), DutyResult::Failed(why)) => {
+            (replica.fault, replica.lag) = (Some(cut(why)), None);
+            // An operator pauses a server to work on it, which a repair would undo. The agent repeats its report.
+            replica.has_followed = is_paused || SafetyRule::FollowRepair.is_disabled();
+        }
+        (Duty::Check(_), &DutyResult::Healthy(lag)) => (replica.fault, replica.lag) = (None, lag),
+        (_, DutyResult::Failed(why)) => {
+            replica.error = Some(cut(why));
+            replica.reset_position();
+        }
         (Duty::Follow(_), DutyResult::Followed) => replica.has_followed = true,
-        (Duty::Record(_), &DutyResult::At(position)) => {
+        (Duty::Record(_), &(DutyResult::At(position) | DutyResult::Diverged(position))) => {
+            record.reached = Some(position);
             if !record.is_recorded {
                 (record.floor, record.is_recorded) = (position, true);
             }
@@ -90,7 +101,11 @@ fn report(record: &mut Replication, run: &HostRun, duty: Duty, result: &DutyResu
                 (stopped.bound, stopped.is_stale) = (Some(lowest(position, stopped.bound)), true);
             }
         }
-        (Duty::Compete(_), &DutyResult::At(position)) => {
+        (Duty::Compete(_), &(DutyResult::At(position) | DutyResult::Diverged(position))) => {
+            // Adopted data has no primary to descend from, and a failed `activate` may look like a promotion by hand.
+            let is_excused = is_first || replica.won_with.is_some() || SafetyRule::Descendant.is_disabled();
+            replica.is_diverged = matches!(result, DutyResult::Diverged(_)) && !is_excused;
+
             let position = lowest(position, replica.won_with);
             (replica.position, replica.bound) = (Some(position), Some(position));
             // The old primary of a planned move has every write, so the other candidates need not report.
@@ -139,12 +154,15 @@ pub(super) fn redefine(state: &mut State, name: &ServiceName, new: &ServiceExten
         return;
     };
     if old.position.as_ref().map(|it| &it.command) != new.position.as_ref().map(|it| &it.command) {
-        (record.is_recorded, record.epoch) = (false, state.revision());
-        record.replicas.values_mut().for_each(|it| (it.position, it.bound, it.won_with) = (None, None, None));
+        (record.is_recorded, record.reached, record.epoch) = (false, None, state.revision());
+        for replica in record.replicas.values_mut() {
+            replica.reset_position();
+            (replica.bound, replica.won_with) = (None, None);
+        }
     }
     if old.follow.as_ref().map(|it| &it.command) != new.follow.as_ref().map(|it| &it.command) {
         record.primary.iter_mut().for_each(|it| it.since = state.revision());
-        record.replicas.values_mut().for_each(|it| it.has_followed = false);
+        record.replicas.values_mut().for_each(ReplicaRecord::reset_following);
     }
     for run in record.replicas.values().filter_map(|it| it.run.as_ref()) {
         state.machines.orders_changed(&run.machine, state.revision());

@@ -8,7 +8,7 @@
 use crate::name::{ServerName, ServiceName};
 use crate::rules::SafetyRule;
 use crate::server::{Cause, Server, ServerStatus};
-use crate::service::replication::{Duty, HostRun, Primary, Replication, Switchover};
+use crate::service::replication::{Duty, HostRun, Position, Primary, ReplicaRecord, Replication, Switchover};
 use crate::service::spec::ServiceExtension;
 use crate::service::{Activation, Service};
 use crate::state::State;
@@ -29,6 +29,7 @@ pub(super) fn track(state: &State, name: &ServiceName, mut record: Replication) 
     tracker.bounds(&mut record);
     tracker.switchover(&mut record);
     tracker.round(&mut record);
+    tracker.limits(&mut record);
     tracker.duties(&mut record);
     let returns = record.returning().is_some_and(|HostRun { server, .. }| {
         let can_win = tracker.candidates.contains(server) && (!record.is_open || record.may_promote(server, 0));
@@ -77,8 +78,11 @@ impl Tracker<'_> {
                 }
             });
             if replica.run != run {
-                (replica.run, replica.error, replica.has_followed) = (run, None, false);
-                replica.position.take_if(|_| !SafetyRule::RestartVoids.is_disabled());
+                (replica.run, replica.error) = (run, None);
+                replica.reset_following();
+                if !SafetyRule::RestartVoids.is_disabled() {
+                    replica.reset_position();
+                }
             }
         }
         record.forced = record.forced.take().filter(|run| record.is_running(run));
@@ -98,8 +102,10 @@ impl Tracker<'_> {
         let has_moved = record.primary.as_ref().is_none_or(|it| it.run.server != run.server);
         record.replicas.retain(|name, _| !has_moved || *name == run.server || self.candidates.contains(name));
         for replica in record.replicas.values_mut() {
-            (replica.has_followed, replica.won_with) = (false, None);
+            replica.reset_following();
+            replica.won_with = None;
         }
+        record.reached = None;
         record.primary = Some(Primary { run: run.clone(), token: at.token, since: self.state.revision() });
         (record.is_recorded, record.is_restored, record.epoch) = (false, false, self.state.revision());
     }
@@ -162,24 +168,37 @@ impl Tracker<'_> {
             return;
         }
         (record.is_open, record.epoch) = (is_open, self.state.revision());
-        record.replicas.values_mut().for_each(|replica| replica.position = None);
+        record.replicas.values_mut().for_each(ReplicaRecord::reset_position);
         // An operator accepts a loss for one attempt.
         if is_open && record.winner.take() == record.forced {
             record.forced = None;
         }
     }
 
+    /// Applies the current `max_lag`, so that an operator can raise it while a round waits. Drops what a removed key left.
+    fn limits(&self, record: &mut Replication) {
+        let limit = record.reached.zip(self.added.max_lag);
+        record.reached = limit.map(|(reached, _)| reached);
+        record.lag_floor = limit.map(|(Position(history, offset), lag)| Position(history, offset.saturating_sub(lag)));
+
+        for replica in record.replicas.values_mut().filter(|_| self.added.follow_check.is_none()) {
+            (replica.fault, replica.lag) = (None, None);
+        }
+    }
+
     fn duties(&self, record: &mut Replication) {
         let activated = self.activated().filter(|(_, run)| record.is_running(run));
-        let lacks_bound = record.replicas.values().any(|it| it.is_stopped && it.may_have_data && it.bound.is_none());
-        let must_record = self.added.position.is_some() && (!record.is_recorded || lacks_bound);
+        let must_record = self.added.position.is_some() && (record.awaits_record() || self.added.max_lag.is_some());
         let recorder = activated.filter(|(at, _)| must_record && at.ending.is_none()).map(|(at, _)| &at.server);
         // A replica that has only just started must still connect to the old primary, or it could not catch up.
         let is_feeding = record.is_open && record.leaving().is_some_and(|from| record.is_running(from));
+        // A deactivation breaks every follower's link, which needs no repair.
+        let must_check = self.added.follow_check.is_some() && activated.is_some_and(|(at, _)| at.ending.is_none());
         for (name, replica) in &mut record.replicas {
-            let must_follow = self.added.follow.is_some() && !replica.has_followed && self.candidates.contains(name);
-            let primary = record.primary.as_ref().filter(|it| must_follow && it.run.server != *name);
-            let follow = primary.map(|it| Duty::Follow(it.since));
+            let is_follower = self.added.follow.is_some() && self.candidates.contains(name);
+            let primary = record.primary.as_ref().filter(|it| is_follower && it.run.server != *name);
+            let follow = primary.filter(|_| !replica.has_followed).map(|it| Duty::Follow(it.since));
+            let check = primary.filter(|_| must_check).map(|it| Duty::Check(it.since));
             let duty = if replica.run.is_none() {
                 None
             } else if record.is_open {
@@ -188,7 +207,7 @@ impl Tracker<'_> {
             } else if recorder == Some(name) {
                 Some(Duty::Record(record.epoch))
             } else {
-                follow.filter(|_| activated.is_some())
+                follow.filter(|_| activated.is_some()).or(check)
             };
             if replica.duty != duty {
                 (replica.duty, replica.error) = (duty, None);

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::{Duty, HostRun, Position};
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::Document;
-use crate::feature::REPLICAS;
+use crate::feature::{REPLICAS, WATCHED_REPLICAS};
 use crate::name::{ServerName, ServiceName};
 use crate::token::{Revision, Term};
 
@@ -49,7 +49,7 @@ pub enum ReplicaAction {
     Report(HostRun, Duty, DutyResult),
 }
 
-/// The result of `follow` or `position`.
+/// The result of `follow`, `follow_check` or `position`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum DutyResult {
@@ -59,11 +59,19 @@ pub enum DutyResult {
     At(Position),
     /// The command failed. The reason may end with its output.
     Failed(String),
+    /// `position` printed this, and that the instance became a primary without `activate`.
+    Diverged(Position),
+    /// `follow_check` passed, and printed this lag.
+    Healthy(Option<u64>),
 }
 
 impl Document for ReplicaCommand {
     fn level(&self) -> u32 {
-        REPLICAS
+        match self.action {
+            ReplicaAction::Report(_, Duty::Check(_), _)
+            | ReplicaAction::Report(.., DutyResult::Diverged(_) | DutyResult::Healthy(_)) => WATCHED_REPLICAS,
+            _ => REPLICAS,
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use super::{Duty, HostRun, Primary};
 use crate::audit::Principal;
 use crate::name::{MachineName, ServerName, ServiceName};
 use crate::poll::{Poll, Respond, Topic};
-use crate::service::spec::ReplicaHook;
+use crate::service::spec::{ReplicaHook, ServiceCheck};
 use crate::state::State;
 use crate::token::Revision;
 
@@ -27,6 +27,9 @@ pub struct ReplicaView {
     pub movable: Vec<(ServiceName, HostRun)>,
     /// The servers that a planned move or an activation in progress needs.
     pub busy: Vec<ServerName>,
+    /// The duties that run `follow_check`. An agent of an earlier release could not read `orders` with one of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub checks: Vec<ReplicaOrder>,
 }
 
 /// A duty, with everything that its command needs.
@@ -42,9 +45,24 @@ pub struct ReplicaOrder {
     pub hook: ReplicaHook,
     /// The service's variables.
     pub environment: BTreeMap<String, String>,
-    /// For `follow`: the primary, and its machine's host name or IP address.
+    /// For `follow` and its check: the primary, and its machine's host name or IP address.
     pub primary: Option<(Primary, String)>,
+    /// How the command is repeated after it has succeeded, if it is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repeat: Option<Repeat>,
 }
+
+/// The schedule of a command that watches an instance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Repeat {
+    /// The time between two runs, in milliseconds.
+    pub interval_ms: u64,
+    /// The number of consecutive failures after which a failure is reported.
+    pub misses: u32,
+}
+
+/// How often a primary reports its position for `max_lag`. The limit does not cover what it wrote since.
+const SAMPLING: Repeat = Repeat { interval_ms: 2_000, misses: 1 };
 
 impl ReplicaPoll {
     fn revision(&self, state: &State) -> Revision {
@@ -82,7 +100,9 @@ impl Respond for ReplicaPoll {
         for (name, replication) in state.services.replication.iter() {
             for replica in replication.replicas.values() {
                 let Some(run) = replica.run.as_ref().filter(|run| run.machine == self.0) else { continue };
-                view.orders.extend(replica.duty.and_then(|duty| order(state, name, run, duty)));
+                let list =
+                    if matches!(replica.duty, Some(Duty::Check(_))) { &mut view.checks } else { &mut view.orders };
+                list.extend(replica.duty.and_then(|duty| order(state, name, run, duty)));
                 if !state.has_position(name) || state.service_holder(name) != Some(&run.server) {
                     continue;
                 }
@@ -99,15 +119,21 @@ impl Respond for ReplicaPoll {
 
 fn order(state: &State, name: &ServiceName, run: &HostRun, duty: Duty) -> Option<ReplicaOrder> {
     let added = state.service_extension(name)?;
-    let (hook, primary) = match duty {
-        Duty::Follow(_) => {
-            let primary = state.replication(name)?.primary.clone()?;
-            let address = state.machine(&primary.run.machine)?.profile.address.trim_matches(['[', ']', ' ']);
-            let address = if address.is_empty() { primary.run.machine.to_string() } else { address.to_owned() };
-            (added.follow.clone()?, Some((primary, address)))
+    let primary = || {
+        let primary = state.replication(name)?.primary.clone()?;
+        let address = state.machine(&primary.run.machine)?.profile.address.trim_matches(['[', ']', ' ']);
+        let address = if address.is_empty() { primary.run.machine.to_string() } else { address.to_owned() };
+        Some((primary, address))
+    };
+    let (hook, primary, repeat) = match duty {
+        Duty::Follow(_) => (added.follow.clone()?, Some(primary()?), None),
+        Duty::Check(_) => {
+            let ServiceCheck { command, interval_ms, timeout_ms, misses } = added.follow_check.clone()?;
+            (ReplicaHook { command, timeout_ms }, Some(primary()?), Some(Repeat { interval_ms, misses }))
         }
-        Duty::Record(_) | Duty::Compete(_) => (added.position.clone()?, None),
+        Duty::Record(_) => (added.position.clone()?, None, added.max_lag.map(|_| SAMPLING)),
+        Duty::Compete(_) => (added.position.clone()?, None, None),
     };
     let environment = state.service(name)?.spec.environment.clone();
-    Some(ReplicaOrder { service: name.clone(), run: run.clone(), duty, hook, environment, primary })
+    Some(ReplicaOrder { service: name.clone(), run: run.clone(), duty, hook, environment, primary, repeat })
 }

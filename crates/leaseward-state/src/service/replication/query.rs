@@ -31,15 +31,16 @@ impl State {
         self.activation(name).map(|at| &at.server).or_else(|| Some(&self.replication(name)?.leaving()?.server))
     }
 
-    /// Returns whether `follow` succeeded in a server's instance for the last primary, or the service has no `follow`.
+    /// Returns whether a server's instance has followed the last primary and has not failed its check, or the service has
+    /// no `follow`.
     #[doc(hidden)]
     #[must_use]
     pub fn is_following(&self, name: &ServiceName, server: &ServerName) -> bool {
         // During `activate`, the records still describe the previous primary.
         let is_activating = self.activation(name).is_some_and(|at| at.claim.is_some() && at.active_since.is_none());
+        let replica = self.replication(name).and_then(|it| it.replicas.get(server));
         self.service_extension(name).is_none_or(|added| added.follow.is_none())
-            || !is_activating
-                && self.replication(name).and_then(|it| it.replicas.get(server)).is_some_and(|it| it.has_followed)
+            || !is_activating && replica.is_some_and(|it| it.has_followed && it.fault.is_none())
     }
 
     /// Returns whether a server is on a machine that is being drained.
