@@ -2,6 +2,7 @@
 //!
 //! The primary appends writes to its log without pause. A replica acknowledges those that it receives while their
 //! primary is active. A deactivated primary feeds only the replicas that were connected. A log survives a power loss.
+//! A replica that is promoted by hand receives nothing more, and must not become the primary until `follow` has repaired it.
 
 use std::collections::BTreeMap;
 
@@ -20,12 +21,19 @@ pub(crate) const ADDRESS: &str = "address";
 /// The entries that a replica receives while the primary appends one.
 const BATCH: usize = 16;
 
+/// The writes that a primary appends between two reports of its position, with a margin for the report itself.
+const UNREPORTED: u64 = 300;
+
 #[derive(Default)]
 pub(super) struct Store {
     /// By host.
     nodes: BTreeMap<usize, Node>,
     /// The host of each activation, from the end of `activate` to the start of `deactivate`.
     serving: BTreeMap<FencingToken, Option<usize>>,
+    /// The service's `max_lag`.
+    max_lag: Option<u64>,
+    /// The last write of a primary.
+    newest: Position,
 }
 
 /// The faults of the store on one machine.
@@ -45,6 +53,8 @@ struct Node {
     acknowledged: Option<Position>,
     /// Its last write before a planned `deactivate`, until the next activation or a fault.
     handed_over: Option<Position>,
+    /// Whether it was promoted by hand. Like the log, this survives a restart.
+    is_diverged: bool,
     process: Process,
     faults: StoreFaults,
 }
@@ -128,6 +138,10 @@ impl Inner {
 
     fn lost_write(&self, now: At, winner: &Node) -> Option<String> {
         let is_overdue = |shim: &Shim| shim.deadline <= Some(shim.host.clock_at(ClockKind::Boot, now));
+        let (Position(_, offset), newest) = (winner.position(), self.store.newest);
+        if self.store.max_lag.is_some_and(|max_lag| offset + max_lag + UNREPORTED < newest.1) {
+            return Some(format!("the writes up to {newest}, which exceed the lag limit"));
+        }
         self.store.nodes.iter().find_map(|(host, node)| {
             if let Some(write) = node.acknowledged.filter(|write| !winner.has(*write)) {
                 return Some(format!("write {write}, which host {host} acknowledged"));
@@ -156,9 +170,39 @@ impl Judge {
         (node.process, node.handed_over) =
             (Process { shim, attempt: attempt + 1, ready_at, ..Process::default() }, None);
         if loses_data {
-            (node.log, node.acknowledged) = (Vec::new(), None);
+            (node.log, node.acknowledged, node.is_diverged) = (Vec::new(), None, false);
         }
         inner.service.instances.retain(|other| Some(*other) != shim);
+    }
+
+    /// Promotes a replica without `activate`.
+    pub(crate) fn promote_by_hand(&self, host: usize) {
+        self.count("promotions by hand");
+        let mut inner = self.lock();
+        let node = inner.node(host);
+        (node.is_diverged, node.process.role) = (true, Role::Idle);
+    }
+
+    pub(crate) fn is_diverged(&self, host: usize) -> bool {
+        self.lock().node(host).is_diverged
+    }
+
+    /// Records that an operator has chosen a host, whatever was done to it.
+    pub(crate) fn accept_divergence(&self, host: usize) {
+        self.lock().node(host).is_diverged = false;
+    }
+
+    pub(crate) fn limit_lag(&self, max_lag: u64) {
+        self.lock().store.max_lag = Some(max_lag);
+    }
+
+    /// Returns how far a host is behind `server`, if it replicates from that server.
+    pub(crate) fn lag(&self, now: At, net: &Net, host: usize, server: &str) -> Option<u64> {
+        let from = self.host_of(now, server).filter(|from| is_connected(net, *from, host))?;
+        let mut inner = self.lock();
+        let (stream, end) = (inner.node(from).stream()?, inner.node(from).log.len());
+        let node = inner.node(host);
+        (node.process.role == Role::Replica(stream)).then(|| end.saturating_sub(node.log.len()) as u64)
     }
 
     pub(crate) fn store_faults<T>(&self, host: usize, with: impl FnOnce(&mut StoreFaults) -> T) -> T {
@@ -184,7 +228,11 @@ impl Judge {
         let node = inner.node(host);
         node.process.role = Role::Primary(node.stream().unwrap_or(token.0));
         node.log.push(token.0);
+        let was_diverged = std::mem::take(&mut node.is_diverged);
         drop(inner);
+        if was_diverged {
+            self.violated(now, &format!("host {host} is activated, although it was promoted by hand"));
+        }
         if let Some(lost) = lost {
             self.violated(now, &format!("host {host} is promoted at {position} without {lost}"));
         }
@@ -217,7 +265,7 @@ impl Judge {
         let role = source.stream().map_or(Role::Idle, Role::Replica);
         let node = inner.node(host);
         node.log.truncate(common);
-        node.process.role = role;
+        (node.process.role, node.is_diverged) = (role, false);
         true
     }
 
@@ -231,6 +279,9 @@ impl Judge {
             let mut source = nodes.remove(&from).unwrap_or_default();
             let history = source.is_primary().then(|| source.position().0);
             source.log.extend(history);
+            if history.is_some() {
+                inner.store.newest = source.position();
+            }
             for (to, node) in nodes.iter_mut().filter(|(_, it)| it.process.role == Role::Replica(stream)) {
                 if acting.contains(to) && !node.faults.lags && is_connected(net, from, *to) {
                     node.log.extend(source.log[node.log.len()..].iter().take(BATCH));

@@ -51,6 +51,8 @@ pub const ALL: &[Scenario] = &[
     super::replicas::PRIMARY_CRASHES,
     super::replicas::PRIMARY_CUT_OFF,
     super::replicas::REPLICA_STOPPED,
+    super::replicas::PROMOTED_BY_HAND,
+    super::replicas::REPLICAS_LAG,
     super::replicas::PLANNED_MOVES,
     super::replicas::ROLLING_UPDATE,
     super::replicas::DISPLACEMENT,

@@ -171,6 +171,11 @@ fn start_all() -> Command {
 fn fault(stage: &mut Stage, host: usize, lasts: At) -> Option<Undo> {
     let choice = stage.world.draw(0, 15);
     let what = match choice {
+        // No rule can stop a promotion by hand after the instance has reported its position.
+        0 if stage.is_store_whole() && stage.judge.primary(stage.world.now) != Some(host) => {
+            stage.judge.promote_by_hand(host);
+            "is promoted by hand"
+        }
         0..=4 => {
             stage.judge.store_faults(host, |it| it.lags = true);
             "lags"

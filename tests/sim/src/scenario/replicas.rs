@@ -3,8 +3,8 @@
 use leaseward_state::Command;
 use leaseward_state::internal::Replication;
 use leaseward_state::internal::SafetyRule::{
-    AntiAffinity, CompanionStart, CompanionStop, ExcuseBound, MoveCatchUp, PositionFloor, PromoteHighest, RestartVoids,
-    RolloutWaits, RoundAfterFence, RoundAwaits, ServiceFence, StandbyFit,
+    AntiAffinity, CompanionStart, CompanionStop, Descendant, ExcuseBound, FollowRepair, LagLimit, MoveCatchUp,
+    PositionFloor, PromoteHighest, RestartVoids, RolloutWaits, RoundAfterFence, RoundAwaits, ServiceFence, StandbyFit,
 };
 use leaseward_state::machine::Cordon;
 use leaseward_state::server::Wanted;
@@ -15,7 +15,7 @@ use crate::judge::ADDRESS;
 use crate::mutant::Mutant::Capability;
 use crate::stage::{Cast, Stage};
 use crate::workload::services::{SERVICE, move_to};
-use crate::workload::store::define_instances;
+use crate::workload::store::{define_instances, define_limited_service};
 use crate::workload::{Workload, name};
 
 pub(super) const PRIMARY_CRASHES: Scenario = Scenario {
@@ -39,6 +39,16 @@ pub(super) const PRIMARY_CUT_OFF: Scenario = Scenario {
 
 pub(super) const REPLICA_STOPPED: Scenario =
     Scenario { name: "replica-stopped", cast: store, play: replica_stopped, notices: &[Capability(ExcuseBound)] };
+
+pub(super) const PROMOTED_BY_HAND: Scenario = Scenario {
+    name: "promoted-by-hand",
+    cast: store,
+    play: promoted_by_hand,
+    notices: &[Capability(FollowRepair), Capability(Descendant)],
+};
+
+pub(super) const REPLICAS_LAG: Scenario =
+    Scenario { name: "replicas-lag", cast: store, play: replicas_lag, notices: &[Capability(LagLimit)] };
 
 pub(super) const PLANNED_MOVES: Scenario = Scenario {
     name: "planned-moves",
@@ -152,6 +162,38 @@ fn replica_stopped(stage: &mut Stage) {
     stage.run_for(DECISION);
     want(stage, ahead, Wanted::Running);
     until_primary(stage, ahead);
+}
+
+/// A replica is promoted by hand, and repaired. The second time, the primary fails before the check notices.
+fn promoted_by_hand(stage: &mut Stage) {
+    let [primary, preferred, other] = roles(stage);
+    stage.judge.promote_by_hand(preferred);
+    stage.until("follow repairs the replica", WITHIN, |stage| !stage.judge.is_diverged(preferred));
+
+    roles(stage);
+    stage.judge.promote_by_hand(preferred);
+    stage.judge.crash_instance(primary, stage.world.now, true);
+    until_primary(stage, other);
+    roles(stage);
+}
+
+/// Both replicas fall far behind, and the primary loses power. The round must wait for it.
+fn replicas_lag(stage: &mut Stage) {
+    const MAX_LAG: u64 = 50;
+    let [primary, one, other] = roles(stage);
+    stage.operate(define_limited_service(0, 0, Some(MAX_LAG)));
+    until_recorded(stage, "the primary reports its position", |round| round.reached.is_some());
+    stage.judge.limit_lag(MAX_LAG);
+    lag(stage, one, true);
+    lag(stage, other, true);
+    stage.run_for(5 * SECOND);
+
+    stage.crash(primary, true);
+    until_recorded(stage, "a round opens", |round| round.is_open);
+    stage.run_for(DECISION);
+    stage.boot(primary);
+    until_primary(stage, primary);
+    stage.operate(define_limited_service(0, 0, None));
 }
 
 /// The service moves while its address is slow to stop. Then its host is stopped, and drained, while both replicas lag.

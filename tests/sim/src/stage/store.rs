@@ -94,10 +94,14 @@ impl Stage {
         let down = failed.map(|(server, _)| server.clone()).chain(halted);
         let mut commands: Vec<_> = down.map(|server| Command::SetWanted { server, wanted: Wanted::Running }).collect();
 
-        let best = self.agents().max_by_key(|host| self.judge.position(*host)).unwrap_or_default();
+        let rank = |host: &usize| (self.judge.position(*host), !self.judge.is_diverged(*host));
+        let best = self.agents().max_by_key(rank).unwrap_or_default();
         let is_blocked = matches!(rollout(state), Some(InstanceRollout::Blocked(_)));
         if round.is_open && self.judge.position(best) < round.floor && self.judge.counted("store logs lost") > 0 {
+            self.judge.accept_divergence(best);
             commands.push(ReplicaAction::Force { to: self.instance_on(best) }.on(&role));
+        } else if round.is_open && self.judge.is_diverged(best) && self.judge.counted("store logs lost") > 0 {
+            self.judge.accept_divergence(best);
         } else if state.service_halt(&role).is_some() {
             commands.push(move_to(self.instance_on(best).as_str()));
         } else if let Some((server, _)) = service.failures.iter().find(|(_, it)| it.blocked || is_blocked) {

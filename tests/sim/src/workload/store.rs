@@ -8,7 +8,7 @@ use leaseward_node::ExecFailure;
 use leaseward_state::Command;
 use leaseward_state::internal::{Position, ReplicaHook, ServerExtension, ServiceExtension};
 use leaseward_state::server::ServerSpec;
-use leaseward_state::service::ServiceAction;
+use leaseward_state::service::{ServiceAction, ServiceCheck};
 use tokio::time::timeout;
 
 use super::services::{self, Instances, SERVICE};
@@ -26,11 +26,18 @@ pub(crate) fn define_instances(release: u64, candidates: Vec<MachineName>) -> Co
 
 /// Defines the service. Another `release` activates it again, and other `hooks` run `position` and `follow` again.
 pub(crate) fn define_service(release: u64, hooks: u64) -> Command {
+    define_limited_service(release, hooks, None)
+}
+
+/// As [`define_service`], with a lag limit. Its primary reports without end, so the store never settles.
+pub(crate) fn define_limited_service(release: u64, hooks: u64, max_lag: Option<u64>) -> Command {
     let mut spec = services::spec(vec![name(STORE)]);
     spec.activate.push(release.to_string());
     let hook = |verb: &str| Some(ReplicaHook { command: vec![verb.into(), hooks.to_string()], timeout_ms: 3_000 });
     let mut added = ServiceExtension::default();
-    (added.position, added.follow) = (hook("position"), hook("follow"));
+    (added.position, added.follow, added.max_lag) = (hook("position"), hook("follow"), max_lag);
+    added.follow_check =
+        Some(ServiceCheck { command: vec!["follow-check".into()], interval_ms: 500, timeout_ms: 1_000, misses: 2 });
     ServiceAction::Put { spec, if_version: None }.on(&name(SERVICE)).extended(added, None)
 }
 
@@ -65,8 +72,13 @@ impl StoreHosts {
                 pause(20, 20).await;
             }
             let Position(history, offset) = alive().map(|_| judge.position(host.id()))?;
+            let mark = if judge.is_diverged(host.id()) { " diverged" } else { "" };
             pause(1, 30).await;
-            return Ok(format!("{history} {offset}"));
+            return Ok(format!("{history} {offset}{mark}"));
+        }
+        if verb == "follow-check" {
+            let lag = judge.lag(host.now(), host.net(), host.id(), &command.env["LEASEWARD_PRIMARY"]);
+            return lag.map(|lag| lag.to_string()).ok_or("it does not replicate");
         }
         let token = FencingToken(command.env["LEASEWARD_TOKEN"].parse().expect("a token"));
         host.say(&format!("runs {verb} under {token} at {}", judge.position(host.id())));
