@@ -1,17 +1,22 @@
 # shellcheck shell=bash
-# Drives a replica hook without Leaseward, so that a test chooses the order of its commands. Needs root.
-# The test has the hook's name, runs as $account in namespaces of its own, and defines `enter N` to set up instance N.
-# That instance listens on 127.0.0.N.
+# Drives a replica hook without Leaseward, so that a test chooses the order of its commands.
+# The test has the hook's name, runs in namespaces of its own, and defines `enter N` to set up instance N.
+# That instance listens on 127.0.0.N. Root runs the test as $account; any other user needs user namespaces.
 set -euo pipefail
 if (($$ != 1)); then
     dir=$(mktemp -d -p /dev/shm)
     trap 'rm -rf "$dir"' EXIT
     cp "$0" "${BASH_SOURCE[0]}" "$dir"
     cp "${0%/*}/../../config/hooks/${0##*/}" "$dir/hook"
-    chown -R "${account:?}" "$dir"
+    if ((EUID == 0)); then
+        chown -R "${account:?}" "$dir"
+        gain=() drop=(--reuid="$account" --regid="$account" --clear-groups)
+    else
+        gain=(--map-current-user --keep-caps) drop=(--ambient-caps=-all --inh-caps=-all)
+    fi
     cd "$dir"
-    timeout -s KILL 230 unshare --net --ipc --pid --kill-child --mount-proc \
-        sh -c 'ip link set lo up && exec "$@"' - setpriv --reuid="$account" --regid="$account" --clear-groups \
+    timeout -s KILL 230 unshare "${gain[@]}" --net --ipc --pid --kill-child --mount-proc \
+        sh -c 'ip link set lo up && exec "$@"' - setpriv "${drop[@]}" \
         --pdeathsig=KILL "./${0##*/}" || { tail -n 30 ./*.log; exit 1; }
     exit
 fi
