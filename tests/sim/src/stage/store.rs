@@ -97,7 +97,9 @@ impl Stage {
         let rank = |host: &usize| (self.judge.position(*host), !self.judge.is_diverged(*host));
         let best = self.agents().max_by_key(rank).unwrap_or_default();
         let is_blocked = matches!(rollout(state), Some(InstanceRollout::Blocked(_)));
-        if round.is_open && self.judge.position(best) < round.floor && self.judge.counted("store logs lost") > 0 {
+        // After a failed `activate`, a position counts for less than the instance has.
+        let position = round.position(&self.instance_on(best)).unwrap_or_else(|| self.judge.position(best));
+        if round.is_open && position < round.floor && self.judge.counted("store logs lost") > 0 {
             self.judge.accept_divergence(best);
             commands.push(ReplicaAction::Force { to: self.instance_on(best) }.on(&role));
         } else if round.is_open && self.judge.is_diverged(best) && self.judge.counted("store logs lost") > 0 {
