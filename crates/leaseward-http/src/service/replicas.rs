@@ -16,6 +16,10 @@ pub(crate) fn replicas(state: &State, name: &ServiceName) -> Vec<ServiceReplica>
     let render = |(server, it): (&ServerName, &ReplicaRecord)| {
         let (phase, status) = match (replica_failure(record, it), it.position) {
             _ if it.run.is_none() => (ReplicaPhase::Down, "not running".to_owned()),
+            // It only fails to report for `max_lag`.
+            (Some(why), _) if host == Some(server) && !record.awaits_record() => {
+                (ReplicaPhase::Primary, format!("the primary; {why}"))
+            }
             (Some(why), _) => (ReplicaPhase::Failing, why.clone()),
             _ if host == Some(server) => (ReplicaPhase::Primary, "the primary".to_owned()),
             (_, Some(position)) if it.is_diverged => {

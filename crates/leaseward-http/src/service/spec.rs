@@ -1,13 +1,17 @@
 //! The service spec as operators write it, and its conversion to and from the stored form.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use leaseward_state::ServerName;
 use leaseward_state::internal::{ReplicaHook, ServiceExtension};
 use leaseward_state::service::{MigrationPolicy, ServiceCheck, ServiceSpec};
-use serde::{Deserialize, Serialize};
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
+use crate::model::number::optional_size;
 use crate::model::toml_file::read_spec;
 use crate::model::{Duration, Problem};
 use crate::problem::invalid;
@@ -57,10 +61,10 @@ pub struct ServiceFile {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub may_miss: Option<u32>,
     /// The check that runs in each follower, and may print its lag. After a failure, `follow` runs again.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "check_table", skip_serializing_if = "Option::is_none")]
     pub follow_check: Option<ServiceCheckFile>,
     /// How far behind the primary's last reported offset a replica may be, and still be promoted. Default: no limit.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "optional_size", skip_serializing_if = "Option::is_none")]
     pub max_lag: Option<u64>,
     /// The number of healthy followers that a drain must leave. Default: `1` with three or more candidates, else `0`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -92,6 +96,29 @@ pub struct ServiceCheckFile {
     pub timeout: Option<Duration>,
     /// Consecutive failures after which the check has failed. Default: `3`.
     pub misses: Option<u32>,
+}
+
+/// Reads a check. `follow` next to it is a list, and serde would take a list for the fields in order.
+fn check_table<'de, D: Deserializer<'de>>(from: D) -> Result<Option<ServiceCheckFile>, D::Error> {
+    struct Table;
+
+    impl<'de> Visitor<'de> for Table {
+        type Value = Option<ServiceCheckFile>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("a table, as in { command = [\"/bin/true\"] }")
+        }
+
+        fn visit_unit<E>(self) -> Result<Self::Value, E> {
+            Ok(None)
+        }
+
+        fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Self::Value, A::Error> {
+            ServiceCheckFile::deserialize(MapAccessDeserializer::new(map)).map(Some)
+        }
+    }
+
+    from.deserialize_any(Table)
 }
 
 impl ServiceCheckFile {
@@ -195,6 +222,41 @@ impl ServiceFile {
             deactivate_timeout: Some(Duration::from_millis(spec.deactivate_timeout_ms)),
             env: spec.environment.clone(),
             check: spec.check.as_ref().map(ServiceCheckFile::from_stored),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ServiceFile;
+
+    fn read(keys: &str) -> Result<ServiceFile, String> {
+        let text = format!("candidates = ['a']\nactivate = ['/a']\ndeactivate = ['/a']\n{keys}");
+        ServiceFile::from_toml(&text).map_err(|problem| problem.detail)
+    }
+
+    #[test]
+    fn lag_limit_is_a_number_or_a_size() {
+        for (written, offset) in [("0", 0), ("1000", 1_000), ("'16MiB'", 16 << 20)] {
+            let spec = read(&format!("position = ['/a']\nmax_lag = {written}")).expect(written);
+            assert_eq!(spec.max_lag, Some(offset));
+        }
+    }
+
+    #[test]
+    fn wrong_keys_of_replicas_are_explained() {
+        for (keys, cause) in [
+            ("max_lag = 5", "`max_lag` needs `position`"),
+            ("position = ['/a']\nmax_lag = '5s'", "a size"),
+            ("min_followers = 1", "`min_followers` needs `follow`"),
+            ("follow_check = { command = ['/a'] }", "`follow_check` needs `follow`"),
+            ("follow = ['/a']\nfollow_check = ['/a']", "expected a table, as in"),
+            ("follow = ['/a']\nfollow_check = { command = ['/a'], mises = 1 }", "did you mean `misses`"),
+            ("follow = ['/a']\nfollow_check = { command = ['/a'], misses = 0 }", "`follow_check.misses` must be"),
+            ("follow = ['/a']\nfollow_check = { command = [] }", "`follow_check.command` must begin"),
+        ] {
+            let error = read(keys).expect_err(keys);
+            assert!(error.contains(cause), "{keys}: {error}");
         }
     }
 }
