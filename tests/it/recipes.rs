@@ -1,35 +1,19 @@
 //! Applies the unchanged files of `config/examples`, with the real programs.
 
 mod hooks;
-mod machines;
 mod replicas;
 
-use leaseward_test_support::system_command;
-use machines::{MACHINES, Machines};
+use leaseward_tests::recipes::INITDB;
+use leaseward_tests::recipes::disk::LoopDevice;
+use leaseward_tests::recipes::machines::{MACHINES, Machines};
 
-const INITDB: &str = "/usr/lib/postgresql/15/bin/initdb";
-
-/// A loop device that every machine has as `/dev/mapper/db`.
-struct SharedDisk(String);
-
-impl SharedDisk {
-    fn attach(site: &Machines) -> Self {
-        site.works("truncate -s 256M disk");
-        let output = system_command("losetup").args(["-f", "--show"]).arg(site.dir.path().join("disk")).output();
-        let disk = Self(String::from_utf8_lossy(&output.expect("losetup").stdout).trim().to_owned());
-        let name = disk.0.strip_prefix("/dev/").expect("a free loop device");
-        let add = format!("mknod /dev/{name} b $(tr : ' ' </sys/block/{name}/dev); ln -s ../{name} /dev/mapper/db");
-        for machine in MACHINES {
-            site.on(machine, &add);
-        }
-        disk
+/// Attaches a disk that every machine has as `/dev/mapper/db`.
+fn attach_shared_disk(site: &Machines) -> LoopDevice {
+    let disk = LoopDevice::attach(site, "disk", "256M", &MACHINES);
+    for machine in MACHINES {
+        site.on(machine, &format!("ln -s ../{} /dev/mapper/db", disk.name()));
     }
-}
-
-impl Drop for SharedDisk {
-    fn drop(&mut self) {
-        system_command("losetup").args(["-d", &self.0]).status().ok();
-    }
+    disk
 }
 
 #[tokio::test]
@@ -72,7 +56,7 @@ async fn address_follows_a_working_nginx() {
 #[tokio::test]
 async fn database_keeps_committed_rows_and_stops_cleanly() {
     let Some(site) = Machines::start(&[INITDB, "psql", "mkfs.ext4"]).await else { return };
-    let _disk = SharedDisk::attach(&site);
+    let _disk = attach_shared_disk(&site);
     let auth = "--auth-local=peer --auth-host=scram-sha-256";
     site.on("m1", "mkfs.ext4 -q /dev/mapper/db; mkdir -p /srv/db; mount /dev/mapper/db /srv/db");
     site.on("m1", &format!("chown postgres: /srv/db; runuser -u postgres -- {INITDB} {auth} /srv/db/data"));

@@ -13,6 +13,7 @@ pub mod hosts;
 pub mod key_load;
 pub mod postgres;
 pub mod processes;
+pub mod recipes;
 pub mod relay;
 pub mod site;
 pub mod sockets;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use leaseward::readiness::Readiness;
 
-use super::machines::Machines;
+use super::Machines;
 
 /// Returns a hook's exit code.
 fn hook(site: &Machines, variables: &str, line: &str) -> String {

@@ -7,10 +7,15 @@ use std::fs;
 use std::path::Path;
 
 use leaseward_test_support::left_out;
-use leaseward_tests::hosts::{is_installed, network::Network};
-use leaseward_tests::{Wait, binary, owns_machine, print_logs_of};
 
-pub(super) const MACHINES: [&str; 3] = ["m1", "m2", "m3"];
+use crate::hosts::{is_installed, network::Network};
+use crate::{Wait, binary, owns_machine, print_logs_of};
+
+/// The hosts that run an agent.
+pub const MACHINES: [&str; 3] = ["m1", "m2", "m3"];
+
+/// The addresses of [`MACHINES`].
+pub const ADDRESSES: [&str; 3] = ["10.0.0.11", "10.0.0.12", "10.0.0.13"];
 
 const PRIVATE_PATHS: &str = "chmod 755 .; cp \"$CONFIG\"/examples/* .
     for dir in /run /srv /var/log; do mount -t tmpfs -o mode=755 none $dir; done
@@ -23,14 +28,18 @@ const PRIVATE_PATHS: &str = "chmod 755 .; cp \"$CONFIG\"/examples/* .
 const REBOOT: &str = "cd /proc/sys/kernel/random; cat uuid >/run/boot_id; mount --bind /run/boot_id boot_id
     ip -4 addr flush dev eth0 dynamic";
 
-pub(super) struct Machines {
-    pub(super) network: Network,
-    pub(super) dir: tempfile::TempDir,
+/// The hosts. Dropping them kills all their processes.
+#[derive(Debug)]
+pub struct Machines {
+    /// Their network.
+    pub network: Network,
+    /// The shared directory. The agents log to `log` in it.
+    pub dir: tempfile::TempDir,
 }
 
 impl Machines {
     /// Returns only the host `client`, or `None` without root or one of `programs`.
-    pub(super) fn client(programs: &[&str]) -> Option<Self> {
+    pub fn client(programs: &[&str]) -> Option<Self> {
         if !owns_machine() || !programs.iter().all(|program| is_installed(program)) {
             left_out!("needs root and {programs:?}");
             return None;
@@ -41,11 +50,10 @@ impl Machines {
     }
 
     /// As [`Self::client`], with the running cluster.
-    pub(super) async fn start(programs: &[&str]) -> Option<Self> {
+    pub async fn start(programs: &[&str]) -> Option<Self> {
         let mut machines = Self::client(programs)?;
-        for (name, host) in MACHINES.into_iter().zip(11..) {
-            let ip = format!("10.0.0.{host}");
-            machines.add(name, &ip);
+        for (name, ip) in MACHINES.into_iter().zip(ADDRESSES) {
+            machines.add(name, ip);
             let join = if name == "m1" { "" } else { "'10.0.0.11:7421'" };
             let settings = format!(
                 "[node]\nname = '{name}'\nlisten = '{ip}:7420'\npeer_listen = '{ip}:7421'\nadvertise = '{ip}'\n\
@@ -60,10 +68,12 @@ impl Machines {
         Some(machines)
     }
 
-    /// The IPC namespace frees the shared memory of a killed database.
-    fn start_agent(&self, name: &str) {
-        let agent = format!("unshare --ipc leaseward agent --config {name}.toml");
-        self.on(name, &format!("env -u LEASEWARD_ADDR {agent} >>log/{name} 2>&1 &"));
+    /// Starts a machine's agent, with the control socket `/run/control`, and writes its process ID to `/run/agent.pid`.
+    pub fn start_agent(&self, name: &str) {
+        // The IPC namespace frees the shared memory of a killed database.
+        let agent = format!("unshare --ipc leaseward agent --config {name}.toml --control-socket /run/control");
+        let script = format!("env -u LEASEWARD_ADDR {agent} >>log/{name} 2>&1 & echo $! >/run/agent.pid");
+        self.run(name, &script).expect("the agent is started");
     }
 
     fn add(&mut self, name: &str, ip: &str) {
@@ -73,15 +83,20 @@ impl Machines {
         self.run(name, &format!("{PRIVATE_PATHS}; ip addr add {ip}/24 dev eth0")).expect("the host is set up");
     }
 
-    pub(super) fn write(&self, name: &str, text: &str) {
+    /// Writes a file in the shared directory.
+    pub fn write(&self, name: &str, text: &str) {
         fs::write(self.dir.path().join(name), format!("{text}\n")).expect("written");
     }
 
-    pub(super) fn run(&self, host: &str, script: &str) -> Result<String, String> {
+    /// Runs a script, and returns its output.
+    ///
+    /// # Errors
+    /// The script and all that it printed, if it fails.
+    pub fn run(&self, host: &str, script: &str) -> Result<String, String> {
         let mut shell = self.network.command(host, Path::new("sh"));
         shell.args(["-ec", &format!("cd; {script}")]).env_clear().env("HOME", self.dir.path());
         shell.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", binary().with_file_name("").display()));
-        shell.env("CONFIG", concat!(env!("CARGO_MANIFEST_DIR"), "/../config"));
+        shell.env("CONFIG", Path::new(super::REPOSITORY).join("config"));
         // Files, because a daemon would keep a pipe open.
         let files = [(); 2].map(|()| tempfile::NamedTempFile::new().expect("a file"));
         shell.stdout(files[0].reopen().expect("open")).stderr(files[1].reopen().expect("open"));
@@ -91,38 +106,40 @@ impl Machines {
     }
 
     /// Runs a script that must succeed, and returns its output.
-    pub(super) fn on(&self, host: &str, script: &str) -> String {
+    pub fn on(&self, host: &str, script: &str) -> String {
         let output = self.run(host, script).unwrap_or_else(|why| panic!("on {host}: {why}"));
         println!("{host}$ {script}\n{output}");
         output
     }
 
     /// Runs a script on the client.
-    pub(super) fn works(&self, script: &str) -> String {
+    pub fn works(&self, script: &str) -> String {
         self.on("client", script)
     }
 
     /// Repeats a script on the client until it succeeds.
-    pub(super) async fn until(&self, script: &str) {
+    pub async fn until(&self, script: &str) {
         let mut wait = Wait::start();
         while let Err(why) = self.run("client", script) {
             assert!(wait.again().await, "timed out: {why}");
         }
     }
 
-    pub(super) async fn until_running(&self, server: &str, machine: &str) {
+    /// Waits until a server runs on a machine.
+    pub async fn until_running(&self, server: &str, machine: &str) {
         self.until(&format!("leaseward server ls | grep '^{server} .*running *{machine}'")).await;
         self.works("leaseward server ls");
     }
 
-    pub(super) fn power_off(&self, machine: &str) {
+    /// Disconnects a machine, and kills its processes. Its files keep their unsynced writes.
+    pub fn power_off(&self, machine: &str) {
         self.network.set_cable(machine, false);
         self.network.kill_all(machine);
     }
 
     /// Starts a machine with a new boot ID, and without the floating addresses that it had.
-    pub(super) fn power_on(&self, machine: &str) {
-        self.on(machine, REBOOT);
+    pub fn power_on(&self, machine: &str) {
+        self.run(machine, REBOOT).expect("the machine boots");
         self.network.set_cable(machine, true);
         self.start_agent(machine);
     }
