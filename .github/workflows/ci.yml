@@ -58,7 +58,7 @@ jobs:
           - sim repeats crash power-cut
           - chaos overlap postgres keys keys-postgres peer
           - tolerated tolerated-postgres exceeded load soak
-          - aged aged-postgres restart
+          - aged aged-postgres restart replicas-postgresql replicas-redis
           - upgrade upgrade-chaos install etcd-clients fuzz
           - systemd ansible nfs kernel
     container:

@@ -5,7 +5,7 @@
 //! The workloads are `keys`, `registers`, `publishes`, `lockset`, `servers`,
 //! `services`, `timers` and `watchers`. `well` checks recovery, `ends` checks agent exits, [`crate::history`] checks the
 //! history, and `report` prints the result. `peer` runs the lock-set workload against etcd. `tolerated` is a mode
-//! of its own, in which no server may stop.
+//! of its own, in which no server may stop. So is `replicas`, which runs PostgreSQL or Redis under Leaseward.
 //!
 //! The schedule depends only on the seed. The history records each fault's target and times. All faults end before
 //! recovery is required, and a run always cleans up. Root of a user namespace can run everything except faults that
@@ -23,6 +23,7 @@ mod net;
 pub mod peer;
 mod publishes;
 mod registers;
+pub mod replicas;
 pub mod report;
 mod servers;
 mod services;

@@ -14,8 +14,10 @@ use leaseward_test_support::tolerated::{TTL_LONG, TTL_MIN};
 use leaseward_tests::aged::Age;
 use leaseward_tests::chaos::nemesis::{DATABASE_NEMESES, NEMESES, Nemesis};
 use leaseward_tests::chaos::peer::{compare, no_difference, table};
-use leaseward_tests::chaos::{Plan, WORKLOADS, Workload, left_out, run, tolerated};
+use leaseward_tests::chaos::replicas::faults::Fault;
+use leaseward_tests::chaos::{Plan, WORKLOADS, Workload, left_out, replicas, run, tolerated};
 use leaseward_tests::is_root;
+use leaseward_tests::recipes::replicas::{POSTGRESQL, REDIS};
 use leaseward_tests::stamps::boot_ns;
 use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};
@@ -36,6 +38,9 @@ fn main() -> ExitCode {
     }
     if words.iter().any(|word| word == "--tolerated") {
         return tolerate(&words);
+    }
+    if words.iter().any(|word| word == "--database") {
+        return replicate(&words);
     }
     let mut plan = match plan(&words) {
         Ok(plan) => plan,
@@ -166,17 +171,69 @@ fn tolerated_plan(words: &[String]) -> Result<tolerated::Plan, String> {
     if plan.ttl < least { Err(format!("--ttl: the bounds need at least {least:?} on this backend")) } else { Ok(plan) }
 }
 
+/// Injects faults into a replicated database.
+fn replicate(words: &[String]) -> ExitCode {
+    let plan = match replicas_plan(words) {
+        Ok(plan) => plan,
+        Err(why) => {
+            eprintln!("{why}\n\n{}", usage());
+            return ExitCode::from(2);
+        }
+    };
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("a runtime");
+    let Some(report) = runtime.block_on(unless_stopped(replicas::run(&plan))) else { return ExitCode::FAILURE };
+    report.iter().for_each(|report| println!("{}", serde_json::json!(report)));
+    ExitCode::from(u8::from(report.is_some_and(|report| report.failure.is_some())))
+}
+
+fn replicas_plan(words: &[String]) -> Result<replicas::Plan, String> {
+    // The database decides which faults exist.
+    let name = words.chunks_exact(2).rfind(|pair| pair[0] == "--database").map(|pair| pair[1].as_str());
+    let recipe = [POSTGRESQL, REDIS].into_iter().find(|recipe| Some(recipe.name) == name);
+    let recipe = recipe.ok_or("--database needs postgresql or redis")?;
+    let known = Fault::of(recipe);
+
+    let mut plan = replicas::Plan {
+        recipe,
+        seed: boot_ns() / 1_000_000,
+        lasting: Duration::from_secs(60),
+        faults: chosen("all", &known)?,
+        out: PathBuf::from(OUT),
+    };
+    let mut words = words.iter();
+    while let Some(word) = words.next() {
+        let value = words.next().ok_or_else(|| format!("{word} needs a value"))?;
+        let wrong = |why: &str| format!("{word} {value}: {why}");
+        let duration = || value.parse::<leaseward_http::model::Duration>().map_err(|_| wrong("such as 15m"));
+        match word.as_str() {
+            "--database" => {}
+            "--nemesis" => plan.faults = chosen(value, &known)?,
+            "--for" => plan.lasting = duration()?.into(),
+            "--seed" => plan.seed = value.parse().map_err(|_| wrong("a number"))?,
+            "--out" => plan.out = PathBuf::from(value),
+            _ => return Err(format!("`{word}` cannot be used with --database")),
+        }
+    }
+    Ok(plan)
+}
+
 fn usage() -> String {
+    let faults = |recipe| Fault::of(recipe).iter().map(|(name, _)| *name).collect::<Vec<_>>().join(",");
     format!(
         "cargo xtask chaos [--nemesis LIST] [--workload LIST] [--for 60s] [--seed N] [--hosts 5] [--overlap 1]\n\
          \x20                 [--backend raft|postgres] [--out DIR] [--previous BINARY | --from-commit COMMIT]\n\
          cargo xtask chaos --tolerated [--aged] [--backend raft|postgres] [--for 2m] [--ttl 10s] [--seed N] [--out DIR] [--exceed]\n\
+         cargo xtask chaos --database postgresql|redis [--nemesis LIST] [--for 60s] [--seed N] [--out DIR]\n\
          cargo xtask chaos --peer etcd [--stalls 3] [--out DIR]\n\
          nemeses:   all, or some of {}\n\
          \x20          and with --backend postgres {}\n\
+         \x20          with --database postgresql {}\n\
+         \x20          with --database redis {}\n\
          workloads: all, or some of {}",
         NEMESES.map(|(name, _)| name).join(","),
         DATABASE_NEMESES.map(|(name, _)| name).join(","),
+        faults(POSTGRESQL),
+        faults(REDIS),
         WORKLOADS.map(|(name, _)| name).join(",")
     )
 }
