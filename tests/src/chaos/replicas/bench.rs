@@ -37,13 +37,17 @@ pub(super) type Outcome<T = ()> = Result<T, String>;
 /// Waits until `holds` returns true.
 pub(super) async fn within(limit: Duration, what: &str, mut holds: impl FnMut() -> bool) -> Outcome {
     let began = Instant::now();
-    while !holds() {
+    loop {
+        let polled = Instant::now();
+        if holds() {
+            return Ok(());
+        }
         if began.elapsed() >= limit {
             return Err(format!("timed out after {limit:?} waiting until {what}"));
         }
-        sleep(POLL).await;
+        // A poll that starts programs must not take the processors from the cluster.
+        sleep(POLL.max(polled.elapsed() * 3)).await;
     }
-    Ok(())
 }
 
 fn index(machine: &str) -> usize {

@@ -24,6 +24,11 @@ const SAVEPOINTS: &str = "do $$ begin for i in 1..100 loop
     begin insert into t values (0); exception when unique_violation then null; end;
     end loop; perform pg_sleep(600); end $$";
 
+/// Returns SQL that writes so many rows of 1 kB, and leaves nothing behind.
+fn bulk_rows(count: u32) -> String {
+    format!("create table bulk as select repeat('x', 1000) from generate_series(1, {count}); drop table bulk")
+}
+
 /// Performs one fault.
 pub(super) struct Injector<'a> {
     bench: &'a Bench,
@@ -212,10 +217,7 @@ impl<'a> Injector<'a> {
         self.promoted_by_hand = Some(machine);
         let [promote, write] = match self.bench.is_redis() {
             true => ["replicaof no one", "eval \"redis.call('set', 'trial', ('x'):rep(2e6))\" 0"],
-            false => [
-                "select pg_promote()",
-                "set synchronous_commit = local; create table trial as select generate_series(1, 100000); drop table trial",
-            ],
+            false => ["select pg_promote()", &format!("set synchronous_commit = local; {}", bulk_rows(5_000))],
         };
         self.bench.query(machine, promote)?;
         // Leaseward may already be repairing the instance.
@@ -252,6 +254,10 @@ impl<'a> Injector<'a> {
         let fill =
             "fallocate -l $(df -B1 --output=avail /srv | tail -n 1) /srv/filler || :; cat /dev/zero >>/srv/filler || :";
         self.bench.run(machine, fill)?;
+        if !self.bench.is_redis() {
+            // Small writes would fit in the existing files for a long time. This one fails on a full primary.
+            self.bench.query(self.primary, &bulk_rows(20_000)).ok();
+        }
         self.wait(10..=15).await;
 
         // PostgreSQL's guide promises no failover for a full disk.
@@ -265,15 +271,14 @@ impl<'a> Injector<'a> {
         let (bench, primary, replicas) = (self.bench, self.primary, self.replicas);
         bench.run(primary, "tc qdisc add dev eth0 root tbf rate 200mbit burst 256k latency 50ms")?;
         if bench.is_redis() {
-            bench.run(primary, "redis-benchmark -a secret --dbnum 1 -t set -n 1000 -r 100 -d 100000 -c 2 -q")?;
+            bench.run(primary, "redis-benchmark -a secret --dbnum 1 -t set -n 1000 -r 100 -d 100000 -c 2 --csv")?;
             bench.until_writable().await?;
             bench.query(primary, "-n 1 flushdb")?;
         } else {
             // A base backup replaces the data directory.
             let directories = || replicas.map(|machine| bench.run(machine, "stat -c %w /srv/postgresql/data"));
             let before = directories();
-            bench.query(primary, "create table bulk as select repeat('x', 1000) from generate_series(1, 150000)")?;
-            bench.query(primary, "drop table bulk")?;
+            bench.query(primary, &bulk_rows(150_000))?;
             super::recover(bench).await?;
             if directories() != before {
                 return Err("a connected standby needed a base backup".to_owned());
