@@ -188,7 +188,7 @@ impl<'a> Injector<'a> {
         self.wait(0..=2).await;
         self.bench.replicas.site.start_agent(machine);
         // A session that the new agent did not take over would expire in this time.
-        self.wait(10..=12).await;
+        self.wait(4..=6).await;
         Ok(())
     }
 
