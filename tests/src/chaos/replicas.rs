@@ -20,7 +20,7 @@ use std::time::Duration;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use serde::Serialize;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use self::bench::{Bench, Outcome, within};
 use self::faults::{Fault, schedule};
@@ -28,6 +28,9 @@ use self::inject::Injector;
 use crate::recipes::check::{longest_outage, missing, two_primaries};
 use crate::recipes::machines::MACHINES;
 use crate::recipes::replicas::Recipe;
+
+/// Leaseward halts a spec that has never worked for 10 s, so the first fault waits this long.
+const WARM_UP: Duration = Duration::from_secs(15);
 
 /// Once writes have resumed, both replicas must follow within this time. A repair may copy the whole database.
 const FOLLOW_WITHIN: Duration = Duration::from_secs(120);
@@ -101,6 +104,7 @@ pub async fn run(plan: &Plan) -> Option<Report> {
 async fn play(plan: &Plan, bench: &Bench, report: &mut Report) -> Outcome {
     bench.install().map_err(|why| format!("setup: {why}"))?;
     recover(bench).await.map_err(|why| format!("setup: {why}"))?;
+    sleep(WARM_UP).await;
     println!("{} is up: seed {}", plan.recipe.name, plan.seed);
 
     let start = Instant::now();

@@ -16,8 +16,8 @@ use crate::recipes::replicas::{REDIS, Recipe, Replicas};
 use crate::recipes::writer::Crowd;
 use crate::signal;
 
-/// Writes must resume within this time.
-pub(super) const RESUME_WITHIN: Duration = Duration::from_secs(60);
+/// Writes must resume within this time. After many crashes in a row, Leaseward delays the next attempt by up to 1 min.
+pub(super) const RESUME_WITHIN: Duration = Duration::from_secs(90);
 
 /// The client reconnects after this time without a confirmation.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
