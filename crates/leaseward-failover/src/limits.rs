@@ -68,6 +68,9 @@ pub const SERVICE_BACKOFF: Duration = Duration::from_secs(1);
 /// The longest such wait, which bounds the recovery once the cause is fixed.
 pub const SERVICE_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
+/// The longest delay after crashes of a primary's hosts. Its replicas are healthy meanwhile, and writes are stopped.
+pub(crate) const PRIMARY_BACKOFF_MAX: Duration = Duration::from_secs(15);
+
 /// How often the leader records the progress of the wait after a restore. A change of leader repeats at most this much.
 pub(crate) const RESTORE_WAIT_TICK: Duration = Duration::from_secs(10);
 

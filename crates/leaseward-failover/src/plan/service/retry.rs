@@ -5,7 +5,7 @@ use std::time::Duration;
 use leaseward_state::internal::service_crashes;
 use leaseward_state::{ServerName, ServiceName, State};
 
-use crate::limits::{SERVICE_BACKOFF, SERVICE_BACKOFF_MAX};
+use crate::limits::{PRIMARY_BACKOFF_MAX, SERVICE_BACKOFF, SERVICE_BACKOFF_MAX};
 
 /// Returns the delay after this many failures.
 pub(super) fn backoff(failures: u32) -> Duration {
@@ -16,7 +16,11 @@ pub(super) fn backoff(failures: u32) -> Duration {
 /// Returns the delay before each activation of a service that keeps bringing down its hosts. One crash may be chance.
 pub(super) fn crash_delay(state: &State, name: &ServiceName) -> Duration {
     let (_, crashes) = service_crashes(state, name);
-    if crashes > 1 { backoff(crashes) } else { Duration::ZERO }
+    match crashes {
+        0 | 1 => Duration::ZERO,
+        _ if state.has_position(name) => backoff(crashes).min(PRIMARY_BACKOFF_MAX),
+        _ => backoff(crashes),
+    }
 }
 
 /// Explains why the next activation of a service is delayed, if it is.

@@ -137,6 +137,24 @@ fn lag_limit_of_a_former_primary_does_not_outlive_a_forced_move() {
 }
 
 #[test]
+fn primary_that_keeps_crashing_waits_at_most_15_seconds() {
+    let mut scene = Scene::active(&["a", "b"]);
+    scene.world.clock(10_000);
+    for seconds in [0, 0, 2, 4, 8, 15, 15] {
+        let host = scene.activation().expect("it is active").server.to_string();
+        scene.report(HostExited);
+        scene.restart_in_place(&host);
+        scene.at("a", 10);
+        scene.at("b", 10);
+        if seconds > 0 {
+            assert_eq!(scene.host_after(seconds * 1_000 - 1), "");
+        }
+        assert_ne!(scene.host_after(1), "");
+        scene.activate(10);
+    }
+}
+
+#[test]
 fn drain_of_a_follower_waits_only_below_min_followers() {
     let waits = |candidates: &[&str], min_followers, drained: &[&str]| {
         let mut scene = Scene::active(candidates);
