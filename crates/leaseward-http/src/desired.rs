@@ -10,6 +10,7 @@ mod scratch;
 pub(crate) mod secrets;
 mod tidy;
 pub(crate) mod validate;
+pub(crate) mod variables;
 
 use std::fmt;
 use std::path::{Path, PathBuf};

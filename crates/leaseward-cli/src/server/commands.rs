@@ -309,8 +309,11 @@ async fn apply(session: &Session, file: &Path, force: bool) -> Result<Vec<String
 
 /// Prints warnings about a spec, and about the reloads of its config sets.
 async fn warn_about(session: &Session, name: &str, spec: &ServerSpec) {
-    let mut warnings =
-        vec![leaseward_http::fence_hook_warning(name, spec), leaseward_http::delegation_warning(name, spec)];
+    let mut warnings = vec![
+        leaseward_http::fence_hook_warning(name, spec),
+        leaseward_http::delegation_warning(name, spec),
+        leaseward_http::internal::variable_warning(name, spec),
+    ];
     for set in &spec.needs_sets {
         let Ok(route) = Route::set(set) else { continue };
         let Ok(policy) = session.api.get::<SetPolicy>(route.then("policy")).await else { continue };

@@ -11,6 +11,7 @@ use leaseward_state::{BadName, Command, Entry, Refusal, Reply, ServerName, State
 
 use super::Spec;
 use super::delegation::delegation_warning;
+use super::variables::variable_warning;
 use crate::model::{Policy, Problem};
 use crate::problem::invalid;
 use crate::timer::spec::timer_warnings;
@@ -120,7 +121,8 @@ impl Scratch {
                         "`config` names {set}, but sets/{set}.toml is missing; {name} waits until that set is published"
                     )
                 });
-                sets.chain(fence_hook_warning(name, &spec)).chain(delegation_warning(name, &spec)).collect()
+                let checks = [fence_hook_warning, delegation_warning, variable_warning];
+                sets.chain(checks.into_iter().filter_map(|check| check(name, &spec))).collect()
             }
             Spec::Set(file) if is_complete => {
                 let servers = self.state.per_machine_servers().chain(self.state.servers());
