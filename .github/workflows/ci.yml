@@ -59,7 +59,7 @@ jobs:
           - chaos overlap postgres keys keys-postgres peer
           - tolerated tolerated-postgres exceeded load soak
           - aged aged-postgres restart replicas-postgresql replicas-redis
-          - upgrade upgrade-chaos install etcd-clients fuzz
+          - upgrade upgrade-chaos install etcd-clients fuzz guides
           - systemd ansible nfs kernel
     container:
       image: rust:1-bookworm
