@@ -20,9 +20,9 @@
 pub(crate) mod apply;
 mod command;
 mod companions;
-pub(crate) mod guard;
+mod guard;
 pub(crate) mod poll;
-mod query;
+pub(crate) mod query;
 pub(crate) mod replication;
 pub(crate) mod spec;
 

@@ -7,8 +7,7 @@
 
 use crate::doc::document;
 use crate::feature::{SAFEGUARDS, WATCHED_REPLICAS};
-use crate::name::{ServerName, ServiceName};
-use crate::state::State;
+use crate::name::ServerName;
 
 document! {
     /// What the current spec of a service has cost. The default is a spec that has worked, and has cost nothing.
@@ -21,18 +20,6 @@ document! {
         /// How often a host died since the last stable activation.
         pub(super) crashes: u32 = since WATCHED_REPLICAS,
     }
-}
-
-/// Returns the hosts that a service has brought down since it was last stable, and how often one went down.
-#[must_use]
-pub fn service_crashes<'a>(state: &'a State, name: &ServiceName) -> (&'a [ServerName], u32) {
-    state.services.guards.get(name).map_or((&[], 0), |guard| (&guard.lost, guard.crashes))
-}
-
-/// Returns whether a service's spec has worked, so that the leader never gives up on it.
-#[must_use]
-pub fn service_is_retried(state: &State, name: &ServiceName) -> bool {
-    state.feature_level() >= WATCHED_REPLICAS && state.services.guards.get(name).is_none_or(|guard| !guard.is_untried)
 }
 
 impl ServiceGuard {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::{Activation, Service, ServiceOrder};
+use crate::feature::WATCHED_REPLICAS;
 use crate::name::{LeaseName, MachineName, ServerName, ServiceName};
 use crate::server::{Assignment, Expired, Placement, Server, ServerStatus};
 use crate::service::spec::ServiceExtension;
@@ -89,4 +90,16 @@ impl State {
             (may_host && expired.fence.is_none()).then_some((name, server, expired))
         })
     }
+}
+
+/// Returns the hosts that a service has brought down since it was last stable, and how often one went down.
+#[must_use]
+pub fn service_crashes<'a>(state: &'a State, name: &ServiceName) -> (&'a [ServerName], u32) {
+    state.services.guards.get(name).map_or((&[], 0), |guard| (&guard.lost, guard.crashes))
+}
+
+/// Returns whether a service's spec has worked, so that the leader never gives up on it.
+#[must_use]
+pub fn service_is_retried(state: &State, name: &ServiceName) -> bool {
+    state.feature_level() >= WATCHED_REPLICAS && state.services.guards.get(name).is_none_or(|guard| !guard.is_untried)
 }
