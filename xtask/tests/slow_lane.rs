@@ -17,12 +17,13 @@ case "$0 $*" in
 esac
 "#;
 
-const FAKED: [&str; 9] = [
+const FAKED: [&str; 10] = [
     "apt-get",
     "cargo",
     "cargo-fuzz",
     "tests/ansible/run",
     "tests/clients/etcd-upstream",
+    "tests/hooks/redis-guide",
     "tests/install",
     "tests/vm/nfs",
     "tests/vm/run",

@@ -1,7 +1,6 @@
 //! Tests garbage collection with three voters: it needs a quorum, spares blobs that a new version may reference, and
 //! leaves enough to rebuild the newest version when few are retained.
 
-use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 
 use leaseward_raft::{BlobSender, Blobs, BoxedFuture, Frames, Replica, Settings, Start, Timing};
@@ -10,6 +9,7 @@ use leaseward_state::command::PublishSet;
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::propose::Propose as _;
+use leaseward_test_support::ports::free_address;
 use tempfile::TempDir;
 use tokio::time::timeout;
 
@@ -88,10 +88,6 @@ impl Voters {
             replica.ready().await;
         }
     }
-}
-
-fn free_address() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
