@@ -17,7 +17,7 @@ case "$0 $*" in
 esac
 "#;
 
-const FAKED: [&str; 10] = [
+const FAKED: [&str; 11] = [
     "apt-get",
     "cargo",
     "cargo-fuzz",
@@ -25,6 +25,7 @@ const FAKED: [&str; 10] = [
     "tests/clients/etcd-upstream",
     "tests/hooks/redis-guide",
     "tests/install",
+    "tests/units/run",
     "tests/vm/nfs",
     "tests/vm/run",
     "tests/vm/systemd",
