@@ -108,6 +108,8 @@ async fn fetch(
         Some(AgentQueryResult::Failed { code, why }) => {
             Err(problem::with_code(&code, format!("{machine}: {why}")).into())
         }
+        // The agent creates the log a moment after the assignment.
+        Some(_) if state.server(server).is_some_and(|it| it.last_machine.as_ref() == Some(machine)) => Ok(Vec::new()),
         Some(_) => Err(problem::of(Code::NotFound, format!("{server} has no logs on {machine}")).into()),
         None => Err(unheard(format!("timed out after {} s waiting for its agent", PRINTED_WITHIN.as_secs())).into()),
     }
