@@ -20,7 +20,9 @@ pub use crate::webhook::{Undelivered, check_webhook, webhook_origin};
 
 /// The list of problems, and the descriptions that it shares with the API's views.
 pub mod problems {
-    pub use crate::problems::advice::{database_risks, fence_hook_warning, open_access_warning, reload_warning};
+    pub use crate::problems::advice::{
+        database_risks, fence_hook_warning, open_access_warning, reload_warning, reload_warning_among,
+    };
     pub use crate::problems::kinds::{KINDS, Kind};
     pub use crate::problems::objects::{OVERDUE_MS, overdue_ms, restore_wait};
     pub use crate::problems::servers::{fit_counts, halt, is_stuck, is_unreachable, link_outage, status_text};

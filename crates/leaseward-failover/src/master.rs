@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use leaseward_state::command::Reply;
 use leaseward_state::feature::CLOCK_STEPS;
+use leaseward_state::internal::unit_wait;
 use leaseward_state::propose::Propose;
 use leaseward_state::{Command, State, Term, UnixMillis};
 use tokio::sync::watch;
@@ -81,7 +82,13 @@ pub async fn run(
                 planned.commands.push(Command::EndPauses { term });
             }
             tick.inspect(|due| planned.look_again(*due - now));
-            match state.standby_wait().map(|left| left.saturating_sub(idle.unwrap_or_default())) {
+            match state
+                .standby_wait()
+                .into_iter()
+                .chain(unit_wait(&state))
+                .min()
+                .map(|left| left.saturating_sub(idle.unwrap_or_default()))
+            {
                 Some(left) if left.is_zero() => planned.commands.push(Command::EndPauses { term }),
                 Some(left) => planned.look_again(left),
                 None => {}

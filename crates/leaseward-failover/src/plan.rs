@@ -17,6 +17,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use leaseward_state::internal::server_grace_ms;
 use leaseward_state::server::{Cause, Expired, Failure, FenceProof, Placement, Server};
 use leaseward_state::{Command, FencingToken, MachineName, ServerName, State, Term, UnixMillis};
 
@@ -147,17 +148,11 @@ enum Fenced {
     Never,
 }
 
-fn fenced(
-    observed: &LeaderObservations,
-    now: Duration,
-    name: &ServerName,
-    server: &Server,
-    expired: &Expired,
-) -> Fenced {
+fn fenced(state: &State, observed: &LeaderObservations, now: Duration, name: &ServerName, expired: &Expired) -> Fenced {
     if let Some(proof) = &expired.fence {
         return Fenced::Yes(proof.clone());
     }
-    let Some(grace_ms) = server.spec.effective_grace_ms(expired.earned) else {
+    let Some(grace_ms) = server_grace_ms(state, name, expired.earned) else {
         return Fenced::Never;
     };
     // First the instance's own deadline, then the grace period in which the fence takes effect.

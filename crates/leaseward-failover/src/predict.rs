@@ -10,7 +10,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leaseward_state::command::ServerReport;
-use leaseward_state::internal::{Duty, DutyResult, Position, ReplicaAction};
+use leaseward_state::internal::{
+    Duty, DutyResult, Position, ReplicaAction, ReportUnits, Respond, UnitOrders, UnitsPoll, server_grace_ms,
+    unit_obstacle, unit_servers,
+};
 use leaseward_state::internal::{ReportStandby, Standby};
 use leaseward_state::order::Action;
 use leaseward_state::server::{Cause, Certificate, Exit, Placement, Server, ServerStatus, Wanted};
@@ -160,10 +163,16 @@ impl DryRun {
         found
     }
 
-    /// Assumes that the standby checks whose first results are not due yet will pass.
+    /// Assumes that the checks of standbys and units whose first results are not due yet will pass.
     fn pass_new_checks(&mut self) {
         let start = self.state.clone();
         for (machine, session) in start.machines().filter_map(|(name, machine)| Some((name, machine.session?))) {
+            let is_new = |name| unit_obstacle(&start, name, machine).is_some_and(|why| why.is_pending());
+            if unit_servers(&start).any(|(name, _)| is_new(name)) {
+                let (_, UnitOrders { units, mut recorded }) = UnitsPoll(machine.clone()).respond(&start);
+                units.into_iter().for_each(|unit| _ = recorded.entry(unit).or_default());
+                self.apply(ReportUnits { machine: machine.clone(), session, statuses: recorded }.into());
+            }
             for order in start.standby_orders(machine) {
                 if start.standby(&order.server, machine) == Some(Standby::Pending) {
                     let (machine, server, epoch) = (machine.clone(), order.server, order.epoch);
@@ -286,16 +295,16 @@ impl DryRun {
             .state
             .servers()
             .filter_map(|(name, server)| match &server.placement {
-                Placement::Expired(expired) => Some((name.clone(), expired.clone(), server.spec.clone())),
+                Placement::Expired(expired) => Some((name.clone(), expired.clone())),
                 _ => None,
             })
             .collect();
-        for (name, expired, spec) in expired {
+        for (name, expired) in expired {
             let ttl = before
                 .machine(&expired.machine)
                 .and_then(|machine| before.session(machine.session?))
                 .map_or(0, |session| session.ttl_ms + session.ttl_ms.div_ceil(500));
-            let grace = spec.effective_grace_ms(expired.earned);
+            let grace = server_grace_ms(&self.state, &name, expired.earned);
             let wait = if expired.fence.is_some() { Some(0) } else { grace.map(|grace| ttl + grace) };
             self.waits.entry(name).or_insert(wait);
         }

@@ -28,7 +28,7 @@ declare namespace Api {
     suspended?: boolean; instances?: string[]; instance_of?: string;
     machine: string | null; last_machine: string | null; moving_to: string | null; token: string | null;
     since: string | null; restarts: number; worst_case: string | null; failures: { machine: string }[];
-    spec: { candidates?: string[]; config?: string[]; with?: string; vips?: { ip: string }[] };
+    spec: { candidates?: string[]; config?: string[]; unit?: string; with?: string; vips?: { ip: string }[] };
   }
   interface Problem {
     id: string; kind: string; object: string; severity: string; since: string; text: string; next: string;

@@ -66,6 +66,7 @@ pub mod internal {
     pub mod fuzzing;
 
     pub use leaseward_core::internal::check_zone;
+    pub use leaseward_core::internal::problems::reload_warning_among;
 
     pub use crate::apply::model::{ApplyPlan, ApplyProgress, ApplySpecs, CompareSpecs, SpecChange, SpecComparison};
     pub use crate::config::model::{ConfigSet, ConfigSetList};

@@ -17,4 +17,5 @@ pub(crate) mod model;
 pub(crate) mod routes;
 pub(crate) mod spec;
 pub(crate) mod standby;
+pub(crate) mod unit;
 pub(crate) mod view;

@@ -7,3 +7,4 @@ mod finding;
 pub mod host;
 pub mod program;
 pub mod server;
+pub(crate) mod unit;

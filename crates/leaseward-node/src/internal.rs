@@ -3,10 +3,29 @@
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 
+pub use crate::doctor::attack::unit::attack_units;
+pub use crate::doctor::unit::check as check_unit;
 use crate::guarded::{Capture, GuardOrder, Guarded};
 pub use crate::os::disk::disk_faults;
 pub use crate::piped::run_piped;
 pub use crate::spawn_error::SpawnError;
+use crate::supervisor::{StartOrder, Started, Supervisor};
+pub use crate::unit::guard::UnitGuards;
+pub use crate::unit::inspect::{UnitInspection, inspect_unit};
+
+/// As [`Supervisor::start`]. With `unit`, the server is that systemd unit, and its spec has no command.
+///
+/// # Errors
+/// The same errors.
+pub async fn start_server(supervisor: &Supervisor, order: StartOrder, unit: Option<String>) -> crate::Result<Started> {
+    supervisor.start_as(order, unit).await
+}
+
+/// Returns the guards of a supervisor's units.
+#[must_use]
+pub fn unit_guards(supervisor: &Supervisor) -> UnitGuards {
+    UnitGuards::of(&supervisor.config.run_dir)
+}
 
 /// As [`Guarded::spawn`] or [`Guarded::spawn_unfenced`].
 ///
@@ -31,6 +50,6 @@ pub async fn has_exited(command: &Guarded) -> bool {
 
 /// Returns whether a server's latest [`crate::NodeEventKind::Unhealthy`] was for a miss that its spec allows.
 #[must_use]
-pub fn is_miss_tolerated(supervisor: &crate::Supervisor, server: &leaseward_state::ServerName) -> bool {
+pub fn is_miss_tolerated(supervisor: &Supervisor, server: &leaseward_state::ServerName) -> bool {
     supervisor.tolerated.borrow().contains(server)
 }

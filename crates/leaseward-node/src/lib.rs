@@ -17,6 +17,7 @@
 //! - A [`leaseward_state::server::Certificate`] is issued only after the kernel reports that the namespace's init has
 //!   exited. At fence level F0, which has no namespace and no grace period, the kernel must report that init or the
 //!   shim has no descendants left.
+//! - A systemd unit is fenced by its cgroup instead of a namespace, which takes systemd or one more process.
 //! - Shims outlive the agent. A new agent adopts them through their sockets.
 //!
 //! Out of scope:
@@ -43,6 +44,7 @@ mod resources;
 pub mod shim;
 mod spawn_error;
 pub mod supervisor;
+mod unit;
 
 pub use error::Error;
 pub use files::live_shims;

@@ -24,6 +24,7 @@ use std::time::Duration;
 use leaseward_state::server::{Hook, HookStep, ServerKind, ServerSpec};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
+use tokio::task::spawn_blocking;
 use tracing::warn;
 
 use crate::address::Addresses;
@@ -37,6 +38,7 @@ use crate::os::stall;
 use crate::shim::ocf::Cleanup;
 use crate::shim::protocol::{Order, Work};
 use crate::shim::{DEFAULT_PATH, launch, marks, ocf};
+use crate::unit::run::UnitRun;
 use mounts::MountRecord;
 
 /// The server's current deadline, which bounds work done for it. Zero cancels the work.
@@ -63,6 +65,17 @@ pub(crate) struct Record {
     /// The step at which the setup failed.
     #[serde(default)]
     pub(crate) failed_setup: Option<HookStep>,
+    /// The run of a systemd unit that may have been started or adopted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    unit_run: Option<UnitRun>,
+}
+
+/// What the shim needs from the setup.
+#[derive(Default)]
+pub(crate) struct SetUp {
+    /// The cgroup of the server's limits.
+    pub(crate) cgroup: Option<PathBuf>,
+    pub(crate) unit_run: Option<UnitRun>,
 }
 
 /// A step that failed.
@@ -110,9 +123,9 @@ impl ServerResources {
         Some(Self { order, spec, files, log, turn, addresses, shim })
     }
 
-    /// Brings up what surrounds a server, up to and with `pre_start`; returns the cgroup of its limits. Dropped half
-    /// way, everything that may stand is on record.
-    pub(crate) async fn up(&self, until: &DeadlineWatch) -> Result<Option<PathBuf>, Failure> {
+    /// Brings up what surrounds a server, up to and with `pre_start`. If it is cancelled, everything that may exist is
+    /// on record.
+    pub(crate) async fn up(&self, until: &DeadlineWatch) -> Result<SetUp, Failure> {
         self.set_up(until).await.inspect_err(|failure| {
             if let Ok(Some(record)) = self.record() {
                 let _ = self.write(&Record { failed_setup: failure.step, ..record });
@@ -120,11 +133,13 @@ impl ServerResources {
         })
     }
 
-    async fn set_up(&self, until: &DeadlineWatch) -> Result<Option<PathBuf>, Failure> {
-        if !is_surrounded(&self.spec) {
-            return Ok(None);
+    async fn set_up(&self, until: &DeadlineWatch) -> Result<SetUp, Failure> {
+        if !is_surrounded(&self.spec, self.order.unit()) {
+            return Ok(SetUp::default());
         }
         let before = self.record()?;
+        end_unit(before.as_ref()).await?;
+        let unit_run = self.prepare_unit().await?;
         let stands = before
             .as_ref()
             .is_some_and(|record| record.order.token == self.order.token && record.reached == SetupStage::PreStart);
@@ -138,6 +153,7 @@ impl ServerResources {
             greeted: false,
             mounts,
             failed_setup: None,
+            unit_run: None,
         };
         if !stands {
             self.note(&mut record, SetupStage::Mounts)?;
@@ -153,13 +169,34 @@ impl ServerResources {
         self.stop_ocf_resource(Cleanup::AfterKill).await?;
         self.hook_if_any(HookStep::PreStart, Some(until)).await?;
         self.expect_mounts(&mut record)?;
-        Ok(cgroup)
+        if unit_run.is_some() {
+            // Only now, so that a failed setup does not stop an instance that it was going to adopt.
+            record.unit_run.clone_from(&unit_run);
+            self.write(&record).map_err(Failure::launch)?;
+        }
+        Ok(SetUp { cgroup, unit_run })
+    }
+
+    async fn prepare_unit(&self) -> Result<Option<UnitRun>, Failure> {
+        let Work::Server { unit: Some(unit), run_dir, .. } = self.order.work.clone() else { return Ok(None) };
+        // A running instance would keep using the directories that the mounts hide.
+        let may_adopt = self.spec.mounts.is_empty();
+        let prepared = spawn_blocking(move || UnitRun::prepare(&unit, &run_dir, may_adopt)).await;
+        let run = prepared.unwrap_or_else(|error| Err(error.to_string()));
+        let run = run.map_err(|why| Failure { outcome: HookOutcome::WrongHere, ..Failure::launch(why) })?;
+        let shim_arguments = self.shim.arguments.iter().map(|argument| argument.display().to_string()).collect();
+        Ok(Some(UnitRun { shim_arguments, ..run }))
     }
 
     /// Takes down what stands by the record, in reverse order. Every process of the server must be proven dead.
     /// Repeated after a failure it goes on where that happened.
     pub(crate) async fn down(&self) -> Result<(), Failure> {
         let Some(mut record) = self.record()? else { return Ok(()) };
+        // Before the lock, which a command in the unit's context holds until it is killed.
+        end_unit(Some(&record)).await?;
+        if record.unit_run.take().is_some() {
+            self.lower(&mut record, SetupStage::PreStart);
+        }
         let lock = files::lock(&self.files.lock()).map_err(|error| {
             let why = format!("the server's shim still holds {}: {error}", self.files.lock().display());
             Failure::of(HookStep::PostStop, HookOutcome::Transient, why)
@@ -361,11 +398,18 @@ pub(crate) fn record(files: &Files) -> Result<Option<Record>, String> {
 }
 
 /// Returns whether anything is asked for beside the program.
-pub(crate) fn is_surrounded(spec: &ServerSpec) -> bool {
+pub(crate) fn is_surrounded(spec: &ServerSpec, unit: Option<&str>) -> bool {
     let limited = spec.limits != leaseward_state::server::ResourceLimits::default();
     // With a state file alone an end that nobody saw is still told in it.
     let around = spec.state_file.is_some() || !spec.mounts.is_empty() || !spec.addresses.is_empty();
-    limited || around || !spec.hooks.is_empty() || matches!(spec.options().kind, ServerKind::Ocf(_))
+    limited || around || !spec.hooks.is_empty() || unit.is_some() || matches!(spec.options().kind, ServerKind::Ocf(_))
+}
+
+/// Proves that the recorded run of a unit has ended. The exit of its init proves nothing.
+async fn end_unit(record: Option<&Record>) -> Result<(), Failure> {
+    let Some(run) = record.and_then(|record| record.unit_run.clone()) else { return Ok(()) };
+    let ended = spawn_blocking(move || run.end()).await;
+    ended.unwrap_or_else(|error| Err(error.to_string())).map_err(|why| transient(HookStep::PostStop, why))
 }
 
 /// Returns why what is asked for can never be had as it is written.

@@ -5,7 +5,7 @@
 //! - The timer is armed before the first fork and only moves forward.
 //! - The shim outlives the agent and does not depend on it.
 //! - The kernel kills the server, so the shim may be stopped, starved or killed at any instruction. The
-//!   exception is fence level F0, which the `unfenced` module describes.
+//!   exceptions are fence level F0 and systemd units, which the modules `unfenced` and `unit` describe.
 //!
 //! Keep the shim minimal: restarts, health checks and policy belong to the supervisor.
 
@@ -27,6 +27,7 @@ mod serve;
 mod start;
 mod timer;
 pub(crate) mod unfenced;
+mod unit;
 
 use std::io::{self, IoSliceMut, Read};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};

@@ -253,7 +253,7 @@ pub struct ServerReport {
 #[derive(Debug, Clone)]
 pub struct Supervisor {
     commands: mpsc::Sender<Command>,
-    config: Arc<NodeConfig>,
+    pub(crate) config: Arc<NodeConfig>,
     addresses: Addresses,
     leftovers: watch::Receiver<BTreeMap<PathBuf, String>>,
     pub(crate) tolerated: watch::Receiver<BTreeSet<ServerName>>,
@@ -348,10 +348,14 @@ impl Supervisor {
     /// [`Error::BadOrder`]; [`Error::Launch`] when it could not be executed and [`Error::Hook`] when a step before that
     /// failed, and then no process of it lives and nothing around it stands.
     pub async fn start(&self, order: StartOrder) -> Result<Started> {
+        self.start_as(order, None).await
+    }
+
+    pub(crate) async fn start_as(&self, order: StartOrder, unit: Option<String>) -> Result<Started> {
         let (order, writing) = self.ask(|answer| Command::Admit(Box::new(order), answer)).await??;
         writing.done().await?;
         // The order is checked again, because its token may have been retired meanwhile.
-        self.ask(|answer| Command::Start(order, answer)).await?
+        self.ask(|answer| Command::Start(order, unit, answer)).await?
     }
 
     /// Moves a server's deadline forward and returns once its shim has acknowledged it. An earlier deadline changes

@@ -186,3 +186,7 @@ pub const PROBLEMS: u32 = 28;
 /// From this level on, followers are checked, a promotion has a lag limit and excludes diverged instances, and a service
 /// whose spec has worked is never halted.
 pub(crate) const WATCHED_REPLICAS: u32 = 28;
+
+/// From this level on, a server may be a systemd unit.
+#[doc(hidden)]
+pub const UNITS: u32 = 28;

@@ -27,6 +27,7 @@ pub use crate::policy::history::{HistoryLimits, KeyHistory, SetKeyHistory};
 pub use crate::policy::query::{history_limits, key_history};
 pub use crate::poll::{Poll, Respond, Topic};
 pub use crate::rules::SafetyRule;
+pub use crate::server::delegation::{delegate, escape_warning, unit_delegate};
 pub use crate::server::durations::{DRAIN_BASE, DRAIN_MARGIN, INSTANCE_SOAK, cycle_time, stop_time};
 pub use crate::server::instance::{Instance, InstanceAction, InstanceCommand, InstanceStatus, instance_name};
 pub use crate::server::marks::ServerCommand;
@@ -49,6 +50,13 @@ pub use crate::timer::change::{EndedSchedule, ScheduleChange};
 pub use crate::timer::command::StopRun;
 pub use crate::timer::poll::{TimerPoll, TimerStopsPoll};
 pub use crate::timer::spec::TimerExtension;
+pub use crate::unit::command::ReportUnits;
+pub use crate::unit::poll::{UnitOrders, UnitsPoll};
+pub use crate::unit::query::{
+    UNIT_GRACE_MS, UnitObstacle, server_grace_ms, unit_obstacle, unit_of, unit_reports, unit_servers, unit_wait,
+};
+pub use crate::unit::spec::{check_name as check_unit_name, check_unit};
+pub use crate::unit::{UnitStatus, UnitStatuses};
 
 /// The key-value store.
 pub mod kv {

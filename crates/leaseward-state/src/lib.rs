@@ -63,6 +63,7 @@ pub mod text;
 pub mod timer;
 pub mod tls;
 pub mod token;
+mod unit;
 pub mod value;
 
 pub use code::Code;

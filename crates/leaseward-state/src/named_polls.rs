@@ -57,4 +57,5 @@ named_polls! {
     Teardown(crate::server::poll::TeardownPoll) = since QUERIES,
     Timer(crate::timer::poll::TimerPoll) = since QUERIES,
     TimerStops(crate::timer::poll::TimerStopsPoll) = since crate::feature::TEMPLATE_INPUTS,
+    Units(crate::unit::poll::UnitsPoll) = since crate::feature::UNITS,
 }

@@ -62,6 +62,8 @@ pub enum SafetyRule {
     RolloutWaits,
     /// A machine that fails a server's standby check does not get the server.
     StandbyFit,
+    /// A unit does not start while it runs without the lease on another candidate.
+    UnitStrays,
     /// A server does not start beside one that anti-affinity keeps apart from it.
     AntiAffinity,
     /// A transaction on keys runs its first branch only if its conditions hold.

@@ -23,6 +23,7 @@
 
 pub(crate) mod apply;
 pub(crate) mod command;
+pub(crate) mod delegation;
 pub(crate) mod durations;
 pub(crate) mod instance;
 pub(crate) mod marks;

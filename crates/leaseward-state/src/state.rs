@@ -70,6 +70,7 @@ capabilities! {
     services: crate::service::Services,
     machines: crate::machine::Machines,
     standbys: crate::standby::Standbys,
+    units: crate::unit::Units,
     timers: crate::timer::Timers,
     config: crate::config::Config,
     kv: crate::kv::KvStore,

@@ -197,6 +197,7 @@ async fn plan(session: &Session, request: &ApplySpecs, changes: &[&Difference]) 
 }
 
 fn show(session: &Session, changes: &[&Difference], plan: &ApplyPlan) -> Result<(), Diagnostic> {
+    plan.warnings.iter().for_each(|warning| note!("warning: {warning}"));
     let effects = plan.servers.iter().map(|it| &it.sentence).chain(&plan.interruptions);
     if matches!(session.output, Output::Table | Output::Wide) {
         changes.iter().for_each(|change| line(&format!("{} {}", change.action(), change.object())));

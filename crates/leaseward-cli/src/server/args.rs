@@ -71,7 +71,7 @@ pub(crate) enum ServerCommand {
         #[arg(last = true, required = true)]
         command: Vec<String>,
     },
-    /// Reload a running server with its `reload` command, `reload_signal` or OCF agent.
+    /// Reload a running server with its `reload` command, `reload_signal`, unit or OCF agent.
     ///
     /// A reload command is killed after one minute, or after --timeout (at most 10m).
     #[command(after_help = "Examples:\n  leaseward server reload pay-1\n  leaseward server reload pay-1 --dry-run")]

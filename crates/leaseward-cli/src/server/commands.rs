@@ -10,8 +10,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use leaseward::ServerName;
-use leaseward_http::internal::{Server, ServerFile, ServerList, SetPolicy, Spec, assume_hidden_values, mask_variables};
-use leaseward_http::model::{BeginPause, History, ServerOutput, ServerPhase, Wanted, toml_file};
+use leaseward_http::internal::{
+    ApplyPlan, ApplySpecs, Server, ServerFile, ServerList, SetPolicy, Spec, SpecChange, assume_hidden_values,
+    mask_variables,
+};
+use leaseward_http::model::{BeginPause, History, ServerOutput, ServerPhase, Wanted, Wide, toml_file};
 use leaseward_state::Code;
 use leaseward_state::config::spec::{Layout, SetSpec};
 use leaseward_state::internal::{instance_name, stop_time};
@@ -263,8 +266,11 @@ pub(crate) async fn wait_until_running(
 async fn apply(session: &Session, file: &Path, force: bool) -> Result<Vec<String>, Diagnostic> {
     let (name, spec) = open(file)?;
     let known = absent(get(session, &name).await)?;
-    if let Ok(spec) = spec.to_spec() {
-        warn_about(session, &name, &spec).await;
+    if let Ok(stored) = spec.to_spec() {
+        warn_about(session, &name, &stored, spec.unit.is_some()).await;
+    }
+    if spec.unit.is_some() {
+        warn_about_unit(session, &name, &spec, known.as_ref(), force).await;
     }
     let route = Route::server(&name)?;
     let route = if force { route.with("force", true) } else { route };
@@ -308,7 +314,7 @@ async fn apply(session: &Session, file: &Path, force: bool) -> Result<Vec<String
 }
 
 /// Prints warnings about a spec, and about the reloads of its config sets.
-async fn warn_about(session: &Session, name: &str, spec: &ServerSpec) {
+async fn warn_about(session: &Session, name: &str, spec: &ServerSpec, is_unit: bool) {
     let mut warnings = vec![
         leaseward_http::fence_hook_warning(name, spec),
         leaseward_http::delegation_warning(name, spec),
@@ -320,10 +326,23 @@ async fn warn_about(session: &Session, name: &str, spec: &ServerSpec) {
         let policy = SetSpec::from(&policy);
         warnings.push(cwd_warning(name, spec, set, &policy));
         if policy.reload.as_ref().and_then(|hook| hook.action().server).is_none_or(|server| server.as_str() == name) {
-            warnings.push(leaseward_http::reload_warning(set, &policy, [(name, spec)].into_iter()));
+            warnings.push(leaseward_http::internal::reload_warning_among(
+                set,
+                &policy,
+                [(name, spec, is_unit)].into_iter(),
+            ));
         }
     }
     warnings.iter().flatten().for_each(|warning| note!("warning: {warning}"));
+}
+
+/// Prints what the candidates have found wrong with a spec's unit. If they refuse it, the real request says so.
+async fn warn_about_unit(session: &Session, name: &str, spec: &ServerFile, known: Option<&Server>, force: bool) {
+    let (path, version) = (format!("servers/{name}.toml"), known.map_or(0, |server| server.version));
+    let change = SpecChange { path, version, toml: spec.to_toml().ok(), remove: false };
+    let request = ApplySpecs { revision: Wide(u64::MAX), max_ttl: None, force, changes: vec![change] };
+    let plan: Result<ApplyPlan, _> = session.api.call(Method::POST, "/v1/apply/plan", Some(&request)).await;
+    plan.iter().flat_map(|plan| &plan.warnings).for_each(|warning| note!("warning: {warning}"));
 }
 
 /// Warns if a server seems to run in a tree that each version replaces. Only members know the set's real directory.

@@ -49,6 +49,7 @@ pub(super) fn history_lines(history: &History) -> Vec<String> {
 fn kind(spec: &Value) -> String {
     match spec["ocf"]["agent"].as_str() {
         Some(agent) => format!("ocf:{agent}"),
+        None if spec["unit"].is_string() => "unit".to_owned(),
         None if spec["command"].is_null() => "resources".to_owned(),
         None => spec["type"].as_str().unwrap_or("simple").to_owned(),
     }

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use leaseward_http::internal::{ServerList, SetPolicy};
+use leaseward_http::internal::{ServerList, SetPolicy, reload_warning_among};
 use leaseward_http::model::Operation;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::internal::{DRAIN_BASE, DRAIN_MARGIN, INSTANCE_SOAK, cycle_time, stop_time};
@@ -15,16 +15,19 @@ use crate::output::printer::note;
 use crate::session::Session;
 
 /// The spec and the machine of each server, and the number of instances of each per-machine server, by name.
+/// Then the servers that are systemd units.
 #[derive(Default)]
-pub(crate) struct Specs(BTreeMap<String, (ServerSpec, Option<String>)>, BTreeMap<String, u32>);
+pub(crate) struct Specs(BTreeMap<String, (ServerSpec, Option<String>)>, BTreeMap<String, u32>, BTreeSet<String>);
 
 impl Specs {
     pub(crate) async fn fetch(session: &Session) -> Self {
         let Ok(list) = session.api.list::<ServerList>("/v1/servers").await else { return Self::default() };
         let counts = list.per_machine.iter().map(|it| (it.name.clone(), it.instances.len() as u32)).collect();
+        let units = list.items.iter().chain(&list.per_machine).filter(|it| it.spec.unit.is_some());
+        let units = units.map(|it| it.name.clone()).collect();
         let servers = list.items.into_iter().chain(list.per_machine);
         let specs = servers.filter_map(|it| Some((it.name, (it.spec.to_spec().ok()?, it.machine.or(it.last_machine)))));
-        Self(specs.collect(), counts)
+        Self(specs.collect(), counts, units)
     }
 
     /// Returns how long an operation may take within the specs' timeouts.
@@ -62,8 +65,8 @@ impl Specs {
 
     /// Warns if a set's reload cannot reach its server.
     pub(crate) fn warn_about_reload(&self, set: &str, policy: &SetPolicy) {
-        let servers = self.0.iter().map(|(name, (spec, _))| (name.as_str(), spec));
-        if let Some(warning) = leaseward_http::reload_warning(set, &policy.into(), servers) {
+        let servers = self.0.iter().map(|(name, (spec, _))| (name.as_str(), spec, self.2.contains(name)));
+        if let Some(warning) = reload_warning_among(set, &policy.into(), servers) {
             note!("warning: {warning}");
         }
     }
@@ -104,6 +107,7 @@ mod tests {
                 (name.to_owned(), (ServerFile::from_toml(&text).unwrap().to_spec().unwrap(), None))
             })),
             BTreeMap::new(),
+            BTreeSet::new(),
         );
         assert_eq!(["db", "web", "other"].map(|name| specs.restart_time(name).as_secs()), [34, 34, 11]);
         assert_eq!(specs.total(["app"], stop_time).as_secs(), 4);

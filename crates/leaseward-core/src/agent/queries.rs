@@ -1,4 +1,4 @@
-//! Answers agent queries for this machine's server logs and config files, and passes on actions.
+//! Answers agent queries for this machine's server logs, config files and units, and passes on actions.
 //!
 //! Invariants:
 //! - Large results have their own connection, and never delay renewals, orders or content.
@@ -9,12 +9,14 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use leaseward_node::internal::inspect_unit;
 use leaseward_raft::limits::{ASKED_ABOUT_WITHIN, PRINTED_BYTES_MAX};
 use leaseward_raft::net::connection::Connection;
 use leaseward_raft::net::wire::{AgentQuery, AgentQueryKind, AgentQueryResult};
 use leaseward_raft::runtime::random;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
+use leaseward_state::internal::check_unit_name;
 use leaseward_state::{Code, MachineName, ServerName, SetName};
 use leaseward_sync::format::frame;
 use leaseward_sync::limits::FRAMES_BYTES_MAX;
@@ -69,6 +71,15 @@ pub(crate) async fn answer(
             polls.spawn(async move { client.answered(&from, id, result.await).await });
             continue;
         }
+        if let AgentQueryKind::Unit(unit) = question.about {
+            // A stuck systemd must not delay the other queries.
+            while polls.try_join_next().is_some() {}
+            let (client, result) = (client.clone(), tokio::task::spawn_blocking(move || inspected(&unit)));
+            polls.spawn(async move {
+                client.answered(&from, question.id, result.await.unwrap_or(AgentQueryResult::NotHere)).await
+            });
+            continue;
+        }
         let look = tokio::task::spawn_blocking(move || {
             let told = here.look(question.about);
             (here, told)
@@ -99,6 +110,7 @@ impl QueryHandler {
         match about {
             _ if about == AgentQueryKind::identify() => AgentQueryResult::Lines(vec![self.agent.clone()]),
             AgentQueryKind::Act(_) => failed(Code::Internal, "an action was handled as a query".to_owned()),
+            AgentQueryKind::Unit(unit) => inspected(&unit),
             AgentQueryKind::Printed { server, lines } => printed(&self.log_dir, &server, lines),
             AgentQueryKind::Tree { set, ignore, only, xattrs } => self.tree(set, &ignore, only.as_deref(), xattrs),
             AgentQueryKind::Directory(set) => {
@@ -161,6 +173,14 @@ impl QueryHandler {
 
 fn failed(code: impl Into<String>, why: String) -> AgentQueryResult {
     AgentQueryResult::Failed { code: code.into(), why }
+}
+
+fn inspected(unit: &str) -> AgentQueryResult {
+    if let Err(why) = check_unit_name(unit) {
+        return failed(Code::Invalid, why);
+    }
+    let found = inspect_unit(unit);
+    AgentQueryResult::Unit { fault: found.fault, is_stray: found.is_stray, delegate: found.delegate.map(str::to_owned) }
 }
 
 fn printed(log_dir: &Path, server: &ServerName, lines: u32) -> AgentQueryResult {

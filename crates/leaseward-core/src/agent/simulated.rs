@@ -33,7 +33,14 @@ impl Polls {
     pub fn start(client: &Client, machine: &MachineName, keeper: &Keeper, has_load_balancer: bool) -> Self {
         let (mut tasks, (publish, views)) = (JoinSet::new(), watch::channel(MachineView::default()));
         tasks.spawn(Balancer::new(client, machine.clone(), None).run());
-        tasks.spawn(follow_views(client.sharing(), machine.clone(), keeper.ttl(), keeper.standing(), publish, drop));
+        tasks.spawn(follow_views(
+            client.sharing(),
+            machine.clone(),
+            keeper.ttl(),
+            keeper.standing(),
+            publish,
+            |_, _| (),
+        ));
         let (polls, name) = (client.sharing(), machine.clone());
         tasks.spawn(async move { until_needed(polls, &name).await });
         let (polls, name) = (client.sharing(), machine.clone());

@@ -7,6 +7,7 @@ use leaseward_raft::net::transport::Transport;
 use leaseward_raft::tls::internal::CaValidity;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::internal::notify::Problem;
+use leaseward_state::internal::unit_of;
 use leaseward_state::policy::VOTERS_MIN_DEFAULT;
 use leaseward_state::server::{HookStep, ServerKind, ServerSpec};
 use leaseward_state::{State, UnixMillis};
@@ -38,8 +39,9 @@ pub(super) fn find(replica: &Replica, state: &State, nodes: usize, now_ms: u64) 
         all.extend(problem.map(|it| it.then(format!("leaseward server get {name} -o toml"))));
     }
     for (name, set) in state.sets() {
-        let servers = state.per_machine_servers().chain(state.servers()).map(|(name, it)| (name.as_str(), &it.spec));
-        let problem = reload_warning(name.as_str(), &set.spec, servers)
+        let servers = state.per_machine_servers().chain(state.servers());
+        let servers = servers.map(|(name, it)| (name.as_str(), &it.spec, unit_of(state, name).is_some()));
+        let problem = reload_warning_among(name.as_str(), &set.spec, servers)
             .map(|it| kinds::RELOAD_UNREACHABLE.of("config", name, it));
         all.extend(problem.map(|it| it.then(format!("leaseward config policy {name}"))));
     }
@@ -133,22 +135,34 @@ pub fn fence_hook_warning(server: &str, spec: &ServerSpec) -> Option<String> {
 pub fn reload_warning<'a>(
     set: &str,
     policy: &SetSpec,
-    mut servers: impl Iterator<Item = (&'a str, &'a ServerSpec)>,
+    servers: impl Iterator<Item = (&'a str, &'a ServerSpec)>,
+) -> Option<String> {
+    reload_warning_among(set, policy, servers.map(|(name, spec)| (name, spec, false)))
+}
+
+/// As [`reload_warning`]. Each server comes with whether it is a systemd unit, which has a reload of its own.
+#[must_use]
+pub fn reload_warning_among<'a>(
+    set: &str,
+    policy: &SetSpec,
+    mut servers: impl Iterator<Item = (&'a str, &'a ServerSpec, bool)>,
 ) -> Option<String> {
     let action = policy.reload.as_ref()?.action();
     let Some(server) = &action.server else {
-        let (server, _) = servers.find(|(_, spec)| spec.needs_sets.iter().any(|needed| needed == set))?;
+        let (server, ..) = servers.find(|(_, spec, _)| spec.needs_sets.iter().any(|needed| needed == set))?;
         return Some(format!(
             "the reload of config/{set} runs outside server {server}, and also where that server is not running; \
              run `leaseward config policy {set} reload.server={server}`"
         ));
     };
-    let Some(options) = servers.find(|(name, _)| *name == server.as_str()).map(|(_, spec)| spec.options()) else {
+    let Some((_, spec, is_unit)) = servers.find(|(name, ..)| *name == server.as_str()) else {
         return Some(format!(
             "config/{set} reloads server {server}, which is not defined; apply its spec, or correct `reload.server`"
         ));
     };
-    (action.uses_own_reload() && options.reload.is_none() && !matches!(options.kind, ServerKind::Ocf(_))).then(|| {
+    let options = spec.options();
+    let can_reload = is_unit || options.reload.is_some() || matches!(options.kind, ServerKind::Ocf(_));
+    (action.uses_own_reload() && !can_reload).then(|| {
         format!("config/{set} cannot reload server {server}; add `reload` or `reload_signal` to the server's spec")
     })
 }

@@ -54,6 +54,7 @@ kinds! {
     SERVER_DOWN = "server_down", Critical, degrades: true, after: 15;
     SERVER_FAILED = "server_failed", Critical, degrades: true, after: 2;
     SERVER_UNREACHABLE = "server_unreachable", Critical, degrades: true, after: 15;
+    UNIT_WITHOUT_LEASE = "unit_without_lease", Critical, degrades: true, after: 15;
     SERVICE_DOWN = "service_down", Critical, degrades: true, after: 15;
     SERVICE_HALTED = "service_halted", Critical, degrades: true, after: 2;
     SERVER_FLAPPING = "server_flapping", Warning, degrades: false, after: 15;
@@ -64,6 +65,7 @@ kinds! {
     SERVER_UNHEALTHY = "server_unhealthy", Warning, degrades: true, after: 60;
     INSTANCE_MISSING = "instance_missing", Warning, degrades: true, after: 60;
     NO_FIT_STANDBY = "no_fit_standby", Warning, degrades: true, after: 15;
+    UNIT_UNUSABLE = "unit_unusable", Warning, degrades: true, after: 60;
     ROLLOUT_BLOCKED = "rollout_blocked", Warning, degrades: true, after: 300;
     ROLLOUT_HALTED = "rollout_halted", Warning, degrades: true, after: 2;
     REPLICA_FAILING = "replica_failing", Warning, degrades: true, after: 15;

@@ -17,11 +17,13 @@ pub(crate) mod hand_over;
 pub(crate) mod kills;
 mod leaving;
 pub(crate) mod network;
+mod order_polls;
 mod outcomes;
 mod prepare;
 pub(crate) mod reporter;
 mod sets;
 mod standby;
+mod units;
 pub(crate) mod views;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -151,6 +153,7 @@ struct LocalServers {
     /// Instances whose latest event is a failed stop step. A start must not hide that status.
     stuck: BTreeMap<ServerName, FencingToken>,
     sets: Sets,
+    units: units::OrderedUnits,
 }
 
 /// A start that is waiting for a retry, with its token and backoff state.
@@ -199,18 +202,22 @@ impl Reconciler<'_> {
         }
         let mut helpers = JoinSet::new();
         let (publish, mut views) = watch::channel(MachineView::default());
-        let supervisor = self.supervisor.clone();
+        let (supervisor, ordered_units) = (self.supervisor.clone(), here.units.clone());
         helpers.spawn(follow_views(
             self.client.sharing(),
             self.config.machine.clone(),
             self.keeper.ttl(),
             self.keeper.standing(),
             publish,
-            move |extensions| supervisor.set_extensions(&extensions),
+            move |revision, extensions| {
+                supervisor.set_extensions(&extensions);
+                ordered_units.set(revision, &extensions);
+            },
         ));
         helpers.spawn(corrections::follow(self.client.another(), self.config.machine.clone(), self.supervisor.clone()));
         let (machine, session) = (self.config.machine.clone(), self.keeper.session());
         let reporter = reporter::Reporter { client: self.client.clone(), machine, session };
+        helpers.spawn(units::follow(reporter.clone(), self.supervisor.clone(), views.clone(), self.keeper.standing()));
         helpers.spawn(standby::follow(reporter, self.supervisor.clone(), views.clone(), self.keeper.standing()));
         let mut client_scans = interval(CLIENTS_EVERY);
         client_scans.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -434,6 +441,8 @@ impl Reconciler<'_> {
 
     fn start(&self, view: &MachineView, here: &mut LocalServers, steps: &mut JoinSet<Step>, order: &Order) {
         let Action::Run { spec, clients, .. } = &order.action else { return };
+        // Otherwise a newer view is about to arrive.
+        let Some(unit) = here.units.in_view(view, &order.server) else { return };
         let deferred = here.deferred.get(&order.server).filter(|deferred| deferred.token == order.token);
         let deferred = deferred.map(|deferred| deferred.until);
         if deferred.is_some_and(|until| Instant::now() < until) {
@@ -470,7 +479,7 @@ impl Reconciler<'_> {
         self.keeper.renew_now();
         let (order, spec, clients) = (order.clone(), (**spec).clone(), clients.clone());
         steps.spawn(async move {
-            let outcome = start_granted(&supervisor, standing, &order, spec, clients).await;
+            let outcome = start_granted(&supervisor, standing, &order, spec, clients, unit).await;
             Step::Started { order, outcome }
         });
     }

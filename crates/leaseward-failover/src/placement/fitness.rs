@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use leaseward_state::internal::{SafetyRule, Standby};
+use leaseward_state::internal::{SafetyRule, Standby, UnitObstacle, unit_obstacle};
 use leaseward_state::machine::Cordon;
 use leaseward_state::network::Severity;
 use leaseward_state::server::{Placement, Server};
@@ -130,6 +130,9 @@ impl Request<'_> {
             {
                 return Err(Rejection { why: Unfit::Cordoned(result.to_string()), detail: Some(result.to_string()) });
             }
+            if let Some(why) = unit_obstacle(state, member, name).filter(|why| !why.is_pending()) {
+                return Err(Rejection { why: Unfit::Cordoned(why.to_string()), detail: Some(why.to_string()) });
+            }
             // Without any `apart_from`, the cost of a placement does not grow with the number of servers.
             let carried = carried.filter(|carried| carried.has_anti_affinity || !server.spec.apart_from.is_empty());
             let mut there = carried.into_iter().flat_map(|carried| carried.servers.iter().chain(&carried.unfenced));
@@ -146,7 +149,10 @@ impl Request<'_> {
         }
         self.each(|(member, _)| match state.standby(member, name) {
             Some(result @ Standby::Pending) => Err(Rejection { why: PENDING, detail: Some(result.to_string()) }),
-            _ => Ok(()),
+            _ => match unit_obstacle(state, member, name).filter(UnitObstacle::is_pending) {
+                Some(why) => Err(Rejection { why: PENDING, detail: Some(why.to_string()) }),
+                None => Ok(()),
+            },
         })?;
         self.each(|(_, server)| match failures_on(state, server, name) as u32 {
             failed if failed > server.spec.restart.in_place && !self.forgives(server, name) => {

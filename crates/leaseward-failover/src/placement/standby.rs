@@ -3,7 +3,7 @@
 //! Invariant: a machine that has not passed is not even a last resort. Only a server that has never run, or was sent
 //! to a machine, waits for a first result. A failover takes any machine that has passed.
 
-use leaseward_state::internal::Standby;
+use leaseward_state::internal::{Standby, UnitObstacle, unit_obstacle};
 use leaseward_state::server::Placement;
 use leaseward_state::{MachineName, State};
 
@@ -23,5 +23,8 @@ pub(crate) fn awaited<'a>(state: &'a State, (name, server): Member<'a>, choice: 
             None => choice.unfit.keys().find(is_pending),
         },
     };
-    Some(format!("{}: {}", machine?, Standby::Pending))
+    let machine = machine?;
+    let mut group = members(state, name, server).into_iter();
+    let of_unit = group.find_map(|(member, _)| unit_obstacle(state, member, machine).filter(UnitObstacle::is_pending));
+    Some(of_unit.map_or_else(|| format!("{machine}: {}", Standby::Pending), |why| why.to_string()))
 }

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use leaseward_state::internal::Standby;
+use leaseward_state::internal::{Standby, unit_obstacle};
 use leaseward_state::network::Severity;
 use leaseward_state::{MachineName, ServerName, ServiceName, State, Term};
 
@@ -48,5 +48,6 @@ fn is_kept_out(state: &State, (name, server): Member<'_>, machine: &MachineName)
     candidates(state, server).is_some_and(|listed| !listed.contains(machine))
         || unable.is_some_and(|why| is_waiting || matches!(why, Unfit::Label { .. }))
         || matches!(state.standby(name, machine), Some(Standby::Failed(..) | Standby::Silent))
+        || unit_obstacle(state, name, machine).is_some_and(|why| !why.is_pending())
         || is_waiting && lacks_room()
 }

@@ -280,7 +280,7 @@ impl<'a> Round<'a> {
     /// Returns the proof that an expired instance is dead, or why there is none yet.
     fn proof(&mut self, (name, server): Member<'_>) -> Result<Option<FenceProof>, String> {
         let Placement::Expired(expired) = &server.placement else { return Ok(None) };
-        match fenced(self.observed, self.now, name, server, expired) {
+        match fenced(self.state, self.observed, self.now, name, expired) {
             Fenced::Yes(proof) => Ok(Some(proof)),
             Fenced::In(left) => {
                 self.plan.look_again(left);

@@ -202,11 +202,11 @@ pub(super) fn fence_hosts(plan: &mut Plan, state: &State, observed: &LeaderObser
         expired.fence.is_none().then_some((name, server, expired))
     });
     let hosts = state.services().flat_map(|(_, service)| state.unfenced_hosts(service));
-    for (name, server, expired) in hosts.chain(replicas) {
+    for (name, _, expired) in hosts.chain(replicas) {
         if !planned.insert(name.clone()) {
             continue;
         }
-        match (fenced(observed, now, name, server, expired), brake(state, observed, now)) {
+        match (fenced(state, observed, now, name, expired), brake(state, observed, now)) {
             (Fenced::Never, _) => {}
             (Fenced::In(left), _) | (_, Some((_, left))) => plan.look_again(left),
             (Fenced::Yes(proof), None) => {

@@ -22,4 +22,5 @@ mod services;
 mod slots;
 mod standby;
 mod stories;
+mod units;
 mod world;

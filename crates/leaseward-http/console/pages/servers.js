@@ -122,6 +122,7 @@ export async function serverPage([name]) {
       ...server.instances && { instances: links("server", server.instances) },
       ...server.instance_of && { "instance of": link("server", server.instance_of) },
       machine: link("machine", server.machine),
+      "systemd unit": server.spec.unit,
       "floating addresses": addresses(server),
       "machine address": machines.find((machine) => machine.name === server.machine)?.address,
       "fencing token": server.token && link("lease", `server/${name}`, server.token),

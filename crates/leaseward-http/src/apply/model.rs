@@ -49,6 +49,9 @@ pub struct ApplyPlan {
     pub servers: Vec<Predicted>,
     /// A sentence for each further interruption or loss.
     pub interruptions: Vec<String>,
+    /// What the agents have found wrong with the units of the changed servers, without refusing them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// The outcome of one transaction.

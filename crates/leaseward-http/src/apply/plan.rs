@@ -59,7 +59,7 @@ pub(super) fn plan(before: &State, changes: &[Change], force: bool) -> ApplyPlan
     interruptions.extend(overlapping.iter().map(|object| {
         format!("{object} may still be active when new services start, because a server leaves it only for a new one")
     }));
-    ApplyPlan { errors, servers, interruptions }
+    ApplyPlan { errors, servers, interruptions, warnings: Vec::new() }
 }
 
 /// The planner's machines start every server, but a real agent waits for the server's config sets.

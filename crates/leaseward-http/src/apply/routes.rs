@@ -22,6 +22,7 @@ use crate::limits::{APPLY_BYTES_MAX, COMPARISON_PAUSE};
 use crate::model::Problem;
 use crate::problem;
 use crate::response::{At, Fault};
+use crate::server::unit::survey;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
@@ -44,11 +45,12 @@ async fn predict(
     write.without_condition()?;
     let (state, force) = (api.read_now().await?, request.force);
     let (revision, state) = (state.revision(), before_next_write(state));
-    let (changes, errors) = pending(&api, &write, &state, &request).await?;
+    let (changes, mut errors) = pending(&api, &write, &state, &request).await?;
+    let warnings = check_units(&api, &state, &changes, force, &mut errors).await;
     if !errors.is_empty() {
         return Ok(At(revision, Json(ApplyPlan { errors, ..ApplyPlan::default() })));
     }
-    Ok(At(revision, Json(compute(move || Ok(plan(&state, &changes, force))).await?)))
+    Ok(At(revision, Json(compute(move || Ok(ApplyPlan { warnings, ..plan(&state, &changes, force) })).await?)))
 }
 
 /// Says which hidden values differ from those of some specs, without showing any.
@@ -97,7 +99,10 @@ async fn commit(
     write.without_version()?;
     let (state, force) = (api.read_now().await?, request.force);
     let (mut revision, state) = (state.revision(), before_next_write(state));
-    let (changes, errors) = pending(&api, &write, &state, &request).await?;
+    let (changes, mut errors) = pending(&api, &write, &state, &request).await?;
+    if !force {
+        check_units(&api, &state, &changes, force, &mut errors).await;
+    }
     first_error(errors)?;
     // The key of a retry cannot commit a further round.
     if api.kept(&write, 0, &state).is_some() {
@@ -167,6 +172,26 @@ async fn pending(
         tokio::task::yield_now().await;
     }
     Ok((changes, errors))
+}
+
+/// Asks the agents about the units of the changed servers. Adds to `errors`, and returns the warnings.
+async fn check_units(
+    api: &Api,
+    state: &ClusterState,
+    changes: &[Change],
+    force: bool,
+    errors: &mut Vec<Problem>,
+) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for change in changes {
+        let Target::Server(name, Some(stored)) = &change.target else { continue };
+        let survey = survey(api, state, name, &stored.0, &stored.1).await;
+        match survey.verdict() {
+            Err(problem) if !force => errors.push(Problem { part: Some(change.index), ..*problem }),
+            _ => warnings.extend(survey.warnings()),
+        }
+    }
+    warnings
 }
 
 fn first_error(errors: Vec<Problem>) -> Result<(), Fault> {

@@ -1,10 +1,10 @@
 //! An empty cluster in memory, so that specs are validated by the state machine's own rules.
 
 use leaseward_core::internal::check_zone;
-use leaseward_core::internal::problems::{fence_hook_warning, reload_warning};
+use leaseward_core::internal::problems::{fence_hook_warning, reload_warning_among};
 use leaseward_state::feature::FEATURE_LEVEL;
-use leaseward_state::internal::LeaseCommand;
 use leaseward_state::internal::notify::NotifyCommand;
+use leaseward_state::internal::{LeaseCommand, unit_of};
 use leaseward_state::service::ServiceAction;
 use leaseward_state::timer::TimerCommand;
 use leaseward_state::{BadName, Command, Entry, Refusal, Reply, ServerName, State, Term};
@@ -126,7 +126,8 @@ impl Scratch {
             }
             Spec::Set(file) if is_complete => {
                 let servers = self.state.per_machine_servers().chain(self.state.servers());
-                Vec::from_iter(reload_warning(name, &file.into(), servers.map(|(name, it)| (name.as_str(), &it.spec))))
+                let servers = servers.map(|(name, it)| (name.as_str(), &it.spec, unit_of(&self.state, name).is_some()));
+                Vec::from_iter(reload_warning_among(name, &file.into(), servers))
             }
             Spec::Timer(file) => {
                 file.to_stored().map(|(spec, _)| timer_warnings(&spec.schedule, file.random_delay)).unwrap_or_default()

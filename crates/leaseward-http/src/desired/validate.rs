@@ -69,7 +69,7 @@ impl SpecSource {
             (Kind::Timer, &["cron", "every"]),
             (Kind::Service, &["activate", "deactivate"]),
             (Kind::Receiver, &["url", "url_file", "events"]),
-            (Kind::Server, &["command", "vips", "mounts", "ocf"]),
+            (Kind::Server, &["command", "vips", "mounts", "ocf", "unit"]),
         ];
         match signs.iter().find(|(_, signs)| keys.iter().any(|key| signs.contains(&key.as_str()))) {
             Some((kind, _)) => *kind,

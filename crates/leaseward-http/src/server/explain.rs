@@ -3,6 +3,7 @@
 use leaseward_core::internal::problems::is_unreachable;
 use leaseward_failover::internal::Obstacles;
 use leaseward_failover::placement::{Choice, Load, Ranking, rank};
+use leaseward_state::internal::{server_grace_ms, unit_of};
 use leaseward_state::server::{Cause, Expired, Placement, Readiness, Server, ServerStatus, Wanted};
 use leaseward_state::{Event, ServerName, State};
 
@@ -81,10 +82,18 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
             Some(why) if has_room_dispute(state, name) => explanation.because(why),
             _ => unplaced(&mut explanation, choice, leader),
         },
-        Placement::Expired(expired) => ended(&mut explanation, server, expired, leader),
+        Placement::Expired(expired) => {
+            ended(&mut explanation, expired, server_grace_ms(state, name, expired.earned), leader);
+        }
         Placement::Failed { why } => explanation.because(why.as_str()),
     }
     suspicion(&mut explanation, state, server);
+    if let Some(unit) = unit_of(state, name) {
+        explanation.because(format!(
+            "the server is the unit {unit}, which is fenced by its cgroup: at the deadline, either systemd or the process \
+             leaseward-fence must be working"
+        ));
+    }
     if let Some(pause) = state.pause_of(server) {
         let until = pause.until.map_or_else(String::new, |until| format!(" until {}", Time::from(until)));
         explanation
@@ -233,7 +242,7 @@ fn unplaced(explanation: &mut Explanation, choice: &Choice, leader: Option<&str>
     }
 }
 
-fn ended(explanation: &mut Explanation, server: &Server, expired: &Expired, leader: Option<&str>) {
+fn ended(explanation: &mut Explanation, expired: &Expired, grace_ms: Option<u64>, leader: Option<&str>) {
     explanation.because(match expired.cause {
         Cause::MachineRestarted => format!("the agent on {} restarted", expired.machine),
         _ => format!("the session of {} ended at revision {}", expired.machine, expired.since),
@@ -244,7 +253,7 @@ fn ended(explanation: &mut Explanation, server: &Server, expired: &Expired, lead
     if let Some(how) = &expired.fence {
         return explanation.because(format!("proof that the instance is dead: {}", proof(how)));
     }
-    match server.spec.effective_grace_ms(expired.earned) {
+    match grace_ms {
         Some(grace) => explanation.because(format!(
             "without proof, the leader considers the instance dead {} after it saw the session end",
             Duration::from_millis(expired.wait_ms + grace)

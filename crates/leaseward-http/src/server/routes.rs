@@ -133,6 +133,7 @@ async fn put(
     if !how.force && api.kept(&write, 0, &state).is_none() {
         check_satisfiable(&state, &server, &spec, &added)?;
         check_restart(&state, &server, &spec)?;
+        super::unit::survey(&api, &state, &server, &spec, &added).await.verdict()?;
     }
     let command = Command::PutServer { server: server.clone(), spec: spec.into(), if_version: write.version() }
         .extended(added, state.server_extension(&server));

@@ -32,9 +32,12 @@ pub struct ServerFile {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = "pay-1")]
     pub name: Option<String>,
-    /// The program and its arguments. Omit it with `ocf`, or to move only `vips` or `mounts`.
+    /// The program and its arguments. Omit it with `unit` or `ocf`, or to move only `vips` or `mounts`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,
+    /// A systemd service to run instead of `command`, such as `nginx.service`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unit: Option<String>,
     /// A command to run instead of sending `stop_signal`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stop: Vec<String>,

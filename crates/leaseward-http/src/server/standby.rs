@@ -2,7 +2,7 @@
 //!
 //! Invariant: a check's output ends its string, where the filter for restricted readers removes it.
 
-use leaseward_state::internal::{Standby, join_hook_output};
+use leaseward_state::internal::{Standby, join_hook_output, unit_obstacle, unit_reports};
 use leaseward_state::server::Wanted;
 use leaseward_state::{MachineName, ServerName, State};
 
@@ -28,9 +28,14 @@ pub(super) fn results(state: &State, name: &ServerName) -> Vec<StandbyResult> {
     results.collect()
 }
 
-/// Returns why the check of a server, or of a member of its group, forbids a move to a machine.
+/// Returns why the unit or the check of a server, or of a member of its group, forbids a move to a machine.
 pub(super) fn objection(state: &State, name: &ServerName, to: &MachineName) -> Option<String> {
-    let of = |name: &ServerName| state.standby(name, to).filter(|result| *result != Standby::Passed).map(describe);
+    let of = |name: &ServerName| {
+        // Other machines have no report, and are rejected for not being candidates.
+        let is_candidate = unit_reports(state, name).iter().any(|(machine, _)| *machine == to);
+        let of_unit = unit_obstacle(state, name, to).filter(|_| is_candidate).map(|why| why.to_string());
+        of_unit.or_else(|| state.standby(name, to).filter(|result| *result != Standby::Passed).map(describe))
+    };
     of(name).or_else(|| {
         let mut group = state.group(name).into_iter().filter(|(_, server)| server.wanted == Wanted::Running);
         group.find_map(|(member, _)| Some(format!("for {member} in its group: {}", of(member)?)))

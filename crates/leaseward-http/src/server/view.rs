@@ -1,7 +1,7 @@
 //! Builds the API's servers from the state.
 
 pub(crate) use leaseward_core::internal::problems::{is_stuck, link_outage, status_text as status};
-use leaseward_state::internal::is_pruned;
+use leaseward_state::internal::{is_pruned, server_grace_ms};
 use leaseward_state::server::{FailoverTarget, FenceEarned, Placement, Readiness, Server, ServerStatus, Wanted};
 use leaseward_state::{MachineName, ServerName, State};
 
@@ -105,7 +105,7 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
         standbys: super::standby::results(state, name),
         failures: server.failures.iter().map(failure).collect(),
         last_machine: server.last_machine.as_ref().map(ToString::to_string),
-        worst_case: assignment.and_then(|assignment| worst_case(state, server, &assignment.machine)),
+        worst_case: assignment.and_then(|assignment| worst_case(state, name, &assignment.machine)),
         instances: Vec::new(),
         instance_of: state.instance(name).map(|instance| instance.of.to_string()),
         removing: is_pruned(state, name),
@@ -141,10 +141,10 @@ fn failure(failure: &leaseward_state::server::Failure) -> model::ServerFailure {
 }
 
 /// Returns the session's TTL, plus 0.1% clock drift on each side, plus the fence's grace period.
-fn worst_case(state: &State, server: &Server, machine: &MachineName) -> Option<Duration> {
+fn worst_case(state: &State, name: &ServerName, machine: &MachineName) -> Option<Duration> {
     let machine = state.machine(machine)?;
     let ttl = state.session(machine.session?)?.ttl_ms;
     let earned = FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
-    let grace = server.spec.effective_grace_ms(earned)?;
+    let grace = server_grace_ms(state, name, earned)?;
     Some(Duration::from_millis((ttl + ttl.div_ceil(500)).saturating_add(grace)))
 }

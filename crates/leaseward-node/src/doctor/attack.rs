@@ -19,6 +19,7 @@ pub(crate) mod namespace;
 mod offspring;
 mod round;
 pub mod suspend;
+pub(crate) mod unit;
 mod verdict;
 mod victim;
 pub(crate) mod wires;

@@ -8,9 +8,10 @@
 
 use std::ffi::CString;
 use std::io;
-use std::os::fd::{FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use nix::sys::signal::Signal;
 use nix::unistd::ForkResult;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -93,6 +94,18 @@ fn schedule(policy: i32, priority: i32) -> io::Result<()> {
         -1 => Err(io::Error::last_os_error()),
         _ => Ok(()),
     }
+}
+
+/// Has the kernel send this process a signal when the last writer of a FIFO closes it. Makes reads of it block.
+pub(crate) fn signal_at_hangup(reader: BorrowedFd<'_>, signal: Signal) -> io::Result<()> {
+    /// The same on every architecture that is supported; `libc` lacks it.
+    const F_SETSIG: i32 = 10;
+    let own = std::process::id().cast_signed();
+    for (command, value) in [(libc::F_SETOWN, own), (F_SETSIG, signal as i32), (libc::F_SETFL, libc::O_ASYNC)] {
+        // SAFETY: each of these commands takes an integer.
+        nix::errno::Errno::result(unsafe { libc::fcntl(reader.as_raw_fd(), command, value) })?;
+    }
+    Ok(())
 }
 
 /// Returns the owner of a descriptor that was just received over a socket.

@@ -9,7 +9,7 @@ use nix::sys::signal::SigSet;
 use crate::hook;
 use crate::os::{kernel, log_pipe};
 use crate::shim::protocol::{COMMAND_FOLLOWS, KEEP_DESCRIPTORS, Reply, Work};
-use crate::shim::{Channel, label, ocf, serve, unfenced};
+use crate::shim::{Channel, label, ocf, serve, unfenced, unit};
 
 /// A shim without its kernel timer, guarded by its own loop only. Exists to show that the attack tests notice.
 #[cfg(debug_assertions)]
@@ -52,6 +52,11 @@ fn run(arguments: Vec<OsString>) -> Result<(), String> {
         && role == ocf::CLEANS_UP
     {
         return ocf::clean_up(record.as_ref(), options);
+    }
+    if let [role, lease] = &arguments[..]
+        && role == unit::fence::HOLDS_A_LEASE
+    {
+        return unit::fence::hold(&lease.to_string_lossy());
     }
     let (options, command_line) = parse(arguments)?;
     let mut channel = Channel::open()?;

@@ -85,6 +85,11 @@ impl Job {
         Ok(job)
     }
 
+    /// Returns the same context for a program that the server's variables must not affect.
+    pub(super) fn without_variables(&self) -> Self {
+        Self { environment: BTreeMap::new(), ..self.clone() }
+    }
+
     /// Starts it. `announce` runs in the child first.
     pub(super) fn start(&self, announce: impl FnOnce()) -> Result<Pid, StartFailure> {
         let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC).map_err(|e| format!("pipe: {e}"))?;

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use super::exec::{silence_stdin, silence_stdout};
 use super::protocol::{GO, StartFailure, Work};
 use super::reaper::{Killed, Reaper, Workload};
-use super::{daemon, isolate, job, ocf, unfenced};
+use super::{daemon, isolate, job, ocf, unfenced, unit};
 use crate::os::family;
 
 /// What init says to its shim, one a packet.
@@ -73,6 +73,14 @@ pub(super) fn run_unfenced(link: &OwnedFd, server: &Workload<'_>) -> i32 {
     code
 }
 
+/// Runs the init of a systemd unit, whose descendants are fenced by a cgroup; returns its exit code.
+pub(super) fn run_unit(link: &OwnedFd, server: &Workload<'_>) -> i32 {
+    let _ = prctl::set_name(c"leaseward-init");
+    let prepared = prctl::set_child_subreaper(true).and_then(|()| prctl::set_pdeathsig(Some(Signal::SIGKILL)));
+    // On a machine of fence level F0, the agent kills init with SIGUSR1.
+    if prepared.is_ok() && told_to_go(link) { supervise(link, server, &(Signal::SIGCHLD | Signal::SIGUSR1)) } else { 1 }
+}
+
 /// Starts the server. Returns when it exits, the shim dies, or SIGUSR1 is among `signals` and arrives.
 fn supervise(link: &OwnedFd, server: &Workload<'_>, signals: &SigSet) -> i32 {
     let Ok(mut reaper) = Reaper::new(link, server, signals) else { return 1 };
@@ -103,7 +111,10 @@ fn supervise(link: &OwnedFd, server: &Workload<'_>, signals: &SigSet) -> i32 {
         },
         ServerKind::Forking { pid_file } => daemon::forking(&mut reaper, first, pid_file),
         ServerKind::Ocf(_) => ocf::supervise(&mut reaper),
-        ServerKind::ResourcesOnly => reaper.serve_until_stopped().map(|()| Exit::Code(0)),
+        ServerKind::ResourcesOnly => match server.order.unit_run() {
+            Some(run) => unit::supervise(&mut reaper, run),
+            None => reaper.serve_until_stopped().map(|()| Exit::Code(0)),
+        },
     };
     let exit = ended.unwrap_or(Exit::Signal(libc::SIGKILL));
     report(link, &Report::Exited(exit));

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::os::clock::BootInstant;
 use crate::os::process::ProcessId;
+use crate::unit::run::UnitRun;
 
 /// The shim's request to init to start the server.
 pub(super) const GO: u8 = b'G';
@@ -38,6 +39,18 @@ pub(crate) struct Order {
 }
 
 impl Order {
+    /// Returns the systemd unit that the server is, if it is one.
+    pub(crate) fn unit(&self) -> Option<&str> {
+        let Work::Server { unit, .. } = &self.work else { return None };
+        unit.as_deref()
+    }
+
+    /// Returns how the shim runs that unit.
+    pub(crate) fn unit_run(&self) -> Option<&UnitRun> {
+        let Work::Server { unit_run, .. } = &self.work else { return None };
+        unit_run.as_deref()
+    }
+
     /// Returns whether both are for the same start under the same token.
     pub(crate) fn is_same_run(&self, other: &Self) -> bool {
         (&self.server, self.token, self.attempt) == (&other.server, other.token, other.attempt)
@@ -61,6 +74,12 @@ pub(crate) enum Work {
         /// How long before its deadline the shim asks the server to stop, in milliseconds; 0 for never.
         #[serde(default)]
         stop_lead_ms: u64,
+        /// The systemd unit to run. The spec then has no command.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        unit: Option<String>,
+        /// Like `cgroup`, a result of the setup.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        unit_run: Option<Box<UnitRun>>,
     },
     /// The command on the shim's own command line, with the caller's terminal and environment. It is stopped when
     /// the caller goes.

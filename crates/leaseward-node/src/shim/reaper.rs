@@ -27,6 +27,7 @@ use super::exec::Job;
 use super::protocol::{Order, STOP, Work};
 use crate::files::{self, CauseRecord, Files};
 use crate::limits::CONTEXT_CALLS_MAX;
+use crate::os::process::Pidfd;
 use crate::os::{family, kernel, log_pipe};
 
 /// What init runs. A guarded command has no files and no listener.
@@ -68,6 +69,8 @@ pub(super) struct Reaper<'a> {
     pub(super) is_stopping: bool,
     /// The main process. Without one, every child of init counts as one.
     pub(super) main: Option<Pid>,
+    /// A process that is not a child of init. Once it has exited, [`Self::next`] returns at once.
+    pub(super) watched: Option<Pidfd>,
     link: &'a OwnedFd,
     signals: SignalFd,
     runners: BTreeSet<Pid>,
@@ -82,6 +85,7 @@ impl<'a> Reaper<'a> {
             is_started: false,
             is_stopping: false,
             main: None,
+            watched: None,
             link,
             signals: SignalFd::with_flags(signals, SfdFlags::SFD_CLOEXEC)?,
             runners: BTreeSet::new(),
@@ -101,6 +105,7 @@ impl<'a> Reaper<'a> {
         }
         let calls = self.server.calls.as_ref().filter(|_| self.is_started);
         let sources = [self.link.as_fd(), self.signals.as_fd()].into_iter().chain(calls.map(AsFd::as_fd));
+        let sources = sources.chain(self.watched.as_ref().map(AsFd::as_fd));
         let mut sources: Vec<_> = sources.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
         let _ = poll(&mut sources, timeout.and_then(|time| time.try_into().ok()).unwrap_or(PollTimeout::NONE));
         let is_ready = |index: usize| sources.get(index).is_some_and(|source| source.any().unwrap_or(true));
@@ -117,7 +122,7 @@ impl<'a> Reaper<'a> {
             Some(Ok(_)) if request[0] == STOP => {
                 self.is_stopping = true;
                 if self.server.files.is_some_and(|files| in_child(|| files.suspended().exists())) {
-                    self.signal_all(Signal::SIGCONT);
+                    let _ = self.set_suspended(false);
                 }
                 Ok(Event::Stop)
             }
@@ -158,11 +163,27 @@ impl<'a> Reaper<'a> {
 
     /// Returns the processes that get the server's signals.
     pub(super) fn main_processes(&self) -> Vec<Pid> {
-        self.main.map_or_else(|| self.children(), |main| vec![main])
+        match self.main {
+            Some(main) => vec![main],
+            // These children are systemd's tools.
+            None if self.server.order.unit().is_some() => Vec::new(),
+            None => self.children(),
+        }
+    }
+
+    /// Stops or continues every process of the server.
+    pub(super) fn set_suspended(&self, is_suspended: bool) -> Result<(), String> {
+        match self.server.order.unit_run() {
+            Some(run) => run.cgroup.set_frozen(is_suspended).map_err(|e| format!("freeze or thaw {}: {e}", run.unit)),
+            None => {
+                self.signal_all(if is_suspended { Signal::SIGSTOP } else { Signal::SIGCONT });
+                Ok(())
+            }
+        }
     }
 
     /// Signals every process of the server, including those that are forked meanwhile.
-    pub(super) fn signal_all(&self, signal: Signal) {
+    fn signal_all(&self, signal: Signal) {
         let mut signalled = BTreeSet::new();
         loop {
             let before = signalled.len();

@@ -23,6 +23,7 @@ use nix::unistd::Pid;
 use super::init::Report;
 use super::log_writer::LogWriter;
 use super::timer::KillTimer;
+use super::unit::fence::UnitFence;
 use super::{Channel, unfenced};
 use crate::files::{self, CauseRecord, ExitRecord, Files};
 use crate::limits::{CLIENTS_MAX, DEADLINE_AHEAD_MAX, LINE_BYTES_MAX};
@@ -68,6 +69,7 @@ pub(super) struct Shim {
     /// The server's, given back before the end is told: the next shim need not wait for this one to be gone.
     pub(super) lock: Option<OwnedFd>,
     pub(super) log_writer: Option<LogWriter>,
+    pub(super) unit_fence: Option<UnitFence>,
 }
 
 impl Shim {
@@ -227,6 +229,7 @@ impl Shim {
                 }
                 let extended = self.timer.extend(deadline);
                 self.plan_stop();
+                self.unit_fence.iter_mut().for_each(UnitFence::repair);
                 match extended {
                     Ok(deadline) => Reply::Extended { deadline },
                     Err(error) => refuse(format!("arm the timer: {error}")),
@@ -275,6 +278,7 @@ impl Shim {
 
     /// Records the end and tells it to everybody. Init is gone, and the kernel ends a namespace's init last.
     fn finish(self, clients: &[Client], is_unrenewed: bool) -> Result<(), String> {
+        drop(self.unit_fence);
         let status = self.status;
         let init = waitpid(Pid::from_raw(i32::try_from(status.init.pid).unwrap_or(0)), None);
         if let Some(writer) = &self.log_writer

@@ -28,6 +28,7 @@ use super::log_writer::LogWriter;
 use super::reaper::Workload;
 use super::serve::Shim;
 use super::timer::KillTimer;
+use super::unit::fence::UnitFence;
 use super::{Channel, unfenced};
 use crate::files::{self, Files, LiveRecord};
 use crate::limits::DEADLINE_AHEAD_MAX;
@@ -44,6 +45,8 @@ impl Shim {
         command_line: Vec<CString>,
         options: Options,
     ) -> Result<Self, String> {
+        let is_unit = order.unit_run().is_some();
+        let options = Options { unfenced: options.unfenced && !is_unit, ..options };
         let boot = boot_id().map_err(|e| format!("read the boot id: {e}"))?;
         check(&order, &boot, BootInstant::now())?;
         let timer = KillTimer::arm(order.deadline, options.kernel_timer).map_err(|e| format!("arm the timer: {e}"))?;
@@ -65,7 +68,9 @@ impl Shim {
         };
         let lock = files.as_ref().map(lock).transpose()?;
         let _ = std::fs::write("/proc/self/oom_score_adj", "-1000");
-        let privileged = if options.unfenced {
+        let privileged = if is_unit {
+            false
+        } else if options.unfenced {
             nix::sys::prctl::set_child_subreaper(true).map_err(|e| format!("become a subreaper: {e}"))?;
             false
         } else {
@@ -97,6 +102,7 @@ impl Shim {
             let log_start = log_writer.as_ref().map_or(0, |writer| writer.log_start);
             let server = Workload { order: &order, job: &job, files: files.as_ref(), calls, log_start };
             match options.unfenced {
+                _ if is_unit => init::run_unit(&theirs, &server),
                 true => init::run_unfenced(&theirs, &server),
                 false => init::run(&theirs, &server, locked && privileged),
             }
@@ -139,6 +145,8 @@ impl Shim {
         if channel.is_left() {
             return Err("the agent disconnected before the server started".to_owned());
         }
+        // After the fork, so that init has no copy of it, and last, so that a refused start kills no running unit.
+        let unit_fence = order.unit_run().map(|run| UnitFence::arm(run, real_time)).transpose()?;
         send(init_link.as_raw_fd(), &[GO], MsgFlags::MSG_NOSIGNAL).map_err(|e| format!("let init go: {e}"))?;
         held_back.has_gone_ahead();
         Ok(Self {
@@ -161,6 +169,7 @@ impl Shim {
             stop_at: None,
             lock,
             log_writer,
+            unit_fence,
         })
     }
 }

@@ -67,6 +67,8 @@ pub(super) enum Notice {
 pub(super) struct Entry {
     pub(super) token: FencingToken,
     pub(super) spec: ServerSpec,
+    /// The systemd unit that the server is, if it is one.
+    pub(super) unit: Option<String>,
     pub(super) deadline: BootInstant,
     pub(super) attempt: u32,
     pub(super) restarts: Vec<BootInstant>,
@@ -153,6 +155,7 @@ impl Entry {
         Self {
             token,
             spec,
+            unit: None,
             deadline,
             attempt,
             restarts: Vec::new(),
@@ -188,7 +191,7 @@ impl Entry {
         let gone = match &self.state {
             State::Over(_) => true,
             // Between two runs nothing executes; what surrounds it may stand.
-            State::Waiting => !resources::is_surrounded(&self.spec),
+            State::Waiting => !resources::is_surrounded(&self.spec, self.unit.as_deref()),
             State::Launching | State::Running { .. } | State::Dying | State::Ending { .. } => false,
         };
         !gone && now.saturating_since(self.deadline) > WATCHDOG_PATIENCE
@@ -258,7 +261,7 @@ impl Entry {
         // While anything around it may stand its end is not complete, and nobody may act on it.
         let complete = match &self.state {
             State::Over(_) => true,
-            State::Waiting => !resources::is_surrounded(&self.spec),
+            State::Waiting => !resources::is_surrounded(&self.spec, self.unit.as_deref()),
             _ => false,
         };
         ServerReport {
@@ -292,6 +295,8 @@ pub(super) fn order(config: &NodeConfig, boot_id: &str, server: &ServerName, ent
             cgroup: None,
             files_open: file_limit::before(),
             stop_lead_ms: entry.stop_lead.as_millis() as u64,
+            unit: entry.unit.clone(),
+            unit_run: None,
         },
     }
 }

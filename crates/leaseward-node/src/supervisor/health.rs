@@ -72,10 +72,10 @@ pub(super) struct Plan {
 
 impl Plan {
     /// Returns `None` if a live process is a healthy one.
-    pub(super) fn of(spec: &ServerSpec, is_ready: bool) -> Option<Self> {
+    pub(super) fn of(spec: &ServerSpec, unit: Option<&str>, is_ready: bool) -> Option<Self> {
         let (kind, mut check) = (spec.options().kind, spec.check.clone());
         let awaited = match &kind {
-            ServerKind::Simple | ServerKind::ResourcesOnly => None,
+            ServerKind::Simple | ServerKind::ResourcesOnly => unit.map(|unit| format!("{unit} to start")),
             ServerKind::Forking { pid_file: None } => {
                 Some("the command to exit, as `type = \"forking\"` expects".to_owned())
             }
@@ -89,7 +89,7 @@ impl Plan {
             }
         };
         let (start_timeout, is_warming_up) =
-            (Duration::from_millis(spec.start_timeout_ms), !is_ready && kind.has_command());
+            (Duration::from_millis(spec.start_timeout_ms), !is_ready && (kind.has_command() || unit.is_some()));
         (check.is_some() || awaited.is_some()).then_some(Self { check, start_timeout, awaited, is_warming_up })
     }
 }
@@ -105,7 +105,12 @@ pub(super) async fn watch(plan: Plan, mut prober: Prober, mut notify: impl Async
         let why = format!("timed out after {} ms waiting for {awaited}", plan.start_timeout.as_millis());
         notify(Notice::Checked(Err(why.clone()), Verdict::Hung(why))).await;
     }
-    let Some(check) = plan.check else { return notify(Notice::Checked(Ok(()), Verdict::Good)).await };
+    let Some(check) = plan.check else {
+        notify(Notice::Checked(Ok(()), Verdict::Good)).await;
+        loop {
+            notify(Notice::MainProcess(prober.main_replaced().await)).await;
+        }
+    };
     let mut tracker = HealthTracker::new(&check, plan.is_warming_up.then_some(plan.start_timeout));
     let interval = Duration::from_millis(check.interval_ms.max(1));
     // A starting server is checked more often, so that it does not wait an interval to become ready.
@@ -118,7 +123,9 @@ pub(super) async fn watch(plan: Plan, mut prober: Prober, mut notify: impl Async
         };
         notify(Notice::Checked(result, verdict)).await;
         pause = if tracker.ready || !plan.is_warming_up { interval } else { (pause * 2).min(interval) };
-        sleep(pause).await;
+        if let Ok(pid) = timeout(pause, prober.main_replaced()).await {
+            notify(Notice::MainProcess(pid)).await;
+        }
     }
 }
 

@@ -53,7 +53,8 @@ type Extended = Vec<(ServerName, Result<()>)>;
 pub(super) enum Command {
     /// Checks an order, and records its token. [`Command::Start`] may follow once that is written.
     Admit(Box<StartOrder>, oneshot::Sender<Result<(Box<StartOrder>, Writing)>>),
-    Start(Box<StartOrder>, oneshot::Sender<Result<Started>>),
+    /// The string is the systemd unit to run, if any.
+    Start(Box<StartOrder>, Option<String>, oneshot::Sender<Result<Started>>),
     Extend {
         which: ExtendTarget,
         deadline: BootInstant,
@@ -243,7 +244,7 @@ impl Owner {
                 let writing = self.may_start(&order).and_then(|()| self.tokens.raise(&order.server, record));
                 let _ = answer.send(writing.map(|writing| (order, writing)));
             }
-            Command::Start(order, answer) => self.start(*order, answer),
+            Command::Start(order, unit, answer) => self.start(*order, unit, answer),
             Command::Extend { which, deadline, answer } => {
                 let _ = answer.send(self.extend(&which, deadline));
             }
@@ -283,7 +284,7 @@ impl Owner {
         }
     }
 
-    fn start(&mut self, order: StartOrder, answer: oneshot::Sender<Result<Started>>) {
+    fn start(&mut self, order: StartOrder, unit: Option<String>, answer: oneshot::Sender<Result<Started>>) {
         if let Err(error) = self.may_start(&order) {
             let _ = answer.send(Err(error));
             return;
@@ -311,7 +312,7 @@ impl Owner {
             },
             _ => 0,
         };
-        let mut entry = Entry::new(token, spec, deadline, attempt);
+        let mut entry = Entry { unit, ..Entry::new(token, spec, deadline, attempt) };
         entry.starters.push(answer);
         self.entries.insert(server.clone(), entry);
         self.launch(&server);

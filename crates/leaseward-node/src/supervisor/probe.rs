@@ -22,6 +22,7 @@ use crate::limits::{BEGINNING_MAX, PID_FILE_POLL, STATUS_LINE_BYTES_MAX};
 use crate::os::account::Account;
 use crate::os::family;
 use crate::os::kernel;
+use crate::os::process::ProcessId;
 use crate::os::spawn::{group, spawn};
 use crate::shim::context::{Call, CallError, Context, Exec, ExecOutput};
 use crate::shim::protocol::Order;
@@ -96,7 +97,7 @@ impl Prober {
         }
     }
 
-    /// Waits until a daemon or an OCF resource has started. Returns its main process, or init if it has none.
+    /// Waits until a daemon, a unit or an OCF resource has started. Returns its main process, or init if it has none.
     pub(super) async fn started(&mut self) -> u32 {
         let main: Vec<i32> = loop {
             match self.server.call(Call::MainProcesses).await {
@@ -105,10 +106,35 @@ impl Prober {
             }
         };
         let init = self.init_pid;
+        if self.host.order.unit().is_some() {
+            // It has no PID namespace.
+            self.pid = main.first().map_or(init, |pid| pid.cast_unsigned());
+            return self.pid;
+        }
         let all = tokio::task::spawn_blocking(move || family::descendants(init)).await.unwrap_or_default();
         self.pid =
             all.iter().find(|process| main.contains(&process.pid.as_raw())).map_or(init, |process| process.listed);
         self.pid
+    }
+
+    /// Waits until a unit has another main process, as after `systemctl restart`, and returns it. Cancel safe.
+    pub(super) async fn main_replaced(&mut self) -> u32 {
+        if self.host.order.unit().is_none() || self.pid == self.init_pid {
+            return std::future::pending().await;
+        }
+        if let Ok(Some(old)) = ProcessId::of(self.pid).and_then(ProcessId::open) {
+            let _ = old.ended().await;
+        }
+        loop {
+            let main = self.server.call::<Vec<u32>>(Call::MainProcesses).await.unwrap_or_default();
+            match main.first().filter(|new| **new != self.pid) {
+                Some(new) => {
+                    self.pid = *new;
+                    return self.pid;
+                }
+                None => tokio::time::sleep(PID_FILE_POLL * 10).await,
+            }
+        }
     }
 
     /// Checks once; `Err` says what failed. Cancel safe: a command is killed with its group.

@@ -32,14 +32,17 @@ pub(crate) struct AgentQueries {
 
 struct Waiting {
     machine: MachineName,
-    /// `None` once an action has been delivered.
+    /// `None` once a query that is answered in the background has been delivered.
     question: Option<AgentQuery>,
     answer: Option<oneshot::Sender<AgentQueryResult>>,
 }
 
 impl Waiting {
     fn deliver(&mut self) -> Option<AgentQuery> {
-        self.question.take_if(|query| matches!(query.about, AgentQueryKind::Act(_))).or_else(|| self.question.clone())
+        // The agent answers these in the background, and polls again meanwhile.
+        self.question
+            .take_if(|query| matches!(query.about, AgentQueryKind::Act(_) | AgentQueryKind::Unit(_)))
+            .or_else(|| self.question.clone())
     }
 }
 

@@ -185,8 +185,16 @@ pub(crate) fn all_commands() -> Vec<Command> {
         super::hosts::commands(),
         super::problems::commands(),
         services::follower_commands(),
+        vec![unit_report()],
     ]
     .concat()
+}
+
+fn unit_report() -> Command {
+    use leaseward_state::internal::{ReportUnits, UnitStatus};
+    let mut status = UnitStatus::default();
+    (status.fault, status.is_stray, status.is_unguarded) = (Some("masked".into()), true, true);
+    ReportUnits { machine: machine(), session: SessionId(1), statuses: [("a.service".into(), status)].into() }.into()
 }
 
 fn console_commands() -> Vec<Command> {
@@ -325,6 +333,7 @@ pub(crate) fn all_asks() -> Vec<RpcRequest> {
             .into(),
         ),
         RpcRequest::Poll(leaseward_state::internal::NodeHealthPoll.into()),
+        RpcRequest::Poll(leaseward_state::internal::UnitsPoll(machine()).into()),
     ];
     [super::asks(), own, timers::queries().into_iter().map(RpcRequest::Timers).collect(), leasing].concat()
 }

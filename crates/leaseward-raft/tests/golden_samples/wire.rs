@@ -160,6 +160,7 @@ pub(crate) fn about() -> Vec<AgentQueryKind> {
         act(ServerAction::AnnounceKill),
         act(ServerAction::Kill),
         AgentQueryKind::Directory(set()),
+        AgentQueryKind::Unit("a.service".into()),
     ]
 }
 
@@ -175,6 +176,7 @@ pub(crate) fn told() -> Vec<AgentQueryResult> {
         AgentQueryResult::Pending,
         AgentQueryResult::Done,
         AgentQueryResult::Output { exit: None, stdout: vec![1].into(), stderr: vec![2].into(), truncated: true },
+        AgentQueryResult::Unit { fault: Some("f".into()), is_stray: true, delegate: Some("docker".into()) },
     ]
 }
 

@@ -57,6 +57,7 @@ named_commands! {
     Machine(crate::machine::command::MachineCommand),
     Server(ServerCommand),
     KeyHistory(crate::policy::history::SetKeyHistory),
+    Units(crate::unit::command::ReportUnits),
 }
 
 /// Returns the command that creates a token, which also has the role `keys:PREFIX` for each of `prefixes`.

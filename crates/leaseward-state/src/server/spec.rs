@@ -353,6 +353,8 @@ document! {
         pub with_service: Option<crate::name::ServiceName> = since crate::feature::REPLICAS,
         /// Whether a server of higher priority may stop it although no other machine can take it.
         pub preemptible: bool = since crate::feature::REPLICAS,
+        /// The systemd unit to run. The spec then has no command.
+        pub unit: Option<String> = since crate::feature::UNITS,
         #[cfg(test)]
         pub(crate) example: bool = since crate::feature::FEATURE_LEVEL,
     }
@@ -363,6 +365,7 @@ impl ServerExtension {
     pub(crate) fn for_agent(&self) -> Option<Self> {
         let needed = Self {
             unprobed: self.unprobed.clone(),
+            unit: self.unit.clone(),
             #[cfg(test)]
             example: self.example,
             ..Self::default()

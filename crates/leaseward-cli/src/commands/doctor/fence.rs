@@ -13,9 +13,11 @@ use leaseward_node::doctor::attack::{
     self, Arena, Attack, Cell, Fault, MATRIX, PACKETS, SUSPENDED, Trial, Verdict, suspend,
 };
 use leaseward_node::doctor::checkup;
+use leaseward_node::internal::attack_units;
 use leaseward_node::limits::ATTACK_SERVERS_MAX;
 use leaseward_node::os::watchdog;
 use leaseward_state::Code;
+use leaseward_state::internal::UNIT_GRACE_MS;
 use leaseward_state::server::FenceLevel;
 use leaseward_state::text::counted;
 use serde::Serialize;
@@ -34,6 +36,12 @@ use crate::unfinished::random_suffix;
 /// The exit code of a program that was interrupted, as shells have it.
 const INTERRUPTED: u8 = 130;
 
+/// A trial of a unit takes about two seconds, and runs alone.
+const UNIT_TRIALS_MAX: usize = 5;
+
+/// The results of the attacks on a unit, or why there are none.
+type UnitCells = Result<Vec<Cell>, String>;
+
 /// What the attacks have shown.
 #[derive(Debug, Serialize)]
 struct Matrix {
@@ -43,6 +51,17 @@ struct Matrix {
     network_fence: OptionalResult,
     suspend: OptionalResult,
     watchdog: Watchdog,
+    units: Units,
+}
+
+/// What the attacks on a systemd unit have shown. They do not affect the level, because units have their own grace.
+#[derive(Debug, Serialize)]
+struct Units {
+    measured: bool,
+    /// Whether no unit survived, or outlived the default grace period.
+    holds: bool,
+    fact: String,
+    cells: Vec<Cell>,
 }
 
 /// The result of an attack that not every machine supports.
@@ -88,9 +107,9 @@ impl Row {
 
 pub(super) async fn run(output: &Output, doctor: DoctorArguments) -> Result<u8, Diagnostic> {
     let allowed = leaseward_node::fence::level(true);
-    let rows = match allowed {
+    let (rows, units) = match allowed {
         // No shim would start.
-        FenceLevel::F0 => Vec::new(),
+        FenceLevel::F0 => (Vec::new(), Err("no server can be fenced here".into())),
         _ => {
             attacks(&super::data(&doctor), plan(doctor.trials as usize, allowed, doctor.suspend), doctor.budget).await?
         }
@@ -99,8 +118,8 @@ pub(super) async fn run(output: &Output, doctor: DoctorArguments) -> Result<u8, 
     if is_short {
         note!("timed out: --budget expired before every attack had {}", counted(doctor.trials, "trial"));
     }
-    let matrix = Matrix::of(allowed, &rows, doctor.watchdog.as_deref());
-    let fails = matrix.level == FenceLevel::F0.to_string() || is_short;
+    let matrix = Matrix::of(allowed, &rows, units, doctor.watchdog.as_deref());
+    let fails = matrix.level == FenceLevel::F0.to_string() || is_short || !matrix.units.holds;
     print(output, &matrix)?;
     Ok(u8::from(fails))
 }
@@ -120,7 +139,7 @@ impl OptionalResult {
 }
 
 impl Matrix {
-    fn of(allowed: FenceLevel, rows: &[Row], device: Option<&Path>) -> Self {
+    fn of(allowed: FenceLevel, rows: &[Row], units: UnitCells, device: Option<&Path>) -> Self {
         let special = |attack: Attack| OptionalResult::of(rows.iter().find(|row| row.attack == attack));
         let (network_fence, suspend) = (special(PACKETS), special(SUSPENDED));
         let usual = rows.iter().filter(|row| row.attack != PACKETS && row.attack != SUSPENDED);
@@ -130,7 +149,37 @@ impl Matrix {
         let verdict = attack::verdict(allowed, &whole);
         let verdict = verdict.with_packets(network_fence.measured()).with_watchdog(&watchdog.fact);
         let Verdict { level, why_not_next } = verdict;
-        Self { level: level.to_string(), why_not_next, cells, network_fence, suspend, watchdog }
+        Self {
+            level: level.to_string(),
+            why_not_next,
+            cells,
+            network_fence,
+            suspend,
+            watchdog,
+            units: Units::of(units),
+        }
+    }
+}
+
+impl Units {
+    fn of(cells: UnitCells) -> Self {
+        let cells = match cells {
+            Ok(cells) if !cells.is_empty() => cells,
+            left_out => {
+                let why = left_out.err().unwrap_or_else(|| "--budget expired".into());
+                return Self { measured: false, holds: true, fact: format!("not measured: {why}"), cells: Vec::new() };
+            }
+        };
+        let worst = cells.iter().map(|cell| cell.epsilon_max_ms).fold(0.0, f64::max);
+        let (holds, fact) = match cells.iter().find(|cell| cell.survivors > 0) {
+            Some(cell) => (false, format!("a unit survived the attack `{}`; do not run units here", cell.attack)),
+            None if worst > UNIT_GRACE_MS as f64 => (
+                false,
+                format!("one outlived its deadline by {worst:.0} ms; set a longer `grace` than that in their specs"),
+            ),
+            None => (true, format!("killed within {worst:.0} ms, so the default grace of {UNIT_GRACE_MS} ms suffices")),
+        };
+        Self { measured: true, holds, fact, cells }
     }
 }
 
@@ -162,8 +211,8 @@ fn print(output: &Output, matrix: &Matrix) -> Result<(), Diagnostic> {
                 column("EPSILON P50 MS", |of| field(of, "epsilon_p50_ms")),
                 column("MAX", |of| field(of, "epsilon_max_ms")),
             ];
-            let rows: Vec<&Cell> =
-                matrix.cells.iter().chain(&matrix.network_fence.cell).chain(&matrix.suspend.cell).collect();
+            let rows = matrix.cells.iter().chain(&matrix.network_fence.cell).chain(&matrix.suspend.cell);
+            let rows: Vec<&Cell> = rows.chain(&matrix.units.cells).collect();
             printer::list(output, &json!({ "items": rows }), &columns)?;
             if let Some(why) = &matrix.network_fence.left_out {
                 printer::line(&format!("Network fence: not measured: {why}."));
@@ -171,6 +220,7 @@ fn print(output: &Output, matrix: &Matrix) -> Result<(), Diagnostic> {
             if let Some(why) = &matrix.suspend.left_out {
                 printer::line(&format!("Suspend: not measured: {why}."));
             }
+            printer::line(&format!("Units: {}.", matrix.units.fact));
             printer::line(&format!("Watchdog: {}.", matrix.watchdog.fact));
             let set = if matrix.level == "F3" { ", if its agent has `machine.network_fence = true`" } else { "" };
             printer::line(&format!("This machine qualifies for fence level {}{set}.", matrix.level));
@@ -183,7 +233,7 @@ fn print(output: &Output, matrix: &Matrix) -> Result<(), Diagnostic> {
 }
 
 /// Carries out every attack, on a thread of its own; an interruption calls it off and waits until all is cleaned up.
-async fn attacks(data: &Path, rows: Vec<Row>, budget: Option<Duration>) -> Result<Vec<Row>, Diagnostic> {
+async fn attacks(data: &Path, rows: Vec<Row>, budget: Option<Duration>) -> Result<(Vec<Row>, UnitCells), Diagnostic> {
     let exe = std::env::current_exe().map_err(|error| broken(format!("cannot locate this executable: {error}")))?;
     let corner = ScratchDir::of(data)?;
     let (interrupted, mut interrupts) = mpsc::channel(1);
@@ -198,9 +248,15 @@ async fn attacks(data: &Path, rows: Vec<Row>, budget: Option<Duration>) -> Resul
     // The agent under attack dies with the thread that started it.
     let mut attacking = tokio::task::spawn_blocking(move || {
         let until = budget.and_then(|budget| Instant::now().checked_add(budget));
-        Arena::new(exe, dir, None)
-            .map_err(|error| Fault::Broken(error.to_string()))
-            .and_then(|arena| rounds(&arena, rows, until, &seen))
+        let arena = Arena::new(exe.clone(), dir.clone(), None).map_err(|error| Fault::Broken(error.to_string()))?;
+        let trials = rows.first().map_or(0, |row| row.trials).min(UNIT_TRIALS_MAX);
+        let rows = rounds(&arena, rows, until, &seen)?;
+        match attack_units(&exe, &dir, trials, || until.is_some_and(|until| Instant::now() >= until), &seen) {
+            Ok(cells) => Ok((rows, Ok(cells))),
+            Err(Fault::Abandoned) => Err(Fault::Abandoned),
+            // The fence level does not depend on units.
+            Err(fault) => Ok((rows, Err(fault.to_string()))),
+        }
     });
     loop {
         let attacked = tokio::select! {

@@ -8,6 +8,7 @@ use leaseward_http::internal::{ConfigSetList, ServerList, SetHookFile, SetPolicy
 use leaseward_http::model::{LabelReport, LayoutWord, Policy, Problem};
 use leaseward_node::doctor::checkup::{Finding, State, bad, ok};
 use leaseward_node::doctor::{directory, host, program, server};
+use leaseward_node::internal::check_unit;
 use leaseward_state::Code;
 use leaseward_state::server::{FenceLevel, HookStep, ServerSpec};
 use leaseward_sync::Owners;
@@ -22,7 +23,7 @@ use crate::settings::{Role, Settings};
 /// The servers and config sets to check, by name.
 #[derive(Default)]
 pub(super) struct Workload {
-    servers: BTreeMap<String, (ServerSpec, Source)>,
+    servers: BTreeMap<String, (ServerSpec, Option<String>, Source)>,
     sets: BTreeMap<String, (SetPolicy, Source)>,
     /// The cluster's candidates for servers that list none.
     candidates: Vec<String>,
@@ -52,7 +53,7 @@ impl Workload {
         for path in specs {
             let (name, file) = crate::server::commands::open(path)?;
             let spec = file.to_spec().map_err(|problem| invalid(path.display(), &problem))?;
-            if workload.servers.insert(name.clone(), (spec, Source::File)).is_some() {
+            if workload.servers.insert(name.clone(), (spec, file.unit, Source::File)).is_some() {
                 return Err(duplicate(&name));
             }
         }
@@ -96,7 +97,7 @@ impl Workload {
         for server in servers.items {
             match server.spec.to_spec() {
                 Ok(spec) => {
-                    self.servers.entry(server.name).or_insert((spec, Source::Cluster));
+                    self.servers.entry(server.name).or_insert((spec, server.spec.unit, Source::Cluster));
                 }
                 // The library accepts specs that a spec file cannot express.
                 Err(problem) => {
@@ -135,7 +136,7 @@ impl Workload {
         };
         let effective = settings.cloned().unwrap_or_default();
         let (level, may_lead) = (node::fence_level(&effective), effective.node.role != Role::Member);
-        for (name, (spec, source)) in self.servers {
+        for (name, (spec, unit, source)) in self.servers {
             let own: Vec<_> = spec.candidates.iter().map(ToString::to_string).collect();
             let candidates = if own.is_empty() { &self.candidates } else { &own };
             let is_listed = candidates.contains(&effective.node.name);
@@ -143,7 +144,7 @@ impl Workload {
             let (is_file, interfaces) = (source == Source::File, effective.machine.interfaces.clone());
             let checks = move || {
                 let mut found = match is_file || is_candidate {
-                    true => check_server(&spec, level, is_file || is_listed, &interfaces),
+                    true => check_server(&spec, unit.as_deref(), level, is_file || is_listed, &interfaces),
                     false => Vec::new(),
                 };
                 let hook = spec.hooks.get(&HookStep::Fence).filter(|_| may_lead);
@@ -166,6 +167,7 @@ impl Workload {
 /// The planner avoids a machine whose fence level is too low, so that fails only for a server that is `expected` here.
 fn check_server(
     spec: &ServerSpec,
+    unit: Option<&str>,
     level: FenceLevel,
     expected: bool,
     interfaces: &BTreeMap<String, String>,
@@ -174,7 +176,10 @@ fn check_server(
     if fence.state != State::Ok && !expected {
         return vec![fence.at_most(State::Warning)];
     }
-    [vec![fence], server::check(spec, interfaces)].concat()
+    // Without `candidates`, every machine is one, and most need not have the unit.
+    let worst = if expected { State::Failed } else { State::Warning };
+    let of_unit = unit.into_iter().flat_map(check_unit).map(|finding| finding.at_most(worst)).collect();
+    [vec![fence], of_unit, server::check(spec, interfaces)].concat()
 }
 
 fn check_set(policy: &SetPolicy, target: Option<PathBuf>) -> Vec<Finding> {

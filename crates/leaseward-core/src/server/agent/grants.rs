@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use leaseward_node::internal::start_server;
 use leaseward_node::{BootInstant, StartOrder, Supervisor};
 use leaseward_state::order::Order;
 use leaseward_state::server::{Connection, ServerSpec};
@@ -25,6 +26,7 @@ pub(super) async fn start_granted(
     order: &Order,
     spec: ServerSpec,
     clients: Vec<Connection>,
+    unit: Option<String>,
 ) -> Result<(), leaseward_node::Error> {
     let lease = order.server.lease();
     let granted = standing.wait_for(|standing| {
@@ -39,7 +41,7 @@ pub(super) async fn start_granted(
         warn!(server = %order.server, why, "failed to cancel the failover preparation");
     }
     let (server, token) = (order.server.clone(), order.token);
-    supervisor.start(StartOrder { server, spec, token, deadline, clients }).await.map(drop)
+    start_server(supervisor, StartOrder { server, spec, token, deadline, clients }, unit).await.map(drop)
 }
 
 /// Prevents further starts under a token, including any that an earlier agent began. Call it before reporting the end.

@@ -10,18 +10,17 @@ use std::time::Duration;
 
 use leaseward_node::Supervisor;
 use leaseward_raft::net::wire::MachineView;
+use leaseward_state::ServerName;
 use leaseward_state::feature::REPLICAS;
 use leaseward_state::internal::{ReportStandby, StandbyCheck, StandbyOrder, StandbyPoll};
-use leaseward_state::{Code, Revision, ServerName};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
-use super::RETRY_AFTER;
+use super::order_polls::OrderPolls;
 use super::reporter::Reporter;
 use crate::client::keepalive::SessionStatus;
-use crate::client::negotiate::Negotiator;
 
 /// A report is repeated if the orders do not reflect it after this time.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
@@ -36,42 +35,16 @@ struct Worker {
 pub(super) async fn follow(
     reporter: Reporter,
     supervisor: Supervisor,
-    mut views: watch::Receiver<MachineView>,
-    mut standing: watch::Receiver<SessionStatus>,
+    views: watch::Receiver<MachineView>,
+    standing: watch::Receiver<SessionStatus>,
 ) {
-    let (client, mut negotiator) = (reporter.client.sharing(), Negotiator::of_level(REPLICAS));
+    let mut polls = OrderPolls::new(&reporter.client, REPLICAS, views, standing);
     let mut workers = BTreeMap::<ServerName, Worker>::new();
-    let (mut fetched, mut sets) = (Revision(0), BTreeMap::new());
-    loop {
-        // A config publish changes the view of every member. If it hides a change of orders, a renewal shows that.
-        let may_have_changed = tokio::select! {
-            Ok(()) = views.changed() => {
-                let before = std::mem::replace(&mut sets, views.borrow().sets.clone());
-                before == sets || fetched == Revision(0)
-            }
-            Ok(()) = standing.changed() => standing.borrow().orders > fetched,
-            else => return,
-        };
-        let needed = views.borrow().revision;
-        while may_have_changed && fetched < needed {
-            let turn = client.turn();
-            match client.poll_negotiated(&mut negotiator, StandbyPoll(reporter.machine.clone())).await {
-                Ok((revision, orders)) if revision >= needed => {
-                    fetched = revision;
-                    let mut old = std::mem::take(&mut workers);
-                    for order in orders {
-                        let worker = old.remove(&order.server);
-                        workers.insert(order.server.clone(), Worker::update(worker, order, &reporter, &supervisor));
-                    }
-                }
-                // A cluster with such a node has no checks.
-                Err(error) if error.code() == Code::Unsupported && workers.is_empty() => fetched = needed,
-                outcome => {
-                    debug!(error = ?outcome.err(), "failed to read the current standby checks; retrying");
-                    client.rotate(turn).await;
-                    sleep(RETRY_AFTER).await;
-                }
-            }
+    while let Some(orders) = polls.next(StandbyPoll(reporter.machine.clone())).await {
+        let mut old = std::mem::take(&mut workers);
+        for order in orders {
+            let worker = old.remove(&order.server);
+            workers.insert(order.server.clone(), Worker::update(worker, order, &reporter, &supervisor));
         }
     }
 }

@@ -30,7 +30,7 @@ pub(crate) async fn follow_views(
     ttl: Duration,
     mut standing: watch::Receiver<SessionStatus>,
     publish: watch::Sender<MachineView>,
-    extend: impl Fn(Extensions),
+    extend: impl Fn(Revision, Extensions),
 ) {
     let (mut was_shared, mut misses) = (true, 0);
     loop {
@@ -60,7 +60,7 @@ pub(crate) async fn follow_views(
             // Ignores the older view of a lagging voter.
             Ok((view, extensions)) if view.revision > known => {
                 misses = 0;
-                extend(extensions);
+                extend(view.revision, extensions);
                 publish.send_replace(view);
             }
             Ok(_) => {}

@@ -19,11 +19,11 @@ use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::runtime::random;
 use leaseward_raft::storage::cluster_id::ClusterId;
 use leaseward_state::feature::FEATURE_LEVEL;
-use leaseward_state::internal::SafetyRule;
+use leaseward_state::internal::{SafetyRule, server_grace_ms};
 use leaseward_state::machine::Machine;
 use leaseward_state::server::{FenceEarned, Placement, Server};
 use leaseward_state::session::Owner;
-use leaseward_state::{Generation, Revision, State, UnixMillis};
+use leaseward_state::{Generation, Revision, ServerName, State, UnixMillis};
 use leaseward_sync::BlobStore;
 use tokio::time::{Instant, sleep_until};
 
@@ -187,22 +187,22 @@ pub(super) fn longest_ttl(state: &State) -> Duration {
 
 pub(super) fn longest_grace(state: &State) -> Duration {
     let of_timers = state.timers().filter_map(|(_, timer)| timer.spec.grace_ms).map(Duration::from_millis);
-    state.servers().map(|(_, server)| grace(state, server)).chain(of_timers).max().unwrap_or(GRACE).max(GRACE)
+    state.servers().map(|(name, server)| grace(state, name, server)).chain(of_timers).max().unwrap_or(GRACE).max(GRACE)
 }
 
 /// The longest grace that the master would wait for this server, whichever machine has it.
-fn grace(state: &State, server: &Server) -> Duration {
+fn grace(state: &State, name: &ServerName, server: &Server) -> Duration {
     let of_machine = |(_, machine): (_, &Machine)| {
         let earned = FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
-        server.spec.effective_grace_ms(earned).or(earned.grace_ms(server.spec.requires_fence))
+        server_grace_ms(state, name, earned).or(earned.grace_ms(server.spec.requires_fence))
     };
     let of_copy = match &server.placement {
         Placement::Assigned(assignment) => Some(assignment.fence),
         Placement::Expired(expired) => Some(expired.earned),
         Placement::Unplaced { .. } | Placement::Failed { .. } => None,
     };
-    let of_copy = of_copy
-        .and_then(|earned| server.spec.effective_grace_ms(earned).or(earned.grace_ms(server.spec.requires_fence)));
+    let of_copy =
+        of_copy.and_then(|earned| server_grace_ms(state, name, earned).or(earned.grace_ms(server.spec.requires_fence)));
     let earned = state.machines().filter_map(of_machine).chain(of_copy).max();
     Duration::from_millis(server.spec.grace_ms.or(earned).unwrap_or(0))
 }

@@ -3,7 +3,7 @@
 //! Invariant: a companion waits for fencing like any server. It waits for no start slot, brake or earlier backoff,
 //! because its service is already active, and may be unreachable without it.
 
-use leaseward_state::internal::Standby;
+use leaseward_state::internal::{Standby, unit_obstacle, unit_of};
 use leaseward_state::server::{Placement, Server, ServerKind, Wanted};
 use leaseward_state::{Command, ServiceName};
 
@@ -39,7 +39,9 @@ fn try_start(round: &mut Round<'_>, service: &ServiceName, member: Member<'_>) -
             return Err(format!("paused: {}", pause.why));
         }
         // An address cannot have brought down the machines to which it followed its service.
-        let is_harmless = server.spec.options().kind == ServerKind::ResourcesOnly && server.spec.mounts.is_empty();
+        let is_harmless = server.spec.options().kind == ServerKind::ResourcesOnly
+            && server.spec.mounts.is_empty()
+            && unit_of(state, name).is_none();
         if let Some(why) = exhausted(state, server).or_else(|| poison(state, server).filter(|_| !is_harmless)) {
             round.plan.commands.push(match &server.placement {
                 Placement::Expired(old) => Command::Settle { server: name.clone(), token: old.token, fence, term },
@@ -53,8 +55,10 @@ fn try_start(round: &mut Round<'_>, service: &ServiceName, member: Member<'_>) -
     if let Some(other) = state.group_blocker(name, machine) {
         return Err(format!("waiting for {other} in its group to stop"));
     }
+    let is_pending =
+        state.standby(name, machine) == Some(Standby::Pending) || unit_obstacle(state, name, machine).is_some();
     if let Err(why) = check_joining(state, &round.load, member, machine)
-        && (why.is_lasting() || why.why == Unfit::Suspected || state.standby(name, machine) == Some(Standby::Pending))
+        && (why.is_lasting() || why.why == Unfit::Suspected || is_pending)
     {
         let room = displace::make_room(round, member);
         return Err(room.unwrap_or_else(|| format!("service {service} is active on {machine}: {why}")));

@@ -100,7 +100,7 @@ struct ReloadParams {
     timeout: Option<Duration>,
 }
 
-/// Reloads a server with its `reload` command, its `reload_signal` or its OCF agent.
+/// Reloads a server with its `reload` command, its `reload_signal`, its unit or its OCF agent.
 ///
 /// The instances of a per-machine server reload one at a time, until one fails.
 #[utoipa::path(

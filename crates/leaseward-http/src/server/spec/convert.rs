@@ -2,7 +2,7 @@
 //!
 //! Invariants: every default is applied here, and is explicit when a spec is shown. An error names the key and the fix.
 
-use leaseward_state::internal::ServerExtension;
+use leaseward_state::internal::{ServerExtension, check_unit};
 use leaseward_state::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
 use leaseward_state::server::{
     CheckContext, Failback, FenceLevel, HealthCheck, ManagerKind, Probe, RestartPolicy, ServerKind, ServerSpec,
@@ -49,6 +49,7 @@ impl ServerFile {
         let (spec, mut added) = (self.to_spec()?, ServerExtension::default());
         added.preemptible = self.preemptible;
         added.per_machine = self.per_machine;
+        added.unit.clone_from(&self.unit);
         for vip in self.vips.iter().filter(|vip| vip.probe == Some(false)) {
             added.unprobed.insert(vip.parse_ip()?);
         }
@@ -64,6 +65,7 @@ impl ServerFile {
         let Some(added) = added else { return file };
         file.preemptible = added.preemptible;
         file.per_machine = added.per_machine;
+        file.unit.clone_from(&added.unit);
         file.with = added.with_service.as_ref().map(|service| format!("service/{service}")).or(file.with);
         for vip in &mut file.vips {
             vip.probe = vip.parse_ip().is_ok_and(|ip| added.unprobed.contains(&ip)).then_some(false);
@@ -80,8 +82,8 @@ impl ServerFile {
         let options = self.options();
         if options.kind.has_command() && self.command.first().is_none_or(String::is_empty) {
             return Err(invalid(
-                "`command` needs a program, such as [\"/usr/bin/pay\", \"--port\", \"80\"]; only a spec with `vips`, \
-                 `mounts` or `ocf` can omit it",
+                "`command` needs a program, such as [\"/usr/bin/pay\", \"--port\", \"80\"]; only a spec with `unit`, \
+                 `ocf`, `vips` or `mounts` can omit it",
             ));
         }
         let candidates = self
@@ -131,7 +133,11 @@ impl ServerFile {
             check: self.check.as_ref().map(CheckFile::to_check).transpose()?,
             start_timeout_ms: self.start_timeout.unwrap_or(START_TIMEOUT).millis(),
             stop_grace_ms: self.stop_grace.unwrap_or(STOP_GRACE).millis(),
-            restart: self.restart.clone().unwrap_or_default().to_policy(&options.kind)?,
+            restart: self
+                .restart
+                .clone()
+                .unwrap_or_default()
+                .to_policy(options.kind == ServerKind::ResourcesOnly && self.unit.is_none())?,
             priority: self.priority,
             addresses: self.vips.iter().map(VipFile::to_address).collect::<Result<_, _>>()?,
             mounts: self.mounts.iter().map(MountFile::to_mount).collect::<Result<_, _>>()?,
@@ -148,7 +154,9 @@ impl ServerFile {
             },
             needs_sets: self.config.clone(),
         };
-        Ok(spec.with_options(|stored| *stored = options))
+        let spec = spec.with_options(|stored| *stored = options);
+        self.unit.iter().try_for_each(|unit| check_unit(unit, &spec)).map_err(invalid)?;
+        Ok(spec)
     }
 
     /// Returns the written form of a spec that has no extension. Every default is written out.
@@ -283,11 +291,11 @@ impl CheckFile {
 }
 
 impl RestartFile {
-    fn to_policy(&self, kind: &ServerKind) -> Result<RestartPolicy, Box<Problem>> {
-        let usual = match kind {
+    fn to_policy(&self, runs_nothing: bool) -> Result<RestartPolicy, Box<Problem>> {
+        let usual = match runs_nothing {
             // There is nothing to restart, and the address must come back whenever the checked service does.
-            ServerKind::ResourcesOnly => RestartPolicy { in_place: 0, cluster: 0, ..RestartPolicy::default() },
-            _ => RestartPolicy::default(),
+            true => RestartPolicy { in_place: 0, cluster: 0, ..RestartPolicy::default() },
+            false => RestartPolicy::default(),
         };
         let backoff_ms = match &self.backoff {
             Some(waits) if waits.is_empty() => return Err(invalid("`restart.backoff` needs at least one delay")),

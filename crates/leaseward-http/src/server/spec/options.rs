@@ -99,10 +99,11 @@ impl From<OcfResource> for OcfFile {
 /// Returns the first rule that the keys break.
 fn conflict(file: &ServerFile) -> Option<&'static str> {
     let (has_command, has_stop, is_ocf) = (!file.command.is_empty(), !file.stop.is_empty(), file.ocf.is_some());
-    let has_signal = file.stop_signal.is_some() || file.reload_signal.is_some();
+    let has_signal = file.stop_signal.is_some() || file.reload_signal.is_some() && file.unit.is_none();
     let is_relative = |path: &str| !path.starts_with('/');
     let rules = [
         (file.env.contains_key(ServerOptions::KEY), "a name in `env` must not contain `=`"),
+        (file.unit.is_some() && (has_command || is_ocf), "`unit` replaces `command` and `ocf`: keep only one of them"),
         (is_ocf && has_command, "`ocf` replaces `command`: remove one of them"),
         (is_ocf && file.check.is_some(), "with `ocf`, the agent's monitor action is the health check: remove `check`"),
         (
@@ -152,7 +153,7 @@ impl ServerFile {
         options.kind = match (&self.ocf, self.kind) {
             (Some(ocf), _) => ServerKind::Ocf(ocf.to_resource()),
             (None, Some(ProcessType::Forking)) => ServerKind::Forking { pid_file: self.pid_file.clone() },
-            (None, _) if self.command.is_empty() && has_resources => ServerKind::ResourcesOnly,
+            (None, _) if self.command.is_empty() && (has_resources || self.unit.is_some()) => ServerKind::ResourcesOnly,
             (None, _) => ServerKind::Simple,
         };
         (options.stop_signal, options.env_file) = (self.stop_signal.clone(), self.env_file.clone());

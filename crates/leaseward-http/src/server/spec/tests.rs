@@ -11,6 +11,28 @@ fn refused(text: &str, expected: Expect) {
 }
 
 #[test]
+fn a_unit_replaces_the_command_and_refuses_the_keys_that_it_owns() {
+    let read = |more: &str| ServerFile::from_toml(&format!("unit = 'nginx.service'\n{more}"));
+    let (spec, added) = read("reload_signal = 'HUP'\nenv.A = '1'").unwrap().to_stored().unwrap();
+    assert_eq!(spec.restart, leaseward_state::server::RestartPolicy::default(), "unlike a bare address, it restarts");
+    assert_eq!(ServerFile::from_stored("web", &spec, Some(&added)).unit.as_deref(), Some("nginx.service"));
+    for (more, expected) in [
+        ("command = ['nginx']", "keep only one"),
+        ("ocf.agent = 'heartbeat:nginx'", "keep only one"),
+        ("user = 'www-data'", "set User= with `systemctl edit nginx.service`"),
+        ("cwd = '/srv'", "WorkingDirectory="),
+        ("env_file = '/etc/default/nginx'", "EnvironmentFile="),
+        ("limits.processes = 5", "TasksMax="),
+        ("stop_signal = 'QUIT'", "need a `command`"),
+        ("type = 'forking'", "need a `command`"),
+        ("manager = 'ssh'", "cannot fence a unit"),
+    ] {
+        let detail = read(more).unwrap_err().detail;
+        assert!(detail.contains(expected), "{more}: {detail}");
+    }
+}
+
+#[test]
 fn complete_spec_round_trips() {
     let file = ServerFile::from_toml(
         r#"
@@ -65,7 +87,7 @@ fn mistakes_are_named_with_their_line_and_a_suggestion() {
         refused(
             text,
             expect![[
-                r#"LW0101 `command` needs a program, such as ["/usr/bin/pay", "--port", "80"]; only a spec with `vips`, `mounts` or `ocf` can omit it"#
+                r#"LW0101 `command` needs a program, such as ["/usr/bin/pay", "--port", "80"]; only a spec with `unit`, `ocf`, `vips` or `mounts` can omit it"#
             ]],
         );
     }

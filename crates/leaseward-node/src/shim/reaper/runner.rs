@@ -41,10 +41,7 @@ pub(super) fn serve(init: &Reaper<'_>, caller: &UnixStream) -> i32 {
         }
         Ok(Call::Exec(command)) => respond(caller, &exec(init, command, caller, &mut streams)),
         Ok(Call::Signal(name)) => respond(caller, &signal(init, &name.to_string())),
-        Ok(Call::SetSuspended(suspended)) => {
-            init.signal_all(if suspended { Signal::SIGSTOP } else { Signal::SIGCONT });
-            respond(caller, &Ok(()));
-        }
+        Ok(Call::SetSuspended(suspended)) => respond(caller, &init.set_suspended(suspended)),
     }
     // A daemon that the command started would get SIGPIPE if its output were closed.
     while let Some([log, _]) = &init.server.job.output

@@ -23,6 +23,7 @@ use crate::shim::context::{Call, Context, Exec, ExecFailure, ExecOutput};
 use crate::shim::ocf;
 use crate::supervisor::Supervisor;
 use crate::supervisor::entry::State;
+use crate::unit::systemd;
 use crate::{Error, Result};
 
 /// A request about a running server. Its channel is dropped if the server does not run under the token.
@@ -36,6 +37,7 @@ pub(in crate::supervisor) struct RunningServer {
     context: Context,
     attempt: u32,
     spec: ServerSpec,
+    unit: Option<String>,
     is_paused: bool,
     is_suspended: bool,
     reloading: Arc<Mutex<()>>,
@@ -107,7 +109,7 @@ impl Supervisor {
         Ok(output.stdout)
     }
 
-    /// Reloads a server as `how` says, or else as its spec says, or else with the OCF `reload` action.
+    /// Reloads a server as `how` says, or else as its spec says, or else as its unit or OCF agent does.
     ///
     /// # Errors
     /// [`Error::NotHere`]; [`Error::Action`] if there is no way to reload it, or the reload failed.
@@ -118,13 +120,17 @@ impl Supervisor {
         how: Option<Reload>,
         timeout: Duration,
     ) -> Result<()> {
-        let RunningServer { context, spec, reloading, .. } = self.act(server, token, Action::Inspect).await?;
+        let RunningServer { context, spec, unit, reloading, .. } = self.act(server, token, Action::Inspect).await?;
         let _reloading = reloading.lock().await;
         let reload = async {
             let command = match how.or(spec.options().reload) {
                 Some(Reload::Signal(signal)) => return call(&context, Call::Signal(signal), timeout).await,
                 Some(Reload::Command(argv)) => Exec::new(argv, timeout),
-                None => ocf::action(server.as_str(), &spec, "reload", timeout)
+                None => unit
+                    .map(|unit| {
+                        Exec::new(vec![systemd::tool("systemctl"), "reload".into(), "--".into(), unit], timeout)
+                    })
+                    .or_else(|| ocf::action(server.as_str(), &spec, "reload", timeout))
                     .ok_or("set `reload` or `reload_signal` in the server's spec")?,
             };
             let program = command.argv.first().cloned().unwrap_or_default();
@@ -195,6 +201,7 @@ impl Owner {
                     context,
                     attempt: entry.attempt,
                     spec: entry.spec.clone(),
+                    unit: entry.unit.clone(),
                     is_paused,
                     is_suspended: entry.suspended,
                     reloading: Arc::clone(&entry.reloading),

@@ -48,11 +48,7 @@ impl Owner {
             Notice::DownDue => self.take_down(server),
             Notice::Checked(look, verdict) => self.checked(server, look, verdict),
             Notice::MountsRestored => self.start_checks(server),
-            Notice::MainProcess(main) => {
-                if let Some(State::Running { pid, .. }) = self.entries.get_mut(server).map(|entry| &mut entry.state) {
-                    *pid = main;
-                }
-            }
+            Notice::MainProcess(main) => self.note_main_process(server, main),
             Notice::Unproven => self.unproven(server),
             Notice::Ended { at, exit } => self.ended(server, at, exit),
             Notice::RestartDue => self.restart(server),
@@ -103,6 +99,19 @@ impl Owner {
         }
     }
 
+    fn note_main_process(&mut self, server: &ServerName, main: u32) {
+        let Some(entry) = self.entries.get_mut(server) else { return };
+        let is_healthy = !entry.is_stopping() && !matches!(entry.last_check, Some(Err(_)));
+        if let State::Running { pid, ready, .. } = &mut entry.state
+            && std::mem::replace(pid, main) != main
+            && *ready
+            && is_healthy
+            && entry.unit.is_some()
+        {
+            self.emit(server, NodeEventKind::Ready { pid: main });
+        }
+    }
+
     /// Watches the mounts of a running server until its run ends.
     fn watch_mounts(&mut self, server: &ServerName) {
         let Some(entry) = self.entries.get(server).filter(|entry| !entry.spec.mounts.is_empty()) else { return };
@@ -131,7 +140,7 @@ impl Owner {
         if entry.suspended {
             return self.emit_untolerated(server, ServerStatus::SUSPENDED.to_owned());
         }
-        let Some(plan) = health::Plan::of(&entry.spec, *ready) else {
+        let Some(plan) = health::Plan::of(&entry.spec, entry.unit.as_deref(), *ready) else {
             let (pid, is_ready) = (*pid, *ready);
             entry.last_check = None;
             match is_ready {
@@ -363,6 +372,7 @@ impl Owner {
         self.runs += 1;
         let deadline = running.status.deadline;
         let mut entry = Entry::new(entry_of.token, spec, deadline, entry_of.attempt);
+        entry.unit = entry_of.unit().map(str::to_owned);
         entry.pause_unknown_until = BootInstant::now() + Duration::from_millis(entry.spec.start_timeout_ms);
         entry.run = self.runs;
         self.entries.insert(server.clone(), entry);

@@ -283,8 +283,8 @@ pub(super) async fn launch_in(
     }
     if let Some(around) = around {
         let made = around.up(until).await?;
-        if let Work::Server { cgroup, .. } = &mut order.work {
-            *cgroup = made;
+        if let Work::Server { cgroup, unit_run, .. } = &mut order.work {
+            (*cgroup, *unit_run) = (made.cgroup, made.unit_run.map(Box::new));
         }
     }
     let log = files::open_log_or_discard(shim_log, SHIM_LOG_BYTES_MAX).await;

@@ -47,6 +47,8 @@ pub enum AgentQueryKind {
     Act(Box<ActionRequest>),
     /// Requests the path of a set's directory, as one line. Agents know it from feature level 28 on.
     Directory(SetName),
+    /// Requests an [`AgentQueryResult::Unit`] for a systemd unit. Agents know it from feature level 28 on.
+    Unit(String),
 }
 
 impl AgentQueryKind {
@@ -149,5 +151,14 @@ pub enum AgentQueryResult {
         stderr: SharedBytes,
         /// Whether earlier output was discarded.
         truncated: bool,
+    },
+    /// What the machine knows of a systemd unit.
+    Unit {
+        /// Why it cannot run there, with the fix.
+        fault: Option<String>,
+        /// Whether it runs there without the lease.
+        is_stray: bool,
+        /// The daemon to which it hands its work, outside the fence.
+        delegate: Option<String>,
     },
 }

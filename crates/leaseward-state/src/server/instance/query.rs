@@ -59,7 +59,7 @@ impl State {
         (instance.of == *of).then_some(name)
     }
 
-    fn listed_machines<'a>(&'a self, spec: &'a ServerSpec) -> &'a [MachineName] {
+    pub(crate) fn listed_machines<'a>(&'a self, spec: &'a ServerSpec) -> &'a [MachineName] {
         if spec.candidates.is_empty() { &self.policy().candidates } else { &spec.candidates }
     }
 

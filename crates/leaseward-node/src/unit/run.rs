@@ -1,0 +1,107 @@
+//! One run of a unit, as the agent prepares it before the shim starts, and proves its end after the shim has exited.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use super::cgroup::Cgroup;
+use super::guard::UnitGuards;
+use super::names::Lease;
+use super::systemd;
+
+/// How long the agent waits for killed processes, and for systemd, before it reports them or goes on without it.
+const ENDS_WITHIN: Duration = Duration::from_secs(2);
+
+const POLL: Duration = Duration::from_millis(5);
+
+/// What the shim needs to run and to kill a unit. It is recorded, so its encoding stays compatible.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct UnitRun {
+    pub(crate) unit: String,
+    /// The unit's processes.
+    pub(crate) cgroup: Cgroup,
+    /// Init and the commands in the server's context. It is inside the lease unit's cgroup, so systemd kills it too.
+    pub(crate) context: Cgroup,
+    /// Whether the unit hands its work to a daemon, and so need not have a process.
+    pub(crate) delegates: bool,
+    /// The arguments that make the shim's executable a shim.
+    pub(crate) shim_arguments: Vec<String>,
+}
+
+impl UnitRun {
+    /// Guards and checks a unit, and waits until the lease unit of its last run is gone. Blocks.
+    ///
+    /// With `may_adopt`, a unit that already runs is accepted. The shim then puts it under the lease.
+    pub(crate) fn prepare(unit: &str, run_dir: &Path, may_adopt: bool) -> Result<Self, String> {
+        // Its last commands would kill the new run.
+        let (lease, until) = (Lease::on(unit), Instant::now() + systemd::RESPONDS_WITHIN);
+        while lease.directory().exists() || lease.lock().exists() && !is_released(&lease)? {
+            if Instant::now() > until {
+                return Err(format!(
+                    "{unit} is still held by another server, or by its last run: see {}",
+                    lease.unit()
+                ));
+            }
+            std::thread::sleep(POLL * 4);
+        }
+
+        let (found, properties) = UnitGuards::of(run_dir).guard(unit);
+        found.fault.map_or(Ok(()), Err)?;
+        if found.is_stray && !may_adopt {
+            return Err(format!("{unit} already runs without its mounts: run `systemctl stop {unit}`"));
+        }
+        let slice = properties.as_ref().map_or("", |it| it.get("Slice"));
+        Ok(Self {
+            unit: unit.to_owned(),
+            cgroup: Cgroup::of(unit, slice)?,
+            context: Cgroup::of(&lease.unit(), "system.slice")?.child("context"),
+            delegates: found.delegate.is_some(),
+            shim_arguments: Vec::new(),
+        })
+    }
+
+    pub(crate) fn lease(&self) -> Lease {
+        Lease::on(&self.unit)
+    }
+
+    /// Kills every process of the run. It needs neither systemd nor a disk.
+    pub(crate) fn kill(&self) {
+        self.cgroup.kill();
+        self.context.kill();
+    }
+
+    /// Kills what is left, and returns once the kernel reports that it is gone. Blocks.
+    pub(crate) fn end(&self) -> Result<(), String> {
+        let _ = std::fs::remove_file(self.lease().marker());
+        self.kill();
+
+        // A start job that is under way could spawn its next command. If systemd is stuck, it cannot; once it continues,
+        // it runs the lease unit's cleanup.
+        let ask =
+            |verb| systemd::call("systemctl", &[verb, "--job-mode=ignore-dependencies", "--", &self.unit], ENDS_WITHIN);
+        let has_stopped = ask("stop").is_ok();
+
+        let until = Instant::now() + ENDS_WITHIN;
+        while !(self.cgroup.is_empty() && self.context.is_empty()) {
+            if Instant::now() > until {
+                return Err(format!(
+                    "processes of {} have not exited after SIGKILL; check for hung storage",
+                    self.unit
+                ));
+            }
+            self.kill();
+            std::thread::sleep(POLL);
+        }
+
+        // Otherwise the machine would count as degraded, and systemd's start limit would overrule the restart policy.
+        if has_stopped {
+            let _ = ask("reset-failed");
+        }
+        Ok(())
+    }
+}
+
+fn is_released(lease: &Lease) -> Result<bool, String> {
+    Ok(crate::files::lock(&lease.lock()).is_ok() && systemd::show(&lease.unit())?.get("LoadState") == "not-found")
+}

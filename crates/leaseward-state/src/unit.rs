@@ -1,0 +1,66 @@
+//! Servers that are systemd units: which machines must guard a unit, and what their agents have found.
+//!
+//! Anything on a machine can start a unit, so each candidate's agent installs a guard that forbids that without the
+//! lease. It reports the result, and whether the unit was already running. Such an instance is a *stray*.
+//!
+//! Invariants:
+//! - A machine gets the server only after it has reported, in its current session, that it can run the unit.
+//! - While a connected candidate has a stray, no other machine gets the server.
+//! - A server's unit changes only while no instance can be alive, so a guard is never removed from a running unit.
+//! - No two servers can claim one unit on one machine.
+//!
+//! `apply.rs` checks specs and records the reports of `command.rs`. `poll.rs` gives an agent its units, and `query.rs`
+//! gives the planner the results.
+
+pub(crate) mod apply;
+pub(crate) mod command;
+pub(crate) mod poll;
+pub(crate) mod query;
+pub(crate) mod spec;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::doc::document;
+use crate::feature::UNITS;
+use crate::name::{MachineName, ServerName};
+use crate::table::Table;
+use crate::token::ClusterMillis;
+
+document! {
+    /// What an agent has found out about a unit. The default means that the machine can run it.
+    pub struct UnitStatus {
+        /// Why the machine cannot run it, with the fix.
+        pub fault: Option<String> = since UNITS,
+        /// Whether it runs without the lease.
+        pub is_stray: bool = since UNITS,
+        /// Whether it is installed, and nothing keeps it from starting.
+        pub is_unguarded: bool = since UNITS,
+    }
+}
+
+/// The statuses of one machine's units, by name.
+pub type UnitStatuses = BTreeMap<String, UnitStatus>;
+
+document! {
+    /// The unit of a server that an operator has defined.
+    struct ServerUnit {
+        unit: String = since UNITS,
+        /// When every connected candidate should have reported on it.
+        due: ClusterMillis = since UNITS,
+    }
+}
+
+document! {
+    /// An agent's latest report.
+    struct MachineUnits {
+        statuses: UnitStatuses = since UNITS,
+    }
+}
+
+/// The units and their statuses.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Units {
+    servers: Table<ServerName, Arc<ServerUnit>>,
+    machines: Table<MachineName, Arc<MachineUnits>>,
+}

@@ -1,0 +1,146 @@
+//! Checks the units of specs against the cluster, wakes the agents that must guard them, and records their reports.
+
+use std::sync::Arc;
+
+use super::command::ReportUnits;
+use super::query::{guarded_units, unit_of};
+use super::spec::check_unit;
+use super::{MachineUnits, ServerUnit, UnitStatus, Units};
+use crate::command::{Outcome, Reply};
+use crate::event::Event;
+use crate::machine::apply::all_orders_changed;
+use crate::name::{MachineName, ServerName};
+use crate::record::stored::{DocRow, stored};
+use crate::refusal::Refusal;
+use crate::server::apply::cut;
+use crate::server::{Placement, ServerSpec};
+use crate::session::Owner;
+use crate::state::State;
+use crate::state::capability::{Capability, Hooks};
+use crate::token::ClusterMillis;
+
+/// The time for an agent to fetch its units, reload systemd and report.
+const REPORT_WITHIN_MS: u64 = 15_000;
+
+stored!(Units: servers, machines);
+
+impl Capability for Units {
+    const HOOKS: Hooks = Hooks {
+        applied: |state, events| events.iter().for_each(|event| follow(state, event)),
+        session_ended: |state, session, _| {
+            if let Owner::Machine(machine) = &session.owner {
+                state.units.machines.remove(machine);
+            }
+        },
+        restored: |state, _, _| state.units.machines.remove_where(|_, _| true),
+        ..Hooks::NONE
+    };
+}
+
+impl DocRow for ServerUnit {
+    const TABLE: &str = "server_units";
+    type Key = ServerName;
+}
+
+impl DocRow for MachineUnits {
+    const TABLE: &str = "machine_units";
+    type Key = MachineName;
+}
+
+/// Checks the `unit` of any server's new spec.
+pub(crate) fn check_definition(
+    state: &State,
+    name: &ServerName,
+    spec: &ServerSpec,
+    unit: Option<&str>,
+) -> Result<(), Refusal> {
+    unit.map_or(Ok(()), |unit| check_unit(unit, spec)).map_err(Refusal::Invalid)?;
+
+    let may_run = |name| {
+        state.server(name).is_some_and(|it| matches!(it.placement, Placement::Assigned(_) | Placement::Expired(_)))
+    };
+    if unit_of(state, name) != unit && state.expand(name).into_iter().any(may_run) {
+        let why = format!(
+            "`unit` cannot be added, changed or removed while the server may run: run `leaseward server stop {name}`, \
+             apply the spec, and start it again"
+        );
+        return Err(Refusal::InUse { kind: "server".into(), name: name.to_string(), why });
+    }
+
+    let Some(unit) = unit else { return Ok(()) };
+    let mut others = state.units.servers.iter().filter(|(other, it)| *other != name && it.unit == unit);
+    match others.find(|(other, _)| state.server(other).is_some_and(|it| may_meet(state, spec, &it.spec))) {
+        Some((other, _)) => Err(Refusal::InUse {
+            kind: "unit".into(),
+            name: unit.into(),
+            why: format!("server/{other} already runs it: give the two servers separate `candidates`, or other units"),
+        }),
+        None => Ok(()),
+    }
+}
+
+/// Returns whether one machine could be a candidate of both specs.
+fn may_meet(state: &State, one: &ServerSpec, other: &ServerSpec) -> bool {
+    let (ours, theirs) = (state.listed_machines(one), state.listed_machines(other));
+    let share_a_name = ours.is_empty() || theirs.is_empty() || ours.iter().any(|machine| theirs.contains(machine));
+    share_a_name && one.labels.iter().all(|(key, value)| other.labels.get(key).is_none_or(|theirs| theirs == value))
+}
+
+impl UnitStatus {
+    /// Returns it as it is recorded, with its text cut to the limit.
+    #[must_use]
+    pub fn bounded(self) -> Self {
+        Self { fault: self.fault.as_deref().map(cut), ..self }
+    }
+}
+
+pub(crate) fn report_units(state: &mut State, report: &ReportUnits) -> Outcome {
+    let ReportUnits { machine, session, statuses } = report;
+    if state.machine(machine).and_then(|machine| machine.session) != Some(*session) {
+        return Err(Refusal::NoSession { session: *session });
+    }
+    let wanted = guarded_units(state, machine);
+    let statuses = statuses
+        .iter()
+        .filter(|(unit, _)| wanted.contains(*unit))
+        .map(|(unit, status)| (unit.clone(), status.clone().bounded()));
+    state.units.machines.set(machine, MachineUnits { statuses: statuses.collect() });
+    // The agent then reads what was recorded.
+    state.machines.orders_changed(machine, state.revision());
+    Ok(Reply::Done)
+}
+
+fn follow(state: &mut State, event: &Event) {
+    match event {
+        Event::ServerDefined { server, .. } | Event::ServerRemoved { server } => follow_spec(state, server),
+        _ if state.units.servers.is_empty() => {}
+        Event::MachineLabelled { machine, .. } => state.machines.orders_changed(machine, state.revision()),
+        Event::PolicyChanged { .. } => all_orders_changed(state),
+        _ => {}
+    }
+}
+
+/// An instance has the unit of its per-machine server, and needs no record of its own.
+fn follow_spec(state: &mut State, name: &ServerName) {
+    let new = unit_of(state, name).filter(|_| state.instance(name).is_none()).map(str::to_owned);
+    let old = state.units.servers.get(name).map(|it| it.unit.clone());
+    match new {
+        None if old.is_none() => return,
+        None => drop(state.units.servers.remove(name)),
+        Some(unit) if old.as_ref() != Some(&unit) => {
+            let due = ClusterMillis(state.elapsed().0.saturating_add(REPORT_WITHIN_MS));
+            state.units.servers.insert(name.clone(), Arc::new(ServerUnit { unit, due }));
+        }
+        Some(_) => {}
+    }
+
+    // A machine that no longer guards a unit must report on it afresh if the unit returns.
+    for (machine, report) in state.units.machines.clone().iter() {
+        let (wanted, mut statuses) = (guarded_units(state, machine), report.statuses.clone());
+        statuses.retain(|unit, _| wanted.contains(unit));
+        if statuses != report.statuses {
+            state.units.machines.set(machine, MachineUnits { statuses });
+        }
+    }
+    all_orders_changed(state);
+}
