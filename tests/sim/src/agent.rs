@@ -37,6 +37,7 @@ use crate::workload::Workload;
 use crate::workload::placement::check_standby;
 use crate::workload::services::Instances;
 use crate::workload::store::StoreHosts;
+use crate::workload::units::check_units;
 
 /// The kernel kills so late at most after a deadline: less than the grace of its level.
 const LATE_MAX: Duration = Duration::from_millis(80);
@@ -274,6 +275,13 @@ impl Agent {
         }
         if self.habits.workloads.contains(&Workload::Placement) {
             let (host, judge) = (Arc::clone(&self.host), self.judge.clone());
+            helpers.spawn(check_units(
+                Arc::clone(&host),
+                judge.clone(),
+                self.client.another(),
+                keeper.session(),
+                views.clone(),
+            ));
             helpers.spawn(check_standby(host, judge, self.client.another(), keeper.session(), views.clone()));
         }
         let (mut reported, mut seen) = (BTreeMap::new(), Revision(0));

@@ -110,6 +110,7 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("companion-stop", Mutant::Capability(SafetyRule::CompanionStop)),
     ("rollout-waits", Mutant::Capability(SafetyRule::RolloutWaits)),
     ("standby-fit", Mutant::Capability(SafetyRule::StandbyFit)),
+    ("unit-strays", Mutant::Capability(SafetyRule::UnitStrays)),
     ("anti-affinity", Mutant::Capability(SafetyRule::AntiAffinity)),
     ("group-with", Mutant::Capability(SafetyRule::GroupWith)),
     ("group-start", Mutant::Capability(SafetyRule::GroupStart)),

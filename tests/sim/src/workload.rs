@@ -6,6 +6,7 @@ pub(crate) mod placement;
 pub(crate) mod services;
 pub(crate) mod store;
 pub(crate) mod tokens;
+pub(crate) mod units;
 pub(crate) mod work;
 
 use std::fmt::Debug;
@@ -30,7 +31,7 @@ pub enum Workload {
     Tokens,
     /// A replicated store runs on every machine, with a service for its primary and an address beside that.
     Store,
-    /// The servers have priorities, anti-affinity and a standby check.
+    /// The servers have priorities, anti-affinity, a standby check and a unit.
     Placement,
     /// Every voter serves transactions, locks and a watcher of the key-value store.
     Keys,

@@ -1,4 +1,4 @@
-//! Checks anti-affinity and standby checks against the instances that execute.
+//! Checks anti-affinity, standby checks and stray units against the instances that execute.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +13,8 @@ pub(super) struct Standbys {
     unfit: BTreeSet<usize>,
     /// The revision from which the leader has known that of each.
     known_since: BTreeMap<usize, Revision>,
+    /// The host on which the unit runs without the lease, and the revision from which the leader has known that.
+    stray: Option<(usize, Option<Revision>)>,
 }
 
 impl Judge {
@@ -46,6 +48,34 @@ impl Judge {
         drop(inner);
         if let Some(what) = what {
             self.violated(now, &what);
+        }
+    }
+
+    pub(crate) fn start_stray(&self, host: usize) {
+        self.lock().standbys.stray = Some((host, None));
+    }
+
+    pub(crate) fn has_stray(&self, host: usize) -> bool {
+        self.lock().standbys.stray.is_some_and(|(at, _)| at == host)
+    }
+
+    pub(crate) fn known_stray(&self, since: Revision) {
+        self.count("stray units");
+        self.lock().standbys.stray.iter_mut().for_each(|(_, known)| _ = known.get_or_insert(since));
+    }
+
+    /// Checks that `server` was not started beside a known stray. A start on the stray's own machine adopts it.
+    pub(crate) fn look_at_strays(&self, now: At, server: &str) {
+        let mut inner = self.lock();
+        let Some((stray, Some(since))) = inner.standbys.stray else { return };
+        let started = inner.shims.values().find(|it| it.server.as_str() == server && since < it.token.revision());
+        match started.map(|it| it.host.id()) {
+            Some(host) if host == stray => inner.standbys.stray = None,
+            Some(host) => {
+                drop(inner);
+                self.violated(now, &format!("{server} starts on host {host}, while its unit runs on host {stray}"));
+            }
+            None => {}
         }
     }
 

@@ -5,6 +5,7 @@ use leaseward_state::internal::Replication;
 use leaseward_state::internal::SafetyRule::{
     AntiAffinity, CompanionStart, CompanionStop, Descendant, ExcuseBound, FollowRepair, LagLimit, MoveCatchUp,
     PositionFloor, PromoteHighest, RestartVoids, RolloutWaits, RoundAfterFence, RoundAwaits, ServiceFence, StandbyFit,
+    UnitStrays,
 };
 use leaseward_state::machine::Cordon;
 use leaseward_state::server::Wanted;
@@ -16,6 +17,7 @@ use crate::mutant::Mutant::Capability;
 use crate::stage::{Cast, Stage};
 use crate::workload::services::{SERVICE, move_to};
 use crate::workload::store::{define_instances, define_limited_service};
+use crate::workload::units::UNIT_SERVER;
 use crate::workload::{Workload, name};
 
 pub(super) const PRIMARY_CRASHES: Scenario = Scenario {
@@ -66,6 +68,9 @@ pub(super) const DISPLACEMENT: Scenario = Scenario {
     play: displacement,
     notices: &[Capability(AntiAffinity), Capability(StandbyFit)],
 };
+
+pub(super) const STRAY_UNIT: Scenario =
+    Scenario { name: "stray-unit", play: stray_unit, notices: &[Capability(UnitStrays)], ..DISPLACEMENT };
 
 /// The time limit of each step. It is below the 10 s after which the leader gives up a wait.
 const WITHIN: At = 8 * SECOND;
@@ -238,6 +243,18 @@ fn until_placed(stage: &mut Stage, hosts: [Option<usize>; 3]) {
     stage.until(&format!("the servers run on {hosts:?}"), WITHIN, |stage| {
         ["s0", "s1", "s2"].map(|server| stage.judge.host_of(stage.world.now, server)) == hosts
     });
+}
+
+/// The unit of `s2` is found running on a standby. Its next start must be there, although it is sent elsewhere.
+fn stray_unit(stage: &mut Stage) {
+    let [m0, m1, m2] = [0, 1, 2].map(|i| stage.agents().start + i);
+    until_placed(stage, [Some(m0), Some(m1), Some(m2)]);
+    stage.judge.start_stray(m1);
+    stage.until_counted(&["stray units"]);
+    stage.operate(Command::Restart { server: name(UNIT_SERVER) });
+    until_placed(stage, [Some(m0), Some(m1), Some(m1)]);
+    stage.crash(m1, true);
+    until_placed(stage, [Some(m0), Some(m2), Some(m2)]);
 }
 
 /// `s0` displaces a server that is slow to stop. Then it fails over, and the only free machine is unfit.

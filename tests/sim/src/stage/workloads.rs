@@ -98,6 +98,7 @@ impl Stage {
                 Workload::Store => self.look_at_store(),
                 Workload::Placement => {
                     self.judge.look_at_standbys(now, placement::CHECKED);
+                    self.judge.look_at_strays(now, crate::workload::units::UNIT_SERVER);
                     self.judge.look_at_anti_affinity(now, placement::APART);
                 }
                 Workload::Timers if now.is_multiple_of(100 * MS) => {

@@ -1,7 +1,7 @@
 //! Three servers that compete for three machines, and a model of the agent's standby checks.
 //!
 //! `s0` has the highest priority and a standby check. It displaces `s1`, which can only be moved, and `s2`, which is
-//! preemptible and cannot run on `m0`.
+//! a preemptible unit and cannot run on `m0`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,8 +9,8 @@ use std::time::Duration;
 use leaseward::client::Client;
 use leaseward::{MachineName, ServerName};
 use leaseward_raft::net::wire::{MachineView, RpcRequest, RpcResponse};
-use leaseward_state::internal::{ReportStandby, Respond, ServerExtension, StandbyCheck, StandbyOrder, StandbyPoll};
-use leaseward_state::server::ServerSpec;
+use leaseward_state::internal::{Doc, NamedPoll, ReportStandby, Respond, ServerExtension, StandbyCheck, StandbyPoll};
+use leaseward_state::server::{ServerKind, ServerSpec};
 use leaseward_state::{Command, Revision, SessionId};
 use tokio::sync::watch;
 
@@ -42,7 +42,8 @@ pub(crate) fn define(server: ServerName) -> Command {
         }
         "s1" => &["m1", "m2", "m0"],
         _ => {
-            added.preemptible = true;
+            (added.preemptible, added.unit) = (true, Some("s2.service".into()));
+            *spec = ServerSpec::new([""; 0]).with_options(|options| options.kind = ServerKind::ResourcesOnly);
             &["m2", "m1"]
         }
     };
@@ -64,7 +65,7 @@ pub(crate) async fn check_standby(
         pause(50, 100).await;
         needed = needed.max(views.borrow().revision);
         if fetched < needed {
-            (fetched, orders) = read_orders(&client, &machine, needed).await;
+            (fetched, orders) = read_orders(&client, StandbyPoll(machine.clone()), needed).await;
         }
         let Some(order) = orders.first() else { continue };
         let is_fit = judge.is_fit(host.id());
@@ -85,11 +86,15 @@ pub(crate) async fn check_standby(
     }
 }
 
-async fn read_orders(client: &Client, machine: &MachineName, needed: Revision) -> (Revision, Vec<StandbyOrder>) {
+/// Repeats a poll until the response is at least as new as `needed`.
+pub(super) async fn read_orders<P, T>(client: &Client, poll: P, needed: Revision) -> (Revision, T)
+where
+    P: Respond<Response = (Revision, T)> + Into<Doc<NamedPoll>> + Clone,
+{
     loop {
-        let (turn, request) = (client.turn(), RpcRequest::Poll(StandbyPoll(machine.clone()).into()));
+        let (turn, request) = (client.turn(), RpcRequest::Poll(poll.clone().into()));
         if let Ok(RpcResponse::Polled(bytes)) = client.ask_once(&request, WITHIN).await
-            && let Some(response) = StandbyPoll::decode(bytes.as_slice()).filter(|(revision, _)| *revision >= needed)
+            && let Some(response) = P::decode(bytes.as_slice()).filter(|(revision, _)| *revision >= needed)
         {
             return response;
         }

@@ -1,0 +1,51 @@
+//! A model of the agent's reports on units. The unit itself runs under the modelled shim, like a command.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use leaseward::MachineName;
+use leaseward::client::Client;
+use leaseward_raft::net::wire::MachineView;
+use leaseward_state::internal::{ReportUnits, UnitOrders, UnitStatus, UnitStatuses, UnitsPoll};
+use leaseward_state::{Revision, SessionId};
+use tokio::sync::watch;
+
+use super::placement::read_orders;
+use super::{name, pause};
+use crate::host::Host;
+use crate::judge::Judge;
+
+/// The server that is a unit.
+pub(crate) const UNIT_SERVER: &str = "s2";
+
+const WITHIN: Duration = Duration::from_secs(2);
+
+/// Reports on the machine's units for one session, whenever its findings differ from the recorded ones.
+pub(crate) async fn check_units(
+    host: Arc<Host>,
+    judge: Judge,
+    client: Client,
+    session: SessionId,
+    views: watch::Receiver<MachineView>,
+) {
+    let machine: MachineName = name(host.name());
+    let (mut needed, mut fetched, mut orders) = (Revision(0), Revision(0), UnitOrders::default());
+    loop {
+        pause(50, 100).await;
+        needed = needed.max(views.borrow().revision);
+        if fetched < needed {
+            (fetched, orders) = read_orders(&client, UnitsPoll(machine.clone()), needed).await;
+        }
+        let mut status = UnitStatus::default();
+        status.is_stray = judge.has_stray(host.id());
+        let statuses: UnitStatuses = orders.units.iter().map(|unit| (unit.clone(), status.clone())).collect();
+        if statuses != orders.recorded {
+            let report = ReportUnits { machine: machine.clone(), session, statuses };
+            if let Ok(committed) = client.write_within(report.into(), WITHIN).await {
+                needed = committed.revision;
+            }
+        } else if status.is_stray && !statuses.is_empty() {
+            judge.known_stray(fetched);
+        }
+    }
+}
