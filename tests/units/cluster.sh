@@ -32,10 +32,14 @@ signal_shim() {
 
 # Boots the hosts and forms a cluster: start_cluster TTL
 start_cluster() {
-    local host ttl=$1 joins
+    local host ttl=$1 install installs=() joins
     power_on m1 m2 m3
-    for host in m1 m2 m3; do cp "$package" $host/root/root/leaseward.deb; done
-    on_all dpkg --install leaseward.deb
+    for host in m1 m2 m3; do
+        cp "$package" $host/root/root/leaseward.deb
+        on $host dpkg --install leaseward.deb >>log 2>&1 &
+        installs+=($!)
+    done
+    for install in "${installs[@]}"; do wait "$install"; done
     on m1 leaseward init --machines 3 --lease-ttl "$ttl" >log 2>&1
     mapfile -t joins < <(grep -o 'leaseward join .*--token [^ ]*' log)
     on m2 "${joins[0]} --lease-ttl $ttl" >log 2>&1
@@ -97,12 +101,23 @@ observe() {
     observer=$!
 }
 
+stop_observing() {
+    kill "$observer"
+    wait "$observer" || true
+    observer=
+    : >overlaps
+}
+
 property() { on "$1" systemctl show --value --property "$3" "$2"; }
 main_pid() { property "$1" "$2" MainPID | grep -vx 0; }
 drop_in() { echo "$1/root/etc/systemd/system/$2.service.d/zz-leaseward.conf"; }
 guarded() { [[ $(property "$1" "$2" DropInPaths) == *zz-leaseward.conf* ]]; }
-await_guards() { for host in m1 m2 m3; do eventually guarded "$host" "$1"; done; }
 refuses_start() { fails_with 'Assertion failed' on "$1" systemctl start "$2" && not has_processes "$1" "$2"; }
+
+await_guards() {
+    local host
+    for host in m1 m2 m3; do eventually guarded "$host" "$1"; done
+}
 
 # Whether Leaseward and the kernel agree that a server runs on just one host: runs SERVER UNIT [HOST_PATTERN]
 runs() {

@@ -15,9 +15,13 @@ redis-server_answers() {
 
 # Whether a daemon runs on one host and answers from there: serves DAEMON [HOST_PATTERN]
 serves() { runs "$1" "$1" "${2:-}" && "$1_answers" "$(hosts_of "$1")"; }
-await_daemons() { for daemon in "${daemons[@]}"; do eventually serves "$daemon" "$1"; done; }
 main_pids() { for daemon in "${daemons[@]}"; do main_pid "$1" "$daemon"; done; }
 no_daemon_on() { not processes "$1" --exact 'nginx|haproxy|redis-server'; }
+
+await_daemons() {
+    local daemon
+    for daemon in "${daemons[@]}"; do eventually serves "$daemon" "$1"; done
+}
 
 # Runs the three daemons on m1, with their units enabled on every host: start_daemons TTL
 start_daemons() {

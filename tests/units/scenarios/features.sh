@@ -189,6 +189,11 @@ scenario_per_machine() {
     [ "$(main_pid m2 nginx)" = "$pid" ]
     ok "each machine starts or adopts an instance"
 
+    observe nginx
+    eventually grep 'nginx.service runs on m1 and m2 and m3' overlaps
+    stop_observing
+    ok "the observer of the other scenarios sees that"
+
     signal_agent STOP m2
     within 10 not has_processes m2 nginx
     refuses_start m2 nginx

@@ -148,7 +148,7 @@ scenario_fence_paths() {
 
 # Without its shim, nothing would kill the unit at the deadline.
 scenario_lost_shim() {
-    local pid
+    local pid host
     start_stubborn
     pid=$(main_pid m1 stubborn)
     signal_shim KILL m1 stubborn
@@ -156,8 +156,8 @@ scenario_lost_shim() {
     eventually runs stubborn stubborn
     ok "a killed shim takes the unit with it, and the agent starts it again"
 
-    pid=$(main_pid "$(hosts_of stubborn)" stubborn)
     host=$(hosts_of stubborn)
+    pid=$(main_pid "$host" stubborn)
     signal_shim STOP "$host" stubborn
     within 10 not on "$host" kill -0 "$pid"
     eventually runs stubborn stubborn

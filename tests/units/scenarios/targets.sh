@@ -1,11 +1,12 @@
 # shellcheck shell=bash
 # Measurements. They print their figures, and fail only far beyond the targets, so that a loaded machine passes.
 
-# Prints the median and maximum of the milliseconds in a file, and checks the maximum: summarize FILE BOUND
+# Prints the median and maximum of the milliseconds in a file, and checks that all are from 0 to a bound:
+# summarize FILE BOUND
 summarize() {
     sort -n "$1" | awk -v bound="$2" '{ sample[NR] = $1 }
         END { printf "%d trials, min %.1f ms, median %.1f ms, max %.1f ms", NR, sample[1], sample[int((NR + 1) / 2)], sample[NR]
-              exit !(NR && sample[NR] <= bound) }' | tee log
+              exit !(NR && sample[1] >= 0 && sample[NR] <= bound) }' | tee log
 }
 
 # Measures the time from the lease's deadline until a unit is empty. The target is 200 ms. Each round is ten trials: it
@@ -63,6 +64,7 @@ scenario_outage() {
             python3 "${repository:?}/tests/units/first_reply.py" 10.0.0.50 "$host" >reply &
             prober=$!
             eventually grep ready reply
+            runs nginx nginx "$host" >log
             date +%s%3N >began
             cut_power "$host"
             wait $prober
