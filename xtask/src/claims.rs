@@ -55,8 +55,11 @@ fn of_document(name: &str, text: &str, read: &dyn Fn(&str) -> Option<String>) ->
 }
 
 /// Returns whether a source has a function of this name that is run as a test: by an attribute, or by
-/// `on_both_backends!`.
+/// `on_both_backends!`. In a script, a test is a scenario of `tests/units/run`.
 fn has_test(source: &str, name: &str) -> bool {
+    if source.lines().any(|line| line == format!("scenario_{name}() {{")) {
+        return true;
+    }
     let lines: Vec<&str> = source.lines().map(str::trim_start).collect();
     let head = format!("fn {name}(");
     let is_head = |line: &str| line.strip_prefix("async ").unwrap_or(line).starts_with(&head);
@@ -90,6 +93,8 @@ fn tests_in(line: &str) -> Vec<Claim<'_>> {
         // The split may have matched the next link.
         if !test.contains('`') && path.ends_with(".rs") {
             found.push(Claim { test, path, plays });
+        } else if let Some(scenarios) = test.strip_prefix("tests/units/run ") {
+            found.extend(scenarios.split(' ').map(|test| Claim { test, path, plays: Vec::new() }));
         }
     }
     found
@@ -98,6 +103,13 @@ fn tests_in(line: &str) -> Vec<Claim<'_>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_scenario_of_a_script_is_looked_up() {
+        let read = |_: &str| Some("scenario_there() {\n}".to_owned());
+        let row = "| a | [`tests/units/run there gone`](a.sh) |";
+        assert_eq!(of_document("d", row, &read), ["d:1: a.sh has no test gone"]);
+    }
 
     #[test]
     fn a_row_without_a_test_and_a_test_that_is_not_there_are_found() {

@@ -11,11 +11,9 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use leaseward_state::internal::join_hook_output;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::Exit;
 use leaseward_state::token::FencingToken;
@@ -24,6 +22,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits::{DISK_WRITE_WITHIN, HOOK_TAIL_BYTES, SOCKET_PATH_BYTES_MAX};
 use crate::os::clock::BootInstant;
+pub(crate) use crate::os::lock::{lock, open_lock};
+pub(crate) use crate::os::output::with_output;
 use crate::os::process::ProcessId;
 use crate::os::stall;
 use crate::shim::protocol::Order;
@@ -180,23 +180,6 @@ impl Files {
     }
 }
 
-/// Takes a server's lock, for as long as what is returned lives.
-pub(crate) fn lock(path: &Path) -> io::Result<OwnedFd> {
-    let file = open_lock(path)?;
-    rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive)?;
-    Ok(file.into())
-}
-
-/// Opens or creates a lock file. An existing one is opened for reading, which does not wait for a frozen file system.
-pub(crate) fn open_lock(path: &Path) -> io::Result<fs::File> {
-    let create = || fs::OpenOptions::new().create(true).append(true).mode(0o600).open(path);
-    match fs::File::open(path) {
-        // NFS locks only a file that is open for writing.
-        Ok(file) if rustix::fs::fstatfs(&file).is_ok_and(|disk| disk.f_type != rustix::fs::NFS_SUPER_MAGIC) => Ok(file),
-        _ => stall::may_block(create),
-    }
-}
-
 /// Returns the longest path a run directory may have.
 pub(crate) const fn run_dir_bytes_max() -> usize {
     SOCKET_PATH_BYTES_MAX - "/.sock".len() - 24
@@ -273,13 +256,6 @@ pub(crate) fn with_log_tail(why: String, path: &Path, from: u64) -> String {
         Ok::<_, io::Error>(output)
     };
     with_output(why, &read().unwrap_or_default())
-}
-
-/// Appends the end of a program's output to a reason, on one line.
-pub(crate) fn with_output(why: String, output: &[u8]) -> String {
-    let output = String::from_utf8_lossy(&output[output.len().saturating_sub(HOOK_TAIL_BYTES)..]);
-    let lines: Vec<_> = output.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    join_hook_output(why, &lines.join(" | "))
 }
 
 /// Returns where a log goes that takes up too much.

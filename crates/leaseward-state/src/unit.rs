@@ -13,6 +13,7 @@
 //! gives the planner the results.
 
 pub(crate) mod apply;
+pub(crate) mod check;
 pub(crate) mod command;
 pub(crate) mod poll;
 pub(crate) mod query;

@@ -21,7 +21,7 @@ use super::exec::marks;
 use super::reaper::{Event, Killed, Reaper};
 use crate::os::clock::BootInstant;
 use crate::os::kernel;
-use crate::os::process::ProcessId;
+use crate::os::process::{Pidfd, ProcessId};
 use crate::unit::run::UnitRun;
 use crate::unit::systemd::{self, Properties, RESPONDS_WITHIN};
 
@@ -90,9 +90,14 @@ pub(super) fn supervise<'b>(reaper: &mut Reaper<'b>, run: &'b UnitRun) -> Result
     Ok(exit)
 }
 
+#[expect(clippy::disallowed_methods, reason = "the journal is searched by wall-clock time")]
+fn journal_time() -> SystemTime {
+    SystemTime::now()
+}
+
 impl Unit<'_, '_> {
     fn start(&mut self) -> Result<(), End> {
-        let began = SystemTime::now();
+        let began = journal_time();
         self.start_lease_unit()?;
         self.run.context.enter()?;
         self.write_variables()?;
@@ -194,9 +199,9 @@ impl Unit<'_, '_> {
                 return Err(End::Stop);
             }
             if self.journal.is_none() && began + IDLE_POLL / 2 < BootInstant::now() {
-                self.copy_journal(SystemTime::now() - IDLE_POLL);
+                self.copy_journal(journal_time() - IDLE_POLL);
             }
-            if self.reaper.watched.as_ref().map_or_else(|| self.run.cgroup.is_empty(), |main| main.is_over()) {
+            if self.reaper.watched.as_ref().map_or_else(|| self.run.cgroup.is_empty(), Pidfd::is_over) {
                 return Ok(());
             }
         }

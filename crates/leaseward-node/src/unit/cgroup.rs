@@ -128,9 +128,10 @@ fn name_of(root: &str, slice: &str, unit: &str) -> String {
 #[cfg(test)]
 mod tests {
     use std::os::unix::process::ExitStatusExt;
-    use std::time::{Duration, Instant};
+    use std::time::Duration;
 
     use super::*;
+    use crate::os::clock::BootInstant;
 
     #[test]
     fn the_cgroup_of_a_unit_follows_from_its_slice() {
@@ -156,9 +157,9 @@ mod tests {
         let script = "echo 0 >\"$0/inner/cgroup.procs\"; for _ in $(seq 2000); do setsid sleep 5 & done; wait";
         let mut shell = std::process::Command::new("sh").args(["-c", script]).arg(&path).spawn().unwrap();
         let wait = |is_met: &dyn Fn() -> bool| {
-            let until = Instant::now() + Duration::from_secs(4);
+            let until = BootInstant::now() + Duration::from_secs(4);
             while !is_met() {
-                assert!(Instant::now() < until, "timed out");
+                assert!(BootInstant::now() < until, "timed out");
                 std::thread::sleep(Duration::from_millis(1));
             }
         };

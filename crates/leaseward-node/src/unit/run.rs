@@ -1,7 +1,7 @@
 //! One run of a unit, as the agent prepares it before the shim starts, and proves its end after the shim has exited.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -9,6 +9,8 @@ use super::cgroup::Cgroup;
 use super::guard::UnitGuards;
 use super::names::Lease;
 use super::systemd;
+use crate::os::clock::BootInstant;
+use crate::os::lock::lock;
 
 /// How long the agent waits for killed processes, and for systemd, before it reports them or goes on without it.
 const ENDS_WITHIN: Duration = Duration::from_secs(2);
@@ -35,9 +37,9 @@ impl UnitRun {
     /// With `may_adopt`, a unit that already runs is accepted. The shim then puts it under the lease.
     pub(crate) fn prepare(unit: &str, run_dir: &Path, may_adopt: bool) -> Result<Self, String> {
         // Its last commands would kill the new run.
-        let (lease, until) = (Lease::on(unit), Instant::now() + systemd::RESPONDS_WITHIN);
+        let (lease, until) = (Lease::on(unit), BootInstant::now() + systemd::RESPONDS_WITHIN);
         while lease.directory().exists() || lease.lock().exists() && !is_released(&lease)? {
-            if Instant::now() > until {
+            if BootInstant::now() > until {
                 return Err(format!(
                     "{unit} is still held by another server, or by its last run: see {}",
                     lease.unit()
@@ -82,9 +84,9 @@ impl UnitRun {
             |verb| systemd::call("systemctl", &[verb, "--job-mode=ignore-dependencies", "--", &self.unit], ENDS_WITHIN);
         let has_stopped = ask("stop").is_ok();
 
-        let until = Instant::now() + ENDS_WITHIN;
+        let until = BootInstant::now() + ENDS_WITHIN;
         while !(self.cgroup.is_empty() && self.context.is_empty()) {
-            if Instant::now() > until {
+            if BootInstant::now() > until {
                 return Err(format!(
                     "processes of {} have not exited after SIGKILL; check for hung storage",
                     self.unit
@@ -103,5 +105,5 @@ impl UnitRun {
 }
 
 fn is_released(lease: &Lease) -> Result<bool, String> {
-    Ok(crate::files::lock(&lease.lock()).is_ok() && systemd::show(&lease.unit())?.get("LoadState") == "not-found")
+    Ok(lock(&lease.lock()).is_ok() && systemd::show(&lease.unit())?.get("LoadState") == "not-found")
 }

@@ -15,7 +15,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
-use crate::files::with_output;
+use crate::os::output::with_output;
 
 /// How long systemd may take to respond. A `daemon-reload` on a busy machine delays it by seconds.
 pub(crate) const RESPONDS_WITHIN: Duration = Duration::from_secs(20);

@@ -79,7 +79,7 @@ pub(crate) fn put_server(
     check_version("server", name.as_str(), known.map(|known| known.version), if_version)?;
     let (extension, is_same) = resolve_extension("server", name.as_str(), state.server_extension(name), extension)?;
     instances::check_definition(state, name, spec, &extension)?;
-    crate::unit::apply::check_definition(state, name, spec, extension.unit.as_deref())?;
+    crate::unit::check::check_definition(state, name, spec, extension.unit.as_deref())?;
     check_preemptible(&extension)?;
     check_standby(spec, &extension)?;
     check_addresses(state, name, spec, &extension)?;

@@ -1,10 +1,9 @@
-//! Checks the units of specs against the cluster, wakes the agents that must guard them, and records their reports.
+//! Wakes the agents that must guard units, and records their reports.
 
 use std::sync::Arc;
 
 use super::command::ReportUnits;
 use super::query::{guarded_units, unit_of};
-use super::spec::check_unit;
 use super::{MachineUnits, ServerUnit, UnitStatus, Units};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
@@ -13,7 +12,6 @@ use crate::name::{MachineName, ServerName};
 use crate::record::stored::{DocRow, stored};
 use crate::refusal::Refusal;
 use crate::server::apply::cut;
-use crate::server::{Placement, ServerSpec};
 use crate::session::Owner;
 use crate::state::State;
 use crate::state::capability::{Capability, Hooks};
@@ -45,45 +43,6 @@ impl DocRow for ServerUnit {
 impl DocRow for MachineUnits {
     const TABLE: &str = "machine_units";
     type Key = MachineName;
-}
-
-/// Checks the `unit` of any server's new spec.
-pub(crate) fn check_definition(
-    state: &State,
-    name: &ServerName,
-    spec: &ServerSpec,
-    unit: Option<&str>,
-) -> Result<(), Refusal> {
-    unit.map_or(Ok(()), |unit| check_unit(unit, spec)).map_err(Refusal::Invalid)?;
-
-    let may_run = |name| {
-        state.server(name).is_some_and(|it| matches!(it.placement, Placement::Assigned(_) | Placement::Expired(_)))
-    };
-    if unit_of(state, name) != unit && state.expand(name).into_iter().any(may_run) {
-        let why = format!(
-            "`unit` cannot be added, changed or removed while the server may run: run `leaseward server stop {name}`, \
-             apply the spec, and start it again"
-        );
-        return Err(Refusal::InUse { kind: "server".into(), name: name.to_string(), why });
-    }
-
-    let Some(unit) = unit else { return Ok(()) };
-    let mut others = state.units.servers.iter().filter(|(other, it)| *other != name && it.unit == unit);
-    match others.find(|(other, _)| state.server(other).is_some_and(|it| may_meet(state, spec, &it.spec))) {
-        Some((other, _)) => Err(Refusal::InUse {
-            kind: "unit".into(),
-            name: unit.into(),
-            why: format!("server/{other} already runs it: give the two servers separate `candidates`, or other units"),
-        }),
-        None => Ok(()),
-    }
-}
-
-/// Returns whether one machine could be a candidate of both specs.
-fn may_meet(state: &State, one: &ServerSpec, other: &ServerSpec) -> bool {
-    let (ours, theirs) = (state.listed_machines(one), state.listed_machines(other));
-    let share_a_name = ours.is_empty() || theirs.is_empty() || ours.iter().any(|machine| theirs.contains(machine));
-    share_a_name && one.labels.iter().all(|(key, value)| other.labels.get(key).is_none_or(|theirs| theirs == value))
 }
 
 impl UnitStatus {
