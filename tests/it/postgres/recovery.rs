@@ -61,7 +61,10 @@ async fn stays_halted(lab: &mut Lab, voters: &[usize]) {
 
 fn recover(lab: &Lab, voter: usize, more: &[&str]) -> Result<Value, String> {
     let config = lab.voter_settings(voter).to_str().expect("text");
-    let (code, out, errors) = lab.run(&[&["leasing", "recover", "--config", config, "-o", "json"], more].concat());
+    let run = || lab.run(&[&["leasing", "recover", "--config", config, "-o", "json"], more].concat());
+    // On a busy machine, the database may accept the connection too late. The command is safe to repeat.
+    let is_late = |errors: &str| errors.contains("cannot connect to the database") && errors.contains("timed out");
+    let (code, out, errors) = (0..3).map(|_| run()).find(|(_, _, errors)| !is_late(errors)).unwrap_or_else(run);
     println!("{out}{errors}");
     if code == Some(0) { Ok(serde_json::from_str(&out).expect("JSON")) } else { Err(errors) }
 }
