@@ -2,6 +2,7 @@
 
 mod certificates;
 pub(crate) mod migration;
+mod recovery;
 mod roles;
 
 use leaseward_tests::site::Site;

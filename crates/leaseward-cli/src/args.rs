@@ -559,17 +559,17 @@ pub(crate) enum NodeCommand {
     /// Recover from a permanent loss of quorum, using a surviving node's data.
     ///
     /// Creates a new cluster generation from the survivor's data directory. Stop every node of the old cluster first.
-    /// Writes that the survivor did not receive are lost.
+    /// Writes that the survivor did not receive are lost. If the command is interrupted, repeat it.
     #[command(after_help = "Examples:\n  \
             leaseward node recover survivor --to recovered\n  \
-            leaseward node recover survivor --to recovered-too --wait 6s")]
+            leaseward node recover survivor --wait 6s")]
     Recover {
         /// Data directory (`node.data`) of the stopped surviving node. Its data is kept.
         #[arg(value_name = "DIR", value_parser = crate::value::path_flag())]
         from: PathBuf,
-        /// Data directory (`node.data`) for the new generation's first voter. Must be empty.
+        /// Create the new generation in this empty directory. Default: in DIR, whose old log moves to a subdirectory.
         #[arg(long, value_name = "DIR", value_parser = crate::value::path_flag())]
-        to: PathBuf,
+        to: Option<PathBuf>,
         /// Minimum time to wait for the old cluster's servers to stop. Set it if the survivor may have missed a change
         /// to a longer TTL or grace period.
         #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = crate::value::duration)]

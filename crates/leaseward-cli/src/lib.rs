@@ -173,11 +173,15 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Diagnostic> {
         Command::Backup(command) if !matches!(command, BackupCommand::Create { .. }) => {
             commands::backup::offline(&output::printer::Output::parse(&global.output)?, command).await.map(ok)
         }
-        Command::Node(NodeCommand::Recover { from, to, wait, generation }) => {
-            commands::backup::recover(&output::printer::Output::parse(&global.output)?, &from, &to, wait, generation)
-                .await
-                .map(ok)
-        }
+        Command::Node(NodeCommand::Recover { from, to, wait, generation }) => commands::backup::recover(
+            &output::printer::Output::parse(&global.output)?,
+            &from,
+            to.as_deref(),
+            wait,
+            generation,
+        )
+        .await
+        .map(ok),
         Command::Leasing(command) => {
             commands::leasing::run(&output::printer::Output::parse(&global.output)?, command).await.map(ok)
         }

@@ -20,6 +20,8 @@ pub(crate) mod holder;
 pub mod keepalive;
 pub mod lease;
 pub(crate) mod lifecycle;
+#[cfg(feature = "server")]
+pub(crate) mod lockout;
 pub(crate) mod negotiate;
 pub(crate) mod recheck;
 mod sharing;

@@ -8,6 +8,7 @@ pub use crate::agent::identity::saved_machine_name;
 pub use crate::agent::own_node::OwnNode;
 pub use crate::authorities::{Authorities, certificate_expiries, expiring_certificates};
 use crate::client::Client;
+pub use crate::client::lockout::{Admission, lockout_repair, try_certificate};
 use crate::cluster::{self, Cluster};
 pub use crate::notify::leader::{LostVersions, run_notifications};
 pub use crate::notify::term::Sender;
@@ -15,7 +16,8 @@ pub use crate::service::agent::run_services;
 pub use crate::service::hosts::{HostCommand, HostPhase, ServiceHost, ServiceHosts};
 pub use crate::timer::dialect::{check_zone, make_portable, schedule_warnings};
 pub use crate::timer::leader::run_timers;
-pub use crate::voter::backup::recover::back_up;
+pub use crate::voter::backup::recover::{back_up, recover_in_place};
+pub use crate::voter::backup::restore::rehearse;
 pub use crate::webhook::{Undelivered, check_webhook, webhook_origin};
 
 /// The list of problems, and the descriptions that it shares with the API's views.

@@ -128,7 +128,10 @@ pub use legacy::*;
 /// Unstable items for the daemon.
 #[doc(hidden)]
 pub mod internal {
-    pub use leaseward_core::internal::{AddressBook, OwnNode, saved_machine_name};
+    pub use leaseward_core::internal::{
+        AddressBook, Admission, OwnNode, lockout_repair, recover_in_place, rehearse, saved_machine_name,
+        try_certificate,
+    };
 }
 
 pub mod agent {

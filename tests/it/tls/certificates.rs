@@ -89,6 +89,11 @@ async fn old_certificates_renew_themselves_and_only_an_expired_member_needs_a_to
     }
     ["n1", "m1", "m2"].iter().for_each(|name| site.start(name));
     site.until("grep 'certificate renewed' log/m1; grep 'LW0421.*refuses this machine' log/m2").await;
+    let repair = "grep 'token create m2 --join --replace'";
+    site.until(&format!("{repair} log/m2")).await;
+    site.fails("leaseward machine check --config m2.toml", "locked out");
+    site.works("leaseward cert revoke m2");
+    site.until(&format!("leaseward explain machine/m2 | grep 'is revoked' | {repair}")).await;
     let token = "--token $(leaseward token create m2 --join --replace)";
     site.until(&format!("leaseward join {} --config m2.toml {token}", site.peer("n1"))).await;
     site.works("leaseward token ls --join | grep '^m2 .* member'");

@@ -36,7 +36,7 @@ pub(crate) enum BackupCommand {
     },
     /// Restore a backup into an empty data directory, as the first voter of a new cluster generation.
     ///
-    /// Stop the old cluster on every machine first.
+    /// Stop the old cluster on every machine first, unless this is a rehearsal. If the command is interrupted, repeat it.
     #[command(after_help = "Examples:\n  \
             leaseward backup restore app.lwb --to restored\n  \
             leaseward backup restore app.lwb --to restored-too --wait 6s")]
@@ -56,5 +56,9 @@ pub(crate) enum BackupCommand {
         /// it.
         #[arg(long, value_name = "N")]
         generation: Option<u16>,
+        /// Restore a separate copy that cannot affect the live cluster. Its servers are stopped, its timers paused and
+        /// its receivers removed.
+        #[arg(long, conflicts_with_all = ["wait", "generation"])]
+        rehearse: bool,
     },
 }

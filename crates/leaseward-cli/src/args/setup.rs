@@ -52,6 +52,9 @@ pub(crate) struct InitArguments {
     pub(crate) machine: SetupArguments,
     #[command(flatten)]
     pub(crate) ca: OwnCaArguments,
+    /// Give a restored cluster another CA than the one in its backup. Every machine must then join again.
+    #[arg(long)]
+    pub(crate) replace_ca: bool,
     /// Lifetime of machine certificates, from 10s to 365d. Machines renew them when a third is left.
     #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = crate::value::duration)]
     pub(crate) cert_ttl: Duration,

@@ -10,6 +10,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use leaseward::internal::{recover_in_place, rehearse};
 use leaseward::voter::backup::{self, BackupError, Contents, Restored, inspect, restore};
 use leaseward_http::model::Time;
 use leaseward_state::{Code, Generation, SetName};
@@ -18,6 +19,7 @@ use serde_json::{Value, json};
 use crate::api::Api;
 use crate::args::BackupCommand;
 use crate::output::diagnostic::Diagnostic;
+use crate::output::escape::shell_word;
 use crate::output::printer::{self, Output, note};
 use crate::unfinished::TempPath;
 
@@ -67,7 +69,14 @@ pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(
             show(output, &shown)?;
             check_complete(&shown)
         }
-        BackupCommand::Restore { file, to, wait, generation } => {
+        BackupCommand::Restore { file, to, rehearse: true, .. } => {
+            let restored = rehearse(file, to.clone()).await.map_err(of_backup)?;
+            show(output, &shown_restored(&restored, &to))?;
+            note!("this is a separate cluster: its servers are stopped, its timers paused and its receivers removed");
+            note_init(&to);
+            Ok(())
+        }
+        BackupCommand::Restore { file, to, wait, generation, .. } => {
             note!(
                 "reading {}, then waiting until the old cluster's servers are certain to have stopped",
                 file.display()
@@ -92,11 +101,7 @@ pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(
                      --generation above {this}"
                 ),
             }
-            note!(
-                "next: with `node.data` at {}, run `leaseward init --ca-cert FILE` with the exported CA, or start \
-                 the agent if the cluster issues no certificates",
-                to.display()
-            );
+            note_init(&to);
             note!("then: join the other nodes with empty data directories");
             note!("{LEASES_WAIT}");
             Ok(())
@@ -104,25 +109,36 @@ pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(
     }
 }
 
+fn note_init(data: &Path) {
+    note!(
+        "next: with `node.data` at {}, run `leaseward init --ca-cert FILE` with the exported CA, or start the agent if \
+         the cluster issues no certificates",
+        data.display()
+    );
+}
+
 /// Makes a new generation from the data directory of a stopped node.
 pub(crate) async fn recover(
     output: &Output,
     from: &Path,
-    to: &Path,
+    to: Option<&Path>,
     wait: Duration,
     generation: Option<u16>,
 ) -> Result<(), Diagnostic> {
     note!("reading {}, then waiting until the old cluster's servers are certain to have stopped", from.display());
-    let recovered = backup::recover(from.to_owned(), to.to_owned(), wait, generation.map(Generation)).await;
+    let generation = generation.map(Generation);
+    let recovered = match to {
+        Some(to) => backup::recover(from.to_owned(), to.to_owned(), wait, generation).await,
+        None => recover_in_place(from.to_owned(), wait, generation).await,
+    };
     let recovered = recovered.map_err(|error| match Code::parse(error.code()) {
         Some(Code::DataDirLocked) => {
             Diagnostic::new(Code::DataDirLocked, error.to_string()).hint("stop the agent first")
         }
-        Some(Code::TargetExists) => of_backup(error),
         _ => Diagnostic::new(error.code(), error.to_string()),
     })?;
     let (restored, last_write) = (&recovered.restored, Time::from(recovered.last_write));
-    let mut shown = shown_restored(restored, to);
+    let mut shown = shown_restored(restored, to.unwrap_or(from));
     shown["last_write"] = json!(last_write);
     report_omitted(&mut shown, &recovered.omitted);
     show(output, &shown)?;
@@ -140,9 +156,18 @@ pub(crate) async fn recover(
     if !recovered.others.is_empty() {
         note!("never start these nodes with their old data, or two clusters may run: {}", recovered.others.join(", "));
     }
-    note!("next: set `node.data` to {} and start the agent; other voters join it with empty directories", to.display());
+    // Config sets, the socket and the certificates are found by the path of the data directory, so that must not change.
+    if let Some(to) = to {
+        let (to, from) = (shell_word(to.display()), shell_word(from.display()));
+        note!(
+            "next: move everything in {from} except `agent` aside, move everything in {to} there, and start the agent"
+        );
+    } else {
+        note!("next: systemctl start leaseward");
+    }
+    note!("then: move the data of each other node aside, and join it again");
     note!("{LEASES_WAIT}");
-    if to.join("tls").exists() {
+    if from.join("tls").exists() {
         for name in &recovered.others {
             note!("then, unless {name} joins with a --replace token: leaseward cert revoke {name}");
         }
@@ -189,8 +214,7 @@ fn of_backup(error: BackupError) -> Diagnostic {
         BackupError::NotWhole(_) => diagnostic
             .hint("leaseward backup create FILE      create a new backup; if the cluster is lost, use an older one"),
         BackupError::Newer(_) => diagnostic.hint("use the release that wrote the backup, or a later one"),
-        BackupError::Directory { .. } => diagnostic.hint("--to DIR      specify an empty directory"),
-        BackupError::Io(_) | BackupError::Unfit(_) => diagnostic,
+        BackupError::Directory { .. } | BackupError::Io(_) | BackupError::Unfit(_) => diagnostic,
     }
 }
 

@@ -73,8 +73,14 @@ pub(crate) async fn run(session: &Session, command: CertCommand) -> Result<(), D
             let pending =
                 async || status().await.map(|now| now.rotation.is_some().then(|| names(&now, |it| it.awaited)));
             let hint = "the rotation continues: start those machines, or drop them with `cert revoke` or `node rm`";
-            wait(session, "CA rotated; update each client's CA file with `leaseward cert ca --to FILE`", hint, pending)
-                .await
+            wait(
+                session,
+                "CA rotated; update each client's CA file with `leaseward cert ca --to FILE`, then run `leaseward cert \
+                 export-ca FILE` and take a new backup",
+                hint,
+                pending,
+            )
+            .await
         }
         CertCommand::Init { ca, cert_ttl } => {
             let body = InitCa { ca: to_send(session, &ca)?, cert_ttl: Some(cert_ttl.into()) };
@@ -225,6 +231,12 @@ fn export(file: &Path, config: &Path) -> Result<(), Diagnostic> {
             .hint("run this command on a voter or witness")
     })?;
     write_secret(file, &signer.export())?;
-    note!("✓ CA and its private key saved to {}; protect it like a root password", file.display());
+    let id = short_id(signer.authority().id);
+    note!("✓ CA {id} and its private key saved to {}; protect it like a root password", file.display());
     Ok(())
+}
+
+/// Returns enough of a CA's ID for a person to tell two exports apart.
+pub(crate) fn short_id(id: leaseward_state::config::Digest) -> String {
+    id.to_string().chars().take(12).collect()
 }

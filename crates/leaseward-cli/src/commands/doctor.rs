@@ -7,6 +7,7 @@
 //! - No file or process is left behind, even after an interrupt.
 //! - The watchdog device is never opened, because opening it starts its countdown.
 
+mod certificate;
 mod fence;
 mod leasing;
 mod node;
@@ -121,6 +122,7 @@ pub(crate) async fn check_machine(
     if !offline {
         if let Some((settings, config)) = settings.as_ref().zip(config.as_deref()) {
             items.extend(leasing::check(settings, config).await);
+            items.extend(certificate::check(settings).await);
         }
         let required = global.addr.is_some() || global.context.is_some();
         items.extend(workload.add_cluster(&session.api, settings.as_ref(), required).await);

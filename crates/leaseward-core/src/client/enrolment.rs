@@ -15,9 +15,10 @@ use leaseward_raft::tls::{ClientTls, Key, Tls, TlsFiles};
 use leaseward_state::tls::{MachineRole, TlsMode};
 use leaseward_state::{Code, MachineName, UnixMillis};
 use tokio::time::{Instant, sleep};
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 
 use super::Client;
+use super::lockout::{is_lockout, lockout_repair};
 use super::negotiate::unexpected;
 use crate::error::{Error, Result};
 use crate::limits::{CHECK_IN_EACH, ENROL_WITHIN};
@@ -112,7 +113,7 @@ pub async fn keep_current(client: Client, tls: Tls) {
     };
     let (addresses, pin) = (Arc::clone(&client.shared.addresses), client.known().clone());
     let client = Client::knowing(addresses, Connector::Machine(tls.clone()), pin, Arc::clone(&client.shared.lifecycle));
-    let (mut failures, mut presented) = (0_u32, None);
+    let (mut failures, mut presented, mut is_locked_out) = (0_u32, None, false);
     loop {
         let round = async {
             let Some(own) = tls.reload().await? else { return Ok(false) };
@@ -131,8 +132,17 @@ pub async fn keep_current(client: Client, tls: Tls) {
         };
         let result = round.await;
         failures = if result.is_ok() { 0 } else { failures.saturating_add(1) };
-        if let (Err(error), 3) = (&result, failures) {
-            warn!(%error, "cannot update this machine's TLS credentials; retrying");
+        match &result {
+            Ok(_) => is_locked_out = false,
+            // A lockout may begin during an outage, and must not hide behind that outage's warning.
+            Err(error) if is_lockout(error.code()) && failures >= 3 => {
+                if let Some(own) = tls.credentials().filter(|_| !std::mem::replace(&mut is_locked_out, true)) {
+                    let fix = lockout_repair(own.certificate.subject.name.as_str(), own.trust.current.is_some());
+                    error!(%error, "the cluster has locked this machine out: {fix}");
+                }
+            }
+            Err(error) if failures == 3 => warn!(%error, "cannot update this machine's TLS credentials; retrying"),
+            Err(_) => {}
         }
         // A rotation waits for the report of a change.
         sleep(if matches!(result, Ok(true)) { CHECK_IN_EACH / 20 } else { CHECK_IN_EACH }).await;

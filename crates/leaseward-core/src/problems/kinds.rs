@@ -73,6 +73,7 @@ kinds! {
     NO_FOLLOWER = "no_follower", Warning, degrades: true, after: 15;
     VOTER_LOST = "voter_lost", Warning, degrades: true, after: 5;
     NODE_UNREACHABLE = "node_unreachable", Warning, degrades: true, after: 60;
+    EARLIER_GENERATION = "earlier_generation", Warning, degrades: true, after: 15;
     VOTER_STARTING = "voter_starting", Warning, degrades: true, after: 300;
     VOTERS_MISSING = "voters_missing", Warning, degrades: true, after: 300;
     SINGLE_VOTER = "single_voter", Warning, degrades: true, after: 60;

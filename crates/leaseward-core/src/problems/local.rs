@@ -28,7 +28,7 @@ pub(crate) async fn run(replica: Replica) {
         let specs: Vec<_> = specs.collect();
         drop(state);
 
-        let mut problems = Vec::new();
+        let mut problems: Vec<_> = replica.earlier_callers().iter().map(|caller| outdated(caller)).collect();
         for (name, spec) in specs {
             let (receiver, own) = (name.clone(), node.clone());
             let mut check = std::pin::pin!(on_own_thread(move || check_receiver(&receiver, &spec, &own)));
@@ -60,6 +60,13 @@ fn versions(state: &State) -> Vec<(Revision, Option<Revision>)> {
     let tested =
         state.receivers().map(|(_, it)| (it.modified, it.test_requested.or(it.test.as_ref().map(|it| it.requested))));
     tested.collect()
+}
+
+fn outdated(caller: &str) -> Problem {
+    let text = format!(
+        "{caller} still runs with the data of an earlier generation: stop its agent, move its data aside and join it again"
+    );
+    kinds::EARLIER_GENERATION.of_cluster("voters", text, "leaseward explain LW0602").on(caller)
 }
 
 fn unusable(name: &ReceiverName, node: &str, why: &str) -> Problem {

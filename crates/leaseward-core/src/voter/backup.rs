@@ -19,6 +19,7 @@ mod format;
 mod leasing;
 mod marks;
 pub(crate) mod recover;
+mod rehearse;
 pub(crate) mod restore;
 mod write;
 

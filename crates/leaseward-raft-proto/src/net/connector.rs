@@ -49,6 +49,16 @@ impl From<Transport> for Connector {
 }
 
 impl Connector {
+    /// Returns whether its streams reach only nodes with a certificate of this machine's cluster.
+    #[cfg(feature = "server")]
+    pub(crate) fn verifies_nodes(&self) -> bool {
+        match self {
+            Self::Machine(_) => true,
+            Self::Migrating(_, tls) => migrating::prefers_tls(tls),
+            Self::Plain(_) | Self::Program(..) | Self::Custom(_) => false,
+        }
+    }
+
     /// Returns a stream to a peer address (`host:port`).
     ///
     /// # Errors

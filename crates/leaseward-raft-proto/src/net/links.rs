@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use leaseward_state::Code;
 use tokio::sync::{Mutex as AsyncMutex, watch};
 use tokio::time::Instant;
 
@@ -34,6 +35,7 @@ struct Shared {
     instance: u128,
     links: Mutex<BTreeMap<(NodeId, Purpose), Arc<Link>>>,
     opened: ConnectionGroup,
+    refusals: watch::Sender<(String, String)>,
 }
 
 #[derive(Default)]
@@ -85,6 +87,7 @@ impl Links {
             instance,
             links: Mutex::default(),
             opened: ConnectionGroup::default(),
+            refusals: watch::Sender::default(),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -92,6 +95,16 @@ impl Links {
     #[doc(hidden)]
     pub fn connector(&self) -> &Connector {
         &self.shared.connector
+    }
+
+    /// Watches the latest refusal by a node of another cluster or generation, if TLS has verified that node. It holds the
+    /// address that was called, and the reason.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn verified_refusals(&self) -> watch::Receiver<(String, String)> {
+        let mut refusals = self.shared.refusals.subscribe();
+        refusals.mark_changed();
+        refusals
     }
 
     /// Connects to this node at `address` for the next few seconds, whatever address callers give.
@@ -155,6 +168,7 @@ impl Links {
         let Executors { consensus, general } = &self.shared.executors;
         let executor = if purpose == Purpose::Control { consensus } else { general };
         let (connector, target) = (self.shared.connector.clone(), address.to_owned());
+        let is_verified = connector.verifies_nodes();
         let open = Box::pin(async move { Connection::open_with(&connector, &target, &hello).await });
         let opened = executor.run(open).await.and_then(|connection| {
             if connection.node() == node {
@@ -171,6 +185,12 @@ impl Links {
             }
             Err(error) => {
                 slot.failed_at = Some(Instant::now());
+                if let CallError::Refused { code, why } = &error
+                    && is_verified
+                    && *code == Code::WrongCluster
+                {
+                    self.shared.refusals.send_replace((address.to_owned(), why.clone()));
+                }
                 Err(error)
             }
         }

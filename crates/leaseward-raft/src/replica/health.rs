@@ -1,8 +1,9 @@
-//! [`Health`]: whether this node is starting, quarantined, diverged, or has trouble with its disk.
+//! [`Health`]: whether this node is starting, quarantined, diverged, superseded, or has trouble with its disk.
 
 mod disk;
 pub(super) mod divergence;
 pub(super) mod marker;
+pub(super) mod superseded;
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -19,6 +20,7 @@ use crate::net::wire::NodeStatus;
 use crate::replica::blobs::Content;
 use crate::replica::health::disk::DiskWatch;
 use crate::replica::health::marker::Divergence;
+use crate::replica::health::superseded::EarlierCallers;
 use crate::replica::local::LocalNode;
 use crate::replica::view::NodeView;
 
@@ -30,6 +32,7 @@ pub(crate) struct Health {
     disk: DiskWatch,
     /// What the layers above found wrong with this node.
     problems: Mutex<Option<Vec<Problem>>>,
+    pub(crate) earlier_callers: EarlierCallers,
     core_started: watch::Sender<bool>,
     content: Arc<Content>,
     view: Arc<NodeView>,
@@ -44,10 +47,10 @@ impl Health {
         digests: DigestHistory,
         divergence: Option<Divergence>,
     ) -> Self {
-        let (quarantined, core_started, problems) = Default::default();
+        let (quarantined, core_started, problems, earlier_callers) = Default::default();
         let disk = DiskWatch::new(node.settings().data.clone(), node.settings().free_bytes_min);
         let divergence = watch::Sender::new(divergence);
-        Self { quarantined, divergence, digests, disk, problems, core_started, content, view, node }
+        Self { quarantined, divergence, digests, disk, problems, earlier_callers, core_started, content, view, node }
     }
 
     pub(crate) fn status(&self) -> NodeStatus {

@@ -5,7 +5,7 @@
 //! Invariants:
 //! - The result is an ordinary data directory, which needs no special startup.
 //! - A directory that is not empty is never written to.
-//! - The identity is written last, so an interrupted restore cannot be started.
+//! - An interrupted restore cannot be started; see `unfinished.rs`.
 //!
 //! [`StoppedNode`] starts a new generation in place instead, for a cluster with a leasing database.
 
@@ -13,6 +13,7 @@ mod convert;
 mod peers;
 mod recover;
 mod stopped;
+mod unfinished;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -29,6 +30,8 @@ use crate::stored::{LogPosition, Membership, StoredMembership};
 use crate::types::{NodeId, NodeInfo, VotingEligibility};
 
 pub use self::stopped::{StoppedNode, Transition};
+#[doc(hidden)]
+pub use self::unfinished::{Unfinished, check_finished};
 
 /// The node that begins a cluster.
 const FIRST: NodeId = 1;
@@ -63,6 +66,10 @@ pub fn lay_down(dir: &Path, life: ClusterId, state: &State) -> Result<(), StartE
     if data.identity().is_some() {
         return Err(occupied(dir));
     }
+    write_start(&mut data, life, state)
+}
+
+fn write_start(data: &mut DataDir, life: ClusterId, state: &State) -> Result<(), StartError> {
     let io = |error| StartError::Io { what: "cannot write the snapshot".into(), error };
     let snapshots = Snapshots::open(&data.join("snapshots"), life.id()).map_err(io)?;
     // Of no term: whoever is elected first leads in a later one, and counts from there.

@@ -89,6 +89,9 @@ impl Serve for Server {
         if hello.cluster.is_some_and(|cluster| cluster != identity.cluster) {
             return refused(Code::WrongCluster, legacy::wrong_cluster(identity.cluster));
         }
+        if let Some(later) = server.health.superseded_by().filter(|_| hello.node.is_some()) {
+            return refused(Code::WrongCluster, legacy::wrong_cluster(later));
+        }
         match hello.node {
             None if hello.purpose != Purpose::Client => {
                 return refused(
@@ -156,6 +159,8 @@ impl Serve for Server {
 
     fn hears(&self, hello: &Hello) -> bool {
         match (self.0.upgrade(), hello.node) {
+            // The peer then connects again, and learns why.
+            (Some(server), Some(_)) if server.health.superseded_by().is_some() => false,
             (Some(server), Some(node)) => server.view.peer_acks().hear(node, hello.instance, Instant::now()),
             _ => true,
         }

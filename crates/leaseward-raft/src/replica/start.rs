@@ -23,11 +23,13 @@ use crate::replica::certificates::{Certificates, upkeep};
 use crate::replica::error::StartError;
 use crate::replica::forward::Forwarder;
 use crate::replica::health::marker::Divergence;
+use crate::replica::health::superseded;
 use crate::replica::health::{Health, divergence};
 use crate::replica::local::LocalNode;
 use crate::replica::log::attach;
 use crate::replica::membership::{Members, addresses, autopilot, formation, join, removal};
 use crate::replica::open::{self, Opened};
+use crate::replica::restore::check_finished;
 use crate::replica::rpc::{PeerServer, Server};
 use crate::replica::start::log::LogStarter;
 use crate::replica::view::{Core, NodeView};
@@ -77,6 +79,7 @@ impl Replica {
         clock: Box<dyn GrantClock>,
     ) -> BoxedFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
+            check_finished(&settings.data)?;
             let mut data = DataDir::open(&settings.data)?;
             attach::check_backend(&data, options.database.as_ref())?;
             let failure = stop::record_failure(&mut settings);
@@ -135,6 +138,10 @@ impl Replica {
             if let Some(tls) = certificates.tls() {
                 node.spawn(upkeep::run(Arc::downgrade(&certificates), tls.clone()));
             }
+            // The nodes of a leasing database learn of a recovery from the database, and follow it.
+            if node.database().is_none() {
+                node.spawn(superseded::run(Arc::downgrade(&health), opened.membership.clone()));
+            }
             node.spawn(addresses::run(Arc::downgrade(&members), opened.membership.clone(), join.clone()));
             let parts = Parts {
                 failure,
@@ -155,7 +162,7 @@ impl Replica {
                 let has_no_past = is_new || bootstrap && opened.membership.voters.is_empty();
                 let is_admitted = has_no_past || Members::check_rollback(&members, &opened, &join).await;
                 let Some(parts) = weak.upgrade() else { return };
-                if is_admitted {
+                if is_admitted && !parts.health.is_halted() {
                     start_core(parts, opened, snapshots, clock, bootstrap).await;
                 } else {
                     // A peer that this copy reached first would otherwise keep refusing the original node.

@@ -30,6 +30,16 @@ impl Replica {
         self.parts.health.set_problems(problems);
     }
 
+    /// Returns the names, or else the addresses, of the nodes that still call this one with an earlier generation's data.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn earlier_callers(&self) -> Vec<String> {
+        let (mut callers, nodes) = (self.parts.health.earlier_callers.recent(), self.parts.view.membership().nodes);
+        let has_joined = |caller: &String| nodes.values().any(|node| node.name == *caller);
+        callers.retain(|caller| !has_joined(caller));
+        callers
+    }
+
     /// Returns what only this node can know of its health.
     #[doc(hidden)]
     #[must_use]

@@ -34,7 +34,8 @@ pub struct Survivor {
     pub others: Vec<String>,
     /// Why the node had stopped serving, if its state differed from the others'.
     pub divergence: Option<String>,
-    _lock: DataDir,
+    superseded_by: Option<u128>,
+    data: DataDir,
 }
 
 impl Survivor {
@@ -56,8 +57,19 @@ impl Survivor {
         let (Image { cluster, state, membership, .. }, _) = read_image(&data, identity).await?;
         let others = membership.nodes.into_iter().filter(|(id, _)| *id != identity.node);
         let others = others.map(|(_, node)| node.name).collect();
-        let divergence = Divergence::recorded(dir).map(|found| found.why);
-        Ok(Self { cluster, state, others, divergence, _lock: data })
+        let (divergence, superseded_by) = Divergence::recorded(dir).map(|it| (it.why, it.superseded_by)).unzip();
+        Ok(Self { cluster, state, others, divergence, superseded_by: superseded_by.flatten(), data })
+    }
+
+    /// Returns the ID of the later generation for which the node has stood down, if it has.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn superseded_by(&self) -> Option<u128> {
+        self.superseded_by
+    }
+
+    pub(crate) fn into_directory(self) -> DataDir {
+        self.data
     }
 }
 

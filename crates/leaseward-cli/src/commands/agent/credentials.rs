@@ -4,6 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
 use leaseward::voter::security::PRIVATE_DIRS;
+use leaseward_raft::replica::restore::check_finished;
 use leaseward_raft::tls::Tls;
 use leaseward_state::Code;
 
@@ -13,6 +14,10 @@ use crate::settings::{Role, Settings};
 /// Returns the credentials. Fails if they are missing though expected, or are those of another machine.
 pub(super) fn load(settings: &Settings) -> Result<Tls, Diagnostic> {
     let tls = Tls::open(settings.tls_files(), settings.tls.plain)?;
+    // An unfinished restore is why a certificate is missing, and `init` would refuse it.
+    if tls.credentials().is_none() {
+        check_finished(&settings.node.data).map_err(|error| Diagnostic::new(error.code(), error.to_string()))?;
+    }
     if settings.expects_certificate() || tls.credentials().is_some() {
         let own = &tls.enrolled()?.certificate.subject;
         if own.name.as_str() != settings.node.name || own.role.is_node() == (settings.node.role == Role::Member) {

@@ -6,17 +6,20 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use leaseward::voter::security::{Administrator, numbered};
 use leaseward_raft::replica::survivor::Survivor;
+use leaseward_raft::storage::sled_store::SledStore;
 use leaseward_raft::tls::tokens::Invitation;
 use leaseward_raft::tls::{Signer, Tls};
 use leaseward_raft::{Database, Replica, Start, StartOptions};
 use leaseward_state::limits::CERTIFICATE_LIFETIME_MS;
+use leaseward_state::text::counted;
+use leaseward_state::tls::Trust;
 use leaseward_state::{Code, State, TokenName};
 
 use super::settings_file::{SettingsFile, cluster_of};
 use super::{STARTED_WITHIN, confirm, database, preflight, save_context, start};
 use crate::api::target::Contexts;
 use crate::args::{Global, InitArguments};
-use crate::commands::cert::own_ca;
+use crate::commands::cert::{own_ca, short_id};
 use crate::commands::token::write_secret;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{line, note};
@@ -58,6 +61,12 @@ pub(crate) async fn run(global: &Global, arguments: InitArguments) -> Result<(),
     }
     let invitations = match tls.credentials() {
         Some(own) => {
+            if let Some((given, _)) = own_ca(&arguments.ca)?.filter(|(given, _)| !trusts(&own.trust, given)) {
+                let what = format!("{} already belongs to a cluster that does not use this CA", settings.node.name);
+                return Err(Diagnostic::new(Code::BadCertificate, what)
+                    .why(format!("the file has the CA {}", short_id(given.authority().id)))
+                    .hint("leaseward cert rotate-ca --ca-cert FILE      change the CA of the running cluster"));
+            }
             note!("✓ {} already belongs to {}", settings.node.name, own.certificate.cluster);
             Vec::new()
         }
@@ -98,13 +107,15 @@ async fn create(
     if !CERTIFICATE_LIFETIME_MS.contains(&lifetime_ms) {
         return Err(Diagnostic::new(Code::BadValue, "--cert-ttl must be between 10s and 365d"));
     }
-    if has_data && database.is_none() {
-        check_existing(settings, &ca).await?;
-    }
+    let is_restored = match has_data && database.is_none() {
+        true => check_existing(settings, &ca, arguments).await?,
+        false => has_data,
+    };
     Contexts::load()?;
     preflight(settings).await?;
     let (mut node, _) = settings.replica();
-    confirm(global, &format!("This creates a cluster with the voter {} at {}.", node.name, node.advertise))?;
+    let what = if is_restored { "starts the restored cluster" } else { "creates a new, empty cluster" };
+    confirm(global, &format!("This {what} with the voter {} at {}.", node.name, node.advertise))?;
     (node.listen, node.propose_within) = (SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), STARTED_WITHIN);
     let mut options = StartOptions::default();
     (options.tls, options.database) = (Some(tls), database.cloned());
@@ -117,12 +128,16 @@ async fn create(
         if has_data && database.is_some() {
             // The data directory may lag behind the database, so only the running node knows the state.
             let now = replica.read().await.map_err(|error| in_use(settings).why(error.to_string()))?;
-            check_unused(settings, &now.state, now.applied.membership.membership.nodes.len() > 1, &ca)?;
+            check_unused(settings, &now.state, now.applied.membership.membership.nodes.len() > 1, &ca, arguments)?;
         }
         secure(&replica, settings, ca, lifetime_ms, arguments.machines).await
     }
     .await;
     replica.stop().await;
+    drop(replica);
+    // The agent is about to open the store.
+    let store = settings.node.data.join("state");
+    tokio::task::spawn_blocking(move || SledStore::close_unused(&store)).await.ok();
     secured
 }
 
@@ -136,28 +151,54 @@ fn in_use(settings: &Settings) -> Diagnostic {
         .hint("leaseward join ADDRESS --token TOKEN      get this machine a new certificate")
 }
 
-/// Checks the data directory of a Raft node.
-async fn check_existing(settings: &Settings, ca: &Signer) -> Result<(), Diagnostic> {
+/// Checks the data directory of a Raft node, and returns whether it holds a restored cluster.
+async fn check_existing(settings: &Settings, ca: &Signer, arguments: &InitArguments) -> Result<bool, Diagnostic> {
     match Survivor::open(&settings.node.data).await {
-        Ok(Survivor { state, others, .. }) => check_unused(settings, &state, !others.is_empty(), ca),
-        Err(error) if error.code() != Code::DataDirLocked && is_beginning(settings) => Ok(()),
+        Ok(Survivor { state, others, .. }) => check_unused(settings, &state, !others.is_empty(), ca, arguments),
+        Err(error) if error.code() != Code::DataDirLocked && is_beginning(settings) => Ok(false),
         Err(error) => Err(in_use(settings).why(error.to_string())),
     }
 }
 
-/// Accepts the state of a restore or of an interrupted `init`, and refuses that of a cluster in use.
-fn check_unused(settings: &Settings, state: &State, has_other_nodes: bool, ca: &Signer) -> Result<(), Diagnostic> {
+/// Accepts the state of a restore or of an interrupted `init`, and refuses that of a cluster in use. Returns whether it
+/// is that of a restore.
+fn check_unused(
+    settings: &Settings,
+    state: &State,
+    has_other_nodes: bool,
+    ca: &Signer,
+    arguments: &InitArguments,
+) -> Result<bool, Diagnostic> {
     let trust = &state.tls().trust;
     if has_other_nodes || trust.current.is_none() && state.sessions().next().is_some() {
         return Err(in_use(settings));
     }
-    if trust.current.is_some() && trust.authorities().all(|old| old.id != ca.authority().id) {
-        note!(
-            "warning: this replaces the cluster's CA, so every machine must join again; to keep the CA, pass \
-             --ca-cert with the export from after its last rotation"
-        );
+    let (generation, is_restored) = (state.generation().0, state.generation().0 > 0);
+    if is_restored {
+        let (servers, sets) = (counted(state.servers().count(), "server"), counted(state.sets().count(), "config set"));
+        note!("✓ found restored generation {generation}, with {servers} and {sets}");
     }
-    Ok(())
+
+    let Some(used) = trust.current.as_ref().filter(|_| !trusts(trust, ca)) else { return Ok(is_restored) };
+    if is_restored && !arguments.replace_ca {
+        let given = match arguments.ca.ca_cert {
+            Some(_) => format!("the file has the CA {}, which may have been rotated out", short_id(ca.authority().id)),
+            None => "no --ca-cert was given".to_owned(),
+        };
+        return Err(Diagnostic::new(
+            Code::BadCertificate,
+            "the restored cluster needs the CA that it had at the backup",
+        )
+        .why(format!("it uses the CA {}, but {given}; nothing was changed", short_id(used.id)))
+        .hint("--ca-cert FILE      pass the export from `leaseward cert export-ca` after the last rotation")
+        .hint("--replace-ca      if that is lost; every machine must then join again"));
+    }
+    note!("warning: this replaces the cluster's CA, so every machine must join again");
+    Ok(is_restored)
+}
+
+fn trusts(trust: &Trust, ca: &Signer) -> bool {
+    trust.authorities().any(|known| known.id == ca.authority().id)
 }
 
 /// The certificate comes after the admin token, because it marks `init` as done.

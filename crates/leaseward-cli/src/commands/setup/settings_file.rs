@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use leaseward_raft::replica::restore::check_finished;
 use leaseward_raft::storage::identity::Identity;
 use leaseward_raft::tls::tokens::Secret;
 use leaseward_state::Code;
@@ -173,6 +174,7 @@ fn save_secret(path: &Path, secret: &Secret) -> io::Result<()> {
 /// Returns the ID of the cluster whose data this machine has.
 pub(super) fn cluster_of(settings: &Settings) -> Result<Option<u128>, Diagnostic> {
     let data = &settings.node.data;
+    check_finished(data).map_err(|error| Diagnostic::new(error.code(), error.to_string()))?;
     let node = Identity::read(data).map_err(|error| Diagnostic::new(error.code(), error.to_string()))?;
     let agent = || u128::from_str_radix(fs::read_to_string(data.join("agent/cluster")).ok()?.trim(), 16).ok();
     Ok(node.map(|node| node.cluster).or_else(agent))

@@ -1,24 +1,27 @@
 //! Recovery from a lost majority: a backup of one stopped node, restored as the next generation.
 //!
-//! Invariants: the rules of a restore apply unchanged. The survivor's directory keeps its data, and stays locked until
-//! the new one is ready.
+//! Invariants: the rules of a restore apply unchanged. The survivor's data is kept, and its directory stays locked until
+//! the new generation is ready.
 
 use std::fs::File;
 use std::io::{self, BufWriter};
+use std::mem::take;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward_raft::Backend;
-use leaseward_raft::replica::restore::claimable;
+use leaseward_raft::replica::restore::{Unfinished, check_finished};
 use leaseward_raft::replica::survivor::Survivor;
+use leaseward_raft::storage::cluster_id::ClusterId;
 use leaseward_state::config::{Digest, Version};
 use leaseward_state::{Code, Generation, SetName, State, UnixMillis};
 use leaseward_sync::BlobStore;
 
-use super::restore::{refused, spawn};
+use super::marks::Marks;
+use super::restore::{Restore, next_generation, refused, spawn};
 use super::write::{Completion, ReadError, Sink, Source, write};
-use super::{BackupError, Restored, inspect, restore};
+use super::{BackupError, Restored, inspect};
 use crate::content::apply_delta;
 
 /// The backup that a recovery leaves in the survivor's directory, next to the mark of its generation.
@@ -43,48 +46,104 @@ pub struct Recovered {
 /// Recovers from a lost majority. Reads the data directory `from` of a stopped node, and creates `to` for the first
 /// voter of a new generation. Leaves a backup, `recovery.lwb`, in `from`.
 ///
-/// See [`restore()`] for `at_least` and `generation`.
+/// See [`super::restore()`] for `at_least` and `generation`.
 ///
 /// # Errors
 /// [`BackupError`], with `LW0606` if the node is still running.
 ///
 /// # Cancel safety
-/// Not cancel safe: empty `to` before retrying.
+/// As [`super::restore()`].
 pub async fn recover(
     from: PathBuf,
     to: PathBuf,
     at_least: Duration,
     generation: Option<Generation>,
 ) -> Result<Recovered, BackupError> {
+    let survivor = open(&from, generation).await?;
+    let old_tls = from.join("tls");
+    let target = spawn(move || {
+        let target = Unfinished::restore_into(&to).map_err(refused)?;
+        copy_credentials(&old_tls, &to.join("tls"))?;
+        Ok(target)
+    });
+    let target = target.await?;
+    let (survivor, omitted) = save(survivor, from.clone()).await?;
+    let restored = Restore { file: from.join(BACKUP), at_least, generation, is_rehearsal: false }.run(target).await?;
+    let Survivor { state, others, divergence, .. } = survivor;
+    Ok(Recovered { restored, last_write: state.now(), omitted, others, divergence })
+}
+
+/// As [`recover`], but `dir` itself becomes the new directory, so it may be a mount point. The old log and state move to
+/// a subdirectory. Everything else stays, such as the certificate and the machine's config sets.
+///
+/// # Errors
+/// As [`recover`]. The call can be repeated, and then continues with the backup that it has made.
+pub async fn recover_in_place(
+    dir: PathBuf,
+    at_least: Duration,
+    generation: Option<Generation>,
+) -> Result<Recovered, BackupError> {
+    let restore = Restore { file: dir.join(BACKUP), at_least, generation, is_rehearsal: false };
+    if let Some(target) = Unfinished::resume_recovery(&dir).map_err(refused)? {
+        let restored = restore.run(target).await?;
+        let omitted = spawn(move || Ok(inspect(&dir.join(BACKUP))?.1)).await?;
+        return Ok(Recovered {
+            last_write: restored.contents.head.at,
+            restored,
+            omitted,
+            others: Vec::new(),
+            divergence: None,
+        });
+    }
+
+    // A refusal must come before the marker, which keeps the old node from starting.
+    let survivor = open(&dir, generation).await?;
+    let marks = Marks::beside(&dir.canonicalize()?.join(BACKUP), ClusterId::of(survivor.cluster));
+    next_generation(survivor.state.generation(), &marks, generation)?;
+    let (mut survivor, omitted) = save(survivor, dir).await?;
+    let (last_write, others, divergence) =
+        (survivor.state.now(), take(&mut survivor.others), survivor.divergence.take());
+    let target = spawn(move || Unfinished::recover_in(survivor).map_err(refused)).await?;
+    Ok(Recovered { restored: restore.run(target).await?, last_write, omitted, others, divergence })
+}
+
+/// Opens a stopped node, unless a recovery from it would create a second cluster.
+async fn open(dir: &Path, generation: Option<Generation>) -> Result<Survivor, BackupError> {
+    check_finished(dir).map_err(refused)?;
     // Its other nodes need no majority, so they would continue beside the new cluster.
-    if matches!(Backend::of(&from), Ok(Backend::Postgres)) {
+    if matches!(Backend::of(dir), Ok(Backend::Postgres)) {
         let why = format!(
             "{} belongs to a PostgreSQL cluster, which needs no majority: start the node, or run `leaseward leasing \
              recover` if the database lost commits",
-            from.display()
+            dir.display()
         );
         return Err(BackupError::Directory { code: Code::BackendMismatch.into(), why });
     }
-    let survivor = Survivor::open(&from).await.map_err(refused)?;
-    claimable(&to).map_err(refused)?;
-    let file = from.join(BACKUP);
-    let (old_tls, new_tls) = (from.join("tls"), to.join("tls"));
-    let (survivor, omitted) = spawn(move || {
-        back_up(survivor.cluster, &survivor.state, &from, &from.join(BACKUP)).map_err(|error| {
-            BackupError::Io(io::Error::new(error.kind(), format!("cannot back up {}: {error}", from.display())))
+    let survivor = Survivor::open(dir).await.map_err(refused)?;
+    let later = survivor.superseded_by().map(|later| ClusterId::of(later).generation().0);
+    match later.filter(|later| generation.is_none_or(|asked| asked.0 <= *later)) {
+        None => Ok(survivor),
+        Some(later) => {
+            let why = format!(
+                "the cluster of {} was already recovered as generation {later}: join this node to it, or, if all of that \
+                 generation is lost, pass --generation {}",
+                dir.display(),
+                later.saturating_add(1)
+            );
+            Err(BackupError::Directory { code: Code::WrongCluster.into(), why })
+        }
+    }
+}
+
+/// Backs a survivor up in its own directory. Returns it with the config versions that the backup lacks.
+async fn save(survivor: Survivor, dir: PathBuf) -> Result<(Survivor, Vec<(SetName, u64)>), BackupError> {
+    spawn(move || {
+        back_up(survivor.cluster, &survivor.state, &dir, &dir.join(BACKUP)).map_err(|error| {
+            BackupError::Io(io::Error::new(error.kind(), format!("cannot back up {}: {error}", dir.display())))
         })?;
-        Ok((survivor, inspect(&from.join(BACKUP))?.1))
+        Ok((survivor, inspect(&dir.join(BACKUP))?.1))
     })
-    .await?;
-    let restored = restore(file, to, at_least, generation).await?;
-    spawn(move || copy_credentials(&old_tls, &new_tls).map_err(BackupError::Io)).await?;
-    Ok(Recovered {
-        restored,
-        last_write: survivor.state.now(),
-        omitted,
-        others: survivor.others,
-        divergence: survivor.divergence,
-    })
+    .await
 }
 
 /// The survivor keeps its certificate and the CA key, so members need not enrol again.

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward_raft::StartError;
-use leaseward_raft::replica::restore as raft;
+use leaseward_raft::replica::restore::Unfinished;
 use leaseward_raft::runtime::background::blocking;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::runtime::random;
@@ -30,6 +30,7 @@ use tokio::time::{Instant, sleep_until};
 use super::check::{Contents, read};
 use super::format::BackupError;
 use super::marks::Marks;
+use super::rehearse::disarm;
 use crate::limits::TTL;
 
 /// The longest grace that a master adds without a certificate, where the operator says nothing (fence level F1).
@@ -60,52 +61,97 @@ pub struct Restored {
 /// A server that no grace period fences is paused, because it may have moved after the backup.
 ///
 /// The restored cluster grants clients no lease for the backup's `max_ttl`, which is a day by default, because the old
-/// one may have granted some after the backup. Once their holders have stopped, `leaseward lease resume` or
-/// `leaseward lease resume` ends that wait.
+/// one may have granted some after the backup. Once their holders have stopped, `leaseward lease resume` ends that wait.
 ///
 /// `generation` must be higher than the cluster's latest one. `None` picks the next one after the backup's and after
 /// every restore marker in the backup's directory.
 ///
 /// # Errors
-/// [`BackupError`]. `dir` is then not startable. Empty it before retrying, unless the restore refused to use it.
+/// [`BackupError`]. `dir` is then not startable, and the call can be repeated.
 ///
 /// # Cancel safety
-/// Not cancel safe: empty `dir` before retrying.
+/// Cancel safe in the same way, once its background work has ended.
 pub async fn restore(
     file: PathBuf,
     dir: PathBuf,
     at_least: Duration,
     generation: Option<Generation>,
 ) -> Result<Restored, BackupError> {
-    let began = Instant::now();
-    let to = dir.clone();
-    let reading = move || -> Result<_, BackupError> {
-        raft::claimable(&to).map_err(refused)?;
-        unpack(&file, &to, generation)
-    };
-    let Unpacked { contents, mut state, generation, marks } = spawn(reading).await?;
-    state.pause_servers_without_grace();
-    if !SafetyRule::RestoreLeases.is_disabled() {
-        state.begin_restore_wait();
+    let target = spawn(move || Unfinished::restore_into(&dir).map_err(refused)).await?;
+    Restore { file, at_least, generation, is_rehearsal: false }.run(target).await
+}
+
+/// As [`restore`], but the result is a cluster of its own, which can run beside the one that the backup is of. Its
+/// servers are stopped, its timers paused and its receivers removed. The call neither waits nor leaves a marker.
+///
+/// # Errors
+/// As [`restore`].
+pub async fn rehearse(file: PathBuf, dir: PathBuf) -> Result<Restored, BackupError> {
+    let target = spawn(move || Unfinished::restore_into(&dir).map_err(refused)).await?;
+    Restore { file, at_least: Duration::ZERO, generation: None, is_rehearsal: true }.run(target).await
+}
+
+/// One restore, whatever directory it goes to.
+pub(super) struct Restore {
+    pub(super) file: PathBuf,
+    pub(super) at_least: Duration,
+    pub(super) generation: Option<Generation>,
+    pub(super) is_rehearsal: bool,
+}
+
+impl Restore {
+    pub(super) async fn run(self, target: Unfinished) -> Result<Restored, BackupError> {
+        let (began, Self { file, at_least, generation, is_rehearsal }) = (Instant::now(), self);
+        let reading = move || match unpack(&file, target.path(), generation) {
+            Ok(unpacked) => Ok((unpacked, target)),
+            Err(error) => {
+                target.give_up();
+                Err(error)
+            }
+        };
+        let (Unpacked { contents, mut state, generation, marks }, target) = spawn(reading).await?;
+
+        // The old generation may have started servers and granted leases after the backup.
+        if !is_rehearsal {
+            state.pause_servers_without_grace();
+            if !SafetyRule::RestoreLeases.is_disabled() {
+                state.begin_restore_wait();
+            }
+        }
+        let mut anew = next_life(&state, generation)?;
+        let mut lineage = ClusterId::of(contents.head.cluster);
+        if is_rehearsal {
+            // No node or agent of the live cluster takes another lineage for its own successor.
+            lineage = ClusterId::first(random::unique());
+            disarm(&mut anew)?;
+        } else if !SafetyRule::RestoreServers.is_disabled() {
+            sleep_until(began + copies_end_within(&state).max(at_least)).await;
+        }
+
+        let (life, revision, old) =
+            (lineage.restored(generation, random::unique()), anew.revision(), state.generation());
+        let mark = spawn(move || {
+            // Backups are often kept where nobody may write, and that is no reason to leave a cluster down.
+            let mark = match is_rehearsal {
+                true => Err("a rehearsal needs none".to_owned()),
+                false => {
+                    marks.leave(generation).map_err(|error| format!("{}: {error}", marks.of(generation).display()))
+                }
+            };
+            target.finish(old, life, &anew).map_err(refused)?;
+            Ok(mark)
+        })
+        .await?;
+        Ok(Restored { contents, cluster: life.id(), generation, revision, mark })
     }
-    let anew = next_life(&state, generation)?;
-    let (life, revision) =
-        (ClusterId::of(contents.head.cluster).restored(generation, random::unique()), anew.revision());
-    if !SafetyRule::RestoreServers.is_disabled() {
-        sleep_until(began + copies_end_within(&state).max(at_least)).await;
-    }
-    let mark = spawn(move || {
-        // Backups are often kept where nobody may write, and that is no reason to leave a cluster down.
-        let mark = marks.leave(generation).map_err(|error| format!("{}: {error}", marks.of(generation).display()));
-        raft::lay_down(&dir, life, &anew).map_err(refused)?;
-        Ok(mark)
-    })
-    .await?;
-    Ok(Restored { contents, cluster: life.id(), generation, revision, mark })
 }
 
 /// Returns the generation of the life after that of a backup, `own`, and after those that left marks.
-fn next_generation(own: Generation, marks: &Marks, asked: Option<Generation>) -> Result<Generation, BackupError> {
+pub(super) fn next_generation(
+    own: Generation,
+    marks: &Marks,
+    asked: Option<Generation>,
+) -> Result<Generation, BackupError> {
     let unfit = |why| Err(BackupError::Unfit(why));
     match (asked, marks.last()) {
         (Some(asked), _) if asked.0 <= own.0 => {

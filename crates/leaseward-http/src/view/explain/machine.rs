@@ -1,10 +1,13 @@
 //! Explains whether a machine is connected and accepts work, and what runs on it.
 
+use leaseward_core::internal::lockout_repair;
 use leaseward_failover::internal::{Obstacles, drain_obstacles};
+use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::machine::Machine;
 use leaseward_state::server::{FenceLevel, Placement};
 use leaseward_state::session::{Owner, SessionEnd};
-use leaseward_state::{Event, MachineName, State};
+use leaseward_state::tls::Enrolment;
+use leaseward_state::{Event, MachineName, State, UnixMillis};
 
 use super::begin;
 use crate::config::explain::member_text;
@@ -72,6 +75,7 @@ fn connection(says: &mut Explanation, state: &State, name: &MachineName, machine
             Some(SessionEnd::Ended) => format!("its session was closed at {since}"),
             _ => format!("it has had no session since {since}"),
         });
+        lockout(says, state, name);
         says.hint("leaseward machine check", "run on the machine to find out why its agent does not connect");
     }
     if let Some(at) = machine.suspected {
@@ -81,6 +85,30 @@ fn connection(says: &mut Explanation, state: &State, name: &MachineName, machine
         says.fact("losses", format!("{} recorded, the last at {}", machine.losses.len(), Time::from(*last)));
     }
     says.fact("agent", format!("version {}, fence level {}", machine.profile.version, machine.profile.fence));
+}
+
+/// Says if the cluster would refuse the certificate that a disconnected machine reported last.
+fn lockout(says: &mut Explanation, state: &State, name: &MachineName) {
+    let (trust, now) = (&state.tls().trust, UnixMillis(wall_millis()));
+    let fault = |enrolment: &Enrolment| {
+        let status = enrolment.status.as_ref()?;
+        let is_retired = status.issuer.is_some_and(|issuer| trust.authorities().all(|known| known.id != issuer));
+        // A node renews its own certificate, even after expiry.
+        let renews_itself = enrolment.subject.role.is_node() && trust.current.is_some();
+        match (status.expires <= now && !renews_itself, is_retired) {
+            (true, _) => Some(format!("expired at {} (LW0421)", Time::from(status.expires))),
+            (_, true) => Some("is from a CA that the cluster no longer trusts (LW0420)".to_owned()),
+            _ => None,
+        }
+    };
+    let faults: Option<Vec<_>> = state.enrolments_of(name.as_str()).map(fault).collect();
+    let was_enrolled = || state.enrolments().any(|enrolment| enrolment.subject.name == *name);
+    let Some(why) =
+        faults.and_then(|mut all| all.pop().or_else(|| was_enrolled().then(|| "is revoked (LW0425)".into())))
+    else {
+        return;
+    };
+    says.because(format!("its certificate {why}: {}", lockout_repair(name.as_str(), trust.current.is_some())));
 }
 
 fn restrictions(says: &mut Explanation, state: &State, name: &MachineName, machine: &Machine) {

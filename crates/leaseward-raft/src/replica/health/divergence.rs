@@ -76,7 +76,7 @@ pub(crate) async fn run(weak: Weak<Health>) {
                              (LW0617)"
                     );
                     error!(why, "this node refuses clients; start the missing voters");
-                    health.divergence.send_modify(|now| _ = now.get_or_insert(Divergence { why, is_final: false }));
+                    health.divergence.send_modify(|now| _ = now.get_or_insert(Divergence::new(why, false)));
                 }
             }
             Verdict::Unknown => {}
@@ -149,7 +149,8 @@ impl Health {
 
     async fn halt(&self, why: &str) {
         let why = format!("{why} (LW0617)");
-        if is_final(&self.divergence.send_replace(Some(Divergence { why: why.clone(), is_final: true }))) {
+        let halted = Divergence::new(why.clone(), true);
+        if self.superseded_by().is_some() || is_final(&self.divergence.send_replace(Some(halted))) {
             return;
         }
         error!(why, "this node has stopped serving; see `leaseward explain LW0617`");

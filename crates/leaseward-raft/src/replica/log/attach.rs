@@ -16,7 +16,7 @@ use tracing::{info, warn};
 use crate::database::offline::{self, Image};
 use crate::database::{mark, patience};
 use crate::replica::error::StartError;
-use crate::replica::health::marker::MARKER;
+use crate::replica::health::marker::{MARKER, SUPERSEDED};
 use crate::replica::membership::join::WARN_AFTER;
 use crate::runtime::disk::sync_names;
 use crate::settings::Settings;
@@ -136,17 +136,18 @@ async fn adopt(
         let why = format!("the recovered cluster has no node {name}: move its data directory away, and join again");
         return Err(refused(Code::Quarantined, why));
     }
-    set_aside(data, own).map_err(|error| StartError::Io { what: "cannot move the old state aside".into(), error })?;
+    set_aside(data, own.generation)
+        .map_err(|error| StartError::Io { what: "cannot move the old state aside".into(), error })?;
     let generation = ClusterId::of(image.cluster).generation().0;
     info!(generation, "the cluster was recovered; joining its new generation");
     Ok(data.claim(image.cluster, own.node, generation)?)
 }
 
 /// Moves the state of a generation that is over into a subdirectory. It can be repeated after an interruption.
-pub(crate) fn set_aside(data: &DataDir, own: &Identity) -> io::Result<()> {
-    let aside = data.join(&format!("generation-{}", own.generation));
+pub(crate) fn set_aside(data: &DataDir, generation: u16) -> io::Result<()> {
+    let aside = data.join(&format!("generation-{generation}"));
     fs::create_dir_all(&aside)?;
-    for part in ["wal", "state", "snapshots", "recall", mark::FILE, mark::WAIT_FILE, MARKER] {
+    for part in ["wal", "state", "snapshots", "recall", mark::FILE, mark::WAIT_FILE, MARKER, SUPERSEDED] {
         let (from, to) = (data.join(part), aside.join(part));
         match (from.try_exists()?, to.is_dir()) {
             (true, true) => fs::remove_dir_all(from)?,

@@ -93,6 +93,7 @@ pub(super) fn changed_meanwhile() -> StartError {
 impl StoppedNode {
     /// Locks the data directory. `connector` reaches the other nodes.
     pub fn open(settings: Settings, database: Database, connector: Connector) -> Result<Self, StartError> {
+        super::check_finished(&settings.data)?;
         let data = DataDir::open(&settings.data)?;
         Ok(Self { settings, connector, tables: Tables::new(database.clone(), BULK_WITHIN), database, data })
     }
@@ -209,7 +210,7 @@ impl StoppedNode {
     pub(super) fn enter(&mut self, cluster: u128, node: NodeId) -> Result<(), StartError> {
         match self.data.identity() {
             Some(own) if own.cluster == cluster => return Ok(()),
-            Some(own) => set_aside(&self.data, own).map_err(|error| self.io(error))?,
+            Some(own) => set_aside(&self.data, own.generation).map_err(|error| self.io(error))?,
             None => self.data.set_backend(Backend::Postgres)?,
         }
         self.data.has_begun().map_err(|error| self.io(error))?;

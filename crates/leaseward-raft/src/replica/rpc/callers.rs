@@ -15,6 +15,7 @@ use leaseward_state::{Code, Command, Request, SessionId, SetName, State, UnixMil
 
 use crate::codec;
 use crate::consensus::wakeups::Topic;
+use crate::legacy;
 use crate::limits::HELLO_TIMEOUT;
 use crate::net::caller::{Caller, Credential};
 use crate::net::origin::Origin;
@@ -22,6 +23,7 @@ use crate::net::wire::{Hello, Outcome, RpcRequest, RpcResponse, SetView};
 use crate::replica::rpc::PeerServer;
 use crate::replica::rpc::permissions::permits;
 use crate::runtime::clock::wall_millis;
+use crate::storage::cluster_id::{ClusterId, ClusterRelation};
 use crate::tls::TlsError;
 
 fn denied(why: impl std::fmt::Display) -> TlsError {
@@ -67,6 +69,7 @@ impl PeerServer {
     }
 
     pub(super) async fn admit_caller(&self, caller: &Caller, hello: &Hello) -> Result<(), TlsError> {
+        self.refuse_earlier_generation(caller, hello)?;
         let is_unknown = match &caller.credential {
             Credential::Program(_) => true,
             Credential::Machine(certificate) => self.view.state().enrolment(&certificate.subject.key).is_none(),
@@ -95,6 +98,26 @@ impl PeerServer {
             },
             (_, Some(_)) => Err(denied("connecting as a node needs a node's certificate")),
         }
+    }
+
+    /// Tells a node of an earlier generation so, even if its certificate has been revoked, so that it stands down. The
+    /// ID is no secret: an anonymous caller is welcomed with it.
+    fn refuse_earlier_generation(&self, caller: &Caller, hello: &Hello) -> Result<(), TlsError> {
+        let own = self.node.identity().cluster;
+        let relation = hello.cluster.map(|theirs| ClusterId::of(own).meets(ClusterId::of(theirs)));
+        if hello.node.is_none() || relation != Some(ClusterRelation::Earlier) || self.node.database().is_some() {
+            return Ok(());
+        }
+        // Only a caller that could be a node becomes a problem, which is announced.
+        let name = match &caller.credential {
+            Credential::Machine(it) => it.subject.role.is_node().then(|| it.subject.name.to_string()),
+            Credential::Plaintext if self.identify(caller).is_err() => return Ok(()),
+            Credential::Plaintext if self.forbids(&caller.origin, hello, None).is_some() => return Ok(()),
+            Credential::Plaintext => caller.origin.ip().map(|ip| ip.to_string()),
+            Credential::Anonymous | Credential::Program(_) | Credential::Invalid(_) => None,
+        };
+        name.into_iter().for_each(|name| self.health.earlier_callers.note(name));
+        Err(TlsError::new(Code::WrongCluster, legacy::wrong_cluster(own)))
     }
 
     /// Authorizes a request, and handles it.

@@ -1,0 +1,144 @@
+//! Keeps a data directory from being used while a restore or a recovery writes to it, or after one was interrupted.
+//!
+//! Invariants:
+//! - A marker is durable before the first change, and is removed only after the last one is durable.
+//! - While it exists, no node starts, so a half-restored directory never becomes an empty cluster.
+//! - Only the command that left a marker continues after it.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use leaseward_state::{Code, Generation, State};
+
+use super::{claimable, write_start};
+use crate::replica::error::StartError;
+use crate::replica::log::attach::set_aside;
+use crate::replica::survivor::Survivor;
+use crate::runtime::disk::sync_names;
+use crate::storage::cluster_id::ClusterId;
+use crate::storage::identity::{DataDir, Identity, write_durably};
+use crate::storage::sled_store::SledStore;
+
+/// The marker of a restore into an empty directory.
+const RESTORING: &str = "restoring";
+
+/// The marker of a recovery in a survivor's own directory.
+const RECOVERING: &str = "recovering";
+
+/// What a restore writes. Anything else in the directory is not its own, such as the files of a machine's agent.
+const RESTORED_PARTS: [&str; 4] = ["identity", "anchor", "snapshots", "blobs"];
+
+fn failed(dir: &Path) -> impl Fn(io::Error) -> StartError {
+    move |error| StartError::Io { what: format!("cannot update {}", dir.display()), error }
+}
+
+fn refused(why: String) -> StartError {
+    StartError::Refused { code: Code::TargetExists.into(), why }
+}
+
+/// Refuses a directory in which a restore or a recovery has not finished.
+///
+/// # Errors
+/// [`StartError`] with `LW0616`, and the command that finishes it.
+pub fn check_finished(dir: &Path) -> Result<(), StartError> {
+    let shown = dir.display();
+    if dir.join(RECOVERING).exists() {
+        return Err(refused(format!(
+            "the recovery in {shown} has not finished: run `leaseward node recover {shown}` again"
+        )));
+    }
+    if dir.join(RESTORING).exists() {
+        let fix = "let it finish, or repeat `leaseward backup restore` or `leaseward node recover` with the same --to";
+        return Err(refused(format!("the restore into {shown} has not finished: {fix}")));
+    }
+    Ok(())
+}
+
+/// A locked data directory that is becoming that of a new generation's first voter. Every method blocks.
+#[derive(Debug)]
+pub struct Unfinished {
+    data: DataDir,
+    marker: &'static str,
+}
+
+impl Unfinished {
+    /// Takes an empty directory, or one in which a restore was interrupted.
+    ///
+    /// # Errors
+    /// [`StartError`] with `LW0616` for any other directory, and `LW0606` if another process uses it.
+    pub fn restore_into(dir: &Path) -> Result<Self, StartError> {
+        if !dir.join(RESTORING).exists() {
+            check_finished(dir)?;
+            check_not_restored(dir)?;
+            claimable(dir)?;
+            // Empty, so that no temporary file comes before it.
+            fs::File::create(dir.join(RESTORING)).and_then(|_| sync_names(dir)).map_err(failed(dir))?;
+        }
+        let lock = DataDir::open(dir)?;
+        for part in RESTORED_PARTS.map(|part| dir.join(part)).iter().filter(|part| part.exists()) {
+            if part.is_dir() { fs::remove_dir_all(part) } else { fs::remove_file(part) }.map_err(failed(dir))?;
+        }
+        Ok(Self { data: lock, marker: RESTORING })
+    }
+
+    /// Takes the directory of a survivor, whose state must be in a durable backup by now.
+    ///
+    /// # Errors
+    /// [`StartError::Io`].
+    pub fn recover_in(survivor: Survivor) -> Result<Self, StartError> {
+        let data = survivor.into_directory();
+        SledStore::close_unused(&data.join("state"));
+        write_durably(data.path(), RECOVERING, b"").map_err(failed(data.path()))?;
+        Ok(Self { data, marker: RECOVERING })
+    }
+
+    /// Takes a directory in which a recovery was interrupted, if it is one.
+    ///
+    /// # Errors
+    /// [`StartError`] with `LW0606` if another process uses it.
+    pub fn resume_recovery(dir: &Path) -> Result<Option<Self>, StartError> {
+        let data = dir.join(RECOVERING).exists().then(|| DataDir::open(dir)).transpose()?;
+        Ok(data.map(|data| Self { data, marker: RECOVERING }))
+    }
+
+    /// Returns the directory.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        self.data.path()
+    }
+
+    /// Leaves the directory of a restore empty again, if nothing has been restored into it.
+    pub fn give_up(self) {
+        let own = [RESTORING, "LOCK", "VERSION"];
+        let mut entries = fs::read_dir(self.path()).into_iter().flatten().flatten().map(|entry| entry.file_name());
+        if self.marker == RESTORING && entries.all(|name| name == "lost+found" || own.iter().any(|own| name == *own)) {
+            own.iter().rev().for_each(|name| drop(fs::remove_file(self.data.join(name))));
+        }
+    }
+
+    /// Writes the first state of the generation `life`, and makes the directory usable. A recovery first moves the files
+    /// of the generation `old` into a subdirectory.
+    ///
+    /// # Errors
+    /// [`StartError`]; the command can then be repeated.
+    pub fn finish(mut self, old: Generation, life: ClusterId, state: &State) -> Result<(), StartError> {
+        let dir = self.path().to_owned();
+        if self.marker == RECOVERING {
+            set_aside(&self.data, old.0).and_then(|()| self.data.has_begun()).map_err(failed(&dir))?;
+        }
+        write_start(&mut self.data, life, state)?;
+        fs::remove_file(dir.join(self.marker)).and_then(|()| sync_names(&dir)).map_err(failed(&dir))
+    }
+}
+
+/// An operator who repeats a restore that has finished needs to hear that, and not that the directory is in the way.
+fn check_not_restored(dir: &Path) -> Result<(), StartError> {
+    match Identity::read(dir) {
+        Ok(Some(Identity { generation: generation @ 1.., .. })) if !dir.join("wal").exists() => Err(refused(format!(
+            "{} is not empty: it holds the finished restore of generation {generation}, which has not been started yet",
+            dir.display()
+        ))),
+        _ => Ok(()),
+    }
+}

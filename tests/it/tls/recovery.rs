@@ -1,0 +1,90 @@
+//! Recovery and restore of a secure cluster, with the slips of an operator in a hurry.
+
+use leaseward_tests::site::Site;
+
+use super::start_server;
+
+#[tokio::test]
+async fn old_voters_stand_down_after_a_recovery_and_can_join_again() {
+    let mut site = Site::new();
+    site.init("").await;
+    site.join("n2", "voter").await;
+    site.join("n3", "voter").await;
+    site.until_three_vote("n1").await;
+    site.works("leaseward kv put answer 42");
+    site.fails("leaseward node recover n1", "LW0606");
+    ["n1", "n2", "n3"].iter().for_each(|name| site.kill(name));
+
+    site.works("leaseward node recover n1; test -d n1/generation-0/wal");
+    site.start("n1");
+    site.until("leaseward kv get answer | grep -x 42").await;
+    site.works("leaseward cert revoke n2");
+
+    // The two old voters are a majority of their generation.
+    ["n2", "n3"].iter().for_each(|name| site.start(name));
+    site.until("test -e n2/superseded; test -e n3/superseded").await;
+    site.until("leaseward status | grep 'n3 still runs with the data of an earlier generation'").await;
+
+    // They stay out without the survivor, and after a restart.
+    ["n1", "n2", "n3"].iter().for_each(|name| site.kill(name));
+    site.fails("leaseward node recover n2", "LW0602");
+    ["n2", "n3"].iter().for_each(|name| site.start(name));
+    site.until("leaseward --addr unix:n2/agent.sock --timeout 2s kv put answer 43 2>&1 | grep LW0602").await;
+
+    site.start("n1");
+    site.until("leaseward kv get answer | grep -x 42").await;
+    for name in ["n2", "n3"] {
+        site.kill(name);
+        let (flags, peer) = (site.flags(name), site.peer("n1"));
+        let token = format!("--token $(leaseward token create {name} --join --replace)");
+        site.works(&format!("mv {name} {name}.old; leaseward join {peer} {flags} {token}"));
+        site.start(name);
+    }
+    site.until_three_vote("n1").await;
+}
+
+#[tokio::test]
+async fn init_refuses_an_unfinished_restore_and_the_wrong_ca() {
+    let mut site = Site::new();
+    site.init("").await;
+    site.works("leaseward cert export-ca stale.pem --config n1.toml; leaseward cert rotate-ca");
+    site.works("leaseward cert export-ca ca.pem --config n1.toml");
+    site.works("leaseward kv put answer 42; leaseward backup create b.lwb");
+    site.kill("n1");
+    let init = format!("leaseward init {}", site.flags("n1"));
+
+    site.works("rm -r n1; leaseward backup restore b.lwb --to n1 --wait 10m >/dev/null 2>&1 & echo $! >pid");
+    site.until("test -d n1/blobs").await;
+    site.works("kill -KILL $(cat pid)");
+    site.fails(&format!("{init} --ca-cert ca.pem"), "has not finished");
+    site.fails("leaseward agent --config n1.toml", "LW0616");
+    site.until("leaseward backup restore b.lwb --to n1").await;
+    site.fails("leaseward backup restore b.lwb --to n1", "finished restore of generation 1");
+
+    site.fails(&init, "no --ca-cert was given");
+    site.fails(&format!("{init} --ca-cert stale.pem"), "may have been rotated out");
+    site.works(&format!("{init} --ca-cert ca.pem 2>said; grep 'found restored generation 1' said"));
+    site.fails(&format!("{init} --ca-cert stale.pem"), "does not use this CA");
+    site.start("n1");
+    site.until("leaseward kv get answer | grep -x 42").await;
+}
+
+#[tokio::test]
+async fn a_rehearsal_starts_no_server_and_leaves_the_live_cluster_alone() {
+    let mut site = Site::new();
+    site.init("").await;
+    let instance = start_server(&site, "n1");
+    let before = site.works(instance);
+    site.works("leaseward kv put answer 42; leaseward backup create b.lwb");
+    site.works("leaseward cert export-ca ca.pem --config n1.toml");
+
+    let (flags, elsewhere) = (site.flags("copy"), "HOME=$PWD/elsewhere");
+    site.works("leaseward backup restore b.lwb --to copy --rehearse; test -z \"$(find . -name '*.restored-*')\"");
+    site.works(&format!("{elsewhere} leaseward init {flags} --ca-cert ca.pem"));
+    site.start("copy");
+    site.until(&format!("{elsewhere} leaseward kv get answer | grep -x 42")).await;
+    site.works(&format!("{elsewhere} leaseward wait server/web=stopped; {elsewhere} leaseward kv put answer 43"));
+
+    assert_eq!(site.works("leaseward kv get answer"), "42");
+    assert_eq!(site.works(instance), before);
+}
