@@ -9,7 +9,7 @@ use leaseward_failover::predict::foresee;
 use leaseward_raft::Replica;
 use leaseward_state::audit::Principal;
 use leaseward_state::command::Condition;
-use leaseward_state::feature::FEATURE_LEVEL;
+use leaseward_state::feature::{FEATURE_LEVEL, SAFEGUARDS};
 use leaseward_state::propose::Propose;
 use leaseward_state::record::StoredReply;
 use leaseward_state::{Code, Command, Entry, Refusal, Reply, Request, Revision, SessionId, State, Term};
@@ -165,6 +165,11 @@ impl Api {
         }
         if write.dry_run {
             return Err(self.foresee(command, wrapped).await);
+        }
+        // A node that lags across an upgrade would send the command without its token, and so without the check that
+        // the token is still valid when the command is applied.
+        if write.caller.is_some() && self.here().feature_level() < SAFEGUARDS {
+            self.read_now().await?;
         }
         let opens_session = command.opens_session();
         let command = self.replica.authorized(command, write.credential(), || self.principal(write));

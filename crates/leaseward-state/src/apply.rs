@@ -20,6 +20,7 @@ use crate::config::inputs::rights::record_publisher;
 use crate::event::Event;
 use crate::extension::Extension;
 use crate::kv::apply::apply_kv;
+use crate::kv::audit::key_actions;
 use crate::lease::apply::restore_wait::{is_withheld, withheld};
 use crate::lease::apply::{acquire_lease, apply_lease, end_delay, release, revoke, unavailable, withdraw};
 use crate::limits::{ATOMIC_COMMANDS_MAX, MACHINES_MAX, SESSIONS_MAX};
@@ -295,7 +296,7 @@ fn apply_as(
         _ => {}
     }
     record_publisher(state, principal, command);
-    record_audit(state, principal, command.actions());
+    record_audit(state, principal, [command.actions(), key_actions(command, &reply)].concat());
     Ok(reply)
 }
 

@@ -190,3 +190,8 @@ pub(crate) const WATCHED_REPLICAS: u32 = 28;
 /// From this level on, a server may be a systemd unit.
 #[doc(hidden)]
 pub const UNITS: u32 = 28;
+
+/// From this level on, key writes through the HTTP API are audited, and revoking a token ends the key rights of the config
+/// versions that it published.
+#[doc(hidden)]
+pub const AUDITED_KEYS: u32 = 28;

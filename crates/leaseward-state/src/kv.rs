@@ -12,6 +12,7 @@
 
 pub(crate) mod access;
 pub(crate) mod apply;
+pub(crate) mod audit;
 pub(crate) mod command;
 mod cost;
 pub(crate) mod error;

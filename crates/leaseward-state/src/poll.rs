@@ -110,7 +110,7 @@ impl Topic {
             _ => None,
         };
         let [own, object] = match key {
-            RecordKey::Meta | RecordKey::Answer(_) | RecordKey::Ledger(..) => [None, None],
+            RecordKey::Meta | RecordKey::Answer(_) | RecordKey::Ledger(..) | RecordKey::Audit(_) => [None, None],
             RecordKey::Session(id) => [Some(Self::Session(*id)), None],
             RecordKey::Lease(name) => [Some(Self::Lease(name.clone())), None],
             RecordKey::Machine(name) => [Some(Self::Machine(name.clone())), object],

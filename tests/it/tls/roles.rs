@@ -67,7 +67,10 @@ async fn administrative_writes_name_their_principal_once() {
     site.start("n1");
     site.until("leaseward machine get n1").await;
     site.works("leaseward --addr unix:n1/agent.sock machine resume n1; leaseward node promote n1");
-    site.until("grep promote n1/audit.log").await;
+    site.works("leaseward kv put app/a hunter2; leaseward kv put b 1; leaseward kv rm b");
+    site.works("leaseward --token-file ops.token kv rm --prefix app/; leaseward backup create b.lwb");
+    site.until("grep download_backup n1/audit.log").await;
+    site.works("! grep hunter2 n1/audit.log");
 
     let brief = |line: &str| {
         let record: Value = line.parse().unwrap();
@@ -81,7 +84,12 @@ async fn administrative_writes_name_their_principal_once() {
             "token:ops cordon machine/n1",
             "token:ops revoke lease/job",
             &local,
-            "token:admin promote_node node/n1"
+            "token:admin promote_node node/n1",
+            "token:admin put_key key/app/a",
+            "token:admin put_key key/b",
+            "token:admin delete_key key/b",
+            "token:ops delete_prefix key/app/",
+            "token:admin download_backup cluster",
         ]
     );
     site.works("for it in machine/n1 lease/job; do leaseward events --for $it | grep -F '[token:ops]'; done");
@@ -116,4 +124,11 @@ async fn templates_read_keys_only_with_the_right_of_their_publisher() {
         site.works(&format!("leaseward {write}"));
         site.until(&format!("grep -x '{expected}' m1/agent/config/lb/a")).await;
     }
+
+    // The machines keep their files, and get no later value until the version is published again.
+    site.works("leaseward --token-file kv config rollback lb --to 1; leaseward token revoke kv");
+    site.until("leaseward status | grep 'config lb .*must not be revoked'").await;
+    site.works("leaseward kv put app/a later; grep -x 'next 2' m1/agent/config/lb/a");
+    site.works("leaseward config rollback lb --to 1");
+    site.until("grep -x 'later 2' m1/agent/config/lb/a").await;
 }

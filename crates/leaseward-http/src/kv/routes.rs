@@ -6,6 +6,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use leaseward_state::Code;
+use leaseward_state::feature::AUDITED_KEYS;
 use leaseward_state::internal::kv::{Compare, Delete, KeyRange, KvCommand, Op, Put, Relation, Target, Txn, TxnOutcome};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -189,7 +190,9 @@ async fn commit(
     let mut txn = Txn::from(operation(keys.clone()));
     let target = write.version().map(|expected| Target::Mod(expected.cast_signed()));
     txn.compare.extend(target.map(|target| Compare { keys: keys.clone(), relation: Relation::Equal, target }));
-    let (revision, reply) = api.commit(write, 0, Vec::new(), KvCommand::Txn(txn).into()).await?;
+    let command =
+        if api.here().feature_level() >= AUDITED_KEYS { KvCommand::AuditedTxn(txn) } else { KvCommand::Txn(txn) };
+    let (revision, reply) = api.commit(write, 0, Vec::new(), command.into()).await?;
     let outcome = TxnOutcome::of(&reply)?;
     if outcome.succeeded {
         return Ok(At(revision, Json(KvWritten { revision: wide(outcome.revision), changed: outcome.wrote })));

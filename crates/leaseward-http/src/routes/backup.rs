@@ -3,17 +3,30 @@
 //! Invariants: a truncated stream is not a backup, so the client must check for its end. The route treats the backup as
 //! opaque bytes.
 
+use std::time::Duration;
+
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::header;
+use axum::http::{Extensions, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream::unfold;
+use leaseward_state::Command;
+use leaseward_state::audit::Action;
+use leaseward_state::feature::PRINCIPALS;
+use leaseward_state::propose::Propose;
+use tokio::time::timeout;
+use tracing::warn;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use crate::access::caller::Caller;
+use crate::access::source::Source;
 use crate::api::Api;
 use crate::extract::{Consistency, Freshness, NoParams, Params};
 use crate::response::{At, Fault};
+
+/// A backup matters most when the cluster cannot commit, so it waits only this long for its audit record.
+const RECORDED_WITHIN: Duration = Duration::from_secs(1);
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(create))
@@ -30,6 +43,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 async fn create(
     State(api): State<Api>,
     fresh: Freshness,
+    extensions: Extensions,
     Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Response>, Fault> {
     let backup = if fresh.consistency() == Consistency::Stale {
@@ -39,7 +53,20 @@ async fn create(
         api.content.backup()
     };
     let backup = backup.await?;
+    record_download(&api, &extensions).await;
     let pieces = unfold(backup.pieces, async |mut pieces| Some((pieces.recv().await?, pieces)));
     let headers = [(header::CONTENT_TYPE, "application/octet-stream"), (header::CACHE_CONTROL, "no-store")];
     Ok(At(backup.revision, (headers, Body::from_stream(pieces)).into_response()))
+}
+
+/// Records who downloads a backup, in the audit log or else in this node's log.
+async fn record_download(api: &Api, extensions: &Extensions) {
+    if api.here().feature_level() < PRINCIPALS {
+        return;
+    }
+    let who = Source::of(extensions).principal(extensions.get::<Caller>(), &api.shared.name);
+    let note = Command::Note(Action { action: "download_backup".to_owned(), object: "cluster".to_owned() });
+    if !matches!(timeout(RECORDED_WITHIN, api.replica.propose(note.by(who.clone()).into())).await, Ok(Ok(_))) {
+        warn!(principal = %who, "the audit log may lack this download of a backup");
+    }
 }

@@ -9,6 +9,7 @@ use super::{Access, AccessToken, AccessTokens, KeyRoles, Permission, Role};
 use crate::audit::{Action, Principal};
 use crate::command::{Outcome, Reply};
 use crate::config::Digest;
+use crate::config::inputs::rights::end_rights;
 use crate::event::Event;
 use crate::feature::SAFEGUARDS;
 use crate::lease::apply::remove_waiters;
@@ -91,6 +92,9 @@ pub(crate) fn change_token(
     *state.access.current.edit() = state.access().with(name, token.as_ref())?;
     state.access.keys.remove(name);
     state.access.sign_ins.remove(name);
+    if token.is_none() {
+        end_rights(state, name);
+    }
     if token.is_none() && state.feature_level() >= SAFEGUARDS && !SafetyRule::TokenSessions.is_disabled() {
         disown_sessions(state, name);
     }

@@ -52,10 +52,13 @@ impl InputReads {
     }
 }
 
-/// The rights of a publisher that could not read every key. Other publishers have no record.
+/// The rights of the token that published a manifest. Without a record, its templates read every key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PublisherRights {
     prefixes: Vec<String>,
+    /// The token, whose revocation ends the rights.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    token: Option<crate::name::TokenName>,
 }
 
 /// A machine, as templates see it.
@@ -159,8 +162,9 @@ impl TemplateInputs {
             && let Some(prefix) = self.denied.iter().find(|prefix| overlaps(prefix))
         {
             return Err(format!(
-                "no right to the keys under `{prefix}`: the publisher of the version and the caller need keys:{prefix}; \
-                 with that role, `leaseward config rollback` publishes a version again"
+                "no right to the keys under `{prefix}`: the publisher of the version and the caller need keys:{prefix}, \
+                 and the publisher's token must not be revoked; with such a token, `leaseward config rollback` publishes a \
+                 version again"
             ));
         }
         match self.keys_fault {

@@ -92,7 +92,7 @@ impl KeyAccess<'_> {
         let Command::Named(named) = command else { return None };
         let Ok(NamedCommand::Kv(command)) = named.get() else { return None };
         match command {
-            KvCommand::Txn(txn) => Some(self.permits(txn)),
+            KvCommand::Txn(txn) | KvCommand::AuditedTxn(txn) => Some(self.permits(txn)),
             KvCommand::Grant { .. } => Some(self.any()),
             KvCommand::Revoke { id } => Some(self.covers_lease(*id)),
             KvCommand::Compact { .. } => Some(self.covers(&KeyRange::prefix(""))),

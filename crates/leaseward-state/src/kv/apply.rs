@@ -56,7 +56,7 @@ pub(crate) fn apply_kv(state: &mut State, command: &KvCommand) -> Outcome {
         KvCommand::BeginImport => return import::begin(state).map(number),
         KvCommand::Import { id, step } => import::step(state, *id, step)?,
         _ if state.kv.head.import.is_some() => return Err(KvError::Importing.into()),
-        KvCommand::Txn(txn) => {
+        KvCommand::Txn(txn) | KvCommand::AuditedTxn(txn) => {
             let limits = history_limits(state);
             return Ok(transact(&mut state.kv, limits, txn)?.reply());
         }

@@ -6,7 +6,7 @@ use super::spec::KeyValue;
 use super::txn::Txn;
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::Document;
-use crate::feature::KEYS;
+use crate::feature::{AUDITED_KEYS, KEYS};
 use crate::limits::keys::KEY_TTL_SECONDS;
 
 /// A change to the key-value store. Unless a variant says otherwise, its reply is the store's revision.
@@ -53,6 +53,8 @@ pub enum KvCommand {
         /// The step.
         step: ImportStep,
     },
+    /// As [`KvCommand::Txn`], and the audit log records the keys that it writes.
+    AuditedTxn(Txn),
 }
 
 /// A step of an import.
@@ -89,7 +91,7 @@ pub(super) fn granted_ms(ttl: i64) -> u64 {
 
 impl Document for KvCommand {
     fn level(&self) -> u32 {
-        KEYS
+        if matches!(self, Self::AuditedTxn(_)) { AUDITED_KEYS } else { KEYS }
     }
 }
 
@@ -97,7 +99,7 @@ impl KvCommand {
     pub(crate) fn info(&self) -> CommandInfo<'_> {
         use Proposer::{KeyUser, Node, Operator};
         match self {
-            Self::Txn(_) => KeyUser.command("kv_txn"),
+            Self::Txn(_) | Self::AuditedTxn(_) => KeyUser.command("kv_txn"),
             Self::Grant { ttl, .. } => KeyUser.command("kv_grant").opens(granted_ms(*ttl)),
             Self::Revoke { .. } => KeyUser.command("kv_revoke"),
             Self::Compact { .. } => KeyUser.command("kv_compact"),

@@ -103,7 +103,6 @@ fn version_reads_only_what_its_publisher_could() {
     assert!(matches!(apply(state, publish("ci", 2)), Reply::Refused(Refusal::Denied(_))));
     done(state, publish("root", 2));
     done(state, steer(2, RolloutAction::Abort));
-    done(state, Command::ChangeToken { name: name("ci"), token: None, by: "t".into() });
     assert_eq!(read(state, 2).key("db/a"), Ok(Some("2")));
     for inputs in [read(state, 1), read(state, 3)] {
         assert_eq!((inputs.key("app/a"), inputs.key("app/b"), inputs.keys.len()), (Ok(Some("1")), Ok(None), 1));
@@ -112,6 +111,25 @@ fn version_reads_only_what_its_publisher_could() {
     assert!(read(state, 9).keys.is_empty());
     done(state, publish("root", 1));
     assert_eq!(read(state, 4).keys_under(""), Ok(vec![("app/a", "1"), ("db/a", "2")]));
+}
+
+#[test]
+fn revoking_a_token_ends_the_rights_of_its_versions() {
+    for role in ["operator", "publisher:lb"] {
+        let state = &mut cluster();
+        let token = AccessToken { roles: vec![name(role)], ..state.access().tokens[&name("root")].clone() };
+        let create = create_token(name("gone"), token, vec!["app/".into()]);
+        done(state, create.clone());
+        done(state, publish("gone", 2));
+        assert_eq!(read(state, 2).key("app/a"), Ok(Some("1")));
+
+        done(state, Command::ChangeToken { name: name("gone"), token: None, by: "t".into() });
+        done(state, create);
+        assert!(read(state, 2).key("app/a").is_err() && read(state, 2).keys.is_empty(), "{role}");
+        assert_eq!(read(state, 1).key("app/a"), Ok(Some("1")));
+        done(state, publish("ci", 2));
+        assert_eq!(read(state, 3).key("app/a"), Ok(Some("1")));
+    }
 }
 
 #[test]

@@ -110,6 +110,8 @@ impl Poll for InputsPoll {
 
         let mut topics = vec![Topic::Sets];
         topics.extend(self.machine.clone().map(Topic::Machine));
+        // A revocation ends the rights of its versions.
+        topics.extend(self.reads.has_keys().then_some(Topic::Tokens));
         topics.extend(machines.all.then_some(Topic::Machines));
         topics.extend((servers.all || has_instances).then_some(Topic::Servers));
         topics.extend(services.all.then_some(Topic::Services));

@@ -4,7 +4,7 @@
 //! - A version reads a prefix only if the policy names it, and its publisher could read all of it when it published.
 //!   So a later policy gives no key to a template that was planted earlier.
 //! - Rights belong to a manifest, so an automatic rollback and a restore keep them. A later publish replaces them.
-//! - Rights outlive the token, so that rotating a token stops no rendering.
+//! - Revoking the token ends the rights, so a template that was planted with a stolen token reads no later value.
 
 use std::sync::Arc;
 
@@ -14,15 +14,15 @@ use crate::audit::Principal;
 use crate::command::{Command, PublishSet};
 use crate::config::Digest;
 use crate::doc::Document;
-use crate::feature::TEMPLATE_INPUTS;
-use crate::name::SetName;
+use crate::feature::{AUDITED_KEYS, TEMPLATE_INPUTS};
+use crate::name::{SetName, TokenName};
 use crate::record::stored::DocRow;
 use crate::refusal::Refusal;
 use crate::state::State;
 
 impl Document for PublisherRights {
     fn level(&self) -> u32 {
-        TEMPLATE_INPUTS
+        if self.token.is_some() { AUDITED_KEYS } else { TEMPLATE_INPUTS }
     }
 }
 
@@ -83,10 +83,24 @@ fn publications(command: &Command) -> Vec<&PublishSet> {
 /// Records the rights of the caller whose command has just been applied.
 pub(crate) fn record_publisher(state: &mut State, who: &Principal, command: &Command) {
     for publish in publications(command) {
-        if let Some(own) = limited_to(state, who).filter(|_| state.feature_level() >= TEMPLATE_INPUTS) {
-            let rights = Arc::new(PublisherRights { prefixes: own.to_vec() });
-            state.config.rights.insert((publish.set.clone(), publish.manifest), rights);
-        }
+        let token = who.token().filter(|_| state.feature_level() >= AUDITED_KEYS).cloned();
+        let prefixes = match limited_to(state, who) {
+            Some(own) if state.feature_level() >= TEMPLATE_INPUTS => own.to_vec(),
+            None if token.is_some() => vec![String::new()],
+            _ => return,
+        };
+        state
+            .config
+            .rights
+            .insert((publish.set.clone(), publish.manifest), Arc::new(PublisherRights { prefixes, token }));
+    }
+}
+
+/// Ends the key rights of the versions that a revoked token published. A new token of that name does not renew them.
+pub(crate) fn end_rights(state: &mut State, token: &TokenName) {
+    let own = state.config.rights.iter().filter(|(_, rights)| rights.token.as_ref() == Some(token));
+    for key in own.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+        state.config.rights.insert(key, Arc::new(PublisherRights { prefixes: Vec::new(), token: None }));
     }
 }
 
