@@ -54,11 +54,12 @@ async fn every_page_shows_its_objects_with_failures_first() {
         browser.open(&format!("#/{page}"));
         browser.until(&lab, &["addresses", "192.0.2.7"]).await;
     }
-    lab.works(&["server", "rm", "address"]);
     browser.open("#/receivers");
     let seen =
         browser.until(&lab, &["✖ failing", "is unable to notify receiver ops", "leaseward notify test ops"]).await;
     assert!(!seen.contains("hunter2"), "{seen}");
+    // Only after its page is closed, which would otherwise refresh and get a 404.
+    lab.works(&["server", "rm", "address"]);
 
     let pages: [(&str, &[&str]); 23] = [
         ("receivers", &["ops", "cannot read /no/such/file"]),
