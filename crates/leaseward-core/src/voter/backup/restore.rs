@@ -118,18 +118,18 @@ impl Restore {
                 state.begin_restore_wait();
             }
         }
-        let mut anew = next_life(&state, generation)?;
+        let mut next_state = state_of_generation(&state, generation)?;
         let mut lineage = ClusterId::of(contents.head.cluster);
         if is_rehearsal {
             // No node or agent of the live cluster takes another lineage for its own successor.
             lineage = ClusterId::first(random::unique());
-            disarm(&mut anew)?;
+            disarm(&mut next_state)?;
         } else if !SafetyRule::RestoreServers.is_disabled() {
             sleep_until(began + copies_end_within(&state).max(at_least)).await;
         }
 
-        let (life, revision, old) =
-            (lineage.restored(generation, random::unique()), anew.revision(), state.generation());
+        let (cluster, revision, old) =
+            (lineage.restored(generation, random::unique()), next_state.revision(), state.generation());
         let mark = spawn(move || {
             // Backups are often kept where nobody may write, and that is no reason to leave a cluster down.
             let mark = match is_rehearsal {
@@ -138,15 +138,15 @@ impl Restore {
                     marks.leave(generation).map_err(|error| format!("{}: {error}", marks.of(generation).display()))
                 }
             };
-            target.finish(old, life, &anew).map_err(refused)?;
+            target.finish(old, cluster, &next_state).map_err(refused)?;
             Ok(mark)
         })
         .await?;
-        Ok(Restored { contents, cluster: life.id(), generation, revision, mark })
+        Ok(Restored { contents, cluster: cluster.id(), generation, revision, mark })
     }
 }
 
-/// Returns the generation of the life after that of a backup, `own`, and after those that left marks.
+/// Returns a generation above that of the backup, `own`, and above those of earlier restores.
 pub(super) fn next_generation(
     own: Generation,
     marks: &Marks,
@@ -171,7 +171,7 @@ pub(super) fn next_generation(
     }
 }
 
-fn next_life(state: &State, generation: Generation) -> Result<State, BackupError> {
+fn state_of_generation(state: &State, generation: Generation) -> Result<State, BackupError> {
     state.anew_as(generation, UnixMillis(wall_millis())).ok_or_else(|| {
         BackupError::Unfit(format!("generation {} is out of range for fencing tokens after this backup", generation.0))
     })
@@ -181,7 +181,7 @@ fn next_life(state: &State, generation: Generation) -> Result<State, BackupError
 struct Unpacked {
     contents: Contents,
     state: State,
-    /// That of the new life.
+    /// The new generation.
     generation: Generation,
     marks: Marks,
 }
@@ -205,7 +205,7 @@ fn unpack(file: &Path, dir: &Path, generation: Option<Generation>) -> Result<Unp
     }
     let marks = Marks::beside(file, ClusterId::of(contents.head.cluster));
     let generation = next_generation(state.generation(), &marks, generation)?;
-    next_life(&state, generation)?;
+    state_of_generation(&state, generation)?;
     drop(state);
     let blob_error =
         |error: leaseward_sync::Error| BackupError::Directory { code: error.code().to_owned(), why: error.to_string() };

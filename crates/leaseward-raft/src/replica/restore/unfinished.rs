@@ -117,17 +117,17 @@ impl Unfinished {
         }
     }
 
-    /// Writes the first state of the generation `life`, and makes the directory usable. A recovery first moves the files
+    /// Writes the first state of the generation `cluster`, and makes the directory usable. A recovery first moves the files
     /// of the generation `old` into a subdirectory.
     ///
     /// # Errors
     /// [`StartError`]; the command can then be repeated.
-    pub fn finish(mut self, old: Generation, life: ClusterId, state: &State) -> Result<(), StartError> {
+    pub fn finish(mut self, old: Generation, cluster: ClusterId, state: &State) -> Result<(), StartError> {
         let dir = self.path().to_owned();
         if self.marker == RECOVERING {
             set_aside(&self.data, old.0).and_then(|()| self.data.has_begun()).map_err(failed(&dir))?;
         }
-        write_start(&mut self.data, life, state)?;
+        write_start(&mut self.data, cluster, state)?;
         fs::remove_file(dir.join(self.marker)).and_then(|()| sync_names(&dir)).map_err(failed(&dir))
     }
 }
