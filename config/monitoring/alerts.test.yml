@@ -318,6 +318,30 @@ tests:
                 https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardcertificateexpiring
   - interval: 1m
     input_series:
+      - series: leaseward_wall_clock_seconds{job="leaseward",instance="n1"}
+        values: 100000+60x30
+      - series: leaseward_backup_timestamp_seconds{job="leaseward",instance="n1"}
+        values: 30000+0x30
+      - series: leaseward_backup_interval_seconds{job="leaseward",instance="n1"}
+        values: 43200+0x30
+      - series: leaseward_wall_clock_seconds{job="leaseward-ok",instance="n1"}
+        values: 100000+60x30
+      - series: leaseward_backup_timestamp_seconds{job="leaseward-ok",instance="n1"}
+        values: 50000+0x30
+      - series: leaseward_backup_interval_seconds{job="leaseward-ok",instance="n1"}
+        values: 43200+0x30
+    alert_rule_test:
+      - {alertname: LeasewardBackupOld, eval_time: 0m, exp_alerts: []}
+      - alertname: LeasewardBackupOld
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: leaseward, severity: warning, instance: n1}
+            exp_annotations:
+              summary: n1 has no recent backup
+              runbook_url:
+                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardbackupold
+  - interval: 1m
+    input_series:
       - series: leaseward_ca_expiry_seconds{job="leaseward",subject="CN=ca"}
         values: 3600+0x30
       - series: leaseward_ca_expiry_seconds{job="leaseward-ok",subject="CN=ca"}

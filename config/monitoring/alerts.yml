@@ -194,6 +194,17 @@ groups:
           summary: "Notifications to {{ $labels.receiver }} fail"
           runbook_url:
             https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardreceiverfailing
+      - alert: LeasewardBackupOld
+        expr: |
+          min by (job, instance) (
+            leaseward_wall_clock_seconds - leaseward_backup_timestamp_seconds - 1.5 * leaseward_backup_interval_seconds
+          ) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has no recent backup"
+          runbook_url:
+            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardbackupold
       # Every other problem, including the kinds of later releases. The alert has the problem's severity.
       - alert: LeasewardProblem
         expr: |
@@ -202,7 +213,7 @@ groups:
               severity!="info",
               problem!~"(server|service)_(down|failed|halted|flapping)|timer_.*|(machine|voter)_lost|no_leader",
               problem!~"database_unusable|disk_slow|clock_offset|keys_near_quota|config_(rejected|drifted)",
-              problem!~"receiver_failing|maintenance"
+              problem!~"receiver_failing|maintenance|backup_missing"
             }
             and on (job, instance) leaseward_raft_has_leader == 1
           )

@@ -1,5 +1,6 @@
 //! Secure clusters of real processes: setting up, removing and restoring machines.
 
+mod backups;
 mod certificates;
 pub(crate) mod migration;
 mod recovery;

@@ -48,7 +48,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use leaseward_http::model::Time;
 
 pub(crate) use self::agent::AgentArguments;
-pub(crate) use self::backup::BackupCommand;
+pub(crate) use self::backup::{BackupCommand, SealCaArguments};
 pub(crate) use self::cert::{CertCommand, OwnCaArguments};
 pub(crate) use self::config::{ConfigCommand, PublishArguments, PutArguments, RolloutAction};
 pub(crate) use self::kv::{ImportArguments, KvCommand};
@@ -313,7 +313,7 @@ pub(crate) enum Command {
     /// Publish, inspect and roll back config sets.
     #[command(subcommand, after_help = "Examples:\n  leaseward config ls\n  leaseward config monitor app")]
     Config(ConfigCommand),
-    /// Create, verify and restore cluster backups.
+    /// List, create, verify and restore cluster backups.
     #[command(
         subcommand,
         after_help = "Examples:\n  leaseward backup create wednesday.lwb\n  leaseward backup verify app.lwb"

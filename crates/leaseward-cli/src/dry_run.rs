@@ -50,7 +50,7 @@ fn acts(command: &Command) -> Option<&'static str> {
         | Command::Man { .. }
         | Command::Remote(_)
         | Command::Context(ContextCommand::Ls | ContextCommand::Show { .. })
-        | Command::Backup(BackupCommand::Create { .. } | BackupCommand::Verify { .. })
+        | Command::Backup(BackupCommand::Create { .. } | BackupCommand::Ls | BackupCommand::Verify { .. })
         | Command::Token(TokenCommand::Create { .. } | TokenCommand::Ls { .. } | TokenCommand::Revoke { .. })
         | Command::Config(
             ConfigCommand::Ls

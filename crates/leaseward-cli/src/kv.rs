@@ -8,5 +8,5 @@
 pub(crate) mod commands;
 pub(crate) mod gateway;
 mod import;
-mod output;
+pub(crate) mod output;
 pub(crate) mod source;

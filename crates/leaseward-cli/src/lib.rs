@@ -23,6 +23,7 @@ mod notify;
 mod output;
 #[cfg(test)]
 mod reference;
+mod sealed_ca;
 mod server;
 mod service;
 mod session;
@@ -170,7 +171,7 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Diagnostic> {
             output::printer::line(&format!("leaseward {}", env!("CARGO_PKG_VERSION")));
             Ok(ExitCode::SUCCESS)
         }
-        Command::Backup(command) if !matches!(command, BackupCommand::Create { .. }) => {
+        Command::Backup(command) if !matches!(command, BackupCommand::Create { .. } | BackupCommand::Ls) => {
             commands::backup::offline(&output::printer::Output::parse(&global.output)?, command).await.map(ok)
         }
         Command::Node(NodeCommand::Recover { from, to, wait, generation }) => commands::backup::recover(
@@ -216,9 +217,10 @@ async fn client(session: &Session, command: Command) -> Result<ExitCode, Diagnos
         Command::Apply(apply) => desired::apply::run(session, &apply).await.map(ok),
         Command::Export { to } => desired::export::run(session, &to).await.map(ok),
         Command::Whatif { event } => commands::whatif::run(session, &event).await.map(ok),
-        Command::Backup(BackupCommand::Create { file, force }) => {
-            commands::backup::create(&session.api, &session.output, &file, force).await.map(ok)
+        Command::Backup(BackupCommand::Create { file, force, ca }) => {
+            commands::backup::create(&session.api, &session.output, &file, force, &ca).await.map(ok)
         }
+        Command::Backup(BackupCommand::Ls) => session.show(|| commands::backup::list(session)).await.map(ok),
         Command::Cert(cert) => commands::cert::run(session, cert).await.map(ok),
         Command::Console { no_open } => commands::console::run(session, no_open).await.map(ok),
         Command::Token(token) => commands::token::run(session, token).await.map(ok),

@@ -36,6 +36,7 @@ fn keys_of(file: &str) -> Vec<Key> {
             "Settings",
             &[
                 "cli/src/settings",
+                "cli/src/settings/backup",
                 "cli/src/settings/etcd",
                 "cli/src/settings/leasing",
                 "cli/src/settings/log",

@@ -6,6 +6,7 @@
 //! - All validation goes through [`Settings::parse`], whose errors name the key and the fix.
 
 pub(crate) mod agent;
+mod backup;
 pub(crate) mod etcd;
 pub(crate) mod file;
 pub(crate) mod leasing;
@@ -41,6 +42,7 @@ pub(crate) struct Settings {
     pub(crate) etcd: etcd::Etcd,
     pub(crate) log: Log,
     pub(crate) storage: Storage,
+    pub(crate) backup: backup::Backup,
 }
 
 /// Minimum of the snapshot and log retention thresholds, in bytes. Less could trigger a snapshot for every entry.
@@ -296,6 +298,7 @@ impl Settings {
             ("etcd", self.etcd != other.etcd),
             ("log", self.log != other.log),
             ("storage", self.storage != other.storage),
+            ("backup", self.backup != other.backup),
         ];
         unlike.into_iter().filter(|(_, is)| *is).map(|(name, _)| name).collect()
     }
@@ -332,6 +335,9 @@ impl Settings {
         let has = |section: &str, key: &str| all.get(section).is_some_and(|keys| keys.get(key).is_some());
         if settings.leasing.backend == Backend::Postgres && !has("timing", "lease_ttl") {
             settings.timing.lease_ttl.0 = leasing::LEASE_TTL;
+        }
+        if all.get("backup").and_then(toml::Value::as_table).is_some_and(|keys| !keys.is_empty()) {
+            settings.backup.enabled.get_or_insert(true);
         }
         // Specs and certificates name the machine, so a new host name must not rename it.
         if !has("node", "name")
@@ -448,6 +454,7 @@ impl Settings {
                 return bad("machine.targets", error.to_string(), "use the config set's name as the key");
             }
         }
+        self.backup.validate()?;
         self.validate_etcd(may_leave)?;
         self.validate_leasing()
     }

@@ -16,8 +16,11 @@ pub use crate::service::agent::run_services;
 pub use crate::service::hosts::{HostCommand, HostPhase, ServiceHost, ServiceHosts};
 pub use crate::timer::dialect::{check_zone, make_portable, schedule_warnings};
 pub use crate::timer::leader::run_timers;
+pub use crate::voter::backup::check::{Checked, examine};
+pub use crate::voter::backup::format::append_ca;
 pub use crate::voter::backup::recover::{back_up, recover_in_place};
-pub use crate::voter::backup::restore::rehearse;
+pub use crate::voter::backup::restore::{rehearse, restore_with};
+pub use crate::voter::backup::schedule::{BackupSchedule, SealCa};
 pub use crate::webhook::{Undelivered, check_webhook, webhook_origin};
 
 /// The list of problems, and the descriptions that it shares with the API's views.

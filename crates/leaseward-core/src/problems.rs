@@ -11,6 +11,7 @@
 //! Invariant: a problem's identity depends on its kind, object and place, and never on its text.
 
 pub(crate) mod advice;
+mod backups;
 pub(crate) mod kinds;
 pub(crate) mod local;
 mod nodes;
@@ -50,6 +51,7 @@ pub(crate) fn find(sources: Sources<'_>) -> Vec<Problem> {
     let mut all = Vec::from_iter((!sources.has_leader).then(|| nodes::no_leader(replica, now_ms)));
     all.extend(servers::find(state, now_ms));
     all.extend(nodes::find(survey, state, replica.leasing().database.is_some()));
+    all.extend(backups::find(survey, now_ms));
     all.extend(objects::machines(replica, state));
     all.extend(objects::config(state, sources.lost_versions));
     all.extend(services::find(state));

@@ -9,6 +9,7 @@
 //! The OpenAPI document describes every field.
 
 mod access;
+pub(crate) mod backup;
 pub(crate) mod cluster;
 mod event;
 mod explain;

@@ -3,6 +3,7 @@
 //! Invariant: a machine has at most one open session, and nothing is assigned to a machine without one.
 
 pub(crate) mod apply;
+pub(crate) mod backups;
 pub(crate) mod command;
 pub(crate) mod disk;
 pub(crate) mod drain;

@@ -40,6 +40,12 @@ pub enum SafetyRule {
     RestoreLeases,
     /// A restore waits for the server instances that its backup does not know.
     RestoreServers,
+    /// A scheduled backup counts only once its name is durable.
+    BackupDurable,
+    /// A node stands down when a peer has been recovered into a later generation.
+    StandDown,
+    /// A rehearsed restore is a cluster of another lineage.
+    RehearsalApart,
     /// The winner of a round reaches every reported position.
     PromoteHighest,
     /// A round waits for the candidates that may have writes.

@@ -84,7 +84,10 @@ async fn from_6acb461_no_server_restarts() {
     let status: Value = lab.status().await.expect("a status");
     assert!(status["health"] == "ok" && status["warnings"].to_string().contains("voters_min=3"), "{status}");
 
+    assert!(status["warnings"].to_string().contains("no scheduled backups"), "{status}");
+
     lab.set_binary(binary());
+    assert_eq!(lab.works(&["backup", "ls", "-o", "name"]).trim(), "");
     crate::tls::migration::migrate(&lab, lease).await;
     lab.works(&["server", "move", "web", "--to", "m2"]);
 }

@@ -34,13 +34,27 @@ async fn old_voters_stand_down_after_a_recovery_and_can_join_again() {
     site.start("n1");
     site.until("leaseward kv get answer | grep -x 42").await;
     for name in ["n2", "n3"] {
+        let token = site.works(&format!("leaseward token create {name} --join --replace"));
+        let join = format!("leaseward join {} --config {name}.toml --token {token}", site.peer("n1"));
+        site.fails(&join, "stop the agent first");
         site.kill(name);
-        let (flags, peer) = (site.flags(name), site.peer("n1"));
-        let token = format!("--token $(leaseward token create {name} --join --replace)");
-        site.works(&format!("mv {name} {name}.old; leaseward join {peer} {flags} {token}"));
+        site.works(&format!("{join}; test -d {name}/generation-0/wal; {join}"));
         site.start(name);
     }
     site.until_three_vote("n1").await;
+}
+
+#[tokio::test]
+async fn steps_printed_by_a_recovery_into_another_directory_work() {
+    let mut site = Site::new();
+    site.init("").await;
+    site.works("leaseward config put app a --text one");
+    site.kill("n1");
+
+    let said = site.works("leaseward node recover n1 --to 'new one' 2>&1");
+    site.works(said.lines().find_map(|line| line.strip_prefix("next: ")).expect(&said));
+    site.start("n1");
+    site.until("leaseward config put app a --text two >&2; grep -x two n1/agent/config/app/a").await;
 }
 
 #[tokio::test]

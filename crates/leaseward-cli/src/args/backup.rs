@@ -3,11 +3,30 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
+
+#[derive(Debug, Args)]
+pub(crate) struct SealCaArguments {
+    /// Include the CA, encrypted for this age public key. Repeatable. Run the command as root on a voter or witness.
+    #[arg(long, value_name = "KEY")]
+    pub(crate) ca_recipient: Vec<String>,
+    /// Include the CA, encrypted with the passphrase in this file instead.
+    #[arg(long, value_name = "FILE", conflicts_with = "ca_recipient", value_parser = crate::value::path_flag())]
+    pub(crate) ca_passphrase_file: Option<PathBuf>,
+    /// The node's settings file, which says where the CA is.
+    #[arg(long, value_name = "FILE", env = "LEASEWARD_CONFIG", default_value = "/etc/leaseward/leaseward.toml")]
+    #[arg(value_parser = crate::value::path_flag())]
+    pub(crate) config: PathBuf,
+}
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum BackupCommand {
+    /// List the scheduled backups on every node, newest first.
+    ///
+    /// It needs no leader. The `[backup]` section of each node's settings has the schedule.
+    #[command(after_help = "Examples:\n  leaseward backup ls\n  leaseward backup ls -o field=.path")]
+    Ls,
     /// Write the cluster's state and config content to a backup file.
     ///
     /// Only the file's owner can read it. If the cluster has no leader, use `--consistency stale` to back up one node's
@@ -22,6 +41,8 @@ pub(crate) enum BackupCommand {
         /// Replace an existing file once the new backup is complete.
         #[arg(long)]
         force: bool,
+        #[command(flatten)]
+        ca: SealCaArguments,
     },
     /// Verify a backup and summarize its contents.
     ///
@@ -33,6 +54,9 @@ pub(crate) enum BackupCommand {
         /// Backup file to verify.
         #[arg(value_parser = crate::value::path_flag())]
         file: PathBuf,
+        /// Also check that the passphrase or age identity in this file unlocks the backup's CA.
+        #[arg(long, value_name = "FILE", value_parser = crate::value::path_flag())]
+        ca_unlock: Option<PathBuf>,
     },
     /// Restore a backup into an empty data directory, as the first voter of a new cluster generation.
     ///

@@ -52,6 +52,10 @@ pub(crate) struct InitArguments {
     pub(crate) machine: SetupArguments,
     #[command(flatten)]
     pub(crate) ca: OwnCaArguments,
+    /// Use the CA from the restored backup, which the passphrase or age identity in this file unlocks.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["ca_cert", "replace_ca"])]
+    #[arg(value_parser = crate::value::path_flag())]
+    pub(crate) ca_unlock: Option<PathBuf>,
     /// Give a restored cluster another CA than the one in its backup. Every machine must then join again.
     #[arg(long)]
     pub(crate) replace_ca: bool,

@@ -10,44 +10,103 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use leaseward::internal::{recover_in_place, rehearse};
-use leaseward::voter::backup::{self, BackupError, Contents, Restored, inspect, restore};
+use leaseward::internal::{Checked, append_ca, examine, recover_in_place, rehearse, restore_with};
+use leaseward::voter::backup::{self, BackupError, Contents, Restored};
+use leaseward_http::internal::BackupList;
 use leaseward_http::model::Time;
+use leaseward_raft::replica::restore::RESTORED_CA;
 use leaseward_state::{Code, Generation, SetName};
 use serde_json::{Value, json};
 
 use crate::api::Api;
-use crate::args::BackupCommand;
+use crate::args::{BackupCommand, SealCaArguments};
+use crate::commands::cert::short_id;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::escape::shell_word;
-use crate::output::printer::{self, Output, note};
+use crate::output::printer::{self, Output, column, field, note, wide};
+use crate::sealed_ca::{CaLock, unseal};
+use crate::session::Session;
+use crate::settings::Settings;
 use crate::unfinished::TempPath;
 
 const LEASES_WAIT: &str = "then: clients get no leases while an earlier holder may still use one, by default for a day; \
     `leaseward status` shows the wait, and `leaseward lease resume` ends it once all holders have stopped";
 
+/// Lists the scheduled backups, and says why a node has none.
+pub(crate) async fn list(session: &Session) -> Result<(), Diagnostic> {
+    let list: BackupList = session.api.get("/v1/backups").await?;
+    let columns = [
+        column("NODE", |it| field(it, "node")),
+        column("TAKEN", |it| if it["made_at"].is_null() { "damaged".into() } else { field(it, "made_at") }),
+        column("SIZE", |it| crate::kv::output::size(&it["bytes"])),
+        column("CA", |it| if it["has_ca"] == true { "yes" } else { "no" }.into()),
+        column("COPIED", |it| if it["copied"] == true { "yes" } else { "no" }.into()),
+        wide("GENERATION", |it| field(it, "generation")),
+        wide("REVISION", |it| field(it, "revision")),
+        column("PATH", |it| field(it, "path")),
+    ];
+    printer::list(&session.output, &list, &columns)?;
+
+    for node in &list.nodes {
+        let name = &node.name;
+        match (node.up, &node.every, &node.failure) {
+            (false, ..) => note!("{name} does not respond, so its backups are not listed"),
+            (_, None, _) => note!("{name} takes no scheduled backups; `backup.enabled` in its settings turns them on"),
+            (_, _, Some(why)) => note!("warning: the last backup of {name} failed: {why}"),
+            _ if list.items.iter().all(|backup| backup.node != *name) => {
+                note!("{name} has no backup yet; it takes one within a minute of its start, if there is a leader");
+            }
+            _ => {}
+        }
+        if let Some(why) = &node.copy_failure {
+            note!("warning: {name} cannot copy its backups: {why}");
+        }
+    }
+    Ok(())
+}
+
 /// Writes a backup of the cluster.
-pub(crate) async fn create(api: &Api, output: &Output, file: &Path, force: bool) -> Result<(), Diagnostic> {
+pub(crate) async fn create(
+    api: &Api,
+    output: &Output,
+    file: &Path,
+    force: bool,
+    ca: &SealCaArguments,
+) -> Result<(), Diagnostic> {
     let io = |error: std::io::Error| of_disk(&error, file);
     if !force && fs::symlink_metadata(file).is_ok() {
         return Err(Diagnostic::new(Code::TargetExists, format!("{} already exists", file.display()))
             .hint("--force      replace the file once the new backup is complete"));
     }
+    let sealer = match CaLock::of(&ca.ca_recipient, ca.ca_passphrase_file.as_deref()) {
+        Some(lock) => Some((lock.load()?, Settings::read(&ca.config)?.tls_files())),
+        None => None,
+    };
     if api.is_dry_run() {
         printer::line(&format!("would write a backup to {}", file.display()));
         return Ok(());
     }
     let unfinished = TempPath::beside(file)?;
-    let mut out = OpenOptions::new().write(true).create_new(true).mode(0o600).open(unfinished.path()).map_err(io)?;
-    let mut bytes = 0;
-    api.download("/v1/backup", &mut |piece| {
-        bytes += piece.len() as u64;
-        out.write_all(piece).map_err(io)
-    })
-    .await?;
+    let mut out =
+        OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(unfinished.path()).map_err(io)?;
+    api.download("/v1/backup", &mut |piece| out.write_all(piece).map_err(io)).await?;
     out.sync_all().map_err(io)?;
     // What the disk has is read, not what was sent.
-    let mut shown = check(unfinished.path().to_owned()).await?;
+    let mut checked = check(unfinished.path().to_owned()).await?;
+
+    // The backup's own state names the CA, so neither a rotation nor another context can pair it with the wrong one.
+    if let Some((sealer, files)) = sealer {
+        let none = |_| {
+            Diagnostic::new(Code::NotFound, "this cluster has no CA of its own")
+                .hint("leave out --ca-recipient and --ca-passphrase-file")
+        };
+        append_ca(&out, &sealer.seal(&files, checked.state.authority().map_err(none)?)?).map_err(io)?;
+        out.sync_all().map_err(io)?;
+        drop(checked);
+        checked = check(unfinished.path().to_owned()).await?;
+    }
+
+    let (mut shown, bytes) = (shown_checked(&checked), out.metadata().map_err(io)?.len());
     fs::rename(unfinished.path(), file).map_err(io)?;
     if let Some(dir) = file.parent() {
         let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
@@ -63,10 +122,19 @@ pub(crate) async fn create(api: &Api, output: &Output, file: &Path, force: bool)
 /// Runs what needs no cluster.
 pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(), Diagnostic> {
     match command {
-        BackupCommand::Create { .. } => Ok(()),
-        BackupCommand::Verify { file } => {
-            let shown = check(file).await?;
+        BackupCommand::Create { .. } | BackupCommand::Ls => Ok(()),
+        BackupCommand::Verify { file, ca_unlock } => {
+            let checked = check(file).await?;
+            let shown = shown_checked(&checked);
             show(output, &shown)?;
+            if let Some(secret) = ca_unlock {
+                let none = || {
+                    Diagnostic::new(Code::NotFound, "this backup does not include the CA")
+                        .hint("a restore needs the file from `leaseward cert export-ca` instead")
+                };
+                let ca = unseal(checked.sealed_ca.as_deref().ok_or_else(none)?, &secret)?;
+                note!("✓ {} unlocks the CA {}", secret.display(), short_id(ca.authority().id));
+            }
             check_complete(&shown)
         }
         BackupCommand::Restore { file, to, rehearse: true, .. } => {
@@ -77,11 +145,9 @@ pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(
             Ok(())
         }
         BackupCommand::Restore { file, to, wait, generation, .. } => {
-            note!(
-                "reading {}, then waiting until the old cluster's servers are certain to have stopped",
-                file.display()
-            );
-            let restored = restore(file, to.clone(), wait, generation.map(Generation)).await.map_err(of_backup)?;
+            note!("reading {}", file.display());
+            let restored =
+                restore_with(file, to.clone(), wait, generation.map(Generation), note_wait).await.map_err(of_backup)?;
             show(output, &shown_restored(&restored, &to))?;
             let this = restored.generation.0;
             if generation.is_none() {
@@ -102,14 +168,26 @@ pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(
                 ),
             }
             note_init(&to);
-            note!("then: join the other nodes with empty data directories");
+            note!("then: add --machines COUNT to that command, and run the `leaseward join` lines that it prints");
             note!("{LEASES_WAIT}");
             Ok(())
         }
     }
 }
 
+fn note_wait(wait: Duration) {
+    let wait = leaseward_http::model::Duration::from(wait);
+    note!("waiting {wait}, the longest TTL plus the longest grace period, so that the old servers have stopped");
+}
+
 fn note_init(data: &Path) {
+    if data.join(RESTORED_CA).exists() {
+        return note!(
+            "next: with `node.data` at {}, run `leaseward init --ca-unlock FILE` with the passphrase or age identity of \
+             the backup's CA",
+            data.display()
+        );
+    }
     note!(
         "next: with `node.data` at {}, run `leaseward init --ca-cert FILE` with the exported CA, or start the agent if \
          the cluster issues no certificates",
@@ -125,11 +203,11 @@ pub(crate) async fn recover(
     wait: Duration,
     generation: Option<u16>,
 ) -> Result<(), Diagnostic> {
-    note!("reading {}, then waiting until the old cluster's servers are certain to have stopped", from.display());
+    note!("reading {}, then waiting until the old servers have stopped", from.display());
     let generation = generation.map(Generation);
     let recovered = match to {
         Some(to) => backup::recover(from.to_owned(), to.to_owned(), wait, generation).await,
-        None => recover_in_place(from.to_owned(), wait, generation).await,
+        None => recover_in_place(from.to_owned(), wait, generation, note_wait).await,
     };
     let recovered = recovered.map_err(|error| match Code::parse(error.code()) {
         Some(Code::DataDirLocked) => {
@@ -158,14 +236,12 @@ pub(crate) async fn recover(
     }
     // Config sets, the socket and the certificates are found by the path of the data directory, so that must not change.
     if let Some(to) = to {
-        let (to, from) = (shell_word(to.display()), shell_word(from.display()));
-        note!(
-            "next: move everything in {from} except `agent` aside, move everything in {to} there, and start the agent"
-        );
+        note!("next: {}", swap_command(from, to, restored.generation));
+        note!("then: systemctl start leaseward");
     } else {
         note!("next: systemctl start leaseward");
     }
-    note!("then: move the data of each other node aside, and join it again");
+    note!("then, for each other node: leaseward token create NAME --join --replace, and `leaseward join` there");
     note!("{LEASES_WAIT}");
     if from.join("tls").exists() {
         for name in &recovered.others {
@@ -173,6 +249,17 @@ pub(crate) async fn recover(
         }
     }
     check_complete(&shown)
+}
+
+/// Returns a shell line that moves the new generation into the survivor's directory, which may be a mount point. It
+/// fails if it is repeated.
+fn swap_command(from: &Path, to: &Path, generation: Generation) -> String {
+    let aside = shell_word(from.join(format!("before-generation-{}", generation.0)).display());
+    let (to, from) = (shell_word(to.display()), shell_word(from.display()));
+    let kept = "! -name agent ! -name backups ! -name lost+found ! -name '*generation-*'";
+    format!(
+        "mkdir {aside} && find {from}/ -mindepth 1 -maxdepth 1 {kept} -exec mv -t {aside} {{}} + && mv {to}/* {from}/"
+    )
 }
 
 fn shown_restored(restored: &Restored, to: &Path) -> Value {
@@ -198,14 +285,20 @@ fn check_complete(shown: &Value) -> Result<(), Diagnostic> {
     Err(Diagnostic::new(Code::ContentMissing, what).hint("everything else is complete and usable; publish those again"))
 }
 
-/// Verifies a backup, and returns what to show of it.
-async fn check(file: PathBuf) -> Result<Value, Diagnostic> {
-    let reading = tokio::task::spawn_blocking(move || inspect(&file)).await;
-    let read = reading.map_err(|error| Diagnostic::new(Code::Io, error.to_string()))?;
-    let (contents, omitted) = read.map_err(of_backup)?;
-    let mut shown = shown(&contents);
+/// Verifies a backup.
+async fn check(file: PathBuf) -> Result<Checked, Diagnostic> {
+    let reading = tokio::task::spawn_blocking(move || examine(&file)).await;
+    reading.map_err(|error| Diagnostic::new(Code::Io, error.to_string()))?.map_err(of_backup)
+}
+
+fn shown_checked(Checked { contents, state, sealed_ca }: &Checked) -> Value {
+    let mut shown = shown(contents);
+    if let Ok(ca) = state.authority() {
+        (shown["ca"], shown["has_ca"]) = (json!(short_id(ca.id)), json!(sealed_ca.is_some()));
+    }
+    let omitted: Vec<_> = state.omitted_versions().map(|(set, number)| (set.clone(), number)).collect();
     report_omitted(&mut shown, &omitted);
-    Ok(shown)
+    shown
 }
 
 fn of_backup(error: BackupError) -> Diagnostic {

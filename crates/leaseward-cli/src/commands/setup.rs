@@ -77,13 +77,20 @@ fn save_context(
     contexts.save()
 }
 
+fn systemctl(words: &[&str]) -> std::io::Result<std::process::Output> {
+    Command::new("systemctl").args(words).arg("leaseward.service").output()
+}
+
+/// Returns whether the packaged unit runs the agent with these settings.
+fn has_unit(arguments: &SetupArguments) -> bool {
+    arguments.config == Path::new(UNIT_CONFIG)
+        && Path::new("/run/systemd/system").exists()
+        && systemctl(&["cat"]).is_ok_and(|output| output.status.success())
+}
+
 /// Starts the unit and waits until the machine takes part, or says how to start the agent.
 async fn start(arguments: &SetupArguments, settings: &Settings) -> Result<(), Diagnostic> {
-    let systemctl = |words: &[&str]| Command::new("systemctl").args(words).arg("leaseward.service").output();
-    let has_unit = arguments.config == Path::new(UNIT_CONFIG)
-        && Path::new("/run/systemd/system").exists()
-        && systemctl(&["cat"]).is_ok_and(|output| output.status.success());
-    if !has_unit {
+    if !has_unit(arguments) {
         note!(
             "  no systemd unit uses these settings; run: leaseward agent --config {}",
             shell_word(arguments.config.display())

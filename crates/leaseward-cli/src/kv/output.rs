@@ -54,7 +54,7 @@ pub(super) fn status(output: &Output, status: &KvStatus) -> Result<(), Diagnosti
     printer::object(output, status, &columns)
 }
 
-fn size(bytes: &Value) -> String {
+pub(crate) fn size(bytes: &Value) -> String {
     match bytes.as_f64().unwrap_or_default() / 1024.0 {
         kib if kib < 1024.0 => format!("{kib:.1} KiB"),
         kib => format!("{:.1} MiB", kib / 1024.0),

@@ -98,12 +98,16 @@ kinds! {
     KEYS_IMPORTING = "keys_importing", Warning, degrades: true, after: 300;
     KEYS_NEAR_QUOTA = "keys_near_quota", Warning, degrades: true, after: 15;
     RESTORE_WAIT = "restore_wait", Warning, degrades: true, after: 60;
+    BACKUP_MISSING = "backup_missing", Warning, degrades: false, after: 60;
+    BACKUP_FAILED = "backup_failed", Warning, degrades: false, after: 300;
+    BACKUP_NOT_COPIED = "backup_not_copied", Warning, degrades: false, after: 300;
     CERTIFICATE_EXPIRING = "certificate_expiring", Warning, degrades: false, after: 2;
     RECEIVER_FAILING = "receiver_failing", Warning, degrades: false, after: 60;
     RECEIVER_UNUSABLE = "receiver_unusable", Warning, degrades: false, after: 15;
     OPEN_ACCESS = "open_access", Info, degrades: false, after: 0;
     PLAINTEXT_ACCEPTED = "plaintext_accepted", Info, degrades: false, after: 0;
     CA_ROTATING = "ca_rotating", Info, degrades: false, after: 0;
+    BACKUPS_OFF = "backups_off", Info, degrades: false, after: 0;
     LOW_VOTERS_MIN = "low_voters_min", Info, degrades: false, after: 0;
     FENCE_HOOK_CODES = "fence_hook_codes", Info, degrades: false, after: 0;
     RELOAD_UNREACHABLE = "reload_unreachable", Info, degrades: false, after: 0;

@@ -64,7 +64,7 @@ fn versions(state: &State) -> Vec<(Revision, Option<Revision>)> {
 
 fn outdated(caller: &str) -> Problem {
     let text = format!(
-        "{caller} still runs with the data of an earlier generation: stop its agent, move its data aside and join it again"
+        "{caller} still runs with the data of an earlier generation: run `leaseward join` there, with a --replace token"
     );
     kinds::EARLIER_GENERATION.of_cluster("voters", text, "leaseward explain LW0602").on(caller)
 }

@@ -10,17 +10,19 @@
 //! - A truncated or corrupt backup is never restored.
 //! - A restored cluster is a new generation of the old one.
 //!
-//! Backups exclude the servers' own data, the keys of encrypted sets and machine settings. Scheduling is up to the
-//! caller.
+//! Backups exclude the servers' own data, the keys of encrypted sets and machine settings. The daemon takes them on a
+//! schedule; a program that embeds a node schedules its own.
 
-mod check;
+pub(crate) mod check;
 mod create;
-mod format;
+pub(crate) mod format;
 mod leasing;
 mod marks;
 pub(crate) mod recover;
 mod rehearse;
 pub(crate) mod restore;
+pub(crate) mod schedule;
+mod shelf;
 mod write;
 
 pub use check::{Contents, inspect, verify};

@@ -88,6 +88,17 @@ pub(super) fn node(page: &mut Page, replica: &Replica, state: &ClusterState, pee
     page.gauges("quorum_nodes", "Voters by whether they respond to this node and are in service", ["state"], voters);
     leasing(page, &crate::leasing::local(replica, state));
     certificates(page, replica, state, wall_millis());
+    backups(page, replica);
+}
+
+fn backups(page: &mut Page, replica: &Replica) {
+    let Some(report) = replica.local_health().backups else { return };
+    let Some(every_ms) = report.every_ms else { return };
+    page.gauge("backup_interval_seconds", "Time between this node's scheduled backups", every_ms as f64 / 1e3);
+    let newest = report.files.first().map_or(0, |file| file.at.0 / 1_000);
+    page.gauge("backup_timestamp_seconds", "When its newest backup was taken, as Unix time; 0 if none", newest as f64);
+    let bytes: u64 = report.files.iter().map(|file| file.bytes).sum();
+    page.gauge("backup_bytes", "Total size of its backups", bytes as f64);
 }
 
 fn leasing(page: &mut Page, leasing: &Leasing) {

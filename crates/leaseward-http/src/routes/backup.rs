@@ -1,15 +1,17 @@
-//! Streams a backup of the cluster's state and config content.
+//! Streams a backup of the cluster's state and config content, and lists the nodes' scheduled backups.
 //!
 //! Invariants: a truncated stream is not a backup, so the client must check for its end. The route treats the backup as
 //! opaque bytes.
 
 use std::time::Duration;
 
+use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{Extensions, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream::unfold;
+use leaseward_core::internal::problems::Survey;
 use leaseward_state::Command;
 use leaseward_state::audit::Action;
 use leaseward_state::feature::PRINCIPALS;
@@ -23,13 +25,46 @@ use crate::access::caller::Caller;
 use crate::access::source::Source;
 use crate::api::Api;
 use crate::extract::{Consistency, Freshness, NoParams, Params};
+use crate::model::backup::{BackupList, NodeBackups, ScheduledBackup};
 use crate::response::{At, Fault};
 
 /// A backup matters most when the cluster cannot commit, so it waits only this long for its audit record.
 const RECORDED_WITHIN: Duration = Duration::from_secs(1);
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new().routes(routes!(create))
+    OpenApiRouter::new().routes(routes!(create)).routes(routes!(list))
+}
+
+/// Lists the scheduled backups on every node that responds.
+///
+/// It needs no leader. The files stay on the nodes, and cannot be downloaded.
+#[utoipa::path(get, path = "/v1/backups", responses((status = 200, body = BackupList)))]
+async fn list(State(api): State<Api>, _: Freshness, Params(NoParams {}): Params<NoParams>) -> At<Json<BackupList>> {
+    let (mut items, mut nodes) = (Vec::new(), Vec::new());
+    for node in Survey::take(&api.replica).await.nodes {
+        let (name, report) = (node.info.name, node.response.health.backups.unwrap_or_default());
+        for file in report.files {
+            let backup = ScheduledBackup {
+                node: name.clone(),
+                path: format!("{}/{}", report.dir, file.name),
+                name: file.name,
+                made_at: (file.at.0 > 0).then(|| file.at.into()),
+                generation: file.generation,
+                revision: file.revision.into(),
+                bytes: file.bytes,
+                has_ca: file.has_ca,
+                copied: file.is_copied,
+            };
+            items.push(((file.generation, file.revision, file.at), backup));
+        }
+        let (up, every) = (node.response.status.is_some(), report.every_ms.map(|ms| Duration::from_millis(ms).into()));
+        nodes.push(NodeBackups { name, up, every, failure: report.failure, copy_failure: report.copy_failure });
+    }
+
+    // The nodes' clocks may differ, so the revision says which backup has the most.
+    items.sort_by_key(|(age, _)| std::cmp::Reverse(*age));
+    let (revision, items) = (api.here().revision(), items.into_iter().map(|(_, backup)| backup).collect());
+    At(revision, Json(BackupList { revision: revision.into(), items, nodes }))
 }
 
 /// Streams a backup of the cluster.

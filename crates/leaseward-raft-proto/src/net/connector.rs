@@ -52,6 +52,11 @@ impl Connector {
     /// Returns whether its streams reach only nodes with a certificate of this machine's cluster.
     #[cfg(feature = "server")]
     pub(crate) fn verifies_nodes(&self) -> bool {
+        // A simulated network has no TLS, and no host that pretends to be another.
+        #[cfg(feature = "simulation")]
+        if crate::runtime::simulation::host().is_some() {
+            return true;
+        }
         match self {
             Self::Machine(_) => true,
             Self::Migrating(_, tls) => migrating::prefers_tls(tls),

@@ -22,6 +22,25 @@ pub async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await
 }
 
+/// Runs `work` on a new thread of low priority. If it hangs, it neither takes a thread of the runtime nor delays its
+/// shutdown. A simulated host runs it inline.
+///
+/// # Errors
+/// If no thread can be started, or `work` panicked.
+#[doc(hidden)]
+pub async fn detached<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + Send + 'static) -> std::io::Result<T> {
+    #[cfg(feature = "simulation")]
+    if crate::runtime::simulation::host().is_some() {
+        return Ok(work());
+    }
+    let (done, outcome) = tokio::sync::oneshot::channel();
+    std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        yield_to_commits();
+        done.send(work()).ok();
+    })?;
+    outcome.await.map_err(|_| std::io::Error::other(format!("the {name} thread panicked")))
+}
+
 /// Runs `work`, which may block, in the calling task. The other tasks of a multi-threaded runtime move to another
 /// thread meanwhile. Do not call it in a `LocalSet`.
 #[doc(hidden)]

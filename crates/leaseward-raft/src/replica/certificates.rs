@@ -1,7 +1,8 @@
 //! The cluster's CA on a node: creating and rotating it, and issuing certificates.
 //!
 //! Invariants:
-//! - A CA key is on a node's disk before the state names that CA. It never enters the log or a backup.
+//! - A CA key is on a node's disk before the state names that CA. It never enters the log, and a backup only if the
+//!   operator has it encrypted.
 //! - A certificate is issued only for an enrolled key, with the name and role of its enrolment.
 //! - An invalid join token writes nothing to the log.
 

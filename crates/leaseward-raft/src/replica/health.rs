@@ -9,8 +9,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use leaseward_state::Code;
-use leaseward_state::internal::NodeHealth;
 use leaseward_state::internal::notify::Problem;
+use leaseward_state::internal::{BackupReport, NodeHealth};
 use tokio::sync::watch;
 use tracing::error;
 
@@ -32,6 +32,7 @@ pub(crate) struct Health {
     disk: DiskWatch,
     /// What the layers above found wrong with this node.
     problems: Mutex<Option<Vec<Problem>>>,
+    backups: Mutex<Option<BackupReport>>,
     pub(crate) earlier_callers: EarlierCallers,
     core_started: watch::Sender<bool>,
     content: Arc<Content>,
@@ -47,10 +48,22 @@ impl Health {
         digests: DigestHistory,
         divergence: Option<Divergence>,
     ) -> Self {
-        let (quarantined, core_started, problems, earlier_callers) = Default::default();
+        let (quarantined, core_started, problems, backups, earlier_callers) = Default::default();
         let disk = DiskWatch::new(node.settings().data.clone(), node.settings().free_bytes_min);
         let divergence = watch::Sender::new(divergence);
-        Self { quarantined, divergence, digests, disk, problems, earlier_callers, core_started, content, view, node }
+        Self {
+            quarantined,
+            divergence,
+            digests,
+            disk,
+            problems,
+            backups,
+            earlier_callers,
+            core_started,
+            content,
+            view,
+            node,
+        }
     }
 
     pub(crate) fn status(&self) -> NodeStatus {
@@ -103,12 +116,15 @@ impl Health {
     }
 
     pub(crate) fn quarantine(&self, why: String) {
-        error!(
-            why,
-            "{}: this node is quarantined. Move its data directory away and restart it with `cluster.replace = \
-             true`: it joins under a new ID and copies all data from its peers",
-            Code::Quarantined
-        );
+        match self.superseded_by() {
+            Some(_) => error!("{why}"),
+            None => error!(
+                why,
+                "{}: this node is quarantined. Move its data directory away and restart it with `cluster.replace = \
+                 true`: it joins under a new ID and copies all data from its peers",
+                Code::Quarantined
+            ),
+        }
         self.set_quarantined(Some(why));
         // Wake the tasks that wait for the core, which will not start.
         self.core_started.send_modify(|_| ());
@@ -129,10 +145,15 @@ impl Health {
         *self.problems.lock().expect("lock is not poisoned") = Some(problems);
     }
 
+    pub(crate) fn set_backups(&self, report: BackupReport) {
+        *self.backups.lock().expect("lock is not poisoned") = Some(report);
+    }
+
     /// Returns what only this node can know.
     pub(crate) fn local(&self) -> NodeHealth {
         let problems = self.problems.lock().expect("lock is not poisoned").clone();
-        NodeHealth { slow_disk: self.slow_disk(), problems }
+        let backups = self.backups.lock().expect("lock is not poisoned").clone();
+        NodeHealth { slow_disk: self.slow_disk(), problems, backups }
     }
 
     pub(crate) fn disk(&self) -> &DiskWatch {

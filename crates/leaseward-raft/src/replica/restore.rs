@@ -31,7 +31,7 @@ use crate::types::{NodeId, NodeInfo, VotingEligibility};
 
 pub use self::stopped::{StoppedNode, Transition};
 #[doc(hidden)]
-pub use self::unfinished::{Unfinished, check_finished};
+pub use self::unfinished::{RESTORED_CA, Unfinished, check_finished, leave_generation};
 
 /// The node that begins a cluster.
 const FIRST: NodeId = 1;

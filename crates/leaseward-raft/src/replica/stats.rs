@@ -1,7 +1,7 @@
 //! Reports a node's measurements to its peers and to the metrics endpoint.
 
-use leaseward_state::internal::NodeHealth;
 use leaseward_state::internal::notify::Problem;
+use leaseward_state::internal::{BackupReport, NodeHealth};
 use prometheus::{Histogram, Registry};
 
 use crate::replica::Replica;
@@ -28,6 +28,12 @@ impl Replica {
     #[doc(hidden)]
     pub fn set_problems(&self, problems: Vec<Problem>) {
         self.parts.health.set_problems(problems);
+    }
+
+    /// Replaces the report on this node's scheduled backups, which its peers ask for.
+    #[doc(hidden)]
+    pub fn set_backups(&self, report: BackupReport) {
+        self.parts.health.set_backups(report);
     }
 
     /// Returns the names, or else the addresses, of the nodes that still call this one with an earlier generation's data.

@@ -146,4 +146,7 @@ async fn the_database_or_a_backup_outlives_all_nodes() {
     site.init("--ca-cert ca.pem").await;
     site.until("leaseward status | grep 'lease resume'; leaseward lease resume --yes").await;
     check(&site, &mut token).await;
+
+    // The cluster was created with scheduled backups, and keeps them through all of that.
+    site.until("leaseward backup verify n1/backups/*.lwb -o field=.sets | grep -x 1").await;
 }

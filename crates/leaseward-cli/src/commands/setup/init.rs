@@ -5,6 +5,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use leaseward::voter::security::{Administrator, numbered};
+use leaseward_raft::replica::restore::RESTORED_CA;
 use leaseward_raft::replica::survivor::Survivor;
 use leaseward_raft::storage::sled_store::SledStore;
 use leaseward_raft::tls::tokens::Invitation;
@@ -23,6 +24,7 @@ use crate::commands::cert::{own_ca, short_id};
 use crate::commands::token::write_secret;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{line, note};
+use crate::sealed_ca::unseal;
 use crate::session::person;
 use crate::settings::Settings;
 
@@ -102,7 +104,10 @@ async fn create(
     database: Option<&Database>,
     has_data: bool,
 ) -> Result<Vec<Invitation>, Diagnostic> {
-    let ca = own_ca(&arguments.ca)?.map_or_else(Signer::generate, |(signer, _)| Ok(signer))?;
+    let ca = match &arguments.ca_unlock {
+        Some(secret) => restored_ca(settings, secret)?,
+        None => own_ca(&arguments.ca)?.map_or_else(Signer::generate, |(signer, _)| Ok(signer))?,
+    };
     let lifetime_ms = u64::try_from(arguments.cert_ttl.as_millis()).unwrap_or(u64::MAX);
     if !CERTIFICATE_LIFETIME_MS.contains(&lifetime_ms) {
         return Err(Diagnostic::new(Code::BadValue, "--cert-ttl must be between 10s and 365d"));
@@ -139,6 +144,18 @@ async fn create(
     let store = settings.node.data.join("state");
     tokio::task::spawn_blocking(move || SledStore::close_unused(&store)).await.ok();
     secured
+}
+
+/// Unlocks the CA that a restore has left in the data directory.
+fn restored_ca(settings: &Settings, secret: &std::path::Path) -> Result<Signer, Diagnostic> {
+    let file = settings.node.data.join(RESTORED_CA);
+    let sealed = std::fs::read(&file).map_err(|error| {
+        Diagnostic::new(Code::NotFound, format!("no restored backup with a CA is in {}", settings.node.data.display()))
+            .why(format!("cannot read {}: {error}", file.display()))
+            .hint("leaseward backup restore FILE --to DIR      restore first, into the data directory")
+            .hint("--ca-cert FILE      if the backup does not include the CA, pass its export instead")
+    })?;
+    unseal(&sealed, secret)
 }
 
 fn is_beginning(settings: &Settings) -> bool {
@@ -185,12 +202,16 @@ fn check_unused(
             Some(_) => format!("the file has the CA {}, which may have been rotated out", short_id(ca.authority().id)),
             None => "no --ca-cert was given".to_owned(),
         };
+        let fix = match settings.node.data.join(RESTORED_CA).exists() {
+            true => "--ca-unlock FILE      the backup includes it; pass a file with its passphrase or age identity",
+            false => "--ca-cert FILE      pass the export from `leaseward cert export-ca` after the last rotation",
+        };
         return Err(Diagnostic::new(
             Code::BadCertificate,
             "the restored cluster needs the CA that it had at the backup",
         )
         .why(format!("it uses the CA {}, but {given}; nothing was changed", short_id(used.id)))
-        .hint("--ca-cert FILE      pass the export from `leaseward cert export-ca` after the last rotation")
+        .hint(fix)
         .hint("--replace-ca      if that is lost; every machine must then join again"));
     }
     note!("warning: this replaces the cluster's CA, so every machine must join again");

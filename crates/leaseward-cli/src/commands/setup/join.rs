@@ -8,8 +8,9 @@ use leaseward::client::enrolment::Applicant;
 use leaseward_raft::net::connection::{CallError, Connection};
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::wire::{Hello, Issued, PROTOCOL, Purpose, RpcRequest, RpcResponse};
-use leaseward_raft::storage::cluster_id::ClusterId;
-use leaseward_raft::storage::identity::Identity;
+use leaseward_raft::replica::restore::leave_generation;
+use leaseward_raft::storage::cluster_id::{ClusterId, ClusterRelation};
+use leaseward_raft::storage::identity::{DataDir, Identity};
 use leaseward_raft::tls::tokens::Invitation;
 use leaseward_raft::tls::{ClientTls, Tls, TlsFiles};
 use leaseward_raft::{Backend, Database};
@@ -17,7 +18,7 @@ use leaseward_state::tls::{MachineRole, TlsMode};
 use leaseward_state::{Code, value};
 
 use super::settings_file::{SettingsFile, cluster_of};
-use super::{confirm, database, preflight, save_context, start};
+use super::{confirm, database, has_unit, preflight, save_context, start, systemctl};
 use crate::args::{Global, JoinArguments, SetupArguments};
 use crate::commands::token::read_invitation;
 use crate::output::diagnostic::Diagnostic;
@@ -45,8 +46,12 @@ pub(crate) async fn run(global: &Global, arguments: JoinArguments) -> Result<(),
         Ok(accepted) => (accepted, false),
         Err(error) => (existing(&applicant, &files, &error).await.ok_or(error)?, true),
     };
-    check_same_cluster(&draft, cluster, &offer)?;
-    configure(&mut file, &applicant, &offer)?;
+    let outdated = check_same_cluster(&draft, cluster, &offer)?;
+    if outdated.is_some() && !has_unit(&arguments.machine) {
+        DataDir::open(&draft.node.data)
+            .map_err(|error| Diagnostic::new(error.code(), error.to_string()).hint("stop the agent first"))?;
+    }
+    configure(&mut file, &applicant, &offer, outdated.is_some())?;
     let database = configure_leasing(&mut file, &arguments.machine, backend_of(&applicant).await?)?;
     let (settings, name, role) = (file.settings()?, &applicant.name, offer.role);
     if let Some(database) = &database {
@@ -61,10 +66,22 @@ pub(crate) async fn run(global: &Global, arguments: JoinArguments) -> Result<(),
         applicant.enrol(&files).await?;
     }
     file.save()?;
+
+    // The settings name the cluster by now, so the emptied node cannot create one of its own.
+    if let Some(generation) = outdated {
+        if has_unit(&arguments.machine) {
+            systemctl(&["stop"]).ok();
+        }
+        let data = &settings.node.data;
+        leave_generation(data).map_err(|error| {
+            Diagnostic::new(error.code(), error.to_string()).hint("stop the agent, and run this command again")
+        })?;
+        note!("✓ the data of generation {generation} moved to {}/generation-{generation}", data.display());
+    }
     let trust = files.trust()?;
     note!("✓ {name} is {}enrolled in {} as a {role}", if is_enrolled { "already " } else { "" }, trust.cluster);
     note!("✓ settings are in {}", arguments.machine.config.display());
-    if trust.mode != TlsMode::Require && file.is_in_use {
+    if trust.mode != TlsMode::Require && file.is_in_use && outdated.is_none() {
         note!("  a running agent loads the certificate by itself");
         return Ok(());
     }
@@ -133,7 +150,8 @@ async fn existing(applicant: &Applicant, files: &TlsFiles, refusal: &Diagnostic)
     Some((node.cluster(), Issued { role, trust: None, certificate: None, nodes }))
 }
 
-fn check_same_cluster(settings: &Settings, cluster: u128, offer: &Issued) -> Result<(), Diagnostic> {
+/// Refuses data that cannot join. Returns the generation of a node that the cluster has been recovered without.
+fn check_same_cluster(settings: &Settings, cluster: u128, offer: &Issued) -> Result<Option<u16>, Diagnostic> {
     let data = &settings.node.data;
     let enrolled = settings.tls_files().trust().unwrap_or_default().cluster;
     let is_foreign = cluster_of(settings)?
@@ -142,19 +160,30 @@ fn check_same_cluster(settings: &Settings, cluster: u128, offer: &Issued) -> Res
     let is_listed = offer.nodes.iter().any(|node| node.name == settings.node.name);
     let (code, what) = match Identity::read(data).ok().flatten() {
         _ if is_foreign => (Code::ForeignCluster, "belongs to another cluster"),
+        Some(node)
+            if ClusterId::of(cluster).meets(ClusterId::of(node.cluster)) == ClusterRelation::Earlier
+                && matches!(Backend::of(data), Ok(Backend::Raft)) =>
+        {
+            return Ok(Some(node.generation));
+        }
         Some(node) if node.cluster != cluster || !is_listed => {
             (Code::Quarantined, "is that of a node that was removed")
         }
-        _ => return Ok(()),
+        _ => return Ok(None),
     };
     Err(Diagnostic::new(code, format!("the data in {} {what}", data.display()))
         .hint("stop the agent and move that directory away, then run this command again"))
 }
 
-fn configure(file: &mut SettingsFile, applicant: &Applicant, offer: &Issued) -> Result<(), Diagnostic> {
+fn configure(
+    file: &mut SettingsFile,
+    applicant: &Applicant,
+    offer: &Issued,
+    is_outdated: bool,
+) -> Result<(), Diagnostic> {
     file.require("node", "role", &offer.role.to_string())?;
     let (draft, given) = (file.draft()?, &applicant.addresses[0]);
-    let has_log = Identity::read(&draft.node.data).is_ok_and(|node| node.is_some());
+    let has_log = !is_outdated && Identity::read(&draft.node.data).is_ok_and(|node| node.is_some());
     let (namesakes, others): (Vec<_>, Vec<_>) = offer.nodes.iter().partition(|node| node.name == draft.node.name);
     if !has_log && !draft.cluster.join.contains(given) && (offer.role.is_node() || !file.is_in_use) {
         let mut join = draft.cluster.join.clone();

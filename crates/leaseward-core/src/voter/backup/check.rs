@@ -52,10 +52,55 @@ pub fn verify(file: &Path) -> Result<Contents, BackupError> {
 /// # Errors
 /// As [`verify`].
 pub fn inspect(file: &Path) -> Result<(Contents, Vec<(SetName, u64)>), BackupError> {
+    let Checked { contents, state, .. } = examine(file)?;
+    Ok((contents, state.omitted_versions().map(|(set, number)| (set.clone(), number)).collect()))
+}
+
+/// Everything in a verified backup, except its blobs.
+pub struct Checked {
+    /// Its summary.
+    pub contents: Contents,
+    /// Its state.
+    pub state: State,
+    /// The encrypted CA, if it includes one.
+    pub sealed_ca: Option<Vec<u8>>,
+}
+
+/// As [`verify`], with everything that was read.
+///
+/// # Errors
+/// As [`verify`].
+pub fn examine(file: &Path) -> Result<Checked, BackupError> {
+    read(open(file)?, file, |_| Ok(()))
+}
+
+pub(super) fn open(file: &Path) -> Result<BufReader<File>, BackupError> {
     let named = |error| BackupError::Io(std::io::Error::other(format!("cannot open {}: {error}", file.display())));
-    read(BufReader::with_capacity(1 << 20, File::open(file).map_err(named)?), file, |_| Ok(())).map(
-        |(contents, state)| (contents, state.omitted_versions().map(|(set, number)| (set.clone(), number)).collect()),
-    )
+    Ok(BufReader::with_capacity(1 << 20, File::open(file).map_err(named)?))
+}
+
+/// Verifies a backup that this node has just written: every record, every blob, the counts and the hash.
+///
+/// [`verify`] also builds the state, which would double the memory of a voter with many keys. So only a small backup
+/// gets that check too.
+pub(super) fn read_back(file: &Path) -> Result<Head, BackupError> {
+    let (mut reader, head) = Reader::open(open(file)?)?;
+    while let Some(part) = reader.next()? {
+        if let Part::Blob(digest, stored) = part {
+            unpack(digest, &stored, file)?;
+        }
+    }
+    if reader.record_bytes <= REBUILT_BYTES_MAX {
+        examine(file)?;
+    }
+    Ok(head)
+}
+
+/// The size of the records up to which [`read_back`] builds the state.
+const REBUILT_BYTES_MAX: u64 = 16 << 20;
+
+fn unpack(digest: Digest, stored: &[u8], origin: &Path) -> Result<Vec<u8>, BackupError> {
+    frame::unpack(digest, stored, origin).map_err(|error| BackupError::NotWhole(format!("blob {digest}: {error}")))
 }
 
 /// Reads and checks all of it, and shows some blobs at a time in their stored form.
@@ -63,7 +108,7 @@ pub(super) fn read(
     from: impl Read,
     origin: &Path,
     mut keep: impl FnMut(Vec<(Digest, Vec<u8>)>) -> Result<(), BackupError>,
-) -> Result<(Contents, State), BackupError> {
+) -> Result<Checked, BackupError> {
     let (mut reader, head) = Reader::open(from)?;
     let mut records: Vec<(RecordKey, Record)> = Vec::new();
     let mut state: Option<State> = None;
@@ -79,8 +124,7 @@ pub(super) fn read(
                     manifests = manifests_of(&whole);
                     state = Some(whole);
                 }
-                let plain = frame::unpack(digest, &stored, origin)
-                    .map_err(|error| BackupError::NotWhole(format!("blob {digest}: {error}")))?;
+                let plain = unpack(digest, &stored, origin)?;
                 if manifests.contains(&digest) {
                     let tree = manifest::decode(&plain)
                         .map_err(|error| BackupError::NotWhole(format!("manifest {digest}: {error}")))?;
@@ -118,7 +162,7 @@ pub(super) fn read(
         blobs: found.len() as u64,
         bytes,
     };
-    Ok((contents, state))
+    Ok(Checked { contents, state, sealed_ca: reader.sealed_ca })
 }
 
 /// Blobs that are shown at a time: as many as one wait for the disk is good for.

@@ -62,7 +62,7 @@ impl QuorumContent {
         Ok(self.backup_of(Arc::new(state), false))
     }
 
-    fn backup_of(&self, state: Arc<State>, has_quorum: bool) -> Backup {
+    pub(super) fn backup_of(&self, state: Arc<State>, has_quorum: bool) -> Backup {
         self.keep_for_backup(&state);
         let (send, pieces) = mpsc::channel(PIECES_WAITING);
         let (cluster, revision) = (self.replica().cluster(), state.revision());

@@ -1,5 +1,6 @@
 //! The backup file format: a zstd stream of envelopes, followed by the BLAKE3 hash of all preceding bytes. The
-//! envelopes are the header, the state records, the blobs in stored form, and a trailer with the counts.
+//! envelopes are the header, the state records, the blobs in stored form, and a trailer with the counts. One more envelope
+//! may follow, with the encrypted CA.
 //!
 //! Invariants:
 //! - An envelope is used only after its checksum is verified. Nothing is restored until the trailer and hash are
@@ -7,7 +8,8 @@
 //! - Allocations are bounded, even for a hostile file.
 //! - The format is persistent, and changes only through new envelope versions.
 
-use std::io::{self, Read, Write};
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom, Write};
 
 use blake3::Hasher;
 use leaseward_raft::codec::{self, CodecError, ENVELOPE_BYTES, Kind};
@@ -22,6 +24,7 @@ const HEAD: Kind = Kind { name: "backup head", code: 0x50, version: 1, max: 64 <
 const RECORD: Kind = Kind { name: "backup record", code: 0x51, version: 1, max: STATE_RECORD_BYTES_MAX };
 const BLOB: Kind = Kind { name: "backup blob", code: 0x52, version: 1, max: FRAME_BYTES_MAX + DIGEST_BYTES };
 const END: Kind = Kind { name: "backup end", code: 0x53, version: 1, max: 256 };
+const CA: Kind = Kind { name: "backup CA", code: 0x54, version: 1, max: 1 << 20 };
 
 const DIGEST_BYTES: usize = 32;
 
@@ -138,6 +141,23 @@ impl<W: Write> Writer<W> {
     }
 }
 
+/// Adds an encrypted CA to a finished backup that has none. The file must be open for reading and writing.
+///
+/// # Errors
+/// If the file cannot be changed, or its hash is wrong.
+pub fn append_ca(mut file: &File, sealed: &[u8]) -> io::Result<()> {
+    // The new hash must not vouch for bytes that were already damaged.
+    file.rewind()?;
+    let mut old = Hashed { from: file, hasher: Hasher::new(), held: Vec::new() };
+    let length = io::copy(&mut old, &mut io::sink())?;
+
+    // A second zstd frame takes the place of the hash.
+    let frame = zstd::encode_all(codec::seal(CA, sealed).as_slice(), ZSTD_LEVEL)?;
+    file.seek(SeekFrom::Start(length))?;
+    file.write_all(&frame)?;
+    file.write_all(old.hasher.update(&frame).finalize().as_bytes())
+}
+
 /// Hashes what goes through it.
 struct Hashing<W> {
     out: W,
@@ -208,6 +228,10 @@ pub(super) struct Reader<'a> {
     from: Box<dyn Read + 'a>,
     records: u64,
     blobs: u64,
+    /// The size of the records so far.
+    pub(super) record_bytes: u64,
+    /// The encrypted CA, once the end has been read.
+    pub(super) sealed_ca: Option<Vec<u8>>,
 }
 
 impl<'a> Reader<'a> {
@@ -215,7 +239,7 @@ impl<'a> Reader<'a> {
     pub(super) fn open(from: impl Read + 'a) -> Result<(Self, Head), BackupError> {
         let hashed = Hashed { from, hasher: Hasher::new(), held: Vec::new() };
         let decoder = zstd::stream::read::Decoder::new(hashed)?;
-        let mut reader = Self { from: Box::new(decoder), records: 0, blobs: 0 };
+        let mut reader = Self { from: Box::new(decoder), records: 0, blobs: 0, record_bytes: 0, sealed_ca: None };
         let (head, payload) = reader.envelope()?;
         codec::open_head(HEAD, &head).map_err(not_whole)?;
         Ok((reader, codec::decode(HEAD.name, &payload).map_err(not_whole)?))
@@ -227,6 +251,7 @@ impl<'a> Reader<'a> {
         match head[1] {
             code if code == RECORD.code => {
                 self.records += 1;
+                self.record_bytes += payload.len() as u64;
                 Ok(Some(Part::Record(Box::new(codec::decode(RECORD.name, &payload).map_err(not_whole)?))))
             }
             code if code == BLOB.code => {
@@ -241,14 +266,21 @@ impl<'a> Reader<'a> {
                 if (end.records, end.blobs) != (self.records, self.blobs) {
                     return Err(BackupError::NotWhole("the record or blob count does not match the trailer".into()));
                 }
-                // Here the hash is looked at.
-                match self.from.read(&mut [0]).map_err(cut)? {
-                    0 => Ok(None),
-                    _ => Err(BackupError::NotWhole("unexpected data after the trailer".into())),
-                }
+                self.read_rest().map(|()| None)
             }
             other => Err(BackupError::NotWhole(format!("unknown envelope kind {other:#x}"))),
         }
+    }
+
+    /// Reads what follows the trailer. Reaching the end of the file checks its hash.
+    fn read_rest(&mut self) -> Result<(), BackupError> {
+        let mut rest = Vec::new();
+        let most = ENVELOPE_BYTES + CA.max + 1;
+        self.from.by_ref().take(most as u64).read_to_end(&mut rest).map_err(cut)?;
+        if !rest.is_empty() {
+            self.sealed_ca = Some(codec::open(CA, &rest).map_err(not_whole)?.to_vec());
+        }
+        Ok(())
     }
 
     fn envelope(&mut self) -> Result<([u8; ENVELOPE_BYTES], Vec<u8>), BackupError> {

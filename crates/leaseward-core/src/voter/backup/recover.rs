@@ -68,7 +68,8 @@ pub async fn recover(
     });
     let target = target.await?;
     let (survivor, omitted) = save(survivor, from.clone()).await?;
-    let restored = Restore { file: from.join(BACKUP), at_least, generation, is_rehearsal: false }.run(target).await?;
+    let restore = Restore { file: from.join(BACKUP), at_least, generation, is_rehearsal: false, on_wait: |_| () };
+    let restored = restore.run(target).await?;
     let Survivor { state, others, divergence, .. } = survivor;
     Ok(Recovered { restored, last_write: state.now(), omitted, others, divergence })
 }
@@ -82,8 +83,9 @@ pub async fn recover_in_place(
     dir: PathBuf,
     at_least: Duration,
     generation: Option<Generation>,
+    on_wait: fn(Duration),
 ) -> Result<Recovered, BackupError> {
-    let restore = Restore { file: dir.join(BACKUP), at_least, generation, is_rehearsal: false };
+    let restore = Restore { file: dir.join(BACKUP), at_least, generation, is_rehearsal: false, on_wait };
     if let Some(target) = Unfinished::resume_recovery(&dir).map_err(refused)? {
         let restored = restore.run(target).await?;
         let omitted = spawn(move || Ok(inspect(&dir.join(BACKUP))?.1)).await?;

@@ -6,8 +6,6 @@
 //!   as the new one has no record of them. This assumes that the old generation stopped before the restore began.
 //! - The new generation starts with a wait of its own for the clients' leases, whose TTLs can be much longer.
 
-use std::fs::File;
-use std::io::BufReader;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -27,7 +25,7 @@ use leaseward_state::{Generation, Revision, ServerName, State, UnixMillis};
 use leaseward_sync::BlobStore;
 use tokio::time::{Instant, sleep_until};
 
-use super::check::{Contents, read};
+use super::check::{Checked, Contents, examine, open, read};
 use super::format::BackupError;
 use super::marks::Marks;
 use super::rehearse::disarm;
@@ -77,8 +75,22 @@ pub async fn restore(
     at_least: Duration,
     generation: Option<Generation>,
 ) -> Result<Restored, BackupError> {
+    restore_with(file, dir, at_least, generation, |_| ()).await
+}
+
+/// As [`restore`]. `on_wait` is told how long the call is about to wait for the old cluster's servers.
+///
+/// # Errors
+/// As [`restore`].
+pub async fn restore_with(
+    file: PathBuf,
+    dir: PathBuf,
+    at_least: Duration,
+    generation: Option<Generation>,
+    on_wait: fn(Duration),
+) -> Result<Restored, BackupError> {
     let target = spawn(move || Unfinished::restore_into(&dir).map_err(refused)).await?;
-    Restore { file, at_least, generation, is_rehearsal: false }.run(target).await
+    Restore { file, at_least, generation, is_rehearsal: false, on_wait }.run(target).await
 }
 
 /// As [`restore`], but the result is a cluster of its own, which can run beside the one that the backup is of. Its
@@ -88,7 +100,7 @@ pub async fn restore(
 /// As [`restore`].
 pub async fn rehearse(file: PathBuf, dir: PathBuf) -> Result<Restored, BackupError> {
     let target = spawn(move || Unfinished::restore_into(&dir).map_err(refused)).await?;
-    Restore { file, at_least: Duration::ZERO, generation: None, is_rehearsal: true }.run(target).await
+    Restore { file, at_least: Duration::ZERO, generation: None, is_rehearsal: true, on_wait: |_| () }.run(target).await
 }
 
 /// One restore, whatever directory it goes to.
@@ -97,12 +109,13 @@ pub(super) struct Restore {
     pub(super) at_least: Duration,
     pub(super) generation: Option<Generation>,
     pub(super) is_rehearsal: bool,
+    pub(super) on_wait: fn(Duration),
 }
 
 impl Restore {
     pub(super) async fn run(self, target: Unfinished) -> Result<Restored, BackupError> {
-        let (began, Self { file, at_least, generation, is_rehearsal }) = (Instant::now(), self);
-        let reading = move || match unpack(&file, target.path(), generation) {
+        let (began, Self { file, at_least, generation, is_rehearsal, on_wait }) = (Instant::now(), self);
+        let reading = move || match unpack(&file, &target, generation) {
             Ok(unpacked) => Ok((unpacked, target)),
             Err(error) => {
                 target.give_up();
@@ -122,10 +135,14 @@ impl Restore {
         let mut lineage = ClusterId::of(contents.head.cluster);
         if is_rehearsal {
             // No node or agent of the live cluster takes another lineage for its own successor.
-            lineage = ClusterId::first(random::unique());
+            if !SafetyRule::RehearsalApart.is_disabled() {
+                lineage = ClusterId::first(random::unique());
+            }
             disarm(&mut next_state)?;
         } else if !SafetyRule::RestoreServers.is_disabled() {
-            sleep_until(began + copies_end_within(&state).max(at_least)).await;
+            let wait = copies_end_within(&state).max(at_least);
+            on_wait(wait);
+            sleep_until(began + wait).await;
         }
 
         let (cluster, revision, old) =
@@ -186,18 +203,16 @@ struct Unpacked {
     marks: Marks,
 }
 
-/// Checks all of the backup, and puts its blobs into the content store of `dir`.
-fn unpack(file: &Path, dir: &Path, generation: Option<Generation>) -> Result<Unpacked, BackupError> {
-    let named = |error| BackupError::Io(std::io::Error::other(format!("cannot open {}: {error}", file.display())));
-    let open = || Ok::<_, BackupError>(BufReader::with_capacity(1 << 20, File::open(file).map_err(named)?));
-    if file.metadata().map_err(named)?.file_type().is_fifo() {
+/// Checks all of the backup, and puts its blobs and its encrypted CA into the new directory.
+fn unpack(file: &Path, target: &Unfinished, generation: Option<Generation>) -> Result<Unpacked, BackupError> {
+    if file.metadata().is_ok_and(|it| it.file_type().is_fifo()) {
         return Err(BackupError::Unfit(format!(
             "{} is a pipe, but a restore reads the backup twice: save it to a file first",
             file.display()
         )));
     }
     // Once without touching the disk: a backup that is not whole leaves nothing behind.
-    let (contents, state) = read(open()?, file, |_| Ok(()))?;
+    let Checked { contents, state, .. } = examine(file)?;
     if contents.head.feature_level > FEATURE_LEVEL {
         let why =
             format!("it needs feature level {}; this release supports {FEATURE_LEVEL}", contents.head.feature_level);
@@ -209,9 +224,11 @@ fn unpack(file: &Path, dir: &Path, generation: Option<Generation>) -> Result<Unp
     drop(state);
     let blob_error =
         |error: leaseward_sync::Error| BackupError::Directory { code: error.code().to_owned(), why: error.to_string() };
-    let store = BlobStore::open(&dir.join("blobs")).map_err(blob_error)?;
-    let (contents, state) = read(open()?, file, |blobs| store.put_loose(&blobs).map_err(blob_error))?;
+    let store = BlobStore::open(&target.path().join("blobs")).map_err(blob_error)?;
+    let Checked { contents, state, sealed_ca } =
+        read(open(file)?, file, |blobs| store.put_loose(&blobs).map_err(blob_error))?;
     store.settle().map_err(blob_error)?;
+    sealed_ca.map_or(Ok(()), |sealed| target.keep_ca(&sealed)).map_err(refused)?;
     Ok(Unpacked { contents, state, generation, marks })
 }
 

@@ -27,8 +27,8 @@ impl Divergence {
 
     pub(super) fn superseded(later: u128) -> Self {
         let why = format!(
-            "this node has stood down, because its cluster was recovered as generation {}: stop it, move its data \
-             aside and join it again (LW0602)",
+            "this node has stood down, because its cluster was recovered as generation {}: run `leaseward join` \
+             here, with a --replace token (LW0602)",
             ClusterId::of(later).generation().0
         );
         Self { why, is_final: true, superseded_by: Some(later) }

@@ -13,6 +13,7 @@ use std::sync::{Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use leaseward_state::internal::SafetyRule;
 use tokio::time::{Instant, sleep};
 use tracing::{error, warn};
 
@@ -42,7 +43,7 @@ pub(crate) async fn run(weak: Weak<Health>, on_disk: Membership) {
         let (Some(health), (address, refusal)) = (weak.upgrade(), refusals.borrow_and_update().clone()) else { return };
         let own = ClusterId::of(health.node.identity().cluster);
         let later = legacy::cluster_in(&refusal).filter(|it| own.meets(ClusterId::of(*it)) == ClusterRelation::Later);
-        if let Some(later) = later {
+        if let Some(later) = later.filter(|_| !SafetyRule::StandDown.is_disabled()) {
             health.stand_down(later, &address).await;
         }
     }

@@ -27,7 +27,10 @@ const RESTORING: &str = "restoring";
 const RECOVERING: &str = "recovering";
 
 /// What a restore writes. Anything else in the directory is not its own, such as the files of a machine's agent.
-const RESTORED_PARTS: [&str; 4] = ["identity", "anchor", "snapshots", "blobs"];
+const RESTORED_PARTS: [&str; 5] = ["identity", "anchor", "snapshots", "blobs", RESTORED_CA];
+
+/// The encrypted CA from a backup, which `init` unlocks.
+pub const RESTORED_CA: &str = "ca.age";
 
 fn failed(dir: &Path) -> impl Fn(io::Error) -> StartError {
     move |error| StartError::Io { what: format!("cannot update {}", dir.display()), error }
@@ -108,6 +111,14 @@ impl Unfinished {
         self.data.path()
     }
 
+    /// Keeps the backup's encrypted CA in the directory.
+    ///
+    /// # Errors
+    /// [`StartError::Io`].
+    pub fn keep_ca(&self, sealed: &[u8]) -> Result<(), StartError> {
+        write_durably(self.path(), RESTORED_CA, sealed).map_err(failed(self.path()))
+    }
+
     /// Leaves the directory of a restore empty again, if nothing has been restored into it.
     pub fn give_up(self) {
         let own = [RESTORING, "LOCK", "VERSION"];
@@ -130,6 +141,30 @@ impl Unfinished {
         write_start(&mut self.data, cluster, state)?;
         fs::remove_file(dir.join(self.marker)).and_then(|()| sync_names(&dir)).map_err(failed(&dir))
     }
+}
+
+/// Moves the files of a stopped node into a subdirectory, so that it can join a later generation as a new node. The
+/// machine's own files stay. It can be repeated after an interruption, because the identity goes last.
+///
+/// # Errors
+/// [`StartError`], with `LW0606` if the node is running.
+pub fn leave_generation(dir: &Path) -> Result<(), StartError> {
+    let data = DataDir::open(dir)?;
+    let Some(generation) = data.identity().map(|own| own.generation) else { return Ok(()) };
+    let aside = dir.join(format!("generation-{generation}"));
+    let leave = || {
+        set_aside(&data, generation)?;
+        for part in ["blobs", "anchor", "identity"].into_iter().filter(|part| dir.join(part).exists()) {
+            // An agent that started after an interruption has created the directory again.
+            if aside.join(part).is_dir() {
+                fs::remove_dir_all(dir.join(part))
+            } else {
+                fs::rename(dir.join(part), aside.join(part))
+            }?;
+        }
+        sync_names(&aside).and_then(|()| sync_names(dir))
+    };
+    leave().map_err(failed(dir))
 }
 
 /// An operator who repeats a restore that has finished needs to hear that, and not that the directory is in the way.

@@ -128,6 +128,7 @@ impl Run {
         let (replica, mut tasks) = (voter.replica().clone(), JoinSet::new());
         replica.registry().register(Box::new(queue::DROPPED.clone())).ok();
         tasks.spawn(warn_of_open_access(replica.clone()));
+        tasks.spawn(self.shared.settings.backup_schedule().run(voter.content().clone()));
 
         let api = Api::new(replica.clone(), Arc::new(voter.content().clone()));
         if let Some(local) = local {

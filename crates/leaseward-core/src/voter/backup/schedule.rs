@@ -1,0 +1,265 @@
+//! Takes a node's scheduled backups, copies them elsewhere, and reports them for the list of problems.
+//!
+//! Invariants:
+//! - The files are the only record of the schedule, so a restart neither skips nor repeats a backup.
+//! - Only a state that a leader has confirmed is backed up. A node that is cut off keeps its last good backups.
+//! - Files are used on a thread of low priority, so a slow or hung directory delays nothing else.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use leaseward_node::internal::run_piped;
+use leaseward_raft::Replica;
+use leaseward_raft::runtime::background::detached;
+use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_state::internal::{BackupFile, BackupReport, has_default_backups};
+use leaseward_state::tls::Authority;
+use leaseward_state::{Revision, State, UnixMillis};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, error};
+
+use super::create::Backup;
+use super::shelf::{Partial, Shelf, is_ahead};
+use crate::content::QuorumContent;
+
+/// The first backup waits this long, so that it does not slow the node's start.
+const FIRST_AFTER: Duration = Duration::from_secs(20);
+
+/// Each further node of a group of this size waits one more step, so that a majority is not busy at the same time.
+const STAGGER_STEP: Duration = Duration::from_secs(5);
+const STAGGER_NODES: u64 = 5;
+
+/// How often the directory is read.
+const LOOK_EACH: Duration = Duration::from_secs(10);
+
+/// The longest pause after repeated failures.
+const RETRY_MAX: Duration = Duration::from_secs(15 * 60);
+
+/// Returns a CA with its key, encrypted, or why it cannot. It may block.
+pub type SealCa = Arc<dyn Fn(&Authority) -> Result<Vec<u8>, String> + Send + Sync>;
+
+/// When and where a node takes backups.
+#[derive(Clone)]
+pub struct BackupSchedule {
+    /// `None` means yes, unless the cluster is older than scheduled backups.
+    pub is_enabled: Option<bool>,
+    /// The time between two backups.
+    pub every: Duration,
+    /// The absolute path of their directory.
+    pub dir: PathBuf,
+    /// How many to keep.
+    pub keep: usize,
+    /// Their total size. `None` stands for a tenth of the file system.
+    pub max_bytes: Option<u64>,
+    /// The free space below which the node refuses writes.
+    pub free_bytes_min: u64,
+    /// The command that copies the file in `LEASEWARD_BACKUP`. It may be empty.
+    pub copy: Vec<String>,
+    /// The time limit of that command.
+    pub copy_timeout: Duration,
+    /// Set if backups include the CA.
+    pub seal_ca: Option<SealCa>,
+}
+
+impl BackupSchedule {
+    /// Runs until it is dropped. Cancel safe: the next start removes a partial file.
+    pub async fn run(self, content: QuorumContent) {
+        self.run_with(content.replica().clone(), move |state| content.backup_of(state, true)).await;
+    }
+
+    /// As [`BackupSchedule::run`], with another source of backups.
+    pub async fn run_with(self, replica: Replica, stream: impl Fn(Arc<State>) -> Backup + Send + Sync) {
+        // A node that joins knows nothing yet about its cluster's age.
+        replica.published().wait_for(|published| published.state.revision() > Revision(0)).await.ok();
+        let (stem, dir) = (format!("{}-{}-", replica.cluster_name(), replica.status().name), self.dir.clone());
+        let shelf =
+            Shelf { dir, stem, keep: self.keep, max_bytes: self.max_bytes, free_bytes_min: self.free_bytes_min };
+        let is_on = self.is_enabled.unwrap_or_else(|| has_default_backups(&replica.published().borrow().state));
+        let report = BackupReport {
+            every_ms: is_on.then_some(self.every.as_millis() as u64),
+            is_undecided: !is_on && self.is_enabled.is_none(),
+            since: UnixMillis(wall_millis()),
+            dir: self.dir.display().to_string(),
+            ..BackupReport::default()
+        };
+        replica.set_backups(report.clone());
+        if is_on {
+            Scheduler { schedule: self, replica, shelf, report }.run(&stream).await;
+        }
+    }
+}
+
+type Stream<'a> = &'a (dyn Fn(Arc<State>) -> Backup + Send + Sync);
+
+struct Scheduler {
+    schedule: BackupSchedule,
+    replica: Replica,
+    shelf: Shelf,
+    report: BackupReport,
+}
+
+impl Scheduler {
+    async fn run(mut self, stream: Stream<'_>) {
+        let (every, place) = (self.schedule.every, (self.replica.node() - 1) % STAGGER_NODES);
+        let look_each = LOOK_EACH.min(every / 4);
+        let mut backups = Attempts::after((FIRST_AFTER + STAGGER_STEP * place as u32).min(every), look_each, every);
+        let mut copies = Attempts::after(Duration::ZERO, look_each, every);
+        loop {
+            let mut outcome = self.list().await;
+            if backups.is_time() {
+                if outcome.is_ok() {
+                    outcome = self.take_if_due(stream).await;
+                }
+                let failure = backups.ended(outcome);
+                if failure.is_some() && failure != self.report.failure {
+                    error!(dir = self.report.dir, why = failure, "a scheduled backup failed; trying again");
+                }
+                self.report.failure = failure;
+                self.list().await.ok();
+            }
+            if copies.is_time() {
+                self.report.copy_failure = copies.ended(self.copy_all().await);
+            }
+            self.replica.set_backups(self.report.clone());
+            sleep(look_each).await;
+        }
+    }
+
+    async fn list(&mut self) -> Result<(), String> {
+        let shelf = self.shelf.clone();
+        let files = on_disk(move || shelf.list()).await;
+        self.report.files = files.map_err(|error| format!("cannot read {}: {error}", self.report.dir))?;
+        self.replica.set_backups(self.report.clone());
+        Ok(())
+    }
+
+    async fn take_if_due(&self, stream: Stream<'_>) -> Result<(), String> {
+        let (newest, every) = (self.report.files.first(), self.schedule.every);
+        let seal = self.schedule.seal_ca.clone();
+        let needs = |state: &State| {
+            let lacks_ca = seal.is_some() && state.authority().is_ok() && newest.is_none_or(|file| !file.has_ca);
+            (is_due(newest, state, every, wall_millis()), lacks_ca)
+        };
+        if needs(&self.replica.published().borrow().state) == (false, false) {
+            return Ok(());
+        }
+
+        // The lack of a leader is a problem of its own.
+        let Ok(state) = self.replica.read().await.map(|published| published.state) else { return Ok(()) };
+        let (is_due, lacks_ca) = needs(&state);
+        let sealed = match seal.zip(state.authority().ok().cloned()) {
+            Some((seal, ca)) => on_disk(move || seal(&ca).map_err(io::Error::other)).await.map(Some),
+            None => Ok(None),
+        };
+
+        // A backup without the CA is better than none, but no reason to push out an older one early.
+        if is_due || lacks_ca && sealed.is_ok() {
+            let ca = sealed.as_ref().ok().cloned().flatten();
+            save(&self.shelf, stream(state), ca)
+                .await
+                .map_err(|error| format!("cannot write a backup to {}: {error}", self.report.dir))?;
+        }
+        sealed.map(drop).map_err(|error| format!("cannot include the CA: {error}"))
+    }
+
+    /// Copies the backups that have not been copied yet, newest first.
+    async fn copy_all(&mut self) -> Result<(), String> {
+        let BackupSchedule { copy, copy_timeout, dir, .. } = &self.schedule;
+        for file in self.report.files.iter_mut().filter(|file| !copy.is_empty() && !file.is_copied && file.at.0 > 0) {
+            let variables = vec![("LEASEWARD_BACKUP".to_owned(), dir.join(&file.name).display().to_string())];
+            let failure = match timeout(*copy_timeout, run_piped(copy.clone(), variables, b"")).await {
+                Ok(Ok((status, _))) if status.success() => None,
+                Ok(Ok((status, output))) => Some((format!("the command failed with {status}"), output)),
+                Ok(Err(error)) => Some((format!("cannot start the command: {error}"), String::new())),
+                Err(_) => Some((format!("the command timed out after {copy_timeout:?}"), String::new())),
+            };
+            // Every role can read a problem, so only the log gets the output.
+            if let Some((why, output)) = failure {
+                error!(file = file.name, why, output = output.trim(), "cannot copy a backup; trying again");
+                return Err(why);
+            }
+
+            let (shelf, name) = (self.shelf.clone(), file.name.clone());
+            on_disk(move || shelf.mark_copied(&name))
+                .await
+                .map_err(|error| format!("cannot record a copy: {error}"))?;
+            file.is_copied = true;
+            debug!(file = file.name, "backup copied");
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether the newest backup is too old, or would restore the cluster with an earlier generation or CA.
+fn is_due(newest: Option<&BackupFile>, state: &State, every: Duration, now_ms: u64) -> bool {
+    let trust = &state.tls().trust;
+    newest.is_none_or(|file| {
+        is_ahead(file)
+            || u128::from(now_ms.saturating_sub(file.at.0)) >= every.as_millis()
+            || file.generation != state.generation().0
+            || file.revision < trust.revision && !trust.is_rotating()
+    })
+}
+
+async fn save(shelf: &Shelf, mut backup: Backup, sealed_ca: Option<Vec<u8>>) -> io::Result<()> {
+    let shelf = shelf.clone();
+    let mut partial = on_disk(move || shelf.begin()).await?;
+    loop {
+        let (piece, began) = (backup.pieces.recv().await, Instant::now());
+        let ca = sealed_ca.clone().filter(|_| piece.is_none());
+        let Some(next) = on_disk(move || advance(partial, piece, ca.as_deref())).await? else { return Ok(()) };
+        partial = next;
+
+        // The log gets the disk for at least half of the time.
+        sleep(began.elapsed()).await;
+    }
+}
+
+/// Appends a piece, or finishes the backup after the last one. Returns the backup while it needs more.
+fn advance(mut partial: Partial, piece: Option<io::Result<Vec<u8>>>, ca: Option<&[u8]>) -> io::Result<Option<Partial>> {
+    let needs_more = match piece {
+        Some(piece) => piece.and_then(|piece| partial.append(&piece)).map(|()| true),
+        None => partial.finish(ca).map(|()| false),
+    };
+    match needs_more {
+        Ok(needs_more) => Ok(needs_more.then_some(partial)),
+        Err(error) => {
+            partial.discard();
+            Err(error)
+        }
+    }
+}
+
+async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    detached("backup", work).await?
+}
+
+/// Spaces out the attempts at work that keeps failing.
+struct Attempts {
+    next: Instant,
+    pause: Duration,
+    pauses: (Duration, Duration),
+}
+
+impl Attempts {
+    fn after(wait: Duration, first_pause: Duration, every: Duration) -> Self {
+        Self { next: Instant::now() + wait, pause: first_pause, pauses: (first_pause, every.min(RETRY_MAX)) }
+    }
+
+    fn is_time(&self) -> bool {
+        Instant::now() >= self.next
+    }
+
+    /// Returns the cause of a failure.
+    fn ended(&mut self, outcome: Result<(), String>) -> Option<String> {
+        let (first, longest) = self.pauses;
+        if outcome.is_err() {
+            (self.next, self.pause) = (Instant::now() + self.pause, (self.pause * 2).min(longest));
+        } else {
+            self.pause = first;
+        }
+        outcome.err()
+    }
+}

@@ -1,0 +1,305 @@
+//! The directory of a node's scheduled backups. Every function here blocks on the disk.
+//!
+//! Invariants:
+//! - A backup gets its name only after it is durable and has been read back.
+//! - The newest backup is removed only after a newer one has its name.
+//! - Only this node's backups of this cluster are ever removed, so the directory can hold other files.
+//! - A backup leaves the free space that the log needs.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, BufReader, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::PathBuf;
+
+use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_raft::runtime::disk::sync_names;
+use leaseward_state::internal::{BackupFile, SafetyRule};
+use rustix::fs::{Advice, fadvise, statvfs};
+
+use super::check::read_back;
+use super::format::{BackupError, Reader, append_ca};
+
+/// The ends of a backup's name, without and with the CA.
+const ENDINGS: [&str; 2] = [".lwb", "-ca.lwb"];
+
+/// The time in a backup's name, and a text of the same shape.
+const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
+const TIME_SHAPE: &str = "00000000T000000Z";
+
+/// A backup whose time is further ahead than this was taken while the clock was wrong.
+const AHEAD_MS_MAX: u64 = 60_000;
+
+/// The free space that a backup leaves on a large disk. On a smaller one it leaves a tenth.
+const RESERVE_BYTES: u64 = 1 << 30;
+
+/// A sync of the log may have to wait for this much of a backup.
+const UNSYNCED_BYTES_MAX: u64 = 2 << 20;
+
+/// Where a node's backups are, and how many it keeps.
+#[derive(Debug, Clone)]
+pub(super) struct Shelf {
+    pub(super) dir: PathBuf,
+    /// The start of each name, which has the cluster and the node.
+    pub(super) stem: String,
+    pub(super) keep: usize,
+    /// `None` stands for a tenth of the file system.
+    pub(super) max_bytes: Option<u64>,
+    /// The free space below which the node refuses writes.
+    pub(super) free_bytes_min: u64,
+}
+
+impl Shelf {
+    /// Returns the finished backups, newest first. Those with a time in the future come last.
+    pub(super) fn list(&self) -> io::Result<Vec<BackupFile>> {
+        let entries = match fs::read_dir(&self.dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries?,
+        };
+        let mut files = Vec::new();
+        for entry in entries {
+            let entry = entry?;
+            if let Ok(name) = entry.file_name().into_string()
+                && let Some(has_ca) = self.ending_of(&name).map(|ending| ending == ENDINGS[1])
+                && entry.file_type()?.is_file()
+            {
+                files.push(self.describe(name, has_ca)?);
+            }
+        }
+        files.sort_by_key(|file| std::cmp::Reverse((!is_ahead(file), file.at, file.revision)));
+        Ok(files)
+    }
+
+    /// Returns what follows the time, if this is the name of one of this node's backups.
+    fn ending_of<'a>(&self, name: &'a str) -> Option<&'a str> {
+        let (time, ending) = name.strip_prefix(&self.stem)?.split_at_checked(TIME_SHAPE.len())?;
+        let is_time = time.replace(|letter: char| letter.is_ascii_digit(), "0") == TIME_SHAPE;
+        (is_time && ENDINGS.contains(&ending)).then_some(ending)
+    }
+
+    fn describe(&self, name: String, has_ca: bool) -> io::Result<BackupFile> {
+        let file = File::open(self.dir.join(&name))?;
+        let (bytes, is_copied) = (file.metadata()?.len(), self.copy_marker(&name).exists());
+        let damaged = BackupFile { name, bytes, has_ca, is_copied, ..BackupFile::default() };
+        match Reader::open(BufReader::new(file)) {
+            Ok((_, head)) => {
+                Ok(BackupFile { at: head.at, generation: head.generation.0, revision: head.revision, ..damaged })
+            }
+            Err(BackupError::Io(error)) => Err(error),
+            // It counts as the oldest, so it is the next to be removed.
+            Err(_) => Ok(damaged),
+        }
+    }
+
+    fn copy_marker(&self, name: &str) -> PathBuf {
+        self.dir.join(format!(".{name}.copied"))
+    }
+
+    /// Records that a backup has been copied. After a power loss it may be copied again.
+    pub(super) fn mark_copied(&self, name: &str) -> io::Result<()> {
+        remove(&self.copy_marker(name)).and_then(|()| File::create_new(self.copy_marker(name))).map(drop)
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        remove(&self.copy_marker(name)).and_then(|()| remove(&self.dir.join(name)))
+    }
+
+    /// Begins a backup, in place of any that was interrupted.
+    pub(super) fn begin(&self) -> io::Result<Partial> {
+        let is_new = !self.dir.exists();
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
+        self.dir.parent().filter(|_| is_new).map_or(Ok(()), sync_names)?;
+
+        let path = self.dir.join(format!(".{}partial", self.stem));
+        remove(&path)?;
+        let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
+        let (older, disk) = (self.list()?, statvfs(&self.dir)?);
+        let tenth = disk.f_blocks.saturating_mul(disk.f_frsize) / 10;
+        let (max_bytes, reserve) =
+            (self.max_bytes.unwrap_or(tenth), tenth.min(RESERVE_BYTES).max(2 * self.free_bytes_min));
+        Ok(Partial { shelf: self.clone(), path, file, older, max_bytes, reserve, written: 0, synced: 0 })
+    }
+}
+
+/// Returns whether a backup's time is in the future, so that it says nothing about its age.
+pub(super) fn is_ahead(file: &BackupFile) -> bool {
+    file.at.0 > wall_millis() + AHEAD_MS_MAX
+}
+
+fn remove(path: &std::path::Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// A backup that is being written. End it with [`Partial::finish`] or [`Partial::discard`].
+pub(super) struct Partial {
+    shelf: Shelf,
+    path: PathBuf,
+    file: File,
+    /// The finished backups, newest first.
+    older: Vec<BackupFile>,
+    max_bytes: u64,
+    reserve: u64,
+    written: u64,
+    synced: u64,
+}
+
+impl Partial {
+    pub(super) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.written += bytes.len() as u64;
+        if self.written > self.max_bytes {
+            let why = format!("it is larger than {} bytes; raise `backup.max_bytes`", self.max_bytes);
+            return Err(io::Error::other(why));
+        }
+        self.make_room(bytes.len() as u64)?;
+        self.file.write_all(bytes)?;
+        if self.written - self.synced >= UNSYNCED_BYTES_MAX {
+            self.file.sync_data()?;
+            self.synced = self.written;
+        }
+        Ok(())
+    }
+
+    /// Removes old backups until `bytes` fit, but none if that cannot help, and never the newest.
+    fn make_room(&mut self, bytes: u64) -> io::Result<()> {
+        let disk = statvfs(&self.shelf.dir)?;
+        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+        let mut lacking = self.reserve.saturating_add(bytes).saturating_sub(free);
+        if lacking > self.older.iter().skip(1).map(|file| file.bytes).sum::<u64>() {
+            let why = format!(
+                "it would leave less than {} MiB free; free some space, or set `backup.dir` to another disk",
+                self.reserve >> 20
+            );
+            return Err(io::Error::other(why));
+        }
+        while lacking > 0
+            && let Some(oldest) = self.older.pop()
+        {
+            self.shelf.remove(&oldest.name)?;
+            lacking = lacking.saturating_sub(oldest.bytes);
+        }
+        Ok(())
+    }
+
+    /// Verifies and names the backup, and then removes the oldest ones beyond the limits.
+    pub(super) fn finish(&mut self, sealed_ca: Option<&[u8]>) -> io::Result<()> {
+        sealed_ca.map_or(Ok(()), |sealed| append_ca(&self.file, sealed))?;
+        self.file.sync_all()?;
+
+        // The check must see what the disk has, and not the page cache.
+        fadvise(&self.file, 0, None, Advice::DontNeed).ok();
+        let head = read_back(&self.path).map_err(io::Error::other)?;
+
+        let time = jiff::Timestamp::from_millisecond(head.at.0.cast_signed()).map_err(io::Error::other)?;
+        let ending = ENDINGS[usize::from(sealed_ca.is_some())];
+        let name = format!("{}{}{ending}", self.shelf.stem, time.strftime(TIME_FORMAT));
+        remove(&self.shelf.copy_marker(&name))?;
+        fs::rename(&self.path, self.shelf.dir.join(&name))?;
+        if !SafetyRule::BackupDurable.is_disabled() {
+            sync_names(&self.shelf.dir)?;
+        }
+
+        let mut used = self.file.metadata()?.len();
+        for (place, file) in self.older.iter().filter(|file| file.name != name).enumerate() {
+            used += file.bytes;
+            if place + 2 > self.shelf.keep || used > self.max_bytes {
+                self.shelf.remove(&file.name)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Frees the space of a backup that has failed.
+    pub(super) fn discard(self) {
+        remove(&self.path).ok();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use leaseward_state::{State, UnixMillis};
+
+    use super::*;
+    use crate::voter::backup::format::{Head, Writer};
+
+    const HOUR_MS: u64 = 3_600_000;
+
+    fn shelf(dir: &tempfile::TempDir) -> Shelf {
+        let (dir, stem) = (dir.path().join("backups"), "cluster-0-m1-".to_owned());
+        Shelf { dir, stem, keep: 3, max_bytes: None, free_bytes_min: 0 }
+    }
+
+    fn backup(at: u64) -> Vec<u8> {
+        let state = State::default();
+        let (generation, revision, feature_level) = (state.generation(), state.revision(), state.feature_level());
+        let head = Head { version: "1".into(), cluster: 0, generation, revision, feature_level, at: UnixMillis(at) };
+        let mut writer = Writer::new(Vec::new(), &head).unwrap();
+        state.records().for_each(|record| writer.record(&record).unwrap());
+        writer.finish().unwrap()
+    }
+
+    fn take(shelf: &Shelf, bytes: &[u8]) -> io::Result<()> {
+        let mut partial = shelf.begin()?;
+        let taken = partial.append(bytes).and_then(|()| partial.finish(None));
+        partial.discard();
+        taken
+    }
+
+    fn hours(shelf: &Shelf) -> Vec<u64> {
+        shelf.list().unwrap().iter().map(|file| file.at.0 / HOUR_MS).collect()
+    }
+
+    #[test]
+    fn only_own_old_backups_are_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let shelf = shelf(&dir);
+        take(&shelf, &backup(HOUR_MS)).unwrap();
+        let others = ["monday.lwb", "cluster-1-m1-19700101T000000Z.lwb", "cluster-0-m1-2-19700101T000000Z.lwb"];
+        others.iter().for_each(|name| fs::write(shelf.dir.join(name), backup(0)).unwrap());
+        shelf.mark_copied(&shelf.list().unwrap()[0].name).unwrap();
+
+        (2..=5).for_each(|hour| take(&shelf, &backup(hour * HOUR_MS)).unwrap());
+
+        assert_eq!(hours(&shelf), [5, 4, 3]);
+        assert_eq!(fs::read_dir(&shelf.dir).unwrap().count(), 3 + others.len());
+        let mode = |path: &std::path::Path| path.metadata().unwrap().permissions().mode() & 0o777;
+        assert_eq!((mode(&shelf.dir), mode(&shelf.dir.join("cluster-0-m1-19700101T050000Z.lwb"))), (0o700, 0o600));
+    }
+
+    #[test]
+    fn failed_backup_costs_no_earlier_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let shelf = shelf(&dir);
+        (1..=3).for_each(|hour| take(&shelf, &backup(hour * HOUR_MS)).unwrap());
+        let next = backup(4 * HOUR_MS);
+
+        let failure = |shelf: Shelf, bytes| take(&shelf, bytes).unwrap_err().to_string();
+        assert!(failure(shelf.clone(), &next[..next.len() - 1]).contains("truncated or corrupt"));
+        assert!(failure(Shelf { max_bytes: Some(10), ..shelf.clone() }, &next).contains("backup.max_bytes"));
+        assert!(failure(Shelf { free_bytes_min: 1 << 60, ..shelf.clone() }, &next).contains("free some space"));
+
+        assert_eq!(hours(&shelf), [3, 2, 1]);
+        assert_eq!(fs::read_dir(&shelf.dir).unwrap().count(), 3);
+    }
+
+    #[test]
+    fn size_limit_keeps_fewer_backups() {
+        let dir = tempfile::tempdir().unwrap();
+        let shelf = Shelf { max_bytes: Some(backup(HOUR_MS).len() as u64 * 5 / 2), ..shelf(&dir) };
+        (1..=4).for_each(|hour| take(&shelf, &backup(hour * HOUR_MS)).unwrap());
+        assert_eq!(hours(&shelf), [4, 3]);
+    }
+
+    #[test]
+    fn damaged_backups_and_those_from_the_future_go_first() {
+        let dir = tempfile::tempdir().unwrap();
+        let shelf = shelf(&dir);
+        [wall_millis() + 100 * HOUR_MS, HOUR_MS].iter().for_each(|at| take(&shelf, &backup(*at)).unwrap());
+        fs::write(shelf.dir.join("cluster-0-m1-19700102T000000Z.lwb"), "damaged").unwrap();
+        (2..=3).for_each(|hour| take(&shelf, &backup(hour * HOUR_MS)).unwrap());
+        assert_eq!(hours(&shelf), [3, 2, 1]);
+    }
+}
