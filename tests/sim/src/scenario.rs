@@ -11,6 +11,7 @@ mod fencing;
 mod inputs;
 mod keys;
 mod notifications;
+mod recovery;
 mod replicas;
 mod tolerated;
 mod voters;

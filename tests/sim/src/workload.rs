@@ -1,5 +1,6 @@
 //! Workloads that a scenario can add to its leases, registers and servers. They report what they observe to the judge.
 
+pub(crate) mod backups;
 pub(crate) mod keys;
 pub(crate) mod notifications;
 pub(crate) mod placement;
@@ -37,6 +38,8 @@ pub enum Workload {
     Keys,
     /// The leader delivers notifications.
     Notifications,
+    /// Every voter takes scheduled backups.
+    Backups,
 }
 
 /// Each server, and the one whose machine it shares.

@@ -3,11 +3,12 @@
 //! Agents and clients keep running, and the judge keeps its records. So every invariant also holds across a restore.
 //! Simulated config versions have no content, and a backup omits them: a scenario with members must publish none.
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_core::internal::back_up;
+use leaseward_core::internal::{back_up, rehearse};
 use leaseward_core::voter::backup::restore;
 use leaseward_raft::net::wire::RpcRequest;
 use leaseward_raft::runtime::simulation::SimDisk;
@@ -18,6 +19,7 @@ use super::{Errand, Stage};
 use crate::clocks::SECOND;
 use crate::host::Program;
 use crate::judge::Judge;
+use crate::voter;
 use crate::world::address;
 
 const BACKUP: &str = "cluster.lwb";
@@ -44,35 +46,75 @@ impl Stage {
 
     /// Erases every voter, restores the backup on the first one, and has the others join it.
     pub(crate) fn restore_cluster(&mut self) {
+        self.voters().for_each(|id| self.erase(id));
+        self.restore_first_voter();
+        self.replace_voters(1..self.cast.voters);
+    }
+
+    /// As [`Stage::restore_cluster`], from a file on a voter's disk.
+    pub(crate) fn restore_from(&mut self, file: &Path) {
+        std::fs::copy(file, BACKUP).expect("the file exists");
+        self.restore_cluster();
+    }
+
+    /// Restores the backup on the first voter, as a recovery does, and starts it alone.
+    pub(crate) fn restore_first_voter(&mut self) {
         // The restored cluster reuses node IDs, so a queued demotion would apply to one of its voters.
         let is_kept = |errand: &Errand| !matches!(errand, Errand::Ask(RpcRequest::Members(_)));
         self.errands.lock().expect("no holder of this lock panics").retain(is_kept);
-        for id in self.voters() {
-            self.crash(id, false);
-            let host = &self.world.machines[id].host;
-            std::fs::remove_dir_all(host.data()).ok();
-            host.put_disk(SimDisk::default(), MemoryStore::default());
-        }
-        self.world.install(0, restorer(self.judge.clone()));
+        self.restore_on(0, false);
+        self.install_voter(0, None, false);
         self.boot(0);
-        self.until_counted(&["restores"]);
-        // The directory must be durable by now.
-        self.crash(0, true);
-        for id in self.voters() {
-            self.install_voter(id, (id > 0).then(|| address(0)), false);
+    }
+
+    /// Replaces a voter with a rehearsal of the backup. The judge does not take it for a node of the cluster.
+    pub(crate) fn rehearse_on(&mut self, id: usize) {
+        self.restore_on(id, true);
+        let (backend, (replicas, levels)) = (self.cast.backend.clone(), Default::default());
+        self.world.install(id, voter::program(None, false, replicas, levels, None, Arc::new(|_, _| ()), backend));
+        self.boot(id);
+    }
+
+    /// Erases these voters, and has them join again.
+    pub(crate) fn replace_voters(&mut self, ids: Range<usize>) {
+        let known = self.voters().find(|id| !ids.contains(id)).map(address);
+        let nodes = self.leader().and_then(|id| self.replica(id)).map(|it| it.status().membership.nodes.len());
+        for id in ids {
+            self.erase(id);
+            self.install_voter(id, known, nodes == Some(self.cast.voters));
             self.boot(id);
         }
-        self.until("all voters join the restored cluster", 60 * SECOND, |stage| stage.is_whole());
+        self.until("all voters join the cluster", 60 * SECOND, |stage| stage.is_whole());
+    }
+
+    fn erase(&mut self, id: usize) {
+        self.crash(id, false);
+        let host = &self.world.machines[id].host;
+        std::fs::remove_dir_all(host.data()).ok();
+        host.put_disk(SimDisk::default(), MemoryStore::default());
+    }
+
+    fn restore_on(&mut self, id: usize, is_rehearsal: bool) {
+        self.erase(id);
+        self.world.install(id, restorer(self.judge.clone(), is_rehearsal));
+        self.boot(id);
+        self.until_counted(&[if is_rehearsal { "rehearsals" } else { "restores" }]);
+        // The directory must be durable by now.
+        self.crash(id, true);
     }
 }
 
-fn restorer(judge: Judge) -> Program {
+fn restorer(judge: Judge, is_rehearsal: bool) -> Program {
     Arc::new(move |host| {
         let judge = judge.clone();
         Box::pin(async move {
-            match restore(BACKUP.into(), host.data().to_owned(), Duration::ZERO, None).await {
-                Ok(_) => judge.restored(),
-                Err(error) => judge.violated(host.now(), &format!("the restore failed: {error}")),
+            let (file, dir) = (BACKUP.into(), host.data().to_owned());
+            let done = match is_rehearsal {
+                true => rehearse(file, dir).await.map(|_| judge.count("rehearsals")),
+                false => restore(file, dir, Duration::ZERO, None).await.map(|_| judge.restored()),
+            };
+            if let Err(error) = done {
+                judge.violated(host.now(), &format!("the restore failed: {error}"));
             }
         })
     })

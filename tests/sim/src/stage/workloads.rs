@@ -62,6 +62,9 @@ impl Stage {
             if workloads.contains(&Workload::Notifications) {
                 notifications::start(Arc::clone(host), judge.clone(), replica);
             }
+            if workloads.contains(&Workload::Backups) {
+                crate::workload::backups::start(host, replica);
+            }
             if workloads.contains(&Workload::Keys) {
                 keys::start(host, &judge, replica);
             }
@@ -106,7 +109,17 @@ impl Stage {
                         self.judge.read_timer_history(&state);
                     }
                 }
-                Workload::Timers | Workload::Holds | Workload::Tokens | Workload::Keys | Workload::Notifications => {}
+                Workload::Backups if now.is_multiple_of(SECOND) => {
+                    self.voters().for_each(|id| {
+                        crate::workload::backups::check(&self.world.machines[id].host, &self.judge, now)
+                    });
+                }
+                Workload::Timers
+                | Workload::Holds
+                | Workload::Tokens
+                | Workload::Keys
+                | Workload::Notifications
+                | Workload::Backups => {}
             }
         }
     }
@@ -123,6 +136,11 @@ impl Stage {
                 }
                 Workload::Store => self.settle_store(300 * MS),
                 Workload::Placement => {}
+                Workload::Backups => self.until("every voter has a backup of this generation", 30 * SECOND, |stage| {
+                    let generation = stage.leader_state().map(|state| state.generation().0);
+                    let newest = |id| Some(stage.replica(id)?.local_health().backups?.files.first()?.generation);
+                    generation.is_some() && stage.voters().all(|id| newest(id) == generation)
+                }),
                 Workload::Notifications => self.until("every notification arrives", 60 * SECOND, |stage| {
                     let queued = |state: Arc<State>| Some(state.receiver(&name(notifications::RECEIVER))?.queued);
                     stage.leader_state().and_then(queued) == Some(stage.judge.counted("notifications received"))

@@ -1,0 +1,59 @@
+//! Every voter takes scheduled backups, with the production code.
+//!
+//! Invariant: each file with a backup's name can be restored, and their number stays within the limit.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use leaseward_core::internal::{BackupSchedule, back_up};
+use leaseward_core::voter::backup::{Backup, verify};
+use leaseward_raft::Replica;
+use leaseward_state::UnixMillis;
+use tokio::sync::mpsc;
+
+use crate::clocks::At;
+use crate::host::Host;
+use crate::judge::Judge;
+
+const KEEP: usize = 2;
+
+pub(crate) fn start(host: &Host, replica: &Replica) {
+    let schedule = BackupSchedule {
+        is_enabled: None,
+        every: Duration::from_secs(2),
+        dir: host.data().join("backups"),
+        keep: KEEP,
+        max_bytes: None,
+        free_bytes_min: 0,
+        copy: Vec::new(),
+        copy_timeout: Duration::ZERO,
+        seal_ca: None,
+    };
+    let cluster = replica.cluster();
+    tokio::spawn(schedule.run_with(replica.clone(), move |state: Arc<_>| {
+        let (file, (send, pieces)) = (Path::new("stream.lwb"), mpsc::channel(1));
+        send.try_send(back_up(cluster, &state, Path::new("."), file).and_then(|()| std::fs::read(file))).ok();
+        Backup { revision: state.revision(), pieces }
+    }));
+}
+
+fn files(host: &Host) -> impl Iterator<Item = PathBuf> {
+    let paths = std::fs::read_dir(host.data().join("backups")).into_iter().flatten().flatten().map(|it| it.path());
+    paths.filter(|path| path.extension().is_some_and(|it| it == "lwb"))
+}
+
+/// Returns a host's intact backups with their times, oldest first.
+pub(crate) fn kept(host: &Host) -> Vec<(UnixMillis, PathBuf)> {
+    let mut all: Vec<_> = files(host).filter_map(|path| Some((verify(&path).ok()?.head.at, path))).collect();
+    all.sort();
+    all
+}
+
+pub(crate) fn check(host: &Host, judge: &Judge, now: At) {
+    // A power loss may bring back the file that was removed last.
+    let (named, intact) = (files(host).count(), kept(host).len());
+    if named != intact || named > KEEP + 1 {
+        judge.violated(now, &format!("{} has {named} backups, of which {intact} are intact", host.name()));
+    }
+}
