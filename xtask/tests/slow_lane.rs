@@ -17,12 +17,14 @@ case "$0 $*" in
 esac
 "#;
 
-const FAKED: [&str; 11] = [
+const FAKED: [&str; 13] = [
     "apt-get",
     "cargo",
     "cargo-fuzz",
     "tests/ansible/run",
     "tests/clients/etcd-upstream",
+    "tests/clients/kubernetes",
+    "tests/clients/rabbitmq",
     "tests/hooks/redis-guide",
     "tests/install",
     "tests/units/run",
