@@ -1,7 +1,8 @@
 //! Compares leases and keys in Leaseward, etcd and ZooKeeper (`docs/benchmarks.md` gives the method).
 //!
 //! One system runs at a time, as three nodes on loopback that sync their logs to the same disk. The code in `rows`
-//! measures all of them.
+//! measures all of them. They take turns for several rounds, and a ratio compares figures of one round, so that a machine
+//! whose speed drifts cannot fake a gain.
 
 mod etcd;
 mod kernel;
@@ -19,7 +20,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use self::rows::{KEY_ROWS, LEASE_ROWS, SCALE_ROWS, SLOW_ROWS, Workload, measure};
-use crate::figures::ratio;
+use crate::figures::{at_share, ratio};
 use crate::floor;
 use crate::holder::{Http, Library, Result};
 
@@ -61,32 +62,59 @@ pub(crate) async fn key_value() -> Value {
 
 /// Measures those of the systems and rows that the environment selects.
 async fn compare(systems: &[&'static str], rows: &[&'static str], trials: u32) -> Value {
-    let (names, workload) = match settings(systems, rows, trials) {
+    let (mut names, workload, rounds) = match settings(systems, rows, trials) {
         Ok(settings) => settings,
         Err(error) => return json!({ "failed": true, "error": error.to_string() }),
     };
     let floor = floor::fdatasync();
-    let (mut systems, mut failed) = (json!({}), false);
-    for name in names {
-        let figures = match name {
-            "library" => measure::<ours::Voters<Library>>(name, &workload).await,
-            "http" => measure::<ours::Voters<Http>>(name, &workload).await,
-            "grpc" => measure::<ours::Voters<etcd::Session>>(name, &workload).await,
-            "etcd" => measure::<etcd::Members>(name, &workload).await,
-            #[cfg(feature = "peers")]
-            "zookeeper" => measure::<zookeeper::ZooKeeper>(name, &workload).await,
-            _ => Ok(json!({ "left_out": format!("{name} needs the Cargo feature `peers`") })),
-        };
-        failed |= figures.is_err();
-        systems[name] = figures.unwrap_or_else(|error| json!({ "error": error.to_string() }));
+    let (mut all, mut failed) = (Vec::new(), false);
+    for _ in 0..rounds {
+        let mut systems = json!({});
+        for name in &names {
+            let figures = measure_system(name, &workload).await;
+            failed |= figures.is_err();
+            systems[*name] = figures.unwrap_or_else(|error| json!({ "error": error.to_string() }));
+        }
+        all.push(systems);
+        names.reverse();
     }
+
+    let ratios: Vec<_> = all.iter().map(ratios).collect();
+    let median = |values: &[f64]| json!(at_share(values, 0.5));
     json!({
         "failed": failed,
         "floor": floor,
         "warm_up_seconds": workload.warm_up.as_secs_f64(),
-        "ratio_to_faster_peer": ratios(&systems),
-        "systems": systems,
+        "rounds": rounds,
+        "ratio_to_faster_peer": combine(&ratios, &median),
+        "ratio_range": combine(&ratios, &|values| json!([at_share(values, 0.0), at_share(values, 1.0)])),
+        "systems": combine(&all, &median),
     })
+}
+
+async fn measure_system(name: &'static str, workload: &Workload) -> Result<Value> {
+    match name {
+        "library" => measure::<ours::Voters<Library>>(name, workload).await,
+        "http" => measure::<ours::Voters<Http>>(name, workload).await,
+        "grpc" => measure::<ours::Voters<etcd::Session>>(name, workload).await,
+        "etcd" => measure::<etcd::Members>(name, workload).await,
+        #[cfg(feature = "peers")]
+        "zookeeper" => measure::<zookeeper::ZooKeeper>(name, workload).await,
+        _ => Ok(json!({ "left_out": format!("{name} needs the Cargo feature `peers`") })),
+    }
+}
+
+/// Merges the documents of all rounds. `numbers` combines the values of one figure, and any other value is the first.
+fn combine(rounds: &[Value], numbers: &impl Fn(&[f64]) -> Value) -> Value {
+    let values: Vec<f64> = rounds.iter().filter_map(Value::as_f64).collect();
+    if !values.is_empty() {
+        return numbers(&values);
+    }
+    if !rounds.iter().any(Value::is_object) {
+        return rounds.iter().find(|value| !value.is_null()).cloned().unwrap_or_default();
+    }
+    let keys = rounds.iter().filter_map(Value::as_object).flat_map(serde_json::Map::keys);
+    keys.map(|key| (key, combine(&Vec::from_iter(rounds.iter().map(|round| round[key].clone())), numbers))).collect()
 }
 
 /// Divides each of Leaseward's figures by that of the faster peer.
@@ -105,7 +133,11 @@ fn ratios(systems: &Value) -> Value {
     ratios
 }
 
-fn settings(systems: &[&'static str], rows: &[&'static str], trials: u32) -> Result<(Vec<&'static str>, Workload)> {
+fn settings(
+    systems: &[&'static str],
+    rows: &[&'static str],
+    trials: u32,
+) -> Result<(Vec<&'static str>, Workload, u32)> {
     let span = duration("LEASEWARD_FOR", Duration::from_secs(4))?;
     let trials = std::env::var("LEASEWARD_TRIALS").map_or(Some(trials), |text| text.parse().ok());
     let workload = Workload {
@@ -114,7 +146,9 @@ fn settings(systems: &[&'static str], rows: &[&'static str], trials: u32) -> Res
         warm_up: duration("LEASEWARD_WARM_UP", Duration::from_secs(15))?,
         trials: trials.filter(|trials| *trials > 0).ok_or("LEASEWARD_TRIALS must be a positive number")?,
     };
-    Ok((selection("LEASEWARD_SYSTEMS", systems)?, workload))
+    let rounds = std::env::var("LEASEWARD_ROUNDS").map_or(Some(3), |text| text.parse().ok());
+    let rounds = rounds.filter(|rounds| *rounds > 0).ok_or("LEASEWARD_ROUNDS must be a positive number")?;
+    Ok((selection("LEASEWARD_SYSTEMS", systems)?, workload, rounds))
 }
 
 fn duration(variable: &str, default: Duration) -> Result<Duration> {
@@ -130,4 +164,17 @@ fn selection(variable: &str, known: &[&'static str]) -> Result<Vec<&'static str>
         return Err(format!("{variable}: unknown name `{unknown}`; choose from {}", known.join(",")).into());
     }
     Ok(known.iter().copied().filter(|known| text.split(',').any(|name| name == *known)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn drift_between_rounds_does_not_change_a_ratio() {
+        let round = |ours: u32, etcd: u32| json!({ "grpc": { "put-rate": { "per_second": ours } }, "etcd": { "put-rate": { "per_second": etcd } } });
+        let all = [round(200, 100), round(660, 300), round(90, 50)].each_ref().map(ratios);
+        let range = combine(&all, &|values| json!([0.0, 0.5, 1.0].map(|share| at_share(values, share))));
+        assert_eq!(range, json!({ "grpc": { "put-rate": { "per_second": [1.8, 2.0, 2.2] } } }));
+    }
 }
