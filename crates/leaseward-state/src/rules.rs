@@ -40,6 +40,8 @@ pub enum SafetyRule {
     RestoreLeases,
     /// A restore waits for the server instances that its backup does not know.
     RestoreServers,
+    /// Time without a quorum does not count against a key lease.
+    KeyOutage,
     /// A scheduled backup counts only once its name is durable.
     BackupDurable,
     /// A node stands down when a peer has been recovered into a later generation.

@@ -126,6 +126,7 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("rehearsal-apart", Mutant::Capability(SafetyRule::RehearsalApart)),
     ("key-compare", Mutant::Capability(SafetyRule::KeyCompare)),
     ("key-lease-end", Mutant::Capability(SafetyRule::KeyLeaseEnd)),
+    ("key-outage", Mutant::Capability(SafetyRule::KeyOutage)),
     ("key-compacted", Mutant::Capability(SafetyRule::KeyCompacted)),
     ("key-restore-leases", Mutant::Capability(SafetyRule::KeyRestoreLeases)),
     ("key-restore-revision", Mutant::Capability(SafetyRule::KeyRestoreRevision)),

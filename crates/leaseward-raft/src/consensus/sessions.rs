@@ -10,11 +10,13 @@
 //! - R5: a session is marked as closing before its end is proposed, and is never renewed after that. The proposal
 //!   is valid only in the term in which it was made.
 //! - R6: after a stall, the leader extends all deadlines by the length of the stall before it expires any session.
-//!   While it is behind on renewals, it delays an expiry by up to a TTL.
+//!   While it is behind on renewals, it delays an expiry by up to a TTL. For a key lease, time without a quorum counts
+//!   as a stall too, and a new leader starts its whole TTL again.
 //!
 //! `leaseward-state` defines what a session holds, and what happens when it ends.
 
 mod backlog;
+mod outage;
 mod rivals;
 mod suspicion;
 
@@ -22,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
-use leaseward_state::internal::{MachineCommand, unconfirmed_claim};
+use leaseward_state::internal::{MachineCommand, SafetyRule, unconfirmed_claim};
 use leaseward_state::propose::Propose;
 use leaseward_state::session::Owner;
 use leaseward_state::{Command, FencingToken, LeaseName, Request, Revision, SessionId, State, Term};
@@ -31,6 +33,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
 use self::backlog::{Backlog, Unconfirmed};
+use self::outage::Outage;
 use self::rivals::Rivals;
 use self::suspicion::{Checks, Suspicion};
 use crate::consensus::confirm::Confirmer;
@@ -98,6 +101,7 @@ struct Table {
     /// The sessions that were renewed under this leadership, and whether the last renewal came early in the TTL.
     heard: BTreeMap<SessionId, bool>,
     backlog: Backlog,
+    outage: Outage,
     /// The sessions for which a change of suspicion is being proposed.
     judging: BTreeSet<SessionId>,
     checks: Checks,
@@ -184,6 +188,7 @@ impl Sessions {
         }
         // R3: read after they arrived.
         let now = self.shared.clock.now();
+        table.outage.confirm(now);
         Some(renewals.iter().map(|renewal| renew_one(&mut table, &state, now, renewal, self.times())).collect())
     }
 
@@ -351,8 +356,10 @@ impl Table {
         let changes = self.seen.timed_changes(state);
         for (id, ttl_ms) in changes.opened {
             let ttl = Duration::from_millis(ttl_ms);
-            // The voters of a restored cluster know nothing of the renewals in the previous one.
-            let deadline = if state.kv().is_restored(id) { now.after(ttl) } else { self.first_deadline(id, now, ttl) };
+            // The client of a key lease may have tried to renew all through the outage. And after a restore, the voters
+            // know nothing of its renewals.
+            let is_of_keys = state.kv().lease_of(id).is_some();
+            let deadline = if is_of_keys { now.after(ttl) } else { self.first_deadline(id, now, ttl) };
             self.set_deadline(id, deadline, ttl);
             if state.session(id).is_some_and(|session| matches!(session.owner, Owner::Machine(_))) {
                 self.checks.schedule(id, now.raw);
@@ -384,6 +391,21 @@ impl Table {
             *deadline = deadline.after(gap);
             self.due.insert((deadline.raw, Due::Delay(delay.clone())));
         }
+    }
+
+    /// R6: extends the deadlines of key leases while there is no quorum. Returns whether to ask for a confirmation.
+    fn allow_for_outage(&mut self, state: &State, now: Reading) -> bool {
+        if state.kv().leases().next().is_none() || SafetyRule::KeyOutage.is_disabled() {
+            self.outage.confirm(now);
+        }
+        if let Some(gap) = self.outage.extension(now) {
+            for id in state.kv().leases().filter_map(|lease| Some(state.kv().lease(lease)?.session)) {
+                if let Some((deadline, ttl)) = self.sessions.get(&id).copied().filter(|_| !self.closing.contains(&id)) {
+                    self.set_deadline(id, deadline.after(gap), ttl);
+                }
+            }
+        }
+        self.outage.starts_probe(now)
     }
 
     /// Removes the timers that are due. Sessions are marked as closing here, before their end is proposed (R5).
@@ -469,8 +491,13 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
                         "the leader stalled; extending all deadlines by the length of the stall"
                     );
                     table.shift(gap);
+                    table.outage.confirm(now);
                 }
                 table.follow(&state, now);
+                // A database's outage ends the term instead.
+                if shared.resume_slack.get().is_none() && table.allow_for_outage(&state, now) {
+                    tokio::spawn(probe_quorum(Arc::clone(&shared)));
+                }
                 if table.due.first().is_some_and(|(raw, _)| *raw <= now.raw) {
                     table.backlog.unconfirmed = shared.unconfirmed.backlog();
                 }
@@ -512,6 +539,11 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
             () = shared.changed.notified() => {}
         }
     }
+}
+
+async fn probe_quorum(shared: Arc<Shared>) {
+    let confirmed = shared.confirmer.confirm().await;
+    shared.lock().outage.probe_ended(confirmed.map(|_| shared.clock.now()));
 }
 
 /// Proposes the end of sessions that are marked closing, all in one entry.

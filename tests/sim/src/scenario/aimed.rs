@@ -51,6 +51,7 @@ pub const ALL: &[Scenario] = &[
     super::keys::DATABASE,
     super::keys::CHAOS,
     super::keys::RESTORE,
+    super::keys::OUTAGE,
     super::replicas::PRIMARY_CRASHES,
     super::replicas::PRIMARY_CUT_OFF,
     super::replicas::REPLICA_STOPPED,

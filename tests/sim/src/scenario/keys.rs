@@ -2,7 +2,7 @@
 
 use leaseward_raft::postgres::internal::DatabaseModel;
 use leaseward_state::internal::SafetyRule::{
-    KeyCompacted, KeyCompare, KeyLeaseEnd, KeyRestoreLeases, KeyRestoreRevision,
+    KeyCompacted, KeyCompare, KeyLeaseEnd, KeyOutage, KeyRestoreLeases, KeyRestoreRevision,
 };
 use leaseward_state::internal::kv::{KvCommand, KvStore};
 
@@ -35,6 +35,13 @@ pub(super) const RESTORE: Scenario = Scenario {
     cast: || Cast { voters: 1, workloads: &[], ..cast() },
     play: restore,
     notices: &[Capability(KeyRestoreLeases), Capability(KeyRestoreRevision)],
+};
+
+pub(super) const OUTAGE: Scenario = Scenario {
+    name: "keys-outage",
+    cast: || Cast { workloads: &[], ..cast() },
+    play: outage,
+    notices: &[Capability(KeyOutage)],
 };
 
 /// The time limit of each step of a script.
@@ -92,5 +99,23 @@ fn restore(stage: &mut Stage) {
     until_store(stage, "the lock expires", |store| store.get(b"lock").is_none());
     if stage.world.now < valid_until {
         stage.judge.violated(stage.world.now, "a restore freed a lock whose holder may still use it");
+    }
+}
+
+/// The leader loses its followers for twice a lease's TTL. The lease has the rest of its time afterwards, and then ends.
+fn outage(stage: &mut Stage) {
+    write(stage, KvCommand::Grant { id: 7, ttl: 4 });
+    write(stage, KvCommand::Txn(put("lock", "", 7).into()));
+    until_store(stage, "the lock is taken", |store| store.get(b"lock").is_some());
+    let leader = stage.leader();
+    let (followers, power) = (stage.voters().filter(|id| Some(*id) != leader), stage.world.draw(0, 1) == 0);
+    followers.clone().for_each(|id| stage.crash(id, power));
+    stage.run_for(8 * SECOND);
+
+    let returned = stage.world.now;
+    followers.for_each(|id| stage.boot(id));
+    until_store(stage, "the lock expires", |store| store.get(b"lock").is_none());
+    if stage.world.now < returned + 3 * SECOND {
+        stage.judge.violated(stage.world.now, "the loss of the quorum ended a key lease");
     }
 }
