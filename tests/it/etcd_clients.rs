@@ -82,6 +82,8 @@ async fn clients_work_with_tls_and_a_token_for_their_prefix() {
     let guide = Guide::turn_on_the_api().await;
     guide.follow("token create app");
     assert_eq!(guide.follow("etcdctl put"), "OK\nblue");
+    let with_certificate = format!("{}\n{}", guide.script("etcdctl put"), guide.script("token create monitor"));
+    assert_eq!(guide.site.works(&with_certificate), "OK\nblue\nblue");
 
     let site = &guide.site;
     site.works("leaseward token create locks --role keys:/app/ --role keys:/locks/ --to locks.token");

@@ -12,6 +12,7 @@ mod endpoint;
 mod fixed;
 mod generator;
 mod pair;
+mod queues;
 mod watches;
 
 use leaseward_test_support::left_out;
@@ -57,6 +58,7 @@ async fn responses_and_events_match(base: Plan) {
     for (turn, protocol) in PROTOCOLS.into_iter().enumerate() {
         let mut pair = connect(protocol, turn).await;
         fixed::edge_cases(&mut pair).await;
+        queues::locks_and_elections(&mut pair).await;
         fixed::cluster_calls(&mut pair).await;
         pair.finish("the edge cases");
     }
@@ -79,7 +81,8 @@ async fn round(pair: &mut Pair, generator: &mut Generator) {
         // etcd's gateway may drop all but the first 512 bytes of a request once it responds.
         let watches = generator.watches(if pair.etcd.protocol() == Protocol::Json { 1 } else { 4 });
         keys.extend(watches.iter().map(|watch| watch["key"].as_str().unwrap().to_owned()));
-        let (etcd, ours) = tokio::join!(Watches::open(&pair.etcd, &watches), Watches::open(&pair.ours, &watches));
+        let open = |endpoint| Watches::open(endpoint, &watches, generator.revision);
+        let (etcd, ours) = tokio::join!(open(&pair.etcd), open(&pair.ours));
         streams.push((watches, etcd, ours));
     }
     let refill = generator.refill();

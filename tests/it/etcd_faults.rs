@@ -1,12 +1,14 @@
-//! The etcd API under overload and across a snapshot. The chaos workload `keys` covers the other faults.
+//! The etcd API under overload, across a snapshot, and on a node that cannot serve. The chaos workload `keys` covers the
+//! other faults.
 
 use std::time::Duration;
 
 use leaseward::Cluster;
 use leaseward_state::internal::kv::KvCommand;
-use leaseward_tests::etcd::{Client, pb};
+use leaseward_tests::etcd::{Client, Status, Stream, pb};
 use leaseward_tests::key_load::KeyLoad;
-use leaseward_tests::{Lab, PATIENCE, Plan, SHORT_LOG, eventually, is_slow_run, snapshots_installed};
+use leaseward_tests::site::Site;
+use leaseward_tests::{Lab, PATIENCE, Plan, SHORT_LOG, eventually, free_port, is_slow_run, snapshots_installed};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
@@ -103,4 +105,76 @@ async fn open_watch_continues_through_a_snapshot(base: Plan) {
         }
     }
     panic!("the follower never needed a snapshot");
+}
+
+async fn watch_on(lab: &Lab, voter: usize) -> Stream<pb::WatchRequest, pb::WatchResponse> {
+    let client = Client::connect(lab.etcd(voter)).await.expect("a connection");
+    let mut watch =
+        client.watch(pb::WatchCreateRequest { key: "idle".into(), ..Default::default() }).await.expect("a stream");
+    assert!(watch.next().await.expect("a response").created);
+    watch
+}
+
+#[tokio::test]
+async fn node_that_cannot_serve_closes_its_connections() {
+    let mut lab = Lab::start(Plan { etcd: true, ..Plan::default() }).await;
+    let node = (lab.leader().await + 1) % 3;
+    let others = [(node + 1) % 3, (node + 2) % 3];
+    let local = pb::RangeRequest { key: "key".into(), serializable: true, ..Default::default() };
+    let reads = async |lab: &Lab| Client::connect(lab.etcd(node)).await?.range(&local).await;
+    put(&lab, node, "key", 1).await;
+
+    // Cut off: only what it has already confirmed is served.
+    let mut watch = watch_on(&lab, node).await;
+    others.iter().for_each(|other| lab.signal_voter(*other, Signal::STOP));
+    assert_eq!(timeout(PATIENCE, watch.next()).await.expect("the stream ends").unwrap_err().code, Status::BROKEN);
+    let http = reqwest::Client::builder().no_proxy().build().unwrap();
+    let post = || http.post(format!("http://{}/v3/kv/put", lab.etcd(node))).body(r#"{"key":"eA=="}"#);
+    let (patient, strict) = tokio::join!(post().send(), post().header("Grpc-Metadata-hasleader", "true").send());
+    assert!(patient.is_err(), "{patient:?}");
+    assert_eq!(strict.unwrap().status(), 503);
+    eventually("it serves its own state", async || reads(&lab).await.is_ok_and(|found| found.count == 1)).await;
+
+    // Restarted: its disk may be older than what it has served.
+    lab.kill_voter(node);
+    lab.start_voter(node);
+    let refusal = async |lab: &Lab| {
+        let refusal = reads(lab).await.expect_err("a node that has not caught up serves no keys");
+        (refusal.code == 14).then_some(())
+    };
+    lab.until_some("the node refuses a read", refusal).await;
+    others.iter().for_each(|other| lab.signal_voter(*other, Signal::CONT));
+    put(&lab, node, "key", 2).await;
+
+    // Removed.
+    let mut watch = watch_on(&lab, node).await;
+    lab.works(&["node", "rm", &format!("n{}", node + 1)]);
+    assert_eq!(timeout(PATIENCE, watch.next()).await.expect("the stream ends").unwrap_err().code, Status::BROKEN);
+    eventually("it accepts no client", async || reads(&lab).await.is_err_and(|it| it.code == Status::BROKEN)).await;
+}
+
+#[tokio::test]
+async fn port_borrows_most_descriptors_and_reports_when_they_run_out() {
+    let (mut site, port) = (Site::new(), free_port());
+    let binary = site.works("command -v leaseward");
+    site.works(&format!("printf '#!/bin/sh\\nulimit -n 512\\nexec {binary} \"$@\"' >limited; chmod +x limited"));
+    site.set_binary(&site.path("limited"));
+    site.flags("n1");
+    site.configure("n1", &[], &format!("[etcd]\nlisten = '127.0.0.1:{port}'"));
+    site.start("n1");
+    let connect = async || Client::connect(([127, 0, 0, 1], port).into()).await;
+    eventually("the port serves", async || async { connect().await?.get("a").await }.await.is_ok()).await;
+
+    let mut watches = Vec::new();
+    let refusal = loop {
+        let create = pb::WatchCreateRequest { key: "a".into(), ..Default::default() };
+        let mut watch = connect().await.unwrap().watch(create).await.unwrap();
+        match watch.next().await {
+            Ok(_) => watches.push(watch),
+            Err(refusal) => break refusal,
+        }
+    };
+    assert_eq!((watches.len(), refusal.code), (336, 8));
+    connect().await.unwrap().put("b", "1").await.unwrap();
+    site.until(&format!("leaseward --addr {} status | grep '100% of its 336 connections'", site.api("n1"))).await;
 }

@@ -63,7 +63,8 @@ async fn lists_and_revisions_may_exceed_one_response() {
     assert_eq!(kv.list("").await.unwrap(), []);
 
     assert_eq!(kv.get("").await.unwrap_err().code(), "LW0101");
-    for bytes in [1 << 20, 9 << 20] {
+    kv.put("large", vec![0; 1 << 20]).await.unwrap();
+    for bytes in [2 << 20, 9 << 20] {
         assert_eq!(kv.put("large", vec![0; bytes]).await.unwrap_err().code(), "LW0105");
     }
 }

@@ -2,6 +2,7 @@
 
 mod backups;
 mod certificates;
+mod etcd;
 pub(crate) mod migration;
 mod recovery;
 mod roles;

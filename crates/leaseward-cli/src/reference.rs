@@ -85,6 +85,8 @@ fn sample(file: &str, table: &str) -> String {
         (_, "") => "",
         ("server", "check") => "[check]\ntype = 'command'\ncommand = ['/a']",
         (_, "check" | "follow_check" | "standby_check" | "reload") => &format!("[{table}]\ncommand = ['/a']"),
+        // Any key of this table turns backups on.
+        (_, "backup") => "[backup]\nenabled = true",
         (_, "ocf") => "[ocf]\nagent = 'heartbeat:Dummy'",
         (_, "vips") => "[[vips]]\nip = '10.0.0.1'",
         (_, "remote") => "[[remote]]\nmachine = 'a'\ndestination = 'a'",

@@ -238,6 +238,9 @@ pub(crate) struct Tls {
     /// The private key of `cert`.
     #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) key: Option<PathBuf>,
+    /// Further host names and IP addresses for a node's certificate, such as a load balancer's. Not with `cert`.
+    #[serde(deserialize_with = "crate::value::hosts")]
+    pub(crate) names: Vec<String>,
 }
 
 /// Who may send requests without an access token.
@@ -406,6 +409,9 @@ impl Settings {
         let own_files = [&self.tls.ca, &self.tls.cert, &self.tls.key].map(Option::is_some);
         if own_files.contains(&true) && own_files.contains(&false) {
             return bad("tls", "ca, cert and key belong together".into(), "set all three, or none");
+        }
+        if self.tls.cert.is_some() && !self.tls.names.is_empty() {
+            return bad("tls.names", "Leaseward does not issue tls.cert".into(), "put the names in that certificate");
         }
         if let Some(expected) = self.cluster.bootstrap_expect {
             let listed = BTreeSet::from_iter(&self.cluster.join).len();

@@ -61,6 +61,11 @@ pub(crate) fn peers<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D
     Ok(Vec::<Entry>::deserialize(from)?.into_iter().flat_map(|entry| entry.0).collect())
 }
 
+pub(crate) fn hosts<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
+    let host = |text: &String| value::host(text).map(str::to_owned).map_err(D::Error::custom);
+    Vec::<String>::deserialize(from)?.iter().map(host).collect()
+}
+
 pub(crate) fn api_listen<'de, D: Deserializer<'de>>(from: D) -> Result<SocketAddr, D::Error> {
     value::listen(&text(from)?, API_PORT).map_err(Error::custom)
 }

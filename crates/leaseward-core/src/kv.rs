@@ -99,7 +99,7 @@ impl Kv {
     /// Sets a key, and returns its new `mod_revision`. As in etcd, this detaches the key from its lease.
     ///
     /// # Errors
-    /// Also `LW0105` if the request exceeds 1 MiB, or the store would exceed its quota.
+    /// Also `LW0105` if the request exceeds 1.5 MiB, or the store would exceed its quota.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<i64> {
         Ok(self.commit(put(key.as_ref(), value.as_ref())).await?.revision)
     }
@@ -141,7 +141,7 @@ impl Kv {
         let command = KvCommand::Txn(txn).into();
         let bytes = encoded_len::<Command>(&command);
         if bytes > FRAME_BYTES_MAX / 2 {
-            let why = format!("cannot write a key: the request has {bytes} bytes, and the limit is 1 MiB");
+            let why = format!("cannot write a key: the request has {bytes} bytes, and the limit is 1.5 MiB");
             return Err(Error::Failed { code: Code::LimitReached.into(), why });
         }
         self.reader.check_support().await?;

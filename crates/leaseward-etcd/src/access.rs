@@ -6,8 +6,8 @@
 //! - Values may be secrets, so a cluster without tokens serves only the users who may change everything.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 
 use hyper::header::{AUTHORIZATION, HOST, HeaderValue, ORIGIN};
 use hyper::http::request::Parts;
@@ -26,14 +26,21 @@ use tracing::warn;
 use crate::advertise::accepts_plaintext;
 use crate::internal::messages::{AuthenticateRequest, AuthenticateResponse};
 use crate::node::Node;
+use crate::share::{Holder, Share};
 use crate::status::{FAILED_PRECONDITION, PERMISSION_DENIED, Result, Status};
 
 /// A client's connection.
 pub(crate) struct Peer {
     pub(crate) origin: Origin,
     pub(crate) is_tls: bool,
-    /// Cancelling it closes the connection.
+    /// The token that its client certificate claims.
+    pub(crate) certified: Option<Bearer>,
+    /// Cancelling it closes the connection of a client that has stalled.
     pub(crate) close: CancellationToken,
+    /// Cancelling it closes the connection, so that the client moves to another node.
+    pub(crate) leave: CancellationToken,
+    /// Counts the connection for the token of its first lasting call. Others can be closed to make room.
+    pub(crate) share: OnceLock<Share>,
 }
 
 impl Peer {
@@ -60,18 +67,24 @@ impl Caller {
         let parse = |value: &HeaderValue| Bearer::parse(value.to_str().ok()?.rsplit(' ').next()?);
         let token = match given.or_else(|| headers.get("grpc-metadata-token")).filter(|value| !value.is_empty()) {
             Some(value) => parse(value).ok_or(Status::BAD_TOKEN),
-            None => Err(Status::NO_USER),
+            None => peer.certified.clone().ok_or(Status::NO_USER),
         };
         Self { peer, token }
     }
 
-    /// Catches up, if this node's state may be too old to judge the caller.
-    pub(crate) async fn prepare(&self, node: &Node) -> Result<()> {
-        let may_be_stale = match &self.token {
-            Ok(token) => verify(token, &node.state()).is_err(),
-            Err(_) => !node.has_caught_up() && !node.state().access().is_on() && !self.peer.origin.is_privileged(),
-        };
-        if may_be_stale { node.catch_up().await } else { Ok(()) }
+    /// Returns the caller's token, if it is valid. Catches up first if the token may be newer than this node's state.
+    pub(crate) async fn identify(&self, node: &Node) -> Result<Holder> {
+        let Ok(token) = &self.token else { return Ok(None) };
+        if verify(token, &node.state()).is_err() {
+            node.catch_up().await?;
+            return Ok(self.holder(node));
+        }
+        Ok(Some(token.name.clone()))
+    }
+
+    /// Returns the caller's token, if this node knows it as valid.
+    pub(crate) fn holder(&self, node: &Node) -> Holder {
+        self.token.as_ref().ok().filter(|token| verify(token, &node.state()).is_ok()).map(|token| token.name.clone())
     }
 
     /// Refuses a caller that reaches no keys, or whose token's access is not `enough`.

@@ -13,13 +13,27 @@ use tokio::time::sleep;
 /// How often a node retries, and checks whether its cluster has moved to TLS.
 const REVIEW_EACH: Duration = Duration::from_secs(1);
 
-/// Where clients reach this node.
-pub(crate) struct Endpoint {
-    pub(crate) listen: SocketAddr,
-    pub(crate) advertise: Option<String>,
+/// Where and how clients reach this node.
+#[derive(Debug, Clone)]
+pub struct Endpoint {
+    /// The listener's address.
+    pub listen: SocketAddr,
+    /// Replaces the client URL that follows from it.
+    pub advertise: Option<String>,
+    /// Whether clients may use TLS 1.2.
+    pub allows_tls12: bool,
 }
 
 impl Endpoint {
+    /// Returns the hosts that the node's certificate must cover for this port, beside the node's own.
+    #[must_use]
+    pub fn hosts(&self) -> Vec<String> {
+        let url = self.advertise.as_deref().and_then(|url| url.parse::<hyper::Uri>().ok());
+        let advertised = url.and_then(|url| Some(url.host()?.trim_matches(['[', ']']).to_owned()));
+        let listening = Some(self.listen.ip()).filter(|ip| !ip.is_unspecified());
+        advertised.into_iter().chain(listening.map(|ip| ip.to_string())).collect()
+    }
+
     /// Returns `None` while a node that listens on all addresses has not joined.
     pub(crate) fn url(&self, replica: &Replica) -> Option<String> {
         if self.advertise.is_some() {

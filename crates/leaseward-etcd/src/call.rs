@@ -27,7 +27,13 @@ pub(crate) struct Call {
     pub(crate) caller: Caller,
     pub(crate) format: Format,
     pub(crate) is_stream: bool,
+    /// Whether it stays open until something happens: a stream, or the wait for a lock.
+    pub(crate) is_lasting: bool,
+    /// Whether the client has asked for an error if there is no leader.
     pub(crate) needs_leader: bool,
+    /// Whether that error would not move the client: JSON clients stay with a server that replies, and Go clients end a
+    /// watch for good.
+    pub(crate) needs_disconnect: bool,
 }
 
 /// Responses that still share their keys and values with the store.
@@ -40,10 +46,24 @@ impl Call {
     /// Refuses a call that this node must not serve to any client.
     pub(crate) fn check_node(&self) -> Result<()> {
         self.caller.peer.check_transport(&self.node)?;
-        self.node.replica.divergence().map_or(Ok(()), |why| Err(Status::own(UNAVAILABLE, Code::Quarantined, why)))
+        self.node.replica.out_of_service().map_or(Ok(()), |why| Err(Status::own(UNAVAILABLE, Code::Quarantined, why)))
     }
 
-    /// Completes when a stream must end.
+    /// Returns the outcome, unless it says that this node cannot reach the cluster and the client needs a disconnect. Then
+    /// it closes the connection and never returns.
+    pub(crate) async fn unless_cut_off<T>(&self, outcome: Result<T>) -> Result<T> {
+        let status = match outcome {
+            Ok(done) => return Ok(done),
+            Err(status) => status,
+        };
+        if self.needs_disconnect && [Status::NO_LEADER, Status::TIMED_OUT].contains(&status) {
+            self.caller.peer.leave.cancel();
+            std::future::pending::<()>().await;
+        }
+        Err(status)
+    }
+
+    /// Completes when a lasting call must end.
     pub(crate) async fn interrupted(&self) -> Result<()> {
         let mut conditions = self.node.conditions.subscribe();
         loop {

@@ -8,11 +8,11 @@ use crate::internal::messages::*;
 use crate::node::Node;
 use crate::status::{Result, Status};
 
-/// Clients choose their routes and features by this version.
-const VERSION: &str = "3.5.0";
+/// Clients choose their routes and features by this version. `CONFORMANCE.md` says why it is this one.
+const VERSION: &str = "3.5.27";
 
 pub(crate) fn version() -> Response<Body> {
-    body::json(StatusCode::OK, format!(r#"{{"etcdserver":"{VERSION}","etcdcluster":"{VERSION}"}}"#))
+    body::json(StatusCode::OK, format!(r#"{{"etcdserver":"{VERSION}","etcdcluster":"3.5.0"}}"#))
 }
 
 pub(crate) async fn health(node: &Node, needs_leader: bool) -> Response<Body> {

@@ -114,7 +114,7 @@ fn op_response(result: OpResult) -> ResponseOp {
     op
 }
 
-fn record(stored: Arc<kv::KeyValue>) -> KeyValue {
+pub(crate) fn record(stored: Arc<kv::KeyValue>) -> KeyValue {
     let kv::KeyValue { create_revision, mod_revision, version, lease, .. } = *stored;
     KeyValue { key: stored.key.to_vec(), value: stored.value.to_vec(), create_revision, mod_revision, version, lease }
 }
@@ -124,7 +124,7 @@ pub(crate) fn event(event: kv::KeyEvent) -> Event {
     Event { kind, kv: Some(record(event.kv)), prev_kv: event.previous.map(record) }
 }
 
-fn records_bytes<'a>(records: impl IntoIterator<Item = &'a Arc<kv::KeyValue>>) -> usize {
+pub(crate) fn records_bytes<'a>(records: impl IntoIterator<Item = &'a Arc<kv::KeyValue>>) -> usize {
     records.into_iter().map(|record| RECORD_BYTES + record.key.len() + record.value.len()).sum()
 }
 

@@ -38,7 +38,7 @@ pub(crate) async fn list(call: &Arc<Call>, _: LeaseLeasesRequest) -> Result<Byte
     let listed = call.query(true, |call, state| {
         let access = call.caller.access(&call.node, state)?;
         state.kv().check_ready()?;
-        let ids = state.kv().leases().filter(|id| access.as_ref().is_none_or(|access| access.covers_lease(*id)));
+        let ids = state.kv().leases().filter(|id| access.as_ref().is_none_or(|access| access.may_end_lease(*id)));
         let leases: Vec<_> = ids.map(|id| LeaseStatus { id }).collect();
         let header = call.node.header(state.kv().revision());
         Ok(call.draft(leases.len() * ENTRY_BYTES, move || [LeaseLeasesResponse { header, leases }]))
@@ -59,7 +59,7 @@ pub(crate) async fn time_to_live(call: &Arc<Call>, request: LeaseTimeToLiveReque
         pause(began).await?;
     };
     let answered = call.query(wants_keys, move |call, state| {
-        call.caller.check(&call.node, state, |access| !wants_keys || access.covers_lease(id))?;
+        call.caller.check(&call.node, state, |access| !wants_keys || access.may_read_lease(id))?;
         state.kv().check_ready()?;
         let keys: Vec<_> = state.kv().lease_keys(id).take_while(|_| wants_keys).cloned().collect();
         let header = call.node.header(state.kv().revision());
@@ -118,7 +118,7 @@ async fn renew(call: &Call, ids: &[i64]) -> Result<Vec<i64>> {
 /// Returns the renewal and the TTL of each lease that this node knows.
 fn look_up(call: &Call, ids: &[i64]) -> Result<Vec<Option<(Renewal, i64)>>> {
     let state = call.node.state();
-    call.caller.check(&call.node, &state, |access| ids.iter().all(|id| access.covers_lease(*id)))?;
+    call.caller.check(&call.node, &state, |access| ids.iter().all(|id| access.may_use_lease(*id)))?;
     state.kv().check_ready()?;
     let leases = ids.iter().map(|id| state.kv().lease(*id));
     Ok(leases.map(|it| it.map(|it| (Renewal { session: it.session, known: it.session.opened() }, it.ttl))).collect())

@@ -4,11 +4,12 @@
 //! 1. `listener.rs` accepts its connection, and `routes.rs` finds its method.
 //! 2. `inbox.rs` receives the message, in one of the two encodings of `format.rs`.
 //! 3. `access.rs` identifies the caller.
-//! 4. `kv.rs`, `lease.rs`, `watch.rs` or `cluster.rs` handles it. They reach the cluster through `node.rs`.
+//! 4. `kv.rs`, `lease.rs`, `watch.rs`, `queue.rs` or `cluster.rs` handles it. They reach the cluster through `node.rs`.
 //! 5. `call.rs` finds memory for the response in a pool of `budget.rs`, and `body.rs` sends it.
 //!
 //! Invariants:
 //! - The rules of the store are in `leaseward-state`. This crate only translates, authorizes and limits.
+//! - A node that cannot serve closes connections, because many clients leave a server for no other reason.
 //! - A call that waits for its client holds no `State`, which would keep a whole old store alive.
 //!
 //! This crate is part of the implementation of `leaseward`. Programs should depend on that crate instead.
@@ -30,7 +31,9 @@ mod lease;
 mod listener;
 mod metrics;
 mod node;
+mod queue;
 mod routes;
+mod share;
 mod status;
 mod watch;
 
@@ -40,7 +43,7 @@ pub mod internal {
     pub mod limits;
     pub mod messages;
 
-    pub use crate::advertise::withdraw_client_url;
+    pub use crate::advertise::{Endpoint, withdraw_client_url};
     #[cfg(feature = "fuzzing")]
     pub use crate::authority::rewrite_authority;
     pub use crate::convert::transaction;

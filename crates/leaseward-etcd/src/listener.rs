@@ -8,7 +8,6 @@
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
-use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -23,11 +22,12 @@ use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use leaseward_raft::limits::PLAINTEXT_LISTED_FOR;
 use leaseward_raft::net::caller::starts_handshake;
-use leaseward_raft::net::internal::{Throttle, local_slots};
+use leaseward_raft::net::internal::{Throttle, borrowing_slots};
 use leaseward_raft::net::origin::Origin;
 use leaseward_raft::net::slots::Slot;
 use leaseward_raft::net::transport::Duplex;
 use leaseward_raft::tls::Tls;
+use leaseward_raft::tls::internal::accept_etcd_client;
 use leaseward_raft::{BoxedFuture, Replica};
 use rustix::net::sockopt;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -43,26 +43,25 @@ use crate::advertise::Endpoint;
 use crate::authority::AnyAuthority;
 use crate::body::Body;
 use crate::internal::limits::{
-    BATCH_BYTES, CALLS_MAX, CHECK_EACH, CONNECTIONS_MAX, DRAIN_WITHIN, PROBE_EACH, STREAMS_MAX,
+    ACCEPT_BACKLOG, BATCH_BYTES, CALLS_MAX, CHECK_EACH, CONNECTIONS_MAX, DRAIN_WITHIN, PROBE_EACH, STREAMS_MAX,
 };
 use crate::node::Node;
 use crate::routes::handle;
 
-/// Serves the etcd API until `stop` is cancelled. `listen` is the listener's address, and `advertise` replaces the client
-/// URL that follows from it.
+/// Serves the etcd API until `stop` is cancelled.
 pub fn serve(
     replica: Replica,
-    (listener, listen): (TcpListener, SocketAddr),
-    advertise: Option<String>,
+    listener: TcpListener,
+    endpoint: Endpoint,
     stop: CancellationToken,
 ) -> BoxedFuture<'static, ()> {
     Box::pin(async move {
-        let (node, mut tasks) = Node::start(replica, Endpoint { listen, advertise }, stop.clone());
-        // The share of file descriptors that a local socket gets, which is a sixth of a port's.
-        let (slots, throttle) = (local_slots(6 * CONNECTIONS_MAX), Arc::new(Throttle::default()));
+        endpoint.hosts().into_iter().for_each(|host| replica.certify_host(host));
+        let ((slots, capacity), throttle) = (borrowing_slots(CONNECTIONS_MAX), Arc::new(Throttle::default()));
+        let (node, mut tasks) = Node::start(replica, endpoint, capacity, stop.clone());
         let (mut connections, open) = (JoinSet::new(), node.metrics.in_use.with_label_values(&["connections"]));
-        rustix::net::listen(&listener, CONNECTIONS_MAX as i32).ok();
-        info!(address = %listen, "etcd API listening");
+        rustix::net::listen(&listener, ACCEPT_BACKLOG).ok();
+        info!(address = %node.endpoint.listen, "etcd API listening");
         loop {
             open.set(connections.len() as i64);
             let accepted = tokio::select! {
@@ -74,6 +73,9 @@ pub fn serve(
                 sleep(CHECK_EACH).await;
                 continue;
             };
+            if *node.is_out.borrow() {
+                continue;
+            }
             let Some(slot) = slots.admit().await else { continue };
             let (node, throttle) = (Arc::clone(&node), Arc::clone(&throttle));
             connections.spawn(async move {
@@ -86,6 +88,7 @@ pub fn serve(
         timeout(DRAIN_WITHIN, async { while connections.join_next().await.is_some() {} }).await.ok();
         connections.shutdown().await;
         tasks.shutdown().await;
+        node.replica.set_etcd_limits(Vec::new());
     })
 }
 
@@ -97,12 +100,16 @@ async fn accept(node: &Node, stream: TcpStream) -> io::Result<(Box<dyn Duplex>, 
     sockopt::set_tcp_keepintvl(&stream, PROBE_EACH)?;
     let wants_tls = starts_handshake(&stream).await?;
     let own = node.replica.tls().filter(|_| wants_tls).and_then(Tls::credentials);
-    let peer = Arc::new(Peer { origin: Origin::of(&stream), is_tls: own.is_some(), close: CancellationToken::new() });
-    let stream: Box<dyn Duplex> = match own {
-        Some(own) => Box::new(Box::pin(own.accept_http2(stream)).await?),
-        None => Box::new(stream),
+    let (origin, is_tls) = (Origin::of(&stream), own.is_some());
+    let (stream, certified): (Box<dyn Duplex>, _) = match own {
+        Some(own) => {
+            let (stream, certified) = Box::pin(accept_etcd_client(&own, stream, node.endpoint.allows_tls12)).await?;
+            (Box::new(stream), certified)
+        }
+        None => (Box::new(stream), None),
     };
-    Ok((stream, peer))
+    let (close, leave, share) = Default::default();
+    Ok((stream, Arc::new(Peer { origin, is_tls, certified, close, leave, share })))
 }
 
 async fn connection(node: &Arc<Node>, stream: TcpStream, slot: &Slot) -> io::Result<()> {
@@ -131,8 +138,12 @@ async fn connection(node: &Arc<Node>, stream: TcpStream, slot: &Slot) -> io::Res
             }
         }
     };
+    let mut is_out = node.is_out.subscribe();
     tokio::select! {
         biased;
+        () = peer.leave.cancelled() => Ok(()),
+        () = node.disconnect.notified() => Ok(()),
+        _ = async { is_out.wait_for(|is_out| *is_out).await.is_ok() } => Ok(()),
         () = peer.close.cancelled() => {
             node.metrics.stalled.inc();
             Err(io::Error::other("the client has stalled, and others need the memory that it holds"))

@@ -4,8 +4,8 @@
 //! - A batch is complete before it is sent, so its confirmation starts after each of its calls arrived (rule R2).
 //! - However many clients there are, the port has one read and one renewal in flight, and a bounded size of writes.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use leaseward_raft::Replica;
@@ -16,7 +16,7 @@ use leaseward_state::{Command, Reply, SessionId, State, UnixMillis};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::advertise::Endpoint;
@@ -25,6 +25,7 @@ use crate::hub::Hub;
 use crate::internal::limits::*;
 use crate::internal::messages::ResponseHeader;
 use crate::metrics::Metrics;
+use crate::share::{Shares, with_reserve};
 use crate::status::{Result, Status};
 
 type Reader = oneshot::Sender<Result<()>>;
@@ -34,17 +35,23 @@ pub(crate) struct Node {
     pub(crate) replica: Replica,
     pub(crate) endpoint: Endpoint,
     pub(crate) pools: Pools,
+    pub(crate) shares: TokenShares,
     pub(crate) hub: Hub,
     pub(crate) metrics: Metrics,
     pub(crate) stop: CancellationToken,
-    /// Signals that a stream may have to end: the tokens or the TLS mode changed, or this node has diverged.
+    /// Signals that a stream may have to end: the tokens or the TLS mode changed, or this node is out of service.
     pub(crate) conditions: watch::Sender<()>,
+    /// Whether this node is removed, quarantined or otherwise out of service. It then keeps no connection.
+    pub(crate) is_out: watch::Sender<bool>,
     /// Notified at each check that finds no leader.
     pub(crate) leaderless: Notify,
+    /// Notified after each [`DISCONNECT_AFTER`] without a leader. Every open connection is then closed.
+    pub(crate) disconnect: Notify,
     /// Whether the log has explained the refusal of a client without a token.
     pub(crate) has_warned: AtomicBool,
     cluster_id: u64,
-    has_read: AtomicBool,
+    /// When a leader last confirmed a read.
+    last_read: Mutex<Option<Instant>>,
     readers: mpsc::Sender<Reader>,
     renewers: mpsc::Sender<Renewer>,
     threads: Arc<Semaphore>,
@@ -54,35 +61,58 @@ pub(crate) struct Pools {
     pub(crate) calls: Arc<Pool>,
     pub(crate) watch_streams: Arc<Pool>,
     pub(crate) keepalive_streams: Arc<Pool>,
-    pub(crate) watchers: Arc<Pool>,
     pub(crate) requests: Arc<Pool>,
     pub(crate) responses: Lanes,
     writes: Lanes,
 }
 
+/// The resources that are counted for each token.
+pub(crate) struct TokenShares {
+    pub(crate) calls: Arc<Shares>,
+    pub(crate) watch_streams: Arc<Shares>,
+    pub(crate) keepalive_streams: Arc<Shares>,
+    pub(crate) watchers: Arc<Shares>,
+    /// Those with a lasting call.
+    pub(crate) connections: Arc<Shares>,
+}
+
 impl Node {
     /// Returns the node with its background tasks, which end when they are dropped.
-    pub(crate) fn start(replica: Replica, endpoint: Endpoint, stop: CancellationToken) -> (Arc<Self>, JoinSet<()>) {
+    pub(crate) fn start(
+        replica: Replica,
+        endpoint: Endpoint,
+        connections: usize,
+        stop: CancellationToken,
+    ) -> (Arc<Self>, JoinSet<()>) {
         let ((readers, reads), (renewers, renewals)) = (mpsc::channel(CALLS_MAX), mpsc::channel(STREAMS_MAX));
         let hash = blake3::hash(&replica.cluster().to_le_bytes());
         let lanes = |small, large| Lanes { small: Pool::new(small), large: Pool::new(large) };
         let node = Arc::new(Self {
             pools: Pools {
-                calls: Pool::new(CALLS_MAX),
-                watch_streams: Pool::new(STREAMS_MAX),
-                keepalive_streams: Pool::new(STREAMS_MAX),
-                watchers: Pool::new(WATCHERS_MAX),
+                calls: Pool::new(with_reserve(CALLS_MAX)),
+                watch_streams: Pool::new(with_reserve(STREAMS_MAX)),
+                keepalive_streams: Pool::new(with_reserve(STREAMS_MAX)),
                 requests: Pool::new(REQUESTS_BYTES_MAX),
                 responses: lanes(SMALL_RESPONSES_BYTES_MAX, LARGE_RESPONSES_BYTES_MAX),
                 writes: lanes(WRITES_BYTES_MAX, WRITES_BYTES_MAX),
             },
+            shares: TokenShares {
+                calls: Shares::new(CALLS_MAX),
+                watch_streams: Shares::new(STREAMS_MAX),
+                keepalive_streams: Shares::new(STREAMS_MAX),
+                watchers: Shares::new(WATCHERS_MAX),
+                // With the reserve, that leaves some for health checks and short calls.
+                connections: Shares::new(connections / 8 * 7),
+            },
+            is_out: watch::Sender::new(false),
             hub: Hub::new(replica.published()),
             metrics: Metrics::new(),
             conditions: watch::Sender::new(()),
             leaderless: Notify::new(),
+            disconnect: Notify::new(),
             has_warned: AtomicBool::new(false),
             cluster_id: u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes")),
-            has_read: AtomicBool::new(false),
+            last_read: Mutex::default(),
             threads: Arc::new(Semaphore::new((Handle::current().metrics().num_workers() / 2).max(1))),
             replica,
             endpoint,
@@ -92,7 +122,7 @@ impl Node {
         });
         node.metrics.register(node.replica.registry());
         let (mut tasks, hub, rest) = (JoinSet::new(), Arc::clone(&node), Arc::clone(&node));
-        tasks.spawn(batch_reads(node.replica.clone(), reads));
+        tasks.spawn(batch_reads(Arc::clone(&node), reads));
         tasks.spawn(batch_renewals(node.replica.clone(), renewals));
         tasks.spawn(async move { hub.hub.run().await });
         tasks.spawn(async move {
@@ -127,13 +157,19 @@ impl Node {
     pub(crate) async fn catch_up(&self) -> Result<()> {
         let (reader, read) = oneshot::channel();
         self.readers.send(reader).await.map_err(|_| Status::STOPPED)?;
-        read.await.map_err(|_| Status::STOPPED)??;
-        self.has_read.store(true, Ordering::Release);
-        Ok(())
+        read.await.map_err(|_| Status::STOPPED)?
     }
 
+    /// Returns whether this run of the node has been current once. Until then, its state may be older than one that it
+    /// served before a crash.
     pub(crate) fn has_caught_up(&self) -> bool {
-        self.has_read.load(Ordering::Acquire)
+        self.last_read.lock().expect("lock is not poisoned").is_some()
+    }
+
+    /// Returns whether this node has lost its leader, or has fallen far behind it.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        let last_read = *self.last_read.lock().expect("lock is not poisoned");
+        last_read.is_none_or(|at| at.elapsed() > READ_COUNTS_FOR) && self.replica.is_leaderless()
     }
 
     /// Makes one attempt. Returns `None` if no leader confirmed it.
@@ -151,6 +187,10 @@ impl Node {
 
     /// Commits a command of about this size.
     pub(crate) async fn commit(&self, command: Command, bytes: usize) -> Result<Reply> {
+        // The size of a JSON request is known only once it is decoded.
+        if bytes > REQUEST_BYTES_MAX {
+            return Err(Status::TOO_LARGE);
+        }
         let Ok(_turn) = timeout(CALL_WITHIN, self.pools.writes.of(bytes).take(bytes.max(WRITE_BYTES_MIN))).await else {
             return Err(if self.replica.is_leaderless() { Status::NO_LEADER } else { Status::BUSY });
         };
@@ -176,17 +216,31 @@ impl Node {
         done.await.map_err(|_| Status::TIMED_OUT)
     }
 
+    /// Counts from the first check that finds no leader, so that a node that wakes from a pause has time to catch up.
+    fn check_leader(&self, cut_off_since: &mut Option<Instant>) {
+        if !self.is_cut_off() {
+            *cut_off_since = None;
+            return;
+        }
+        self.leaderless.notify_waiters();
+        if cut_off_since.get_or_insert_with(Instant::now).elapsed() >= DISCONNECT_AFTER {
+            self.disconnect.notify_waiters();
+            *cut_off_since = None;
+        }
+    }
+
     /// Checks once for all streams what may end them, and updates the gauges.
     async fn monitor(&self) {
-        let (Self { replica, pools, .. }, mut known) = (self, None);
+        let (Self { replica, pools, shares, .. }, mut known) = (self, None);
+        let mut cut_off_since = None;
         loop {
             let (state, now) = (self.state(), UnixMillis(wall_millis()));
             let tokens: Vec<_> = state.access().tokens.values().map(|token| (token.hash, token.is_over(now))).collect();
             drop(state);
-            let found = Some((replica.requires_tls(), replica.divergence(), tokens));
-            if replica.is_leaderless() {
-                self.leaderless.notify_waiters();
-            }
+            let is_out = replica.out_of_service().is_some();
+            self.is_out.send_if_modified(|was_out| std::mem::replace(was_out, is_out) != is_out);
+            let found = Some((replica.requires_tls(), is_out, tokens));
+            self.check_leader(&mut cut_off_since);
             if found != known {
                 known = found;
                 self.conditions.send_replace(());
@@ -195,21 +249,38 @@ impl Node {
                 ("calls", pools.calls.used()),
                 ("watch_streams", pools.watch_streams.used()),
                 ("keepalive_streams", pools.keepalive_streams.used()),
-                ("watchers", pools.watchers.used()),
+                ("watchers", shares.watchers.used()),
                 ("request_bytes", pools.requests.used()),
                 ("response_bytes", pools.responses.small.used() + pools.responses.large.used()),
             ] {
                 self.metrics.in_use.with_label_values(&[resource]).set(used as i64);
             }
+            replica.set_etcd_limits(shares.warnings());
             sleep(CHECK_EACH).await;
         }
     }
 }
 
-async fn batch_reads(replica: Replica, mut queue: mpsc::Receiver<Reader>) {
+impl TokenShares {
+    fn warnings(&self) -> Vec<String> {
+        let all = [
+            (&self.calls, "calls"),
+            (&self.watch_streams, "watch streams"),
+            (&self.keepalive_streams, "keepalive streams"),
+            (&self.watchers, "watchers"),
+            (&self.connections, "connections, which follow from the limit on open files"),
+        ];
+        all.into_iter().filter_map(|(shares, what)| shares.warning(what)).collect()
+    }
+}
+
+async fn batch_reads(node: Arc<Node>, mut queue: mpsc::Receiver<Reader>) {
     let mut batch = Vec::new();
     while queue.recv_many(&mut batch, CALLS_MAX).await > 0 {
-        let outcome = replica.read().await.map(drop).map_err(Status::from);
+        let outcome = node.replica.read().await.map(drop).map_err(Status::from);
+        if outcome.is_ok() {
+            *node.last_read.lock().expect("lock is not poisoned") = Some(Instant::now());
+        }
         batch.drain(..).for_each(|reader| _ = reader.send(outcome.clone()));
     }
 }

@@ -14,8 +14,9 @@ use crate::call::Call;
 use crate::format::Format;
 use crate::inbox::Inbox;
 use crate::node::Node;
+use crate::share::Share;
 use crate::status::{Result, Status};
-use crate::{cluster, kv, lease, watch};
+use crate::{cluster, kv, lease, queue, watch};
 
 /// Defines each method with its gRPC service and its JSON paths.
 macro_rules! methods {
@@ -62,6 +63,13 @@ methods! {
     Defragment "etcdserverpb.Maintenance" "maintenance/defragment",
     Authenticate "etcdserverpb.Auth" "auth/authenticate",
     AuthStatus "etcdserverpb.Auth" "auth/status",
+    Lock "v3lockpb.Lock" "lock/lock",
+    Unlock "v3lockpb.Lock" "lock/unlock",
+    Campaign "v3electionpb.Election" "election/campaign",
+    Proclaim "v3electionpb.Election" "election/proclaim",
+    Leader "v3electionpb.Election" "election/leader",
+    Observe "v3electionpb.Election" "election/observe",
+    Resign "v3electionpb.Election" "election/resign",
     Check "grpc.health.v1.Health",
 }
 
@@ -75,17 +83,20 @@ pub(crate) async fn handle(node: Arc<Node>, peer: Arc<Peer>, request: Request<In
     let is_grpc = head.headers.get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
     let format = if is_grpc && head.version == Version::HTTP_2 { Format::Grpc } else { Format::Json };
     let method = Method::of(format, head.uri.path());
-    let is_stream = matches!(method, Some(Method::Watch | Method::LeaseKeepAlive));
+    let is_stream = matches!(method, Some(Method::Watch | Method::LeaseKeepAlive | Method::Observe));
+    let is_lasting = is_stream || matches!(method, Some(Method::Lock | Method::Campaign));
     let has_leader = head.headers.get(if format == Format::Grpc { "hasleader" } else { "grpc-metadata-hasleader" });
     let needs_leader = has_leader.is_some_and(|value| value == "true");
-    let call = Arc::new(Call { node, caller: Caller::new(peer, &head.headers), format, is_stream, needs_leader });
+    let needs_disconnect = !needs_leader && (format == Format::Json || method == Some(Method::Watch));
+    let caller = Caller::new(peer, &head.headers);
+    let call = Arc::new(Call { node, caller, format, is_stream, is_lasting, needs_leader, needs_disconnect });
     let outcome = serve(&call, method, head, body).await;
     let (metrics, name) = (&call.node.metrics, method.map_or("unsupported", Method::name));
     metrics.requests.with_label_values(&[name, outcome.as_ref().err().map_or("OK", |status| status.kind().0)]).inc();
-    if !is_stream {
+    if !is_lasting {
         metrics.durations.with_label_values(&[name]).observe(began.elapsed().as_secs_f64());
     }
-    outcome.unwrap_or_else(|status| body::failure(format, &status, is_stream))
+    call.unless_cut_off(outcome).await.unwrap_or_else(|status| body::failure(format, &status, is_stream))
 }
 
 async fn page(node: &Node, peer: &Peer, head: &Parts) -> Response<Body> {
@@ -107,21 +118,23 @@ async fn page(node: &Node, peer: &Peer, head: &Parts) -> Response<Body> {
 async fn serve(call: &Arc<Call>, method: Option<Method>, head: Parts, body: Incoming) -> Result<Response<Body>> {
     let (Call { node, caller, format, .. }, pools) = (&**call, &call.node.pools);
     let places = match method {
-        Some(Method::Watch) => &pools.watch_streams,
         Some(Method::LeaseKeepAlive) => &pools.keepalive_streams,
+        _ if call.is_lasting => &pools.watch_streams,
         _ => &pools.calls,
     };
     let place = places.try_take(1).ok_or(Status::BUSY)?;
     let mut inbox = Inbox::new(body, *format, place, Arc::clone(&pools.requests), caller.peer.close.clone());
-    let method = match admit(call, method, head).await {
-        Ok(method) => method,
+    let (method, share) = match admit(call, method, head).await {
+        Ok(admitted) => admitted,
         Err(refusal) => {
             inbox.discard().await;
             return Err(refusal);
         }
     };
     let data: Bytes = match method {
-        Method::Watch | Method::LeaseKeepAlive => return stream(Arc::clone(call), method, inbox).await,
+        Method::Watch | Method::LeaseKeepAlive | Method::Observe => {
+            return stream(Arc::clone(call), method, inbox, share).await;
+        }
         Method::Range => kv::range(call, inbox.only().await?).await?,
         Method::Put => kv::put(call, inbox.only().await?).await?,
         Method::DeleteRange => kv::delete_range(call, inbox.only().await?).await?,
@@ -131,6 +144,13 @@ async fn serve(call: &Arc<Call>, method: Option<Method>, head: Parts, body: Inco
         Method::LeaseRevoke => lease::revoke(call, inbox.only().await?).await?,
         Method::LeaseTimeToLive => lease::time_to_live(call, inbox.only().await?).await?,
         Method::LeaseLeases => lease::list(call, inbox.only().await?).await?,
+        // Boxed, so that the other calls do not carry their size.
+        Method::Lock => Box::pin(queue::lock(call, inbox.only().await?)).await?,
+        Method::Campaign => Box::pin(queue::campaign(call, inbox.only().await?)).await?,
+        Method::Unlock => Box::pin(queue::unlock(call, inbox.only().await?)).await?,
+        Method::Proclaim => Box::pin(queue::proclaim(call, inbox.only().await?)).await?,
+        Method::Resign => Box::pin(queue::resign(call, inbox.only().await?)).await?,
+        Method::Leader => Box::pin(queue::leader(call, inbox.only().await?)).await?,
         Method::MemberList => call.reply(cluster::members(node, inbox.only().await?).await?).await?,
         Method::Status => call.reply(cluster::status(node, inbox.only().await?)).await?,
         Method::Alarm => call.reply(cluster::alarm(node, inbox.only().await?)?).await?,
@@ -142,7 +162,8 @@ async fn serve(call: &Arc<Call>, method: Option<Method>, head: Parts, body: Inco
     Ok(body::unary(*format, data))
 }
 
-async fn admit(call: &Call, method: Option<Method>, head: Parts) -> Result<Method> {
+/// Returns the method, and the call's place among those of its token.
+async fn admit(call: &Call, method: Option<Method>, head: Parts) -> Result<(Method, Option<Share>)> {
     let Call { node, caller, .. } = call;
     call.check_node()?;
     check_not_browser(node, &caller.peer, &head)?;
@@ -150,38 +171,52 @@ async fn admit(call: &Call, method: Option<Method>, head: Parts) -> Result<Metho
     if call.needs_leader && node.replica.is_leaderless() {
         return Err(Status::NO_LEADER);
     }
-    match method {
-        Method::MemberList
-        | Method::Status
-        | Method::Alarm
-        | Method::Authenticate
-        | Method::AuthStatus
-        | Method::Check => {}
-        // Clients expect the refusal in the response to each watcher.
-        Method::Watch => caller.prepare(node).await?,
-        _ => {
-            caller.prepare(node).await?;
-            caller.access(node, &node.state())?;
-        }
+    use Method::{Alarm, AuthStatus, Authenticate, Check, MemberList};
+    if matches!(method, MemberList | Method::Status | Alarm | Authenticate | AuthStatus | Check) {
+        return Ok((method, None));
     }
-    Ok(method)
+
+    // Even a serializable read must not go back in time, and a lasting call must not settle on a node that hears nothing.
+    if !node.has_caught_up() || call.is_lasting && node.is_cut_off() {
+        node.catch_up().await?;
+    }
+    let holder = caller.identify(node).await?;
+    // Clients expect the refusal of a watch in the response to each watcher.
+    if method != Method::Watch {
+        caller.access(node, &node.state())?;
+    }
+
+    if call.is_lasting && caller.peer.share.get().is_none() {
+        caller.peer.share.set(node.shares.connections.take(holder.clone(), 1)?).ok();
+    }
+    let shares = match method {
+        Method::LeaseKeepAlive => &node.shares.keepalive_streams,
+        _ if call.is_lasting => &node.shares.watch_streams,
+        // Without tokens, the pool of calls is the only limit, because it can close the connections that have stalled.
+        _ if holder.is_none() => return Ok((method, None)),
+        _ => &node.shares.calls,
+    };
+    Ok((method, Some(shares.take(holder, 1)?)))
 }
 
-async fn stream(call: Arc<Call>, method: Method, inbox: Inbox) -> Result<Response<Body>> {
+async fn stream(call: Arc<Call>, method: Method, mut inbox: Inbox, share: Option<Share>) -> Result<Response<Body>> {
     let (format, outbox) = (call.format, Outbox::default());
     let sent = outbox.clone();
     let handler = Box::pin(async move {
+        let _share = share;
         let served = async {
             match method {
                 Method::Watch => watch::serve(&call, inbox, sent).await,
+                Method::Observe => queue::observe(&call, inbox.only().await?, sent).await,
                 _ => lease::keep_alive(&call, inbox, sent).await,
             }
         };
-        tokio::select! {
+        let end = tokio::select! {
             biased;
             end = call.interrupted() => end,
             end = served => end,
-        }
+        };
+        call.unless_cut_off(end).await
     });
     body::stream(format, outbox, handler).await
 }

@@ -23,6 +23,7 @@ pub struct Status {
     pub message: Cow<'static, str>,
 }
 
+const UNKNOWN: u8 = 2;
 pub(crate) const INVALID_ARGUMENT: u8 = 3;
 const NOT_FOUND: u8 = 5;
 pub(crate) const PERMISSION_DENIED: u8 = 7;
@@ -54,6 +55,15 @@ impl Status {
     pub(crate) const STOPPED: Self = etcd!(UNAVAILABLE, "server stopped");
     pub(crate) const BAD_TOKEN: Self = etcd!(UNAUTHENTICATED, "invalid auth token");
 
+    /// An error of etcd's client library, as its Lock and Election services pass it on.
+    pub(crate) const fn unknown(message: &'static str) -> Self {
+        Self { code: UNKNOWN, message: Cow::Borrowed(message) }
+    }
+
+    pub(crate) fn without_code(self) -> Self {
+        Self { code: UNKNOWN, ..self }
+    }
+
     /// An error that etcd does not have.
     pub(crate) fn own(code: u8, leaseward: impl Display, why: impl Display) -> Self {
         Self { code, message: format!("{leaseward}: {why}").into() }
@@ -72,6 +82,7 @@ impl Status {
     pub(crate) fn kind(&self) -> (&'static str, StatusCode) {
         match self.code {
             0 => ("OK", StatusCode::OK),
+            UNKNOWN => ("Unknown", StatusCode::INTERNAL_SERVER_ERROR),
             INVALID_ARGUMENT => ("InvalidArgument", StatusCode::BAD_REQUEST),
             NOT_FOUND => ("NotFound", StatusCode::NOT_FOUND),
             PERMISSION_DENIED => ("PermissionDenied", StatusCode::FORBIDDEN),
@@ -155,6 +166,7 @@ impl From<NotCommitted> for Status {
             Some(Code::Overloaded) => Self::BUSY,
             Some(Code::LimitReached) => Self::TOO_LARGE,
             Some(Code::DiskFull) => Self::NO_SPACE,
+            // From a leader of an earlier release.
             Some(Code::ExceedsRecoveryWait) => KvError::TtlTooLarge.into(),
             Some(Code::FeatureLevelTooLow) => Self::own(FAILED_PRECONDITION, code, why),
             _ => Self::own(UNAVAILABLE, code, why),

@@ -12,13 +12,13 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use crate::body::Outbox;
-use crate::budget::Charge;
 use crate::call::{Call, Draft};
 use crate::convert::{event, event_bytes, key_range};
 use crate::hub::{Marks, Subscriber};
 use crate::inbox::Inbox;
 use crate::internal::limits::{BATCH_BYTES, BATCH_WITHIN, FRAGMENT_BYTES, PROGRESS_EACH, WATCHER_BYTES};
 use crate::internal::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
+use crate::share::Share;
 use crate::status::{Result, Status};
 
 /// The ID in a response that concerns no single watcher.
@@ -37,7 +37,7 @@ struct Watcher {
     deletes: bool,
     fragments: bool,
     reports_progress: bool,
-    _place: Charge,
+    _place: Share,
 }
 
 /// What one pass over the history found.
@@ -141,16 +141,22 @@ impl Stream<'_> {
     fn create(&mut self, request: WatchCreateRequest) -> std::result::Result<WatchResponse, String> {
         let (node, key) = (&self.call.node, if request.key.is_empty() { vec![0] } else { request.key });
         let range = key_range(key, request.range_end);
-        self.call.caller.check(node, &node.state(), |access| access.covers(&range)).map_err(|it| it.cancel_reason())?;
+        self.call
+            .caller
+            .check(node, &node.state(), |access| access.may_read(&range))
+            .map_err(|it| it.cancel_reason())?;
         if !matches!(&range.end[..], [] | [0]) && range.end[..] <= range.key[..] {
             return Err("mvcc: watcher range is empty".into());
+        }
+        if request.start_revision < 0 {
+            return Err(Status::from(KvError::Compacted(0)).message.into_owned());
         }
         let mut id = request.watch_id;
         if id != 0 && self.watchers.contains_key(&id) {
             return Err("mvcc: duplicate watch ID provided on the WatchStream".into());
         }
-        let place = node.pools.watchers.try_take(1 + (range.key.len() + range.end.len()) / WATCHER_BYTES);
-        let place = place.ok_or_else(|| Status::BUSY.message.into_owned())?;
+        let amount = 1 + (range.key.len() + range.end.len()) / WATCHER_BYTES;
+        let place = node.shares.watchers.take(self.call.caller.holder(node), amount).map_err(|busy| busy.message)?;
         if id == 0 {
             id = self.next_id;
             while self.watchers.contains_key(&id) {
@@ -188,7 +194,10 @@ impl Stream<'_> {
     async fn report_progress(&mut self, is_due: bool) -> Result<()> {
         while self.progress_requests > 0 && self.behind.is_empty() {
             self.progress_requests -= 1;
-            self.send(self.response(NO_WATCHER, self.revision)).await?;
+            // The report counts for every watcher, and one that starts later would resume too early.
+            if self.watchers.values().all(|watcher| watcher.start <= self.revision + 1) {
+                self.send(self.response(NO_WATCHER, self.revision)).await?;
+            }
         }
         if is_due {
             for (id, watcher) in &self.watchers {
@@ -240,7 +249,7 @@ impl Stream<'_> {
             self.behind.entry(id).or_insert(revision.max(self.watchers[&id].start));
         }
         for (id, from) in self.behind.range(self.turn..).chain(self.behind.range(..self.turn)) {
-            if access.as_ref().is_some_and(|access| !access.covers(&self.watchers[id].range)) {
+            if access.as_ref().is_some_and(|access| !access.may_read(&self.watchers[id].range)) {
                 return Err(Status::DENIED);
             }
             let cursor = self.read(state.kv(), *id, *from, &mut batch)?;

@@ -124,7 +124,7 @@ pub(crate) const READY_FOR: Duration = Duration::from_secs(1);
 pub(crate) const LOGGED_INSTANCES_MAX: usize = 16;
 
 /// Maximum size of a body with keys and values, in bytes: the largest command in base64, with room to spare.
-pub(crate) const KV_BODY_BYTES_MAX: usize = 2 << 20;
+pub(crate) const KV_BODY_BYTES_MAX: usize = 3 << 20;
 
 /// Bytes of keys after which a page of a list ends, because one key can be as large as a command.
 pub(crate) const KV_PAGE_BYTES: usize = 1 << 20;

@@ -4,7 +4,8 @@
 //! name, so addresses may change.
 //!
 //! Invariants:
-//! - Only TLS 1.3 is used, without session resumption, so every connection verifies a certificate.
+//! - Only TLS 1.3 is used, except where the etcd port allows 1.2. No session is resumed, so every connection verifies a
+//!   certificate.
 //! - Files that cannot be loaded never replace credentials that are in use.
 //! - A machine never goes back to an older [`Trust`](leaseward_state::tls::Trust).
 
@@ -22,6 +23,8 @@ mod certificate;
 mod chain;
 #[cfg(feature = "server")]
 mod config;
+#[cfg(feature = "server")]
+mod etcd;
 #[cfg(feature = "server")]
 mod files;
 #[cfg(feature = "server")]
@@ -46,6 +49,7 @@ pub use self::{
 pub mod internal {
     pub use super::chain::{CaValidity, authority_chain, lacks_root, validity_of};
     pub use super::config::presented_chain;
+    pub use super::etcd::{accept_etcd_client, client_certificate};
 
     /// Parses a machine's certificate from DER, without verifying it.
     #[must_use]

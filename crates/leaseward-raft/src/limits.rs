@@ -31,6 +31,9 @@ pub const BATCH_BYTES_MAX: usize = 256 << 10;
 /// Largest single command, in bytes, as it is encoded.
 pub const COMMAND_BYTES_MAX: usize = 1 << 20;
 
+/// The same for a command of the key-value store: the largest request, and the names of its fields.
+pub(crate) const KEY_COMMAND_BYTES_MAX: usize = leaseward_state::internal::kv::REQUEST_BYTES_MAX + (256 << 10);
+
 /// Commands that wait for their turn on a leader. Beyond it, callers are told to slow down.
 pub const PROPOSALS_WAITING_MAX: usize = 65_536;
 

@@ -97,6 +97,8 @@ pub struct StartOptions {
     pub connector: Option<Connector>,
     /// The database that holds the log, in place of Raft. It must be set for all of a cluster's nodes, or for none.
     pub database: Option<crate::Database>,
+    /// Further host names and IP addresses for the certificate that the cluster's CA issues to this node.
+    pub certified_hosts: Vec<String>,
     /// A runtime with one thread, for Raft alone. It must outlive the node. By default, Raft shares the caller's runtime.
     pub consensus_runtime: Option<tokio::runtime::Handle>,
 }

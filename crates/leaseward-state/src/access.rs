@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::Digest;
 use crate::doc::document;
-use crate::feature::KEYS;
+use crate::feature::{KEY_OWNERS, KEYS};
 use crate::limits::{ACCESS_TOKENS_MAX, ROLES_MAX, TEXT_BYTES_MAX};
 use crate::name::{LeaseName, SetName, TokenName, check};
 use crate::refusal::Refusal;
@@ -172,12 +172,13 @@ impl FromStr for Role {
             None if text == "metrics" => Self::Metrics,
             Some(("publisher", sets)) => Self::Publisher(sets.to_owned()),
             Some(("holder", prefix)) => Self::Holder(prefix.to_owned()),
-            Some(("keys", _)) => {
+            Some(("keys" | "keys-read", _)) => {
                 let fix = "create the token with `leaseward token create` or `Cluster::create_key_token`";
                 return Err(Refusal::Invalid(format!("the role `{text}` cannot be given here: {fix}")));
             }
             _ => {
-                let roles = "metrics, viewer, operator, publisher:SET, holder:PREFIX, keys:PREFIX or admin";
+                let roles =
+                    "metrics, viewer, operator, publisher:SET, holder:PREFIX, keys:PREFIX, keys-read:PREFIX or admin";
                 return Err(Refusal::Invalid(format!("unknown role `{text}`: expected {roles}")));
             }
         };
@@ -259,9 +260,10 @@ impl Access {
 }
 
 document! {
-    /// The `keys:PREFIX` roles of one token.
+    /// The `keys:PREFIX` and `keys-read:PREFIX` roles of one token.
     struct KeyRoles {
         prefixes: Vec<String> = since KEYS,
+        read_only: Vec<String> = since KEY_OWNERS,
     }
 }
 

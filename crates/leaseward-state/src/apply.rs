@@ -21,6 +21,7 @@ use crate::event::Event;
 use crate::extension::Extension;
 use crate::kv::apply::apply_kv;
 use crate::kv::audit::key_actions;
+use crate::kv::command::KvCommand;
 use crate::lease::apply::restore_wait::{is_withheld, withheld};
 use crate::lease::apply::{acquire_lease, apply_lease, end_delay, release, revoke, unavailable, withdraw};
 use crate::limits::{ATOMIC_COMMANDS_MAX, MACHINES_MAX, SESSIONS_MAX};
@@ -150,7 +151,7 @@ fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<E
             NamedCommand::Lease(command) => apply_lease(state, command, events),
             NamedCommand::SignIn(command) => apply_sign_in(state, command, events),
             NamedCommand::StopRun(command) => stop_run(state, &command.timer, command.run),
-            NamedCommand::Kv(command) => apply_kv(state, command),
+            NamedCommand::Kv(command) => apply_kv(state, command, None),
             NamedCommand::KeyToken(command) => create_key_token(state, command, events),
             NamedCommand::Notify(command) => apply_notify(state, command, events),
             NamedCommand::Machine(command) => crate::machine::apply::apply_machine(state, command),
@@ -284,7 +285,12 @@ fn apply_as(
             return Err(Refusal::TooMany { what: "open sessions".into(), max: max as u64 });
         }
     }
-    let reply = dispatch(state, command, term, events)?;
+    let reply = match KvCommand::of(command) {
+        Some(of_keys) => {
+            check_feature_level(state, command).and_then(|()| apply_kv(state, of_keys, principal.token()))?
+        }
+        None => dispatch(state, command, term, events)?,
+    };
     match command {
         _ if opens_session
             && matches!(principal, Principal::Member(_) | Principal::Program(_) | Principal::Token(_)) =>

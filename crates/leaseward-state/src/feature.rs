@@ -195,3 +195,7 @@ pub const UNITS: u32 = 28;
 /// versions that it published.
 #[doc(hidden)]
 pub const AUDITED_KEYS: u32 = 28;
+
+/// From this level on, a key lease belongs to its token and may last longer than a day, tokens that hold little have a
+/// reserve of leases and quota, and a role may only read keys.
+pub(crate) const KEY_OWNERS: u32 = 28;

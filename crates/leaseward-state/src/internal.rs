@@ -1,10 +1,10 @@
 //! Unstable: items that only Leaseward's other crates need. They may change in any release.
 
 pub use crate::access::apply::signed_in;
-pub use crate::access::command::{CreateKeyToken, KEYS_ROLE};
+pub use crate::access::command::{CreateKeyToken, KEYS_READ_ROLE, KEYS_ROLE};
 pub use crate::access::sign_in::{SignInCommand, SignInSecret, SignInStep};
 pub use crate::code::{CodedError, is_temporary_rejection};
-pub use crate::command::named::{create_token, is_key_traffic};
+pub use crate::command::named::{create_key_token, create_token, is_key_traffic};
 pub use crate::config::extension::SetExtension;
 pub use crate::config::inputs::poll::{InputsPoll, InputsView};
 pub use crate::config::inputs::{InputReads, KeysFault, MachineInput, PlacedInput, TableReads, TemplateInputs};
@@ -71,7 +71,7 @@ pub mod kv {
     pub use crate::kv::{KeyLease, KvStore};
     pub use crate::limits::keys::{
         HISTORY_BYTES_MAX, HISTORY_REVISIONS_MAX, KEY_LEASES_MAX, KEY_TTL_SECONDS, QUOTA_BYTES, QUOTA_BYTES_MAX,
-        RECORD_OVERHEAD_BYTES, TXN_DEPTH_MAX, TXN_OPS_MAX,
+        RECORD_OVERHEAD_BYTES, REQUEST_BYTES_MAX, TXN_DEPTH_MAX, TXN_OPS_MAX,
     };
 }
 

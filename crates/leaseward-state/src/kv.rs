@@ -29,7 +29,8 @@ use imbl::OrdMap;
 
 use self::history::{History, Position};
 use crate::doc::document;
-use crate::feature::KEYS;
+use crate::feature::{KEY_OWNERS, KEYS};
+use crate::name::TokenName;
 use crate::record::stored::{DocRow, stored};
 use crate::table::{Single, Table};
 use crate::token::{ClusterMillis, Revision, SessionId};
@@ -63,6 +64,8 @@ document! {
         pub session: SessionId = since KEYS,
         /// The granted TTL, in seconds.
         pub ttl: i64 = since KEYS,
+        /// The access token that granted it.
+        owner: Option<TokenName> = since KEY_OWNERS,
     }
 }
 

@@ -3,16 +3,19 @@
 use std::net::SocketAddr;
 
 use leaseward_core::{Cluster, Result};
+use leaseward_etcd::internal::Endpoint;
 use leaseward_http::HttpServer;
 
 /// Serves the etcd v3 API over gRPC and JSON in the background, with the node's certificate and the same access rules as
-/// the daemon. Port 0 picks a free port. The node's entry in etcd's member list gets this address.
+/// the daemon. Port 0 picks a free port. The node's entry in etcd's member list gets this address, and its
+/// certificate covers it.
 ///
 /// # Errors
 /// As [`http::serve`](crate::http::serve).
 pub async fn serve(cluster: &Cluster, listen: SocketAddr) -> Result<HttpServer> {
-    let started = leaseward_http::internal::serve_beside(cluster, listen, |voter, bound, stop| {
-        leaseward_etcd::internal::serve(voter.replica().clone(), bound, None, stop)
+    let started = leaseward_http::internal::serve_beside(cluster, listen, |voter, (listener, listen), stop| {
+        let endpoint = Endpoint { listen, advertise: None, allows_tls12: false };
+        leaseward_etcd::internal::serve(voter.replica().clone(), listener, endpoint, stop)
     });
     started.await
 }

@@ -55,6 +55,12 @@ methods! {
     KeepAlive: "Lease/LeaseKeepAlive", "lease/keepalive", LeaseKeepAliveRequest, LeaseKeepAliveResponse;
     TimeToLive: "Lease/LeaseTimeToLive", "lease/timetolive", LeaseTimeToLiveRequest, LeaseTimeToLiveResponse;
     Leases: "Lease/LeaseLeases", "lease/leases", LeaseLeasesRequest, LeaseLeasesResponse;
+    Lock: "/v3lockpb.Lock/Lock", "lock/lock", LockRequest, LockResponse;
+    Unlock: "/v3lockpb.Lock/Unlock", "lock/unlock", UnlockRequest, HeaderResponse;
+    Campaign: "/v3electionpb.Election/Campaign", "election/campaign", CampaignRequest, CampaignResponse;
+    Proclaim: "/v3electionpb.Election/Proclaim", "election/proclaim", ProclaimRequest, HeaderResponse;
+    Leader: "/v3electionpb.Election/Leader", "election/leader", LeaderRequest, LeaderResponse;
+    Resign: "/v3electionpb.Election/Resign", "election/resign", ResignRequest, HeaderResponse;
     Members: "Cluster/MemberList", "cluster/member/list", MemberListRequest, MemberListResponse;
     Status: "Maintenance/Status", "maintenance/status", StatusRequest, StatusResponse;
     Alarm: "Maintenance/Alarm", "maintenance/alarm", AlarmRequest, AlarmResponse;

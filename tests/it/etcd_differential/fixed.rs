@@ -37,7 +37,7 @@ pub(super) async fn edge_cases(pair: &mut Pair) {
         (Method::Put, json!({ "key": key, "lease": 7, "ignore_lease": true }), "lease is provided"),
         (Method::Put, json!({ "key": bytes(b"absent"), "ignore_lease": true }), "key not found"),
         (Method::Put, json!({ "key": key, "value": bytes(&vec![7; 1_600_000]) }), "request is too large"),
-        (Method::Put, json!({ "key": key, "value": bytes(&vec![7; 200_000]) }), ""),
+        (Method::Put, json!({ "key": key, "value": bytes(&vec![7; 1_572_000]) }), ""),
         (Method::Delete, json!({ "key": key, "prev_kv": true }), ""),
         (Method::Txn, json!({}), ""),
         (Method::Txn, json!({ "compare": [{}] }), "key is not provided"),
@@ -52,6 +52,11 @@ pub(super) async fn edge_cases(pair: &mut Pair) {
         (Method::Txn, txn(&[json!({ "request_delete_range": { "key": key, "range_end": all } })]), ""),
         (Method::Compact, json!({ "revision": -1 }), "has been compacted"),
         (Method::Compact, json!({ "revision": i64::MAX }), "future revision"),
+        (Method::Grant, json!({ "ID": 5, "TTL": 9_000_000_001_i64 }), "too large lease TTL"),
+        (Method::Grant, json!({ "ID": 5, "TTL": 9_000_000_000_i64 }), ""),
+        (Method::KeepAlive, json!({ "ID": 5 }), ""),
+        (Method::TimeToLive, json!({ "ID": 5 }), ""),
+        (Method::Revoke, json!({ "ID": 5 }), ""),
         (Method::Revoke, json!({}), "lease not found"),
         (Method::KeepAlive, json!({}), ""),
         (Method::TimeToLive, json!({}), ""),
@@ -93,7 +98,7 @@ pub(super) async fn cluster_calls(pair: &mut Pair) {
 pub(super) async fn expiry(pair: &mut Pair) {
     async fn events(endpoint: &Endpoint) -> Value {
         let watch = json!({ "key": bytes(b"x"), "range_end": bytes(b"z"), "prev_kv": true });
-        let watches = Watches::open(endpoint, &[watch]).await;
+        let watches = Watches::open(endpoint, &[watch], 0).await;
         let puts = txn(&[b"y", b"x"].map(|key| json!({ "request_put": { "key": bytes(key), "lease": 7 } })));
         let mut revision = 0;
         eventually("the keys are put before the lease expires", async || {
@@ -116,8 +121,6 @@ pub(super) async fn intended_differences(pair: &Pair) {
     let delete = |end: &[u8]| json!({ "request_delete_range": { "key": bytes(b"d"), "range_end": bytes(end) } });
     let cases = [
         (Method::Put, json!({ "key": key, "lease": 8, "ignore_value": true }), [5, 3]),
-        (Method::Put, json!({ "key": key, "value": bytes(&vec![7; 1_200_000]) }), [0, 3]),
-        (Method::Grant, json!({ "TTL": 86_401 }), [0, 11]),
         (Method::Txn, txn(&[put(), delete(b"\0")]), [0, 3]),
         (Method::Txn, txn(&[nested(&[put()]), nested(&[delete(b"e")])]), [0, 3]),
         (Method::Txn, txn(&[json!({ "request_range": { "key": key, "revision": -5 } })]), [11, 0]),

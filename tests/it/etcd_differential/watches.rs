@@ -27,18 +27,23 @@ pub(super) struct Watches {
 
 impl Watches {
     /// Creates the watches on one stream, cancels another and requests progress. Returns once all that is answered.
-    pub(super) async fn open(endpoint: &Endpoint, watches: &[Value]) -> Self {
+    pub(super) async fn open(endpoint: &Endpoint, watches: &[Value], revision: i64) -> Self {
         let mut requests: Vec<_> = watches.iter().map(|watch| json!({ "create_request": watch })).collect();
         requests.extend([
             json!({ "create_request": { "range_end": bytes(b"\0"), "watch_id": CANCELED } }),
             json!({ "cancel_request": { "watch_id": CANCELED } }),
             json!({ "cancel_request": { "watch_id": CANCELED } }),
             json!({}),
-            json!({ "progress_request": {} }),
         ]);
+        let mut awaited = vec![CANCELED];
+        // Only etcd 3.4 reports progress below the start of a watch.
+        if watches.iter().all(|watch| number(&watch["start_revision"]) <= revision + 1) {
+            requests.push(json!({ "progress_request": {} }));
+            awaited.push(NO_WATCH);
+        }
         let responses = endpoint.watch(&requests).await;
         let mut stream = Self { requests: watches.to_vec(), responses, created: Vec::new(), received: BTreeMap::new() };
-        while ![CANCELED, NO_WATCH].iter().all(|id| stream.received.contains_key(id)) {
+        while !awaited.iter().all(|id| stream.received.contains_key(id)) {
             stream.receive().await;
         }
         stream

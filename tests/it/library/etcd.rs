@@ -132,3 +132,64 @@ async fn web_pages_and_unsupported_calls_are_refused_and_counted() {
     assert!(page.contains(r#"leaseward_etcd_requests_total{code="PermissionDenied",method="Range"} 2"#), "{page}");
     cluster.shutdown().await;
 }
+
+#[tokio::test]
+async fn waiter_leaves_the_queue_with_its_call_or_its_lease_and_an_observer_sees_each_value() {
+    let (_dir, cluster) = embedded().await;
+    let (_server, client) = serve(&cluster).await;
+    let campaign = async |value: &str| {
+        let (name, lease) = ("chair".into(), client.grant(600).await.unwrap().id);
+        let mut call = client.stream::<_, pb::CampaignResponse>("/v3electionpb.Election/Campaign").await.unwrap();
+        call.send(&pb::CampaignRequest { name, lease, value: value.into() }).unwrap();
+        call.close();
+        (call, lease)
+    };
+    let queue = pb::RangeRequest { key: "chair/".into(), range_end: "chair0".into(), ..Default::default() };
+    let until_queued = async |count| {
+        eventually("the queue has its length", async || client.range(&queue).await.unwrap().count == count).await
+    };
+    let mut observer = client.stream::<_, pb::LeaderResponse>("/v3electionpb.Election/Observe").await.unwrap();
+    observer.send(&pb::LeaderRequest { name: "chair".into() }).unwrap();
+    observer.close();
+    let leader = campaign("a").await.0.next().await.unwrap().leader;
+    assert_eq!(soon(observer.next()).await.unwrap().kv.unwrap().value, b"a");
+
+    let (cancelled, _) = campaign("cancelled").await;
+    until_queued(2).await;
+    let (mut expired, id) = campaign("expired").await;
+    until_queued(3).await;
+    let (mut last, _) = campaign("d").await;
+    until_queued(4).await;
+    drop(cancelled);
+    client.call::<_, ()>("Lease/LeaseRevoke", &pb::LeaseRevokeRequest { id }).await.unwrap();
+    assert_eq!(refusal(soon(expired.next()).await), "2 mutex: session is expired");
+    until_queued(2).await;
+    assert!(futures_util::FutureExt::now_or_never(last.next()).is_none(), "the leader has not resigned");
+
+    for value in ["b", "c"] {
+        let request = pb::ProclaimRequest { leader: leader.clone(), value: value.into() };
+        client.call::<_, ()>("/v3electionpb.Election/Proclaim", &request).await.unwrap();
+    }
+    client.call::<_, ()>("/v3electionpb.Election/Resign", &pb::ResignRequest { leader }).await.unwrap();
+    soon(last.next()).await.unwrap();
+    for value in [b"b", b"c", b"d"] {
+        assert_eq!(soon(observer.next()).await.unwrap().kv.unwrap().value, value);
+    }
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn progress_is_not_reported_below_the_start_of_a_watcher() {
+    let (_dir, cluster) = embedded().await;
+    let (_server, client) = serve(&cluster).await;
+    let mut watch = client.watch(pb::WatchCreateRequest { start_revision: 100, ..prefix("a") }).await.unwrap();
+    assert!(watch.next().await.unwrap().created);
+    let negative = Some(pb::WatchCreateRequest { start_revision: -1, ..prefix("a") });
+    watch
+        .send(&pb::WatchRequest { progress_request: Some(pb::WatchProgressRequest {}), ..Default::default() })
+        .unwrap();
+    watch.send(&pb::WatchRequest { create_request: negative, ..Default::default() }).unwrap();
+    let next = soon(watch.next()).await.unwrap();
+    assert_eq!(next.cancel_reason, "etcdserver: mvcc: required revision has been compacted");
+    cluster.shutdown().await;
+}

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use leaseward_test_support::keys::{END, Entry, FIRST_REVISION, KEYS, Observation, Outcome, Request, Response, Write};
+use leaseward_test_support::keys::{
+    END, Entry, FIRST_REVISION, KEYS, Observation, Outcome, QUEUE, Request, Response, Write,
+};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::json;
@@ -52,6 +54,7 @@ pub(super) fn start(local: &LocalSet, scene: &Scene, shared: &Arc<Shared>, host:
     local.spawn_local(scene.writes(worker(first).transact()));
     local.spawn_local(scene.writes(worker(first + 2).transact()));
     local.spawn_local(scene.writes(worker(first + 1).lock()));
+    local.spawn_local(scene.writes(worker(first + 1).queue()));
     local.spawn_local(worker(first).watch([END, KEYS[1]][first], true));
     for node in (first..shared.addresses.len()).step_by(2) {
         local.spawn_local(worker(node).watch(END, false));
@@ -115,6 +118,49 @@ impl Worker {
                 }
             }
         }
+    }
+
+    /// Waits for a lock through the Lock or the Election service, which share one queue. Then it gives the lock up, or
+    /// leaves that to the end of its lease.
+    async fn queue(mut self) {
+        while !self.scene.is_over() {
+            self.pause(20, 200).await;
+            let sent = boot_ns();
+            let Ok(pb::LeaseGrantResponse { id: lease, ttl, .. }) =
+                self.call(async |client| client.grant(3).await).await
+            else {
+                continue;
+            };
+            let Some(key) = self.wait_in_queue(lease).await else { continue };
+            let (from, valid_until) = (boot_ns(), sent + ttl as u64 * 990_000_000);
+            self.pause(50, 400).await;
+
+            let abandons = self.random.gen_ratio(1, 8);
+            let until = if abandons { valid_until } else { boot_ns().min(valid_until) };
+            self.note(
+                op::KEY_LEASE,
+                sent,
+                &Observation::Held { from, until, key: String::from_utf8_lossy(&key).into() },
+            );
+            if !abandons {
+                let request = pb::UnlockRequest { key };
+                self.call::<pb::HeaderResponse>(async |client| client.call("/v3lockpb.Lock/Unlock", &request).await)
+                    .await
+                    .ok();
+            }
+        }
+    }
+
+    /// Returns the key with which the lease holds the lock.
+    async fn wait_in_queue(&mut self, lease: i64) -> Option<Vec<u8>> {
+        if self.random.gen_bool(0.5) {
+            let request = pb::LockRequest { name: QUEUE.into(), lease };
+            let lock = async |client: &Client| client.call("/v3lockpb.Lock/Lock", &request).await;
+            return self.call::<pb::LockResponse>(lock).await.ok().map(|response| response.key);
+        }
+        let request = pb::CampaignRequest { name: QUEUE.into(), lease, value: Vec::new() };
+        let campaign = async |client: &Client| client.call("/v3electionpb.Election/Campaign", &request).await;
+        Some(self.call::<pb::CampaignResponse>(campaign).await.ok()?.leader?.key)
     }
 
     fn renewed(&self, lease: i64, sent: u64, ttl: i64) {

@@ -17,6 +17,9 @@ pub const KEYS: [&str; 5] = ["a", "b", "c", "d", "e"];
 /// A range that ends here includes every key.
 pub const END: &str = "f";
 
+/// The name of the lock that clients take through the Lock and Election services. Its keys are below [`END`].
+pub const QUEUE: &str = "e/lock";
+
 /// The revision of a new store.
 pub const FIRST_REVISION: i64 = 1;
 
@@ -119,6 +122,8 @@ pub enum Observation {
     Events { at: u64, end: String, after: i64, until: i64, events: Vec<Entry> },
     /// A lease that is never revoked was granted or renewed. Its TTL, counted from the request, ends at `until`.
     Renewed { lease: i64, until: u64 },
+    /// A client relied on [`QUEUE`] from the response until it gave the lock up, or its lease might have ended.
+    Held { from: u64, until: u64, key: String },
     /// A lease had ended by this revision.
     Ended { lease: i64, revision: i64 },
 }

@@ -44,9 +44,9 @@ pub(crate) enum TokenCommand {
 pub(crate) struct TokenArguments {
     /// Name of the token.
     pub(crate) name: String,
-    /// Role to grant: metrics, viewer, operator, publisher:SET, publisher:PREFIX*, holder:PREFIX, keys:PREFIX or admin;
-    /// repeat for several. With --join, the highest role: voter, witness or member. Default: voter, or with --replace
-    /// the machine's role.
+    /// Role to grant: metrics, viewer, operator, publisher:SET, publisher:PREFIX*, holder:PREFIX, keys:PREFIX,
+    /// keys-read:PREFIX or admin; repeat for several. With --join, the highest role: voter, witness or member. Default:
+    /// voter, or with --replace the machine's role.
     #[arg(long, required_unless_present = "join")]
     pub(crate) role: Vec<String>,
     /// Expire the token after this duration, such as 30d. Default: never, or 1h with --join.
@@ -55,6 +55,9 @@ pub(crate) struct TokenArguments {
     /// Write the token to this new file, readable only by its owner, instead of printing it.
     #[arg(long, value_name = "FILE", value_parser = crate::value::path_flag())]
     pub(crate) to: Option<PathBuf>,
+    /// Create a TLS client certificate for the etcd port instead of a secret. One PEM text holds it and its key.
+    #[arg(long, conflicts_with = "join")]
+    pub(crate) certificate: bool,
     /// Create a one-time token for `leaseward join`.
     #[arg(long)]
     pub(crate) join: bool,

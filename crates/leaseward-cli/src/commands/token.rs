@@ -11,8 +11,10 @@ use std::path::Path;
 
 use leaseward_http::access::{hash, spell};
 use leaseward_http::model::{CreateJoinToken, CreateToken, JoinToken, RevokeToken, StatusReport, TlsStatus, Token};
+use leaseward_raft::tls::internal::client_certificate;
 use leaseward_raft::tls::tokens::{Invitation, Secret};
 use leaseward_state::config::Digest;
+use leaseward_state::internal::{KEYS_READ_ROLE, KEYS_ROLE};
 use leaseward_state::{Code, TokenName};
 use reqwest::Method;
 use serde_json::Value;
@@ -173,15 +175,36 @@ async fn create_join(session: &Session, arguments: TokenArguments) -> Result<(),
     Ok(())
 }
 
+/// Returns the text that the holder gets, and the hash that the cluster stores.
+fn new_credential(arguments: &TokenArguments) -> Result<(Secret, Digest), Diagnostic> {
+    let name = token_name(&arguments.name)?;
+    if !arguments.certificate {
+        let Secret(secret) = Secret::generate();
+        return Ok((Secret(spell(&name, &secret)), hash(&secret)));
+    }
+    // An admin that cannot use the HTTP API could become the last one.
+    let reaches_keys =
+        |role: &&String| *role == "operator" || role.starts_with(KEYS_ROLE) || role.starts_with(KEYS_READ_ROLE);
+    match arguments.role.iter().find(|role| !reaches_keys(role)) {
+        None => Ok(client_certificate(&name)?),
+        Some(role) => Err(Diagnostic::new(Code::BadValue, format!("a client certificate cannot have the role {role}"))
+            .why("it works only on the etcd port")
+            .hint("--role keys:PREFIX      or keys-read:PREFIX; `keys:` reaches every key")),
+    }
+}
+
 async fn create(session: &Session, arguments: TokenArguments) -> Result<(), Diagnostic> {
-    let Secret(secret) = Secret::generate();
-    let token = spell(&token_name(&arguments.name)?, &secret);
+    let (Secret(token), secret_hash) = new_credential(&arguments)?;
     let (roles, ttl) = (arguments.role.clone(), arguments.ttl.map(Into::into));
-    let body = CreateToken { secret_hash: hash(&secret).to_string(), roles, ttl, by: person() };
+    let body = CreateToken { secret_hash: secret_hash.to_string(), roles, ttl, by: person() };
     let request = session.api.call(Method::PUT, Route::token(&arguments.name)?, Some(&body));
     let made: Token = register(session, &token, &arguments, request).await?;
     note!("✓ token {} created with roles: {}", made.name, made.roles.join(", "));
     match &arguments.to {
+        Some(path) if arguments.certificate => {
+            note!("  saved to {}; give it to an etcd client as both its certificate and its key", path.display());
+        }
+        None if arguments.certificate => printer::content(token.as_bytes()),
         Some(path) => note!("  saved to {}; use it with --token-file or LEASEWARD_TOKEN_FILE", path.display()),
         None => {
             note!("  save the token now; it cannot be shown again:");

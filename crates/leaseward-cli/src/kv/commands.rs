@@ -8,8 +8,8 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
 use leaseward_http::internal::{Base64, KvKey, KvKeyList, KvPut, KvQuota, KvWritten, key_text};
-use leaseward_raft::limits::COMMAND_BYTES_MAX;
 use leaseward_state::Code;
+use leaseward_state::internal::kv::REQUEST_BYTES_MAX;
 use reqwest::Method;
 
 use super::{import, output};
@@ -115,8 +115,8 @@ fn read_value(file: &Path) -> Result<Vec<u8>, Diagnostic> {
     let from: Box<dyn Read> =
         if file == Path::new("-") { Box::new(stdin()) } else { Box::new(File::open(file).map_err(unreadable)?) };
     let mut value = Vec::new();
-    if from.take(COMMAND_BYTES_MAX as u64).read_to_end(&mut value).map_err(unreadable)? == COMMAND_BYTES_MAX {
-        let what = format!("cannot store {}: a key and its value must be under 1 MiB", file.display());
+    if from.take(REQUEST_BYTES_MAX as u64).read_to_end(&mut value).map_err(unreadable)? == REQUEST_BYTES_MAX {
+        let what = format!("cannot store {}: a key and its value must be under 1.5 MiB", file.display());
         return Err(Diagnostic::new(Code::BodyTooLarge, what).hint("leaseward config put      publish a larger file"));
     }
     Ok(value)

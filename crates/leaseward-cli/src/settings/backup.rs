@@ -28,9 +28,9 @@ pub(crate) struct Backup {
     /// Take scheduled backups. Default: yes, but in a cluster created before feature level 28 only if this section has
     /// a key.
     pub(crate) enabled: Option<bool>,
-    /// Time between two backups.
+    /// Time between two backups. Default: `12h`.
     pub(crate) every: DurationSetting,
-    /// Number of backups to keep, from 1 to 100.
+    /// Number of backups to keep, from 1 to 100. Default: `5`.
     pub(crate) keep: usize,
     /// Their directory. Default: `backups` in `node.data`.
     #[serde(deserialize_with = "crate::value::optional_path")]
@@ -40,7 +40,7 @@ pub(crate) struct Backup {
     pub(crate) max_bytes: Option<u64>,
     /// Command that copies the backup in `$LEASEWARD_BACKUP` elsewhere. It is repeated until it exits with 0.
     pub(crate) copy: Vec<String>,
-    /// Time limit of that command.
+    /// Time limit of that command. Default: `30m`.
     pub(crate) copy_timeout: DurationSetting,
     /// Include the CA, encrypted for these age public keys.
     pub(crate) ca_recipients: Vec<String>,

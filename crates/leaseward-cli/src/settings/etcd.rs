@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use leaseward_etcd::internal::Endpoint;
 use leaseward_http::model::number;
 use leaseward_state::{Code, value};
 use serde::de::Error;
@@ -24,6 +25,8 @@ pub(crate) struct Etcd {
     /// This node's client URL in etcd's member list. Default: from `listen` and `node.advertise`.
     #[serde(deserialize_with = "url")]
     pub(crate) advertise: Option<String>,
+    /// Also accept TLS 1.2 on this port, for clients without TLS 1.3.
+    pub(crate) allow_tls12: bool,
 }
 
 fn listen<'de, D: Deserializer<'de>>(from: D) -> Result<Option<SocketAddr>, D::Error> {
@@ -39,6 +42,16 @@ fn url<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
 }
 
 impl Settings {
+    pub(crate) fn etcd_endpoint(&self) -> Option<Endpoint> {
+        let Etcd { listen, advertise, allow_tls12 } = self.etcd.clone();
+        Some(Endpoint { listen: listen?, advertise, allows_tls12: allow_tls12 })
+    }
+
+    /// Returns the hosts that the node's certificate covers beside its name and its advertised address.
+    pub(crate) fn certified_hosts(&self) -> Vec<String> {
+        [self.tls.names.clone(), self.etcd_endpoint().map(|etcd| etcd.hosts()).unwrap_or_default()].concat()
+    }
+
     /// `may_leave` says whether this node has a certificate, or may use plaintext between machines.
     pub(super) fn validate_etcd(&self, may_leave: bool) -> Result<(), Diagnostic> {
         let bad = |why: &str, fix: &str| Err(Diagnostic::new(Code::BadValue, why).hint(fix));
@@ -69,7 +82,7 @@ mod tests {
     #[test]
     fn etcd_settings_get_the_default_port_and_must_fit_the_node() {
         let parse = |text: &str| Settings::parse(&format!("node.data = '/nonexistent'\n{text}"), "x.toml");
-        let Etcd { listen, advertise } =
+        let Etcd { listen, advertise, .. } =
             parse("etcd = { listen = 'localhost', advertise = 'https://a/' }").unwrap().etcd;
         assert_eq!((listen, advertise.as_deref()), ("127.0.0.1:2379".parse().ok(), Some("https://a:2379")));
         parse("etcd.listen = '0.0.0.0'\ntls.plain = true").unwrap();

@@ -36,7 +36,7 @@ pub(crate) struct Leasing {
     schema: Option<String>,
     /// Declares that a promoted standby has every acknowledged commit. Default: `false`.
     lossless_failover: bool,
-    /// Longest TTL of any session, including a machine's. Default: `60s`.
+    /// Longest TTL of a machine's or a client's session. It does not limit etcd leases. Default: `60s`.
     max_ttl: Option<DurationSetting>,
     /// Longest grace period or lock delay. Default: `60s`.
     max_grace: Option<DurationSetting>,

@@ -76,7 +76,7 @@ impl Cluster {
     /// [`Error::Refused`] if the name is taken, or if this is the cluster's first token and lacks [`Role::Admin`];
     /// [`Error::Failed`] on a remote handle; otherwise as [`Client::write`](crate::client::Client::write).
     pub async fn create_access_token(&self, name: &str, roles: impl Into<Vec<Role>>) -> Result<String> {
-        self.create_token(name, roles.into(), Vec::new()).await
+        self.create_token(name, roles.into(), Default::default()).await
     }
 
     /// Creates an access token with the role `keys:PREFIX` for each prefix. It reads and writes the keys under them.
@@ -89,10 +89,29 @@ impl Cluster {
         prefixes: impl IntoIterator<Item = impl Into<String>>,
     ) -> Result<String> {
         let prefixes = prefixes.into_iter().map(Into::into).collect();
-        self.create_token(name, Vec::new(), prefixes).await
+        self.create_token(name, Vec::new(), (prefixes, Vec::new())).await
     }
 
-    async fn create_token(&self, name: &str, roles: Vec<Role>, key_prefixes: Vec<String>) -> Result<String> {
+    /// Creates an access token with the role `keys-read:PREFIX` for each prefix. It only reads the keys under them.
+    ///
+    /// # Errors
+    /// As [`Cluster::create_access_token`].
+    pub async fn create_key_reader_token(
+        &self,
+        name: &str,
+        prefixes: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Result<String> {
+        let prefixes = prefixes.into_iter().map(Into::into).collect();
+        self.create_token(name, Vec::new(), (Vec::new(), prefixes)).await
+    }
+
+    /// `key_prefixes` are those that it may write, and those that it may only read.
+    async fn create_token(
+        &self,
+        name: &str,
+        roles: Vec<Role>,
+        key_prefixes: (Vec<String>, Vec<String>),
+    ) -> Result<String> {
         let (name, secret) = (TokenName::new(name)?, Secret::generate());
         self.administrator()?.add_token(name.clone(), &secret, roles, key_prefixes).await?;
         Ok(spell(&name, &secret.0))

@@ -97,6 +97,8 @@ kinds! {
     TIMER_OVERDUE = "timer_overdue", Warning, degrades: true, after: 60;
     KEYS_IMPORTING = "keys_importing", Warning, degrades: true, after: 300;
     KEYS_NEAR_QUOTA = "keys_near_quota", Warning, degrades: true, after: 15;
+    KEY_LEASES_NEAR_LIMIT = "key_leases_near_limit", Warning, degrades: true, after: 15;
+    ETCD_NEAR_LIMIT = "etcd_near_limit", Warning, degrades: true, after: 15;
     RESTORE_WAIT = "restore_wait", Warning, degrades: true, after: 60;
     BACKUP_MISSING = "backup_missing", Warning, degrades: false, after: 60;
     BACKUP_FAILED = "backup_failed", Warning, degrades: false, after: 300;

@@ -68,6 +68,10 @@ fn of_node(survey: &Survey, node: &SurveyedNode, has_database: bool) -> Vec<Prob
         let text = format!("the disk of node {name} is slow or stalled: {why}; check that disk ({})", Code::DiskSlow);
         all.push(coded(kinds::DISK_SLOW, Code::DiskSlow.as_str(), text));
     }
+    if !response.health.etcd_limits.is_empty() {
+        let text = format!("the etcd port of node {name} uses {}", response.health.etcd_limits.join(", and "));
+        all.push(kinds::ETCD_NEAR_LIMIT.of("node", name, text).then("leaseward token ls"));
+    }
     all.extend(response.health.problems.iter().flatten().filter(|_| node.may_vote()).cloned());
     all
 }

@@ -122,6 +122,7 @@ pub(super) fn others(state: &State, now_ms: u64) -> Vec<Problem> {
         }
     }
     all.extend(keys(state));
+    all.extend(key_leases(state));
     all.extend(state.receivers().filter_map(|(name, receiver)| of_receiver(state, name, receiver)));
     all
 }
@@ -138,6 +139,18 @@ fn keys(state: &State) -> Option<Problem> {
         let text =
             format!("the key-value store uses {percent}% of its quota: delete keys, or run `leaseward kv quota SIZE`");
         kinds::KEYS_NEAR_QUOTA.of_cluster("keys", text, "leaseward kv status")
+    })
+}
+
+fn key_leases(state: &State) -> Option<Problem> {
+    let (count, limit) = (state.kv().usage().leases, leaseward_state::internal::kv::KEY_LEASES_MAX as u64);
+    (count * 100 / limit >= KV_QUOTA_WARN_PERCENT).then(|| {
+        let most = state.kv().most_leases().map(|(token, own)| format!(", {own} of them of token {token}"));
+        let text = format!(
+            "etcd clients hold {count} leases{}, and the limit is {limit}: shorten their TTLs, or share one among keys",
+            most.unwrap_or_default()
+        );
+        kinds::KEY_LEASES_NEAR_LIMIT.of_cluster("keys", text, "leaseward kv status")
     })
 }
 

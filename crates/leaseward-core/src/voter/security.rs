@@ -19,7 +19,7 @@ use leaseward_raft::tls::{Signer, Tls};
 use leaseward_raft::{Database, Replica, Settings, Start, StartOptions};
 use leaseward_state::access::{AccessToken, Role};
 use leaseward_state::audit::Principal;
-use leaseward_state::internal::create_token;
+use leaseward_state::internal::create_key_token;
 use leaseward_state::propose::Propose;
 use leaseward_state::tls::{JoinToken, MachineRole, TlsChange, TlsMode, Trust};
 use leaseward_state::{Code, Command, MachineName, Reply, TokenName, UnixMillis};
@@ -72,7 +72,7 @@ impl Administrator {
             .expect("the number of tokens is limited");
         let secret = Secret::generate();
         save(&spell(&name, &secret.0))?;
-        Ok(self.add_token(name, &secret, vec![Role::Admin], Vec::new()).await?)
+        Ok(self.add_token(name, &secret, vec![Role::Admin], Default::default()).await?)
     }
 
     pub(crate) async fn add_token(
@@ -80,10 +80,10 @@ impl Administrator {
         name: TokenName,
         secret: &Secret,
         roles: Vec<Role>,
-        key_prefixes: Vec<String>,
+        (writable, read_only): (Vec<String>, Vec<String>),
     ) -> Result<()> {
         let token = AccessToken { hash: hash(&secret.0), roles, until: None, by: self.by.clone(), made: UnixMillis(0) };
-        self.commit(create_token(name, token, key_prefixes)).await
+        self.commit(create_key_token(name, token, writable, read_only)).await
     }
 
     pub(crate) async fn revoke_token(&self, name: TokenName) -> Result<()> {

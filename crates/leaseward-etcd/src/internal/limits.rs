@@ -2,13 +2,17 @@
 
 use std::time::Duration;
 
-/// The port also uses at most a sixteenth of the process's file descriptors, because two other ports need theirs.
-pub const CONNECTIONS_MAX: usize = 8_192;
+/// The port also uses at most three quarters of the process's file descriptors, and fewer while other ports need theirs.
+pub const CONNECTIONS_MAX: usize = 1 << 20;
+
+/// Connections that wait to be accepted.
+pub(crate) const ACCEPT_BACKLOG: i32 = 8_192;
 
 /// Unary calls in progress. Each takes a few KiB.
 pub const CALLS_MAX: usize = 16_384;
 
-/// Watch streams, and separately keepalive streams, so that watches cannot make a lease expire.
+/// Watch streams with the calls that wait for a lock, and separately keepalive streams, so that those cannot make a lease
+/// expire.
 pub const STREAMS_MAX: usize = 16_384;
 
 /// Watchers of all streams.
@@ -18,7 +22,7 @@ pub const WATCHERS_MAX: usize = 65_536;
 pub(crate) const WATCHER_BYTES: usize = 512;
 
 /// A request in protobuf must fit one command. In JSON it may be twice as long.
-pub const REQUEST_BYTES_MAX: usize = leaseward_raft::limits::COMMAND_BYTES_MAX;
+pub const REQUEST_BYTES_MAX: usize = leaseward_state::internal::kv::REQUEST_BYTES_MAX;
 
 /// Comparisons and operations of a transaction and all nested ones. Two bytes of input can decode to [`ITEM_BYTES`].
 pub const ITEMS_MAX: usize = 4_096;
@@ -82,6 +86,12 @@ pub(crate) const SLOW_BYTES_PER_SECOND: usize = 8 << 20;
 
 /// How often the port checks for a lost leader, revoked tokens and stalled clients.
 pub(crate) const CHECK_EACH: Duration = Duration::from_millis(250);
+
+/// A node that has had a read confirmed this recently has a leader, although it may not have heard from it otherwise.
+pub(crate) const READ_COUNTS_FOR: Duration = Duration::from_secs(1);
+
+/// How long a node that finds itself cut off keeps its connections. It is etcd's timeout for a request.
+pub(crate) const DISCONNECT_AFTER: Duration = Duration::from_secs(7);
 
 /// etcd's interval of progress notifications.
 pub(crate) const PROGRESS_EACH: Duration = Duration::from_secs(600);

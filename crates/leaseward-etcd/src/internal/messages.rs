@@ -296,6 +296,49 @@ messages! {
         1 (message, optional) header: Option<ResponseHeader>,
         2 (bool) enabled: bool,
     }
+    HeaderResponse {
+        1 (message, optional) header: Option<ResponseHeader>,
+    }
+    LockRequest {
+        1 (bytes) name: Vec<u8>,
+        2 (int64) lease: i64,
+    }
+    LockResponse {
+        1 (message, optional) header: Option<ResponseHeader>,
+        2 (bytes) key: Vec<u8>,
+    }
+    UnlockRequest {
+        1 (bytes) key: Vec<u8>,
+    }
+    LeaderKey {
+        1 (bytes) name: Vec<u8>,
+        2 (bytes) key: Vec<u8>,
+        3 (int64) rev: i64,
+        4 (int64) lease: i64,
+    }
+    CampaignRequest {
+        1 (bytes) name: Vec<u8>,
+        2 (int64) lease: i64,
+        3 (bytes) value: Vec<u8>,
+    }
+    CampaignResponse {
+        1 (message, optional) header: Option<ResponseHeader>,
+        2 (message, optional) leader: Option<LeaderKey>,
+    }
+    ProclaimRequest {
+        1 (message, optional) leader: Option<LeaderKey>,
+        2 (bytes) value: Vec<u8>,
+    }
+    ResignRequest {
+        1 (message, optional) leader: Option<LeaderKey>,
+    }
+    LeaderRequest {
+        1 (bytes) name: Vec<u8>,
+    }
+    LeaderResponse {
+        1 (message, optional) header: Option<ResponseHeader>,
+        2 (message, optional) kv: Option<KeyValue>,
+    }
     HealthCheckRequest {
         1 (string) service: String,
     }

@@ -124,7 +124,7 @@ pub struct KvImport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KvBatch {
-    /// Keys of less than 1 MiB in total.
+    /// Keys of less than 1.5 MiB in total.
     #[serde(default)]
     pub keys: Vec<KvImportedKey>,
     /// Up to 256 leases.

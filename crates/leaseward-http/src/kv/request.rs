@@ -1,7 +1,7 @@
 //! Which keys a request names, and whether its caller may access them.
 //!
-//! Invariant: values may be secrets, so a read needs the same access as a write. `access::need` lets every reader
-//! through to these routes, and each of them calls [`KeyRequest::check`].
+//! Invariant: values may be secrets, so a read needs a key role. `access::need` lets every reader through to these
+//! routes, and each of them calls [`KeyRequest::check`]. The commit of a write also checks that the role may write.
 
 use std::convert::Infallible;
 
@@ -48,12 +48,14 @@ impl KeyRequest {
         KeyRange::prefix(parameter(&self.query, "prefix").as_slice())
     }
 
-    /// Refuses a caller that may not access every key of the range.
+    /// Refuses a caller that may not read every key of the range.
     pub(crate) fn check(&self, api: &Api, state: &State, keys: &KeyRange) -> Result<(), Fault> {
         let why = match (&self.token, self.source.origin()) {
             _ if matches!(self.source, Source::Socket(_)) => return Ok(()),
-            (Some(token), _) if !state.key_access(token).covers(keys) => {
-                format!("token {token} may not access these keys: it needs keys:PREFIX, operator or admin")
+            (Some(token), _) if !state.key_access(token).may_read(keys) => {
+                format!(
+                    "token {token} may not access these keys: it needs keys:PREFIX, keys-read:PREFIX, operator or admin"
+                )
             }
             (None, _) if state.access().is_on() => "this cluster requires an access token".to_owned(),
             (None, Some(origin)) if !is_trusted(api, origin) => origin.refusal(),

@@ -10,7 +10,8 @@ use super::{Duration, Time, Wide};
 pub struct Token {
     /// The token's name.
     pub name: String,
-    /// The token's roles: `metrics`, `viewer`, `operator`, `publisher:SET`, `holder:PREFIX`, `keys:PREFIX` or `admin`.
+    /// The token's roles: `metrics`, `viewer`, `operator`, `publisher:SET`, `holder:PREFIX`, `keys:PREFIX`,
+    /// `keys-read:PREFIX` or `admin`.
     pub roles: Vec<String>,
     /// Expiry time, if any.
     pub until: Option<Time>,
@@ -41,7 +42,8 @@ pub struct TokenList {
 pub struct CreateToken {
     /// The blake3 hash of the secret, in 64 hexadecimal digits. The token is `lwt1.SECRET.NAME`: the secret itself is not sent.
     pub secret_hash: String,
-    /// The token's roles: `metrics`, `viewer`, `operator`, `publisher:SET`, `holder:PREFIX`, `keys:PREFIX` or `admin`.
+    /// The token's roles: `metrics`, `viewer`, `operator`, `publisher:SET`, `holder:PREFIX`, `keys:PREFIX`,
+    /// `keys-read:PREFIX` or `admin`.
     pub roles: Vec<String>,
     /// Time until the token expires. Default: no expiry.
     #[serde(default)]

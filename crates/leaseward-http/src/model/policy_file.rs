@@ -42,7 +42,7 @@ pub struct PolicyFile {
     /// Maximum total size of all retained config versions. 0: unlimited.
     #[serde(deserialize_with = "super::number::size")]
     pub config_bytes_max: u64,
-    /// The longest TTL and lock delay that a client may request. It bounds the wait after a restore.
+    /// The longest TTL and lock delay that a client may request, except for etcd leases. It bounds the wait after a restore.
     pub max_ttl: Duration,
     /// The revisions of keys that are kept for watchers; 0 selects the default. Default: 32000, or 100000 in a cluster
     /// that was created below feature level 28.

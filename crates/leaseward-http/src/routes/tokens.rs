@@ -5,7 +5,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::access::{AccessToken, Role};
-use leaseward_state::internal::{KEYS_ROLE, create_token};
+use leaseward_state::internal::{KEYS_READ_ROLE, KEYS_ROLE, create_key_token};
 use leaseward_state::{Code, Command, State as ClusterState, TokenName, UnixMillis};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -66,8 +66,9 @@ async fn create(
 ) -> Result<At<(StatusCode, Json<Token>)>, Fault> {
     write.without_condition()?;
     let name: TokenName = name(&token)?;
-    let prefixes = body.roles.iter().filter_map(|role| role.strip_prefix(KEYS_ROLE)).map(str::to_owned).collect();
-    let roles = body.roles.iter().filter(|role| !role.starts_with(KEYS_ROLE));
+    let [writable, read_only] = [KEYS_ROLE, KEYS_READ_ROLE]
+        .map(|kind| body.roles.iter().filter_map(|role| role.strip_prefix(kind)).map(str::to_owned).collect());
+    let roles = body.roles.iter().filter(|role| !role.starts_with(KEYS_ROLE) && !role.starts_with(KEYS_READ_ROLE));
     let roles = roles.map(|role| role.parse::<Role>()).collect::<Result<_, _>>();
     let token = AccessToken {
         hash: digest(&body.secret_hash)?,
@@ -77,7 +78,7 @@ async fn create(
         by: body.by,
         made: UnixMillis(0),
     };
-    let command = create_token(name.clone(), token, prefixes);
+    let command = create_key_token(name.clone(), token, writable, read_only);
     let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
     let state = api.here();
     let found = state.access().tokens.get(&name);

@@ -4,11 +4,13 @@
 //! for disks and servers. At the limit a new connection replaces an idle one, and last of all one that renews. A request
 //! in progress is cut off only to make room for renewals.
 
+pub(super) mod lending;
 pub(super) mod shares;
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 
@@ -18,6 +20,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
+use self::lending::OPEN;
 use self::shares::Traffic;
 use crate::limits::{IDLE_TIMEOUT, RECENTLY_USED};
 
@@ -28,6 +31,10 @@ const CANDIDATES_MAX: usize = 64;
 #[derive(Debug, Clone)]
 pub struct Slots {
     capacity: usize,
+    /// The connections for which it needs to borrow no descriptor.
+    owned: usize,
+    /// The connections of all ports from which on none can be borrowed.
+    open_max: usize,
     free: Arc<Semaphore>,
     table: Arc<Mutex<Table>>,
 }
@@ -93,6 +100,10 @@ struct Usage {
     traffic: Option<Traffic>,
 }
 
+fn open_files_max() -> usize {
+    getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX)
+}
+
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("lock is not poisoned")
 }
@@ -101,9 +112,12 @@ impl Slots {
     /// Returns room for `most` connections, or fewer if the limit on open files is low.
     #[must_use]
     pub fn new(most: usize) -> Self {
-        let share = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files / 8 * 3).ok());
-        let capacity = share.map_or(most, |share| share.min(most));
-        Self { capacity, free: Arc::new(Semaphore::new(capacity)), table: Arc::default() }
+        Self::with_capacity(most.min(open_files_max() / 8 * 3))
+    }
+
+    fn with_capacity(capacity: usize) -> Self {
+        let (open_max, free) = (open_files_max() / 8 * 7, Arc::new(Semaphore::new(capacity)));
+        Self { capacity, owned: capacity, open_max, free, table: Arc::default() }
     }
 
     pub(crate) fn capacity(&self) -> usize {
@@ -112,7 +126,7 @@ impl Slots {
 
     /// Returns a slot for a new connection, or `None` if every connection is in use.
     pub async fn admit(&self) -> Option<Slot> {
-        if self.free.available_permits() == 0 && !self.evict_idle() {
+        if (self.free.available_permits() == 0 || !self.has_descriptor()) && !self.evict_idle() {
             return None;
         }
         let permit = Arc::clone(&self.free).acquire_owned().await.ok()?;
@@ -121,6 +135,7 @@ impl Slots {
         let mut table = lock(&self.table);
         let id = table.next_id;
         table.next_id += 1;
+        OPEN.fetch_add(1, Ordering::Relaxed);
         table.unassigned.insert(id, activity.clone());
         Some(Slot { id, slots: self.clone(), activity, _permit: permit })
     }
@@ -185,6 +200,7 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
+        OPEN.fetch_sub(1, Ordering::Relaxed);
         lock(&self.slots.table).remove(self.id);
     }
 }

@@ -39,7 +39,7 @@ pub struct Credentials {
     pub(crate) client: ClientTls,
     issuer: Option<Digest>,
     peer: Arc<ServerConfig>,
-    api: Arc<ServerConfig>,
+    pub(super) api: Arc<ServerConfig>,
     client_chains: Arc<dyn ClientCertVerifier>,
     /// See [`presented_chain`].
     chains: Mutex<BTreeMap<MachineName, (Digest, Vec<CaValidity>)>>,
@@ -138,17 +138,6 @@ impl Credentials {
             Ok(certificate)
         });
         Ok((stream, client))
-    }
-
-    /// Performs the handshake of [`Port::Api`], but also offers HTTP/2.
-    ///
-    /// # Errors
-    /// If the handshake fails.
-    #[doc(hidden)]
-    pub async fn accept_http2<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S) -> io::Result<server::TlsStream<S>> {
-        let mut config = ServerConfig::clone(&self.api);
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        TlsAcceptor::from(Arc::new(config)).accept(stream).await
     }
 }
 

@@ -31,7 +31,7 @@ impl From<rcgen::Error> for TlsError {
 }
 
 /// A private key.
-pub struct Key(KeyPair);
+pub struct Key(pub(super) KeyPair);
 
 impl Key {
     /// Generates an ECDSA P-256 key, which browsers support too.
@@ -202,13 +202,13 @@ impl Signer {
     }
 }
 
-fn common_name(text: &str) -> DistinguishedName {
+pub(super) fn common_name(text: &str) -> DistinguishedName {
     let mut name = DistinguishedName::new();
     name.push(DnType::CommonName, text);
     name
 }
 
-fn params(name: DistinguishedName, now_ms: u64, lifetime: Duration) -> CertificateParams {
+pub(super) fn params(name: DistinguishedName, now_ms: u64, lifetime: Duration) -> CertificateParams {
     let now = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(now_ms);
     let mut params = CertificateParams::default();
     params.distinguished_name = name;

@@ -62,6 +62,11 @@ impl Bearer {
         Some(Self { name: TokenName::new(name).ok()?, hash: hash(secret).0.into() })
     }
 
+    #[cfg(feature = "server")]
+    pub(super) fn with_hash(name: TokenName, hash: Digest) -> Self {
+        Self { name, hash: hash.0.into() }
+    }
+
     /// Returns the token as the state machine checks it.
     #[doc(hidden)]
     #[must_use]

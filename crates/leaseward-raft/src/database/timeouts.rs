@@ -17,7 +17,8 @@ const SCAN_EACH: Duration = Duration::from_millis(250);
 
 /// Returns how long a commit may take. Without a TTL, it allows for the session that is opened next.
 pub(crate) fn allowance(database: &Database, ttl: Option<Duration>) -> Duration {
-    ttl.unwrap_or(database.max_ttl.min(Database::DEFAULT_MAX_TTL)) / COMMITS_PER_TTL
+    // A key lease may be far longer than the limit.
+    ttl.unwrap_or(Database::DEFAULT_MAX_TTL).min(database.max_ttl) / COMMITS_PER_TTL
 }
 
 /// The shortest TTL of a machine or, in a cluster without machines, of a session. With a longer one, a dead connection

@@ -38,6 +38,12 @@ impl Replica {
         self.parts.certificates.tls()
     }
 
+    /// Has this node's certificate cover a further host name or IP address, until the node stops.
+    #[doc(hidden)]
+    pub fn certify_host(&self, host: String) {
+        self.parts.certificates.add_hosts([host]);
+    }
+
     /// Returns the cluster's name in the certificates that it issues. A restore does not change it.
     #[must_use]
     pub fn cluster_name(&self) -> String {
@@ -114,6 +120,8 @@ impl Replica {
 pub(crate) struct Certificates {
     tls: Option<Tls>,
     plaintext: Mutex<PlaintextUse>,
+    /// The names of this node beside those in its settings.
+    added_hosts: Mutex<BTreeSet<String>>,
     forwarder: Arc<Forwarder>,
     view: Arc<NodeView>,
     node: Arc<LocalNode>,
@@ -121,7 +129,11 @@ pub(crate) struct Certificates {
 
 impl Certificates {
     pub(super) fn new(node: Arc<LocalNode>, view: Arc<NodeView>, forwarder: Arc<Forwarder>, tls: Option<Tls>) -> Self {
-        Self { tls, plaintext: Mutex::default(), forwarder, view, node }
+        Self { tls, plaintext: Mutex::default(), added_hosts: Mutex::default(), forwarder, view, node }
+    }
+
+    pub(super) fn add_hosts(&self, hosts: impl IntoIterator<Item = String>) {
+        self.added_hosts.lock().expect("lock is not poisoned").extend(hosts);
     }
 
     pub(crate) fn tls(&self) -> Option<&Tls> {
@@ -164,7 +176,13 @@ impl Certificates {
     fn hosts(&self) -> BTreeSet<String> {
         let addresses = [&self.node.settings().advertise, &self.node.settings().api_address].into_iter();
         let advertised = addresses.filter_map(|address| Some(address.rsplit_once(':')?.0.trim_matches(['[', ']'])));
-        let all = advertised.chain([self.node.settings().name.as_str(), "localhost", "127.0.0.1", "::1"]);
+        let added = self.added_hosts.lock().expect("lock is not poisoned");
+        let all = advertised.chain(added.iter().map(String::as_str)).chain([
+            self.node.settings().name.as_str(),
+            "localhost",
+            "127.0.0.1",
+            "::1",
+        ]);
         let canonical = |host: &str| host.parse::<std::net::IpAddr>().map_or(host.to_owned(), |ip| ip.to_string());
         all.filter(|host| host.is_ascii()).map(canonical).collect()
     }

@@ -24,7 +24,10 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::consensus::proposer::{has_priority, overloaded};
 use crate::consensus::state_machine::Published;
 use crate::database::allowance;
-use crate::limits::{COMMAND_BYTES_MAX, FORWARDED_KEY_BYTES, FORWARDED_KEY_BYTES_MIN, FORWARDED_MAX, REMOVED_AFTER};
+use crate::limits::{
+    COMMAND_BYTES_MAX, FORWARDED_KEY_BYTES, FORWARDED_KEY_BYTES_MIN, FORWARDED_MAX, KEY_COMMAND_BYTES_MAX,
+    REMOVED_AFTER,
+};
 use crate::net::connection::CallError;
 use crate::net::wire::{Outcome, Renewal, Renewed, RpcRequest, RpcResponse};
 use crate::replica::Replica;
@@ -221,8 +224,9 @@ impl Forwarder {
 
     pub(crate) async fn propose(&self, mut request: Request, may_forward: bool) -> Result<Committed, NotCommitted> {
         let (size, is_of_keys) = (crate::codec::encoded_len(&request), is_key_traffic(&request.command));
-        if size > COMMAND_BYTES_MAX {
-            let why = format!("the command exceeds the limit of {COMMAND_BYTES_MAX} bytes");
+        let limit = if is_of_keys { KEY_COMMAND_BYTES_MAX } else { COMMAND_BYTES_MAX };
+        if size > limit {
+            let why = format!("the command exceeds the limit of {limit} bytes");
             return Err(CodedError::new(Code::LimitReached, why).into());
         }
         if request.command.is_internal() {

@@ -6,11 +6,10 @@ pub(super) mod marker;
 pub(super) mod superseded;
 
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use leaseward_state::Code;
-use leaseward_state::internal::notify::Problem;
-use leaseward_state::internal::{BackupReport, NodeHealth};
+use leaseward_state::internal::NodeHealth;
 use tokio::sync::watch;
 use tracing::error;
 
@@ -30,9 +29,8 @@ pub(crate) struct Health {
     divergence: watch::Sender<Option<Divergence>>,
     digests: DigestHistory,
     disk: DiskWatch,
-    /// What the layers above found wrong with this node.
-    problems: Mutex<Option<Vec<Problem>>>,
-    backups: Mutex<Option<BackupReport>>,
+    /// What the layers above report about their own work.
+    reported: Mutex<NodeHealth>,
     pub(crate) earlier_callers: EarlierCallers,
     core_started: watch::Sender<bool>,
     content: Arc<Content>,
@@ -48,22 +46,10 @@ impl Health {
         digests: DigestHistory,
         divergence: Option<Divergence>,
     ) -> Self {
-        let (quarantined, core_started, problems, backups, earlier_callers) = Default::default();
+        let (quarantined, core_started, reported, earlier_callers) = Default::default();
         let disk = DiskWatch::new(node.settings().data.clone(), node.settings().free_bytes_min);
         let divergence = watch::Sender::new(divergence);
-        Self {
-            quarantined,
-            divergence,
-            digests,
-            disk,
-            problems,
-            backups,
-            earlier_callers,
-            core_started,
-            content,
-            view,
-            node,
-        }
+        Self { quarantined, divergence, digests, disk, reported, earlier_callers, core_started, content, view, node }
     }
 
     pub(crate) fn status(&self) -> NodeStatus {
@@ -141,19 +127,13 @@ impl Health {
         self.divergence().or_else(stopped).or_else(|| self.quarantined.lock().expect("lock is not poisoned").clone())
     }
 
-    pub(crate) fn set_problems(&self, problems: Vec<Problem>) {
-        *self.problems.lock().expect("lock is not poisoned") = Some(problems);
-    }
-
-    pub(crate) fn set_backups(&self, report: BackupReport) {
-        *self.backups.lock().expect("lock is not poisoned") = Some(report);
+    pub(crate) fn reported(&self) -> MutexGuard<'_, NodeHealth> {
+        self.reported.lock().expect("lock is not poisoned")
     }
 
     /// Returns what only this node can know.
     pub(crate) fn local(&self) -> NodeHealth {
-        let problems = self.problems.lock().expect("lock is not poisoned").clone();
-        let backups = self.backups.lock().expect("lock is not poisoned").clone();
-        NodeHealth { slow_disk: self.slow_disk(), problems, backups }
+        NodeHealth { slow_disk: self.slow_disk(), ..self.reported().clone() }
     }
 
     pub(crate) fn disk(&self) -> &DiskWatch {

@@ -118,6 +118,7 @@ impl Replica {
             let health = Arc::new(Health::new(node.clone(), view.clone(), content.clone(), digests, diverged));
             let forwarder = Arc::new(Forwarder::new(node.clone(), view.clone(), content.clone(), health.clone()));
             let certificates = Arc::new(Certificates::new(node.clone(), view.clone(), forwarder.clone(), options.tls));
+            certificates.add_hosts(options.certified_hosts);
             let members =
                 Members::new(node.clone(), view.clone(), health.clone(), forwarder.clone(), certificates.clone());
             let members = Arc::new(members);

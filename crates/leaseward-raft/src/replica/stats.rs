@@ -27,13 +27,26 @@ impl Replica {
     /// Replaces the results of this node's local checks, which its peers ask for.
     #[doc(hidden)]
     pub fn set_problems(&self, problems: Vec<Problem>) {
-        self.parts.health.set_problems(problems);
+        self.parts.health.reported().problems = Some(problems);
     }
 
     /// Replaces the report on this node's scheduled backups, which its peers ask for.
     #[doc(hidden)]
     pub fn set_backups(&self, report: BackupReport) {
-        self.parts.health.set_backups(report);
+        self.parts.health.reported().backups = Some(report);
+    }
+
+    /// Replaces the list of the etcd port's limits that are nearly reached, which its peers ask for.
+    #[doc(hidden)]
+    pub fn set_etcd_limits(&self, limits: Vec<String>) {
+        self.parts.health.reported().etcd_limits = limits;
+    }
+
+    /// Returns why this node is quarantined, removed or otherwise out of service.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn out_of_service(&self) -> Option<String> {
+        self.parts.health.quarantined()
     }
 
     /// Returns the names, or else the addresses, of the nodes that still call this one with an earlier generation's data.

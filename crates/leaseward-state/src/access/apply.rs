@@ -3,7 +3,7 @@
 //! Invariant: the sessions of a revoked token get no more leases and are never renewed. They end only with their TTL,
 //! because their holders may not know of the revocation.
 
-use super::command::{CreateKeyToken, KEYS_ROLE};
+use super::command::{CreateKeyToken, KEYS_READ_ROLE, KEYS_ROLE};
 use super::sign_in::{SignIn, SignInCommand, SignInSecret, SignInStep, SignIns};
 use super::{Access, AccessToken, AccessTokens, KeyRoles, Permission, Role};
 use crate::audit::{Action, Principal};
@@ -52,22 +52,37 @@ impl State {
         self.access.keys.get(token).map(|roles| roles.prefixes.as_slice()).unwrap_or_default()
     }
 
-    /// Returns `roles` and the token's `keys:PREFIX` roles as text. Those imply `viewer`, which is then left out.
+    pub(crate) fn read_only_prefixes(&self, token: &TokenName) -> &[String] {
+        self.access.keys.get(token).map(|roles| roles.read_only.as_slice()).unwrap_or_default()
+    }
+
+    /// Returns `roles` and the token's key roles as text. Those imply `viewer`, which is then left out.
     #[doc(hidden)]
     #[must_use]
     pub fn role_names(&self, token: &TokenName, roles: &[Role]) -> Vec<String> {
-        let prefixes = self.key_prefixes(token);
-        let others = roles.iter().filter(|role| prefixes.is_empty() || **role != Role::Viewer).map(Role::to_string);
-        others.chain(prefixes.iter().map(|prefix| format!("{KEYS_ROLE}{prefix}"))).collect()
+        let of_keys = self.access.keys.get(token).map(|roles| roles.names()).unwrap_or_default();
+        let others = roles.iter().filter(|role| of_keys.is_empty() || **role != Role::Viewer).map(Role::to_string);
+        [others.collect(), of_keys].concat()
+    }
+}
+
+impl KeyRoles {
+    fn names(&self) -> Vec<String> {
+        let writing = self.prefixes.iter().map(|prefix| format!("{KEYS_ROLE}{prefix}"));
+        writing.chain(self.read_only.iter().map(|prefix| format!("{KEYS_READ_ROLE}{prefix}"))).collect()
     }
 }
 
 pub(crate) fn create_key_token(state: &mut State, command: &CreateKeyToken, events: &mut Vec<Event>) -> Outcome {
-    let CreateKeyToken { name, mut token, prefixes } = command.clone();
-    if prefixes.len() + token.roles.len() > ROLES_MAX {
+    let CreateKeyToken { name, mut token, prefixes, read_only } = command.clone();
+    if prefixes.len() + read_only.len() + token.roles.len() > ROLES_MAX {
         return Err(Refusal::Invalid(format!("a token must have 1 to {ROLES_MAX} roles")));
     }
-    if prefixes.iter().any(|prefix| prefix.len() > NAME_BYTES_MAX || prefix.contains(char::is_control)) {
+    if prefixes
+        .iter()
+        .chain(&read_only)
+        .any(|prefix| prefix.len() > NAME_BYTES_MAX || prefix.contains(char::is_control))
+    {
         let rule = format!("at most {NAME_BYTES_MAX} bytes, and no control character");
         return Err(Refusal::Invalid(format!("the prefix of a `{KEYS_ROLE}` role must have {rule}")));
     }
@@ -75,9 +90,10 @@ pub(crate) fn create_key_token(state: &mut State, command: &CreateKeyToken, even
         token.roles.push(Role::Viewer);
     }
     change_token(state, &name, Some(&token), &token.by, events)?;
-    let granted = |prefix| Action { action: format!("role {KEYS_ROLE}{prefix}"), object: format!("token/{name}") };
-    events.extend(prefixes.iter().map(granted).map(Event::Requested));
-    state.access.keys.set(&name, KeyRoles { prefixes });
+    let roles = KeyRoles { prefixes, read_only };
+    let granted = |role| Action { action: format!("role {role}"), object: format!("token/{name}") };
+    events.extend(roles.names().into_iter().map(granted).map(Event::Requested));
+    state.access.keys.set(&name, roles);
     Ok(Reply::Done)
 }
 

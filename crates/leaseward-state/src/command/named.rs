@@ -63,10 +63,16 @@ named_commands! {
 /// Returns the command that creates a token, which also has the role `keys:PREFIX` for each of `prefixes`.
 #[must_use]
 pub fn create_token(name: TokenName, token: AccessToken, prefixes: Vec<String>) -> Command {
-    if prefixes.is_empty() {
+    create_key_token(name, token, prefixes, Vec::new())
+}
+
+/// As [`create_token`], also with the role `keys-read:PREFIX` for each of `read_only`.
+#[must_use]
+pub fn create_key_token(name: TokenName, token: AccessToken, prefixes: Vec<String>, read_only: Vec<String>) -> Command {
+    if prefixes.is_empty() && read_only.is_empty() {
         return Command::ChangeToken { name, by: token.by.clone(), token: Some(Box::new(token)) };
     }
-    CreateKeyToken { name, token, prefixes }.into()
+    CreateKeyToken { name, token, prefixes, read_only }.into()
 }
 
 impl CreateKeyToken {

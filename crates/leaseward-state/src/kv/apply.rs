@@ -10,14 +10,14 @@ use super::command::KvCommand;
 use super::error::KvError;
 use super::history::END;
 use super::reply::{TxnOutcome, number};
-use super::spec::KeyValue;
+use super::spec::{KeyRange, KeyValue};
 use super::txn::{Op, Put, Txn};
 use super::{ClientUrl, KvStore};
 use crate::command::Outcome;
-use crate::feature::KEYS;
-use crate::limits::keys::QUOTA_BYTES_MAX;
+use crate::feature::{KEY_OWNERS, KEYS};
+use crate::limits::keys::{FEW_BYTES, QUOTA_BYTES_MAX, RESERVE_SHARE};
 use crate::limits::{ANEW_REVISIONS, TEXT_BYTES_MAX};
-use crate::policy::history::HistoryLimits;
+use crate::name::TokenName;
 use crate::policy::query::history_limits;
 use crate::refusal::Refusal;
 use crate::rules::SafetyRule;
@@ -38,7 +38,9 @@ impl Capability for KvStore {
     };
 }
 
-pub(crate) fn apply_kv(state: &mut State, command: &KvCommand) -> Outcome {
+/// `token` is the caller's access token, if it has one.
+pub(crate) fn apply_kv(state: &mut State, command: &KvCommand, token: Option<&TokenName>) -> Outcome {
+    let token = token.filter(|_| state.feature_level() >= KEY_OWNERS);
     match command {
         KvCommand::SetQuota { bytes } => {
             if !(1..=QUOTA_BYTES_MAX).contains(bytes) {
@@ -57,18 +59,18 @@ pub(crate) fn apply_kv(state: &mut State, command: &KvCommand) -> Outcome {
         KvCommand::Import { id, step } => import::step(state, *id, step)?,
         _ if state.kv.head.import.is_some() => return Err(KvError::Importing.into()),
         KvCommand::Txn(txn) | KvCommand::AuditedTxn(txn) => {
-            let limits = history_limits(state);
-            return Ok(transact(&mut state.kv, limits, txn)?.reply());
+            return Ok(transact(state, txn, token)?.reply());
         }
-        KvCommand::Grant { id, ttl } => return leases::grant(state, *id, *ttl).map(number),
+        KvCommand::Grant { id, ttl } => return leases::grant(state, *id, *ttl, token).map(number),
         KvCommand::Revoke { id } => leases::revoke(state, *id)?,
         KvCommand::Compact { revision } => compact::compact(&mut state.kv, *revision)?,
     }
     Ok(number(state.kv.revision()))
 }
 
-fn transact(store: &mut KvStore, limits: HistoryLimits, txn: &Txn) -> Result<TxnOutcome, KvError> {
+fn transact(state: &mut State, txn: &Txn, token: Option<&TokenName>) -> Result<TxnOutcome, KvError> {
     txn.check()?;
+    let (store, limits) = (&state.kv, history_limits(state));
     let (mut ops, mut versions, revision) = (Vec::new(), Vec::new(), store.revision() + 1);
     let succeeded = store.choose_ops(txn, &mut ops, &mut 0)?;
     let (mut written, mut replaced) = (0, 0);
@@ -84,9 +86,10 @@ fn transact(store: &mut KvStore, limits: HistoryLimits, txn: &Txn) -> Result<Txn
         versions.push(new);
     }
     store.check_ranges(&ops)?;
-    check_quota(store, u64::saturating_sub(written, replaced))?;
+    let growth = u64::saturating_sub(written, replaced);
+    check_quota(store, growth).or_else(|full| fits_reserve(state, growth, token).then_some(()).ok_or(full))?;
 
-    let mut versions = versions.into_iter();
+    let (store, mut versions) = (&mut state.kv, versions.into_iter());
     for op in ops {
         match op {
             Op::Put(_) => store.history.push(versions.next().expect("each put has a version")),
@@ -121,6 +124,20 @@ fn next_version(put: &Put, old: Option<&KeyValue>, revision: i64) -> Result<KeyV
 fn check_quota(store: &KvStore, growth: u64) -> Result<(), KvError> {
     let usage = store.usage();
     if growth > 0 && usage.bytes + growth > usage.quota { Err(KvError::QuotaExceeded(usage.quota)) } else { Ok(()) }
+}
+
+/// Returns whether a token holds so little that it may write although others have filled the store.
+fn fits_reserve(state: &State, growth: u64, token: Option<&TokenName>) -> bool {
+    let Some(token) = token.filter(|token| state.key_access(token).readable().is_some()) else { return false };
+    let (usage, mut own) = (state.kv.usage(), growth);
+    let few = FEW_BYTES.min(usage.quota / RESERVE_SHARE);
+    let holds_little = state.key_prefixes(token).iter().all(|prefix| {
+        state.kv.history.scan(&KeyRange::prefix(prefix.as_str()), END).all(|kv| {
+            own += kv.size();
+            own <= few
+        })
+    });
+    holds_little && growth <= few && usage.bytes + growth <= usage.quota + usage.quota / RESERVE_SHARE
 }
 
 /// Continues above every revision that clients may have seen, and makes watchers list the keys again.

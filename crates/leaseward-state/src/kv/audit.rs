@@ -7,7 +7,6 @@ use super::reply::TxnOutcome;
 use super::spec::KeyRange;
 use super::txn::Op;
 use crate::audit::Action;
-use crate::command::named::NamedCommand;
 use crate::command::{Command, Reply};
 
 /// A longer key is cut, so that a client cannot make the records large.
@@ -15,8 +14,7 @@ const KEY_BYTES_MAX: usize = 256;
 
 /// Returns what an applied command did to keys, if it is audited and has changed any.
 pub(crate) fn key_actions(command: &Command, reply: &Reply) -> Vec<Action> {
-    let Command::Named(named) = command else { return Vec::new() };
-    let Ok(NamedCommand::Kv(KvCommand::AuditedTxn(txn))) = named.get() else { return Vec::new() };
+    let Some(KvCommand::AuditedTxn(txn)) = KvCommand::of(command) else { return Vec::new() };
     match TxnOutcome::of(reply) {
         Ok(TxnOutcome { wrote: true, succeeded, .. }) => {
             if succeeded { &txn.success } else { &txn.failure }.iter().filter_map(action).collect()

@@ -4,7 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use super::spec::KeyValue;
 use super::txn::Txn;
+use crate::command::Command;
 use crate::command::info::{CommandInfo, Proposer};
+use crate::command::named::NamedCommand;
 use crate::doc::Document;
 use crate::feature::{AUDITED_KEYS, KEYS};
 use crate::limits::keys::KEY_TTL_SECONDS;
@@ -96,11 +98,18 @@ impl Document for KvCommand {
 }
 
 impl KvCommand {
+    /// Returns the command, if it is of this kind.
+    pub(crate) fn of(command: &Command) -> Option<&Self> {
+        let Command::Named(named) = command else { return None };
+        if let Ok(NamedCommand::Kv(command)) = named.get() { Some(command) } else { None }
+    }
+
+    /// A lease reports no TTL here, because no recovery waits for it, and so `leasing.max_ttl` does not limit it.
     pub(crate) fn info(&self) -> CommandInfo<'_> {
         use Proposer::{KeyUser, Node, Operator};
         match self {
             Self::Txn(_) | Self::AuditedTxn(_) => KeyUser.command("kv_txn"),
-            Self::Grant { ttl, .. } => KeyUser.command("kv_grant").opens(granted_ms(*ttl)),
+            Self::Grant { .. } => KeyUser.command("kv_grant").opens(0),
             Self::Revoke { .. } => KeyUser.command("kv_revoke"),
             Self::Compact { .. } => KeyUser.command("kv_compact"),
             Self::SetQuota { .. } => Operator.command("kv_set_quota"),
@@ -108,7 +117,7 @@ impl KvCommand {
             Self::BeginImport => Operator.command("kv_begin_import"),
             Self::Import { step, .. } => match step {
                 ImportStep::Keys(_) => KeyUser.command("kv_import"),
-                ImportStep::Lease { ttl, .. } => KeyUser.command("kv_import").opens(granted_ms(*ttl)),
+                ImportStep::Lease { .. } => KeyUser.command("kv_import").opens(0),
                 ImportStep::Finish { .. } => Operator.command("kv_finish_import"),
                 ImportStep::Abort => Operator.command("kv_abort_import"),
             },

@@ -44,7 +44,7 @@ pub enum KvError {
     #[error("key lease {0} already exists")]
     LeaseExists(i64),
     /// A TTL is above the limit.
-    #[error("the TTL of a key lease must be at most {} seconds", KEY_TTL_SECONDS.end())]
+    #[error("the TTL of a key lease must be at most {} seconds, or a day until the upgrade is finished", KEY_TTL_SECONDS.end())]
     TtlTooLarge,
     /// The limit of leases or of sessions is reached.
     #[error("the cluster has too many key leases or sessions: revoke some, or wait until they expire")]

@@ -42,7 +42,7 @@ pub struct KeyPage {
 
 impl Poll for KeysPoll {
     fn permits(&self, state: &State, who: &Principal) -> bool {
-        state.key_access_of(who).covers(&self.keys)
+        state.key_access_of(who).may_read(&self.keys)
     }
 
     fn is_unprivileged(&self) -> bool {
@@ -110,7 +110,7 @@ pub struct KeyChangesPoll {
 
 impl Poll for KeyChangesPoll {
     fn permits(&self, state: &State, who: &Principal) -> bool {
-        state.key_access_of(who).covers(&self.keys)
+        state.key_access_of(who).may_read(&self.keys)
     }
 
     fn is_unprivileged(&self) -> bool {

@@ -1,5 +1,6 @@
 //! Reads of the key-value store: ranges, the results of transactions, changes and leases.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -11,6 +12,7 @@ use super::spec::{Bytes, KeyRange, KeyValue};
 use super::txn::{Op, Range, SortBy, Txn, check_key};
 use super::{KeyLease, KvStore};
 use crate::limits::keys::{CHANGES_SCANNED_MAX, COMPARED_KEYS_MAX, QUOTA_BYTES, RESULT_KEYS_MAX};
+use crate::name::TokenName;
 use crate::refusal::Refusal;
 use crate::rules::SafetyRule;
 use crate::state::State;
@@ -267,6 +269,17 @@ impl KvStore {
     /// Returns the IDs of the leases, in ascending order.
     pub fn leases(&self) -> impl Iterator<Item = i64> {
         self.leases.iter().map(|(id, _)| *id)
+    }
+
+    /// Returns the token that has granted the most leases, and their number. It visits every lease.
+    #[must_use]
+    pub fn most_leases(&self) -> Option<(&TokenName, usize)> {
+        let mut counts = BTreeMap::<_, usize>::new();
+        self.leases
+            .iter()
+            .filter_map(|(_, it)| it.owner.as_ref())
+            .for_each(|owner| *counts.entry(owner).or_default() += 1);
+        counts.into_iter().max_by_key(|(_, count)| *count)
     }
 
     /// Returns the keys of a lease, in ascending order.

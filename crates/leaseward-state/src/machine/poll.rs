@@ -123,6 +123,8 @@ pub struct NodeHealth {
     pub slow_disk: Option<String>,
     /// What its last local checks found. `None` before the first.
     pub problems: Option<Vec<Problem>>,
+    /// The limits of its etcd port that are nearly reached, each with its use.
+    pub etcd_limits: Vec<String>,
     /// Its scheduled backups. `None` if it has no scheduler, as an embedded node.
     pub backups: Option<super::backups::BackupReport>,
 }

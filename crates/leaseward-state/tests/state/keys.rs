@@ -178,7 +178,7 @@ fn the_deepest_transaction_is_decoded_and_the_costliest_refused() {
 fn a_lease_ends_with_its_keys_and_leaves_no_event() {
     let mut state = Driver::new().state;
     let (events, grant) = (state.events_kept(), Command::from(KvCommand::Grant { id: -7, ttl: 0 }));
-    assert!(grant.opens_session() && grant.ttl_above(1_999) == Some(2_000));
+    assert!(grant.opens_session() && grant.ttl_above(1_999).is_none());
     assert_eq!(number_of(&apply(&mut state, grant.clone().by(Principal::Anonymous("a".into())))), Ok(-7));
     assert_eq!(number_of(&apply(&mut state, grant)), Err(KvError::LeaseExists(-7)));
     assert_eq!(number_of(&apply(&mut state, KvCommand::Grant { id: -7, ttl: i64::MAX })), Err(KvError::TtlTooLarge));

@@ -8,6 +8,7 @@ mod callers;
 mod herd;
 mod hosts;
 mod invariants;
+mod key_tokens;
 mod keys;
 mod machine_return;
 mod notifications;

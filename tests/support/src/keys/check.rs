@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{END, Entry, FIRST_REVISION, Observation, Outcome, Request, Write};
+use super::{END, Entry, FIRST_REVISION, Observation, Outcome, QUEUE, Request, Write};
 
 type Store = BTreeMap<String, Entry>;
 
@@ -49,8 +49,8 @@ pub fn check_watches(history: &[Observation]) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that the calls are linearizable, and that keys last exactly as long as their leases. The watchers must have
-/// reached the revision of every response.
+/// Checks that the calls are linearizable, that keys last exactly as long as their leases, and that a lock has one
+/// holder at a time. The watchers must have reached the revision of every response.
 ///
 /// # Errors
 /// The first anomaly.
@@ -66,11 +66,24 @@ pub fn check_calls(history: &[Observation]) -> Result<(), String> {
             Observation::Ended { lease, revision } => replay.at(*revision).and_then(|store| {
                 require(store.values().all(|entry| entry.lease != *lease), "a key outlasted its lease")
             }),
-            Observation::Events { .. } => Ok(()),
+            Observation::Events { .. } | Observation::Held { .. } => Ok(()),
         };
         checked.map_err(|why| format!("{why}: {observation:?}"))?;
     }
-    Ok(())
+    check_holders(history)
+}
+
+fn check_holders(history: &[Observation]) -> Result<(), String> {
+    let held = history.iter().filter_map(|observation| match observation {
+        Observation::Held { from, until, key } if from < until => Some((*from, *until, key)),
+        _ => None,
+    });
+    let mut held: Vec<_> = held.collect();
+    held.sort_unstable();
+    match held.windows(2).find(|pair| pair[1].0 < pair[0].1) {
+        Some(pair) => Err(format!("two clients held the lock at once: {pair:?}")),
+        None => Ok(()),
+    }
 }
 
 fn require(holds: bool, otherwise: &'static str) -> Result<(), &'static str> {
@@ -121,6 +134,8 @@ impl<'a> Replay<'a> {
         for (revision, events) in ledger(history) {
             let write = writes.get(&events[0].value);
             let expected = match write {
+                // The services choose these writes, and `check_holders` judges their effect.
+                _ if events.iter().all(|event| event.key.starts_with(QUEUE)) => Some(events.to_vec()),
                 Some(write) => {
                     let is_first = replay.written.insert(&write.value, revision).is_none();
                     let may_apply = is_first && holds(write, &store) && !replay.lease_ends.contains_key(&write.lease);

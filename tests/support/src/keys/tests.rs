@@ -79,3 +79,10 @@ fn defects_of_calls_are_found() {
         assert!(check_calls(&valid_and(more)).is_err(), "{defect}");
     }
 }
+
+#[test]
+fn two_holders_of_the_lock_are_found() {
+    let held = |from, until| Observation::Held { from, until, key: format!("{QUEUE}/{from}") };
+    assert_eq!(check_calls(&valid_and(vec![held(5, 9), held(1, 5)])), Ok(()));
+    assert!(check_calls(&valid_and(vec![held(5, 9), held(1, 6)])).unwrap_err().contains("at once"));
+}

@@ -60,7 +60,7 @@ impl PlaintextUse {
         let unseen = state.sessions().filter(|(id, session)| {
             matches!(session.owner, Owner::Client(_))
                 && state.opener(**id).is_none()
-                && session.ttl_ms > uptime_ms
+                && session.ttl_ms.min(leaseward_state::limits::TTL_MS_MAX) > uptime_ms
                 && session.opened_at.0 + uptime_ms < wall_millis()
         });
         requests

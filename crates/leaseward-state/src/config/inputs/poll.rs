@@ -77,7 +77,7 @@ impl Poll for InputsPoll {
         }
         let mut named = self.reads.keys.iter().chain(&self.reads.prefixes);
         let access = state.key_access_of(who);
-        state.grants(who, &Permission::Look) && named.all(|name| access.covers(&KeyRange::prefix(name.as_str())))
+        state.grants(who, &Permission::Look) && named.all(|name| access.may_read(&KeyRange::prefix(name.as_str())))
     }
 
     fn is_unprivileged(&self) -> bool {

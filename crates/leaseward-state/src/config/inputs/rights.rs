@@ -9,7 +9,6 @@
 use std::sync::Arc;
 
 use super::{PublisherRights, is_under};
-use crate::access::Permission;
 use crate::audit::Principal;
 use crate::command::{Command, PublishSet};
 use crate::config::Digest;
@@ -53,11 +52,11 @@ impl State {
     pub fn check_publisher(&self, who: &Principal, command: &Command) -> Result<(), Refusal> {
         for PublishSet { set, .. } in publications(command) {
             if let Some(own) = limited_to(self, who)
-                && let Some(prefix) = self.policy_prefixes(set).iter().find(|prefix| !is_under(prefix, own))
+                && let Some(prefix) = self.policy_prefixes(set).iter().find(|prefix| !is_under(prefix, &own))
             {
                 return Err(Refusal::Denied(format!(
                     "{who} may not publish config/{set}, whose templates can read the keys under `{prefix}`: use a \
-                     token that also has keys:{prefix}"
+                     token that also has keys-read:{prefix}"
                 )));
             }
         }
@@ -66,10 +65,8 @@ impl State {
 }
 
 /// Returns a caller's prefixes, or `None` if it reads every key. A caller that may publish without a token does.
-fn limited_to<'a>(state: &'a State, who: &Principal) -> Option<&'a [String]> {
-    let name = who.token()?;
-    let is_operator = state.access().tokens.get(name).is_some_and(|token| token.may(&Permission::Operate));
-    (!is_operator).then(|| state.key_prefixes(name))
+fn limited_to(state: &State, who: &Principal) -> Option<Vec<String>> {
+    Some(state.key_access(who.token()?).readable()?.cloned().collect())
 }
 
 fn publications(command: &Command) -> Vec<&PublishSet> {
@@ -85,7 +82,7 @@ pub(crate) fn record_publisher(state: &mut State, who: &Principal, command: &Com
     for publish in publications(command) {
         let token = who.token().filter(|_| state.feature_level() >= AUDITED_KEYS).cloned();
         let prefixes = match limited_to(state, who) {
-            Some(own) if state.feature_level() >= TEMPLATE_INPUTS => own.to_vec(),
+            Some(own) if state.feature_level() >= TEMPLATE_INPUTS => own,
             None if token.is_some() => vec![String::new()],
             _ => return,
         };

@@ -39,7 +39,7 @@ pub(super) fn step(state: &mut State, import: i64, step: &ImportStep) -> Result<
     match step {
         ImportStep::Keys(all) => add_keys(&mut state.kv, all)?,
         ImportStep::Lease { id: 0, .. } => return Err(Refusal::Invalid("an imported lease needs an ID".into())),
-        ImportStep::Lease { id, ttl } => _ = leases::grant(state, *id, *ttl)?,
+        ImportStep::Lease { id, ttl } => _ = leases::grant(state, *id, *ttl, None)?,
         ImportStep::Finish { revision } => {
             let least = state.kv.history.last().0.max(1);
             if !(least..=IMPORTED_REVISION_MAX).contains(revision) {

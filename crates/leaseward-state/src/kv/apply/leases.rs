@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
+use crate::feature::KEY_OWNERS;
 use crate::kv::command::{granted_ms, granted_ttl};
 use crate::kv::error::KvError;
 use crate::kv::spec::Bytes;
 use crate::kv::{KeyLease, KvStore};
-use crate::limits::keys::KEY_LEASES_MAX;
-use crate::limits::{MACHINES_MAX, SESSIONS_MAX};
+use crate::limits::keys::{FEW_LEASES, KEY_LEASES_MAX, KEY_TTL_SECONDS, RESERVED_LEASES};
+use crate::limits::{MACHINES_MAX, SESSIONS_MAX, TTL_MS_MAX};
+use crate::name::TokenName;
 use crate::refusal::Refusal;
 use crate::rules::SafetyRule;
 use crate::session::apply::{finish_sessions, new_session};
@@ -15,19 +17,33 @@ use crate::session::{Owner, SessionEnd, check_ttl};
 use crate::state::State;
 use crate::token::{REVISION_BITS, SessionId};
 
-pub(super) fn grant(state: &mut State, id: i64, ttl: i64) -> Result<i64, Refusal> {
-    check_ttl(granted_ms(ttl))?;
+pub(super) fn grant(state: &mut State, id: i64, ttl: i64, owner: Option<&TokenName>) -> Result<i64, Refusal> {
+    let (ttl_ms, max_ms) = (granted_ms(ttl), granted_ms(*KEY_TTL_SECONDS.end()));
+    if state.feature_level() < KEY_OWNERS {
+        check_ttl(ttl_ms)?;
+    } else if ttl_ms > max_ms {
+        return Err(Refusal::Ttl { ttl_ms, min_ms: granted_ms(0), max_ms });
+    }
     if state.kv.lease(id).is_some() {
         return Err(KvError::LeaseExists(id).into());
     }
-    if state.kv.leases.len() >= KEY_LEASES_MAX || state.sessions.len() >= SESSIONS_MAX - 2 * MACHINES_MAX {
+    if !has_room(&state.kv, owner) || state.sessions.len() >= SESSIONS_MAX - 2 * MACHINES_MAX {
         return Err(KvError::TooManyLeases.into());
     }
     let id = if id == 0 { new_id(state).ok_or(KvError::TooManyLeases)? } else { id };
-    let session = new_session(state, Owner::Client("key lease".into()), granted_ms(ttl), &mut Vec::new())?;
-    state.kv.leases.insert(id, Arc::new(KeyLease { session, ttl: granted_ttl(ttl) }));
+    let session = new_session(state, Owner::Client("key lease".into()), ttl_ms.min(TTL_MS_MAX), &mut Vec::new())?;
+    // Only this kind of session may last longer than a day.
+    state.sessions.set_ttl(session, ttl_ms);
+    state.kv.leases.insert(id, Arc::new(KeyLease { session, ttl: granted_ttl(ttl), owner: owner.cloned() }));
     state.kv.sessions.insert(session, id);
     Ok(id)
+}
+
+/// At the limit, only a token with few leases gets another.
+fn has_room(store: &KvStore, owner: Option<&TokenName>) -> bool {
+    let has_few = || store.leases.iter().filter(|(_, it)| it.owner.as_ref() == owner).nth(FEW_LEASES - 1).is_none();
+    let count = store.leases.len();
+    count < KEY_LEASES_MAX || owner.is_some() && count < KEY_LEASES_MAX + RESERVED_LEASES && has_few()
 }
 
 /// The entry's revision makes the ID unique in this cluster. The time makes it unlikely that another cluster has used it.

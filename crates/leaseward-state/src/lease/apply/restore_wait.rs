@@ -34,7 +34,9 @@ impl State {
     #[doc(hidden)]
     pub fn begin_restore_wait(&mut self) {
         // A session that is older than the limit keeps its TTL, and may have been renewed until the end.
-        let clients = self.sessions().filter(|(id, _)| self.session_machine(**id).is_none());
+        // A key lease holds nothing that this wait protects, and may last for years.
+        let is_client = |id| self.session_machine(id).is_none() && self.kv.lease_of(id).is_none();
+        let clients = self.sessions().filter(|(id, _)| is_client(**id));
         let ttl_ms = clients.map(|(_, session)| session.ttl_ms).fold(self.max_ttl_ms(), u64::max);
         let until = ClusterMillis(self.elapsed().0 + ttl_ms + ttl_ms.min(LOCK_DELAY_MS_MAX));
         self.leases.bounds.edit().wait_until = self.leases.bounds.wait_until.max(Some(until));

@@ -87,7 +87,7 @@ impl Run {
         let mut options = StartOptions::default();
         (options.tls, options.form_cluster) = (Some(tls.clone()), settings.cluster.bootstrap_expect.is_some());
         (options.listener, options.consensus_runtime) = (Some(Arc::clone(&self.ports.peer)), Some(consensus));
-        options.database = settings.leasing.database()?;
+        (options.database, options.certified_hosts) = (settings.leasing.database()?, settings.certified_hosts());
         let voter = Voter::start_with(replica, start, options, settings.storage.content_kept.0).await?;
 
         if let Some(trust) = settings.access.trust_local_users {
@@ -137,11 +137,10 @@ impl Run {
         }
         tasks.spawn(async { drop(leaseward_http::serve(listener, api).await) });
 
-        let (advertise, draining) = (self.shared.settings.etcd.advertise.clone(), self.shared.draining.clone());
-        match etcd_listener {
-            Some(listener) => {
-                let address = listener.local_addr()?;
-                tasks.spawn(etcd::serve(replica, (listener, address), advertise, draining))
+        match etcd_listener.zip(self.shared.settings.etcd_endpoint()) {
+            Some((listener, endpoint)) => {
+                let endpoint = etcd::Endpoint { listen: listener.local_addr()?, ..endpoint };
+                tasks.spawn(etcd::serve(replica, listener, endpoint, self.shared.draining.clone()))
             }
             None => tasks.spawn(etcd::withdraw_client_url(replica)),
         };
