@@ -58,8 +58,9 @@ async fn keys_revisions_and_leases_equal_the_source(plan: Plan) {
     for number in 0..60 {
         put(&source, &[number % 40 * 6], vec![number; usize::from(number % 2) * 30_000], 0).await;
     }
+    put(&source, &[0], vec![7; 1_572_000], 0).await;
     for id in [i64::MAX, -7, 9] {
-        grant(&source, id, 60).await;
+        grant(&source, id, 604_800).await;
     }
     put(&source, b"lock", vec![1], i64::MAX).await;
     put(&source, b"lock\0", vec![2], -7).await;
@@ -78,17 +79,45 @@ async fn keys_revisions_and_leases_equal_the_source(plan: Plan) {
     fails(&lab, &from, "not empty");
 }
 
-/// Returns the address of a relay that writes a key to etcd before it forwards each connection.
-async fn writing_relay(etcd: SocketAddr, writer: Client) -> std::io::Result<SocketAddr> {
-    let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let address = listener.local_addr();
+/// Returns the address of a relay to etcd. Before it forwards a connection, it calls `change` with that connection's number.
+async fn relay<F>(etcd: SocketAddr, change: impl Fn(Client, i64) -> F + Send + 'static) -> SocketAddr
+where
+    F: Future<Output = ()> + Send,
+{
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let (address, writer) =
+        (listener.local_addr().expect("an address"), Client::connect(etcd).await.expect("it connects"));
     tokio::spawn(async move {
-        while let Ok((mut client, _)) = listener.accept().await {
-            put(&writer, b"busy", Vec::new(), 0).await;
+        for number in 1.. {
+            let Ok((mut client, _)) = listener.accept().await else { return };
+            change(writer.clone(), number).await;
             tokio::spawn(async move { copy_bidirectional(&mut client, &mut TcpStream::connect(etcd).await?).await });
         }
     });
     address
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leases_may_end_during_an_import() {
+    if !has_etcd() {
+        return;
+    }
+    let (lab, etcd) = (Lab::start(Plan { voters: 1, etcd: true, ..Plan::default() }).await, Etcd::start(1).await);
+    let source = Client::connect(etcd.address(0)).await.unwrap();
+    for id in 1..=100 {
+        grant(&source, id, 600).await;
+        put(&source, format!("session/{id}").as_bytes(), Vec::new(), id).await;
+    }
+    let end_one = async |etcd: Client, number| {
+        if number < 50 || number % 5 == 0 && number <= 100 {
+            revoke(&etcd, number).await;
+        }
+    };
+    lab.works(&["kv", "import", "--from", &relay(etcd.address(0), end_one).await.to_string()]);
+
+    let (copy, original) = (all_keys(&Client::connect(lab.etcd(0)).await.unwrap()).await, all_keys(&source).await);
+    assert!(original.1.len() < 100 && original.1.iter().all(|key| copy.1.contains(key)), "{copy:?}");
+    assert!(copy.1.len() < 99 && copy.0 > 101, "{copy:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -104,11 +133,16 @@ async fn a_failed_import_leaves_the_store_empty_and_open() {
     };
     refuses(&format!("http://root:hunter2@{from}"), "--from-password-file");
     refuses(&lab.api(0).to_string(), "etcd 3.4 or later");
-    refuses(&writing_relay(etcd.address(0), source.clone()).await.unwrap().to_string(), "etcd changed");
-    grant(&source, 0xabc, 200_000).await;
-    refuses(&from, "0000000000000abc");
-    put(&source, b"large", vec![0; 1 << 20], 0).await;
-    refuses(&from, "key `large`");
+    let write = async |etcd: Client, _| put(&etcd, b"busy", Vec::new(), 0).await;
+    refuses(&relay(etcd.address(0), write).await.to_string(), "`busy` was written");
+    put(&source, b"doomed", Vec::new(), 0).await;
+    let delete = async |etcd: Client, connections| {
+        let request = pb::DeleteRangeRequest { key: "doomed".into(), ..Default::default() };
+        if connections > 1 {
+            etcd.call::<_, ()>("KV/DeleteRange", &request).await.expect("a delete");
+        }
+    };
+    refuses(&relay(etcd.address(0), delete).await.to_string(), "`doomed` was deleted");
     put(&source, b"large", vec![0; 2_000], 0).await;
     lab.works(&["kv", "quota", "1KiB"]);
     refuses(&from, "leaseward kv quota");

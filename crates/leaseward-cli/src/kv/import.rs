@@ -1,7 +1,7 @@
 //! `leaseward kv import`: copies an etcd into the empty store.
 //!
 //! Invariant: clients see the whole copy or none of it. The store refuses them until the last request, which is sent
-//! only if etcd still has the revision that was read.
+//! only if nothing but the end of leases has changed etcd since it was read.
 
 use std::mem::take;
 
@@ -85,12 +85,15 @@ async fn upload(api: &Api, import: &Route, mut snapshot: Snapshot, etcd: &mut Ga
         }
         send(batch, Vec::new()).await?;
     }
+
+    // The last request deletes the keys whose leases have ended by now. A lease that ends later lasts one more TTL here.
+    snapshot.catch_up(etcd).await?;
     for leases in snapshot.leases.chunks(BATCH_LEASES_MAX) {
         let (id, ttl) = (leases[0].id.0, leases[0].ttl_seconds);
         let context =
             |what: &str| format!("cannot import leases with TTLs of up to {ttl} s, such as {id:016x}: {what}");
         send(Vec::new(), leases.to_vec()).await.map_err(|error| error.map_what(context))?;
     }
-    snapshot.check_current(etcd).await?;
+    snapshot.catch_up(etcd).await?;
     api.call(Method::POST, import.clone().then("finish"), Some(&KvFinish { revision: snapshot.revision })).await
 }

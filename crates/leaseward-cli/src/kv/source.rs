@@ -3,13 +3,12 @@
 //! etcd's JSON omits default values, and writes 64-bit numbers as strings.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use leaseward_http::internal::{Base64, KvImportedKey, KvImportedLease, key_text};
 use leaseward_http::model::{Wide, number};
-use leaseward_raft::limits::COMMAND_BYTES_MAX;
 use leaseward_state::Code;
-use leaseward_state::internal::kv::RECORD_OVERHEAD_BYTES;
+use leaseward_state::internal::kv::{RECORD_OVERHEAD_BYTES, REQUEST_BYTES_MAX};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 use serde_json::json;
@@ -22,8 +21,11 @@ const PAGE_BYTES: usize = 4 << 20;
 const PAGE_KEYS_MIN: usize = 8;
 const PAGE_KEYS_MAX: usize = 1_024;
 
-/// Leaves room in a command for its envelope.
-const KEY_BYTES_MAX: usize = COMMAND_BYTES_MAX - 1_024;
+/// Keys in a page without values.
+const NAMES_PER_PAGE: usize = 4_096;
+
+/// The largest key with its value, as the quota counts it.
+const KEY_BYTES_MAX: usize = REQUEST_BYTES_MAX + RECORD_OVERHEAD_BYTES as usize;
 
 /// The content of an etcd.
 #[derive(Default)]
@@ -32,6 +34,8 @@ pub(super) struct Snapshot {
     pub(super) keys: Vec<KvImportedKey>,
     /// Longest first, so that the short TTLs start last.
     pub(super) leases: Vec<KvImportedLease>,
+    /// The last change and the lease of each key that the etcd still has.
+    known: BTreeMap<Vec<u8>, (Wide, i64)>,
 }
 
 #[derive(Deserialize)]
@@ -93,15 +97,44 @@ impl Snapshot {
         Ok(snapshot)
     }
 
-    /// Fails if a key of the etcd has changed since it was read.
-    pub(super) async fn check_current(&self, etcd: &mut Gateway) -> Result<(), Diagnostic> {
-        let now = revision(etcd).await?;
-        if now == self.revision {
+    /// Moves to the etcd's current revision, and drops the leases that have ended. Fails after any other change.
+    pub(super) async fn catch_up(&mut self, etcd: &mut Gateway) -> Result<(), Diagnostic> {
+        let (before, now) = (self.revision, revision(etcd).await?);
+        if now == before {
             return Ok(());
         }
-        let what = format!("etcd changed during the import: its revision went from {} to {now}", self.revision);
-        Err(Diagnostic::new(Code::VersionConflict, what)
-            .hint("stop etcd's clients, let their short leases expire, and import again"))
+        let changed = |key: &[u8], how: &str| {
+            let what = format!("etcd changed during the import: key `{:.200}` was {how}", key_text(key));
+            Diagnostic::new(Code::VersionConflict, what).hint("stop etcd's clients, and import again")
+        };
+
+        // Every key that is left must be unchanged.
+        let (mut missing, mut first) = (std::mem::take(&mut self.known), Base64(vec![0]));
+        loop {
+            let range = json!({
+                "key": first, "range_end": Base64(vec![0]), "limit": NAMES_PER_PAGE, "revision": now, "keys_only": true
+            });
+            let page: Page = etcd.call("kv/range", &range).await?;
+            let is_last = !page.more || page.kvs.is_empty();
+            for Key { key, mod_revision, .. } in page.kvs {
+                let known = missing.remove(&key.0).filter(|(known, _)| *known == mod_revision);
+                first = Base64([&key.0[..], &[0]].concat());
+                self.known.insert(key.0.clone(), known.ok_or_else(|| changed(&key.0, "written"))?);
+            }
+            if is_last {
+                break;
+            }
+        }
+
+        // Every other key must have ended with its lease.
+        let listed: Leases = etcd.call("lease/leases", &json!({})).await?;
+        let alive: BTreeSet<i64> = listed.leases.iter().map(|lease| lease.id).collect();
+        if let Some((key, _)) = missing.iter().find(|(_, (_, lease))| *lease == 0 || alive.contains(lease)) {
+            return Err(changed(key, "deleted"));
+        }
+        self.leases.retain(|lease| alive.contains(&lease.id.0.cast_signed()));
+        self.revision = now;
+        Ok(())
     }
 
     async fn read_keys(&mut self, etcd: &mut Gateway, quota: u64) -> Result<(), Diagnostic> {
@@ -134,10 +167,12 @@ impl Snapshot {
             let lease = Wide(lease.cast_unsigned());
             let key = KvImportedKey { key, value, create_revision, mod_revision, version, lease };
             if size(&key) > KEY_BYTES_MAX {
-                let what = format!("cannot import key `{:.200}`: it exceeds the limit of 1 MiB", key_text(&key.key.0));
+                let what =
+                    format!("cannot import key `{:.200}`: it exceeds the limit of 1.5 MiB", key_text(&key.key.0));
                 return Err(Diagnostic::new(Code::LimitReached, what).hint("shrink or delete the key in etcd"));
             }
             bytes += size(&key);
+            self.known.insert(key.key.0.clone(), (mod_revision, lease.0.cast_signed()));
             self.keys.push(key);
         }
         Ok(bytes)
@@ -149,7 +184,7 @@ impl Snapshot {
         let ids: BTreeSet<i64> = listed.leases.iter().map(|lease| lease.id).chain(attached).collect();
         for id in ids {
             let lease: Lease = etcd.call("lease/timetolive", &json!({ "ID": id.to_string() })).await?;
-            // If a lease that has ended had keys, the revision has changed, and the import fails later.
+            // The import deletes the keys of a lease that is left out.
             if lease.granted > 0 {
                 self.leases.push(KvImportedLease { id: Wide(id.cast_unsigned()), ttl_seconds: lease.granted });
             }
