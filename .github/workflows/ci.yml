@@ -81,6 +81,10 @@ jobs:
           tool: cargo-nextest
       - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup toolchain install
+      - if: contains(matrix.steps, 'kubernetes')
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - run: .ci/run --install
       - run: .ci/slow ${{ matrix.steps }}
       - if: failure()

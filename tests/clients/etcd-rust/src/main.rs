@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use etcd_client::{
     Certificate, Client, Compare, CompareOp, ConnectOptions, DeleteOptions, Error, EventType, GetOptions,
-    LeaseGrantOptions, LeaseTimeToLiveOptions, PutOptions, SortOrder, SortTarget, TlsOptions, Txn, TxnOp,
-    TxnOpResponse, WatchFilterType, WatchOptions, WatchResponse, WatchStream,
+    LeaseGrantOptions, LeaseTimeToLiveOptions, LockOptions, ProclaimOptions, PutOptions, ResignOptions, SortOrder,
+    SortTarget, TlsOptions, Txn, TxnOp, TxnOpResponse, WatchFilterType, WatchOptions, WatchResponse, WatchStream,
 };
 
 #[tokio::main(flavor = "current_thread")]
@@ -25,6 +25,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         keys(&mut client).await?;
         transactions(&mut client).await?;
         leases(&mut client).await?;
+        locks_and_elections(&mut client).await?;
         watches(&mut client).await
     };
     Ok(tokio::time::timeout(Duration::from_secs(60), checks).await??)
@@ -87,6 +88,24 @@ async fn leases(client: &mut Client) -> Result<(), Error> {
     keeper.keep_alive().await?;
     assert_eq!(renewals.message().await?.expect("a refusal").ttl(), 0);
     assert_eq!(client.get("/app/held", None).await?.count(), 0);
+    Ok(())
+}
+
+async fn locks_and_elections(client: &mut Client) -> Result<(), Error> {
+    let lease = client.lease_grant(50, None).await?.id();
+    let lock = client.lock("/app/lock", Some(LockOptions::new().with_lease(lease))).await?;
+    assert_eq!(lock.key(), format!("/app/lock/{lease:x}").as_bytes());
+    assert_eq!(client.get(lock.key(), None).await?.count(), 1);
+    client.unlock(lock.key()).await?;
+    assert_eq!(client.get(lock.key(), None).await?.count(), 0);
+
+    let leader = client.campaign("/app/vote", "first", lease).await?.take_leader().expect("a leader");
+    let mut observer = client.observe("/app/vote").await?;
+    assert_eq!(observer.message().await?.expect("a value").kv().expect("a key").value(), b"first");
+    client.proclaim("second", Some(ProclaimOptions::new().with_leader(leader.clone()))).await?;
+    assert_eq!(observer.message().await?.expect("a value").kv().expect("a key").value(), b"second");
+    client.resign(Some(ResignOptions::new().with_leader(leader))).await?;
+    assert_refused(client.leader("/app/vote").await, 2, "election: no leader");
     Ok(())
 }
 
