@@ -84,6 +84,14 @@ impl CreateKeyToken {
     }
 }
 
+impl crate::kv::command::KvCommand {
+    /// Returns the command, if it is of this kind.
+    pub(crate) fn of(command: &Command) -> Option<&Self> {
+        let Command::Named(named) = command else { return None };
+        if let Ok(NamedCommand::Kv(command)) = named.get() { Some(command) } else { None }
+    }
+}
+
 /// Returns whether a command comes from a client of the key-value store. Such commands yield to all others.
 #[must_use]
 pub fn is_key_traffic(command: &Command) -> bool {

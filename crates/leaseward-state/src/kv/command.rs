@@ -4,9 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::spec::KeyValue;
 use super::txn::Txn;
-use crate::command::Command;
 use crate::command::info::{CommandInfo, Proposer};
-use crate::command::named::NamedCommand;
 use crate::doc::Document;
 use crate::feature::{AUDITED_KEYS, KEYS};
 use crate::limits::keys::KEY_TTL_SECONDS;
@@ -98,12 +96,6 @@ impl Document for KvCommand {
 }
 
 impl KvCommand {
-    /// Returns the command, if it is of this kind.
-    pub(crate) fn of(command: &Command) -> Option<&Self> {
-        let Command::Named(named) = command else { return None };
-        if let Ok(NamedCommand::Kv(command)) = named.get() { Some(command) } else { None }
-    }
-
     /// A lease reports no TTL here, because no recovery waits for it, and so `leasing.max_ttl` does not limit it.
     pub(crate) fn info(&self) -> CommandInfo<'_> {
         use Proposer::{KeyUser, Node, Operator};

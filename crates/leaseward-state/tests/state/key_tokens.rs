@@ -24,7 +24,7 @@ fn create(state: &mut State, name: &str, writable: &[&str], read_only: &[&str]) 
     let roles = Vec::from_iter((name == "root").then_some(Role::Admin));
     let token = AccessToken { hash: Digest([1; 32]), roles, until: None, by: "b".into(), made: UnixMillis(0) };
     let [writable, read_only] = [writable, read_only].map(|all| all.iter().map(ToString::to_string).collect());
-    assert_eq!(apply(state, create_key_token(name.parse().unwrap(), token, writable, read_only)), Reply::Done);
+    assert_eq!(apply(state, create_key_token(name.parse().expect("a name"), token, writable, read_only)), Reply::Done);
 }
 
 fn apply(state: &mut State, command: Command) -> Reply {
@@ -34,7 +34,7 @@ fn apply(state: &mut State, command: Command) -> Reply {
 }
 
 fn run(state: &mut State, token: &str, command: KvCommand) -> Result<(), KvError> {
-    let (who, credential) = (Principal::Token(token.parse().unwrap()), Credential::Token(Digest([1; 32])));
+    let (who, credential) = (Principal::Token(token.parse().expect("a name")), Credential::Token(Digest([1; 32])));
     TxnOutcome::of(&apply(state, Command::from(command).authorized(who, credential))).map(drop)
 }
 
@@ -62,9 +62,9 @@ fn lease_belongs_to_its_token_and_is_shared_only_within_a_prefix() {
     // A foreign key takes the lease from those who shared it, and not from its owner.
     run(&mut state, "root", put("other", 0, 1)).unwrap();
     assert!(!is_allowed(&state, "red2", revoke(1)) && is_allowed(&state, "red", put("red/x", 0, 1)));
-    assert!(!state.key_access(&"red".parse().unwrap()).may_read_lease(1));
+    assert!(!state.key_access(&"red".parse().expect("a name")).may_read_lease(1));
 
-    apply(&mut state, Command::ChangeToken { name: "red".parse().unwrap(), token: None, by: "b".into() });
+    apply(&mut state, Command::ChangeToken { name: "red".parse().expect("a name"), token: None, by: "b".into() });
     create(&mut state, "red", &["red/"], &[]);
     assert!(!is_allowed(&state, "red", revoke(1)), "a new token of the same name is not the owner");
 }
@@ -79,7 +79,7 @@ fn read_only_role_reads_its_prefix_and_changes_nothing() {
         assert!(!is_allowed(&state, "reader", command.clone()), "{command:?}");
     }
 
-    let name = "reader".parse().unwrap();
+    let name = "reader".parse().expect("a name");
     let access = state.key_access(&name);
     assert!(access.may_read(&KeyRange::prefix("red/")) && access.may_read_lease(1));
     assert!(!access.may_read(&KeyRange::prefix("red")) && !access.may_use_lease(1));

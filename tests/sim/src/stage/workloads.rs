@@ -111,7 +111,7 @@ impl Stage {
                 }
                 Workload::Backups if now.is_multiple_of(SECOND) => {
                     self.voters().for_each(|id| {
-                        crate::workload::backups::check(&self.world.machines[id].host, &self.judge, now)
+                        crate::workload::backups::check(&self.world.machines[id].host, &self.judge, now);
                     });
                 }
                 Workload::Timers
