@@ -146,7 +146,7 @@ async fn waiter_leaves_the_queue_with_its_call_or_its_lease_and_an_observer_sees
     };
     let queue = pb::RangeRequest { key: "chair/".into(), range_end: "chair0".into(), ..Default::default() };
     let until_queued = async |count| {
-        eventually("the queue has its length", async || client.range(&queue).await.unwrap().count == count).await
+        eventually("the queue has its length", async || client.range(&queue).await.unwrap().count == count).await;
     };
     let mut observer = client.stream::<_, pb::LeaderResponse>("/v3electionpb.Election/Observe").await.unwrap();
     observer.send(&pb::LeaderRequest { name: "chair".into() }).unwrap();
