@@ -46,6 +46,7 @@ pub mod internal {
     pub use super::resolver::{ADDRESSES_FILE, keep_addresses_in, last_known};
     #[cfg(feature = "server")]
     pub use super::slots::lending::borrowing_slots;
+    #[cfg(feature = "server")]
     pub use super::slots::shares::{Traffic, local_slots};
     #[cfg(feature = "server")]
     pub use super::throttle::Throttle;
