@@ -85,7 +85,7 @@ pub mod internal {
     pub use crate::kv::view::key_text;
     pub use crate::listener::embedded::serve_beside;
     pub use crate::listener::unopened::{serve_unopened, serve_unopened_local};
-    pub use crate::model::backup::{BackupList, NodeBackups, ScheduledBackup};
+    pub use crate::model::backup::{BackupSurvey, NodeBackups, ScheduledBackup};
     pub use crate::model::machine::DrainMachine;
     pub use crate::model::policy::KeyPolicy;
     pub use crate::model::policy_file::PolicyFile;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use leaseward::internal::{Checked, append_ca, examine, recover_in_place, rehearse, restore_with};
 use leaseward::voter::backup::{self, BackupError, Contents, Restored};
-use leaseward_http::internal::BackupList;
+use leaseward_http::internal::BackupSurvey;
 use leaseward_http::model::Time;
 use leaseward_raft::replica::restore::RESTORED_CA;
 use leaseward_state::{Code, Generation, SetName};
@@ -34,7 +34,7 @@ const LEASES_WAIT: &str = "then: clients get no leases while an earlier holder m
 
 /// Lists the scheduled backups, and says why a node has none.
 pub(crate) async fn list(session: &Session) -> Result<(), Diagnostic> {
-    let list: BackupList = session.api.get("/v1/backups").await?;
+    let list: BackupSurvey = session.api.get("/v1/backups").await?;
     let columns = [
         column("NODE", |it| field(it, "node")),
         column("TAKEN", |it| if it["made_at"].is_null() { "damaged".into() } else { field(it, "made_at") }),

@@ -7,7 +7,7 @@ use super::text::{Duration, Time, Wide};
 
 /// The scheduled backups of all nodes that respond.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct BackupList {
+pub struct BackupSurvey {
     /// The revision of the responding node.
     pub revision: Wide,
     /// The backups, newest first.

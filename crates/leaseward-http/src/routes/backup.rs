@@ -25,7 +25,7 @@ use crate::access::caller::Caller;
 use crate::access::source::Source;
 use crate::api::Api;
 use crate::extract::{Consistency, Freshness, NoParams, Params};
-use crate::model::backup::{BackupList, NodeBackups, ScheduledBackup};
+use crate::model::backup::{BackupSurvey, NodeBackups, ScheduledBackup};
 use crate::response::{At, Fault};
 
 /// A backup matters most when the cluster cannot commit, so it waits only this long for its audit record.
@@ -38,8 +38,8 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 /// Lists the scheduled backups on every node that responds.
 ///
 /// It needs no leader. The files stay on the nodes, and cannot be downloaded.
-#[utoipa::path(get, path = "/v1/backups", responses((status = 200, body = BackupList)))]
-async fn list(State(api): State<Api>, _: Freshness, Params(NoParams {}): Params<NoParams>) -> At<Json<BackupList>> {
+#[utoipa::path(get, path = "/v1/backups", responses((status = 200, body = BackupSurvey)))]
+async fn list(State(api): State<Api>, _: Freshness, Params(NoParams {}): Params<NoParams>) -> At<Json<BackupSurvey>> {
     let (mut items, mut nodes) = (Vec::new(), Vec::new());
     for node in Survey::take(&api.replica).await.nodes {
         let (name, report) = (node.info.name, node.response.health.backups.unwrap_or_default());
@@ -64,7 +64,7 @@ async fn list(State(api): State<Api>, _: Freshness, Params(NoParams {}): Params<
     // The nodes' clocks may differ, so the revision says which backup has the most.
     items.sort_by_key(|(age, _)| std::cmp::Reverse(*age));
     let (revision, items) = (api.here().revision(), items.into_iter().map(|(_, backup)| backup).collect());
-    At(revision, Json(BackupList { revision: revision.into(), items, nodes }))
+    At(revision, Json(BackupSurvey { revision: revision.into(), items, nodes }))
 }
 
 /// Streams a backup of the cluster.
