@@ -211,7 +211,7 @@ mod tests {
             assert_eq!(found.unwrap(), [object.as_bytes(), b"{}"]);
             assert_eq!(split(Format::Grpc, b"\0\0\0\0\x02ab\0\0\0\0\0", piece).unwrap(), [&b"ab"[..], b""]);
         }
-        assert_eq!(split(Format::Grpc, b"\0\0\x10\0\x01", 5), Err(Status::TOO_LARGE));
+        assert_eq!(split(Format::Grpc, b"\0\0\x18\0\x01", 5), Err(Status::TOO_LARGE));
     }
 
     #[test]
