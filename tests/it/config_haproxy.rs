@@ -34,7 +34,7 @@ fn follow_guide(lab: &Lab, front: u16, back: u16) {
     }
     fs::create_dir(lab.dir().join("lb")).expect("created");
     let blocks = guide.split("```").filter_map(|block| block.strip_prefix("jinja").or(block.strip_prefix("toml")));
-    for (name, text) in ["lb/haproxy.cfg.tmpl", "policy.toml", "haproxy.toml"].into_iter().zip(blocks) {
+    for (name, text) in ["lb/haproxy.cfg.tmpl", "lb-policy.toml", "haproxy.toml"].into_iter().zip(blocks) {
         fs::write(lab.dir().join(name), text).expect("written");
     }
     for line in guide.lines().filter_map(|line| line.strip_prefix("$ leaseward ")) {
