@@ -6,11 +6,11 @@ mod chaos;
 mod claims;
 mod client_only;
 mod cycles;
-mod deb;
 mod dependencies;
 mod fuzz;
 mod layers;
 mod links;
+mod package;
 #[cfg(test)]
 mod packaged;
 mod previous;
@@ -36,6 +36,7 @@ const USAGE: &str = "cargo xtask TASK
   surface      update the list of public items (CONTRIBUTING.md)
   client-only  lint the client-only builds and check their dependencies
   deb          build the Debian package (docs/how-to/install.md)
+  rpm          build the RPM package (docs/how-to/install.md)
   bench NAME   build and run a benchmark (docs/benchmarks.md)
   sim          run simulations (tests/sim/README.md)
   chaos        inject faults into a real cluster (tests/chaos.md)
@@ -53,7 +54,8 @@ fn main() -> ExitCode {
         "test" => test::run(&arguments),
         "lint" => lint(),
         "fix" => fix(),
-        "deb" => report("deb", deb::run(&arguments).err().as_slice()),
+        "deb" => report("deb", package::deb(&arguments).err().as_slice()),
+        "rpm" => report("rpm", package::rpm(&arguments).err().as_slice()),
         "bench" => bench::run(&arguments),
         "chaos" => chaos::chaos(&arguments),
         "upgrade" => upgrade::run(),

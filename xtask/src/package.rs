@@ -1,6 +1,8 @@
-//! `cargo xtask deb`: builds the release binary, and packages it with `config/debian/build`. Prints the package's path.
+//! `cargo xtask deb` and `cargo xtask rpm`: build the release binary, and package it with `config/debian/build` or
+//! `config/rpm/build`. Both print the package's path.
 //!
-//! `--from-commit` packages the debug build of an earlier commit with that commit's own script, for upgrade tests.
+//! `deb --from-commit` packages the debug build of an earlier commit with that commit's own script, for upgrade tests.
+//! So the path and the arguments of `config/debian/build` must not change.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,7 +10,19 @@ use std::process::{Command, Stdio};
 
 use crate::{cargo, previous, root, target};
 
-pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
+pub(crate) fn deb(arguments: &[String]) -> Result<(), String> {
+    match arguments {
+        [flag, commit] if flag == "--from-commit" => package_commit(commit),
+        _ => package_checkout("debian", arguments, "deb [--binary PATH | --target TRIPLE | --from-commit COMMIT]"),
+    }
+}
+
+pub(crate) fn rpm(arguments: &[String]) -> Result<(), String> {
+    package_checkout("rpm", arguments, "rpm [--binary PATH | --target TRIPLE]")
+}
+
+/// `format` names the script's directory in `config`, and the package's directory in `target`.
+fn package_checkout(format: &str, arguments: &[String], usage: &str) -> Result<(), String> {
     let (binary, generator) = match arguments {
         [] => build("release", None).map(|binary| (binary.clone(), binary))?,
         [flag, path] if flag == "--binary" => {
@@ -17,26 +31,26 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
         }
         // The man pages and completions need a binary that runs here.
         [flag, triple] if flag == "--target" => (build("release", Some(triple))?, build("debug", None)?),
-        [flag, commit] if flag == "--from-commit" => return package_commit(commit),
-        _ => return Err("usage: cargo xtask deb [--binary PATH | --target TRIPLE | --from-commit COMMIT]".into()),
+        _ => return Err(format!("usage: cargo xtask {usage}")),
     };
-    package(&root(), &binary, &generator, env!("CARGO_PKG_VERSION"), &target().join("debian"))
+    let script = root().join("config").join(format).join("build");
+    package(&script, &binary, &generator, env!("CARGO_PKG_VERSION"), &target().join(format))
 }
 
 fn package_commit(commit: &str) -> Result<(), String> {
     let built = previous::binary(&root(), &target(), commit)?;
-    let tree = previous::source(&root(), &target(), commit)?;
+    let script = previous::source(&root(), &target(), commit)?.join("config/debian/build");
     // The script of c21254e2 does not strip the binary.
     let binary = built.with_file_name("leaseward-stripped");
     output(Command::new("strip").arg("-o").args([&binary, &built]))?;
     let version = output(Command::new(&binary).arg("--version"))?;
-    package(&tree, &binary, &binary, version.trim_start_matches("leaseward "), &built.with_file_name("debian"))
+    package(&script, &binary, &binary, version.trim_start_matches("leaseward "), &built.with_file_name("debian"))
 }
 
-fn package(tree: &Path, binary: &Path, generator: &Path, version: &str, out: &Path) -> Result<(), String> {
-    // Debian sorts a pre-release before its release only after a tilde.
+fn package(script: &Path, binary: &Path, generator: &Path, version: &str, out: &Path) -> Result<(), String> {
+    // dpkg and rpm sort a pre-release before its release only after a tilde.
     let version = version.replace('-', "~");
-    let path = output(Command::new(tree.join("config/debian/build")).args([binary, generator]).arg(version).arg(out))?;
+    let path = output(Command::new(script).args([binary, generator]).arg(version).arg(out))?;
     println!("{path}");
     Ok(())
 }
