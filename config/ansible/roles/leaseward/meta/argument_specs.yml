@@ -6,7 +6,7 @@ argument_specs:
       leaseward_group:
         description: Inventory group with every host of the cluster.
       leaseward_package:
-        description: Path of the .deb file on the controller. If empty, a missing package comes from the host's APT sources.
+        description: Path of the .deb or .rpm file on the controller. If empty, a missing package comes from the host's APT sources.
       leaseward_folder:
         description: Path of the folder of specs on the controller. If empty, nothing is applied.
       leaseward_prune:

@@ -15,9 +15,15 @@
     install() { apt-get install --yes --quiet --reinstall -o DPkg::Lock::Timeout=120 "${file:-leaseward}"; }
     agent() { systemctl show --property MainPID --value leaseward; }
     before=$(agent)
-    install || { apt-get update --quiet; install; }
-    # policy-rc.d may have left the restart to the administrator.
-    if [ "$before" != 0 ] && [ "$(agent)" = "$before" ]; then systemctl restart leaseward; fi
+    case $file in
+        *.rpm) rpm --upgrade --replacepkgs --replacefiles "$file" ;;
+        *) install || { apt-get update --quiet; install; } ;;
+    esac
+    # policy-rc.d may have left the restart to the administrator. Or the settings are invalid, which rpm only warns of.
+    if [ "$before" != 0 ] && [ "$(agent)" = "$before" ]; then
+        /usr/bin/leaseward agent --check --config /etc/leaseward/leaseward.toml
+        systemctl restart leaseward
+    fi
     if [ -n "$file" ]; then
         echo "$checksum" >/var/cache/leaseward/installed
         rm "$file"
