@@ -60,7 +60,7 @@ jobs:
           - tolerated tolerated-postgres exceeded load soak
           - aged aged-postgres restart replicas-postgresql replicas-redis
           - upgrade upgrade-chaos install etcd-clients fuzz guides
-          - systemd ansible units nfs kernel
+          - systemd ansible units rpm nfs kernel
           - kubernetes rabbitmq
     container:
       image: rust:1-bookworm

@@ -32,7 +32,7 @@ signal_shim() {
 
 # Boots the hosts and forms a cluster: start_cluster TTL
 start_cluster() {
-    local host ttl=$1 install installs=() joins
+    local host install installs=()
     power_on m1 m2 m3
     for host in m1 m2 m3; do
         cp "$package" $host/root/root/leaseward.deb
@@ -40,6 +40,12 @@ start_cluster() {
         installs+=($!)
     done
     for install in "${installs[@]}"; do wait "$install"; done
+    form_cluster "$1"
+}
+
+# Forms a cluster of the hosts, which have the package: form_cluster TTL
+form_cluster() {
+    local host ttl=$1 joins
     on m1 leaseward init --machines 3 --lease-ttl "$ttl" >log 2>&1
     mapfile -t joins < <(grep -o 'leaseward join .*--token [^ ]*' log)
     on m2 "${joins[0]} --lease-ttl $ttl" >log 2>&1
