@@ -166,6 +166,12 @@ impl Spec {
         }
     }
 
+    /// Returns what the user must do before the spec can be applied.
+    #[must_use]
+    pub fn todo(&self) -> &[String] {
+        if let Self::Server(file) = self { &file.todo } else { &[] }
+    }
+
     /// Returns the spec as TOML, without its name and without defaults. A spec that breaks a rule for files, as one that
     /// a program stored can, keeps its defaults.
     ///

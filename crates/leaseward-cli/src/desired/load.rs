@@ -23,12 +23,26 @@ pub(crate) fn load(
     live: &[(String, Spec)],
     stays: &dyn Fn(&str, &Spec) -> bool,
 ) -> Result<Vec<Loaded>, Diagnostic> {
-    Files::read(path, "")?.validate(path, Some(live), stays)
+    let specs = Files::read(path, "")?.validate(path, Some(live), stays)?;
+    let todo = todo(&specs);
+    if todo.is_empty() {
+        return Ok(specs);
+    }
+    Err(Diagnostic::new(Code::Invalid, format!("{} has a spec that `todo` marks as unsafe", spec_file::origin(path)))
+        .why_lines(todo)
+        .hint("do each item, then delete `todo` from its file"))
 }
 
 /// Like [`load`], without a cluster. A single file may refer to unknown objects.
 pub(crate) fn load_offline(path: &Path) -> Result<Vec<Loaded>, Diagnostic> {
-    Files::read(path, "stdin")?.validate(path, path.is_dir().then_some(&[][..]), &|_, _| false)
+    let specs = Files::read(path, "stdin")?.validate(path, path.is_dir().then_some(&[][..]), &|_, _| false)?;
+    todo(&specs).iter().for_each(|item| note!("warning: cannot be applied yet: {item}"));
+    Ok(specs)
+}
+
+/// Returns the items of every `todo`, each with its file.
+fn todo(specs: &[Loaded]) -> Vec<String> {
+    specs.iter().flat_map(|file| file.spec.todo().iter().map(|item| format!("{}: {item}", file.origin))).collect()
 }
 
 #[derive(Default)]

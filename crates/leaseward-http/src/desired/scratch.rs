@@ -14,6 +14,7 @@ use super::delegation::delegation_warning;
 use super::variables::variable_warning;
 use crate::model::{Policy, Problem};
 use crate::problem::invalid;
+use crate::server::spec::ServerFile;
 use crate::timer::spec::timer_warnings;
 
 const TERM: Term = Term(1);
@@ -73,7 +74,9 @@ impl Scratch {
                 Command::PutSet { set, spec: spec.into(), if_version: None }.extended(added, stored)
             }
             Spec::Server(file) => {
-                let ((stored_spec, mut added), server) = (file.to_stored()?, parse(name)?);
+                // A spec with a `todo` is valid. It is refused only when it is applied.
+                let finished = ServerFile { todo: Vec::new(), ..file.clone() };
+                let ((stored_spec, mut added), server) = (finished.to_stored()?, parse(name)?);
                 // A faulty file is also tried without some of its keys, which may have defined the other form.
                 if state.server(&server).is_some() && state.is_per_machine(&server) != added.per_machine {
                     return Self::new().put(name, spec, live);

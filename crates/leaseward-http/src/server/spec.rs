@@ -151,6 +151,9 @@ pub struct ServerFile {
     /// A server with which this one shares a machine and moves, or `service/NAME` to run where that service is active.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) with: Option<String>,
+    /// What must be done before the spec is safe. It passes `validate`, but cannot be applied until this key is deleted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) todo: Vec<String>,
 }
 
 /// A periodic health check.

@@ -44,8 +44,13 @@ impl ServerFile {
     /// Returns the stored spec and its extension. Convert a new key here and in `from_stored`.
     ///
     /// # Errors
-    /// As [`Self::to_spec`].
+    /// As [`Self::to_spec`], and for a spec with a `todo`.
     pub fn to_stored(&self) -> Result<(ServerSpec, ServerExtension), Box<Problem>> {
+        if let Some(todo) = self.todo.first() {
+            return Err(invalid(format!(
+                "`todo` marks this spec as unsafe: do each item, then delete the key. {todo}"
+            )));
+        }
         let (spec, mut added) = (self.to_spec()?, ServerExtension::default());
         added.preemptible = self.preemptible;
         added.per_machine = self.per_machine;
