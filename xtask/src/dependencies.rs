@@ -18,6 +18,7 @@ const FLOORS: &[(&str, &[&str])] = &[
     ("leaseward-failover", &["leaseward-state"]),
     ("leaseward-node", &["leaseward-state"]),
     ("leaseward-sync", &["leaseward-state"]),
+    ("leaseward-import", &["leaseward-state"]),
     ("leaseward-etcd", &["leaseward-state", "leaseward-raft"]),
     (
         "leaseward-core",
@@ -41,6 +42,7 @@ const FLOORS: &[(&str, &[&str])] = &[
             "leaseward",
             "leaseward-http",
             "leaseward-etcd",
+            "leaseward-import",
             "leaseward-state",
             "leaseward-raft",
             "leaseward-failover",

@@ -80,6 +80,7 @@ fn acts(command: &Command) -> Option<&'static str> {
         | Command::Apply(_)
         | Command::Diff(_)
         | Command::Export { .. }
+        | Command::Import(_)
         | Command::Whatif { .. }
         | Command::Wait { .. }
         | Command::Validate { .. }

@@ -167,6 +167,7 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Diagnostic> {
         }
         Command::Man { command, dir } => commands::manual::man(&command, dir.as_deref()).map(ok),
         Command::Validate { file, schema } => commands::validate::run(&file, schema.as_deref()).map(ok),
+        Command::Import(import) => commands::import::run(&global, import).map(ExitCode::from).map_err(|it| it.exit(2)),
         Command::Version { check_cluster: false } => {
             output::printer::line(&format!("leaseward {}", env!("CARGO_PKG_VERSION")));
             Ok(ExitCode::SUCCESS)
@@ -233,6 +234,7 @@ async fn client(session: &Session, command: Command) -> Result<ExitCode, Diagnos
         | Command::Backup(_)
         | Command::Completion { .. }
         | Command::Dev(_)
+        | Command::Import(_)
         | Command::Init(_)
         | Command::Join(_)
         | Command::Leasing(_)

@@ -1,0 +1,157 @@
+//! Joins the instances of all machines into servers.
+//!
+//! Invariant: an address belongs to one server, because instances that share one are joined.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use super::config::{Address, Config, Instance};
+use super::view::{View, report_differences};
+use super::{checks, gaps, hooks};
+use crate::report::Ledger;
+use crate::spec::{Millis, Names, Server, Vip};
+
+pub(super) fn servers(configs: &[Config], ledger: &mut Ledger) -> Vec<Server> {
+    let mut names = Names::default();
+    let mut servers = Vec::new();
+    for views in joined(configs) {
+        let blocks = || views.iter().flat_map(View::blocks);
+        let named =
+            views.iter().find_map(|view| view.groups.first()).map_or(&views[0].instances[0].block, |it| &it.block);
+        let mut server = Server { name: names.claim(&named.name), ..Server::default() };
+        blocks().for_each(|block| ledger.translated(block.id, format!("servers/{}.toml", server.name)));
+
+        if configs.len() > 1 {
+            place(&views, &mut server, ledger);
+        }
+        add_addresses(&views, &mut server, ledger);
+        if server.vips.is_empty() {
+            // The instance only elects the machine on which the notify scripts run, and a server needs something to run.
+            server.command = Some(vec!["/bin/sleep".to_owned(), "infinity".to_owned()]);
+        }
+        checks::add(&views, &mut server, ledger);
+        hooks::add(&views, &mut server, ledger);
+        servers.push(server);
+    }
+
+    configs.iter().for_each(|config| checks::report_unused(config, ledger));
+    servers
+}
+
+/// Returns the views of each server, with the preferred machine first.
+fn joined(configs: &[Config]) -> Vec<Vec<View<'_>>> {
+    #[derive(PartialEq, Eq, PartialOrd, Ord)]
+    enum Shared<'a> {
+        Identity(&'a str, Option<u64>),
+        Address(IpAddr),
+        Group { machine: usize, index: usize },
+    }
+
+    // Each instance gets the number of its server. Machines often call the same instance by different names, so a shared
+    // address also joins two.
+    let (mut numbers, mut first_with) = (Vec::new(), BTreeMap::new());
+    for (machine, config) in configs.iter().enumerate() {
+        for (own, instance) in config.instances.iter().enumerate() {
+            let groups = config.groups.iter().enumerate().filter(|(_, group)| group.members.contains(&own));
+            let shared = groups
+                .map(|(index, _)| Shared::Group { machine, index })
+                .chain([Shared::Identity(&instance.block.name, instance.router_id)])
+                .chain(instance.addresses.iter().map(|address| Shared::Address(address.ip)));
+            let at = numbers.len();
+            numbers.push(at);
+            for key in shared {
+                let (other, own) = (numbers[*first_with.entry(key).or_insert(at)], numbers[at]);
+                if other != own {
+                    numbers.iter_mut().filter(|it| **it == other.max(own)).for_each(|it| *it = other.min(own));
+                }
+            }
+        }
+    }
+
+    let mut servers: BTreeMap<usize, Vec<View<'_>>> = BTreeMap::new();
+    let mut numbers = numbers.into_iter();
+    for config in configs {
+        for ((own, instance), number) in config.instances.iter().enumerate().zip(&mut numbers) {
+            let views = servers.entry(number).or_default();
+            if !views.last().is_some_and(|view| std::ptr::eq(view.config, config)) {
+                views.push(View { config, instances: Vec::new(), groups: Vec::new() });
+            }
+            let view = views.last_mut().expect("one was just added");
+            view.instances.push(instance);
+            view.groups.extend(config.groups.iter().filter(|group| group.members[0] == own));
+        }
+    }
+
+    // Of equal priorities, the machine that starts as the master wins, and then VRRP prefers the higher address.
+    let rank = |view: &View<'_>| Reverse((view.priority(), view.instances[0].is_master, view.instances[0].source));
+    servers.values_mut().for_each(|views| views.sort_by_key(rank));
+    servers.into_values().collect()
+}
+
+/// Sets `candidates` and `failback`.
+fn place(views: &[View<'_>], server: &mut Server, ledger: &mut Ledger) {
+    server.candidates = views.iter().map(|view| view.config.machine.clone()).collect();
+    match views {
+        [only] => ledger.needs_work(only.instances[0].block.id, gaps::ALONE),
+        // A machine preempts only one of lower priority.
+        [first, second, ..] if first.priority() > second.priority() => {
+            server.failback = first.preempts_after_ms().map(|delay| format!("auto-after {}", Millis(delay)));
+        }
+        _ => {}
+    }
+    if views.len() > 2 && views[1].preempts_after_ms().is_some() {
+        ledger.note("an address returns only to its first candidate: the second does not take it from the third");
+    }
+
+    for (id, peers) in views.iter().flat_map(|view| &view.instances).filter_map(|instance| instance.peers) {
+        if peers >= views.len() {
+            ledger.needs_work(id, gaps::MISSING_PEER);
+        }
+    }
+    for [better, worse] in views.array_windows() {
+        let outranks =
+            |it: &Instance, other: &Instance| it.router_id == other.router_id && it.priority > other.priority;
+        for instance in worse.instances.iter().filter(|it| better.instances.iter().any(|other| outranks(it, other))) {
+            ledger.needs_work(instance.block.id, gaps::MIXED_PRIORITIES);
+        }
+    }
+}
+
+fn add_addresses(views: &[View<'_>], server: &mut Server, ledger: &mut Ledger) {
+    let mut positions = BTreeMap::new();
+    for view in views {
+        if view.instances.len() > view.groups.first().map_or(1, |group| group.members.len()) {
+            view.instances.iter().for_each(|instance| ledger.needs_work(instance.block.id, gaps::JOINED));
+        }
+        for (instance, address) in view.instances.iter().flat_map(|it| it.addresses.iter().map(move |one| (it, one))) {
+            let position = *positions.entry(address.ip).or_insert(server.vips.len());
+            match server.vips.get_mut(position) {
+                // If the machines call the interface by different names, each agent finds it by its subnet.
+                Some(vip) => {
+                    vip.interface = vip.interface.take().filter(|name| Some(name) == address.interface.as_ref())
+                }
+                None => server.vips.push(Vip { ip: address.ip, interface: address.interface.clone() }),
+            }
+            ledger.translated(address.id, "`vips`, as a single address without a label");
+            if has_own_subnet(address, instance) {
+                ledger.needs_work(address.id, gaps::OWN_SUBNET);
+            }
+        }
+    }
+
+    let addresses =
+        |view: &View<'_>| view.instances.iter().flat_map(|it| &it.addresses).map(|it| (it.id, it.ip)).collect();
+    report_differences(&views.iter().map(addresses).collect::<Vec<Vec<_>>>(), |address| *address, ledger);
+}
+
+/// Returns whether the machine's own address on the same interface is known to be outside the address's subnet.
+fn has_own_subnet(address: &Address, instance: &Instance) -> bool {
+    let is_same_link = address.interface.as_ref() == instance.interface.as_ref().map(|(_, name)| name);
+    match (address.ip, address.prefix, instance.source) {
+        (IpAddr::V4(ip), Some(prefix @ ..32), Some(IpAddr::V4(own))) => {
+            is_same_link && (ip.to_bits() ^ own.to_bits()).leading_zeros() < prefix.into()
+        }
+        _ => false,
+    }
+}

@@ -1,0 +1,44 @@
+//! What one machine's file says about one server, and the comparison of the machines' files.
+
+use super::config::{Block, Config, Group, Instance};
+use super::gaps;
+use crate::report::{Id, Ledger};
+
+/// The instances and sync groups of one machine that become one server. There is at least one instance.
+pub(super) struct View<'a> {
+    pub(super) config: &'a Config,
+    pub(super) instances: Vec<&'a Instance>,
+    pub(super) groups: Vec<&'a Group>,
+}
+
+impl<'a> View<'a> {
+    pub(super) fn priority(&self) -> u8 {
+        self.instances[0].priority
+    }
+
+    /// A sync group takes over only when all of its instances do.
+    pub(super) fn preempts_after_ms(&self) -> Option<u64> {
+        self.instances.iter().try_fold(0, |longest, instance| Some(instance.preempts_after_ms?.max(longest)))
+    }
+
+    /// Returns the instances, and then the sync groups, which is the order in which keepalived notifies.
+    pub(super) fn blocks(&self) -> impl Iterator<Item = &'a Block> {
+        self.instances.iter().map(|it| &it.block).chain(self.groups.iter().map(|it| &it.block))
+    }
+
+    /// Returns the user of a script, unless that is root, the agent's own user.
+    pub(super) fn user(&self, own: Option<&String>) -> Option<String> {
+        own.or(self.config.script_user.as_ref()).filter(|user| *user != "root").cloned()
+    }
+}
+
+/// Reports each item that some machine lacks. There is one list for each machine.
+pub(super) fn report_differences<T, K: Ord>(lists: &[Vec<T>], key: impl Fn(&T) -> (Id, K), ledger: &mut Ledger) {
+    let keys = |list: &Vec<T>| list.iter().map(|item| key(item).1).collect::<std::collections::BTreeSet<_>>();
+    let sets: Vec<_> = lists.iter().map(keys).collect();
+    for (id, key) in lists.iter().flatten().map(&key) {
+        if !sets.iter().all(|set| set.contains(&key)) {
+            ledger.needs_work(id, gaps::DIFFERS);
+        }
+    }
+}

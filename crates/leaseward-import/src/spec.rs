@@ -1,0 +1,182 @@
+//! The part of a server spec that the importers write, and the names of servers and machines.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use serde::{Serialize, Serializer};
+
+use crate::limits::SERVER_NAME_BYTES_MAX;
+
+/// A server spec. `docs/reference/server-spec.md` describes the keys.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Server {
+    /// The name is that of the file.
+    #[serde(skip)]
+    pub(crate) name: String,
+    #[serde(skip)]
+    pub(crate) todo: Vec<String>,
+    pub(crate) command: Option<Vec<String>>,
+    pub(crate) unit: Option<String>,
+    pub(crate) user: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) per_machine: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) candidates: Vec<String>,
+    pub(crate) with: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) after: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) anti_affinity: Vec<String>,
+    pub(crate) priority: Option<i32>,
+    pub(crate) failback: Option<String>,
+    pub(crate) requires_fence: Option<&'static str>,
+    pub(crate) grace: Option<Millis>,
+    pub(crate) start_timeout: Option<Millis>,
+    pub(crate) stop_grace: Option<Millis>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) vips: Vec<Vip>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) mounts: Vec<Mount>,
+    pub(crate) ocf: Option<Ocf>,
+    pub(crate) check: Option<Check>,
+    pub(crate) standby_check: Option<StandbyCheck>,
+    pub(crate) restart: Option<Restart>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) hooks: BTreeMap<&'static str, Hook>,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct Vip {
+    pub(crate) ip: IpAddr,
+    pub(crate) interface: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct Mount {
+    pub(crate) device: String,
+    pub(crate) at: String,
+    #[serde(rename = "type")]
+    pub(crate) kind: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) options: Vec<String>,
+}
+
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Ocf {
+    pub(crate) agent: String,
+    pub(crate) monitor_interval: Option<Millis>,
+    pub(crate) monitor_timeout: Option<Millis>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) params: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct Check {
+    #[serde(rename = "type")]
+    pub(crate) kind: &'static str,
+    pub(crate) command: Vec<String>,
+    pub(crate) context: Option<&'static str>,
+    pub(crate) interval: Millis,
+    pub(crate) timeout: Millis,
+    pub(crate) misses: u64,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct StandbyCheck {
+    pub(crate) command: Vec<String>,
+    pub(crate) user: Option<String>,
+    pub(crate) interval: Millis,
+    pub(crate) timeout: Millis,
+    pub(crate) rise: u64,
+    pub(crate) fall: u64,
+}
+
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Restart {
+    pub(crate) in_place: Option<u32>,
+    pub(crate) per: Option<Millis>,
+    pub(crate) cluster: Option<u32>,
+    pub(crate) cluster_per: Option<Millis>,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct Hook {
+    pub(crate) command: Vec<String>,
+    pub(crate) user: Option<String>,
+    pub(crate) success_codes: [u8; 1],
+}
+
+/// A duration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Millis(pub(crate) u64);
+
+impl std::fmt::Display for Millis {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if self.0.is_multiple_of(1000) { write!(f, "{}s", self.0 / 1000) } else { write!(f, "{}ms", self.0) }
+    }
+}
+
+impl Serialize for Millis {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_str(self)
+    }
+}
+
+const TODO_HEADER: &str =
+    "# This spec is unsafe as it stands. Do each item, then delete `todo`; until then it cannot be applied.";
+
+impl Server {
+    pub(crate) fn to_toml(&self) -> String {
+        let keys = toml::to_string(self).expect("TOML has every type of a spec");
+        if self.todo.is_empty() {
+            return keys;
+        }
+        let items: String = self.todo.iter().map(|item| format!("  {},\n", toml::Value::from(item.as_str()))).collect();
+        format!("{TODO_HEADER}\ntodo = [\n{items}]\n\n{keys}")
+    }
+}
+
+/// Parses an address that can float.
+pub(crate) fn floating_ip(text: &str) -> Option<IpAddr> {
+    let is_usable = |ip: &IpAddr| !ip.is_unspecified() && !ip.is_multicast() && !(ip.is_ipv6() && ip.is_loopback());
+    text.parse().ok().filter(is_usable)
+}
+
+/// Returns whether Linux allows this name for a network interface.
+pub(crate) fn is_interface(name: &str) -> bool {
+    (1..=15).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/')
+}
+
+/// Returns a valid name of at most `max` bytes. It is also a safe file name, and no command mistakes it for an option.
+pub(crate) fn valid_name(text: &str, max: usize) -> String {
+    let valid = |c: char| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '-' };
+    let name: String = text.chars().map(valid).skip_while(|c| ".-".contains(*c)).take(max).collect();
+    if name.is_empty() { "unnamed".to_owned() } else { name }
+}
+
+/// The names of the servers so far.
+#[derive(Default)]
+pub(crate) struct Names(BTreeSet<String>);
+
+impl Names {
+    /// Returns an unused name that is as close to `wanted` as possible.
+    pub(crate) fn claim(&mut self, wanted: &str) -> String {
+        let wanted = valid_name(wanted, SERVER_NAME_BYTES_MAX);
+        let plain = wanted.replace('.', "-");
+        let numbered = (2..).map(|number| format!("{plain}-{number}"));
+        let mut choices = [wanted, plain.clone()].into_iter().chain(numbered);
+        let name = choices.find(|name| self.is_free(name)).expect("the numbers do not end");
+        self.0.insert(name.to_ascii_lowercase());
+        name
+    }
+
+    /// A per-machine server owns the names that begin with its own and a dot. Case is ignored, because the folder may be
+    /// checked out on a file system that ignores it.
+    fn is_free(&self, name: &str) -> bool {
+        let name = name.to_ascii_lowercase();
+        let below = format!("{name}.");
+        let owns_other = self.0.range(below.clone()..).next().is_some_and(|other| other.starts_with(&below));
+        let is_owned = name.match_indices('.').any(|(at, _)| self.0.contains(&name[..at]));
+        !self.0.contains(&name) && !owns_other && !is_owned
+    }
+}
