@@ -12,6 +12,7 @@ mod content;
 mod documents;
 mod etcd;
 mod host;
+mod imports;
 mod join_tokens;
 mod log_segments;
 mod member_files;
@@ -66,6 +67,8 @@ pub const TARGETS: &[Target] = &[
     Target { name: "certificates", run: certificates::run, seeds: certificates::seeds, mutations: 500 },
     Target { name: "archives", run: archives::run, seeds: archives::seeds, mutations: 300 },
     Target { name: "specs", run: specs::run, seeds: specs::seeds, mutations: 1_000 },
+    Target { name: "keepalived", run: imports::keepalived, seeds: imports::keepalived_seeds, mutations: 600 },
+    Target { name: "pacemaker", run: imports::pacemaker, seeds: imports::pacemaker_seeds, mutations: 600 },
     Target { name: "settings", run: settings::run, seeds: settings::seeds, mutations: 500 },
     Target { name: "requests", run: requests::run, seeds: requests::seeds, mutations: 1_000 },
     Target { name: "host", run: host::run, seeds: host::seeds, mutations: 1_000 },

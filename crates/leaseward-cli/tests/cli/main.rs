@@ -12,6 +12,7 @@ mod value;
 
 mod dry_run;
 mod export;
+mod import;
 mod long;
 mod offline;
 mod published;

@@ -142,6 +142,9 @@ impl Stage {
             path
         };
         put("pay-1.toml", PAY);
+        put("m1.conf", include_str!("../../../../tests/import/m1.conf"));
+        put("m2.conf", include_str!("../../../../tests/import/m2.conf"));
+        put("cib.xml", include_str!("../../../../tests/import/groups.xml"));
         put("alerts.toml", "command = ['true']\n");
         put("report.toml", "cron = '0 3 * * *'\ncommand = ['true']\n");
         put("queue.toml", "candidates = ['pay-1']\nactivate = ['true']\ndeactivate = ['true']\n");

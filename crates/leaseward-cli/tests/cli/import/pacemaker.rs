@@ -1,0 +1,250 @@
+//! Tests the translation of CIBs.
+
+use leaseward_import::internal::{Import, ImportError, Source, import_pacemaker};
+use serde_json::{Value, json};
+
+use super::Imported;
+
+fn try_import(text: &str) -> Result<Import, ImportError> {
+    import_pacemaker(&Source { path: "cib.xml".to_owned(), bytes: text.into() })
+}
+
+fn cib(resources: &str, constraints: &str) -> String {
+    format!(
+        "<cib><configuration>\n<nodes><node id='1' uname='m1'/><node id='2' uname='m2'/></nodes>\n\
+         <resources>{resources}</resources>\n<constraints>{constraints}</constraints></configuration></cib>"
+    )
+}
+
+fn import(resources: &str, constraints: &str) -> Imported {
+    Imported::new(try_import(&cib(resources, constraints)).expect("it is imported"))
+}
+
+/// Returns a set of values, which are written as `name=value` and separated by spaces.
+fn set(tag: &str, pairs: &str) -> String {
+    let pairs = pairs.split(' ').filter_map(|pair| pair.split_once('='));
+    let pairs: String = pairs.map(|(name, value)| format!("<nvpair name='{name}' value='{value}'/>")).collect();
+    format!("<{tag}>{pairs}</{tag}>")
+}
+
+fn meta(pairs: &str) -> String {
+    set("meta_attributes", pairs)
+}
+
+fn ocf(id: &str, agent: &str, parameters: &str) -> String {
+    let parameters = set("instance_attributes", parameters);
+    format!("<primitive id='{id}' class='ocf' provider='heartbeat' type='{agent}'>{parameters}</primitive>")
+}
+
+fn dummy(id: &str, inner: &str) -> String {
+    format!("<primitive id='{id}' class='ocf' provider='heartbeat' type='Dummy'>{inner}</primitive>")
+}
+
+fn dummies(ids: &str) -> String {
+    ids.split(' ').map(|id| dummy(id, "")).collect()
+}
+
+#[test]
+fn malformed_cib_gets_its_line_and_cause_without_its_values() {
+    let deep = cib(&format!("{}{}", "<a>".repeat(100_000), "</a>".repeat(100_000)), "");
+    let external = format!("\n<!DOCTYPE cib [<!ENTITY e SYSTEM 'file:///etc/passwd'>]>{}", cib("&e;", ""));
+    for (text, line, cause) in [
+        ("primitive ip IPaddr2", Some(1), "not XML"),
+        (&external, Some(2), "no DTD"),
+        (&cib(&ocf("a", "x", "passwd=a&s3cr3t;"), ""), Some(3), "`&amp;`"),
+        (&cib("<group id='g'>", ""), Some(3), "closes another element"),
+        ("<cib>\n<configuration>\n", Some(2), "ends before"),
+        (&cib(&dummy("{{ name }}", ""), ""), Some(3), "template"),
+        (&cib(&dummies("a a"), ""), Some(3), "same `id`"),
+        (&cib("<primitive id='a' template='none'/>", ""), Some(3), "template does not exist"),
+        (&cib(&dummy("a", "<meta_attributes id-ref='none'/>"), ""), Some(3), "`id-ref`"),
+        (&deep, Some(3), "nested"),
+        ("<resources/>", None, "no `configuration`"),
+        (&cib("<primitive id='f' class='stonith' type='x'/>", ""), None, "no resource"),
+    ] {
+        let error = try_import(text).expect_err(cause);
+        assert!(
+            error.line == line && error.cause.contains(cause) && !error.cause.contains("s3cr3t"),
+            "{cause}: {error}"
+        );
+    }
+}
+
+#[test]
+fn rule_that_contains_itself_needs_work() {
+    let rule = "<rsc_location rsc='a'><rule id='r' score='1'><rule id-ref='r'/></rule></rsc_location>";
+    import(&dummies("a"), rule).assert_open(&["`candidates` ignores it"]);
+}
+
+#[test]
+fn unsafe_resource_cannot_be_applied() {
+    let disk = |kind| ocf("a", "Filesystem", &format!("device=/dev/sdb1 directory=/srv fstype={kind}"));
+    let clone = |inner: &str, options| format!("<clone id='c'>{inner}{}</clone>", meta(options));
+    for (resources, reason) in [
+        (disk("ext4"), "no STONITH device was carried over"),
+        (disk("lustre"), "no STONITH device was carried over"),
+        (clone(&disk("gfs2"), ""), "all machines would mount"),
+        (ocf("a", "LVM-activate", "vgname=v"), "outlives the lease"),
+        (ocf("a", "VirtualDomain", ""), "outlives the lease"),
+        (ocf("a", "vendor-agent", "target=/dev/mapper/a"), "outlives the lease"),
+        ("<primitive id='a' class='systemd' type='nfs-server'/>".to_owned(), "outlives the lease"),
+        (ocf("a", "awsvip", ""), "cloud's API"),
+        (ocf("a", "Filesystem", "directory=/srv"), "incomplete"),
+        (clone(&ocf("a", "IPaddr2", "ip=10.0.0.5"), ""), "cloned one"),
+        (clone(&dummies("a"), "promotable=true"), "promotable clone"),
+        (format!("<master id='c'>{}</master>", dummies("a")), "promotable clone"),
+        (clone(&dummies("a"), "clone-max=1"), "exactly one instance"),
+        (clone(&dummies("a"), "globally-unique=true"), "exactly one instance"),
+        (dummy("a", &meta("target-role=Stopped")), "would start it"),
+        (dummy("a", &set("instance_attributes", "target_role=stopped")), "would start it"),
+        (format!("<group id='a'>{}{}</group>", meta("is-managed=false"), dummies("b")), "would start it"),
+        (dummy("a", "<instance_attributes><rule/></instance_attributes>"), "depend on a rule"),
+        ("<bundle id='a'><podman image='x'/></bundle>".to_owned(), "bundles"),
+        ("<primitive id='a' class='systemd' type='x.socket'/>".to_owned(), "placeholder"),
+        (ocf("a", "x", &format!("long={}", "x".repeat(70_000))), "too long"),
+    ] {
+        let imported = import(&resources, "");
+        imported.assert_open(&[reason]);
+        assert_eq!(imported.held(), ["a"], "{reason}");
+    }
+}
+
+#[test]
+fn shared_disk_needs_a_watchdog_even_beside_a_network_mount() {
+    let nfs = ocf("nfs", "Filesystem", "device=files:/x directory=/x fstype=nfs4");
+    let alone = import(&nfs, "");
+    assert_eq!((alone.held().len(), &alone.spec("nfs")["grace"]), (0, &json!("30s")));
+
+    let disk = ocf("disk", "Filesystem", "device=-Ldata directory=/srv/ fstype=xfs");
+    let spec = import(&format!("<group id='g'>{nfs}{disk}{}</group>", dummies("app")), "").spec("g");
+    assert_eq!((&spec["requires_fence"], &spec["grace"]), (&json!("F4"), &Value::Null));
+    assert_eq!(spec["mounts"][1], json!({ "device": "LABEL=data", "at": "/srv", "type": "xfs" }));
+}
+
+#[test]
+fn lost_constraint_holds_the_server_that_relied_on_it() {
+    let resources = format!("{}<clone id='c'>{}</clone>{}", dummies("a b"), dummies("each"), ocf("p", "ping", ""));
+    let ping = "<rule score='-INFINITY'><expression attribute='pingd' operation='not_defined'/></rule>";
+    let refs = "<resource_ref id='a'/><resource_ref id='each'/>";
+    for (constraints, held) in [
+        ("<rsc_order first='a' first-action='promote' then='b'/>", &["b"][..]),
+        ("<rsc_order first='a' then='b' then-action='stop'/>", &["a", "b"]),
+        ("<rsc_order first='a' then='b' kind='Serialize'/>", &["a", "b"]),
+        ("<rsc_order first='a' then='b'/><rsc_order first='b' then='a'/>", &["a"]),
+        ("<rsc_order first='p' then='b'/>", &["b"]),
+        ("<rsc_order first='a' then='b' novel='true'/>", &["b"]),
+        (&format!("<rsc_order><resource_set require-all='false'>{refs}</resource_set></rsc_order>"), &["a", "each"]),
+        ("<rsc_colocation rsc='b' with-rsc='c' with-rsc-role='Master' score='INFINITY'/>", &["b"]),
+        ("<rsc_colocation rsc='c' with-rsc='a' score='INFINITY'/>", &["each"]),
+        (
+            "<rsc_colocation rsc='a' with-rsc='b' score='INFINITY'/><rsc_colocation rsc='b' with-rsc='a' score='-INFINITY'/>",
+            &["b"],
+        ),
+        (&format!("<rsc_location rsc='a'>{ping}</rsc_location>"), &["a"]),
+        ("<rsc_location rsc='a' node='m1' score='-1'/><rsc_location rsc='a' node='m2' score='-INFINITY'/>", &["a"]),
+        ("<rsc_ticket rsc='a' ticket='t'/>", &["a"]),
+        ("<rsc_colocation rsc='a' with-rsc='b' score='100'/>", &[]),
+    ] {
+        assert_eq!(import(&resources, constraints).held(), held, "{constraints}");
+    }
+    let group = format!("<group id='g'>{}{}</group>", ocf("p", "ping", ""), dummies("a"));
+    assert_eq!(import(&group, "").held(), ["a"]);
+}
+
+#[test]
+fn orders_of_every_schema_become_after() {
+    let sets = "<resource_set><resource_ref id='a'/></resource_set><resource_set><resource_ref id='b'/></resource_set>";
+    for constraint in [
+        "<rsc_order first='a' then='b' kind='Mandatory'/>",
+        "<rsc_order first='a' then='b' score='INFINITY'/>",
+        "<rsc_order first='b' then='a' first-action='stop'/>",
+        "<rsc_order from='b' to='a'/>",
+        "<rsc_order from='a' type='before' to='b'/>",
+        &format!("<rsc_order>{sets}</rsc_order>"),
+    ] {
+        let imported = import(&dummies("a b"), constraint);
+        imported.assert_open(&[]);
+        assert_eq!(imported.spec("b")["after"], json!(["a"]), "{constraint}");
+    }
+    import(&dummies("a b"), "<rsc_order first='a' then='b' kind='Optional'/>").assert_open(&["stricter"]);
+}
+
+#[test]
+fn group_keeps_the_order_of_its_members() {
+    let address = |id, ip| ocf(id, "IPaddr2", &format!("ip={ip} nic=eth0:1"));
+    let members = [address("before", "10.0.0.5"), dummies("app"), address("last", "10.0.0.6")].concat();
+    let resources = format!("<group id='g'>{members}</group>{}", dummies("other"));
+
+    let joined = import(&resources, "<rsc_order first='g' then='other'/>");
+    assert_eq!(joined.names(), ["app", "last", "other"]);
+    assert_eq!(joined.spec("app")["vips"], json!([{ "ip": "10.0.0.5", "interface": "eth0" }]));
+    assert_eq!((&joined.spec("last")["after"], &joined.spec("last")["with"]), (&json!(["app"]), &json!("app")));
+    assert_eq!(joined.spec("other")["after"], json!(["last"]));
+
+    // `other` starts between the address and the program, so these cannot share a server.
+    let split = import(&resources, "<rsc_order first='before' then='other'/><rsc_order first='other' then='app'/>");
+    split.assert_open(&[]);
+    assert_eq!(split.spec("app")["after"], json!(["before", "other"]));
+}
+
+#[test]
+fn group_beyond_the_clusters_limit_is_held() {
+    let members: String = (0..34).map(|number| dummy(&format!("r{number}"), "")).collect();
+    assert_eq!(import(&format!("<group id='g'>{members}</group>"), "").held(), ["r32"]);
+}
+
+#[test]
+fn location_must_outweigh_stickiness_for_a_failback() {
+    for (score, stickiness, returns) in [
+        ("50", "0", true),
+        ("50", "50", false),
+        ("INFINITY", "100", true),
+        ("INFINITY", "INFINITY", false),
+        ("0", "0", false),
+    ] {
+        let resource = dummy("a", &meta(&format!("resource-stickiness={stickiness}")));
+        let spec = import(&resource, &format!("<rsc_location rsc='a' node='m2' score='{score}'/>")).spec("a");
+        assert_eq!(spec["failback"].is_string(), returns, "{score} against {stickiness}");
+    }
+}
+
+#[test]
+fn templates_references_and_old_wrappers_supply_values() {
+    let template = "<template id='t' class='ocf' provider='site' type='app'>\
+        <instance_attributes><attributes><nvpair name='a' value='template'/><nvpair name='b' value='\"x\"&#10;[y]'/></attributes></instance_attributes>\
+        <operations id='ops'><op name='start' timeout='2min'/><op name='monitor' interval='PT30S'/></operations></template>";
+    let own = format!("<primitive id='one' template='t'>{}</primitive>", set("instance_attributes", "a=own"));
+    let imported = import(
+        &format!("{template}{own}{}", dummy("two", "<operations id-ref='ops'/>")),
+        "<rsc_order first='t' then='two'/>",
+    );
+    imported.assert_open(&[]);
+    let expected =
+        json!({ "agent": "site:app", "monitor_interval": "30s", "params": { "a": "own", "b": "\"x\"\n[y]" } });
+    assert_eq!(imported.spec("one")["ocf"], expected);
+    assert_eq!(
+        (&imported.spec("two")["start_timeout"], &imported.spec("two")["after"]),
+        (&json!("120s"), &json!(["one"]))
+    );
+}
+
+#[test]
+fn unknown_parts_are_listed_with_their_line() {
+    for (resources, constraints, finding) in [
+        (dummy("a", "<novel><inner/></novel>"), "", "cib.xml:3: needs work: novel:"),
+        (dummy("a", &meta("migation-threshold=1")), "", "nvpair migation-threshold:"),
+        (dummy("a", &meta("priority=high")), "", "nvpair priority: the value"),
+        (dummy("a", "<operations><op name='monitor' interval='5' on-fail='fence'/></operations>"), "", "op monitor:"),
+        (ocf("a", "IPaddr2", "ip=10.0.0.5 lvs_support=true"), "", "nvpair lvs_support:"),
+        (dummies("a"), "<rsc_novel id='n'/>", "cib.xml:4: needs work: rsc_novel n:"),
+        (dummies("a"), "<rsc_order first='gone' then='a'/>", "does not exist"),
+    ] {
+        import(&resources, constraints).assert_open(&[finding]);
+    }
+}
+
+#[test]
+fn names_are_valid_and_distinct() {
+    let resources = format!("<clone id='c'>{}</clone>{}", dummies("db"), dummies("db.m1 DB ../x"));
+    assert_eq!(import(&resources, "").names(), ["db", "db-m1", "DB-2", "x"]);
+}
