@@ -1,7 +1,8 @@
 //! Finds processes whose working directory is in a set's directories. Like a bind mount, a working directory follows
 //! the inode, so it stays in a tree that was replaced.
 //!
-//! Invariant: only a working directory with a matching name is examined, so a hung file system elsewhere blocks nothing.
+//! Invariant: only a working directory with a matching name is examined, so a hung file system elsewhere blocks
+//! nothing.
 
 use std::path::{Path, PathBuf};
 

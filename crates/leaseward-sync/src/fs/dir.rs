@@ -21,7 +21,7 @@ use rustix::io::Errno;
 use crate::error::{Error, Result, at};
 use crate::limits::DEPTH_MAX;
 
-/// What the kernel calls ext4, and the ones before it.
+/// The file system magic number of ext4, which ext2 and ext3 share.
 const EXT4: rustix::fs::FsWord = 0xef53;
 const XFS: rustix::fs::FsWord = 0x5846_5342;
 const BTRFS: rustix::fs::FsWord = 0x9123_683e;
@@ -54,7 +54,7 @@ fn rename_with<P: rustix::path::Arg>(
     })
 }
 
-/// Syncs of directories and of file systems that fail, and links that are refused, in tests: those of this thread.
+/// Per-thread fault injection for tests: failing syncs, links and exchanges.
 #[cfg(test)]
 pub(crate) mod failing {
     use std::cell::Cell;
@@ -69,16 +69,16 @@ pub(crate) mod failing {
         pub(crate) static EXCHANGE: Cell<Option<Errno>> = const { Cell::new(None) };
         /// Whether the undo of an in-place switch fails.
         pub(crate) static UNDO: Cell<bool> = const { Cell::new(false) };
-        /// How many files were read for their hash alone.
+        /// The number of calls to `hash_file`.
         pub(crate) static HASHED: Cell<usize> = const { Cell::new(0) };
     }
 
-    /// The sync that comes after so many fails, once.
+    /// Makes one sync fail, after `syncs` successful ones.
     pub(crate) fn after(syncs: usize) {
         SYNCS.set((0, Some(syncs)));
     }
 
-    /// Returns how many there were since then.
+    /// Returns the number of syncs since [`after`].
     pub(crate) fn count() -> usize {
         SYNCS.get().0
     }
@@ -103,11 +103,11 @@ impl AsFd for Dir {
     }
 }
 
-/// What the owner of a directory needs to change what is in it.
+/// The mode bits that a directory's owner needs to change its entries.
 pub(crate) const CHANGEABLE: u32 = 0o700;
 
-/// One file or directory, whatever it is named. When it was made tells it from a later one with the same number, where the
-/// file system keeps that.
+/// The identity of a file or directory, independent of its name. The birth time, where the file system records one,
+/// distinguishes it from a later inode with the same number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Inode {
     device: (u32, u32),
@@ -115,7 +115,7 @@ pub(crate) struct Inode {
     born: (i64, u32),
 }
 
-/// What a directory entry is.
+/// The type of a directory entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Directory,
@@ -124,7 +124,7 @@ pub(crate) enum Kind {
     Special,
 }
 
-/// Returns what a `stat` is about.
+/// Returns the file type in `stat`.
 pub(crate) fn kind(stat: &Stat) -> Kind {
     match rustix::fs::FileType::from_raw_mode(stat.st_mode) {
         rustix::fs::FileType::Directory => Kind::Directory,
@@ -156,8 +156,8 @@ impl Dir {
         Ok(Self { fd, path: self.path.join(relative) })
     }
 
-    /// Returns whether something at `relative` is on another mount than this directory, or cannot be looked at. Touches nothing
-    /// that is mounted.
+    /// Returns whether `relative` is on another mount than this directory, or is inaccessible. Does not access the
+    /// mounted file system.
     pub(crate) fn is_across(&self, relative: impl AsRef<OsStr>) -> Result<bool> {
         match self.open_within(relative.as_ref(), OFlags::PATH, 0, ON_THIS_MOUNT) {
             Err(Error::OtherFileSystem { .. }) => Ok(true),
@@ -167,11 +167,10 @@ impl Dir {
         }
     }
 
-    /// Looks whether a file can be renamed to `relative`, whose directories need not be there yet. What is not for us to look at
-    /// is not looked at.
+    /// Checks that no mount prevents renaming a file to `relative`. Missing and inaccessible directories pass.
     ///
     /// # Errors
-    /// [`Error::OtherFileSystem`] if something is mounted there or on the way to it.
+    /// [`Error::OtherFileSystem`] if `relative` or one of its parents is a mount point.
     pub(crate) fn refuse_across(&self, relative: impl AsRef<OsStr>) -> Result<()> {
         match self.open_within(relative.as_ref(), OFlags::PATH, 0, ON_THIS_MOUNT) {
             Err(error @ Error::OtherFileSystem { .. }) => Err(error),
@@ -189,8 +188,8 @@ impl Dir {
         Ok(self.open_raw(OsStr::new(name), OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, 0o600)?.into())
     }
 
-    /// Puts these bytes into the file `name`, whole and durable, in place of one that is there. If it fails before the last sync,
-    /// that one stands.
+    /// Atomically and durably replaces the file `name` with `parts`. After a failure before the final directory sync,
+    /// the old file is intact.
     pub(crate) fn write_durably(&self, name: &str, parts: &[&[u8]]) -> Result<()> {
         let temporary = format!("{name}.tmp");
         self.unlink(&temporary)?;
@@ -223,7 +222,7 @@ impl Dir {
         })
     }
 
-    /// Returns what stands at `name`, one part, if anything does.
+    /// Returns the metadata of the entry `name`, if it exists. `name` must be a single path component.
     pub(crate) fn stat(&self, name: impl AsRef<OsStr>) -> Result<Option<Stat>> {
         match rustix::fs::statat(&self.fd, Path::new(name.as_ref()), AtFlags::SYMLINK_NOFOLLOW) {
             Ok(stat) => Ok(Some(stat)),
@@ -232,7 +231,7 @@ impl Dir {
         }
     }
 
-    /// Returns which inode stands at `name`, one part, if any does.
+    /// Returns the inode of the entry `name`, if it exists. `name` must be a single path component.
     pub(crate) fn inode(&self, name: impl AsRef<OsStr>) -> Result<Option<Inode>> {
         let name = Path::new(name.as_ref());
         let wanted = StatxFlags::INO | StatxFlags::BTIME;
@@ -257,7 +256,7 @@ impl Dir {
                 names.push(OsStr::from_bytes(name).to_owned());
             }
         }
-        // Ascending names, so that every walk of equal trees is alike.
+        // Sort, so that equal trees are walked in the same order.
         names.sort_unstable();
         Ok(names)
     }
@@ -271,7 +270,7 @@ impl Dir {
         rustix::fs::symlinkat(target, &self.fd, name).map_err(at("link", self.path.join(name)))
     }
 
-    /// Makes `name` here another name of the file `from` in `other`. `false` if the file system will not.
+    /// Creates `name` as a hard link to `from` in `other`. Returns `false` if the link is refused or `from` is missing.
     pub(crate) fn hard_link(&self, name: impl AsRef<OsStr>, other: &Self, from: impl AsRef<OsStr>) -> Result<bool> {
         let (name, from) = (Path::new(name.as_ref()), Path::new(from.as_ref()));
         #[cfg(test)]
@@ -290,7 +289,7 @@ impl Dir {
         rename_with(&self.fd, from, &self.fd, to, RenameFlags::NOREPLACE).map_err(at("rename", self.path.join(from)))
     }
 
-    /// Makes `one` and `other` change places in one step.
+    /// Exchanges `one` and `other` atomically.
     pub(crate) fn exchange(&self, one: &str, other: &str) -> Result<()> {
         #[cfg(test)]
         if let Some(errno) = failing::EXCHANGE.get() {
@@ -300,14 +299,14 @@ impl Dir {
             .map_err(at("exchange", self.path.join(other)))
     }
 
-    /// Makes `name` here and `theirs` in `other` change places in one step.
+    /// Exchanges `name` in this directory and `theirs` in `other` atomically.
     pub(crate) fn exchange_with(&self, name: impl AsRef<OsStr>, other: &Self, theirs: impl AsRef<OsStr>) -> Result<()> {
         let (name, theirs) = (Path::new(name.as_ref()), Path::new(theirs.as_ref()));
         rename_with(&self.fd, name, &other.fd, theirs, RenameFlags::EXCHANGE)
             .map_err(at("exchange", self.path.join(name)))
     }
 
-    /// Renames `name` here to `to` in `other`, where nothing may stand.
+    /// Renames `name` to `to` in `other`. `to` must not exist.
     pub(crate) fn move_to(&self, name: impl AsRef<OsStr>, other: &Self, to: impl AsRef<OsStr>) -> Result<()> {
         let (name, to) = (Path::new(name.as_ref()), Path::new(to.as_ref()));
         rename_with(&self.fd, name, &other.fd, to, RenameFlags::NOREPLACE).map_err(at("rename", self.path.join(name)))
@@ -342,28 +341,28 @@ impl Dir {
         rustix::fs::fsync(&self.fd).map_err(at("sync", &self.path))
     }
 
-    /// Returns the directory for a caller who makes its names durable together with other things.
+    /// Returns a descriptor of this directory, for a caller that syncs several files together.
     pub(crate) fn to_be_synced(&self) -> Result<(OwnedFd, PathBuf)> {
         #[cfg(test)]
         failing::sync(&self.path)?;
         Ok((self.fd()?, self.path.clone()))
     }
 
-    /// Returns whether this is on a file system of which we know that a sync of all of it is as good as one of each file, and quicker:
-    /// ext4. FUSE tells its server nothing of such a sync, and btrfs writes more.
+    /// Returns whether `syncfs` is known to be as safe as syncing each file, and faster. That holds only for ext4: FUSE
+    /// does not pass `syncfs` to its server, and btrfs writes more.
     pub(crate) fn is_quickly_synced(&self) -> Result<bool> {
         let found = rustix::fs::fstatfs(&self.fd).map_err(at("stat the file system of", &self.path))?;
         Ok(found.f_type == EXT4)
     }
 
-    /// Returns the device of this directory, if its file system is one of which we know that it gives a number to one inode only, the same
-    /// at each mount, and that an edit always moves ctime.
+    /// Returns this directory's device, if its file system is known to have unique inode numbers that survive a
+    /// remount, and to advance ctime on every edit.
     pub(crate) fn device_with_lasting_inodes(&self) -> Result<Option<u64>> {
         let found = rustix::fs::fstatfs(&self.fd).map_err(at("stat the file system of", &self.path))?;
         Ok(if [EXT4, XFS, BTRFS].contains(&found.f_type) { Some(self.own_stat()?.st_dev) } else { None })
     }
 
-    /// Makes everything on this file system durable, also what others wrote.
+    /// Makes everything on this file system durable, including other processes' writes.
     pub(crate) fn sync_file_system(&self) -> Result<()> {
         #[cfg(test)]
         failing::sync(&self.path)?;
@@ -387,8 +386,8 @@ impl Dir {
         }
     }
 
-    /// Removes whatever stands at `name` with all below it, if anything is there. Follows no link, and goes into nothing that
-    /// is mounted there: then what is above it stays, too.
+    /// Removes `name` recursively, if it exists. Follows no link and enters no mount; the directories above a mount
+    /// stay.
     pub(crate) fn remove_tree(&self, name: impl AsRef<OsStr>) -> Result<()> {
         self.remove_below(name.as_ref(), 0)
     }
@@ -407,7 +406,7 @@ impl Dir {
             let _ = rustix::fs::chmodat(&self.fd, Path::new(name), Mode::RWXU, AtFlags::empty());
         }
         let child = match self.child_within(name, ON_THIS_MOUNT) {
-            // Whoever may not look into it may still remove it if nothing is in it.
+            // An unreadable directory can still be removed if it is empty.
             Err(error) if is_shut(&error) => return if self.remove_empty(name)? { Ok(()) } else { Err(error) },
             child => child?,
         };
@@ -420,15 +419,16 @@ impl Dir {
         }
     }
 
-    /// Calls `visit` with the path, the directory, the name and the `stat` of everything below, parents first, whatever others
-    /// do there meanwhile and whatever they put there: what goes away is passed over, and so is what is in a directory that
-    /// may not be listed or is too deep for a set. A name that is not UTF-8 has no path of its own: it is shown as well as
-    /// can be, and not looked into.
+    /// Calls `visit` with the path, directory, name and `stat` of every entry below, parents first.
+    ///
+    /// The walk tolerates concurrent changes and any content. It skips entries that disappear, and does not enter
+    /// directories that are unreadable or too deep for a set. A non-UTF-8 name is visited with a lossy path, and is not
+    /// entered.
     pub(crate) fn roam(&self, visit: &mut impl FnMut(&str, &Self, &OsStr, &Stat) -> Result<()>) -> Result<()> {
         self.roam_below("", 1, BENEATH, visit)
     }
 
-    /// As [`Self::roam`], and looks into nothing that is mounted there.
+    /// Like [`Self::roam`], but does not enter mounts.
     pub(crate) fn roam_mount(&self, visit: &mut impl FnMut(&str, &Self, &OsStr, &Stat) -> Result<()>) -> Result<()> {
         self.roam_below("", 1, ON_THIS_MOUNT, visit)
     }
@@ -458,7 +458,7 @@ impl Dir {
         Ok(())
     }
 
-    /// As [`Self::roam`], and refuses what may not be in a set.
+    /// Like [`Self::roam`], but fails on entries that no set may contain.
     #[cfg(test)]
     pub(crate) fn walk(&self, visit: &mut impl FnMut(&str, &Self, &OsStr, &Stat) -> Result<()>) -> Result<()> {
         self.walk_below("", 1, visit)
@@ -488,18 +488,18 @@ impl Dir {
     }
 }
 
-/// Returns whether a directory could not be opened because it went away, is none any more, or is not for us.
+/// Returns whether `error` means that a directory is missing, is no longer a directory, or is inaccessible.
 pub(crate) fn is_shut(error: &Error) -> bool {
     use std::io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
     match error {
-        // A link stands in the way.
+        // A symbolic link is in the way.
         Error::IllegalTree { .. } => true,
         Error::Io { source, .. } => matches!(source.kind(), NotFound | NotADirectory | PermissionDenied),
         _ => false,
     }
 }
 
-/// The directory that a path of the tree lies in, opened once for a run of neighbours.
+/// Opens the parent directories of paths in a tree, and caches the last one for consecutive siblings.
 pub(crate) struct Parents<'a> {
     root: &'a Dir,
     last: Option<(String, Dir)>,
@@ -510,9 +510,9 @@ impl<'a> Parents<'a> {
         Self { root, last: None }
     }
 
-    /// Returns the directory of `path` and the last part of it.
+    /// Returns the parent directory of `path` and its last component.
     pub(crate) fn of<'p>(&mut self, path: &'p str) -> Result<(&Dir, &'p str)> {
-        // Of every path before each switch: `rsplit_once` takes as long as a sixth of the look that follows.
+        // This runs for every path before each switch, and `rsplit_once` would cost a sixth of the `stat` that follows.
         let Some(slash) = memchr::memrchr(b'/', path.as_bytes()) else { return Ok((self.root, path)) };
         let (above, name) = (&path[..slash], &path[slash + 1..]);
         if self.last.as_ref().is_none_or(|(last, _)| last != above) {
@@ -523,16 +523,16 @@ impl<'a> Parents<'a> {
     }
 }
 
-/// Gives an open file or directory to a user and a group.
+/// Sets the owner and group of an open file or directory.
 pub(crate) fn give(file: impl AsFd, user: u32, group: u32, path: &Path) -> Result<()> {
     let (user, group) = (rustix::fs::Uid::from_raw(user), rustix::fs::Gid::from_raw(group));
     rustix::fs::fchown(file, Some(user), Some(group)).map_err(at("change the owner of", path))
 }
 
-/// Begins to write to the disk what stands in the file, and does not wait: there is less to be waited for in the end.
+/// Starts writeback of a file without waiting, to shorten the later sync.
 pub(crate) fn begin_to_sync(file: impl AsFd) {
-    // To the kernel these pages are not needed again, so it writes them now; those that are on their way stay in memory.
-    // If it does not, nothing is lost.
+    // `DontNeed` makes the kernel write dirty pages now, and pages under writeback stay cached. It is only a hint, so a
+    // failure is harmless.
     let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
 }
 

@@ -18,13 +18,13 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// Has the runtime say when there is something to read.
+/// Registers a descriptor with the runtime for read readiness.
 pub(crate) fn register(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    // SAFETY: it is owned: it is open until it is dropped, and it is always the same.
+    // SAFETY: `OwnedFd` stays open until it is dropped, and always returns the same descriptor.
     Ok(unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }?)
 }
 
-/// Returns the handle of a directory, in the form in which events of fanotify have it.
+/// Returns the file handle of a directory, in the format that fanotify events use.
 pub(crate) fn handle_of(directory: &Path) -> io::Result<Vec<u8>> {
     #[repr(C)]
     struct HandleBuffer {
@@ -46,11 +46,11 @@ pub(crate) fn handle_of(directory: &Path) -> io::Result<Vec<u8>> {
     Ok([&room.length.to_ne_bytes(), &room.kind.to_ne_bytes(), bytes].concat())
 }
 
-/// Gives memory that was freed back to the machine. glibc keeps it for the thread that took it, and the next time another one takes as
-/// much again. Takes milliseconds.
+/// Returns freed memory to the kernel. glibc otherwise keeps it in the allocating thread's arena, and the next apply on
+/// another thread allocates as much again. Takes milliseconds.
 pub(crate) fn release_free_memory() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: it touches only what is free, under the allocator's own locks.
+    // SAFETY: `malloc_trim` touches only free memory, under the allocator's own locks.
     unsafe {
         libc::malloc_trim(0);
     }

@@ -17,19 +17,19 @@ use crate::parallel::THREADS;
 /// A path and its metadata, boxed to keep sorting cheap.
 type ListedPath = (String, Box<Stat>);
 
-/// What is left to be looked at, and what was found.
+/// The work queue and the results, shared by the threads.
 #[derive(Default)]
 struct Shared {
-    /// Directories with their depths. Not open: there may be more than a process can hold.
+    /// Directories to list, with their depths. They are not open, because there may be more than the descriptor limit.
     waiting: Vec<(String, usize)>,
-    /// Threads that may still add some.
+    /// The number of threads that are listing a directory and may add more.
     busy: usize,
     found: Vec<ListedPath>,
     /// The failure in the directory with the smallest path.
     failed: Option<(String, Error)>,
 }
 
-/// Says whether a path counts.
+/// Returns whether to include a path.
 type IsPart<'a> = dyn Fn(&str) -> bool + Sync + 'a;
 
 struct Listing<'a> {
@@ -40,7 +40,7 @@ struct Listing<'a> {
     changed: Condvar,
 }
 
-/// Returns the paths below `root` that `is_part` says count, in ascending order, each with how it looks.
+/// Returns the paths below `root` that `is_part` accepts, in ascending order, each with its metadata.
 ///
 /// # Errors
 /// [`Error::IllegalTree`] for names that are not UTF-8 and trees that are too deep, [`Error::TooLarge`],
@@ -59,14 +59,15 @@ fn list_at_most(most: usize, root: &Dir, is_part: &IsPart<'_>) -> Result<Vec<Lis
         listing.work();
     });
     let Shared { mut found, failed, .. } = listing.shared.into_inner().unwrap_or_else(PoisonError::into_inner);
-    // First, as whoever finds it leaves the rest alone.
+    // Check the limit first: the thread that hits it abandons the queue, so `failed` would depend on timing.
     if found.len() > most {
         return Err(Error::TooLarge { what: "paths in a set", size: most as u64 + 1, limit: most as u64 });
     }
     if let Some((_, error)) = failed {
         return Err(error);
     }
-    // Ascending whole paths: `a-b` stands between `a` and `a/b`. Each directory is in order already, which this sort makes use of.
+    // Sort by whole path: `a-b` comes between `a` and `a/b`. Each directory is already sorted, which this sort
+    // exploits.
     found.sort_by(|(one, _), (other, _)| one.cmp(other));
     Ok(found)
 }
@@ -76,7 +77,7 @@ impl Listing<'_> {
         self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Looks at directories until none is left.
+    /// Lists directories until none is left.
     fn work(&self) {
         loop {
             let mut shared = self.shared();
@@ -97,7 +98,7 @@ impl Listing<'_> {
             let wakes = !below.is_empty() || shared.busy == 0;
             match done {
                 _ if shared.found.len() > self.most => shared.waiting.clear(),
-                // Also after a failure: there may be one in a smaller directory, or too much.
+                // Continue even after a failure: a smaller path may also fail, or the limit may be exceeded.
                 Ok(()) => shared.waiting.append(&mut below),
                 Err(error) if shared.failed.as_ref().is_none_or(|(first, _)| path < *first) => {
                     shared.failed = Some((path, error));

@@ -27,7 +27,7 @@ fn paths(found: Vec<ListedPath>) -> Vec<String> {
     found.into_iter().map(|(path, _)| path).collect()
 }
 
-/// Returns what one thread finds that walks.
+/// Returns the result of a single-threaded walk.
 fn walked(root: &Dir) -> Result<Vec<(String, u64)>> {
     let mut found = Vec::new();
     root.walk(&mut |path, _, _, stat| {
@@ -105,7 +105,7 @@ fn only_what_counts_counts_and_too_much_is_told_before_anything_else() {
     assert_eq!(list_at_most(21, &root, &everything).unwrap_err().code(), "LW0808");
     spoil(temp.path(), "cache");
     assert_eq!(list_at_most(11, &root, &counts).unwrap().len(), 11, "an excluded directory is not entered");
-    // In whatever order they are found.
+    // The result does not depend on the order in which directories are listed.
     for dir in ["a", "z"] {
         spoil(temp.path(), dir);
     }

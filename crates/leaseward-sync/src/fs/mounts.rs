@@ -15,15 +15,17 @@ use std::path::PathBuf;
 use crate::error::{Error, Result, at};
 use crate::fs::dir::Dir;
 
+/// Refuses if anything is mounted at or below one of `names` in `parent`.
+///
 /// # Errors
-/// [`Error::OtherFileSystem`] with the first place at or below one of these names in `parent` where something is mounted.
+/// [`Error::OtherFileSystem`] with the first mount point.
 pub(crate) fn refuse_below(parent: &Dir, names: &[&str]) -> Result<()> {
     let table = "/proc/self/mountinfo";
     let text = std::fs::read(table).map_err(at("read", table))?;
     for point in points(&String::from_utf8_lossy(&text)) {
         let Ok(relative) = point.strip_prefix(parent.path()) else { continue };
         let is_inside = names.iter().any(|name| relative.starts_with(name));
-        // One that another mount hides is not there for anybody.
+        // A mount that is hidden by another mount is unreachable, and does not count.
         if is_inside && parent.is_across(relative)? {
             return Err(Error::OtherFileSystem { path: point });
         }
@@ -31,7 +33,7 @@ pub(crate) fn refuse_below(parent: &Dir, names: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the places of a mount table, in its order.
+/// Returns the mount points of a mount table, in order.
 fn points(table: &str) -> impl Iterator<Item = PathBuf> + '_ {
     table.lines().filter_map(|line| line.split(' ').nth(4)).map(unescape)
 }
@@ -55,7 +57,7 @@ pub(super) fn unescape(field: &str) -> PathBuf {
     PathBuf::from(OsString::from_vec(plain))
 }
 
-/// A file system of a test's own at `path`, gone when dropped; `None` for who may not mount.
+/// Mounts for tests, unmounted on drop. The constructors return `None` without the privilege to mount.
 #[cfg(test)]
 pub(crate) mod testing {
     use std::path::{Path, PathBuf};
@@ -71,7 +73,7 @@ pub(crate) mod testing {
             Self::of(Path::new("test"), path, MsFlags::empty())
         }
 
-        /// What stands there, once more, and for reading only.
+        /// Bind-mounts `path` onto itself, read-only.
         pub(crate) fn read_only(path: &Path) -> Option<Self> {
             let bound = Self::of(path, path, MsFlags::MS_BIND)?;
             let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;

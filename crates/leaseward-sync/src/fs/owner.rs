@@ -20,12 +20,12 @@ pub struct Owner {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Owners {
     all: Option<Owner>,
-    /// The last one that matches counts.
+    /// Overrides by path. The last match wins.
     some: Vec<(Patterns, Owner)>,
 }
 
 impl From<Option<Owner>> for Owners {
-    /// Everything belongs to one.
+    /// Gives every path the same owner.
     fn from(all: Option<Owner>) -> Self {
         Self { all, some: Vec::new() }
     }
@@ -42,11 +42,12 @@ impl Owners {
         parse(text).map(drop)
     }
 
-    /// Returns whom such a text means here. Each user and group is a name that this machine knows, or a number. Without a group it is
-    /// the user's own. Blocks for as long as the machine's directory service takes.
+    /// Resolves an `owner` setting on this machine. Each user and group is a name or a numeric ID. Without a group, a
+    /// named user gets its primary group, and a numeric user the group with the same number. Blocks on the machine's
+    /// name service.
     ///
     /// # Errors
-    /// As [`Self::check`]. [`Error::NoOwner`]: who is unknown now may be known in a minute.
+    /// As [`Self::check`]. [`Error::NoOwner`] may be temporary, because the user may be created later.
     pub fn find(text: &str) -> Result<Self> {
         let mut owners = Self::default();
         for (pattern, owner) in parse(text)? {
@@ -67,13 +68,13 @@ impl Owners {
     /// Returns the required owner of a path, or `None` if the policy sets none.
     #[must_use]
     pub fn of(&self, path: &str) -> Option<Owner> {
-        // Whoever has the set's own directory may put anything in the place of what is there.
+        // Patterns never match the set's root, because its owner can replace any entry.
         let named = self.some.iter().rev().find(|(pattern, _)| !path.is_empty() && pattern.ignores(path));
         named.map(|(_, owner)| *owner).or(self.all)
     }
 }
 
-/// Returns the names in a text, with the paths that each is for; the first may be for all.
+/// Splits an `owner` setting into patterns and owner names. Only the first entry may lack a pattern.
 fn parse(text: &str) -> Result<Vec<(Option<Patterns>, &str)>> {
     let refuse = |why: String| Err(Error::NoOwner { owner: text.to_owned(), why });
     if text.split(',').count() > IGNORES_MAX {
@@ -132,7 +133,7 @@ fn name(user: u32, group: u32) -> String {
 fn find(text: &str) -> Result<Owner> {
     let refuse = |why: &str| Error::NoOwner { owner: text.to_owned(), why: why.to_owned() };
     let (user, group) = text.split_once(':').map_or((text, None), |(user, group)| (user, Some(group)));
-    // A number needs nobody who knows it.
+    // A numeric ID is accepted even if the name service fails or does not know it.
     let unknown = |asked: Option<nix::errno::Errno>, kind: &str| match asked {
         Some(error) => refuse(error.desc()),
         None => refuse(&format!("no such {kind} on this machine")),

@@ -7,20 +7,21 @@ use std::path::{Path, PathBuf};
 /// Where an open set's path resolves. A parent directory may have been replaced, mounted over or unmounted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TargetLocation {
-    /// To what is open.
+    /// The path resolves to the open directory.
     Here,
-    /// Elsewhere, and nothing is left behind: the set can be opened anew.
+    /// The path resolves elsewhere and no live files are left behind, so the set can be reopened.
     Anew,
-    /// Elsewhere, while the live files may stand where they stood, with what programs wrote. That may be undone.
+    /// The path resolves elsewhere, but the live and ignored files may still be at the old location. This may be
+    /// temporary.
     Astray,
 }
 
-/// Returns the device and the inode that a path leads to, over links too.
+/// Returns the device and inode of a path, following symbolic links.
 pub(crate) fn identity(path: &Path) -> Option<(u64, u64)> {
     rustix::fs::stat(path).ok().map(|found| (found.st_dev, found.st_ino))
 }
 
-/// Returns a target with the links above it followed, as far as they are there.
+/// Resolves symbolic links in the existing ancestors of `target`.
 pub(crate) async fn resolved(target: PathBuf) -> PathBuf {
     let given = target.clone();
     let found = tokio::task::spawn_blocking(move || {

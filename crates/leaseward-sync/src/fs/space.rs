@@ -9,8 +9,8 @@ use crate::error::{self, Error, Result, Space};
 use crate::fs::dir::Dir;
 use crate::limits::{RESERVE_ONE_IN, SYNC_ALL_BYTES_MAX};
 
-/// Returns what an ordinary writer may still take on the file system of `fd`, after `reserve` bytes, which count
-/// for at most a twentieth of the file system.
+/// Returns the space available to an unprivileged writer on the file system of `fd`, less `reserve` bytes. The reserve
+/// is capped at a twentieth of the file system.
 pub(crate) fn free(fd: impl AsFd, path: &Path, reserve: u64) -> Result<Space> {
     let stat = rustix::fs::fstatvfs(fd).map_err(error::at("query the free space of", path))?;
     let reserve = at_most(reserve, &stat);
@@ -19,7 +19,7 @@ pub(crate) fn free(fd: impl AsFd, path: &Path, reserve: u64) -> Result<Space> {
     Ok(Space { bytes, inodes })
 }
 
-/// Returns how much of `reserve` counts on the file system of `path`.
+/// Returns `reserve` after the cap for the file system of `path`.
 pub(crate) fn reserve_at(path: &Path, reserve: u64) -> Result<u64> {
     Ok(at_most(reserve, &rustix::fs::statvfs(path).map_err(error::at("query the free space of", path))?))
 }
@@ -28,7 +28,7 @@ fn at_most(reserve: u64, stat: &rustix::fs::StatVfs) -> u64 {
     reserve.min(stat.f_blocks.saturating_mul(stat.f_frsize) / RESERVE_ONE_IN)
 }
 
-/// Returns an error unless `need` fits into the file system of `at`, and leaves the reserve there.
+/// Fails unless `need` fits on the file system of `at` and leaves the reserve free.
 pub(crate) fn fits(need: Space, at: &Dir, reserve: u64) -> Result<()> {
     let free = free(at, at.path(), reserve)?;
     if need.bytes > free.bytes || need.inodes > free.inodes {
@@ -37,13 +37,13 @@ pub(crate) fn fits(need: Space, at: &Dir, reserve: u64) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether to sync a whole file system may take long because of what others wrote.
+/// Returns whether other processes' unwritten data could make `syncfs` slow.
 pub(crate) fn others_write() -> bool {
     let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     unwritten(&meminfo).is_none_or(|bytes| bytes > SYNC_ALL_BYTES_MAX)
 }
 
-/// Returns how many bytes were written on this machine and are not on its disks yet.
+/// Returns the number of dirty and writeback bytes in the text of `/proc/meminfo`.
 pub(crate) fn unwritten(meminfo: &str) -> Option<u64> {
     let kib = |name: &str| {
         let line = meminfo.lines().find_map(|line| line.strip_prefix(name))?;
@@ -65,7 +65,7 @@ mod tests {
         assert_eq!(unwritten(&format!("Dirty: {} kB\nWriteback: 1 kB\n", u64::MAX)), None);
         let here = std::fs::read_to_string("/proc/meminfo").unwrap();
         assert!(unwritten(&here).is_some(), "this kernel says it, too");
-        // What it says now depends on others.
+        // The result depends on other processes.
         let _ = others_write();
     }
 }

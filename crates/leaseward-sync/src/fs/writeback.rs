@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use crate::fs::dir::Dir;
 use crate::limits::WRITEBACK_BYTES;
 
-/// What was written since the last time, and whether the disk is at it.
+/// The bytes written since writeback last started, and the thread that runs it.
 #[derive(Debug, Default)]
 pub(crate) struct Writeback {
     bytes: u64,
@@ -23,7 +23,7 @@ pub(crate) struct Writeback {
 }
 
 impl Writeback {
-    /// Notes that so many bytes were written below `root`, and begins if that is much by now and nothing is under way.
+    /// Counts bytes written below `root`, and starts writeback if enough have accumulated and none is running.
     pub(crate) fn wrote(&mut self, root: &Dir, bytes: u64) {
         self.bytes += bytes;
         if self.bytes < WRITEBACK_BYTES || self.running.as_ref().is_some_and(|running| !running.is_finished()) {
@@ -31,15 +31,15 @@ impl Writeback {
         }
         self.bytes = 0;
         self.wait();
-        // Opened anew, and no other handle on the same: what goes wrong with a file is told to each. Without any of this the sync in the
-        // end takes longer, and nothing else.
+        // Open the directory again instead of duplicating the descriptor. The kernel reports a write error once per
+        // open file, and the final sync must see it too. A failure here only makes the final sync slower.
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let own = rustix::fs::openat(root, ".", flags, Mode::empty()).ok();
         let write = own.map(|own| move || rustix::fs::syncfs(own));
         self.running = write.and_then(|write| std::thread::Builder::new().name("writeback".into()).spawn(write).ok());
     }
 
-    /// Waits until nothing is under way any more. Returns what went wrong since the beginning.
+    /// Waits for writeback to end, and returns its first error.
     pub(crate) fn end(&mut self) -> Result<(), Errno> {
         self.wait();
         self.failed.take().map_or(Ok(()), Err)
@@ -54,7 +54,7 @@ impl Writeback {
 
 impl Drop for Writeback {
     fn drop(&mut self) {
-        // Whoever unmounts the disk next finds nobody there.
+        // Close the thread's descriptor, so that the file system can be unmounted.
         self.wait();
     }
 }

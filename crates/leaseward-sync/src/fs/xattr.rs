@@ -19,7 +19,7 @@ use crate::error::{Error, Result, at};
 use crate::fs::dir::Dir;
 use crate::limits::{XATTR_BYTES_MAX, XATTR_LIST_BYTES_MAX, XATTRS_MAX};
 
-/// What every name begins with.
+/// The namespace of the synced attributes.
 const USER: &str = "user.";
 
 /// Returns the names of all attributes of an inode, separated by NUL.
@@ -46,7 +46,7 @@ pub(super) fn get(file: impl AsFd, name: &str, path: &Path) -> Result<Option<Vec
     }
 }
 
-/// Returns the attributes of a file; none where the file system keeps none.
+/// Returns the `user.*` attributes of a file. Empty if the file system does not support them.
 pub(crate) fn read(file: &File, path: &Path) -> Result<Xattrs> {
     let list = list(file, path)?;
     let mut found = Xattrs::new();
@@ -56,7 +56,7 @@ pub(crate) fn read(file: &File, path: &Path) -> Result<Xattrs> {
         let mut value = Vec::with_capacity(XATTR_BYTES_MAX + 1);
         match fgetxattr(file, name, rustix::buffer::spare_capacity(&mut value)) {
             Ok(_) => found.insert(name.to_owned(), value),
-            // It went away meanwhile.
+            // The attribute was removed after the listing.
             Err(Errno::NODATA) => continue,
             Err(Errno::RANGE) => return Err(too_much(path)),
             Err(error) => return Err(at("read an attribute of", path)(error)),
@@ -80,16 +80,17 @@ pub(crate) fn write(file: &File, xattrs: &Xattrs, path: &Path) -> Result<()> {
 /// Gives the file at `to` the attributes of the one at `from`.
 ///
 /// # Errors
-/// [`Error::NoXattrs`] if it has some and the file system of `to` keeps none, [`Error::Io`].
+/// [`Error::NoXattrs`] if `from` has attributes and the file system of `to` does not support them; [`Error::Io`].
 pub fn copy_xattrs(from: &Path, to: &Path) -> Result<()> {
     let open = |path: &Path| File::open(path).map_err(at("open", path));
     write(&open(to)?, &read(&open(from)?, from)?, to)
 }
 
-/// Gives the file at `path` below `root` these attributes. Nothing is reached through a link.
+/// Sets attributes on the file at `path` below `root`, without following symbolic links.
 ///
 /// # Errors
-/// [`Error::IllegalTree`] for what no version keeps, [`Error::NoXattrs`] if the file system keeps none, [`Error::Io`].
+/// [`Error::IllegalTree`] for attributes that no version may have; [`Error::NoXattrs`] if the file system does not
+/// support them; [`Error::Io`].
 pub fn write_xattrs(root: &Path, path: &str, xattrs: &Xattrs) -> Result<()> {
     if xattrs.is_empty() {
         return Ok(());
@@ -98,7 +99,7 @@ pub fn write_xattrs(root: &Path, path: &str, xattrs: &Xattrs) -> Result<()> {
     write(&Dir::open(root)?.file(path)?, xattrs, &root.join(path))
 }
 
-/// Returns whether a version may name these attributes of a file.
+/// Checks that a version may have these attributes on a file.
 pub(crate) fn check(path: &str, xattrs: &Xattrs) -> Result<()> {
     if xattrs.is_empty() || xattrs.keys().any(|name| name.len() <= USER.len() || !name.starts_with(USER)) {
         return Err(Error::illegal(path, "only attributes whose names begin with `user.` are supported"));

@@ -13,14 +13,14 @@ use super::*;
 use crate::format::manifest;
 use crate::{Applier, BlobStore, DriftKind, InPlace, SetDirs, scan_some};
 
-/// A directory to publish, a machine to apply on.
+/// A directory to publish, and a machine to apply it on.
 struct World {
     temp: TempDir,
     chunks: BTreeMap<Digest, Vec<u8>>,
 }
 
 impl World {
-    /// `None`, and why, where no attributes are kept: then nothing can be told here.
+    /// Returns `None`, with a message, if the file system does not support extended attributes.
     fn new() -> Option<Self> {
         let temp = tempfile::tempdir().unwrap();
         for dir in ["source", "etc"] {
@@ -134,7 +134,7 @@ fn an_attribute_changed_by_hand_is_drift_and_is_put_right() {
     applier.apply(1, &version, &mut |digest| world.give(digest)).unwrap();
     for (path, change) in [("a", b"two"), ("b", b"new")] {
         world.set(&format!("etc/app/{path}"), "user.origin", change);
-        // A stamp does not vouch for attributes: each look finds it again.
+        // A stamp does not cover attributes, so every scan finds the drift again.
         for _ in 0..2 {
             let found = applier.scan().unwrap();
             let found: Vec<_> = found.iter().map(|drift| (drift.path.as_str(), drift.kind.word())).collect();

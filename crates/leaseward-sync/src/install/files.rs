@@ -50,40 +50,42 @@ use crate::patterns::Patterns;
 use crate::progress::Progress;
 use crate::{Applied, BlobStore, SetDirs, Space, digest_of};
 
-/// Where new files wait, inside the target, so that they are on its file system.
+/// The staging directory. It is inside the target, so that it is on the same file system.
 const STAGE: &str = ".leaseward-stage";
 const JOURNAL: &str = "journal";
 pub(crate) const LIVE: &str = "live.files";
 const PREVIOUS: &str = "previous.files";
-/// What somebody had changed by hand where a version took its place, below the state's directory.
+/// The directory, in the state directory, for backups of drifted files that a version replaced or removed.
 const FOUND: &str = "found";
-/// Paths that versions took away, where something stands that somebody made by hand.
+/// The file that lists drifted paths which a version dropped but left in place.
 const LEFT: &str = "left";
 
 /// Applies versions of one set file by file. Its methods block on the disk. One process at a time: it holds a lock.
 #[derive(Debug)]
 pub struct InPlace {
     target: PathBuf,
-    /// The [`identity`] of the directory above it, when it was opened.
+    /// The [`identity`] of the target's parent when the set was opened.
     above: Option<(u64, u64)>,
     state_dir: Dir,
     live: Option<(u64, Manifest)>,
     ready: Option<StagedFiles>,
-    /// How far the files are that are being staged.
+    /// Progress of writing the files that are being staged.
     pub(crate) written: Arc<Progress>,
     ignore: Patterns,
     owners: Owners,
     reserve: u64,
-    /// What was replaced and only its owner may read, by chunks: secrets are in no other file than their own.
+    /// The chunks of replaced owner-only files. They stay in memory, because a secret is never copied to another file.
     back: RollbackChunks,
-    /// Switches that were begun and not ended, the oldest first: what stands at their paths may be theirs.
+    /// Interrupted switches, oldest first. Files at their paths may have been installed by them.
     halves: Vec<SwitchJournal>,
-    /// Their paths: names that stand there may not be durable, and another sync of them would prove nothing.
+    /// The paths of interrupted switches. Their directory entries may not be durable, and retrying a failed sync would
+    /// prove nothing.
     doubted: BTreeSet<String>,
-    /// What was changed by hand, may not be copied, and was left alone when a version took it away. A version that has it again has its
-    /// way there.
+    /// Drifted paths that a version dropped, but that were left in place because they could not be backed up. A later
+    /// version that has such a path may replace it.
     left: BTreeSet<String>,
-    /// Whether the newest half is the journal, which is played when the set is opened again if nothing else is staged.
+    /// Whether the newest interrupted switch is still the journal, which the next open replays unless another version
+    /// is staged first.
     is_journaled: bool,
     _lock: Lock,
 }
@@ -95,11 +97,11 @@ struct StagedFiles {
     manifest: Manifest,
     ops: Vec<Op>,
     done: Applied,
-    /// How everything stood that it is about.
+    /// The metadata of the affected paths at staging.
     stood: Baseline,
-    /// Files of the live version that somebody changed, and that are replaced; whether the version has them for their owner alone.
+    /// Drifted files that the switch replaces or removes.
     by_hand: DriftedFiles,
-    /// What it leaves alone, as [`InPlace::left`].
+    /// Drifted paths that the switch leaves in place; see [`InPlace::left`].
     left: BTreeSet<String>,
 }
 
@@ -134,7 +136,8 @@ impl InPlace {
         Self::open_beside(dirs, &Patterns::default())
     }
 
-    /// As [`InPlace::open`], where programs write these paths themselves: they may have done so since the death.
+    /// Like [`InPlace::open`], with the set's ignored paths. Recovery needs them, because programs may have written
+    /// those paths since the crash.
     pub(crate) fn open_beside(dirs: &SetDirs, ignore: &Patterns) -> Result<Self> {
         std::fs::create_dir_all(&dirs.target).map_err(at("create directory", &dirs.target))?;
         std::fs::create_dir_all(&dirs.state_dir).map_err(at("create directory", &dirs.state_dir))?;
@@ -202,26 +205,26 @@ impl InPlace {
         whole.map(|(version, manifest)| Live { version: *version, manifest: digest_of(&encode(manifest)) })
     }
 
-    /// Returns the manifest of the version that is live, or was before a switch that could not be ended.
+    /// Returns the manifest of the last completely installed version, even after an incomplete switch.
     #[must_use]
     pub fn live_manifest(&self) -> Option<Manifest> {
         self.live.as_ref().map(|(_, manifest)| manifest.clone())
     }
 
-    /// Returns the version that is live, or was before a switch that could not be ended, with its manifest.
+    /// Returns the last completely installed version and its manifest, even after an incomplete switch.
     pub(crate) fn last_whole(&self) -> Option<(Live, Manifest)> {
         let (version, manifest) = self.live.clone()?;
         Some((Live { version, manifest: digest_of(&encode(&manifest)) }, manifest))
     }
 
-    /// Returns the version that was live before, with its manifest.
+    /// Returns the previous version and its manifest.
     #[must_use]
     pub fn previous_manifest(&self) -> Option<(Live, Manifest)> {
         let (version, manifest) = read_version(&self.state_dir, PREVIOUS)?;
         Some((Live { version, manifest: digest_of(&encode(&manifest)) }, manifest))
     }
 
-    /// Returns what is live, to be read from.
+    /// Returns the live files as a source of chunks.
     ///
     /// # Errors
     /// [`Error::Io`].
@@ -234,7 +237,7 @@ impl InPlace {
         }
     }
 
-    /// Returns the directories that hold files of the set, for those who watch them.
+    /// Returns the directories that hold files of the set, for the drift watcher.
     #[must_use]
     pub fn directories(&self) -> Vec<PathBuf> {
         let Some((_, manifest)) = &self.live else { return Vec::new() };
@@ -243,7 +246,7 @@ impl InPlace {
         all.into_iter().map(|above| above.map_or(self.target.clone(), |above| self.target.join(above))).collect()
     }
 
-    /// Returns the paths of the live version, and those of the directories above them, without what programs write themselves.
+    /// Returns the live version's paths and their parent directories, except ignored paths.
     pub(crate) fn paths(&self) -> HashSet<String> {
         let entries = self.live.iter().flat_map(|(_, manifest)| &manifest.entries);
         let whole = entries.map(|entry| entry.path.as_str()).filter(|path| !self.ignore.ignores(path));
@@ -262,13 +265,14 @@ impl InPlace {
         }
     }
 
-    /// Returns where the set lives.
+    /// Returns the path of the set's directory.
     #[must_use]
     pub fn target(&self) -> &Path {
         &self.target
     }
 
-    /// Returns where the path that the set was opened by leads now. Files are found by their paths each time, in whichever directory is there.
+    /// Returns whether `target`, the path that the set was opened with, still resolves to the set's directory. This
+    /// layout keeps no directory open, so it uses whichever one is at the resolved path.
     pub(crate) fn leads(&self, target: &Path) -> TargetLocation {
         let is_gone = matches!(self.target.try_exists(), Ok(false));
         if !is_gone && identity(target) == identity(&self.target) {
@@ -278,7 +282,7 @@ impl InPlace {
         if is_removed || self.live.is_none() { TargetLocation::Anew } else { TargetLocation::Astray }
     }
 
-    /// Returns how the files of the live version differ from it. Other files in the directory are none of ours.
+    /// Returns how the files of the live version differ from it. Other files in the directory are not examined.
     ///
     /// # Errors
     /// [`Error::Io`].
@@ -305,10 +309,12 @@ impl InPlace {
         Ok(drifts)
     }
 
-    /// Returns which chunks a version takes that stand in no file here, and what space, which is checked.
+    /// Returns the chunks of the files that must be written and the disk space for them, and checks that the space is
+    /// free.
     ///
     /// # Errors
-    /// [`Error::NotEnoughSpace`], [`Error::TargetNotOurs`], [`Error::OtherFileSystem`], [`Error::IllegalTree`], [`Error::Io`].
+    /// [`Error::NotEnoughSpace`], [`Error::TargetNotOurs`], [`Error::OtherFileSystem`], [`Error::IllegalTree`],
+    /// [`Error::Io`].
     pub fn needs(&self, manifest: &Manifest) -> Result<crate::Needs> {
         check_with(manifest, self.ignore.links)?;
         if manifest.entry(STAGE).is_some() {
@@ -330,7 +336,8 @@ impl InPlace {
         Ok(needs)
     }
 
-    /// As [`InPlace::needs`], with the room that the way back takes in `cache`. Where its plain bytes would not fit, it is compressed to find out.
+    /// Like [`InPlace::needs`], plus the space for the rollback data in `cache`. If the uncompressed data would not
+    /// fit, it is compressed to find its real size.
     pub(crate) fn needs_beside(&self, manifest: &Manifest, cache: &BlobStore) -> Result<crate::Needs> {
         let (mut needs, root) = (self.needs(manifest)?, self.root()?);
         let own = needs.space;
@@ -354,7 +361,7 @@ impl InPlace {
     /// content to be replaced in `cache` for a rollback.
     ///
     /// # Errors
-    /// As [`InPlace::needs`]; [`Error::BlobCorrupt`]; [`Error::DiskFull`]; what `source` returns.
+    /// As [`InPlace::needs`]; [`Error::BlobCorrupt`]; [`Error::DiskFull`]; any error from `source`.
     pub fn stage(
         &mut self,
         version: u64,
@@ -366,7 +373,7 @@ impl InPlace {
             return Ok(());
         }
         self.ready = None;
-        // Of the version before: if that is what is staged now, it is the way back.
+        // If this is a rollback, the previous version's owner-only files come from these chunks.
         let held = std::mem::take(&mut self.back);
         self.needs(manifest)?;
         self.clear_stage()?;
@@ -378,7 +385,7 @@ impl InPlace {
             Ok(ready) => {
                 self.ready = Some(ready);
                 if !self.halves.is_empty() {
-                    // What was replaced by the switch that failed is nowhere else any more.
+                    // Files that the failed switch replaced now exist only in these chunks.
                     self.back.bytes += held.bytes;
                     self.back.chunks.extend(held.chunks);
                 }
@@ -400,26 +407,27 @@ impl InPlace {
     /// Moves the staged files into place.
     ///
     /// # Errors
-    /// [`Error::Io`], [`Error::DiskFull`]: the old version is restored. If that fails too, no version is live,
-    /// and opening the set again finishes the new one, unless another one is staged. [`Error::Changed`] if nothing is staged, or
-    /// if somebody touched a file of the set since, [`Error::OtherFileSystem`] if something is mounted there. Then another
-    /// [`InPlace::stage`] looks at every file.
+    /// [`Error::Io`], [`Error::DiskFull`]: the old version is restored. If that fails too, no version is live, and
+    /// reopening the set completes the new one, unless another is staged first. [`Error::Changed`] if nothing is
+    /// staged, or if a file of the set was modified since staging; [`Error::OtherFileSystem`] if a path is mounted
+    /// over. The next [`InPlace::stage`] then checks every file.
     pub fn switch(&mut self) -> Result<Applied> {
         let Some(StagedFiles { version, manifest, ops, done, stood, by_hand, left }) = self.ready.take() else {
             return Err(Error::Changed { path: self.target.clone() });
         };
         let root = self.root()?;
-        // What was put aside for a switch that was not ended is nowhere else.
+        // Back up drifted files before any is replaced. Backups from an interrupted switch are kept, because they are
+        // the only copies.
         let looked = put_aside(&root, &by_hand, &self.state_dir, FOUND, !self.halves.is_empty())
             .and_then(|()| self.leave(left))
-            // Last: what was changed while it was copied is staged anew.
+            // Check after the backup, so that a file edited during the copy makes the version be staged again.
             .and_then(|()| refuse_mounts(&root, &ops))
             .and_then(|()| stood.check(&root))
             .and_then(|()| Undo::prepare(root, &ops));
         let undo = looked.or_else(|error| self.clear_stage().and(Err(error)))?;
         let begun = SwitchJournal { version, manifest, ops };
         if let Err(error) = write_durably(&self.state_dir, JOURNAL, &journal(&begun)) {
-            // It may have its name all the same, and be played by whoever opens the set.
+            // The rename may have succeeded before the failure, and then the next open replays the journal.
             if !self.state_dir.stat(JOURNAL).is_ok_and(|found| found.is_none()) {
                 self.doubt(begun);
             }
@@ -438,8 +446,8 @@ impl InPlace {
         Err(error)
     }
 
-    /// Restores the old version after a failed switch. Returns `false` if the old version was incomplete, or the new one
-    /// is already recorded.
+    /// Restores the old version after a failed switch. Returns `false` if the old version was incomplete, or the new
+    /// one is already recorded.
     fn undo(&mut self, undo: &Undo, begun: &SwitchJournal) -> Result<bool> {
         let is_recorded = read_version(&self.state_dir, LIVE) != self.live || self.state_dir.stat(JOURNAL)?.is_none();
         if is_recorded || !self.halves.is_empty() {
@@ -449,7 +457,7 @@ impl InPlace {
         self.forget_halves().map(|()| true)
     }
 
-    /// Notes what a version leaves alone.
+    /// Durably records the drifted paths that a version leaves in place.
     fn leave(&mut self, left: BTreeSet<String>) -> Result<()> {
         if left.is_subset(&self.left) {
             return Ok(());
@@ -458,7 +466,8 @@ impl InPlace {
         write_durably(&self.state_dir, LEFT, &encode_paths(&self.left))
     }
 
-    /// Plays a journal that a death left, if what is staged is what it would put. Anybody may have been at the files since.
+    /// Replays a journal after a crash. The files may have changed since, so this first verifies the staged files and
+    /// backs up new drift.
     fn resume(&mut self, begun: &SwitchJournal) -> Result<()> {
         let root = self.root()?;
         JournalRunner::new(&root, &begun.manifest, None, &self.owners).prove(&begun.ops)?;
@@ -466,7 +475,7 @@ impl InPlace {
         self.play(begun)
     }
 
-    /// Takes every step, then says that the version is live, then forgets the journal.
+    /// Runs every step, records the version as live, and deletes the journal.
     fn play(&mut self, begun: &SwitchJournal) -> Result<()> {
         let root = self.root()?;
         let before = self.live.as_ref().map(|(_, manifest)| manifest);
@@ -503,7 +512,7 @@ impl InPlace {
     }
 }
 
-/// Returns how what stands at an entry's path differs from it, if it does.
+/// Returns how the file at an entry's path differs from the entry, if it does.
 fn difference(
     root: &Dir,
     entry: &ManifestEntry,
@@ -513,14 +522,14 @@ fn difference(
     let looks = (manifest.xattrs_of(&entry.path), owner);
     let mut parents = Parents::new(root);
     let (dir, name) = match parents.of(&entry.path) {
-        // A directory above it is gone, or somebody put something else in its place.
+        // A parent directory is missing, inaccessible or no longer a directory.
         Err(error) if is_shut(&error) => return Ok(Some(DriftKind::Missing)),
         found => found?,
     };
     match dir.stat(name)? {
         None => Ok(Some(DriftKind::Missing)),
         Some(stat) => match differs(&entry.node, looks, (dir, name.as_ref()), &stat, None) {
-            // An ordinary user may not read what he may not read any more.
+            // The file's permissions now shut out an unprivileged agent.
             Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::PermissionDenied => {
                 Ok(Some(DriftKind::Mode))
             }

@@ -87,7 +87,7 @@ fn files_are_replaced_among_those_of_others() {
     assert_eq!((done.written, done.linked), (2, 1), "only what changed is written");
     place.has(&[("app.conf", "2"), ("conf.d/a", "a"), ("new/c", "c")]);
     assert_eq!(open.live().unwrap().version, 2);
-    // The way back needs nobody: what was replaced is kept.
+    // A rollback needs no source, because the replaced content was saved.
     let (live, manifest) = open.previous_manifest().unwrap();
     let cache = place.cache();
     open.stage(live.version, &manifest, &mut |digest| cache.get(digest), &cache).unwrap();
@@ -147,18 +147,18 @@ fn what_may_not_be_copied_stays_when_a_version_takes_it_away_and_is_in_nobodys_w
     place.apply(&mut open, 2, &two).unwrap();
     place.has(&[("a", "1"), ("key", "by hand")]);
     assert!(!place.dirs.state_dir.join(FOUND).join("key").exists());
-    // Also for whoever opens the set again.
+    // The same holds after a reopen.
     drop(open);
     let mut open = place.open();
     place.apply(&mut open, 3, &one).unwrap();
     place.has(&[("a", "1"), ("key", "1")]);
-    // It is the set's again. What somebody makes there once the set has it no more is his.
+    // The path is managed again. Once a version drops it, a new file there is unmanaged.
     place.apply(&mut open, 4, &two).unwrap();
     fs::write(place.dirs.target.join("key"), "his").unwrap();
     assert!(matches!(place.apply(&mut open, 5, &one), Err(Error::TargetNotOurs { .. })));
 }
 
-/// Changes what stands in a target.
+/// Modifies the files in a target.
 type Touch = fn(&Path);
 
 #[test]
@@ -195,7 +195,7 @@ fn whatever_was_touched_since_it_was_looked_at_is_looked_at_again_before_anythin
         let stood: BTreeMap<_, _> = stands.into_iter().filter(|(path, _)| !is_stage(path)).collect();
         assert_eq!(place.files(), stood, "{what}: something was replaced");
         assert_eq!((open.staged(), open.live().unwrap().version), (None, 1), "{what}");
-        // Looked at anew, the version wins; what never was ours is left alone.
+        // When staged again, the version wins, and unmanaged files are left alone.
         let again = place.apply(&mut open, 2, &two);
         match what {
             "somebody's new one" => assert!(matches!(again, Err(Error::TargetNotOurs { .. })), "{again:?}"),
@@ -256,7 +256,7 @@ fn what_was_changed_by_hand_is_put_aside_before_a_version_takes_its_place_unless
     };
     let expected = [("a", "a by hand"), ("d%2Fb", "d/b by hand")].map(|(path, text)| (path.into(), text.into()));
     assert_eq!(found(), BTreeMap::from(expected));
-    // It stays while nothing else is found.
+    // The backup stays until there is new drift.
     place.apply(&mut open, 3, &published(&[("a", "3")])).unwrap();
     assert_eq!(found().len(), 2);
     fs::write(place.dirs.target.join("a"), "again").unwrap();
@@ -268,7 +268,7 @@ fn what_was_changed_by_hand_is_put_aside_before_a_version_takes_its_place_unless
 fn after_a_death_at_any_step_the_set_is_whole_once_it_is_opened() {
     let one: &[(&str, &str)] = &[("a", "1"), ("b", "1"), ("dir/c", "1"), ("gone/d", "1")];
     let two: &[(&str, &str)] = &[("a", "2"), ("b", "2"), ("dir/c", "2"), ("new/e", "2")];
-    // The journal is durable from here on; each step may be the last one that was taken.
+    // The journal is durable from here on. A crash may follow any step.
     for taken in 0..8 {
         let place = Place::new();
         let mut open = place.open();
@@ -280,7 +280,7 @@ fn after_a_death_at_any_step_the_set_is_whole_once_it_is_opened() {
         if taken > 0 {
             let begun = SwitchJournal { version, manifest, ops: ops.clone() };
             write_durably(&open.state_dir, JOURNAL, &journal(&begun)).unwrap();
-            // As `play`, which a death ended after so many steps.
+            // Like `play`, interrupted after `taken` steps.
             let root = open.root().unwrap();
             for op in ops.iter().take(taken - 1) {
                 let mut parents = Parents::new(&root);
@@ -309,7 +309,7 @@ fn after_a_death_at_any_step_the_set_is_whole_once_it_is_opened() {
     }
 }
 
-/// Returns a place whose agent died right after its journal stood, and where somebody wrote a file then.
+/// Returns a set whose agent crashed right after writing its journal, and in which a file was then written.
 fn written_after_a_death(path: &str, mode: u32) -> Place {
     let place = Place::new();
     let mut open = place.open();
@@ -331,7 +331,7 @@ fn what_is_written_between_a_death_and_the_end_of_its_switch_is_put_aside_or_lef
         place.has(&[("replaced", "2"), ("new", "2")]);
         assert_eq!(fs::read_to_string(place.dirs.state_dir.join(FOUND).join(path)).unwrap(), "by hand");
     }
-    // Somebody else's, and what may not be copied.
+    // An unmanaged file, and one that cannot be backed up.
     for (path, mode) in [("new", 0o644), ("removed", 0o600)] {
         let place = written_after_a_death(path, mode);
         let mut open = place.open();
@@ -424,7 +424,7 @@ fn a_version_whose_names_cannot_be_made_durable_is_not_reported_until_they_are()
         }
         outcome.expect_err("it is not durable");
         assert_ne!(files.live().map(|live| live.version), Some(2), "sync {fails}");
-        // Names that stand already are not believed after another sync: what bears them is made anew.
+        // A retried sync is not trusted, so the existing entries are written again.
         let inode = |path: &str| {
             use std::os::unix::fs::MetadataExt as _;
             let there = place.files().get(path).is_some_and(|text| text == "2");
@@ -469,7 +469,7 @@ fn a_path_on_another_file_system_is_refused_before_anything_is_replaced() {
     refused(open.needs(&two.0).map(drop), &open);
     refused(stage(&mut open, 2), &open);
     drop(mount);
-    // What is mounted there since, and looks the same.
+    // A later mount with the same content.
     stage(&mut open, 2).unwrap();
     let Some(mount) = Mount::at(&at) else { return };
     open.ready.as_mut().unwrap().stood = Baseline::default();
@@ -511,7 +511,7 @@ fn a_directory_becomes_a_file_and_a_file_a_directory_whenever_somebody_dies() {
         place.apply(&mut open, 1, &published(one)).unwrap();
         place.apply(&mut open, 2, &published(two)).unwrap();
         place.has(two);
-        // The way back needs nobody.
+        // A rollback needs no source.
         let (live, manifest) = open.previous_manifest().unwrap();
         let cache = place.cache();
         open.stage(live.version, &manifest, &mut |digest| cache.get(digest), &cache).unwrap();
@@ -540,7 +540,7 @@ fn a_directory_becomes_a_file_and_a_file_a_directory_whenever_somebody_dies() {
             place.has(two);
         }
     }
-    // What somebody has in it keeps it.
+    // A directory with unmanaged files stays.
     let place = Place::new();
     let mut open = place.open();
     place.apply(&mut open, 1, &published(&dir)).unwrap();
@@ -570,7 +570,7 @@ fn directories_that_their_owner_may_not_write_to_are_filled_changed_and_emptied(
         place.apply(&mut open, 2, &with_mode(shut, &[("ro/deep/a", "2"), ("ro/c", "2")])).unwrap();
         place.has(&[("ro/deep/a", "2"), ("ro/c", "2")]);
         assert_eq!((mode(&place, "ro"), mode(&place, "ro/deep")), (shut, shut));
-        // A death in the middle leaves one that is open.
+        // A crash midway leaves a directory writable.
         let three = with_mode(shut, &[("ro/deep/a", "3"), ("ro/c", "2")]);
         let mut give = |digest| three.1.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
         open.stage(3, &three.0, &mut give, &place.cache()).unwrap();

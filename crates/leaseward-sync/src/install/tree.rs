@@ -108,25 +108,26 @@ pub struct Applier {
     ignore: Patterns,
     owners: Owners,
     ready: Option<StagedTree>,
-    /// How far the files are that are being staged.
+    /// Progress of writing the files that are being staged.
     pub(crate) written: Arc<Progress>,
-    /// The live version failed its reload: the one before comes back, whatever programs wrote meanwhile.
+    /// Whether this is a rollback after a failed reload. Conflicts with ignored files do not block a rollback.
     is_going_back: bool,
-    /// No old tree was found bind-mounted since the last switch, so the next plan need not look again.
+    /// Whether no old tree has been found bind-mounted since the last switch, so that the next plan can skip that
+    /// check.
     are_old_trees_free: AtomicBool,
-    /// The next tree, begun before anybody wants one.
+    /// The next tree, prelinked before any version needs it.
     ahead: Option<PrelinkedTree>,
-    /// From so many files on it pays to begin one.
+    /// The minimum number of files for which prelinking pays off.
     ahead_from: usize,
-    /// The record of the live tree, with stamps that were proven again since it was written.
+    /// The cached record of the live tree, including stamps that were refreshed since it was written.
     known: Mutex<Option<(TreeId, Arc<Record>)>>,
-    /// The plan that was made last, for whoever asks what a version takes and then puts it on the disk.
+    /// The most recent plan, kept so that staging need not repeat the work of [`Applier::plan_for`].
     planned: Option<CachedPlan>,
-    /// How the files of the tree that was switched to last looked just before.
+    /// The stamps of the live tree from just before its switch. `Some` until [`Applier::finish`] takes them.
     unfinished: Option<Vec<Stamp>>,
-    /// What programs wrote themselves, which the tree that was live before has, too.
+    /// The ignored paths that the last switch preserved. The previous tree still has links to the files.
     carried: Option<preserve::PreservedPaths>,
-    /// What the last switch was refused for, as it would have stayed behind.
+    /// The ignored path that blocked the last switch, because it could not be preserved.
     stuck: Option<preserve::UnmovablePath>,
     steps: Steps,
     _lock: Lock,
@@ -141,7 +142,7 @@ struct StagedTree {
     replaced: ReplacedAccess,
     exists: bool,
     done: Applied,
-    /// Entries that were put out of it for its check, as programs have their own.
+    /// Indexes of the placeholder entries that were moved out for the check hook, because programs have replaced them.
     aside: Vec<usize>,
 }
 
@@ -191,14 +192,15 @@ impl Applier {
         Self::open_with(dirs, Patterns::default(), Steps::default())
     }
 
-    /// As [`Applier::open`], where programs write these paths themselves: a tree that somebody restored has them, too.
+    /// Like [`Applier::open`], with the set's ignored paths. Recovery needs them to recognize a tree restored from a
+    /// backup, which also contains ignored files.
     pub(crate) fn open_beside(dirs: &SetDirs, ignore: &Patterns) -> Result<Self> {
         Self::open_with(dirs, ignore.clone(), Steps::default())
     }
 
     fn open_with(dirs: &SetDirs, ignore: Patterns, steps: Steps) -> Result<Self> {
         let names = Names::new(&dirs.target)?;
-        // The operator's own path may lead over links; what it leads to is ours from here on.
+        // The configured path may contain symbolic links. Resolve them once; nothing below the parent follows a link.
         let above = above(&dirs.target).canonicalize().map_err(at("resolve", &dirs.target))?;
         let parent = Dir::open(&above)?;
         std::fs::create_dir_all(&dirs.state_dir).map_err(at("create directory", &dirs.state_dir))?;
@@ -244,7 +246,7 @@ impl Applier {
         if self.owners != owners {
             (self.planned, self.ahead) = (None, None);
             self.owners = owners;
-            // It belongs to whom it should have belonged before.
+            // The staged tree was built with the previous owners.
             if let Err(error) = self.unstage() {
                 tracing::warn!(target = %self.names.live, %error,
                     "cannot discard the staged version after an owner change");
@@ -252,7 +254,7 @@ impl Applier {
         }
     }
 
-    /// Says whether what is staged and switched from now on is the way back after a failed reload.
+    /// Sets whether the following stages and switches are a rollback after a failed reload.
     pub(crate) fn going_back(&mut self, is: bool) {
         self.is_going_back = is;
     }
@@ -269,8 +271,8 @@ impl Applier {
         self.slots.state().previous.map(|tree| Live { version: tree.version, manifest: tree.manifest })
     }
 
-    /// Returns the tree that is live, to read chunks of it; each is verified. `None` if nothing is, or if somebody put
-    /// another tree there.
+    /// Returns the live tree as a source of chunks, each verified when read. Returns `None` if no version is live, or
+    /// if the directory has been replaced.
     ///
     /// # Errors
     /// [`Error::Io`].
@@ -284,12 +286,12 @@ impl Applier {
         (&self.ignore, &self.owners)
     }
 
-    /// Returns what programs write themselves.
+    /// Returns the `ignore` patterns, which match the paths that programs write themselves.
     pub(crate) fn ignored(&self) -> &Patterns {
         &self.ignore
     }
 
-    /// Returns the directories of the live version, for those who watch them; empty if nothing is live.
+    /// Returns the directories of the live version, for the drift watcher. Empty if no version is live.
     #[must_use]
     pub fn directories(&self) -> Vec<PathBuf> {
         let Some(manifest) = self.live_manifest() else { return Vec::new() };
@@ -301,12 +303,13 @@ impl Applier {
         std::iter::once(root.clone()).chain(directories.map(|entry| root.join(&entry.path))).collect()
     }
 
-    /// Makes `manifest` the live version, with chunks that this disk lacks from `source`. Does nothing if it is live.
+    /// Makes `manifest` the live version, and reads chunks that are not on this disk from `source`. Does nothing if the
+    /// version is already live.
     ///
     /// # Errors
-    /// After any error the old version is live and whole. [`Error::NotEnoughSpace`] and [`Error::TargetNotOurs`] before
-    /// anything is written; [`Error::DiskFull`]; [`Error::BlobCorrupt`] for bytes from the source that do not match;
-    /// [`Error::IllegalTree`]; [`Error::Changed`]; what `source` returns; [`Error::Io`].
+    /// After any error the old version is live and complete. [`Error::NotEnoughSpace`] and [`Error::TargetNotOurs`]
+    /// before anything is written; [`Error::DiskFull`]; [`Error::BlobCorrupt`] if bytes from `source` do not match
+    /// their digest; [`Error::IllegalTree`]; [`Error::Changed`]; any error from `source`; [`Error::Io`].
     pub fn apply(
         &mut self,
         version: u64,
@@ -335,7 +338,7 @@ impl Applier {
     ) -> Result<Applied> {
         self.stage(version, manifest, source)?;
         let done = match self.switch() {
-            // Somebody edited the live tree. The second attempt assumes nothing.
+            // A reused file was edited. The failure discarded the prelinked tree, so this attempt checks every file.
             Err(Error::Changed { .. }) => {
                 self.stage(version, manifest, source)?;
                 self.switch()?
@@ -363,7 +366,7 @@ impl Applier {
         self.stage_known(wanted, &manifest, &mut |digest| source(digest).map(ChunkBytes::Claimed))
     }
 
-    /// As [`Applier::stage`], for a manifest that was checked and bears the name that is wanted.
+    /// Like [`Applier::stage`], for a manifest that is already validated and whose digest is `wanted.manifest`.
     pub(crate) fn stage_known(
         &mut self,
         wanted: Live,
@@ -374,7 +377,7 @@ impl Applier {
             return Ok(());
         }
         self.ready = None;
-        // Now and not at the switch, for which a machine may leave its load balancer.
+        // Repeat a known refusal now, because the machine may leave its load balancer before the switch.
         self.stuck.as_ref().map_or(Ok(()), |stuck| stuck.refuse_again(&self.target(), &self.ignore))?;
         self.finish_if_possible()?;
         let outcome = self.build(wanted, manifest, source);
@@ -390,8 +393,8 @@ impl Applier {
     /// Makes the staged version live, atomically and durably. Call [`Applier::finish`] for the deferred cleanup.
     ///
     /// # Errors
-    /// As [`Applier::apply`]; [`Error::Changed`] if nothing is staged, or if somebody changed a file that stays. Then another
-    /// [`Applier::stage`] looks at every file.
+    /// As [`Applier::apply`]; [`Error::Changed`] if nothing is staged, or if a reused file was modified. The next
+    /// [`Applier::stage`] then checks every file.
     pub fn switch(&mut self) -> Result<Applied> {
         let outcome = self.switch_to_ready();
         self.stuck = outcome.as_ref().err().and_then(preserve::UnmovablePath::of);
@@ -423,7 +426,7 @@ impl Applier {
         outcome
     }
 
-    /// Returns the manifest of the version that was live before, if its tree is kept.
+    /// Returns the manifest of the previous version, if its tree is retained.
     #[must_use]
     pub fn previous_manifest(&self) -> Option<(Live, Arc<EncodedManifest>)> {
         let previous = self.slots.state().previous?;
@@ -438,7 +441,7 @@ impl Applier {
         self.record(&live).map(|record| Arc::clone(&record.manifest))
     }
 
-    /// Returns the record of a tree. The one of the live tree is read once.
+    /// Returns the record of a tree. The live tree's record is cached.
     fn record(&self, tree: &TreeId) -> Option<Arc<Record>> {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((of, record)) = &*known
@@ -457,13 +460,13 @@ impl Applier {
         *self.known.lock().unwrap_or_else(PoisonError::into_inner) = record;
     }
 
-    /// Returns where the set lives.
+    /// Returns the path of the live tree.
     #[must_use]
     pub fn target(&self) -> PathBuf {
         self.parent.path().join(&self.names.live)
     }
 
-    /// Returns where the path that the set was opened by leads now.
+    /// Returns whether `target`, the path that the set was opened with, still resolves to the open directory.
     pub(crate) fn leads(&self, target: &Path) -> TargetLocation {
         let Ok(own) = self.parent.own_stat().map(|own| Some((own.st_dev, own.st_ino))) else {
             return TargetLocation::Anew;
@@ -492,15 +495,15 @@ impl Applier {
         let (mut plan, mut lenders, mut exists) = self.plan_of(wanted.manifest, manifest)?;
         let ahead = self.take_ahead()?;
         if ahead.is_none() && lenders.iter().any(SourceTree::assumes) {
-            // Somebody removed the tree that was begun.
+            // The plan relies on a prelinked tree that has since been removed or replaced.
             (plan, lenders, exists) = self.prepare(manifest, &|_| false)?;
         }
         let root = if ahead.is_some() { self.parent.child(&self.names.next)? } else { self.make_root()? };
         let live = exists.then(|| self.parent.child(&self.names.live)).transpose()?;
         let mut replaced = ReplacedAccess::default();
         self.dress_root(&root, exists, replaced.read(live.as_ref(), ".", Kind::Directory)?)?;
-        // That a tree is staged says nothing of it while another one is live, so it need not be whole yet: one wait for the disk
-        // makes both durable.
+        // The state may name the staged tree before that tree is complete, because recovery trusts it only at the live
+        // path. So the state file is synced together with the tree, which saves one wait for the disk.
         let next = root_id(&self.parent, &self.names.next)?.ok_or_else(|| self.changed(&self.names.next))?;
         let next = TreeId { version: wanted.version, manifest: wanted.manifest, root: next };
         let staged = State { phase: Phase::Staged, next: Some(next), ..*self.slots.state() };
@@ -552,14 +555,14 @@ impl Applier {
         self.parent.mkdir(&self.names.next)
     }
 
-    /// Gives the root of the next tree the owner and mode of the live one. The mode is whole only at the switch, as something is yet to be
-    /// put into it.
+    /// Gives the root of the next tree the owner and mode of the live one. The root stays writable for the build; the
+    /// switch sets the exact mode.
     fn dress_root(&self, root: &Dir, exists: bool, access: Option<LocalAccess>) -> Result<()> {
         let mut mode = 0o755;
         if exists && let Some(live) = self.parent.stat(&self.names.live)? {
             mode = live.st_mode & 0o777;
             let (owner, group) = (rustix::fs::Uid::from_raw(live.st_uid), rustix::fs::Gid::from_raw(live.st_gid));
-            // Only root may give a directory away; others keep their own.
+            // Only root may change the owner. An unprivileged agent keeps the directory as its own.
             let _ = rustix::fs::fchown(root, Some(owner), Some(group));
         }
         if let Some(owner) = self.owners.of("") {

@@ -25,9 +25,9 @@ struct PathMetadata {
     kind: Kind,
     mode: u32,
     owner: (u32, u32),
-    /// The same for every directory: others write in it.
+    /// The default stamp for a directory, because other programs write in it.
     stamp: Stamp,
-    /// Of a file that was changed so lately that another change may bear the same stamp.
+    /// Set for a file that changed so recently that another edit could produce the same stamp.
     digest: Option<Digest>,
 }
 
@@ -36,31 +36,33 @@ struct PathMetadata {
 pub(super) struct Baseline(BTreeMap<String, PathState>);
 
 impl Baseline {
-    /// Looks at some paths. To be done before anything is concluded from what stands there.
+    /// Records the metadata of `paths`. Call this before reading them, so that any later change is detected.
     pub(super) fn look<'a>(root: &Dir, paths: impl Iterator<Item = &'a str>) -> Result<Self> {
         let mut parents = Parents::new(root);
         paths.map(|path| Ok((path.to_owned(), look(&mut parents, path, is_young)?))).collect::<Result<_>>().map(Self)
     }
 
-    /// As [`Self::look`], without those that cannot be looked at: programs may remove theirs at any moment.
+    /// Like [`Self::look`], but skips paths that cannot be examined: programs may remove ignored files at any moment.
     pub(super) fn look_at_those_possible(root: &Dir, paths: Vec<&str>) -> Self {
         let mut parents = Parents::new(root);
         let looked = |path: &str| Some((path.to_owned(), look(&mut parents, path, is_young).ok()?));
         Self(paths.into_iter().filter_map(looked).collect())
     }
 
-    /// Adds what another look found at some paths.
+    /// Adds the entries of `other` for `paths`.
     pub(super) fn add<'a>(&mut self, mut other: Self, paths: impl Iterator<Item = &'a str>) {
         self.0.extend(paths.filter_map(|path| other.0.remove_entry(path)));
     }
 
+    /// Checks that no recorded path has changed.
+    ///
     /// # Errors
-    /// [`Error::Changed`] with the first path at which something else stands now.
+    /// [`Error::Changed`] with the first path that has.
     pub(super) fn check(&self, root: &Dir) -> Result<()> {
         let mut parents = Parents::new(root);
         for (path, then) in &self.0 {
             let was_young = then.as_ref().is_some_and(|then| then.digest.is_some());
-            // What cannot be looked at is not as it was, either.
+            // A path that cannot be examined counts as changed.
             if !look(&mut parents, path, |_| was_young).is_ok_and(|now| now == *then) {
                 return Err(Error::Changed { path: root.path().join(path) });
             }
@@ -73,10 +75,10 @@ fn is_young(stamp: &Stamp) -> bool {
     !stamp.is_old_enough()
 }
 
-/// Looks at a path. `reads`: whether a file that looks so is read besides.
+/// Returns the metadata of a path. `reads` decides from a file's stamp whether to hash the file too.
 fn look(parents: &mut Parents<'_>, path: &str, reads: impl Fn(&Stamp) -> bool) -> Result<PathState> {
     let (dir, name) = match parents.of(path) {
-        // Nothing of ours stands below what is no directory.
+        // Without its parent directory, the path counts as missing.
         Err(error) if is_shut(&error) => return Ok(None),
         found => found?,
     };
@@ -93,26 +95,26 @@ fn look(parents: &mut Parents<'_>, path: &str, reads: impl Fn(&Stamp) -> bool) -
 /// Drifted files that a version replaces or removes, each with whether the set had it as owner-only.
 #[derive(Debug, Default)]
 pub(super) struct DriftedFiles {
-    /// The version has something else there.
+    /// Files that the version replaces.
     pub(super) replaced: Vec<(String, bool)>,
-    /// It has nothing there: these may be copied, and are kept whatever else is.
+    /// Files that the version removes. Each can be backed up, and does not count against the shared size limit.
     pub(super) gone: Vec<(String, bool)>,
 }
 
-/// The name under which a path is put aside.
+/// Returns the file name of a path's backup.
 fn flat(path: &str) -> String {
     path.replace('%', "%25").replace('/', "%2F")
 }
 
-/// Returns whether what stands at a path can be put aside: a file that others may read and that is not too large, or a link.
+/// Returns whether an entry can be backed up: a link, or a file that is not owner-only and not too large.
 pub(super) fn may_be_kept(path: &str, stat: &Stat) -> bool {
     let is_read_by_others =
         kind(stat) == Kind::File && stat.st_mode & 0o077 != 0 && stat.st_size as u64 <= FOUND_BYTES_MAX;
     (is_read_by_others || kind(stat) == Kind::Symlink) && flat(path).len() <= 255
 }
 
-/// Copies what somebody changed by hand to `into`, in place of what was put aside there before, unless that `stays`. What is or
-/// was for its owner alone, and what is replaced beyond the bound, is said and not kept.
+/// Durably backs up drifted files to the directory `into`. Earlier backups are deleted, unless `stays` is set. Files
+/// that are or were owner-only, and replaced files beyond the size limit, are only logged.
 pub(super) fn put_aside(root: &Dir, by_hand: &DriftedFiles, state_dir: &Dir, into: &str, stays: bool) -> Result<()> {
     if by_hand.replaced.is_empty() && by_hand.gone.is_empty() {
         return Ok(());
@@ -135,7 +137,7 @@ pub(super) fn put_aside(root: &Dir, by_hand: &DriftedFiles, state_dir: &Dir, int
     state_dir.sync()
 }
 
-/// Copies one file, and returns where to, if it may be kept.
+/// Backs up one file within the byte budget `left`. Returns the path of the copy, or `None` if the file is skipped.
 fn copy(root: &Dir, path: &str, aside: &Dir, left: &mut u64) -> Result<Option<std::path::PathBuf>> {
     let (mut parents, flat) = (Parents::new(root), flat(path));
     let Ok((dir, name)) = parents.of(path) else { return Ok(None) };
@@ -146,12 +148,12 @@ fn copy(root: &Dir, path: &str, aside: &Dir, left: &mut u64) -> Result<Option<st
     }
     let to = aside.path().join(&flat);
     if aside.stat(&flat)?.is_some() {
-        // Of an attempt before this one.
+        // An earlier attempt left a backup. Keep it if its content differs.
         let is_same = says(aside, &flat).is_some_and(|kept| Some(kept) == says(dir, name));
         if is_same { aside.unlink(&flat) } else { keep_earlier(aside, &flat) }?;
     }
     if kind(&stat) == Kind::Symlink {
-        // Whatever it says: of a link nothing but that is copied.
+        // Copy the link itself and never follow it, wherever it points.
         let said = std::fs::read_link(dir.path().join(name)).and_then(|said| std::os::unix::fs::symlink(said, &to));
         return said.map_err(at("copy", &to)).map(|()| Some(to));
     }
@@ -159,9 +161,9 @@ fn copy(root: &Dir, path: &str, aside: &Dir, left: &mut u64) -> Result<Option<st
         Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::PermissionDenied => return Ok(None),
         opened => opened?,
     };
-    // For nobody but whoever this is.
+    // Only the agent's user can read the copy.
     let mut file = aside.create(&flat)?;
-    // One that grows meanwhile is kept as far as it fits.
+    // A file that grows during the copy is cut off at the budget.
     let copied = std::io::copy(&mut std::io::Read::take(&mut from, *left), &mut file);
     match copied.and_then(|bytes| file.sync_all().map(|()| bytes)) {
         Ok(bytes) => {
@@ -169,14 +171,14 @@ fn copy(root: &Dir, path: &str, aside: &Dir, left: &mut u64) -> Result<Option<st
             Ok(Some(to))
         }
         Err(error) => {
-            // Half of it is of no use, and the disk may be full.
+            // A partial copy is useless, and the disk may be full.
             let _ = aside.unlink(&flat);
             Err(Error::io("copy", &to, error))
         }
     }
 }
 
-/// Returns what tells a file or a link from another one, if it can be read.
+/// Returns the kind of an entry and the digest of its content or link target, if it can be read.
 fn says(dir: &Dir, name: &str) -> Option<(Kind, Digest)> {
     let path = dir.path().join(name);
     match kind(&dir.stat(name).ok()??) {
@@ -185,8 +187,8 @@ fn says(dir: &Dir, name: &str) -> Option<(Kind, Digest)> {
     }
 }
 
-/// Moves a copy out of the way of a later one, into the first of `%1`, `%2` … that has none of its name: no path is put aside under
-/// those. It goes if all have one.
+/// Moves a backup into the first of the directories `%1`, `%2` … that has no file of that name, or deletes it if all
+/// have one. These names cannot collide with a backup, because [`flat`] escapes `%`.
 fn keep_earlier(aside: &Dir, flat: &str) -> Result<()> {
     for number in 1..=FOUND_EARLIER_MAX {
         let earlier = child_or_new(aside, &format!("%{number}"))?;

@@ -16,7 +16,7 @@ fn wherever_the_room_ends_the_old_files_or_the_new_ones_are_there() {
         let mut open = place.open();
         place.apply(&mut open, 1, &one).unwrap();
         let mut filler = None;
-        // What fits is known by then.
+        // The space check has passed by the time the source is called.
         let mut give = |digest| {
             filler.get_or_insert_with(|| disk.fill_but(room));
             two.1.get(&digest).cloned().ok_or(Error::BlobMissing { digest })

@@ -5,10 +5,10 @@ use std::fs;
 use super::tests::{Chunks, Place, published};
 use super::*;
 
-/// The path of a directory that stands in the way of a file: no step gets past it, not even root's.
+/// The path of a directory that blocks a file. Not even root can replace it.
 const SHUT: &str = "m";
 
-/// Puts something in the way of the file `m` after everything was looked at, as a disk that refuses a step would.
+/// Blocks the file `m` after the last check, to simulate a disk that fails a step.
 fn shut(place: &Place) {
     fs::create_dir_all(place.dirs.target.join(SHUT).join("in")).unwrap();
 }
@@ -18,7 +18,7 @@ fn fails_halfway(place: &Place, open: &mut InPlace, version: u64, tree: &(Manife
     let mut give = |digest| tree.1.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
     open.stage(version, &tree.0, &mut give, &place.cache()).unwrap();
     let ready = open.ready.as_mut().unwrap();
-    // What came after the last look.
+    // Hide the obstacle from the switch's check, as if it had appeared afterwards.
     ready.stood = Baseline::default();
     shut(place);
     crate::fs::dir::failing::UNDO.set(true);
@@ -60,7 +60,7 @@ fn a_switch_that_failed_halfway_is_played_when_the_set_is_opened_and_nothing_els
     let two = [("a", "2"), (SHUT, "2"), ("z", "2")];
     fails_halfway(&place, &mut open, 2, &published(&two));
     drop(open);
-    // Still in the way.
+    // The obstacle is still there.
     let open = place.open();
     assert_eq!(open.live(), None, "it is half of it");
     drop(open);
@@ -94,7 +94,7 @@ fn what_is_staged_for_one_version_is_never_put_for_another_whoever_dies_in_betwe
         fails_halfway(&place, &mut open, 2, &two);
         assert_eq!(place.files()["half"], "2");
         fs::remove_dir_all(place.dirs.target.join(SHUT)).unwrap();
-        // Other files by the same numbers.
+        // Different files under the same staging numbers.
         let three = published(&[("b", "3"), ("c", "3"), ("d", "3"), ("z", "1")]);
         let mut give = |digest| three.1.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
         open.stage(3, &three.0, &mut give, &place.cache()).unwrap();
@@ -105,7 +105,7 @@ fn what_is_staged_for_one_version_is_never_put_for_another_whoever_dies_in_betwe
         let mut open = place.open();
         assert_eq!(open.live(), None, "a version that is not there is said to be live: {:?}", place.files());
         assert_eq!((place.files()["a"].as_str(), place.files()["z"].as_str()), ("2", "1"), "something was put");
-        // What was put halfway is known as ours, replaced and removed; also by the version that was there before.
+        // The half-installed files count as managed, so any version replaces or removes them, including the old one.
         if is_unstaged {
             place.apply(&mut open, 1, &published(&[("a", "1"), ("b", "1"), ("z", "1")])).unwrap();
             place.has(&[("a", "1"), ("b", "1"), ("z", "1")]);
@@ -161,7 +161,7 @@ fn halves_are_bounded_however_often_it_is_tried() {
         fs::remove_dir_all(place.dirs.target.join(SHUT)).unwrap();
         if version == 10 {
             drop(open);
-            // Nobody plays it: it is a half by then.
+            // The journal has been retired by then, so it is not replayed.
             shut(&place);
             open = place.open();
             fs::remove_dir_all(place.dirs.target.join(SHUT)).unwrap();
@@ -214,7 +214,7 @@ fn a_journal_that_stands_by_a_name_that_was_not_made_durable_is_not_played_with_
     place.apply(&mut open, 3, &three).unwrap();
     place.has(&[("a", "1"), ("b", "3")]);
     assert_eq!(open.live().unwrap().version, 3);
-    // One that comes back with a power cut, although it was taken away.
+    // A power loss can bring back a journal that was removed.
     stage(&mut open, 4, &two);
     let StagedFiles { version, manifest, ops, .. } = open.ready.take().unwrap();
     stage(&mut open, 5, &published(&[("a", "5"), ("b", "3")]));

@@ -1,20 +1,20 @@
-//! Tracks interrupted in-place switches ("halves"), in which a step failed or a staged file was missing.
+//! Tracks interrupted in-place switches, in which a step failed or a staged file was missing.
 //!
 //! Invariants:
 //! - Staged files stay untouched while a journal exists, because the next open replays the journal with them.
-//! - Before anything else is staged, the journal is durably converted to a half, which is never replayed.
-//! - Halves are deleted once a version is completely installed.
+//! - Before anything else is staged, the journal is durably converted to a `half.N` record, which is never replayed.
+//! - These records are deleted once a version is completely installed.
 
 use super::journal::{SwitchJournal, journal, read_journal, write_durably};
 use super::{InPlace, JOURNAL, STAGE};
 use crate::error::Result;
 use crate::limits::HALVES_MAX;
 
-/// What a half is named, with a number that grows.
+/// The file name prefix of an interrupted switch's record. An increasing number follows.
 const HALF: &str = "half.";
 
 impl InPlace {
-    /// Returns the numbers of the halves on the disk, in ascending order.
+    /// Returns the numbers of the records on disk, in ascending order.
     fn numbers(&self) -> Result<Vec<u64>> {
         let names = self.state_dir.names()?;
         let number = |name: &std::ffi::OsString| name.to_str()?.strip_prefix(HALF)?.parse().ok();
@@ -23,7 +23,8 @@ impl InPlace {
         Ok(numbers)
     }
 
-    /// Reads what an earlier run left. One that cannot be read is none: what it may have put counts as somebody else's.
+    /// Loads the records from earlier runs. An unreadable one is skipped, so the files that its switch installed count
+    /// as unmanaged.
     pub(super) fn read_halves(&mut self) -> Result<()> {
         for number in self.numbers()? {
             if let Some(begun) = read_journal(&self.state_dir, &format!("{HALF}{number}")) {
@@ -38,20 +39,21 @@ impl InPlace {
         self.halves.push(begun);
     }
 
-    /// Takes the journal for one that could not be played.
+    /// Records that the journal's switch is incomplete.
     pub(super) fn doubt(&mut self, begun: SwitchJournal) {
         self.take_for_half(begun);
         self.is_journaled = true;
     }
 
-    /// Removes what is staged, after nobody will look for it any more.
+    /// Removes the staging directory, after retiring any journal that refers to it.
     pub(super) fn clear_stage(&mut self) -> Result<()> {
         if let Some(newest) = self.halves.last().filter(|_| self.is_journaled) {
             let numbers = self.numbers()?;
-            // Written anew: the journal may be gone, if what failed was to make that durable.
+            // Write a new file instead of renaming the journal, which may be gone if the failure was in syncing its
+            // removal.
             let half = format!("{HALF}{}", numbers.last().map_or(0, |last| last + 1));
             write_durably(&self.state_dir, &half, &journal(newest))?;
-            // Who tries for days leaves the same behind each time.
+            // Limit the records: days of retries would each leave the same one.
             let surplus = (numbers.len() + 1).saturating_sub(HALVES_MAX);
             for number in &numbers[..surplus] {
                 self.state_dir.unlink(format!("{HALF}{number}"))?;
@@ -64,12 +66,12 @@ impl InPlace {
         self.root()?.remove_tree(STAGE)
     }
 
-    /// Forgets all of them, and the journal: a version is wholly there.
+    /// Deletes the journal and all records of interrupted switches, once a version is completely installed.
     pub(super) fn forget_halves(&mut self) -> Result<()> {
         for number in self.numbers()? {
             self.state_dir.unlink(format!("{HALF}{number}"))?;
         }
-        // Last: without it nobody would know of the halves that are left.
+        // The journal goes last, so that the replay after a crash deletes any remaining records.
         self.state_dir.unlink(JOURNAL)?;
         self.state_dir.sync()?;
         self.halves.clear();

@@ -12,21 +12,21 @@ use crate::error::Result;
 use crate::format::manifest::{decode, encode};
 use crate::fs::dir::Dir;
 
-/// One step of a switch. Each may be taken twice.
+/// One step of a switch. Each is idempotent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Op {
-    /// A directory is there, with this mode.
+    /// Ensures that the directory exists with this mode.
     Directory(String, u32),
-    /// The staged file of this number stands at the path.
+    /// Moves the staged file with this number to the path.
     Put(u64, String),
-    /// The file or link is gone.
+    /// Removes the file or link.
     Remove(String),
-    /// The directory is gone, if nobody else has something in it.
+    /// Removes the directory, if it is empty.
     RemoveDirectory(String),
 }
 
 impl Op {
-    /// Returns the path that it is about.
+    /// Returns the path that the step affects.
     pub(super) fn path(&self) -> &str {
         match self {
             Self::Directory(path, _) | Self::Put(_, path) | Self::Remove(path) | Self::RemoveDirectory(path) => path,
@@ -40,12 +40,12 @@ pub(super) fn encode_version(version: u64, manifest: &Manifest) -> Vec<u8> {
     bytes
 }
 
-/// A path holds no NUL byte.
+/// Encodes paths with NUL terminators; a path cannot contain NUL.
 pub(super) fn encode_paths(paths: &BTreeSet<String>) -> Vec<u8> {
     paths.iter().flat_map(|path| path.bytes().chain([0])).collect()
 }
 
-/// Reads what [`encode_paths`] wrote; nothing if there is none.
+/// Reads what [`encode_paths`] wrote. Returns an empty set if the file is missing or corrupt.
 pub(super) fn read_paths(dir: &Dir, name: &str) -> BTreeSet<String> {
     decode_paths(&read(dir, name).unwrap_or_default())
 }
@@ -61,7 +61,7 @@ pub(super) fn journal(begun: &SwitchJournal) -> Vec<u8> {
     bytes.extend((tree.len() as u64).to_le_bytes());
     bytes.extend(tree);
     for op in &begun.ops {
-        // A path holds no NUL byte.
+        // A path cannot contain NUL.
         let text = match op {
             Op::Directory(path, mode) => format!("d{mode} {path}\0"),
             Op::Put(number, path) => format!("p{number} {path}\0"),

@@ -28,27 +28,27 @@ use crate::limits::{BLOCK_BYTES, PACKED_BYTES_MORE, RENDERED_BYTES_MAX, SYNC_EAC
 use crate::{Applied, BlobStore, Space, digest_of};
 
 impl InPlace {
-    /// Returns what may be ours at a path: of the live version, and of those whose switch was not ended.
+    /// Returns the entries for `path` in the live version and in interrupted switches.
     fn known<'a>(&'a self, path: &'a str) -> impl Iterator<Item = (&'a ManifestEntry, &'a Manifest)> {
         let live = self.live.iter().map(|(_, manifest)| manifest);
         let all = live.chain(self.halves.iter().map(|half| &half.manifest));
         all.filter_map(move |manifest| Some((manifest.entry(path)?, manifest)))
     }
 
-    /// Returns whether the live version has something at a path, or one before it had and it was left alone: whatever stands there now,
-    /// a newer one has its way there.
+    /// Returns whether a new version may replace `path` whatever its content: the live version has it, or an earlier
+    /// version had it and it was left in place.
     fn is_in_live(&self, path: &str) -> bool {
         let live = self.live.as_ref();
         live.is_some_and(|(_, manifest)| manifest.entry(path).is_some()) || self.left.contains(path)
     }
 
-    /// Returns whether a switch that was not ended may have changed a name. What is mounted there since cannot be made anew, and must not
-    /// keep the version before from coming back.
+    /// Returns whether an interrupted switch may have changed `path`. A path that has since been mounted over does not
+    /// count: it cannot be rewritten, and must not block a rollback.
     fn is_doubted(&self, root: &Dir, path: &str) -> bool {
         self.doubted.contains(path) && root.refuse_across(path).is_ok()
     }
 
-    /// Returns whether what stands at a path has the content that one of ours has there.
+    /// Returns whether `path` has the content of a known version, or an operator has approved its replacement.
     fn is_ours(&self, root: &Dir, path: &str) -> Result<bool> {
         for (entry, manifest) in self.known(path) {
             if !matches!(difference(root, entry, manifest, None)?, Some(DriftKind::Missing | DriftKind::Content)) {
@@ -58,25 +58,25 @@ impl InPlace {
         Ok(crate::install::takeover::allows_file(root, path))
     }
 
-    /// Returns the entries that are not on the disk as they should be. A file in the way that is not ours is refused, and so is
-    /// one that would have to go to another file system.
+    /// Returns the entries that must be written. Refuses if an unmanaged file is in the way, or if a file would have to
+    /// move to another file system.
     pub(super) fn changed<'a>(&self, root: &Dir, manifest: &'a Manifest) -> Result<Vec<&'a ManifestEntry>> {
         let mut changed = Vec::new();
         for entry in &manifest.entries {
             let not_ours = || Err(Error::TargetNotOurs { path: self.target.join(&entry.path) });
             match difference(root, entry, manifest, self.owners.of(&entry.path))? {
-                // It stands there by a name that may not be durable: it is made anew.
+                // The content is right, but its directory entry may not be durable, so write it again.
                 None if self.is_doubted(root, &entry.path) => {}
                 None => continue,
                 Some(DriftKind::Missing) => {}
                 Some(DriftKind::Content) if self.is_in_the_way(root, entry)? => return not_ours(),
                 Some(DriftKind::Content) if self.is_a_programs(root, entry)? => match entry.node {
-                    // What is below it has no place.
+                    // The directory's entries would have no place.
                     ManifestNode::Directory { .. } => return not_ours(),
                     _ => continue,
                 },
                 Some(_) if self.is_in_live(&entry.path) || self.is_ours(root, &entry.path)? => {}
-                // A program has made it its own since this version was published.
+                // A program has written this ignored path, so its file stays.
                 Some(_) if self.ignore.ignores(&entry.path) => continue,
                 // A directory that was there before keeps its mode and owner.
                 Some(DriftKind::Mode | DriftKind::Owner) if matches!(entry.node, ManifestNode::Directory { .. }) => {
@@ -97,7 +97,7 @@ impl InPlace {
         Ok(self.ignore.ignores(&entry.path) && !self.is_ours(root, &entry.path)?)
     }
 
-    /// Returns whether a directory in which somebody has something stands where a file of the version belongs.
+    /// Returns whether the version has a file where the disk has a directory with entries that may not be removed.
     fn is_in_the_way(&self, root: &Dir, entry: &ManifestEntry) -> Result<bool> {
         if matches!(entry.node, ManifestNode::Directory { .. }) {
             return Ok(false);
@@ -127,7 +127,7 @@ impl InPlace {
         let old = self.live.iter().map(|(_, live)| live).chain(self.halves.iter().map(|half| &half.manifest));
         let old: BTreeSet<&str> = old.flat_map(|tree| &tree.entries).map(|entry| entry.path.as_str()).collect();
         let paths = manifest.entries.iter().map(|entry| entry.path.as_str()).chain(old.iter().copied());
-        // Before any of it is read.
+        // Take the baseline before reading any file, so that the switch detects every edit made after a read.
         let (own, others): (Vec<_>, Vec<_>) = paths.partition(|path| self.ignore.ignores(path));
         let (mut stood, own) = (Baseline::look(root, others.into_iter())?, Baseline::look_at_those_possible(root, own));
         let (mut by_hand, mut gone_by_hand, mut left) = (Vec::new(), Vec::new(), BTreeSet::new());
@@ -135,7 +135,7 @@ impl InPlace {
         let mut done = Applied::default();
         let mut back = RollbackChunks::default();
         let changed = self.changed(root, manifest)?;
-        // Programs may write their files meanwhile, but for those that are about to be replaced.
+        // Programs may keep writing ignored files, except those that the switch replaces.
         stood.add(own, changed.iter().map(|entry| entry.path.as_str()));
         let each = changed.len() <= SYNC_EACH_MAX;
         self.written.expect(changed.iter().map(|entry| plain_bytes(entry.node.chunks())).sum());
@@ -185,7 +185,8 @@ impl InPlace {
         }
         let wanted: BTreeMap<&str, &ManifestNode> =
             manifest.entries.iter().map(|entry| (entry.path.as_str(), &entry.node)).collect();
-        // What stands below a file to be goes first, the rest when everything new is there.
+        // Entries below a path that becomes a file must be removed first. The others are removed last, so that readers
+        // never miss a file that an old one refers to. Reverse order empties a directory before removing it.
         let (mut first, mut last) = (Vec::new(), Vec::new());
         let is_left = |path: &&&str| !wanted.contains_key(**path) && !self.ignore.ignores(path);
         for path in old.iter().rev().filter(is_left) {
@@ -203,7 +204,7 @@ impl InPlace {
         }
         if each {
             stage.sync()?;
-            // Its own name: what is put is looked for by it.
+            // Recovery finds the files through the staging directory's own entry.
             root.sync()?;
         } else {
             stage.sync_file_system()?;
@@ -216,8 +217,8 @@ impl InPlace {
         Ok(StagedFiles { version, manifest: manifest.clone(), ops, done, stood, by_hand, left })
     }
 
-    /// Returns what was changed by hand where a switch that was begun is yet to have its way. Refuses what no switch would have been
-    /// begun for: to replace what is somebody else's, and to remove what cannot be put aside.
+    /// Returns the drifted files that an interrupted switch has yet to replace or remove. Like staging, refuses to
+    /// replace an unmanaged file or to remove a file that cannot be backed up.
     pub(super) fn by_hand_since(&self, root: &Dir, begun: &SwitchJournal) -> Result<DriftedFiles> {
         let mut by_hand = DriftedFiles::default();
         for op in &begun.ops {
@@ -240,8 +241,8 @@ impl InPlace {
         Ok(by_hand)
     }
 
-    /// Returns how a path goes that the version does not have, if what stands there is ours, or stands where ours did and can be put
-    /// aside.
+    /// Returns the step that removes a path which the new version lacks. Returns `None` unless the path has managed
+    /// content, or has drifted and can be backed up.
     fn removal(&self, root: &Dir, path: &str) -> Result<Option<Op>> {
         let mut is_missing = true;
         for (entry, manifest) in self.known(path) {
@@ -252,7 +253,7 @@ impl InPlace {
                 _ => return Ok(Some(Op::Remove(path.to_owned()))),
             }
         }
-        // Removed by a switch that was not ended, and by a name that may not be durable.
+        // An interrupted switch removed the path, but the removal may not be durable.
         if is_missing && self.is_doubted(root, path) {
             return Ok(Some(Op::Remove(path.to_owned())));
         }
@@ -274,13 +275,13 @@ impl InPlace {
         Ok(Some(Op::Remove(path.to_owned())))
     }
 
-    /// Returns the path if something else stands there than the live version has, and whether that has it for its owner alone.
+    /// Returns the path if its content has drifted, and whether the set has it as an owner-only file.
     fn changed_by_hand(&self, root: &Dir, path: &str) -> Result<Option<(String, bool)>> {
         if self.ignore.ignores(path) || !self.is_in_live(path) || self.is_ours(root, path)? {
             return Ok(None);
         }
         if self.known(path).next().is_none() {
-            // Left alone by a version before.
+            // An earlier version left it in place.
             return Ok(Some((path.to_owned(), false)));
         }
         let is_private = self.known(path).any(|(entry, _)| is_private(entry));
@@ -292,7 +293,8 @@ impl InPlace {
         Ok(None)
     }
 
-    /// Returns what the way back from `manifest` takes in `cache`, if a chunk takes what `stored` says: the files that it replaces or removes.
+    /// Returns the space in `cache` for the files that `manifest` replaces or removes, which a rollback needs. `stored`
+    /// gives the stored size of each chunk.
     pub(super) fn way_back(&self, manifest: &Manifest, cache: &BlobStore, stored: &StoredBytes<'_>) -> Space {
         let goes = |old: &&ManifestEntry| match manifest.entry(&old.path) {
             Some(new) => new != *old,
@@ -305,7 +307,7 @@ impl InPlace {
                 && seen.insert(chunk.digest)
                 && let Some(bytes) = stored(path, offset, chunk)
             {
-                // Each is a pack of its own.
+                // Each chunk is stored as its own pack.
                 space.bytes += (bytes + PACKED_BYTES_MORE).next_multiple_of(BLOCK_BYTES);
                 space.inodes += 1;
             }
@@ -313,8 +315,8 @@ impl InPlace {
         space
     }
 
-    /// Keeps the chunks of a file that will be replaced: in the cache, or in memory if it may be a secret, as those are for
-    /// their owner alone. Those of one version fit there.
+    /// Saves the chunks of a file for a rollback. They go to `cache`, except those of an owner-only file, which may be
+    /// a secret and stays in memory. The memory limit is enough for one version's secrets.
     fn remember(&self, root: &Dir, path: &str, cache: &BlobStore, back: &mut RollbackChunks) -> Result<()> {
         let Some(old) = self.live.as_ref().and_then(|(_, manifest)| manifest.entry(path)) else { return Ok(()) };
         for (path, offset, chunk) in pieces(old) {
@@ -330,10 +332,10 @@ impl InPlace {
     }
 }
 
-/// Says how many bytes the chunk at an offset of a file takes in a store; none if it will not be put there.
+/// Returns the stored size of the chunk at an offset of a file, or `None` if the chunk will not be stored.
 pub(super) type StoredBytes<'a> = dyn Fn(&str, u64, Chunk) -> Option<u64> + 'a;
 
-/// Returns the chunks of a file, each with its path and where it begins there.
+/// Returns the chunks of a file, each with the file's path and the chunk's offset.
 fn pieces(entry: &ManifestEntry) -> impl Iterator<Item = (&str, u64, Chunk)> {
     entry.node.chunks().iter().scan(0, |end, chunk| {
         let offset = std::mem::replace(end, *end + u64::from(chunk.size));
@@ -341,27 +343,29 @@ fn pieces(entry: &ManifestEntry) -> impl Iterator<Item = (&str, u64, Chunk)> {
     })
 }
 
-/// Returns the bytes of a chunk, if they still stand there.
+/// Reads a chunk from an installed file. Returns `None` if the bytes no longer match its digest.
 pub(super) fn as_it_was_put(root: &Dir, path: &str, offset: u64, chunk: Chunk) -> Result<Option<Vec<u8>>> {
     let file = root.file(path).ok().filter(|file| file.metadata().is_ok_and(|meta| meta.is_file()));
     let bytes = file.map(|file| read_piece(&file, offset, chunk.size, Path::new(path))).transpose()?;
     Ok(bytes.filter(|bytes| digest_of(bytes) == chunk.digest))
 }
 
-/// Returns whether a version has a file for its owner alone.
+/// Returns whether an entry is an owner-only file.
 fn is_private(entry: &ManifestEntry) -> bool {
     matches!(entry.node, ManifestNode::File { mode, .. } if mode & 0o077 == 0)
 }
 
+/// Refuses steps that a mount would make fail midway through the switch.
+///
 /// # Errors
-/// [`Error::OtherFileSystem`] with the first path that could not be replaced or removed: the steps before it would have been taken.
+/// [`Error::OtherFileSystem`] with the first path that could not be replaced or removed.
 pub(super) fn refuse_mounts(root: &Dir, ops: &[Op]) -> Result<()> {
     for op in ops {
         match op {
             Op::Put(_, path) => root.refuse_across(path)?,
             Op::Directory(path, _) if let Ok(stands) = root.child(path) => refuse_read_only(&stands)?,
             Op::Remove(path) | Op::Directory(path, _) => match Parents::new(root).of(path) {
-                // What is on another file system may be removed there; what is mounted at this very place cannot.
+                // An entry on another file system can be removed, but a mount point cannot.
                 Ok((above, name)) => above.refuse_across(name).and_then(|()| refuse_read_only(above))?,
                 Err(error) if is_shut(&error) => {}
                 Err(error) => return Err(error),
@@ -372,7 +376,7 @@ pub(super) fn refuse_mounts(root: &Dir, ops: &[Op]) -> Result<()> {
     Ok(())
 }
 
-/// The set's own directory was written to a moment ago, so this is something that is mounted in it.
+/// Refuses a directory on a read-only mount. Staging has just written to the target, so the mount is inside it.
 fn refuse_read_only(dir: &Dir) -> Result<()> {
     match rustix::fs::fstatvfs(dir).is_ok_and(|found| found.f_flag.contains(StatVfsMountFlags::RDONLY)) {
         true => Err(Error::OtherFileSystem { path: dir.path().to_owned() }),

@@ -28,22 +28,22 @@ pub(super) struct JournalRunner<'a> {
     manifest: &'a Manifest,
     before: Option<&'a Manifest>,
     owners: &'a Owners,
-    /// Directories and the modes that they have in the end.
+    /// The final modes of directories.
     modes: BTreeMap<String, u32>,
-    /// Directories in which something was changed.
+    /// Directories that were changed and must be synced.
     touched: BTreeSet<String>,
 }
 
 impl<'a> JournalRunner<'a> {
-    /// `before`: the version that was live, if one was.
+    /// `before` is the manifest of the version being replaced, if there is one.
     pub(super) fn new(root: &'a Dir, manifest: &'a Manifest, before: Option<&'a Manifest>, owners: &'a Owners) -> Self {
         Self { root, manifest, before, owners, modes: BTreeMap::new(), touched: BTreeSet::new() }
     }
 
-    /// Takes every step and makes them durable.
+    /// Runs every step and makes the result durable.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Changed`] if neither a staged file nor its content in its place is there.
+    /// [`Error::Io`]; [`Error::Changed`] if a staged file is missing and its content is not at the destination.
     pub(super) fn run(mut self, ops: &[Op]) -> Result<()> {
         for op in ops {
             for (end, _) in op.path().match_indices('/') {
@@ -54,10 +54,10 @@ impl<'a> JournalRunner<'a> {
         self.settle()
     }
 
-    /// Looks whether every staged file that is still there is of this version.
+    /// Verifies that every remaining staged file belongs to this version.
     ///
     /// # Errors
-    /// [`Error::Changed`] with the first that is of another one; [`Error::Io`].
+    /// [`Error::Changed`] with the first that does not; [`Error::Io`].
     pub(super) fn prove(&self, ops: &[Op]) -> Result<()> {
         let stage = match self.root.child(STAGE) {
             Err(error) if is_gone(&error) => return Ok(()),
@@ -85,7 +85,7 @@ impl<'a> JournalRunner<'a> {
         let path = op.path();
         let mut parents = Parents::new(self.root);
         let (dir, name) = match parents.of(path) {
-            // Gone by an earlier step that was taken before a death, or for a file that stands there now.
+            // A step before the crash removed the parent directory, or replaced it with a file.
             Err(error) if matches!(op, Op::Remove(_) | Op::RemoveDirectory(_)) && is_gone(&error) => return Ok(()),
             found => found?,
         };
@@ -116,7 +116,7 @@ impl<'a> JournalRunner<'a> {
                 };
                 match stage {
                     Some(stage) if stage.stat(&from)?.is_some() => {
-                        // An empty directory may stand there: a file does not take its place by itself.
+                        // A rename cannot replace a directory with a file, so remove an empty one first.
                         let _ = rustix::fs::unlinkat(dir, name, AtFlags::REMOVEDIR);
                         rustix::fs::renameat(&stage, &from, dir, name).map_err(at("replace", dir.path().join(name)))?;
                     }
@@ -126,21 +126,22 @@ impl<'a> JournalRunner<'a> {
             }
             Op::Remove(_) => dir.unlink(name)?,
             Op::RemoveDirectory(_) => {
-                // Somebody else has something in it: it stays.
+                // A directory that still holds unmanaged files stays.
                 let _ = rustix::fs::unlinkat(dir, name, AtFlags::REMOVEDIR);
             }
         }
         Ok(())
     }
 
-    /// Returns whether the version's content stands at a path.
+    /// Returns whether `path` has the version's content.
     fn stands(&self, path: &str) -> Result<bool> {
         let Some(entry) = self.manifest.entry(path) else { return Ok(false) };
         let found = difference(self.root, entry, self.manifest, None)?;
         Ok(!matches!(found, Some(DriftKind::Missing | DriftKind::Content)))
     }
 
-    /// Lets the owner change what is in a directory, if it is as a version has it, or was opened up before a death.
+    /// Makes a read-only directory writable for its owner, if it has a version's mode or was made writable before a
+    /// crash.
     fn open_up(&mut self, path: &str) -> Result<()> {
         let trees = [Some(self.manifest), self.before];
         let Some(mode) = trees.into_iter().flatten().find_map(|tree| mode_of(tree, path)) else { return Ok(()) };
@@ -160,7 +161,8 @@ impl<'a> JournalRunner<'a> {
         Ok(())
     }
 
-    /// Gives directories their modes and makes everything durable. The deepest first: a mode may forbid to go on below.
+    /// Sets the final directory modes and syncs. Goes deepest first, because a mode may forbid access to the entries
+    /// below.
     fn settle(self) -> Result<()> {
         let each = self.touched.len() <= SYNC_EACH_MAX;
         for path in self.touched.iter().rev() {

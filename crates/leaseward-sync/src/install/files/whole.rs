@@ -18,17 +18,17 @@ use crate::fs::dir::{Dir, Kind, Parents, kind};
 use crate::install::tree::{Applier, lend, refuse_others};
 use crate::patterns::Patterns;
 
-/// Where a version stands as a whole, below the stage.
+/// The subdirectory of the staging directory that shows the version as a complete tree.
 const WHOLE: &str = "whole";
 
 impl InPlace {
-    /// Returns where what is staged stands as a whole, once [`InPlace::show_whole`] has put it there.
+    /// Returns the path of the tree that [`InPlace::show_whole`] builds.
     pub(crate) fn staged_tree(&self) -> PathBuf {
         self.target.join(STAGE).join(WHOLE)
     }
 
-    /// Makes a tree of what is staged: new files by another name, links to those that stay where they are, and copies of what programs
-    /// write themselves. Returns how many of these are not there, and the first of them.
+    /// Builds a complete tree of the staged version: hard links to new files, symbolic links to unchanged ones, and
+    /// copies of ignored files. Returns the number of ignored paths left out and the first of them, if there are any.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::DiskFull`], [`Error::Changed`] if nothing is staged.
@@ -71,7 +71,7 @@ impl InPlace {
         let is_missing = |path: &str| whole.path().join(path).symlink_metadata().is_err();
         let is_own = |path: &str| !Path::new(path).starts_with(STAGE) && self.ignore.ignores(path) && is_missing(path);
         let lacks = lend(&root, &whole, self.reserve, &is_own)?;
-        // A link would let the check write to what could not be copied.
+        // Use an empty file where the copy failed: a link would let the check write to the original.
         for entry in own.into_iter().filter(|entry| is_missing(&entry.path)) {
             let (dir, name) = parents.of(&entry.path)?;
             dir.create(name)?;
@@ -80,7 +80,8 @@ impl InPlace {
         Ok(lacks)
     }
 
-    /// Has programs' links that lead out of the set, or to others' files, lead there from that tree, too: it stands elsewhere.
+    /// Repairs ignored symbolic links that lead out of the set or to unmanaged files. They would dangle in this tree,
+    /// which is at another path.
     fn point_links_out(&self, whole: &Dir) -> Result<()> {
         whole.roam_mount(&mut |path, dir, name, stat| {
             let there = self.target.join(path);
@@ -96,13 +97,14 @@ impl InPlace {
         })
     }
 
-    /// Returns whether a path is neither the set's nor a program's own: of those the check is to find what will be live, or a copy.
+    /// Returns whether a path is neither managed nor ignored. For those two kinds, the check must see the staged file
+    /// or a copy instead.
     fn is_of_others(&self, path: &Path) -> bool {
         let Some(inside) = path.strip_prefix(&self.target).ok().and_then(Path::to_str) else { return true };
         !self.ignore.ignores(inside) && self.live.as_ref().is_none_or(|(_, live)| live.entry(inside).is_none())
     }
 
-    /// Removes that tree, and with it the copies.
+    /// Removes the tree that [`InPlace::show_whole`] built, including the copies.
     ///
     /// # Errors
     /// [`Error::Io`].
@@ -111,7 +113,7 @@ impl InPlace {
     }
 }
 
-/// Opens a set that is kept as single files from now on, whatever it was before.
+/// Opens a set with the files layout, converting it from the tree layout if necessary.
 ///
 /// # Errors
 /// As [`InPlace::open`].
@@ -120,7 +122,7 @@ pub(crate) fn open_files(dirs: &SetDirs, ignore: &Patterns) -> Result<InPlace> {
         match Applier::open_beside(dirs, ignore) {
             Ok(applier) => from_tree(applier, dirs)?,
             Err(error @ Error::Busy { .. }) => return Err(error),
-            // Somebody else's directory, or none, stands there now.
+            // The target is missing or has been replaced.
             Err(error) => tracing::info!(%error,
                 "cannot read the set's tree layout state; continuing with the files layout"),
         }
@@ -130,7 +132,7 @@ pub(crate) fn open_files(dirs: &SetDirs, ignore: &Patterns) -> Result<InPlace> {
 
 fn from_tree(applier: Applier, dirs: &SetDirs) -> Result<()> {
     let state_dir = Dir::open(&dirs.state_dir)?;
-    // Programs that did not know this left what they knew of a tree beside newer versions.
+    // Earlier releases did not convert layouts, so the tree layout's state may be older than the files layout's.
     let known = read_version(&state_dir, LIVE).map_or(0, |(version, _)| version);
     if let (Some(live), Some(manifest)) = (applier.live(), applier.live_manifest())
         && live.version > known
@@ -140,15 +142,16 @@ fn from_tree(applier: Applier, dirs: &SetDirs) -> Result<()> {
     applier.hand_over()
 }
 
-/// Opens a set that is kept as whole trees from now on, whatever it was before.
+/// Opens a set with the tree layout, converting it from the files layout if necessary.
 ///
 /// # Errors
-/// As [`Applier::open`]; [`Error::TargetNotOurs`] if others have files in its directory: then it stays known as single files.
+/// As [`Applier::open`]; [`Error::TargetNotOurs`] if the directory holds unmanaged files. The set then keeps the files
+/// layout.
 pub(crate) fn open_tree(dirs: &SetDirs, ignore: &Patterns) -> Result<Applier> {
     if !dirs.state_dir.join(LIVE).exists() {
         return Applier::open_beside(dirs, ignore);
     }
-    // An interrupted switch is played to its end. What one left that could not be is changed by hand, for whole trees.
+    // Opening replays an interrupted switch. If that fails, the tree layout treats the mixed files as drift.
     let mut files = InPlace::open_beside(dirs, ignore)?;
     let live = files.live.clone();
     files.clear_stage()?;

@@ -31,7 +31,7 @@ use crate::fs::xattr;
 use crate::limits::{SYNC_EACH_MAX, SYNCS_AT_ONCE, UNSYNCED_MAX};
 use crate::progress::Progress;
 
-/// Where chunks come from that no file on this disk has.
+/// Supplies the chunks that no local file contains.
 pub(crate) type Source<'a> = dyn FnMut(Digest) -> Result<ChunkBytes> + 'a;
 
 /// The uncompressed bytes of a chunk.
@@ -88,33 +88,33 @@ impl ReplacedAccess {
 
 pub(crate) struct Build<'a> {
     pub(crate) root: &'a Dir,
-    /// The tree that it will replace.
+    /// The live tree, if there is one.
     pub(crate) live: Option<&'a Dir>,
     pub(crate) replaced: &'a mut ReplacedAccess,
-    /// The directory that the root stands in.
+    /// The directory that contains the root.
     pub(crate) parent: &'a Dir,
-    /// Where the record of the tree goes, and under which name.
+    /// The directory for the tree's record. `record` is its file name.
     pub(crate) state_dir: &'a Dir,
     pub(crate) record: &'a str,
     pub(crate) lenders: &'a [SourceTree],
     pub(crate) plan: &'a Plan,
-    /// What of it stands there already.
+    /// The prelinked tree at `root`, if there is one.
     pub(crate) ahead: Option<&'a PrelinkedTree>,
     pub(crate) owners: &'a Owners,
     pub(crate) steps: &'a mut Steps,
     pub(crate) source: &'a mut Source<'a>,
     pub(crate) done: Applied,
     pub(crate) written: &'a Progress,
-    /// Files and directories that were written and are synced together, once everything is: then the journal of the file
-    /// system is written about once, and not for each of them. `None` if the whole file system is synced.
+    /// Written files and directories, which are synced together at the end so that the file system commits its journal
+    /// about once. `None` if the whole file system is synced instead.
     pub(crate) unsynced: Option<Vec<(OwnedFd, PathBuf)>>,
-    /// What was written about the tree, and is synced with it.
+    /// State files that describe the tree and are synced with it.
     pub(crate) noted: Vec<(OwnedFd, PathBuf)>,
     pub(crate) writeback: Writeback,
 }
 
 impl Build<'_> {
-    /// Builds the tree, durable when this returns, and returns how each file looked when its content was known.
+    /// Builds and syncs the tree. Returns the stamp that each file had when its content was known to be correct.
     pub(crate) fn run(&mut self, manifest: &Arc<EncodedManifest>) -> Result<ExpectedTree> {
         let mut kept = match self.ahead {
             Some(ahead) => ahead.clear(self.root, manifest, self.plan, self.lenders, self.steps)?,
@@ -138,7 +138,7 @@ impl Build<'_> {
                 }
                 if let Action::Link(origin) = self.plan.actions[i] {
                     let lender = &lenders[origin.tree];
-                    // What is not as it was any more is found by the look before the switch.
+                    // A file that has changed gets no valid stamp, so the check before the switch rejects it.
                     let proven = lender.proven[origin.entry].and_then(|proven| match lender.assumed[origin.entry] {
                         true => Some(proven),
                         false => lender.prove_again((origin.entry, proven), &mut parents, &entry.path, self.owners),
@@ -161,7 +161,7 @@ impl Build<'_> {
                 }
                 ManifestNode::File { .. } => {
                     let (linked, twin) = match self.plan.actions[i] {
-                        // Only what stands there already is looked at closely enough in the end.
+                        // An assumed file is unverified. The final check covers that only for prelinked entries.
                         Action::Link(origin) if lenders[origin.tree].assumed[origin.entry] => {
                             return Err(Error::Changed { path: dir.path().join(name) });
                         }
@@ -186,13 +186,13 @@ impl Build<'_> {
         self.steps.before(Step::SyncTree)?;
         let mut expected = ExpectedTree { stamps: expected, stood, look: None };
         if self.ahead.is_none() {
-            // Much was written: to sync that takes longer than a look counts for.
+            // A full build syncs for so long that a concurrent check would expire before the switch.
             self.sync()?;
             return Ok(expected);
         }
         let (root, owners) = (self.root, self.owners);
         let (synced, look) = std::thread::scope(|scope| {
-            // Without a thread for it the switch looks itself.
+            // If the thread cannot start, the switch runs the check.
             let looking = std::thread::Builder::new()
                 .spawn_scoped(scope, || TreeCheck::at(root, manifest, &expected, owners))
                 .ok();
@@ -227,7 +227,7 @@ impl Build<'_> {
         })
     }
 
-    /// Makes the tree durable, and what was written about it.
+    /// Makes the tree, its record and the state file durable.
     fn sync(&mut self) -> Result<()> {
         let sync = |some: &[(OwnedFd, PathBuf)]| -> Result<()> {
             some.iter().try_for_each(|(file, path)| rustix::fs::fsync(file).map_err(at("sync", path)))
@@ -235,7 +235,7 @@ impl Build<'_> {
         if let Some(mut unsynced) = self.unsynced.take() {
             unsynced.append(&mut self.noted);
             unsynced.push(self.parent.to_be_synced()?);
-            // One wait for the disk, not one each: no order among them is needed.
+            // Sync concurrently. The order does not matter, because the switch waits for all of them.
             std::thread::scope(|scope| {
                 let each = unsynced.len().div_ceil(SYNCS_AT_ONCE).max(1);
                 let others: Vec<_> = unsynced.chunks(each).map(|some| scope.spawn(move || sync(some))).collect();
@@ -253,10 +253,10 @@ impl Build<'_> {
         Ok(())
     }
 
-    /// Writes the record of the tree; durable when the tree is.
+    /// Writes the tree's record. It is durable once the tree is.
     fn save_record(&mut self, record: &Record) -> Result<()> {
-        // The record of a tree that stands is never replaced by one that is not whole yet. And the sync of a file system is
-        // for what is on it.
+        // Sync the record at once in two cases: it replaces the record of an existing tree, which a crash must not
+        // leave torn; or it is on another file system, which `syncfs` does not cover.
         let alone = self.state_dir.stat(self.record)?.is_some()
             || self.unsynced.is_none() && !self.root.is_on_device_of(self.state_dir)?;
         if alone {
@@ -270,8 +270,8 @@ impl Build<'_> {
         Ok(())
     }
 
-    /// Notes that something of the tree must be synced. Where nothing can be linked, more is written than was planned, and
-    /// so many files cannot be kept open: then the whole file system is synced.
+    /// Registers a written file or directory for the final sync. If hard links fail, more files are written than
+    /// planned. When too many would have to stay open, the build falls back to syncing the whole file system.
     fn is_written(&mut self, file: impl FnOnce() -> Result<OwnedFd>, path: &Path) -> Result<()> {
         match &mut self.unsynced {
             Some(unsynced) if unsynced.len() >= UNSYNCED_MAX => self.unsynced = None,
@@ -281,8 +281,8 @@ impl Build<'_> {
         Ok(())
     }
 
-    /// Links the proven file at `origin` and returns how it looks then. `None` if it cannot be linked or is no longer what was
-    /// proven: the plan may be old, and to link moves what would tell it.
+    /// Links the verified file at `origin` and returns its new stamp. Returns `None` if the file cannot be linked or
+    /// has changed. It is verified again first: the plan may be old, and linking changes the ctime that reveals edits.
     fn link(
         &mut self,
         dir: &Dir,
@@ -307,7 +307,7 @@ impl Build<'_> {
         Ok(None)
     }
 
-    /// Writes a file. `twin`: one with the same content, which could not be linked.
+    /// Writes a file and returns its stamp. `twin` is a local file with the same content that could not be linked.
     fn write(
         &mut self,
         dir: &Dir,
@@ -337,7 +337,7 @@ impl Build<'_> {
                 self.writeback.wrote(self.root, bytes.len() as u64);
             }
         }
-        // A single chunk bears the name of the file, and was verified as such.
+        // A single chunk has the same digest as its file, and is already verified.
         if chunks.len() > 1 && hasher.finalize().as_bytes() != &digest.0 {
             return Err(Error::illegal(path, "the chunks do not match the file's digest"));
         }
@@ -358,8 +358,8 @@ impl Build<'_> {
         Ok(stamp)
     }
 
-    /// Returns the verified bytes of a chunk, from this disk if possible: where the plan found it, or where it is in a twin
-    /// of the file.
+    /// Returns the verified bytes of a chunk. Tries the location in the plan, then the same offset in `twin`, and only
+    /// then the source.
     fn chunk(&mut self, chunk: Chunk, twin: Option<(Origin, u64)>) -> Result<ChunkBytes> {
         for (origin, offset) in self.plan.chunks.get(&chunk.digest).copied().into_iter().chain(twin) {
             if let Ok(bytes) = self.lent(origin, offset, chunk)
@@ -383,7 +383,7 @@ impl Build<'_> {
         read_piece(&lender.root.file(relative)?, offset, chunk.size, Path::new(relative))
     }
 
-    /// Gives directories their modes, the deepest first, since a mode may forbid to go on below.
+    /// Sets the owners and modes of directories, deepest first, because a mode may forbid access to the entries below.
     fn finish_directories(&mut self, manifest: &Manifest, kept: &PrelinkedEntries) -> Result<()> {
         for (i, entry) in manifest.entries.iter().enumerate().rev() {
             let ManifestNode::Directory { mode } = &entry.node else { continue };

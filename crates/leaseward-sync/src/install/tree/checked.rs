@@ -25,14 +25,14 @@ use crate::fs::space::free;
 use crate::limits::{BLOCK_BYTES, LENT_BELOW_MAX, LENT_BYTES_MAX};
 
 impl Applier {
-    /// Gives the tree that is ready what programs have in the live one, as far as it is little. Returns how many paths are not there,
-    /// and the first of them.
+    /// Copies the live tree's ignored files into the staged tree, within size limits. Returns the number of paths left
+    /// out and the first of them, if there are any.
     ///
     /// # Errors
-    /// [`crate::Error::Io`]; some of it is there then.
+    /// [`crate::Error::Io`]; the staged tree may then hold some of the copies.
     pub(crate) fn lend_own(&mut self) -> Result<Option<(usize, String)>> {
         if let Some(ready) = &mut self.ready {
-            // Whoever checks it may write to it.
+            // The check hook may write to the tree, so the switch must check it again.
             ready.expected.look = None;
         }
         if self.ignore.is_empty() {
@@ -46,12 +46,13 @@ impl Applier {
             named.remove(ready.manifest.entries[*entry].path.as_str());
         }
         let lacks = lend(&from, &to, self.reserve, &|path| !named.contains(path) && self.ignore.ignores(path));
-        // Better than nothing, where a program's file is too large or not ours to read.
+        // If a program's file is too large or unreadable, the check gets the published placeholder instead.
         self.put_stand_ins_back(|there| there.is_none())?;
         lacks
     }
 
-    /// Moves out of the tree that is ready what only stands in for a file that a program has written: that one will be live.
+    /// Moves placeholders out of the staged tree: published files at ignored paths where a program has written its own
+    /// file. The program's file is the one that will be live.
     fn set_stand_ins_aside(&mut self) -> Result<()> {
         let Some(old) = self.live_manifest() else { return Ok(()) };
         self.clear(&self.names.gone.clone())?;
@@ -81,7 +82,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Puts back those that are aside, where `gives_way` says so of what stands in their place.
+    /// Moves placeholders back into the staged tree, where `gives_way` accepts the metadata of what is now at the path.
     fn put_stand_ins_back(&mut self, gives_way: impl Fn(Option<Stat>) -> bool) -> Result<()> {
         let Some(ready) = self.ready.as_mut().filter(|ready| !ready.aside.is_empty()) else { return Ok(()) };
         let (root, aside) = (self.parent.child(&self.names.next)?, self.parent.child(&self.names.gone)?);
@@ -98,10 +99,10 @@ impl Applier {
         Ok(())
     }
 
-    /// Removes from the tree that is ready whatever was not published: what was lent, and what the check left there.
+    /// Removes everything unpublished from the staged tree: the copies, and any files that the check hook created.
     ///
     /// # Errors
-    /// [`crate::Error::Io`]; then the tree must not become live.
+    /// [`crate::Error::Io`]; the tree must then not become live.
     pub(crate) fn take_back_own(&mut self) -> Result<()> {
         self.put_stand_ins_back(|_| true)?;
         let Some(ready) = &self.ready else { return Ok(()) };
@@ -116,7 +117,8 @@ impl Applier {
     }
 }
 
-/// Copies into `to` what programs have in `from`, as far as it is little. Returns how many paths are not there, and the first of them.
+/// Copies the paths that `is_own` selects from `from` into `to`, within size limits. Returns the number of paths left
+/// out and the first of them, if there are any.
 pub(crate) fn lend(
     from: &Dir,
     to: &Dir,
@@ -124,7 +126,7 @@ pub(crate) fn lend(
     is_own: &dyn Fn(&str) -> bool,
 ) -> Result<Option<(usize, String)>> {
     let free = free(to, to.path(), reserve)?;
-    // Each takes a block at least, so this leaves half of the inodes, too.
+    // Each copy counts as at least one block, so this budget also leaves half of the inodes free.
     let mut bytes = LENT_BYTES_MAX.min(free.bytes / 2).min((free.inodes / 2).saturating_mul(BLOCK_BYTES));
     let (mut top, mut in_top) = (String::new(), 0);
     let (mut left_out, mut first) = (0, None);
@@ -132,7 +134,7 @@ pub(crate) fn lend(
         if !is_own(path) {
             return Ok(());
         }
-        // Each by itself, so that a cache leaves room for the certificates that come after it.
+        // Limit each ignored directory separately, so that a cache leaves budget for the certificates after it.
         match path.strip_prefix(top.as_str()).is_some_and(|rest| rest.starts_with('/')) {
             true => in_top += 1,
             false => (top, in_top) = (path.to_owned(), 0),
@@ -154,7 +156,7 @@ pub(crate) fn lend(
     Ok(first.map(|first| (left_out, first)))
 }
 
-/// Gives a file another name. That moves its ctime, which is noted in `stamps` unless somebody else was at it.
+/// Renames a file. That changes its ctime, so its entry in `stamps` is refreshed, unless the file was also modified.
 fn shift((from, name): (&Dir, &OsStr), (to, other): (&Dir, &OsStr), stamps: &mut [Stamp]) -> Result<()> {
     let before = from.stat(name)?.as_ref().map(Stamp::of);
     from.move_to(name, to, other)?;
@@ -166,7 +168,7 @@ fn shift((from, name): (&Dir, &OsStr), (to, other): (&Dir, &OsStr), stamps: &mut
     Ok(())
 }
 
-/// Makes a copy under the same name, of so many bytes at most; returns whether there is one.
+/// Copies an entry under the same name if it fits into the budget `bytes`. Returns whether it was copied.
 fn copy((dir, name, stat): (&Dir, &OsStr, &Stat), into: &Dir, bytes: &mut u64) -> Result<bool> {
     let Some(part) = name.to_str() else { return Ok(false) };
     let size = if kind(stat) == Kind::File { stat.st_size as u64 } else { 0 };
@@ -176,7 +178,7 @@ fn copy((dir, name, stat): (&Dir, &OsStr, &Stat), into: &Dir, bytes: &mut u64) -
         Kind::Directory => {
             let made = into.mkdir(part)?;
             like(&made, (dir, part), stat)?;
-            // There is more to come, and an ordinary user goes by the mode.
+            // Keep the directory writable, or an unprivileged agent could not copy its entries.
             made.set_mode(stat.st_mode & 0o7777 | CHANGEABLE)?;
         }
         Kind::Symlink => into.symlink(&link_target(dir, name)?, part)?,
@@ -184,7 +186,8 @@ fn copy((dir, name, stat): (&Dir, &OsStr, &Stat), into: &Dir, bytes: &mut u64) -
             let path = into.path().join(part);
             let (file, mut copy) = (dir.file(name)?, into.create(part)?);
             std::io::copy(&mut (&file).take(size), &mut copy).map_err(at("copy", &path))?;
-            // Only root may give it away; others read what they could read before.
+            // Only root may change the owner. An unprivileged agent has read the original, so keeping the copy exposes
+            // nothing.
             give(&copy, stat.st_uid, stat.st_gid, &path).ok();
             LocalAccess::of(&file, &path)?.give(&copy, stat.st_mode, &path)?;
             rustix::fs::fchmod(&copy, Mode::from_raw_mode(stat.st_mode & 0o7777))
@@ -195,7 +198,7 @@ fn copy((dir, name, stat): (&Dir, &OsStr, &Stat), into: &Dir, bytes: &mut u64) -
     Ok(true)
 }
 
-/// Returns what a tree has besides these paths, without what is below it.
+/// Returns the topmost paths of a tree that are not in `named`.
 fn others(root: &Dir, named: &HashSet<&str>) -> Result<Vec<(String, OsString)>> {
     let mut others: Vec<(String, OsString)> = Vec::new();
     root.roam_mount(&mut |path, _, name, _| {

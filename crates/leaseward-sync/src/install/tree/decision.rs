@@ -5,7 +5,7 @@ use leaseward_state::config::Digest;
 use super::recover::{self, FoundRoots};
 use super::slot::{Phase, RootId, State, TreeId};
 
-/// A tree that stands on a disk, or is about to.
+/// A tree that is on disk or being built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tree {
     /// Its version.
@@ -17,13 +17,13 @@ pub struct Tree {
 /// The content of the state file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RecordedState {
-    /// The next tree stands somewhere; only where the live one belongs it is whole for certain.
+    /// Whether a next tree exists. It is known to be complete only if it is at the live path.
     pub staged: bool,
     /// The live tree.
     pub live: Option<Tree>,
-    /// The one before it.
+    /// The previous tree.
     pub previous: Option<Tree>,
-    /// The next one.
+    /// The next tree.
     pub next: Option<Tree>,
 }
 
@@ -35,14 +35,14 @@ pub use RecordedState as Noted;
 pub struct Verdict {
     /// The live tree.
     pub live: Option<Tree>,
-    /// The one before it.
+    /// The previous tree.
     pub previous: Option<Tree>,
-    /// The one before it still stands where the next one was built.
+    /// Whether the previous tree is still at the staging path.
     pub keep_next: bool,
 }
 
-/// Returns what a process decides that opens the set: given what was noted, and the roots that stand at the names of the live, the
-/// next and the previous tree.
+/// Returns what recovery decides, given the recorded state and the root inodes found at the live, next and previous
+/// paths.
 #[must_use]
 pub fn decide(noted: &RecordedState, [live, next, previous]: [Option<u64>; 3]) -> Verdict {
     let root = |inode| RootId { inode, born: (0, 0) };

@@ -82,9 +82,10 @@ impl DriftKind {
     }
 }
 
-/// Returns how `root` differs from `manifest` where everything is to belong to `owners`, by ascending path, at most
-/// [`DRIFTS_MAX`] differences.
-/// `stamps` say how the inodes looked when their content was proven; what is proven again is noted there.
+/// Returns how `root` differs from `manifest` and `owners`: at most [`DRIFTS_MAX`] differences, by ascending path.
+///
+/// `stamps` holds each inode's metadata from when its content was last verified. Files that are verified again get new
+/// stamps.
 pub(crate) fn compare(
     root: &Dir,
     manifest: &Manifest,
@@ -95,7 +96,7 @@ pub(crate) fn compare(
     let mut wanted: BTreeMap<&str, (usize, &ManifestNode)> =
         manifest.entries.iter().enumerate().map(|(i, entry)| (entry.path.as_str(), (i, &entry.node))).collect();
     let mut drifts = Vec::new();
-    // Whoever has the directory itself may put anything in the place of what is there. Its mode is no version's.
+    // The root's owner can replace any entry, so it is compared too. The root's mode is not part of a version.
     let top = root.own_stat()?;
     if owners.of("").is_some_and(|owner| (owner.user, owner.group) != (top.st_uid, top.st_gid)) {
         drifts.push(Drift::found("", DriftKind::Owner, &top));
@@ -110,13 +111,13 @@ pub(crate) fn compare(
             Some((i, node)) => {
                 let proven = stamps.as_deref_mut().map(|stamps| &mut stamps[i]);
                 match differs(node, (manifest.xattrs_of(path), owners.of(path)), (dir, name), stat, proven) {
-                    // It went away, or became something else, while it was looked at.
+                    // The path was removed or replaced during the scan.
                     Err(Error::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Some(DriftKind::Missing),
-                    // An ordinary user may not read what he may not read any more.
+                    // The file's permissions now shut out an unprivileged agent.
                     Err(Error::Io { source, .. }) if source.kind() == ErrorKind::PermissionDenied => {
                         Some(DriftKind::Mode)
                     }
-                    // The disk does not give it back.
+                    // The disk cannot read the file.
                     Err(error) if is_damage(&error) => Some(DriftKind::Content),
                     found => found?,
                 }
@@ -153,7 +154,7 @@ pub(crate) fn differs(
                 || (kind(stat) == Kind::File
                     && stat.st_size as u64 == *size
                     && hash_file(&mut dir.file(name)?, &dir.path().join(name))? == *digest);
-            // A stamp proves something only if no later edit can bear it: the clock of the file system has passed it.
+            // Keep the stamp only once the file system's clock has passed it, so that no later edit can reproduce it.
             if let Some(stamp) = proven
                 && same
                 && !known

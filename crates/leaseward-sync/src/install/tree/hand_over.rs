@@ -17,10 +17,10 @@ use crate::fs::dir::Dir;
 use crate::fs::mounts;
 use crate::patterns::Patterns;
 
-/// Refuses a directory in which somebody has files beside those of these versions.
+/// Refuses a directory that has files which are neither ignored nor part of one of `versions`.
 ///
 /// # Errors
-/// [`Error::TargetNotOurs`] with the first of them; [`Error::Io`].
+/// [`Error::TargetNotOurs`] with the first such file; [`Error::Io`].
 pub(crate) fn refuse_others<'a>(
     root: &Dir,
     versions: impl Iterator<Item = &'a Manifest>,
@@ -34,12 +34,12 @@ pub(crate) fn refuse_others<'a>(
 }
 
 impl Applier {
-    /// Returns whether a set was kept as whole trees here.
+    /// Returns whether the state directory has a state file of the tree layout.
     pub(crate) fn was_here(dirs: &SetDirs) -> bool {
         Slots::are_in(&dirs.state_dir)
     }
 
-    /// Forgets what is known of trees, and removes those beside the live one: from now on somebody else keeps the set.
+    /// Clears the tree layout's state and removes every tree except the live one, which the files layout now manages.
     pub(crate) fn hand_over(mut self) -> Result<()> {
         let Names { next, previous, gone, held, .. } = self.names.clone();
         let beside = [next.as_str(), &previous, &gone, &held];
@@ -53,8 +53,8 @@ impl Applier {
         self.drop_records()
     }
 
-    /// Takes the directory that stands at the target for this version, whatever somebody made of its files: nothing is known of them.
-    /// Others have none there ([`refuse_others`]).
+    /// Records the directory at the target as this version, without stamps, so that edited files count as drift. The
+    /// caller has checked that it holds no unmanaged files ([`refuse_others`]).
     pub(crate) fn take_over(&mut self, version: u64, manifest: Manifest) -> Result<()> {
         let Some(root) = root_id(&self.parent, &self.names.live)?.filter(|_| self.live().is_none()) else {
             return Ok(());

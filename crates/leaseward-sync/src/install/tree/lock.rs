@@ -15,7 +15,7 @@ use crate::error::{Error, Result, at};
 pub(crate) struct Lock(File);
 
 impl Lock {
-    /// Takes the lock at `path` or says that somebody else has it.
+    /// Takes the lock at `path`. Fails with [`Error::Busy`] if it is already held.
     pub(crate) fn take(path: &Path) -> Result<Self> {
         let file = File::options()
             .create(true)
@@ -36,7 +36,7 @@ impl Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // It ends with the file at the latest.
+        // If this fails, closing the last descriptor releases the lock.
         let _ = flock(&self.0, FlockOperation::Unlock);
     }
 }

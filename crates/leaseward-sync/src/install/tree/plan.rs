@@ -22,12 +22,12 @@ use crate::fs::owner::{Owner, Owners};
 use crate::fs::xattr;
 use crate::limits::BLOCK_BYTES;
 
-/// A file of a tree that stands on the disk.
+/// A file in one of the local source trees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Origin {
-    /// Which of the trees.
+    /// The index of the source tree.
     pub(crate) tree: usize,
-    /// Its entry in the manifest of that tree.
+    /// The index of the file in that tree's manifest.
     pub(crate) entry: usize,
 }
 
@@ -45,9 +45,9 @@ pub(crate) enum Action {
 pub(crate) struct SourceTree {
     pub(crate) root: Dir,
     pub(crate) record: Arc<Record>,
-    /// For each entry: the stamp with which its content was proven, if it was.
+    /// For each entry: the stamp that the file had when its content was verified, if it was.
     pub(crate) proven: Vec<Option<Stamp>>,
-    /// For each entry: whether that was proven earlier, and whoever relies on it looks whether it still is so.
+    /// For each entry: whether the stamp comes from the record unchecked. The check before the switch must confirm it.
     pub(crate) assumed: Vec<bool>,
 }
 
@@ -56,11 +56,11 @@ pub(crate) struct SourceTree {
 pub(crate) struct Plan {
     /// One for each entry of the new manifest.
     pub(crate) actions: Vec<Action>,
-    /// Chunks of files that must be written and that stand in a proven file: which, and at what offset.
+    /// Chunks of new files that a verified local file contains, with that file and the offset.
     pub(crate) chunks: DigestMap<(Origin, u64)>,
-    /// Chunks that must come from elsewhere.
+    /// Chunks that must be fetched, with their sizes.
     pub(crate) fetch: BTreeMap<Digest, u32>,
-    /// What the new tree takes on the disk.
+    /// The disk space that the new tree needs.
     pub(crate) need: Space,
 }
 
@@ -77,13 +77,13 @@ impl SourceTree {
         Self { root, record, proven, assumed }
     }
 
-    /// Returns whether anything of it was not looked at.
+    /// Returns whether any file is assumed to be unchanged, without having been checked.
     pub(crate) fn assumes(&self) -> bool {
         self.assumed.contains(&true)
     }
 
-    /// Takes the files of `staying` for what the record says they are, without a look, where they looked the same in the tree
-    /// that was begun (`begun`).
+    /// Trusts the recorded stamps of the files in `staying` without a `stat`, where they equal the stamps in the
+    /// prelinked tree (`begun`).
     pub(crate) fn assume(&mut self, staying: &[Option<usize>], begun: &[Stamp]) {
         for old in staying.iter().flatten().copied() {
             let stamp = self.record.stamps[old];
@@ -93,8 +93,8 @@ impl SourceTree {
         }
     }
 
-    /// Proves the content of every file that could give something and is not proven yet: those that stay where they are, as
-    /// [`staying`] says, and those that hold something of `wanted`. Errors mean "not proven".
+    /// Verifies each unverified file that could be reused: those that keep their path according to [`staying`], and
+    /// those that contain a digest in `wanted`. A file that cannot be read stays unverified.
     pub(crate) fn prove(&mut self, staying: &[Option<usize>], wanted: &DigestSet, owners: &Owners) {
         let mut parents = Parents::new(&self.root);
         let mut stays = vec![false; self.record.manifest.entries.len()];
@@ -115,8 +115,8 @@ impl SourceTree {
         }
     }
 
-    /// Returns how a file that was proven looks now, at `path` of a tree that has the same inode there, if it still is what it
-    /// was when it was `proven`. Reads it only if it looks otherwise. Errors mean "not proven".
+    /// Verifies a file again through `path`, in any tree that links the same inode, and returns its current stamp.
+    /// Hashes the file only if its stamp differs from `proven`. Returns `None` if it has changed or cannot be read.
     pub(crate) fn prove_again(
         &self,
         (entry, proven): (usize, Stamp),
@@ -132,8 +132,8 @@ impl SourceTree {
     }
 }
 
-/// Returns for each entry of `new` the file of `old` that it may stay: the one at its path, if content, mode and attributes
-/// are the same. Both are sorted, so this is one walk along them, without a table of what thousands of files are called.
+/// Returns, for each entry of `new`, the index of the file in `old` with the same path, content, mode and attributes.
+/// Both manifests are sorted, so one merge pass is enough and no table of paths is needed.
 pub(crate) fn staying(new: &Manifest, old: &Manifest) -> Vec<Option<usize>> {
     let mut at = 0;
     let mut find = |entry: &ManifestEntry| {
@@ -165,7 +165,7 @@ fn prove_file(
     if kind(&stat) != Kind::File || !has_mode((dir, name.as_ref()), &stat, mode) {
         return Ok(None);
     }
-    // A file that is to belong to somebody else needs an inode of its own.
+    // A file that needs another owner needs a new inode.
     if owner.is_some_and(|owner| (stat.st_uid, stat.st_gid) != (owner.user, owner.group)) {
         return Ok(None);
     }
@@ -178,14 +178,14 @@ fn prove_file(
     if now == *stamp {
         return Ok(Some(now));
     }
-    // Linked, unlinked or edited since: only the content can tell.
+    // The file was linked, unlinked or edited since its stamp, so hash it. The `fstat` detects an edit during the read.
     let mut file = dir.file(name)?;
     let same = hash_file(&mut file, &dir.path().join(name))? == digest;
     let after = rustix::fs::fstat(&file).map_err(crate::error::at("stat", dir.path().join(name)))?;
     Ok((same && Stamp::of(&after) == now).then_some(now))
 }
 
-/// Returns the digests of files and chunks in `manifest` that are not where `is_found` says.
+/// Returns the file and chunk digests of the entries in `manifest` for which `is_found` is false.
 pub(crate) fn unmet(manifest: &Manifest, is_found: impl Fn(usize) -> bool) -> DigestSet {
     let mut wanted = DigestSet::default();
     for (i, entry) in manifest.entries.iter().enumerate() {
@@ -205,7 +205,7 @@ impl Plan {
     }
 }
 
-/// Returns what to do for `manifest`, given trees with their proven files. Earlier lenders are preferred.
+/// Plans the build of `manifest` from the verified files of the source trees. Earlier trees are preferred.
 pub(crate) fn plan(manifest: &Manifest, lenders: &[SourceTree], owners: &Owners) -> Plan {
     let mut used = InodeSet::with_capacity_and_hasher(manifest.entries.len(), Default::default());
     let node = |entry: &ManifestEntry| match &entry.node {
@@ -215,7 +215,7 @@ pub(crate) fn plan(manifest: &Manifest, lenders: &[SourceTree], owners: &Owners)
     };
     let actions = manifest.entries.iter().map(node).collect();
     let mut plan = Plan { actions, need: Space { bytes: BLOCK_BYTES, inodes: 1 }, ..Plan::default() };
-    // First the same path, then what is left: a renamed file must not take what another path keeps.
+    // Match files at the same path first, so that a renamed file cannot take an inode that an unchanged path needs.
     for (tree, lender) in lenders.iter().enumerate() {
         for (action, old) in plan.actions.iter_mut().zip(staying(manifest, &lender.record.manifest)) {
             if *action == Action::Write
@@ -265,7 +265,7 @@ fn count(manifest: &Manifest, plan: &mut Plan) {
 /// An index of the verified local files that hold wanted content.
 struct ReuseIndex<'a> {
     lenders: &'a [SourceTree],
-    /// With their inodes: the previous tree shares most of them with the live one.
+    /// Files with their inode numbers, because the previous tree shares most inodes with the live one.
     contents: HashMap<ReuseKey<'a>, Vec<(Origin, u64)>>,
 }
 

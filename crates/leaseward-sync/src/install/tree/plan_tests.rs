@@ -8,7 +8,8 @@ use leaseward_state::config::ManifestEntry;
 use super::*;
 use crate::{EncodedManifest, digest_of};
 
-/// Returns a tree of files, `path=content`, and directories, `path/`. Each word of a content is one chunk; `#` begins a mode.
+/// Returns a tree of files, `path=content`, and directories, `path/`. Each word of a content is one chunk; `#` begins a
+/// mode.
 fn tree(words: &str) -> Manifest {
     let mut manifest = Manifest::default();
     for word in words.split(", ").filter(|word| !word.is_empty()) {
@@ -33,7 +34,7 @@ fn tree(words: &str) -> Manifest {
     manifest
 }
 
-/// Returns a tree on the disk, each of whose files has the inode that is given; 0 if its content is not proven.
+/// Returns a source tree whose files have the given inodes. 0 means that the file is unverified.
 fn lender(words: &str, inodes: &[u64]) -> SourceTree {
     let record = Record::unproven(Arc::new(EncodedManifest::new(tree(words))));
     let mut lender = SourceTree::new(Dir::open(std::path::Path::new("/")).unwrap(), Arc::new(record));
@@ -43,7 +44,7 @@ fn lender(words: &str, inodes: &[u64]) -> SourceTree {
     lender
 }
 
-/// Says for each path what is done, and what comes from where.
+/// Checks the action and the source for each path.
 fn check(new: &str, lenders: &[SourceTree], expected: Expect) {
     let manifest = tree(new);
     let planned = plan(&manifest, lenders, &Owners::default());
@@ -89,7 +90,7 @@ fn a_file_stays_only_with_its_path_content_mode_and_attributes() {
     assert_eq!(stays(&new, &old), all);
     assert_eq!(stays(&new, &Manifest::default()), []);
     assert_eq!(staying(&Manifest::default(), &old), []);
-    // Nobody knows which attributes the old ones have.
+    // The old files' attributes are unknown.
     new.xattrs = Some(BTreeMap::new());
     assert_eq!(stays(&new, &old), []);
     let mut kept = old.clone();
@@ -120,7 +121,7 @@ fn what_stays_is_linked_where_it_is_and_what_moved_from_where_it_was() {
         0 to fetch, 1 inodes
     "#]],
     );
-    // A new path takes nothing from one that stays, though it comes first.
+    // A new path does not take the inode of an unchanged one, although it sorts first.
     check(
         "a=1, b=1, c=1",
         &[lender("b=1", &[10])],
@@ -136,7 +137,7 @@ fn what_stays_is_linked_where_it_is_and_what_moved_from_where_it_was() {
 
 #[test]
 fn no_inode_is_linked_twice_whoever_has_it() {
-    // Somebody linked two paths by hand.
+    // A user has hard-linked two paths.
     check(
         "a=1, b=1",
         &[lender("a=1, b=1", &[10, 10])],
@@ -198,7 +199,7 @@ fn only_proven_files_lend_and_the_live_tree_does_first() {
         0 to fetch, 1 inodes
     "#]],
     );
-    // Another mode makes another inode, of the same bytes.
+    // A different mode needs a new inode with the same bytes.
     check(
         "a=1#600",
         &[lender("a=1", &[10])],

@@ -33,7 +33,7 @@ pub(super) struct CachedPlan {
 }
 
 impl Applier {
-    /// Returns what `manifest` takes: which chunks must be fetched, and how much space, which is checked.
+    /// Returns the chunks to fetch and the disk space for `manifest`, and checks that the space is free.
     ///
     /// # Errors
     /// [`Error::NotEnoughSpace`], [`Error::TargetNotOurs`], [`Error::IllegalTree`], [`Error::TooLarge`],
@@ -43,8 +43,8 @@ impl Applier {
         Ok(self.prepare(manifest, &|_| false)?.0.needs())
     }
 
-    /// As [`Applier::needs`], for a manifest that was checked and whose name is known, and keeps the plan. What `is_held` says
-    /// is on this machine already is not looked for in the kept tree.
+    /// Like [`Applier::needs`], for a validated manifest with the digest `name`, and caches the plan. Chunks for which
+    /// `is_held` is true are already on this machine, so the previous tree is not searched for them.
     pub(crate) fn plan_for(
         &mut self,
         name: Digest,
@@ -52,7 +52,7 @@ impl Applier {
         is_held: &dyn Fn(Digest) -> bool,
     ) -> Result<Needs> {
         let (plan, lenders, exists) = match self.prepare(manifest, is_held) {
-            // A quick way back is worth less than the next version.
+            // Installing the new version matters more than a fast rollback.
             Err(Error::NotEnoughSpace { need, free, .. })
                 if need.bytes > free.bytes
                     && need.bytes - free.bytes <= self.kept_bytes()
@@ -93,8 +93,9 @@ impl Applier {
             lender.prove(&stays, &unmet(manifest, |entry| stays[entry].is_some()), owners);
         }
         let mut planned = plan(manifest, &lenders, owners);
-        // The kept tree shares inodes that were linked since, so it costs hashing: only for what the live one lacks. And what
-        // should have stayed in that one, but was edited, may stand there under another name.
+        // Later links have outdated the previous tree's stamps, so reusing its files means hashing them. Do that only
+        // if chunks are still missing. Search the live tree again too: if a file that should have stayed was edited,
+        // its content may be there under another path.
         if planned.fetch.keys().any(|digest| !is_held(*digest)) {
             lenders.extend(self.lender(&self.slots.state().previous, &self.root_of(&self.names.previous))?);
             let wanted = planned.unmet(manifest);
@@ -105,17 +106,17 @@ impl Applier {
         Ok((planned, lenders, exists))
     }
 
-    /// Returns the bytes that only the tree that was live before takes, as far as is known.
+    /// Estimates the bytes that deleting the previous tree would free.
     fn kept_bytes(&self) -> u64 {
         let state = self.slots.state();
         let record = |tree: Option<TreeId>| tree.and_then(|tree| self.record(&tree));
         let (Some(kept), Some(live)) = (record(state.previous), record(state.live)) else { return 0 };
-        // Equal files are one.
+        // Files with equal content share an inode.
         let shared: DigestSet = files(&live.manifest).map(|(digest, _)| digest).collect();
         files(&kept.manifest).filter(|(digest, _)| !shared.contains(digest)).map(|(_, size)| size).sum()
     }
 
-    /// Refuses to move trees in which something is mounted: all of them change places at a switch, or are removed after it.
+    /// Refuses if any of the set's trees contains a mount, because a switch moves or removes all of them.
     pub(super) fn refuse_mounts(&self) -> Result<()> {
         let Names { live, next, previous, gone, .. } = &self.names;
         mounts::refuse_below(&self.parent, &[live, next, previous, gone])
@@ -130,7 +131,7 @@ impl Applier {
         Ok(Some(SourceTree::new(self.parent.child(name)?, record)))
     }
 
-    /// Refuses a target that is somebody else's; returns whether there is one.
+    /// Refuses a target that holds unmanaged files which the version would destroy. Returns whether the target exists.
     pub(super) fn refuse_target_of_others(&self, manifest: &Manifest) -> Result<bool> {
         let exists = root_id(&self.parent, &self.names.live)?.is_some();
         if exists && !self.target_is_ours()? && !self.may_replace(manifest)? {
@@ -142,8 +143,9 @@ impl Applier {
         Ok(exists)
     }
 
-    /// Refuses a version that has a file or a link where programs have files in a directory, or a directory where they have a file: those could not be taken along. The way back
-    /// after a failed reload waits for nobody.
+    /// Refuses a version that leaves no place for an ignored file: it has a file or link where a program has a
+    /// directory with files, or a directory where a program has a file. A rollback after a failed reload only logs the
+    /// conflict.
     fn refuse_to_bury(&self, manifest: &Manifest) -> Result<()> {
         if self.ignore.is_empty() {
             return Ok(());
@@ -162,7 +164,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Returns whether a target that is not ours holds nothing that could be lost.
+    /// Returns whether an unmanaged target may be replaced: it is empty, equals the version, or its takeover is
+    /// approved.
     fn may_replace(&self, manifest: &Manifest) -> Result<bool> {
         let root = self.parent.child(&self.names.live)?;
         Ok(root.names()?.is_empty()
@@ -170,8 +173,8 @@ impl Applier {
             || takeover::allows_tree(&root, manifest, self.rules())?)
     }
 
-    /// Returns the plan that was made for this manifest, if things still are so, or a new one. A file that was changed
-    /// since is found when it is linked or read.
+    /// Returns the cached plan for this manifest if it still applies, or a new one. A file that has changed since the
+    /// plan is detected when it is linked or read.
     pub(super) fn plan_of(&mut self, name: Digest, manifest: &Manifest) -> Result<(Plan, Vec<SourceTree>, bool)> {
         match self.planned.take() {
             Some(planned) if planned.manifest == name && planned.exists == self.target_is_ours()? => {
@@ -184,7 +187,7 @@ impl Applier {
     }
 }
 
-/// Returns the first file of a program in the live tree for which an entry of the next version leaves no place.
+/// Returns the first ignored file in the live tree that conflicts with `entry` of the next version.
 fn buried(root: &Dir, live: &Manifest, entry: &ManifestEntry, ignore: &Patterns) -> Result<Option<String>> {
     let is_directory = |entry: &ManifestEntry| matches!(entry.node, ManifestNode::Directory { .. });
     let is_a_programs = |path: &str, place: (&Dir, &OsStr), stat: &Stat| {
@@ -198,7 +201,7 @@ fn buried(root: &Dir, live: &Manifest, entry: &ManifestEntry, ignore: &Patterns)
             first = found.map(|_| at.to_owned());
             Ok(())
         }),
-        // Programs make directories of their own, and keep those that a version took away.
+        // Programs create their own directories, and keep using those that a version removed.
         false if ignore.ignores(at) || live.entry(at).is_none_or(is_directory) => root.child(at).and_then(|below| {
             below.roam_mount(&mut |path, dir, name, stat| {
                 let path = format!("{at}/{path}");
@@ -216,7 +219,7 @@ fn buried(root: &Dir, live: &Manifest, entry: &ManifestEntry, ignore: &Patterns)
     }
 }
 
-/// Returns the content of each file, by name and size.
+/// Returns the digest and size of each file.
 fn files(manifest: &Manifest) -> impl Iterator<Item = (Digest, u64)> {
     manifest.entries.iter().filter_map(|entry| match &entry.node {
         ManifestNode::File { digest, size, .. } => Some((*digest, *size)),
@@ -224,8 +227,8 @@ fn files(manifest: &Manifest) -> impl Iterator<Item = (Digest, u64)> {
     })
 }
 
-/// Returns whether `root` holds exactly `manifest`, and what programs write themselves. What may not be in a set at all is a
-/// difference.
+/// Returns whether `root` holds exactly `manifest`, apart from ignored paths. An entry that no set may contain counts
+/// as a difference.
 pub(super) fn equal(root: &Dir, manifest: &Manifest, ignore: &Patterns) -> Result<bool> {
     match drift::compare(root, manifest, ignore, &Owners::default(), None) {
         Ok(drifts) => Ok(drifts.is_empty()),

@@ -26,32 +26,32 @@ use crate::fs::owner::finish_directory;
 /// A hard-linked copy of the live tree at the staging path.
 #[derive(Debug)]
 pub(crate) struct PrelinkedTree {
-    /// The live tree that it is a copy of.
+    /// The live tree that was copied.
     live: TreeId,
     root: RootId,
     manifest: Arc<EncodedManifest>,
-    /// How each file that is in it looked.
+    /// The stamp of each linked file; the default stamp for files that were not linked.
     stamps: Vec<Stamp>,
 }
 
 /// The entries of a prelinked tree that the new version keeps.
 #[derive(Debug, Default)]
 pub(crate) struct PrelinkedEntries {
-    /// For each entry of the new manifest: whether it stands there already.
+    /// For each entry of the new manifest: whether it is already in place.
     stands: Vec<bool>,
-    /// Directories that stand there and whose names change. The root is not among them: it always counts as changed.
+    /// Existing directories whose entries or mode change. The root is not listed, because it always counts as changed.
     changed: HashSet<String>,
-    /// Files of the live tree that get another path: how they look since their old one was taken away.
+    /// Files of the live tree that get another path, with their stamps after the old path was unlinked.
     moved: HashMap<usize, Stamp>,
 }
 
 impl PrelinkedEntries {
-    /// Returns how a file of a lender looks that moves, if that is known to prove it still.
+    /// Returns the refreshed stamp of a source file that moves to another path, if the file is still verified.
     pub(crate) fn moved(&self, origin: Origin) -> Option<Stamp> {
         if origin.tree == 0 { self.moved.get(&origin.entry).copied() } else { None }
     }
 
-    /// Returns whether an entry of the new manifest stands there already.
+    /// Returns whether an entry of the new manifest is already in place.
     pub(crate) fn stands(&self, entry: usize) -> bool {
         self.stands.get(entry).copied().unwrap_or(false)
     }
@@ -61,12 +61,12 @@ impl PrelinkedEntries {
         self.changed.insert(path.to_owned());
     }
 
-    /// Returns whether a directory that stands there needs no more work.
+    /// Returns whether a directory is already in place and needs no more work.
     pub(crate) fn is_done(&self, entry: usize, path: &str) -> bool {
         self.stands(entry) && !self.changed.contains(path)
     }
 
-    /// Returns how many files and directories are not as they stood.
+    /// Returns how many files and directories must be written or changed, and therefore synced.
     pub(crate) fn fresh(&self, actions: &[Action]) -> usize {
         let made = |(entry, action): (usize, &Action)| {
             matches!(action, Action::Write | Action::Directory) && !self.stands(entry)
@@ -79,17 +79,17 @@ fn above(path: &str) -> &str {
     path.rsplit_once('/').map_or("", |(above, _)| above)
 }
 
-/// What is done to the tree that was begun.
+/// Removes outdated entries from a prelinked tree.
 struct Clearing<'a> {
     root: &'a Dir,
     steps: &'a mut Steps,
-    /// What stands there.
+    /// The manifest of the prelinked tree.
     manifest: &'a Manifest,
     changed: HashSet<String>,
 }
 
 impl Clearing<'_> {
-    /// Notes that names in the directory of `path` change, and lets us change them.
+    /// Marks the parent directory of `path` as changed, and makes it writable.
     fn touch(&mut self, path: &str) -> Result<()> {
         let dir = above(path);
         let entries = &self.manifest.entries;
@@ -113,7 +113,7 @@ impl Clearing<'_> {
 }
 
 impl PrelinkedTree {
-    /// Takes away from the tree at `root` what the new version has not, or not so.
+    /// Removes the entries that the new version drops or changes from the prelinked tree at `root`.
     pub(crate) fn clear(
         &self,
         root: &Dir,
@@ -124,7 +124,7 @@ impl PrelinkedTree {
     ) -> Result<PrelinkedEntries> {
         let mut clearing = Clearing { root, steps, manifest: &self.manifest, changed: HashSet::new() };
         let mut stands = vec![false; manifest.entries.len()];
-        // The live tree, of which this is a copy, unless the plan is an old one.
+        // The first source tree is the one that was copied, unless the plan is outdated.
         let live = lenders.first().filter(|lender| lender.record.manifest.name() == self.manifest.name());
         let (mut moved, mut is_lent) = (HashMap::new(), vec![false; self.manifest.entries.len()]);
         for action in plan.actions.iter().filter(|_| live.is_some()) {
@@ -134,11 +134,12 @@ impl PrelinkedTree {
         }
         let mut live = live.map(|lender| (Parents::new(&lender.root), &lender.proven));
         let mut left = manifest.entries.len();
-        // Backwards, so that a directory is empty of what is ours when its turn comes. Both lists are sorted: one walk along them.
+        // Walk backwards, so that a directory's entries are removed before it is. Both manifests are sorted, so one
+        // merge pass is enough.
         for (i, entry) in self.manifest.entries.iter().enumerate().rev() {
             let is_file = matches!(entry.node, ManifestNode::File { .. });
             if is_file && self.stamps[i] == Stamp::default() {
-                // It was never put there.
+                // The file was not prelinked.
                 continue;
             }
             while left > 0 && manifest.entries[left - 1].path > entry.path {
@@ -151,7 +152,7 @@ impl PrelinkedTree {
                     proven.is_some_and(|proven| proven.same_data(&self.stamps[i]))
                 }
                 (Action::Symlink, node) => manifest.entries[at].node == *node,
-                // Whatever its mode: what is in it may stay.
+                // Keep the directory even if its mode changes, so that its entries can stay.
                 (Action::Directory, ManifestNode::Directory { .. }) => true,
                 _ => false,
             });
@@ -165,7 +166,7 @@ impl PrelinkedTree {
                 None if is_lent[i]
                     && let Some((live, proven)) = &mut live =>
                 {
-                    // To take a name away moves ctime, and otherwise the file would have to be read.
+                    // Unlinking changes ctime. Refresh the stamp, or the file would have to be hashed.
                     let before = look(live, &entry.path);
                     clearing.remove(&entry.path)?;
                     let after = look(live, &entry.path);
@@ -184,8 +185,8 @@ impl PrelinkedTree {
 }
 
 impl Applier {
-    /// Begins the next tree, if the live one is large enough that it pays, and notes in `stamps` how its files look
-    /// then. Without it the next apply takes longer, and nothing else.
+    /// Prelinks the next tree if the live one is large enough, and refreshes `stamps`, because linking changes ctime. A
+    /// failure only makes the next apply slower.
     pub(super) fn begin_next(
         &mut self,
         live: TreeId,
@@ -232,7 +233,7 @@ impl Applier {
                     dir.symlink(target, name)?;
                 }
                 ManifestNode::File { .. } => {
-                    // A link moves ctime: what looked otherwise just before was touched by somebody else.
+                    // Linking changes ctime and would hide an edit, so compare the stamp just before.
                     if stamps[i] == Stamp::default() || look(&mut from, &entry.path) != stamps[i] {
                         stamps[i] = Stamp::default();
                         continue;
@@ -259,13 +260,13 @@ impl Applier {
         Ok(PrelinkedTree { live, root: found, manifest: Arc::clone(manifest), stamps: linked })
     }
 
-    /// Returns how the files of the tree that was begun looked, if it still is what it was made as.
+    /// Returns the stamps of the prelinked tree, if it is still a copy of the live tree.
     pub(super) fn begun(&self) -> Result<Option<&[Stamp]>> {
         let Some(ahead) = &self.ahead else { return Ok(None) };
         Ok(self.is_copy_of_live(ahead)?.then_some(&ahead.stamps))
     }
 
-    /// Returns what was begun, if it still is what it was made as: a copy of what is live.
+    /// Takes the prelinked tree, if it is still a copy of the live tree.
     pub(super) fn take_ahead(&mut self) -> Result<Option<PrelinkedTree>> {
         let Some(ahead) = self.ahead.take() else { return Ok(None) };
         Ok(self.is_copy_of_live(&ahead)?.then_some(ahead))

@@ -39,7 +39,7 @@ struct PreservedInode {
     directory: bool,
 }
 
-/// The trees, and a place beside them where nothing is that anybody reads: a name, free for us, on the same file system.
+/// The old and new trees, and a scratch name on the same file system that no program reads.
 #[derive(Clone, Copy)]
 pub(super) struct Trees<'a> {
     pub(super) from: &'a Dir,
@@ -47,7 +47,8 @@ pub(super) struct Trees<'a> {
     pub(super) aside: (&'a Dir, &'a str),
 }
 
-/// A path with its last part: names that are not UTF-8 may look alike as paths.
+/// A path and its last component. The component is needed because distinct non-UTF-8 names can have the same lossy
+/// path.
 type Key = (String, OsString);
 
 /// The ignored paths that were preserved, and those that the file system refused to link.
@@ -55,7 +56,7 @@ type Key = (String, OsString);
 pub(super) struct PreservedPaths {
     taken: BTreeMap<Key, PreservedInode>,
     refused: BTreeSet<Key>,
-    /// Files that had other names before, with how they looked then and look with one more: one of the others may be the set's.
+    /// The stamps before and after linking, for files that already had other links. One of those may be a managed file.
     relinked: Vec<(Stamp, Stamp)>,
 }
 
@@ -67,13 +68,14 @@ pub(super) struct UnmovablePath {
 }
 
 impl UnmovablePath {
-    /// Returns what a switch failed for, if it was that.
+    /// Returns the path that blocked a switch, if `error` is [`Error::NotCarried`].
     pub(super) fn of(error: &Error) -> Option<Self> {
         let Error::NotCarried { path } = error else { return None };
         Some(Self { path: path.clone(), rights: Self::rights(path) })
     }
 
-    /// Refuses as the switch did, unless somebody has changed something about it.
+    /// Repeats the switch's refusal, unless the path is no longer ignored, is gone, or its owners or modes have
+    /// changed.
     pub(super) fn refuse_again(&self, target: &Path, ignore: &Patterns) -> Result<()> {
         let is_ignored = self.path.strip_prefix(target).is_ok_and(|path| ignore.ignores(&path.to_string_lossy()));
         match is_ignored && self.rights[0].is_some() && Self::rights(&self.path) == self.rights {
@@ -99,8 +101,8 @@ impl PreservedPaths {
         Ok(carried)
     }
 
-    /// Refuses a switch after which a program would miss something: what is in a directory that cannot be looked into, or can be neither
-    /// linked nor moved.
+    /// Refuses a switch that would leave a program's files behind: those in an unreadable directory, and those that can
+    /// be neither linked nor moved.
     fn refuse_left_behind(&self, from: &Dir) -> Result<()> {
         let is_denied = |error: &Error| matches!(error, Error::Io { source, .. } if source.kind() == PermissionDenied);
         let mut directories = self.taken.iter().filter(|(_, taken)| taken.directory).map(|(key, _)| key);
@@ -114,8 +116,10 @@ impl PreservedPaths {
         }
     }
 
-    /// Takes along what programs made of files that the new version names: those only stand in until a program writes its own. `old` is
-    /// the version of the old tree. To be done after the last look at the new tree, which is no longer what was built then.
+    /// Preserves ignored files that a program has changed although the new version also has them. The published file is
+    /// only a placeholder until a program writes its own. `old` is the old tree's manifest.
+    ///
+    /// Call this after the last check of the new tree, because it makes the tree differ from what was built.
     pub(super) fn keep_changed(
         &mut self,
         trees: Trees<'_>,
@@ -129,7 +133,7 @@ impl PreservedPaths {
             let Some(to) = below(trees.to, path, |into| into.inode(name))? else { continue };
             let keep = |dir: &Dir| {
                 let Some(stat) = dir.stat(name)?.filter(|stat| kind(stat) != Kind::Directory) else { return Ok(None) };
-                // One that both trees share is followed, too: its program may replace it at any moment.
+                // Also track a file that both trees share, because its program may replace it at any moment.
                 if dir.inode(name)? != Some(to) && old.is_some_and(|old| is_as_put(old, path, (dir, name), &stat)) {
                     return Ok(None);
                 }
@@ -141,7 +145,8 @@ impl PreservedPaths {
         Ok(())
     }
 
-    /// Puts into `expected` how files look that are the set's and a program's, by another name, since that was taken along.
+    /// Refreshes the stamps of managed files that are also hard-linked at an ignored path, because preserving that path
+    /// changed their ctime.
     pub(super) fn explain(&self, expected: &mut ExpectedTree) {
         if self.relinked.is_empty() {
             return;
@@ -160,7 +165,8 @@ impl PreservedPaths {
         }
     }
 
-    /// Does in the new tree what programs did in the old one meanwhile, until that stands still.
+    /// Repeats in the new tree the changes that programs have made in the old one, until a pass finds none or
+    /// [`CARRY_PASSES_MAX`] is reached.
     pub(super) fn follow(
         &mut self,
         trees: Trees<'_>,
@@ -182,8 +188,8 @@ impl PreservedPaths {
         Ok(())
     }
 
-    /// Moves what could not be linked from the old tree to the new one. To be done when nothing takes the switch back any more:
-    /// the old tree does not have it afterwards.
+    /// Moves the files that could not be linked from the old tree to the new one. Call this only once the switch can no
+    /// longer be undone, because the old tree loses the files.
     pub(super) fn move_refused(&self, from: &Dir, to: &Dir) {
         let mut stay = self.refused.iter().filter_map(|key| {
             let path = &key.0;
@@ -204,8 +210,8 @@ impl PreservedPaths {
         }
     }
 
-    /// Removes from the old tree, which is kept for the set's sake, what programs have removed from the new one since: it is to free its
-    /// room. What the old version names stays.
+    /// Frees disk space by unlinking, in the retained old tree, the ignored files that programs have since removed or
+    /// replaced in the new one. Paths in the old manifest stay.
     pub(super) fn release(&mut self, from: &Dir, to: &Dir, old: &Manifest) -> Result<()> {
         let named = named(old);
         let mut gone = Vec::new();
@@ -224,7 +230,7 @@ impl PreservedPaths {
         Ok(())
     }
 
-    /// Returns whether there was anything to do.
+    /// Preserves every ignored path of the old tree. Returns whether anything changed.
     fn take_all(
         &mut self,
         trees: Trees<'_>,
@@ -275,7 +281,7 @@ impl PreservedPaths {
             }
             (Some(taken), Some(here)) if taken.to == here && is_other(*taken, trees, path, dir, name, stat)? => {
                 match (taken.directory, directory) {
-                    // What is in it is looked at path by path.
+                    // The directory's entries are handled one by one.
                     (true, true) => Some(taken.to),
                     (false, false) => {
                         let put = || put_over(trees, path, dir, name, stat, taken.to, steps);
@@ -285,7 +291,7 @@ impl PreservedPaths {
                         }
                         put
                     }
-                    // Removed first, by the next pass.
+                    // The file type changed. The next pass removes the old entry first.
                     _ => return Ok(true),
                 }
             }
@@ -296,11 +302,11 @@ impl PreservedPaths {
         Ok(true)
     }
 
-    /// Removes what programs removed, what is below a directory first. Returns whether there was anything to do.
+    /// Removes the paths that programs removed from the old tree, deepest first. Returns whether there were any.
     fn remove_gone(&mut self, trees: Trees<'_>, steps: &mut Steps) -> Result<bool> {
         let gone = |(path, name): &Key, taken: &PreservedInode| match below(trees.from, path, |dir| dir.stat(name)) {
             Ok(found) => Ok(found.is_none_or(|found| (kind(&found) == Kind::Directory) != taken.directory)),
-            // Nobody can tell.
+            // The path cannot be examined, so keep it.
             Err(error) if is_shut(&error) => Ok(false),
             Err(error) => Err(error),
         };
@@ -319,7 +325,7 @@ impl PreservedPaths {
     }
 }
 
-/// Returns whether this user may move a file out of a directory. One of his own he can open for that.
+/// Returns whether the agent may move `file` out of `dir`. It can make a directory that it owns writable for that.
 fn gives_up(dir: &Dir, file: &Stat) -> bool {
     let (Ok(own), me) = (dir.own_stat(), rustix::process::geteuid()) else { return true };
     let is_denied = accessat(dir, ".", Access::WRITE_OK, AtFlags::EACCESS) == Err(Errno::ACCESS);
@@ -327,11 +333,11 @@ fn gives_up(dir: &Dir, file: &Stat) -> bool {
     own.st_uid == me.as_raw() || !(is_denied || is_sticky)
 }
 
-/// Returns whether what the old tree has is not what was taken along.
+/// Returns whether the old tree's entry differs from the one that was preserved.
 fn is_other(taken: PreservedInode, trees: Trees<'_>, path: &str, dir: &Dir, name: &OsStr, stat: &Stat) -> Result<bool> {
     match (kind(stat), taken.directory) {
         (Kind::Directory, directory) => Ok(!directory),
-        // Made anew in the new tree; it may have become one, or have been one that is a file now.
+        // Symbolic links are recreated, so compare their targets. The new tree's entry may not be a link.
         (Kind::Symlink, false) => {
             let wanted = link_target(dir, name)?;
             Ok(below(trees.to, path, |into| link_target(into, name).map(Some))
@@ -341,7 +347,7 @@ fn is_other(taken: PreservedInode, trees: Trees<'_>, path: &str, dir: &Dir, name
     }
 }
 
-/// Returns whether what stands at a path has the content that its version put there.
+/// Returns whether the entry at `path` has the content that `version` installed.
 pub(crate) fn is_as_put(version: &Manifest, path: &str, place: (&Dir, &OsStr), stat: &Stat) -> bool {
     let found = version.entry(path).map(|put| differs(&put.node, (None, None), place, stat, None));
     matches!(found, Some(Ok(drift)) if drift != Some(DriftKind::Content))
@@ -351,8 +357,8 @@ pub(super) fn named(manifest: &Manifest) -> HashSet<&str> {
     manifest.entries.iter().map(|entry| entry.path.as_str()).collect()
 }
 
-/// The new version has a file where the program has made a directory since the plan, or the other way round: the version wins. And what a
-/// program takes away meanwhile is away.
+/// Ignores errors from races with programs. If a program made a directory where the version has a file, or the reverse,
+/// the version wins. A path that a program has removed stays removed.
 fn passed_over(done: Result<bool>) -> Result<bool> {
     use std::io::ErrorKind::{AlreadyExists, NotADirectory, NotFound};
     match done {
@@ -361,10 +367,10 @@ fn passed_over(done: Result<bool>) -> Result<bool> {
     }
 }
 
-/// Returns what is found in the directory of a path; nothing where there is none.
+/// Calls `find` with the parent directory of `path`. Returns `None` if that directory does not exist.
 pub(super) fn below<T>(tree: &Dir, path: &str, find: impl FnOnce(&Dir) -> Result<Option<T>>) -> Result<Option<T>> {
     match Parents::new(tree).of(path).and_then(|(dir, _)| find(dir)) {
-        // A link stands in the way.
+        // A symbolic link is in the way.
         Err(Error::IllegalTree { .. }) => Ok(None),
         Err(Error::Io { source, .. })
             if matches!(source.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::NotADirectory) =>
@@ -375,10 +381,10 @@ pub(super) fn below<T>(tree: &Dir, path: &str, find: impl FnOnce(&Dir) -> Result
     }
 }
 
-/// Makes `part` in `into` like `name` in `dir`. Returns whether it could be made.
+/// Recreates or hard-links the entry `name` of `dir` as `part` in `into`. Returns whether that was possible.
 fn make(into: &Dir, part: &str, path: &str, dir: &Dir, name: &OsStr, stat: &Stat) -> Result<bool> {
     match kind(stat) {
-        // Programs give their files any name. Of directories and links with such names nothing is known below.
+        // Programs may use any file name, but non-UTF-8 names are supported only for entries that can be hard-linked.
         Kind::Directory | Kind::Symlink if name.to_str().is_none() => {
             tracing::warn!(path, "cannot preserve an ignored path in the new version: the name is not UTF-8");
             Ok(false)
@@ -389,7 +395,8 @@ fn make(into: &Dir, part: &str, path: &str, dir: &Dir, name: &OsStr, stat: &Stat
     }
 }
 
-/// Puts what the old tree has at `path` over `old` in the new one. Returns what was put there; none if nothing could be.
+/// Atomically replaces the inode `old` at `path` in the new tree with the old tree's entry. Returns the installed
+/// inode, or `None` if the entry cannot be linked.
 fn put_over(
     trees: Trees<'_>,
     path: &str,
@@ -414,7 +421,7 @@ fn put_over(
         steps.before(Step::Carry)?;
         into.exchange_with(name, beside, spare)?;
         let Some(out) = beside.inode(spare)?.filter(|out| *out != expected) else { break };
-        // The program has put a newer one there just now: back with it.
+        // A program has just installed a newer file, so swap that one back in.
         (in_hand, expected) = (out, in_hand);
     }
     steps.before(Step::Carry)?;
@@ -422,7 +429,7 @@ fn put_over(
     Ok(Some(ours))
 }
 
-/// Exchanges what both trees have at a path, unless a program has put something there in the new one since `old` was taken along.
+/// Exchanges the two trees' entries at a path, unless a program has replaced the inode `old` in the new tree.
 fn swap(from: &Dir, to: &Dir, (path, name): &Key, old: Inode) -> Result<()> {
     let (mut theirs, mut ours) = (Parents::new(from), Parents::new(to));
     let ((dir, _), (into, _)) = (theirs.of(path)?, ours.of(path)?);
@@ -436,7 +443,7 @@ fn swap(from: &Dir, to: &Dir, (path, name): &Key, old: Inode) -> Result<()> {
     into.exchange_with(name, dir, name)
 }
 
-/// Takes `path` away from the new tree, if it is still what was taken along.
+/// Removes `path` from the new tree, if it is still the inode that was preserved.
 fn take_away(trees: Trees<'_>, path: &str, name: &OsStr, taken: PreservedInode, steps: &mut Steps) -> Result<()> {
     let mut parents = Parents::new(trees.to);
     let (into, _) = parents.of(path)?;
@@ -451,7 +458,8 @@ fn take_away(trees: Trees<'_>, path: &str, name: &OsStr, taken: PreservedInode, 
     beside.remove_tree(spare)?;
     into.move_to(name, beside, spare)?;
     if beside.inode(spare)?.is_some_and(|found| found != taken.to) {
-        // The program has put a newer one there just now. One that is there again is newer still.
+        // A program has just installed a newer file, so put it back. If the path exists again, that file is newer
+        // still.
         match beside.move_to(spare, into, name) {
             Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::AlreadyExists => {}
             done => return done,
@@ -478,13 +486,13 @@ pub(super) fn make_parents(from: &Dir, to: &Dir, path: &str) -> Result<()> {
 /// Gives a new directory the owner, mode and attributes of the one at `path` in `from`.
 pub(super) fn like(made: &Dir, (from, path): (&Dir, &str), stat: &Stat) -> Result<()> {
     let (owner, group) = (rustix::fs::Uid::from_raw(stat.st_uid), rustix::fs::Gid::from_raw(stat.st_gid));
-    // Only root may give a directory away; others keep their own, and give it to a group of theirs.
+    // Only root may change the owner. An unprivileged agent can still set the group, if it is a member.
     let _ = rustix::fs::fchown(made, Some(owner), Some(group)).or_else(|_| rustix::fs::fchown(made, None, Some(group)));
     let mode = stat.st_mode & 0o7777;
     if let Some(access) = LocalAccess::at(from, path, Kind::Directory)? {
         access.give(made, mode, made.path())?;
     }
-    // What is made in it would be given to another group than before.
+    // With another group, the set-group-ID bit would give new entries the wrong group.
     let is_of_group = made.own_stat()?.st_gid == stat.st_gid;
     made.set_mode(if is_of_group { mode } else { mode & !0o2000 })
 }

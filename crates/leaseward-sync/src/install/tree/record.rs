@@ -47,7 +47,7 @@ impl Stamp {
         }
     }
 
-    /// Returns whether no later edit can look the same: the clock of the file system has passed it.
+    /// Returns whether the file system's clock has passed this stamp, so that no later edit can reproduce it.
     #[expect(clippy::disallowed_methods, reason = "the kernel stamps inodes by the wall clock")]
     pub(crate) fn is_old_enough(&self) -> bool {
         let Ok(changed) = u64::try_from(self.ctime.0) else { return false };
@@ -65,7 +65,7 @@ impl Stamp {
 #[derive(Debug, Clone)]
 pub(crate) struct Record {
     pub(crate) manifest: Arc<EncodedManifest>,
-    /// One for each entry of the manifest; the default one proves nothing.
+    /// One for each entry of the manifest. The default stamp means that the file is unverified.
     pub(crate) stamps: Vec<Stamp>,
 }
 
@@ -74,13 +74,13 @@ pub(crate) fn name(version: u64, digest: Digest) -> String {
     format!("{version}-{digest}.tree")
 }
 
-/// Returns whether that is what the record of some tree is called.
+/// Returns whether `file` is the name of a tree record.
 pub(crate) fn is_name(file: &str) -> bool {
     file.ends_with(".tree")
 }
 
 impl Record {
-    /// Returns the record of a tree of which nothing is proven yet.
+    /// Returns a record in which no file is verified.
     pub(crate) fn unproven(manifest: Arc<EncodedManifest>) -> Self {
         let stamps = vec![Stamp::default(); manifest.entries.len()];
         Self { manifest, stamps }
@@ -105,13 +105,13 @@ impl Record {
         bytes
     }
 
-    /// Writes the record to `dir`, in place of any that is there; durable when this returns.
+    /// Durably writes the record to `dir`, replacing any record of the same name.
     pub(crate) fn save(&self, dir: &Dir, name: &str) -> Result<()> {
         self.write(dir, name, true)?;
         dir.sync()
     }
 
-    /// Writes the record to `dir`, and leaves it to the caller to sync the file that it returns, and the directory.
+    /// Writes the record to `dir` without syncing. The caller must sync the returned file and the directory.
     pub(crate) fn put(&self, dir: &Dir, name: &str) -> Result<File> {
         self.write(dir, name, false)
     }
@@ -138,13 +138,13 @@ impl Record {
         Ok(file)
     }
 
-    /// Returns the record of `tree`, if it is there and whole.
+    /// Returns the record of `tree`, if it exists and is intact.
     pub(crate) fn load(dir: &Dir, tree: &TreeId) -> Option<Self> {
         let bytes = std::fs::read(dir.path().join(name(tree.version, tree.manifest))).ok()?;
         Self::decode(&bytes).filter(|record| record.manifest.name() == tree.manifest)
     }
 
-    /// Returns what a stored form says, if it is whole.
+    /// Decodes a stored record. Returns `None` if it is truncated or corrupt.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let (body, crc) = bytes.split_at_checked(bytes.len().checked_sub(4)?)?;
         if crc != crc32c::crc32c(body).to_le_bytes() || body.get(..8)? != MAGIC {
@@ -168,12 +168,12 @@ fn decode_stamp(bytes: &[u8]) -> Stamp {
 /// The metadata that a staged tree must still have just before it becomes live.
 #[derive(Debug, Default)]
 pub(crate) struct ExpectedTree {
-    /// How each file looked when its content, mode and attributes were known. Nothing of ours moves it any more, so any other
-    /// look is somebody's doing.
+    /// Each file's stamp from when its content, mode and attributes were known. Leaseward refreshes a stamp whenever it
+    /// changes the ctime itself, so any difference is an outside change.
     pub(crate) stamps: Vec<Stamp>,
-    /// What was not made for this tree, but stood there or was linked: it must still bear the mode and the owner.
+    /// For each entry: whether it was prelinked or linked instead of created. Its mode and owner must be checked too.
     pub(crate) stood: Vec<bool>,
-    /// A look that found all of it so.
+    /// A check that has already found the tree as expected.
     pub(crate) look: Option<TreeCheck>,
 }
 
@@ -185,20 +185,20 @@ pub(crate) struct TreeCheck {
 }
 
 impl TreeCheck {
-    /// Looks at the tree, if everything in it is as expected.
+    /// Checks the tree. Returns `None` unless every entry is as expected.
     pub(crate) fn at(root: &Dir, tree: &Manifest, expected: &ExpectedTree, owners: &Owners) -> Option<Self> {
         let began = Instant::now();
         check_tree(root, tree, expected, owners).ok().map(|stamps| Self { began, stamps })
     }
 
-    /// Returns what it found, if that was a moment ago.
+    /// Returns the stamps, if the check is recent enough to stand in for another.
     pub(crate) fn just_now(self) -> Option<Vec<Stamp>> {
         (self.began.elapsed() <= LOOK_COUNTS_FOR).then_some(self.stamps)
     }
 }
 
-/// Returns the stamps of the tree at `root`, or an error unless everything in it is what was put there: every file the same
-/// inode and touched by nobody, every link with its target, and what stood before with its mode and owner.
+/// Returns the stamps of the tree at `root`. Fails unless every file is the same unmodified inode, every link has its
+/// target, and every reused entry has its mode and owner.
 pub(crate) fn check_tree(root: &Dir, tree: &Manifest, expected: &ExpectedTree, owners: &Owners) -> Result<Vec<Stamp>> {
     let mut parents = Parents::new(root);
     let mut stamps = Vec::with_capacity(tree.entries.len());
@@ -226,7 +226,7 @@ pub(crate) fn check_tree(root: &Dir, tree: &Manifest, expected: &ExpectedTree, o
             };
             Ok(same && (!expected.stood[i] || is_ours(mode)))
         };
-        // What cannot be looked at is not as it was, either.
+        // An entry that cannot be examined counts as changed.
         if !look().unwrap_or(false) {
             return Err(Error::Changed { path: root.path().join(&entry.path) });
         }
@@ -235,8 +235,8 @@ pub(crate) fn check_tree(root: &Dir, tree: &Manifest, expected: &ExpectedTree, o
     Ok(stamps)
 }
 
-/// Removes the files that `gone` shares with `root`, and notes in `stamps` how each looks then. A file that looked otherwise just
-/// before was touched by somebody else, and gets none.
+/// Unlinks the files of the old tree `gone` that share an inode with `root`, and refreshes their `stamps`, because
+/// unlinking changes ctime. A file that did not match its stamp just before was modified, and loses its stamp.
 pub(crate) fn unlink_shared(root: &Dir, gone: Option<&Dir>, tree: &Manifest, stamps: &mut [Stamp]) -> Result<()> {
     let mut here = Parents::new(root);
     let mut there = gone.map(|gone| (gone, Parents::new(gone)));
@@ -257,7 +257,7 @@ pub(crate) fn unlink_shared(root: &Dir, gone: Option<&Dir>, tree: &Manifest, sta
         }
     }
     let Some((gone, _)) = there else { return Ok(()) };
-    // What is left of it is little: files that changed, and those that have another path now.
+    // Few files remain: those that changed, and those that moved. Find the moved ones by inode.
     let mut places: HashMap<u64, usize> = stamps.iter().enumerate().map(|(at, stamp)| (stamp.inode, at)).collect();
     places.remove(&Stamp::default().inode);
     let unlinked = gone.roam_mount(&mut |path, dir, name, stat| {
@@ -270,15 +270,15 @@ pub(crate) fn unlink_shared(root: &Dir, gone: Option<&Dir>, tree: &Manifest, sta
         Ok(())
     });
     if let Err(error) = unlinked {
-        // All of it is removed next; a file that looks otherwise then is read.
+        // The whole tree is removed next. Files whose ctime changes then are hashed again.
         tracing::debug!(tree = %gone.path().display(), %error,
             "cannot unlink moved files from the old tree; they will be hashed again");
     }
     Ok(())
 }
 
-/// Takes those of `stamps` away that are not the look of the tree at `root` any more, once the clock has passed them.
-/// `probe` is a directory beside it.
+/// Waits until the file system's clock has passed `stamps`, then clears those that no longer match the tree at `root`.
+/// `probe` is a scratch directory on the same file system.
 pub(crate) fn settle_stamps(root: &Dir, tree: &Manifest, stamps: &mut [Stamp], probe: &Dir) -> Result<()> {
     settle(probe, stamps)?;
     for (stamp, now) in stamps.iter_mut().zip(read_stamps(root, tree)) {
@@ -297,7 +297,7 @@ fn read_stamps(root: &Dir, tree: &Manifest) -> Vec<Stamp> {
     tree.entries.iter().map(look).collect()
 }
 
-/// Returns how a file looks; as nothing does if it cannot be looked at.
+/// Returns the stamp of a file, or the default stamp if the file cannot be examined.
 pub(crate) fn look(parents: &mut Parents<'_>, path: &str) -> Stamp {
     let found = parents.of(path).and_then(|(dir, name)| dir.stat(name));
     found.ok().flatten().as_ref().map_or_else(Stamp::default, Stamp::of)
@@ -316,6 +316,6 @@ fn settle(probe: &Dir, stamps: &[Stamp]) -> Result<()> {
         }
         std::thread::sleep(std::time::Duration::from_millis(1));
     }
-    // A clock that was set back. Such stamps are no proof, so say that the tree must be looked at again.
+    // The clock was set back, so the stamps prove nothing. Report that the tree must be verified again.
     Err(Error::Changed { path: probe.path().to_owned() })
 }

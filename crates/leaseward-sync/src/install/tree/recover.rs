@@ -21,20 +21,20 @@ pub(crate) struct FoundRoots {
     pub(crate) previous: Option<RootId>,
 }
 
-/// What the disk shows.
+/// The state that recovery derives from the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Verdict {
-    /// The version that is live, if it is one of ours.
+    /// The live tree, if it is a managed one.
     pub(crate) live: Option<TreeId>,
-    /// The version that was live before and is kept.
+    /// The retained previous tree.
     pub(crate) previous: Option<TreeId>,
-    /// The kept version still stands where the next one was built.
+    /// Whether the previous tree is still at the staging path.
     pub(crate) keep_next: bool,
 }
 
 /// Returns what is live, given what was recorded and what is found.
 ///
-/// A staged tree is live if its root stands at the live path: a rename does not change a root's identity.
+/// A staged tree is live if its root is at the live path: a rename does not change a root's identity.
 pub(crate) fn decide(state: &State, found: FoundRoots) -> Verdict {
     let stands = |tree: Option<TreeId>, at: Option<RootId>| tree.filter(|tree| Some(tree.root) == at);
     let switched = if state.phase == Phase::Staged { stands(state.next, found.live) } else { None };
@@ -47,11 +47,11 @@ pub(crate) fn decide(state: &State, found: FoundRoots) -> Verdict {
     Verdict { live: switched, previous: displaced.or(kept), keep_next: displaced.is_some() }
 }
 
-/// So many old trees that cannot be removed are put out of the way.
+/// The maximum number of undeletable old trees that are renamed out of the way.
 const LEFT_MAX: usize = 16;
 
 impl Applier {
-    /// Finishes or cleans up, from what the state file and the disk say.
+    /// Completes or discards an interrupted apply, based on the state file and the directories on disk.
     pub(super) fn recover(&mut self) -> Result<()> {
         (self.planned, self.unfinished, self.carried, self.ahead) = (None, None, None, None);
         let state = *self.slots.state();
@@ -70,13 +70,14 @@ impl Applier {
         // A tree that is still at the staging path is not live, even if the target has the same content.
         let unstaged = State { phase: Phase::Idle, next: None, ..state };
         if is_unknown {
-            // What is mounted over a tree that was not switched hides it, and may go again.
+            // A mount over a tree that was not switched only hides it, and may be removed again.
             let is_hidden = was_not_switched && self.parent.is_across(&self.names.live)?;
             let candidates = if was_not_switched { &unstaged } else { &state };
             verdict.live = if is_hidden { state.live } else { self.adopt(candidates)? };
         }
         if state.phase == Phase::Staged {
-            // A kill between the exchange and its sync left it in memory only.
+            // After a kill between the exchange and its sync, the exchange may be in memory only. Make it durable
+            // before any tree is removed or the state file relies on it.
             self.steps.before(Step::SyncParent)?;
             self.parent.sync()?;
             if is_unknown && was_not_switched {
@@ -97,7 +98,7 @@ impl Applier {
             match self.shed_next(&state, &verdict) {
                 #[cfg(test)]
                 Err(Error::Killed) => return Err(Error::Killed),
-                // What is not known any more is read again.
+                // Files that lose their stamps are hashed again.
                 Err(error) => tracing::info!(target = %self.names.live, %error,
                     "cannot record the live tree's metadata; its files will be hashed again"),
                 Ok(()) => {}
@@ -112,7 +113,7 @@ impl Applier {
         self.drop_records()
     }
 
-    /// Removes a next tree that was begun, so that what is known of the live one stays true.
+    /// Removes the tree at the staging path, and refreshes the stamps of the live files that it shares.
     fn shed_next(&mut self, state: &State, verdict: &Verdict) -> Result<()> {
         let Some(live) = verdict.live.filter(|live| state.live == Some(*live)) else { return Ok(()) };
         let Some(record) = self.record(&live) else { return Ok(()) };
@@ -127,8 +128,8 @@ impl Applier {
         self.prove(live, &root, &record.manifest, stamps)
     }
 
-    /// Returns the version that a target with an unknown root holds, if it is equal to one of ours: a restored backup
-    /// or a copied machine.
+    /// Returns the known version whose content equals a target with an unknown root, as after a restore from backup or
+    /// on a cloned machine.
     fn adopt(&self, state: &State) -> Result<Option<TreeId>> {
         let root = self.parent.child(&self.names.live)?;
         for tree in [state.next, state.live].into_iter().flatten() {
@@ -142,14 +143,14 @@ impl Applier {
         Ok(None)
     }
 
-    /// Removes the tree that was live before, and forgets it.
+    /// Deletes the previous tree and removes it from the state.
     pub(super) fn give_up_previous(&mut self) -> Result<()> {
         let state = *self.slots.state();
         self.put_aside_previous()?;
         self.steps.before(Step::SyncParent)?;
         self.parent.sync()?;
         self.write_state(State { previous: None, ..state })?;
-        // The next tree, if it was begun, shares files whose look changes now.
+        // The deletion changes the ctime of shared files, which invalidates the plan and the prelinked tree.
         (self.planned, self.ahead, self.carried) = (None, None, None);
         self.steps.before(Step::RemoveTree)?;
         self.parent.remove_tree(&self.names.next)?;
@@ -161,20 +162,20 @@ impl Applier {
         self.prove(live, &root, &record.manifest, stamps)
     }
 
-    /// Removes the older kept tree.
+    /// Deletes the older retained tree.
     fn retire_previous(&mut self) -> Result<()> {
         self.put_aside_previous()?;
         self.steps.before(Step::RemoveTree)?;
         self.parent.remove_tree(&self.names.gone)
     }
 
-    /// Frees a name: removes the tree, or puts it out of the way if that cannot be done, as with a file that is immutable. An old tree must
-    /// not keep the next version from this machine.
+    /// Frees a name by deleting its tree. If that fails, as with an immutable file, renames the tree instead: an old
+    /// tree must not block the next version.
     pub(super) fn clear(&mut self, name: &str) -> Result<()> {
         self.steps.before(Step::RemoveTree)?;
         let error = match self.parent.remove_tree(name) {
             Ok(()) => return Ok(()),
-            // Whoever mounted something there finds it where it is.
+            // Do not rename a tree with a mount in it: the mount must stay where its users expect it.
             Err(error @ Error::OtherFileSystem { .. }) => return Err(error),
             Err(error) => error,
         };
@@ -190,7 +191,7 @@ impl Applier {
         Err(error)
     }
 
-    /// Takes its name from the older kept tree, so that a half-removed one never counts as the kept one.
+    /// Renames the older retained tree for deletion, so that a partly deleted tree never counts as the previous one.
     pub(super) fn put_aside_previous(&mut self) -> Result<()> {
         self.clear(&self.names.gone.clone())?;
         self.keep_if_in_use(&self.names.previous)?;

@@ -27,7 +27,7 @@ const SLOT: usize = 4096;
 const USED: usize = 4 + 4 + 8 + 1 + 1 + 3 * TREE;
 const TREE: usize = 1 + 8 + 32 + 8 + 16;
 
-/// A root directory, told from every other one that may stand at its path. A rename does not change it.
+/// Identifies a root directory among all that may appear at its path. A rename does not change it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RootId {
     pub(crate) inode: u64,
@@ -43,13 +43,13 @@ pub(crate) struct TreeId {
     pub(crate) root: RootId,
 }
 
-/// How far an apply is.
+/// The progress of an apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Nothing is under way.
+    /// No apply is in progress.
     Idle,
-    /// The next tree stands beside the live one, or in its place. It is whole and durable before it gets there; until then it is worth
-    /// nothing to whoever finds it.
+    /// The next tree is at the staging path or already at the live path. It is complete and durable before it reaches
+    /// the live path; anywhere else, recovery discards it.
     Staged,
 }
 
@@ -73,18 +73,18 @@ pub(crate) struct Slots {
     path: PathBuf,
     generation: u64,
     state: State,
-    /// What the file says, if that is known. The state may be ahead of it, where the disk itself tells the rest.
+    /// The state in the file, if known. `state` may be newer, when recovery can derive it from the directories.
     written: Option<State>,
 }
 
 impl Slots {
-    /// Opens the state file in `dir` and makes it if it is not there. A file without a valid slot counts as no state.
+    /// Opens the state file in `dir`, creating it if necessary. A file without a valid slot counts as the empty state.
     pub(crate) fn open(dir: &Dir) -> Result<Self> {
         let path = dir.path().join(NAME);
         if dir.stat(NAME)?.is_none() {
             preallocate(dir)?;
         } else {
-            // Whoever made it may have died before its name was durable.
+            // The process that created the file may have crashed before syncing the directory.
             dir.sync()?;
         }
         let file = File::options().read(true).write(true).open(&path).map_err(at("open", &path))?;
@@ -119,8 +119,8 @@ impl Slots {
         Ok(())
     }
 
-    /// Writes `state`, for a caller who syncs the file and then says so ([`Slots::settle`]). Until then the state is what it was, and
-    /// whoever opens the file finds either. Returns `false` if it is the state already.
+    /// Writes `state` without syncing. The caller syncs the file and then calls [`Slots::settle`]. Until then
+    /// [`Slots::state`] is unchanged, and a crash leaves either state. Returns `false` if the file already has `state`.
     pub(crate) fn put(&mut self, state: State) -> Result<bool> {
         if self.written == Some(state) {
             return Ok(false);
@@ -132,7 +132,7 @@ impl Slots {
         Ok(true)
     }
 
-    /// Takes `state`, which was put, for durable.
+    /// Records that `state`, written by [`Slots::put`], is now durable.
     pub(crate) fn settle(&mut self, state: State) {
         if self.written != Some(state) {
             self.generation += 1;
@@ -147,7 +147,7 @@ impl Slots {
         Ok((file.into(), self.path.clone()))
     }
 
-    /// Takes `state` for the state, and leaves it to a later [`Slots::write`] to make it durable.
+    /// Changes the state in memory only. A later [`Slots::write`] makes it durable.
     pub(crate) fn note(&mut self, state: State) {
         self.state = state;
     }
@@ -164,7 +164,7 @@ fn preallocate(dir: &Dir) -> Result<()> {
     file.sync_all().map_err(at("sync", &path))?;
     dir.rename(temporary, NAME)?;
     dir.sync().inspect_err(|_| {
-        // It is made again: another sync of the same name proves nothing.
+        // Remove the file so that it is created again: retrying a failed sync does not prove durability.
         let _ = dir.unlink(NAME);
     })
 }
@@ -217,7 +217,7 @@ fn decode(bytes: &[u8; USED]) -> Option<(u64, State)> {
     Some((word(8), State { phase, live: tree(0), previous: tree(1), next: tree(2) }))
 }
 
-/// Returns what stands at `name` in `dir` if it is a directory.
+/// Returns the identity of the directory `name`, or `None` if it is missing. Fails if the entry is not a directory.
 pub(crate) fn root_id(dir: &Dir, name: &str) -> Result<Option<RootId>> {
     use rustix::fs::{AtFlags, StatxFlags, statx};
     let flags = StatxFlags::TYPE | StatxFlags::INO | StatxFlags::BTIME;
@@ -273,7 +273,7 @@ mod tests {
         let after = std::fs::read(temp.path().join(NAME)).unwrap();
         assert_eq!(before.len(), after.len(), "the file never grows");
         for cut in 0..=USED {
-            // Generation 2 lies in the first slot.
+            // Generation 2 is in the first slot.
             let mut torn = before.clone();
             torn[..cut].copy_from_slice(&after[..cut]);
             std::fs::write(temp.path().join(NAME), &torn).unwrap();
@@ -289,7 +289,7 @@ mod tests {
         let dir = Dir::open(temp.path()).unwrap();
         let mut slots = Slots::open(&dir).unwrap();
         slots.write(state(1)).unwrap();
-        // What was to be synced with it failed.
+        // Simulate a failure of the sync that should have followed.
         assert!(slots.put(state(2)).unwrap());
         assert_eq!(*slots.state(), state(1));
         slots.write(state(1)).unwrap();

@@ -2,7 +2,7 @@
 
 use crate::error::Result;
 
-/// What is about to be done to the disk.
+/// The disk operation that is about to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
     WriteState,
@@ -26,15 +26,15 @@ pub(crate) enum Step {
     DropRecords,
 }
 
-/// Where tests stop the work.
+/// Test hooks that interrupt an apply or change its environment.
 #[derive(Default)]
 pub(crate) struct Steps {
     #[cfg(test)]
     pub(crate) hook: Option<Box<dyn FnMut(Step) -> bool + Send>>,
-    /// As on a file system that has no hard links.
+    /// Simulates a file system without hard links.
     #[cfg(test)]
     pub(crate) no_links: bool,
-    /// As on a machine where nobody else writes.
+    /// Simulates a machine on which no other process writes.
     #[cfg(test)]
     pub(crate) alone: bool,
 }
@@ -53,26 +53,26 @@ impl Steps {
         if alive { Ok(()) } else { Err(crate::Error::Killed) }
     }
 
-    /// Returns whether the file system may be asked for a hard link.
+    /// Returns whether to try hard links.
     #[cfg(test)]
     pub(crate) fn can_link(&self) -> bool {
         !self.no_links
     }
 
-    /// Returns whether the file system may be asked for a hard link.
+    /// Returns whether to try hard links.
     #[cfg(not(test))]
     #[expect(clippy::unused_self, reason = "tests disable hard links here")]
     pub(crate) fn can_link(&self) -> bool {
         true
     }
 
-    /// Returns whether to sync a whole file system may take long because of what others wrote.
+    /// Returns whether other processes' unwritten data could make `syncfs` slow.
     #[cfg(test)]
     pub(crate) fn others_write(&self) -> bool {
         !self.alone
     }
 
-    /// Returns whether to sync a whole file system may take long because of what others wrote.
+    /// Returns whether other processes' unwritten data could make `syncfs` slow.
     #[cfg(not(test))]
     #[expect(clippy::unused_self, reason = "tests override the result")]
     pub(crate) fn others_write(&self) -> bool {

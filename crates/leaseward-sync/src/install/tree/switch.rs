@@ -27,13 +27,12 @@ use crate::fs::dir::{CHANGEABLE, Dir};
 use crate::fs::mounts;
 
 impl Applier {
-    /// Makes what is ready live: looks at it once more, exchanges the trees, keeps the old one, and syncs the names.
+    /// Makes the staged tree live: checks it again, exchanges the trees, retains the old one and syncs the parent.
     pub(super) fn switch_to_ready(&mut self) -> Result<Applied> {
         let Some(StagedTree { wanted, manifest, mut expected, replaced, exists, done, .. }) = self.ready.take() else {
             return Err(self.changed(&self.names.next));
         };
         self.refuse_mounts()?;
-        // Somebody may have put his own there since it was planned: a check or a load balancer may have taken long.
         self.refuse_target_of_others(&manifest)?;
         if exists && !self.target_is_ours()? {
             // An unmanaged tree may not be retained, so a mount made since the plan would be emptied.
@@ -44,7 +43,7 @@ impl Applier {
         let root = self.parent.child(&self.names.next)?;
         let mut carried = None;
         if exists {
-            // What programs replace meanwhile is put there.
+            // Free the scratch name, which is used to swap in files that programs replace during the switch.
             self.clear(&self.names.gone.clone())?;
             let from = self.parent.child(&self.names.live)?;
             let trees = Trees { from: &from, to: &root, aside: (&self.parent, &self.names.gone) };
@@ -53,7 +52,7 @@ impl Applier {
             carried = Some(begun);
         }
         if exists && let Some(live) = self.parent.stat(&self.names.live)? {
-            // Last: while it was built nothing was to inherit a group from it, and all was to be put there.
+            // The root gets its exact mode only now: it had to stay writable, and entries must not inherit its group.
             if live.st_mode & 0o7000 != 0 || live.st_mode & CHANGEABLE != CHANGEABLE {
                 root.set_mode(live.st_mode & 0o7777)?;
             }
@@ -81,7 +80,7 @@ impl Applier {
         let (mut left, mut is_retained) = (None, false);
         let complete = || -> Result<Option<TreeId>> {
             if let Some(mut carried) = carried {
-                // What programs did between the first look and the switch.
+                // Repeat the changes that programs made in the old tree between the linking and the exchange.
                 let from = self.parent.child(&self.names.next)?;
                 let trees = Trees { from: &from, to: &root, aside: (&self.parent, &self.names.gone) };
                 carried.follow(trees, &manifest, &self.ignore, &mut self.steps)?;
@@ -116,7 +115,7 @@ impl Applier {
             carried.move_refused(&from, &root);
             self.carried = previous.is_some().then_some(carried);
         }
-        // The disk says so from here on, and whoever opens it reads that from the staged state.
+        // Recovery derives this state from `Staged` and the directories, so writing it is deferred to `finish`.
         self.slots.note(State { phase: Phase::Idle, live: Some(next), previous, next: None });
         self.planned = None;
         self.know(Some((next, Arc::new(Record::unproven(manifest)))));
@@ -125,7 +124,7 @@ impl Applier {
     }
 
     /// Undoes a switch that cannot be completed. A failed sync is not repeated, because the kernel reports lost writes
-    /// only once. After a crash either tree may be live; both are whole.
+    /// only once. After a crash either tree may be live; both are complete.
     fn switch_back(&mut self, old: &str, exists: bool) -> Result<()> {
         if !exists {
             return self.parent.rename(&self.names.live, &self.names.next);
@@ -139,7 +138,7 @@ impl Applier {
 
     fn exchange(&mut self, exists: bool) -> Result<()> {
         self.steps.before(Step::Switch)?;
-        // Once more: to take along what programs write may have lasted a while.
+        // Check again, because preserving the ignored files may have taken a while.
         self.refuse_mounts()?;
         if exists {
             self.parent.exchange(&self.names.next, &self.names.live).map_err(with_advice)?;
@@ -153,7 +152,7 @@ impl Applier {
     /// stamps so that later scans and applies need not read the live files.
     ///
     /// # Errors
-    /// [`crate::Error::Io`], [`crate::Error::DiskFull`]; then opening the set again does it, or the next apply.
+    /// [`crate::Error::Io`], [`crate::Error::DiskFull`]. Reopening the set or the next apply then does the cleanup.
     pub fn finish(&mut self) -> Result<()> {
         let Some(mut stamps) = self.unfinished.take() else { return Ok(()) };
         let state = *self.slots.state();
@@ -170,8 +169,8 @@ impl Applier {
         remove_unused(&self.target())
     }
 
-    /// Returns whether the look of every file proves what is in it. Otherwise somebody was at one when it became live, or what the
-    /// switch left to be done is not done.
+    /// Returns whether every live file has a stamp. If not, a file was modified around the switch, or
+    /// [`Applier::finish`] has not completed.
     pub(crate) fn is_proven(&self) -> bool {
         let record = self.slots.state().live.and_then(|live| self.record(&live));
         record.is_none_or(|record| {
@@ -180,8 +179,8 @@ impl Applier {
         })
     }
 
-    /// Frees the room of what programs have removed of their own since the last switch: the tree that was live before has it, too. Who
-    /// opens the set again forgets what was taken along; then it stays until the next version.
+    /// Frees the space of ignored files that programs have removed since the last switch, but that the previous tree
+    /// still links. The list of preserved files is in memory only, so after a reopen they stay until the next version.
     ///
     /// # Errors
     /// [`crate::Error::Io`].
@@ -194,7 +193,7 @@ impl Applier {
         carried.release(&from, &to, &record.manifest)
     }
 
-    /// Removes a tree that may share files with the live one, and notes how those look then: it moves their ctime.
+    /// Deletes a tree that may share files with the live one, and refreshes `stamps`, because unlinking changes ctime.
     pub(super) fn shed(&mut self, name: &str, root: &Dir, record: &Record, stamps: &mut [Stamp]) -> Result<()> {
         mounts::refuse_below(&self.parent, &[name])?;
         let gone = if self.parent.stat(name)?.is_some() { Some(self.parent.child(self.root_of(name))?) } else { None };
@@ -204,7 +203,7 @@ impl Applier {
         self.parent.remove_tree(name)
     }
 
-    /// Records how the files of the live tree look, once nothing of ours moves that any more.
+    /// Saves the stamps of the live tree. Call this after the last operation that changes the ctime of its files.
     pub(super) fn prove(
         &mut self,
         live: TreeId,
@@ -224,7 +223,7 @@ impl Applier {
         record.save(&self.state_dir, &record::name(live.version, live.manifest))
     }
 
-    /// What is left then costs time later, and nothing else.
+    /// Calls [`Applier::finish`] and only logs a failure, because skipping the cleanup only costs time later.
     pub(super) fn finish_if_possible(&mut self) -> Result<()> {
         match self.finish() {
             #[cfg(test)]

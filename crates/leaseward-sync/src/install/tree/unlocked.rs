@@ -10,7 +10,8 @@ use std::io::ErrorKind;
 use crate::error::{Error, Result};
 use crate::fs::dir::{CHANGEABLE, Dir};
 
-/// Does `work` in the directory of `path`, and again with that open if it was refused. So it must be possible to begin it twice.
+/// Runs `work`. If permission is denied, makes the parent directory of `path` writable and runs `work` again, so `work`
+/// must be safe to retry.
 pub(super) fn unlocked<T>(tree: &Dir, path: &str, mut work: impl FnMut() -> Result<T>) -> Result<T> {
     let refused = match work() {
         Err(Error::Io { doing, path, source }) if source.kind() == ErrorKind::PermissionDenied => {

@@ -14,8 +14,8 @@ impl Applier {
     /// live.
     ///
     /// # Errors
-    /// [`crate::Error::Io`], [`crate::Error::Changed`] if the tree is switched or edited meanwhile, [`crate::Error::IllegalTree`] for names
-    /// that are not UTF-8.
+    /// [`crate::Error::Io`], [`crate::Error::Changed`] if the tree is switched or edited meanwhile,
+    /// [`crate::Error::IllegalTree`] for names that are not UTF-8.
     pub fn verify(&self) -> Result<Vec<Drift>> {
         let Some(live) = &self.slots.state().live else { return Ok(Vec::new()) };
         let Some(record) = self.record(live) else { return Ok(vec![Drift::of("", DriftKind::Missing)]) };
@@ -25,8 +25,8 @@ impl Applier {
         drift::compare(&self.parent.child(&self.names.live)?, &record.manifest, &self.ignore, &self.owners, None)
     }
 
-    /// As [`Applier::verify`], and reads only files whose inodes no longer look as they did: a look at 10,000 files costs
-    /// some 20 ms. Sees every kind of change, since an edit moves ctime and nobody can put that back.
+    /// Like [`Applier::verify`], but reads only files that no longer match their stamps: scanning 10,000 files takes
+    /// about 20 ms. It detects every kind of edit, because an edit advances ctime, which cannot be set back.
     ///
     /// # Errors
     /// As [`Applier::verify`].
@@ -34,29 +34,29 @@ impl Applier {
         self.look(false)
     }
 
-    /// As [`Applier::verify`]. A file that is damaged though its inode looks as it did is known to be so from then on: the next apply
-    /// does not reuse it.
+    /// Like [`Applier::verify`], and also clears the stamp of a file that is corrupt despite unchanged metadata, so
+    /// that the next apply does not reuse it.
     pub(crate) fn verify_all(&mut self) -> Result<Vec<Drift>> {
         let found = self.look(true)?;
         if !found.is_empty() {
-            // What was prepared may share the inode.
+            // The cached plan and the prelinked tree may refer to the corrupt inode.
             (self.planned, self.ahead) = (None, None);
         }
         Ok(found)
     }
 
-    /// `anew`: whatever was proven is not believed.
+    /// Compares the live tree with its record. With `anew`, discards the stamps first, so that every file is hashed.
     fn look(&mut self, anew: bool) -> Result<Vec<Drift>> {
         let Some(live) = self.slots.state().live else { return Ok(Vec::new()) };
         if let Some(drift) = self.target_is_no_directory()? {
             return Ok(vec![drift]);
         }
         if root_id(&self.parent, &self.names.live)? != Some(live.root) {
-            // Another directory stands there: only its content can tell.
+            // The directory was replaced, so the stamps do not apply.
             return self.verify();
         }
         let Some(mut record) = self.record(&live) else { return Ok(vec![Drift::of("", DriftKind::Missing)]) };
-        // Nobody else has it: what is proven again is noted in place.
+        // Drop the cached reference, so that `make_mut` updates the stamps in place instead of copying them.
         self.know(None);
         let root = self.parent.child(&self.names.live)?;
         let manifest = Arc::clone(&record.manifest);
@@ -69,7 +69,7 @@ impl Applier {
         found
     }
 
-    /// Returns the difference of a target that is gone, or that somebody put something else in the place of, such as a link.
+    /// Returns the drift of a target that is missing or is no longer a directory, such as a link.
     fn target_is_no_directory(&self) -> Result<Option<Drift>> {
         Ok(match self.parent.stat(&self.names.live)? {
             None => Some(Drift::of("", DriftKind::Missing)),

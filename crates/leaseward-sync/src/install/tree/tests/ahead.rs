@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use super::*;
 use crate::fs::dir::failing;
 
-/// Counts what is done to the disk from now on.
+/// Records the disk operations from now on.
 fn count_steps(applier: &mut Applier) -> Arc<Mutex<Vec<Step>>> {
     let steps: Arc<Mutex<Vec<Step>>> = Arc::default();
     let seen = Arc::clone(&steps);
@@ -43,7 +43,7 @@ fn an_apply_touches_what_changes_and_nothing_else() {
     applier.finish().unwrap();
     assert_eq!(did(Step::LinkFile), 100, "the next one is begun");
     assert_eq!(machine.tree(), two.manifest);
-    // Nobody's stamp was lost by all that linking.
+    // Prelinking did not invalidate any stamp.
     steps.lock().unwrap().clear();
     stage(&mut applier, 3, &three);
     assert_eq!((did(Step::LinkFile), did(Step::CreateFile)), (1, 1), "one comes back from the kept tree");
@@ -150,7 +150,7 @@ fn a_tree_that_somebody_changed_meanwhile_is_not_made_live() {
     assert_eq!(machine.tree(), two.manifest);
 }
 
-/// Something that somebody does to a file that stays, so that its length and mtime say nothing of it.
+/// An edit to an unchanged file that its length and mtime do not reveal.
 type ByHand = fn(&Path);
 
 #[test]
@@ -191,14 +191,14 @@ fn what_somebody_did_to_a_file_that_stays_is_found_before_the_switch_and_put_rig
         put(&mut applier, 2, &two).unwrap();
         assert_eq!(machine.tree(), two.manifest, "{what}");
         assert_eq!(applier.verify().unwrap(), vec![], "{what}");
-        // And whoever does not look twice comes to the same.
+        // A caller that lets the applier retry gets the same result.
         by_hand(&machine.temp.path().join(path));
         put(&mut applier, 3, &numbered(10, 3)).unwrap();
         assert_eq!(machine.tree(), numbered(10, 3).manifest, "{what}");
     }
 }
 
-/// Puts another content of the same length there, with the old mtime.
+/// Replaces the content, keeping the length and the mtime.
 fn hidden(path: &Path) {
     let times = fs::metadata(path).unwrap();
     let text = fs::read_to_string(path).unwrap();
@@ -215,7 +215,7 @@ fn lead_elsewhere(path: &Path) {
     symlink("elsewhere", path).unwrap();
 }
 
-/// Lets the look that was made during the sync grow old.
+/// Expires the check that ran during the sync.
 fn wait(applier: &mut Applier) {
     applier.ready.as_mut().unwrap().expected.look = None;
 }
@@ -267,7 +267,7 @@ fn what_is_staged_is_looked_at_however_long_it_waited() {
     for begun_ahead in [true, false] {
         for (what, by_hand, path) in cases {
             if path.ends_with("/e") && !begun_ahead {
-                // It was made for this tree.
+                // The entry was created for this tree.
                 continue;
             }
             let machine = Machine::new();
@@ -317,7 +317,7 @@ fn a_plan_from_before_the_next_tree_was_begun_is_not_trusted_either() {
         let three = numbered(10, 3);
         let name = digest_of(&crate::format::manifest::encode(&three.manifest));
         applier.plan_for(name, &three.manifest, &|_| false).unwrap();
-        // At the end of what the switch left to be done: the tree that is begun has the file already.
+        // Edit at the end of the deferred cleanup, when the prelinked tree already has the file.
         let (stays, mut once) = (machine.path("d0/f5"), true);
         applier.steps.hook = Some(Box::new(move |step| {
             if step == Step::SaveRecord && std::mem::take(&mut once) {

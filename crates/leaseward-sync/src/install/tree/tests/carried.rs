@@ -9,7 +9,7 @@ fn ignoring(applier: &mut Applier) {
     applier.keep(Patterns::new(&patterns).unwrap(), None);
 }
 
-/// Writes as careful programs do: beside the place, and then over it.
+/// Writes a temporary file and renames it over `path`.
 fn replace(path: &Path, content: &str) {
     let new = path.with_extension("db-new");
     fs::write(&new, content).unwrap();
@@ -20,7 +20,7 @@ fn read(path: impl AsRef<Path>) -> String {
     fs::read_to_string(path).unwrap()
 }
 
-/// A machine with version 1 and what a program wrote beside it, and version 2.
+/// A machine with version 1 and a program's ignored files, and version 2.
 fn machine() -> (Machine, Published) {
     let machine = Machine::new();
     let mut applier = machine.open();
@@ -36,7 +36,7 @@ fn machine() -> (Machine, Published) {
     (machine, Published::new(&[("a", "2"), ("sub/b", "1")]))
 }
 
-/// What a program does between the first look and the switch.
+/// A program's changes between the linking of ignored files and the exchange.
 fn work(target: &Path) {
     for path in ["kept.db", "sub/x.db", "cache/deep/y", "late.db"] {
         replace(&target.join(path), "new");
@@ -62,7 +62,7 @@ fn what_programs_do_to_their_files_during_a_switch_is_not_undone() {
             work(&target);
         }
         if step == Step::Carry && !done.swap(true, Ordering::Relaxed) {
-            // The new tree is live: what is done there comes last.
+            // The new tree is live, and a change there wins.
             replace(&target.join("late.db"), "last");
         }
         true
@@ -82,7 +82,7 @@ fn what_programs_do_to_their_files_during_a_switch_is_not_undone() {
 
 #[test]
 fn a_program_that_comes_in_between_has_the_last_word() {
-    // The step at which it comes; before each of them its file is another one.
+    // The program replaces its file before the nth step.
     for nth in 0.. {
         let (machine, two) = machine();
         let (target, count) = (machine.dirs.target.clone(), std::sync::Arc::new(AtomicUsize::new(0)));
@@ -158,7 +158,7 @@ fn directories_of_programs_keep_all_of_their_mode() {
     }
 }
 
-/// Links are refused while this lives.
+/// Refuses hard links until dropped.
 struct NoLinks;
 
 impl NoLinks {
@@ -181,7 +181,7 @@ fn what_cannot_be_linked_is_moved_once_the_switch_is_durable() {
     let _no_links = NoLinks::now();
     let mut applier = machine.open();
     ignoring(&mut applier);
-    // A switch that is taken back takes nothing with it.
+    // A switch that is undone moves no file.
     let mut syncs = 0;
     loop {
         assert!(syncs < 100, "no sync was the last one before the switch was durable");
@@ -240,7 +240,7 @@ fn a_backup_of_links_to_the_sets_own_files_holds_up_no_version() {
     assert_eq!(applier.verify().unwrap(), vec![]);
 }
 
-/// Its inode is another one.
+/// The restored tree has another root inode.
 #[test]
 fn a_restored_tree_with_what_programs_wrote_in_it_is_the_sets_if_that_is_known() {
     let (machine, two) = machine();
@@ -281,12 +281,12 @@ fn what_a_program_removes_frees_its_room_though_the_old_tree_is_kept() {
     applier.release_removed().unwrap();
     assert_eq!(["kept.db", "cache/deep/y", "left.db", "a"].map(|path| old(path).exists()), [false, false, true, true]);
     assert_eq!((read(machine.path("cache/deep/y")), machine.path("left.db").exists()), ("new".into(), true));
-    // The way back has what programs have now.
+    // A rollback keeps the programs' current files.
     put(&mut applier, 3, &Published::new(&[("a", "1"), ("sub/b", "1")])).unwrap();
     assert_eq!((read(machine.path("cache/deep/y")), machine.path("kept.db").exists()), ("new".into(), false));
 }
 
-/// It is ignored, and the first version names it all the same.
+/// The path is ignored, but the first version has it too.
 #[test]
 fn what_the_old_version_names_stays_in_its_tree() {
     let machine = Machine::new();
@@ -300,7 +300,7 @@ fn what_the_old_version_names_stays_in_its_tree() {
     assert_eq!(read(machine.temp.path().join("etc/.app.leaseward-prev/tree/named.db")), "published");
 }
 
-/// Does `work` as an ordinary user would: modes are heeded, also by root.
+/// Runs `work` with file permissions enforced, even for root.
 fn by_the_modes(work: impl FnOnce() + Send) {
     use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
     std::thread::scope(|scope| {
@@ -348,7 +348,7 @@ fn directories_that_their_owner_may_not_change_go_along_with_what_is_in_them() {
         put(&mut applier, 2, &two).unwrap();
         assert_eq!(applier.verify().unwrap(), vec![]);
         applier.steps.hook = None;
-        // Also for a check, and away again.
+        // The same holds when files are copied for a check and removed again.
         put(&mut applier, 3, &one).unwrap();
         applier.stage(4, &two.manifest, &mut |digest| two.give(digest)).unwrap();
         assert_eq!(applier.lend_own().unwrap(), None);
@@ -381,7 +381,7 @@ fn a_version_that_would_leave_a_programs_files_behind_is_refused() {
             ignoring(&mut applier);
             let stage = |applier: &mut Applier| applier.stage(2, &two.manifest, &mut |digest| two.give(digest));
             stage(&mut applier).unwrap();
-            // The second time no machine leaves its load balancer for it.
+            // The second refusal comes at staging, before a machine would drain.
             for refused in [applier.switch().unwrap_err(), stage(&mut applier).unwrap_err()] {
                 assert!(refused.code() == "LW0805" && refused.to_string().contains(left), "{refused}");
             }

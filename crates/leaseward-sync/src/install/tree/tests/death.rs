@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::*;
 
-/// Returns a hook that dies at step `n`, from 0, and the count of steps begun.
+/// Returns a hook that simulates a crash at step `n`, from 0, and the count of steps begun.
 fn die_at(n: usize) -> (impl FnMut(Step) -> bool + Send + 'static, Arc<AtomicUsize>) {
     let count = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&count);
@@ -28,7 +28,7 @@ fn versions() -> Versions {
     }
 }
 
-/// Recovers, dying at the first step, then at the second, and so on; after each death the live tree must be whole.
+/// Recovers with a crash at the first step, then at the second, and so on. The live tree must be complete after each.
 fn recover_dying(machine: &Machine, whole: impl Fn()) -> Applier {
     for n in 0..1000 {
         let (hook, _) = die_at(n);
@@ -88,7 +88,7 @@ fn the_live_tree_is_the_old_or_the_new_one_after_death_at_every_step() {
         assert_eq!(applier.verify().unwrap(), vec![], "step {n}");
         put(&mut applier, 12, &versions.two).unwrap();
         assert_eq!(machine.tree(), versions.two.manifest, "step {n}");
-        // The kept tree is whole, too: going back needs nothing from anywhere.
+        // The retained tree is complete too, so a rollback needs no source.
         if applier.previous().is_some() {
             let back = applier.apply(13, &versions.one.manifest, &mut |digest| Err(Error::BlobMissing { digest }));
             back.unwrap();

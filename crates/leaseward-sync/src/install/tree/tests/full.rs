@@ -35,7 +35,7 @@ fn the_tree_that_was_live_before_makes_room_for_the_next_one_if_that_is_enough()
     let Some(disk) = SmallDisk::new("size=3m") else { return };
     let machine = machine_on(&disk);
     let mut applier = machine.open();
-    // Enough files that the next tree is begun ahead of time, and that share inodes.
+    // Enough files for prelinking, shared between the versions.
     let version = |number: usize, length| {
         let same: Vec<String> = (0..70).map(|i| format!("same/{i}")).collect();
         let large = format!("{number}{}", noise(length));
@@ -107,7 +107,7 @@ fn wherever_the_room_ends_the_old_version_or_the_new_one_is_live() {
         let mut applier = machine.open();
         put(&mut applier, 1, &one).unwrap();
         let mut filler = None;
-        // What fits is known by then.
+        // The space check has passed by the time the source is called.
         let outcome = applier.apply(2, &two.manifest, &mut |digest| {
             filler.get_or_insert_with(|| disk.fill_but(room));
             two.give(digest)
@@ -157,7 +157,7 @@ fn a_full_store_says_so_and_leaves_nothing_half_written() {
 
 #[test]
 fn a_store_in_the_old_form_is_opened_on_a_full_disk_and_taken_over_where_there_is_room() {
-    // Smaller than half of the floor.
+    // Smaller than half of the store's reserve.
     let Some(disk) = SmallDisk::new("size=1m") else { return };
     let bytes = b"small".to_vec();
     let (digest, hex) = (digest_of(&bytes), digest_of(&bytes).to_string());

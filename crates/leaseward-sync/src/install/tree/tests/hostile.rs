@@ -131,7 +131,7 @@ fn an_old_tree_that_cannot_be_removed_keeps_no_version_away() {
     let mut applier = machine.open();
     let version = |n: u64| Published::new(&[("a", n.to_string().as_str())]);
     put(&mut applier, 1, &version(1)).unwrap();
-    // Somebody made more levels there than a tree may have.
+    // Nest directories deeper than a tree may be.
     fs::create_dir_all(machine.path(&"d/".repeat(200))).unwrap();
     for number in 2..=5 {
         put(&mut applier, number, &version(number)).unwrap();

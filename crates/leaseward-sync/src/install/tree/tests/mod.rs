@@ -30,7 +30,7 @@ pub(super) struct Published {
 }
 
 impl Published {
-    /// Publishes what stands in `dir`.
+    /// Publishes the content of `dir`.
     pub(super) fn of(dir: &Path) -> Self {
         let scanned = scan(dir).unwrap();
         let chunks = scanned.digests().map(|digest| (digest, scanned.read(digest).unwrap())).collect();
@@ -74,7 +74,7 @@ impl Machine {
         Self { temp, dirs }
     }
 
-    /// Opens the set as if it were a large one: the next tree is always begun ahead.
+    /// Opens the set with prelinking enabled regardless of its size.
     pub(super) fn open(&self) -> Applier {
         let mut applier = Applier::open(&self.dirs).unwrap().with_reserve(0);
         applier.ahead_from = 0;
@@ -88,7 +88,7 @@ impl Machine {
         Ok(applier)
     }
 
-    /// Returns what is live, as a publisher would see it.
+    /// Scans the live tree as a publisher would.
     pub(super) fn tree(&self) -> Manifest {
         scan(&self.dirs.target).unwrap().manifest().clone()
     }
@@ -97,7 +97,7 @@ impl Machine {
         self.dirs.target.join(relative)
     }
 
-    /// Returns the names that stand next to the target.
+    /// Returns the names of the target's siblings.
     pub(super) fn siblings(&self) -> Vec<String> {
         Dir::open(&self.temp.path().join("etc"))
             .unwrap()
@@ -190,7 +190,7 @@ fn a_directory_that_somebody_put_in_its_place_before_the_switch_is_not_displaced
     let (one, two) = (Published::new(&[("a", "1")]), Published::new(&[("a", "2")]));
     applier.apply(1, &one.manifest, &mut |digest| one.give(digest)).unwrap();
     applier.stage(2, &two.manifest, &mut |digest| two.give(digest)).unwrap();
-    // While it was checked, or its load balancer was waited for.
+    // The directory is replaced during the check hook or the drain.
     fs::rename(&machine.dirs.target, machine.temp.path().join("old")).unwrap();
     write(&machine.dirs.target, &[("a", "a backup")]);
     assert!(matches!(applier.switch(), Err(Error::TargetNotOurs { .. })));
@@ -205,7 +205,7 @@ fn a_file_that_is_damaged_though_it_looks_as_it_did_is_made_anew_after_every_fil
     applier.apply(1, &one.manifest, &mut |digest| one.give(digest)).unwrap();
     let damaged = machine.dirs.target.join("a");
     fs::write(&damaged, "?").unwrap();
-    // A disk that loses bits moves no time.
+    // Bit rot changes no timestamp.
     let live = applier.slots.state().live.unwrap();
     let mut record = Record::clone(&applier.record(&live).unwrap());
     record.stamps[0] = Stamp::of(&applier.parent.child("app").unwrap().stat("a").unwrap().unwrap());

@@ -34,7 +34,7 @@ fn a_directory_in_which_something_is_mounted_is_not_switched() {
     );
     drop(mount);
     put(&mut applier, 2, &two).unwrap();
-    // Mounted once the version stands beside the live one: nothing is moved, either.
+    // A mount that appears after staging blocks the switch too.
     applier.stage(3, &Published::new(&[]).manifest, &mut |_| panic!("it has no files")).unwrap();
     let Some((mount, file)) = mounted(&machine, "etc/app/data") else { return };
     assert_eq!(applier.switch().unwrap_err().code(), "LW0805");

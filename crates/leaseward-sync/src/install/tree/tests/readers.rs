@@ -7,12 +7,12 @@ use super::*;
 
 const FILES: usize = 20;
 
-/// What one look at the tree saw.
+/// The result of one read of the tree.
 #[derive(Debug, PartialEq)]
 enum Observation {
     One(String),
     Torn,
-    /// The version that was opened is gone already; the reader opens again.
+    /// The opened version has been deleted, so the reader opens the path again.
     Missing,
 }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Applies with a source that gives nothing.
+/// Applies with a source that has no chunks.
 fn offline(applier: &mut Applier, number: u64, version: &Published) -> Result<Applied> {
     applier.apply(number, &version.manifest, &mut |digest| Err(Error::BlobMissing { digest }))
 }
@@ -40,7 +40,7 @@ fn stamps_still_fit_after_an_older_tree_with_the_same_inodes_was_removed() {
     for (number, text) in [(1, "1"), (2, "2"), (3, "3")] {
         put(&mut applier, number, &Published::new(&[("a", text), ("d/keep", "k"), ("keep", "k2")])).unwrap();
     }
-    // As the next process reads them.
+    // Reopen, to load the stamps from disk.
     drop(applier);
     let applier = machine.open();
     let record = applier.record(&applier.slots.state().live.unwrap()).unwrap();
@@ -118,7 +118,7 @@ fn a_renamed_file_is_linked_and_two_equal_files_never_share_an_inode() {
     assert_eq!(offline(&mut applier, 2, &two).unwrap(), Applied { linked: 1, written: 1, bytes: 4 });
     assert_eq!(inode(&machine.path("b")), before);
     assert_ne!(inode(&machine.path("c")), before);
-    // The kept tree has the inode of `b` under the name `a`: it must not lend it a second time.
+    // The previous tree has the inode of `b` under the name `a`. It must not be linked a second time.
     let mut three = Published::new(&[("a", "text"), ("b", "text"), ("c", "text"), ("d", "new")]);
     three.chunks.retain(|digest, _| *digest == digest_of(b"new"));
     put(&mut applier, 3, &three).unwrap();
@@ -196,7 +196,7 @@ fn many_files_that_cannot_be_linked_are_not_kept_open_together() {
         let machine = Machine::new();
         let mut applier = open_without_links(&machine);
         put(&mut applier, 1, &Published::new(&files)).unwrap();
-        // One file is all that is planned to be new.
+        // The plan expects only one new file.
         files[17].1 = "new";
         let two = Published::new(&files);
         assert_eq!(put(&mut applier, 2, &two).unwrap().written, 300);
@@ -250,7 +250,7 @@ fn the_kept_tree_is_consulted_for_what_nobody_holds_and_for_that_alone() {
     };
     let (live, kept) = (vec![false, true, true], vec![true, false, false]);
     assert_eq!(plan(true), (1, plan::Action::Write, vec![live.clone()]));
-    // And nothing else of it is read: its stamps are old.
+    // No other file of that tree is read, although its stamps are outdated.
     assert_eq!(plan(false), (0, plan::Action::Link(plan::Origin { tree: 1, entry: 0 }), vec![live, kept]));
 }
 

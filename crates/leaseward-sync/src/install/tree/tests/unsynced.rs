@@ -3,7 +3,8 @@
 use super::*;
 use crate::fs::dir::failing;
 
-/// Begins anew with `before` until no sync is left that could fail; returns how many failed. `alone`: nobody else writes to the disk.
+/// Starts from `before` and fails each sync in turn. Returns how many failed. With `alone`, no other process writes to
+/// the disk.
 fn each_fails(before: Option<&Published>, wanted: &Published, alone: bool) -> usize {
     let mut is_after = false;
     for fails in 0.. {
@@ -21,7 +22,7 @@ fn each_fails(before: Option<&Published>, wanted: &Published, alone: bool) -> us
             return fails;
         }
         if outcome.is_ok() {
-            // It was of what a recovery would do as well, after the switch: what is live is durable.
+            // The failed sync was part of the cleanup after the switch, so the live version is durable.
             is_after = true;
             assert_eq!(applier.live().unwrap().version, 2, "sync {fails}");
             assert_eq!(machine.tree(), wanted.manifest, "sync {fails}");
@@ -33,7 +34,7 @@ fn each_fails(before: Option<&Published>, wanted: &Published, alone: bool) -> us
             Some(before) => assert_eq!(machine.tree(), before.manifest, "sync {fails}: the old version is live"),
             None => assert!(!machine.dirs.target.exists(), "sync {fails}: nothing is live"),
         }
-        // It is done again, and not believed.
+        // The work is repeated, because a failed sync is not trusted.
         failing::after(usize::MAX);
         put(&mut applier, 2, wanted).unwrap();
         assert!(failing::count() > 1, "sync {fails}: another one proves nothing of what was there");
@@ -53,7 +54,7 @@ fn a_version_whose_names_cannot_be_made_durable_is_not_live_and_the_old_one_is()
         let files: Vec<_> = files.iter().map(|(path, text)| (path.as_str(), text.as_str())).collect();
         Published::new(&files)
     };
-    // Each file alone, and the whole file system; first versions, and later ones.
+    // Per-file syncs and `syncfs`, for a first version and a later one.
     let failed = [
         each_fails(None, &few("2"), false),
         each_fails(Some(&few("1")), &few("2"), false),
@@ -73,7 +74,7 @@ fn a_state_file_whose_name_is_not_durable_is_made_again() {
     assert!(!machine.dirs.state_dir.join("state").exists());
     failing::after(usize::MAX);
     drop(Applier::open(&machine.dirs).unwrap());
-    // And one that somebody left who died before it was.
+    // The same holds for a state file left by a process that crashed before the sync.
     failing::after(0);
     Applier::open(&machine.dirs).unwrap_err();
 }
