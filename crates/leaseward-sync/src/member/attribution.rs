@@ -33,12 +33,12 @@ pub(crate) struct ChangeAuthor {
     pid: i32,
     program: String,
     user: u32,
-    /// Who logged in, whoever he became since.
+    /// The login user ID, which `sudo` and `su` do not change.
     login: Option<u32>,
 }
 
 impl ChangeAuthor {
-    /// Returns who a process is, as long as it lives.
+    /// Looks up a process in `/proc`. Returns `None` once it has exited.
     fn of(pid: i32) -> Option<Self> {
         let dir = Path::new("/proc").join(pid.to_string());
         let program = std::fs::read_to_string(dir.join("comm")).ok()?.trim_end().to_owned();
@@ -47,7 +47,7 @@ impl ChangeAuthor {
         Some(Self { pid, program, user, login: login.filter(|login| *login != u32::MAX) })
     }
 
-    /// Returns in words who it was: `alice as root with vim`.
+    /// Describes the author, as in `alice as root with vim`.
     pub(crate) fn told(&self, names: &HashMap<u32, String>) -> String {
         let name = |user: u32| names.get(&user).cloned().unwrap_or_else(|| format!("user {user}"));
         let user = match self.login.filter(|login| *login != self.user) {
@@ -58,7 +58,7 @@ impl ChangeAuthor {
     }
 }
 
-/// Returns the names of all these users that the machine's directory gives in time.
+/// Resolves the authors' user names. Returns none if the name service times out.
 pub(crate) async fn names(doers: impl Iterator<Item = &ChangeAuthor>) -> HashMap<u32, String> {
     let users: BTreeSet<u32> = doers.flat_map(|doer| doer.login.into_iter().chain([doer.user])).collect();
     let look = |user: u32| Some((user, User::from_uid(Uid::from_raw(user)).ok()??.name));
@@ -71,26 +71,26 @@ pub(crate) async fn names(doers: impl Iterator<Item = &ChangeAuthor>) -> HashMap
 pub(crate) struct ChangeAuthors(Mutex<HashMap<String, ChangeAuthor>>);
 
 impl ChangeAuthors {
-    /// Returns who changed a path, or put a directory there that it is in: those of which `is_new` says that they do not belong there.
+    /// Returns the author of the last change to `path`, or else of a parent directory for which `is_new` is true.
     pub(crate) fn who(&self, path: &str, is_new: impl Fn(&str) -> bool) -> Option<ChangeAuthor> {
         let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let above = path.rmatch_indices('/').map(|(end, _)| &path[..end]).take_while(|above| is_new(above));
         std::iter::once(path).chain(above).find_map(|path| seen.get(path).cloned())
     }
 
-    /// Forgets everybody: what they changed is there no more.
+    /// Clears all authors, once the drift is gone.
     pub(crate) fn forget(&self) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
-    /// Notes who a process is; of one that has ended, that it was nobody who is known.
+    /// Records the author of a change. `None` means that the process has exited, so the author is unknown.
     fn note(&self, path: String, pid: i32, doer: Option<&ChangeAuthor>) {
         let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match doer {
             Some(doer) if seen.len() < WITNESSED_MAX || seen.contains_key(&path) => {
                 seen.insert(path, doer.clone());
             }
-            // It may be noted from when it lived.
+            // Keep an entry that was recorded while the same process was alive.
             None if seen.get(&path).is_some_and(|before| before.pid != pid) => drop(seen.remove(&path)),
             _ => {}
         }
@@ -108,13 +108,13 @@ impl Drop for AttributionTask {
 }
 
 impl AttributionTask {
-    /// Begins to note in `seen` who changes what is watched. Blocks, and must be called where tokio runs.
+    /// Starts recording the authors of changes in `seen`. Blocks, and must be called within a tokio runtime.
     ///
     /// # Errors
-    /// Where the kernel names nobody, or does it for many sets already.
+    /// If fanotify is unavailable, or too many sets already use it.
     pub(crate) fn begin(watched: &WatchScope, seen: Arc<ChangeAuthors>) -> io::Result<Self> {
         let seat = GroupPermit::take().ok_or_else(|| io::Error::other("too many sets use fanotify"))?;
-        // The right to unlimited marks is the right to hear of other processes.
+        // Unlimited marks need the same privilege as receiving other processes' IDs, so this fails early without it.
         let flags = InitFlags::FAN_CLASS_NOTIF
             | InitFlags::FAN_CLOEXEC
             | InitFlags::FAN_NONBLOCK
@@ -159,7 +159,7 @@ impl AttributionTask {
                     }
                     seen.note(path, pid, last.as_ref().and_then(|(_, doer)| doer.as_ref()));
                 }
-                // Whoever writes all the time is read now and then.
+                // Pause, so that a constant writer cannot keep this task busy.
                 sleep(WITNESS_RESTS).await;
             }
         };
@@ -198,7 +198,7 @@ impl Drop for GroupPermit {
 struct FanotifyGroup(Option<(AsyncFd<OwnedFd>, GroupPermit)>);
 
 impl FanotifyGroup {
-    /// Returns the next events, as the kernel writes them. Cancel safe.
+    /// Returns the next events in the kernel's format. Cancel safe.
     async fn hear(&self) -> io::Result<Vec<u8>> {
         let (fd, _) = self.0.as_ref().ok_or(io::ErrorKind::NotConnected)?;
         let mut told = vec![0; 16 << 10];
@@ -235,8 +235,8 @@ struct FanotifyEvent<'a> {
     pid: i32,
 }
 
-/// Returns the events that name a directory and something in it: `fanotify_event_metadata` with one
-/// `fanotify_event_info_fid` each. What is cut off or of another form is passed over.
+/// Parses the events that name a directory and an entry: a `fanotify_event_metadata` with one `fanotify_event_info_fid`
+/// each. Truncated events and other types are skipped.
 fn events(mut told: &[u8]) -> impl Iterator<Item = FanotifyEvent<'_>> {
     let next = move || {
         let length = word(told, offset_of!(libc::fanotify_event_metadata, event_len))? as usize;
@@ -248,7 +248,8 @@ fn events(mut told: &[u8]) -> impl Iterator<Item = FanotifyEvent<'_>> {
 }
 
 fn event(event: &[u8]) -> Option<FanotifyEvent<'_>> {
-    /// Header 4, file system 8; then the handle: length 4, kind 4, bytes.
+    /// The handle's offset, after a 4-byte header and an 8-byte file system ID. The handle is a 4-byte length, a 4-byte
+    /// type and its bytes.
     const HANDLE: usize = 12;
     let pid = word(event, offset_of!(libc::fanotify_event_metadata, pid))? as i32;
     let info = event.get(size_of::<libc::fanotify_event_metadata>()..)?;
@@ -320,7 +321,7 @@ mod tests {
             [who("d/x"), who("new/y"), who("d/y"), who("e")],
             [Some("sed".into()), Some("vi".into()), None, None]
         );
-        // It ended, and somebody came after it who had ended, too.
+        // The author exits. Then another process changes the path, and exits before it is looked up.
         seen.note("d/x".into(), 2, None);
         assert!(who("d/x").is_some());
         seen.note("d/x".into(), 3, None);

@@ -13,7 +13,7 @@ use crate::limits::{LASTS_FROM, THROTTLE_BURST, UNDONE_AT_ONCE};
 /// The backoff state of a repeated action.
 #[derive(Debug, Default)]
 pub struct Pace {
-    /// When it was done last, and whether it was found undone since.
+    /// When the action last ran, and whether it has been found undone since.
     last: Option<(Instant, bool)>,
     undone: u32,
 }
@@ -71,7 +71,7 @@ mod tests {
 
     const LONGEST: Duration = Duration::from_secs(60);
 
-    /// Undoes it right after it was done, as soon as it may be done again. Returns after how long that was, in seconds.
+    /// Performs the action and undoes it at once. Returns the seconds until it may run again.
     async fn again(pace: &mut Pace) -> u64 {
         pace.done();
         advance(Duration::from_millis(100)).await;

@@ -36,7 +36,7 @@ impl MemoryBudget {
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok()
     }
 
-    /// Returns the bytes that are held.
+    /// Returns the bytes in use.
     pub(crate) fn taken(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
@@ -55,26 +55,27 @@ pub(crate) struct Cache {
 }
 
 impl Cache {
-    /// Opens the cache with its files at `dir`; writing them leaves so many bytes free on the file system, or as few as trees do on a
-    /// small one.
+    /// Opens the cache with its files in `dir`. Writes leave `floor` bytes free, with the same cap on a small file
+    /// system as for trees.
     pub(crate) fn open(dir: &Path, floor: u64, room: Arc<MemoryBudget>) -> Result<Self> {
         let files = BlobStore::open_cache(dir)?.with_floor(crate::fs::space::reserve_at(dir, floor)?);
         Ok(Self { files, held: Mutex::default(), room })
     }
 
-    /// Returns its files.
+    /// Returns the on-disk part of the cache.
     pub(crate) fn files(&self) -> &BlobStore {
         &self.files
     }
 
-    /// Returns how many bytes may come yet, in memory and on the disk, where a tree is still to take so many beside `target`.
+    /// Returns how many more bytes the cache can take, in memory and on disk, while leaving `tree` bytes for a tree
+    /// next to `target`.
     ///
     /// # Errors
     /// [`Error::Io`].
     pub(crate) fn room_beside(&self, target: &Path, tree: u64) -> Result<u64> {
         let held = HELD_BYTES_MAX.saturating_sub(self.room.taken()) as u64;
         let taken = if self.files.is_on_disk_of(target)? { tree } else { 0 };
-        // Others write there, too.
+        // Use only half of the free space, because other programs write there too.
         Ok(held + self.files.spare()?.saturating_sub(taken) / 2)
     }
 
@@ -89,11 +90,11 @@ impl Cache {
         held.map_or_else(|| self.files.get(digest).map(Arc::new), Ok)
     }
 
-    /// Keeps what came from somewhere, after a look whether each bears its name: `taken` hears of each what came of that. What does
-    /// not fit the memory is written at one time.
+    /// Verifies received blobs against their digests and caches them. Calls `taken` with the result for each. Blobs
+    /// that do not fit in memory are written in one batch.
     ///
     /// # Errors
-    /// [`Error::Io`], [`Error::DiskFull`]; then any of them may be kept or not.
+    /// [`Error::Io`], [`Error::DiskFull`]; any of the blobs may then be missing from the cache.
     pub(crate) fn keep<'b>(
         &self,
         blobs: impl Iterator<Item = (Digest, &'b Blob)>,
@@ -127,14 +128,14 @@ impl Cache {
         if frames.is_empty() { Ok(()) } else { self.files.put_checked(&frames) }
     }
 
-    /// Keeps bytes that are known to bear these names.
+    /// Caches blobs that are already verified.
     pub(crate) fn keep_proven(&self, blobs: impl IntoIterator<Item = (Digest, Vec<u8>)>) -> Result<()> {
         let rest: Vec<(Digest, Vec<u8>)> =
             blobs.into_iter().filter_map(|(digest, plain)| Some((digest, self.hold(digest, plain).err()?))).collect();
         self.files.put_plain(rest.iter().map(|(digest, plain)| (*digest, plain.as_slice())))
     }
 
-    /// Holds it, or gives it back if there is no room for it.
+    /// Keeps a blob in memory, or returns it if the budget is used up.
     fn hold(&self, digest: Digest, plain: Vec<u8>) -> std::result::Result<(), Vec<u8>> {
         if self.holds(digest) {
             return Ok(());
@@ -143,17 +144,17 @@ impl Cache {
         if !self.room.take(size) {
             return Err(plain);
         }
-        // Another one may have been faster.
+        // Another thread may have inserted the blob first.
         if self.held().insert(digest, Arc::new(plain)).is_some() {
             self.room.give_back(size);
         }
         Ok(())
     }
 
-    /// Puts what it holds in memory into files, for whoever opens it again.
+    /// Moves the blobs in memory to disk, where they survive a reopen.
     ///
     /// # Errors
-    /// [`Error::Io`], [`Error::DiskFull`]; what could not be written is forgotten.
+    /// [`Error::Io`], [`Error::DiskFull`]; blobs that could not be written are dropped.
     pub(crate) fn put_down(&self) -> Result<()> {
         let held: Vec<(Digest, Arc<Vec<u8>>)> =
             self.held().iter().map(|(digest, bytes)| (*digest, Arc::clone(bytes))).collect();
@@ -166,7 +167,7 @@ impl Cache {
         written
     }
 
-    /// Forgets what it holds in memory.
+    /// Drops all blobs in memory.
     pub(crate) fn let_go(&self) {
         self.forget(|_| true);
     }
@@ -180,10 +181,10 @@ impl Cache {
         }
     }
 
-    /// Keeps these blobs in files, as far as they are here, and nothing else.
+    /// Moves the cached blobs in `kept` to disk, and drops all others.
     ///
     /// # Errors
-    /// [`Error::Io`], [`Error::DiskFull`]; what could not be written is forgotten.
+    /// [`Error::Io`], [`Error::DiskFull`]; blobs that could not be written are dropped.
     pub(crate) fn retain(&self, kept: &BTreeSet<Digest>) -> Result<()> {
         self.forget(|digest| !kept.contains(digest));
         let written = self.put_down();
@@ -191,7 +192,7 @@ impl Cache {
         written
     }
 
-    /// Forgets everything but these blobs, in memory and in files.
+    /// Drops all blobs except those in `kept`, in memory and on disk.
     ///
     /// # Errors
     /// [`Error::Io`].
@@ -205,7 +206,7 @@ impl Cache {
         Ok(())
     }
 
-    /// Gives the room back that removed blobs still take in files.
+    /// Frees the disk space of removed blobs.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::DiskFull`].
@@ -213,7 +214,7 @@ impl Cache {
         self.files.compact()
     }
 
-    /// Returns the names of these versions' manifests that are here, and of everything that they name.
+    /// Returns the digests of those `manifests` that are cached, and of all their chunks.
     pub(crate) fn named_by(&self, manifests: &[Digest]) -> BTreeSet<Digest> {
         let mut named = BTreeSet::new();
         for digest in manifests {
@@ -226,7 +227,7 @@ impl Cache {
     }
 
     fn held(&self) -> MutexGuard<'_, DigestMap<Arc<Vec<u8>>>> {
-        // A panic while it was held cannot leave a table half-changed.
+        // A panic under the lock cannot leave the table inconsistent.
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -268,7 +269,7 @@ mod tests {
         let blobs: Vec<_> = (0..5).map(|byte| blob(byte, HELD_BYTES_MAX / 4)).collect();
         for (cache, (digest, bytes)) in [&one, &one, &other, &other, &one].into_iter().zip(&blobs) {
             cache.keep_proven([(*digest, bytes.clone())]).unwrap();
-            // Again it takes no more room.
+            // Adding the blob again uses no more memory.
             take(cache, *digest, Blob::Plain(bytes.clone())).unwrap();
         }
         assert_eq!((files(&one), files(&other)), (1, 0), "the fifth quarter");
@@ -331,7 +332,7 @@ mod tests {
         let open = || Cache::open(temp.path(), 0, Arc::default()).unwrap();
         let cache = open();
         let noise = |n: u32| (0..400u32).flat_map(|i| digest_of(&(n * 1000 + i).to_le_bytes()).0).collect::<Vec<_>>();
-        // Of each version one file stays.
+        // One file of each version is kept.
         let mut kept = BTreeSet::new();
         for version in 0..4 {
             let blobs: Vec<_> = (0..10).map(|i| noise(version * 10 + i)).collect();

@@ -18,7 +18,7 @@ use crate::patterns::Patterns;
 use crate::progress::Progress;
 use crate::{EncodedManifest, InPlace, Scanned};
 
-/// A set that is open.
+/// An open set.
 #[derive(Debug)]
 pub(crate) enum Disk {
     Tree(Box<Applier>),
@@ -26,7 +26,7 @@ pub(crate) enum Disk {
 }
 
 impl Disk {
-    /// `ignore`: what programs write themselves.
+    /// Opens a set, converting it if its layout has changed. `ignore` matches the paths that programs write themselves.
     pub(crate) fn open(dirs: &SetDirs, layout: Layout, ignore: &Patterns, reserve: u64) -> Result<Self> {
         Ok(match layout {
             Layout::Tree => Self::Tree(Box::new(whole::open_tree(dirs, ignore)?.with_reserve(reserve))),
@@ -48,7 +48,7 @@ impl Disk {
         }
     }
 
-    /// Says where the bytes of files are counted that are staged from now on.
+    /// Sets the counter for the bytes that later staging writes.
     pub(crate) fn count_in(&mut self, written: Arc<Progress>) {
         match self {
             Self::Tree(disk) => disk.written = written,
@@ -56,7 +56,7 @@ impl Disk {
         }
     }
 
-    /// As [`Applier::going_back`]. Single files keep nothing of what they replace, and so make no exception.
+    /// See [`Applier::going_back`]. The files layout retains no replaced tree, so it makes no exception for a rollback.
     pub(crate) fn going_back(&mut self, is: bool) {
         if let Self::Tree(disk) = self {
             disk.going_back(is);
@@ -77,7 +77,7 @@ impl Disk {
         }
     }
 
-    /// Returns where the path that it was opened by leads.
+    /// Returns whether `target` still resolves to the open directory.
     pub(crate) fn leads(&self, target: &Path) -> TargetLocation {
         match self {
             Self::Tree(disk) => disk.leads(target),
@@ -85,7 +85,7 @@ impl Disk {
         }
     }
 
-    /// Returns what is live, to be read from.
+    /// Returns the live files as a source of chunks.
     pub(crate) fn live_tree(&self) -> Result<Option<Scanned>> {
         match self {
             Self::Tree(disk) => disk.live_tree(),
@@ -93,7 +93,7 @@ impl Disk {
         }
     }
 
-    /// Returns what is live where single files are replaced, to be read from: whole trees lend what stays by themselves.
+    /// Like [`Self::live_tree`], for the files layout only. The tree layout reuses live files by itself.
     pub(crate) fn live_files(&self) -> Result<Option<Scanned>> {
         match self {
             Self::Tree(_) => Ok(None),
@@ -101,7 +101,7 @@ impl Disk {
         }
     }
 
-    /// Returns the version that is live with its manifest.
+    /// Returns the live version and its manifest.
     pub(crate) fn whole(&self) -> Option<(Live, Arc<EncodedManifest>)> {
         let manifest = match self {
             Self::Tree(disk) => disk.live_manifest(),
@@ -110,7 +110,7 @@ impl Disk {
         self.live().zip(manifest)
     }
 
-    /// As [`Self::whole`]; of single files also what was live before a switch that could not be ended.
+    /// Like [`Self::whole`], but with the files layout also returns the version from before an incomplete switch.
     pub(crate) fn last_whole(&self) -> Option<(Live, Arc<EncodedManifest>)> {
         match self {
             Self::Tree(_) => self.whole(),
@@ -129,7 +129,8 @@ impl Disk {
         }
     }
 
-    /// Returns what a version takes: a checked manifest with its name. `is_held`: what need not be fetched.
+    /// Returns the chunks and space for a validated manifest with the digest `name`. `is_held` tells which chunks need
+    /// not be fetched.
     pub(crate) fn needs(
         &mut self,
         name: Digest,
@@ -165,7 +166,7 @@ impl Disk {
         bind.map_or_else(|| stale_process(&self.target()), |bind| Ok(Some(bind.stale())))
     }
 
-    /// Returns what somebody changed by hand. `deep`: every file is read.
+    /// Returns the live version's drift. With `deep`, reads every file.
     pub(crate) fn drifts(&mut self, deep: bool) -> Result<Vec<Drift>> {
         match self {
             Self::Tree(disk) if deep => disk.verify_all(),
@@ -174,7 +175,8 @@ impl Disk {
         }
     }
 
-    /// Frees the room of what programs have removed of their own since the last switch, and of old trees that they left.
+    /// Frees the space of ignored files that programs have removed since the last switch, and of old trees that
+    /// processes have left.
     pub(crate) fn release_removed(&mut self) -> Result<()> {
         remove_unused(&self.target())?;
         match self {
@@ -183,7 +185,7 @@ impl Disk {
         }
     }
 
-    /// Returns where somebody may change the set by hand.
+    /// Returns the paths to watch for drift.
     pub(crate) fn watched(&self) -> WatchScope {
         let (directories, filter) = match self {
             Self::Tree(disk) => (disk.directories(), WatchFilter::AllBut(disk.ignored().clone())),
@@ -192,7 +194,7 @@ impl Disk {
         WatchScope { target: self.target(), directories, filter: Arc::new(filter) }
     }
 
-    /// Puts a version beside the live one: a checked manifest with its name.
+    /// Stages a validated manifest whose digest is `wanted.manifest`.
     pub(crate) fn stage(
         &mut self,
         wanted: Live,
@@ -217,7 +219,7 @@ impl Disk {
         }
     }
 
-    /// Returns a directory that holds what is staged as a whole.
+    /// Returns the directory that shows the staged version as a complete tree.
     pub(crate) fn staged_tree(&self) -> Result<PathBuf> {
         match self {
             Self::Tree(disk) => {
@@ -227,8 +229,8 @@ impl Disk {
         }
     }
 
-    /// Gives what is staged, for a check, what programs write themselves. Single files are made a whole tree for it. Returns how many paths are
-    /// not there, and the first of them.
+    /// Prepares the staged version for the check hook by copying the ignored files into it. The files layout first
+    /// builds a complete tree. Returns the number of paths left out and the first of them, if there are any.
     pub(crate) fn lend_own(&mut self) -> Result<Option<(usize, String)>> {
         match self {
             Self::Tree(disk) => disk.lend_own(),
@@ -236,7 +238,7 @@ impl Disk {
         }
     }
 
-    /// Makes what is staged what was published again, after a check.
+    /// Restores the staged version to its published content after the check hook.
     pub(crate) fn take_back_own(&mut self) -> Result<()> {
         match self {
             Self::Tree(disk) => disk.take_back_own(),
@@ -244,7 +246,7 @@ impl Disk {
         }
     }
 
-    /// Returns whether the whole version can be shown to a program in place of the target: others have no files there.
+    /// Returns whether the staged tree can be mounted over the target for a check, because it hides no unmanaged files.
     pub(crate) fn is_whole(&self) -> bool {
         matches!(self, Self::Tree(_))
     }
@@ -256,7 +258,7 @@ impl Disk {
         }
     }
 
-    /// Does what the last switch left to be done. Returns whether nobody was seen at a file of the set meanwhile.
+    /// Does the cleanup that the last switch deferred. Returns `false` if a live file was modified in the meantime.
     pub(crate) fn finish(&mut self) -> Result<bool> {
         match self {
             Self::Tree(disk) => disk.finish().map(|()| disk.is_proven()),
@@ -267,7 +269,7 @@ impl Disk {
         }
     }
 
-    /// Forgets what is staged, unless it is this version.
+    /// Discards the staged version, unless it is `version`.
     pub(crate) fn unstage_other(&mut self, version: u64) -> Result<()> {
         if self.staged().is_some_and(|staged| staged != version) { self.unstage() } else { Ok(()) }
     }

@@ -35,9 +35,9 @@ use crate::{EncodedManifest, Space, empty_tree};
 /// Why an attempt failed.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// The source did not give what it should, though it may have answered.
+    /// The source did not supply the content. `is_answered` is as in [`FetchError`].
     Source { why: String, is_answered: bool },
-    /// This machine could not do its part.
+    /// A failure on this machine.
     Local(Error),
 }
 
@@ -62,7 +62,7 @@ impl std::fmt::Display for Failure {
     }
 }
 
-/// Runs `work` where it may block. It is completed even if the caller is dropped.
+/// Runs `work` on a blocking thread. It completes even if the caller is dropped.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
@@ -73,19 +73,19 @@ pub(crate) async fn blocking<T: Send + 'static>(
     }
 }
 
-/// Where the blobs of a set come from and go to.
+/// One fetch for a set: its source, its destination and its limits.
 #[derive(Clone)]
 pub(crate) struct Fetch {
     pub(crate) source: Arc<dyn Source>,
     pub(crate) disk: Arc<Mutex<Disk>>,
     pub(crate) cache: Arc<Cache>,
     pub(crate) set: SetName,
-    /// Questions at one time.
+    /// The maximum number of concurrent requests.
     pub(crate) parallel: usize,
-    /// Whether what the source has on this machine is left there until the tree is built.
+    /// Whether blobs that this machine's voter holds are read from it during the build, instead of being cached.
     pub(crate) relies_on_here: bool,
-    /// Of which versions, by their manifests, what the cache has is kept, once the one that is fetched is known; `None`:
-    /// nothing came for any other.
+    /// The manifests whose blobs stay cached once the fetched manifest is known; other blobs are dropped. `None` if
+    /// nothing was fetched for another version.
     pub(crate) keeps: Option<Arc<[Digest]>>,
     pub(crate) door: CacheGate,
     pub(crate) progress: Arc<Progress>,
@@ -100,12 +100,12 @@ pub(crate) struct CacheGate(Arc<RwLock<Closed>>);
 struct Closed(bool);
 
 impl CacheGate {
-    /// Lets nothing through from now on; waits for what is on its way.
+    /// Rejects further writes, and waits for those in progress.
     pub(crate) async fn close(&self) {
         self.0.write().await.0 = true;
     }
 
-    /// As [`blocking`], for work that keeps something.
+    /// Like [`blocking`], for work that writes to the cache.
     async fn pass<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, Error> + Send + 'static,
@@ -124,8 +124,8 @@ impl CacheGate {
 }
 
 impl Fetch {
-    /// Fetches what this machine lacks of a version and returns its manifest, and whether that is all: where the disk is short, some is
-    /// left to be fetched when the tree needs it. Cancel safe: what came stays.
+    /// Fetches the missing blobs of a version. Returns its manifest, and whether every blob is now local: on a nearly
+    /// full disk, some are left for the build to fetch. Cancel safe: fetched blobs stay cached.
     pub(crate) async fn version(&self, want: WantedVersion) -> Result<(Arc<EncodedManifest>, bool), Failure> {
         if let Some(tree) = self.beside(want.manifest).await? {
             return Ok((tree, true));
@@ -142,7 +142,8 @@ impl Fetch {
         Ok((tree, is_all))
     }
 
-    /// Waits while this machine's voter gets these pieces, and returns those that must be fetched all the same. Cancel safe.
+    /// Waits for the chunks that this machine's voter is receiving, and returns those that must still be fetched.
+    /// Cancel safe.
     async fn after_voter_here(&self, mut pieces: Vec<Piece>) -> Result<Vec<Piece>, Error> {
         if pieces.is_empty() {
             return Ok(pieces);
@@ -163,18 +164,18 @@ impl Fetch {
             Ok(pieces)
         });
         let left = left.await?;
-        // What is left is counted when it is fetched.
+        // The remaining chunks are counted again when they are fetched.
         done.store(before + all - bytes(&left), Ordering::Relaxed);
         total.fetch_sub(bytes(&left), Ordering::Relaxed);
         Ok(left)
     }
 
-    /// Returns the first of these pieces, as many as may wait here for a tree that takes so much space.
+    /// Returns as many of the first chunks as the cache can hold while leaving space for `tree`.
     fn that_fit(&self, mut pieces: Vec<Piece>, tree: Space) -> Result<Vec<Piece>, Error> {
         let target = self.disk.lock().unwrap_or_else(PoisonError::into_inner).target();
         let mut room = self.cache.room_beside(&target, tree.bytes)?;
         let has_room = |piece: &&Piece| {
-            // As they are on the disk they are smaller, nobody knows how much.
+            // Count the uncompressed size, because the stored size is not known yet.
             let left = room.checked_sub(u64::from(piece.size));
             room = left.unwrap_or(room);
             left.is_some()
@@ -188,15 +189,15 @@ impl Fetch {
         Ok(pieces)
     }
 
-    /// Returns the manifest of a version, if this machine holds all that it names already, beside its voter's content: then no voter
-    /// need say what is different. Cancel safe.
+    /// Returns a version's manifest if this machine's voter has it and all its chunks are local. No delta is needed
+    /// then. Cancel safe.
     async fn beside(&self, name: Digest) -> Result<Option<Arc<EncodedManifest>>, Failure> {
         let fetch = self.clone();
         let look = move || {
             if !fetch.can_rely_on_here() || !fetch.source.is_here(name) {
                 return Ok(None);
             }
-            // What it cannot give, or give whole, comes in the usual way.
+            // A manifest that is missing or corrupt here is fetched in the usual way.
             let plain = match fetch.source.read_here(name) {
                 Some(Blob::Frame(frame)) => frame::unpack(name, frame.as_slice(), Path::new("this machine's voter")),
                 _ => return Ok(None),
@@ -207,18 +208,18 @@ impl Fetch {
             let is_whole = fetch.missing(name, &tree)?.0.is_empty();
             Ok(is_whole.then(|| Arc::new(tree)))
         };
-        // The cache keeps what it has: the manifest that says what of it is needed is not in it.
+        // Evict nothing: the manifest is not in the cache, so eviction could not tell which blobs are needed.
         Ok(blocking(look).await?)
     }
 
-    /// Returns whether what the source has on this machine may stay there until the tree is built. Single files are switched one by
-    /// one: what they need must not go meanwhile.
+    /// Returns whether blobs may stay with this machine's voter until the build. The files layout does not allow that:
+    /// it replaces files one by one, so their content must not disappear midway.
     fn can_rely_on_here(&self) -> bool {
         self.relies_on_here && self.disk.lock().unwrap_or_else(PoisonError::into_inner).layout() == Layout::Tree
     }
 
-    /// Fetches the manifest of a version, if it is not here, and returns it. What comes with it goes to the cache. Cancel
-    /// safe.
+    /// Returns a version's manifest, and fetches it unless it is cached. Chunks that come with a delta are cached too.
+    /// Cancel safe.
     pub(crate) async fn manifest(&self, want: WantedVersion) -> Result<EncodedManifest, Failure> {
         let tree = match self.cached(want.manifest).await? {
             Some(tree) => tree,
@@ -234,18 +235,18 @@ impl Fetch {
         Ok(tree)
     }
 
-    /// Fetches those of these chunks that are not in the cache. Cancel safe: what came stays.
+    /// Fetches the chunks that are not cached. Cancel safe: fetched chunks stay cached.
     pub(crate) async fn chunks(&self, chunks: Vec<Chunk>) -> Result<(), Failure> {
         let cache = Arc::clone(&self.cache);
         let lacking = blocking(move || {
-            // Read and not only looked for, as the manifest is.
+            // Read each chunk instead of testing for it, because a power loss may have corrupted the cache.
             let lacking = chunks.into_iter().filter(|chunk| cache.get(chunk.digest).is_err());
             Ok(lacking.map(|Chunk { digest, size }| Piece { digest, size }).collect())
         });
         self.all(lacking.await?).await
     }
 
-    /// Returns a manifest from the cache, if it is there and whole: the cache is not synced, so a power cut may have damaged
+    /// Returns a manifest from the cache, if it is intact. The cache is not synced, so a power loss may have corrupted
     /// it.
     async fn cached(&self, digest: Digest) -> Result<Option<EncodedManifest>, Failure> {
         let cache = Arc::clone(&self.cache);
@@ -262,13 +263,13 @@ impl Fetch {
         Ok(blocking(move || EncodedManifest::read(cache.get(digest)?.to_vec())).await?)
     }
 
-    /// Returns the manifest, if the source gives a delta that fits what is live. What it makes is in the cache then.
+    /// Fetches and applies a delta from the live version, and returns the new manifest. The new chunks are then cached.
     async fn by_delta(&self, want: WantedVersion) -> Option<EncodedManifest> {
         let disk = Arc::clone(&self.disk);
         let live = blocking(move || Ok(disk.lock().unwrap_or_else(PoisonError::into_inner).live())).await;
         let base = match live {
             Ok(Some(live)) => live.manifest,
-            // Nothing is live: what can be made out of nothing, is.
+            // Without a live version, request a delta from the empty tree.
             _ => empty_tree(),
         };
         let GivenBy { who, given: bytes } = self.source.delta(&self.set, base, want.manifest).await?;
@@ -277,7 +278,7 @@ impl Fetch {
             Ok(got) => got,
             Err(Failure::Source { .. }) => None,
             Err(Failure::Local(error)) => {
-                // Anything else may be due to what stands here.
+                // Only a malformed delta is the voter's fault. Other errors may come from local files.
                 if matches!(error, Error::BadDelta { .. }) {
                     self.source.refuse(&who, &error.to_string());
                 }
@@ -287,7 +288,7 @@ impl Fetch {
         }
     }
 
-    /// Returns nothing if what it makes has no room to wait here.
+    /// Decodes a delta into the cache. Returns `None` if its chunks would not fit.
     fn take_delta(&self, bytes: &[u8], base: Digest, next: Digest) -> Result<Option<EncodedManifest>, Error> {
         if bytes.len() > DELTA_SENT_BYTES_MAX {
             return Err(bad("the size exceeds the limit"));
@@ -300,13 +301,13 @@ impl Fetch {
             let disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
             (disk.live_tree()?, disk.target())
         };
-        // Its tree takes as much again, at least.
+        // The tree needs at least as much space again.
         if delta.chunk_bytes() > self.cache.room_beside(&target, delta.chunk_bytes())? {
             return Ok(None);
         }
         let keep = &mut |chunks| self.cache.keep_proven(chunks);
         let made = match &lent {
-            // What the delta makes is verified, so what it is made of is looked at only if that comes out wrong.
+            // The delta's output is verified, so its input is verified only if the first attempt fails.
             Some(lent) => delta
                 .decode(lent.spelled(), &|chunk| lent.read_unproven(chunk.digest), keep)
                 .or_else(|_| delta.decode(lent.spelled(), &|chunk| lent.read(chunk.digest), keep))?,
@@ -316,12 +317,12 @@ impl Fetch {
                 keep,
             )?,
         };
-        // The manifest last: whoever finds it asks for no delta.
+        // Cache the manifest last, because a retry that finds it requests no delta.
         self.cache.keep_proven([(next, made.text().to_vec())])?;
         Ok(Some(made))
     }
 
-    /// Returns the chunks of a version that are nowhere on this machine, and what its tree takes.
+    /// Returns the chunks of a version that are nowhere on this machine, and the space that its tree needs.
     fn missing(&self, name: Digest, tree: &Manifest) -> Result<(Vec<Piece>, Space), Error> {
         let relies_on_here = self.can_rely_on_here();
         let is_held = |digest: Digest| self.cache.holds(digest) || relies_on_here && self.source.is_here(digest);
@@ -329,11 +330,11 @@ impl Fetch {
             let mut disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
             let mut needs = disk.needs(name, tree, &is_held, &self.cache);
             if let Err(Error::NotEnoughSpace { .. }) = &needs {
-                // What came for it and waits here may be in its way, and comes again.
+                // Cached chunks may be using the space, and can be fetched again.
                 let mut kept = way_back(&disk);
                 kept.insert(name);
                 if let (Layout::Files, Some((_, live))) = (disk.layout(), disk.last_whole()) {
-                    // What of it is replaced already is nowhere else.
+                    // Chunks of files that are already replaced exist only in the cache.
                     kept.extend(live.chunk_names());
                 }
                 self.cache.drop_others(&kept)?;
@@ -345,7 +346,7 @@ impl Fetch {
         let stands = |digest| live.as_ref().is_some_and(|live| live.read(digest).is_ok());
         let mut missing = Vec::new();
         for Chunk { digest, size } in needs.fetch {
-            // Read and not only looked for, as the manifest is.
+            // Read each chunk instead of testing for it, because a power loss may have corrupted the cache.
             if !is_held(digest) && !stands(digest) && self.cache.get(digest).is_err() {
                 missing.push(Piece { digest, size });
             }
@@ -353,7 +354,7 @@ impl Fetch {
         Ok((missing, needs.space))
     }
 
-    /// Fetches all of `pieces`. Cancel safe: what came stays.
+    /// Fetches all of `pieces`. Cancel safe: fetched blobs stay cached.
     async fn all(&self, pieces: Vec<Piece>) -> Result<(), Failure> {
         self.progress.expect(bytes(&pieces));
         let mut running: JoinSet<Result<(), Failure>> = JoinSet::new();
@@ -378,7 +379,7 @@ impl Fetch {
         }
     }
 
-    /// Fetches some blobs into the cache, verified. `turn` says which voter is asked first.
+    /// Fetches, verifies and caches one batch of blobs. `turn` selects the voter to try first.
     async fn pieces(&self, pieces: Vec<Piece>, mut turn: usize) -> Result<(), Failure> {
         let mut left: BTreeSet<Digest> = pieces.iter().map(|piece| piece.digest).collect();
         let mut tries = 0;
@@ -401,7 +402,8 @@ impl Fetch {
     }
 }
 
-/// Fetches a blob while a thread waits for it, as long as `goes_on`. Where nobody gives it in time, it is missing.
+/// Fetches a blob from a blocking thread, while `goes_on` is true. Returns [`Error::BlobMissing`] if no voter supplies
+/// it before `until`.
 pub(crate) fn fetch_now(
     source: &dyn Source,
     handle: &Handle,
@@ -424,7 +426,7 @@ pub(crate) fn fetch_now(
             };
             match answer {
                 Ok(blob) => return Some(blob),
-                // Nobody has it.
+                // The voters responded, and none has the blob.
                 Err(refused) if refused.is_answered => return None,
                 Err(_) => sleep(WAITS_LOOKED_AT_EACH).await,
             }
@@ -441,14 +443,14 @@ pub(crate) fn fetch_now(
     }
 }
 
-/// Drops from the cache what none of these versions needs, by their manifests, nor the way back.
+/// Drops the cached blobs that neither the manifests in `keeps` nor a rollback need.
 pub(crate) fn drop_leftovers(disk: &Mutex<Disk>, cache: &Cache, keeps: &[Digest]) -> Result<(), Error> {
     let mut kept = cache.named_by(keeps);
     kept.extend(way_back(&disk.lock().unwrap_or_else(PoisonError::into_inner)));
     cache.drop_others(&kept)
 }
 
-/// Returns the chunks of what was replaced in place: they are in the cache only.
+/// Returns the chunks that a rollback in the files layout needs. They exist only in the cache.
 pub(crate) fn way_back(disk: &Disk) -> BTreeSet<Digest> {
     match disk.layout() {
         Layout::Tree => BTreeSet::new(),
@@ -456,7 +458,7 @@ pub(crate) fn way_back(disk: &Disk) -> BTreeSet<Digest> {
     }
 }
 
-/// A blob that is wanted, and its plain size as far as it is known.
+/// A blob to fetch, with its uncompressed size, or 0 if that is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Piece {
     digest: Digest,
@@ -467,7 +469,7 @@ fn bytes(pieces: &[Piece]) -> u64 {
     pieces.iter().map(|piece| u64::from(piece.size)).sum()
 }
 
-/// Cuts what is wanted into questions of about so many plain bytes, in order.
+/// Splits `pieces` into requests of about `bytes` uncompressed bytes each, in order.
 fn batches(pieces: Vec<Piece>, bytes: usize) -> Vec<Vec<Piece>> {
     let mut batches: Vec<Vec<Piece>> = Vec::new();
     let mut left = 0;
@@ -484,7 +486,7 @@ fn batches(pieces: Vec<Piece>, bytes: usize) -> Vec<Vec<Piece>> {
     batches
 }
 
-/// Keeps what is wanted of what was given, and returns the names. Also what is wrong with the rest, if anything is.
+/// Caches the requested blobs of a response. Returns their digests, and what is wrong with the response, if anything.
 fn keep_wanted(
     cache: &Cache,
     wanted: &BTreeSet<Digest>,
@@ -531,7 +533,7 @@ mod tests {
             passing.pass(work).await.is_ok()
         });
         begun.await.unwrap();
-        // Whoever waits for it is gone; the thread is not.
+        // Cancel the caller. The blocking thread keeps running.
         slow.abort();
         let mut closing = std::pin::pin!(door.close());
         assert!(

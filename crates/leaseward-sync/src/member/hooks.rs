@@ -31,25 +31,26 @@ pub(crate) use left::end_left;
 use crate::limits::{AWAITED_LOOK_EACH, OUTPUT_BYTES_MAX, SAID_WITHIN};
 use crate::member::servers::{ServerReload, Servers};
 
-/// What stands for the new tree in a command.
+/// The placeholder for the new tree's path in a command.
 const TREE: &str = "{tree}";
 
-/// What a program is told.
+/// One invocation of a hook.
 pub(crate) struct Run<'a> {
     pub(crate) hook: &'a SetHook,
     pub(crate) environment: BTreeMap<&'static str, String>,
-    /// Where the set lives.
+    /// The set's directory.
     pub(crate) target: &'a Path,
-    /// The tree it is about: the target, or one that is not live yet.
+    /// The tree that the hook acts on: the target for a reload, the staged tree for a check.
     pub(crate) tree: &'a Path,
-    /// The set's own directory, which knows who runs.
+    /// The set's state directory, where the running hook is recorded.
     pub(crate) state_dir: &'a Path,
-    /// Whether the set is encrypted: programs quote the lines that they refuse, and reasons are for everybody.
+    /// Whether the set is encrypted. Its hook output is then withheld, because programs quote the lines that they
+    /// reject and reports are not secret.
     pub(crate) is_secret: bool,
 }
 
 impl Run<'_> {
-    /// Returns whether the command is told where the new tree is.
+    /// Returns whether the command contains `{tree}`.
     pub(crate) fn names_tree(&self) -> bool {
         self.hook.command.iter().any(|word| word.contains(TREE))
     }
@@ -83,15 +84,15 @@ impl Run<'_> {
         join_hook_output(format!("{name}: {why}"), output)
     }
 
-    /// Runs it to its end, or until its time is over. Blocks.
+    /// Runs the hook until it exits or times out. Blocks.
     ///
     /// # Errors
-    /// Why it did not succeed, with the last of what it said.
+    /// The cause of the failure, with the end of the hook's output.
     pub(crate) fn to_end(&self) -> Result<(), String> {
         self.as_long_as(&|| true).map(drop)
     }
 
-    /// As [`Self::to_end`]; it is killed once it no longer `is_awaited`, and then false is returned.
+    /// Like [`Self::to_end`], but kills the hook and returns `false` once `is_awaited` returns `false`.
     pub(crate) fn as_long_as(&self, is_awaited: &dyn Fn() -> bool) -> Result<bool, String> {
         let tree = self.tree.display().to_string();
         let names_tree = self.names_tree();
@@ -117,14 +118,14 @@ impl Run<'_> {
         let note = left::ProcessRecord::write(self.state_dir, &mut command);
         let is_check = self.tree != self.target;
         let is_shown = is_check && !names_tree;
-        // The first version has no place yet at which it could be shown.
+        // Before the first version, the target does not exist, so the check needs a temporary mount point.
         let place = (is_shown && !self.target.exists()).then(|| Place::make(self.target)).transpose()?;
         let child = if is_check {
             self.spawn_apart(&mut command, is_shown).map_err(|why| format!("{program}: {why}"))
         } else {
             command.spawn().map_err(|error| format!("{program}: {error}"))
         };
-        // The ends that the program has are its own now.
+        // Close this process's write ends of the pipe, or the reader would never see the end of the output.
         drop(command);
         let said = OutputTail::by(output);
         let within = Duration::from_millis(self.hook.timeout_ms);
@@ -140,8 +141,8 @@ impl Run<'_> {
         outcome.map_err(|why| self.failure(&name, &why, &said))
     }
 
-    /// Starts it where nothing that it writes to the set stays, and the set's own path is the new tree if that is to be shown there. The
-    /// thread that does it ends with its namespace; the program keeps it.
+    /// Starts a check in a private mount namespace that discards its writes to the tree. With `is_shown`, also mounts
+    /// the new tree at the set's path. A temporary thread creates the namespace, and only the hook stays in it.
     fn spawn_apart(&self, command: &mut Command, is_shown: bool) -> Result<Child, String> {
         const NONE: Option<&str> = None;
         std::thread::scope(|scope| {
@@ -176,7 +177,7 @@ impl Run<'_> {
     }
 }
 
-/// An empty directory at which a tree is shown to one program; it goes away with this.
+/// An empty directory that serves as the mount point for one check. Removed on drop.
 struct Place<'a>(&'a Path);
 
 impl<'a> Place<'a> {
@@ -188,12 +189,13 @@ impl<'a> Place<'a> {
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
-        // If somebody put something there meanwhile, the switch refuses and says so.
+        // This fails if the directory has gained entries. The switch then refuses and reports it.
         let _ = std::fs::remove_dir(self.0);
     }
 }
 
-/// Returns true if it succeeded, and false if it was killed as nobody awaits it.
+/// Waits for a hook. Returns `true` if it succeeded, and `false` if it was killed because its result is no longer
+/// needed.
 fn wait(
     mut child: Child,
     within: Duration,
@@ -207,7 +209,7 @@ fn wait(
     let (ended, waiting) = mpsc::channel();
     let waiter = std::thread::spawn(move || {
         let status = child.wait();
-        // Nobody listens any more if it was killed for its time.
+        // After a timeout, the receiver no longer waits for this.
         ended.send(()).ok();
         status
     });
@@ -219,7 +221,7 @@ fn wait(
         is_called_off = !in_time && !is_awaited();
     }
     if !in_time && let Some(group) = group {
-        // It may have ended this very moment.
+        // The hook may have just exited.
         let _ = kill_process_group(group, Signal::KILL);
     }
     let status = waiter
@@ -238,7 +240,7 @@ fn wait(
 /// The end of a hook's output. A thread collects it until the pipe closes.
 struct OutputTail {
     tail: Arc<Mutex<Vec<u8>>>,
-    /// Nothing is sent: it ends with the pipe.
+    /// Carries no message. It disconnects when the pipe closes.
     open: mpsc::Receiver<()>,
 }
 
@@ -258,7 +260,8 @@ impl OutputTail {
         Self { tail, open }
     }
 
-    /// Returns it on one line. A daemon that the program left running may hold the pipe: that is not waited for long.
+    /// Returns the output as one line. Waits only briefly for the pipe to close, because a daemon that the hook started
+    /// may hold it open.
     fn last(self) -> String {
         self.open.recv_timeout(SAID_WITHIN).ok();
         let tail = self.tail.lock().unwrap_or_else(PoisonError::into_inner);
@@ -290,7 +293,7 @@ mod tests {
         let ended = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_sec;
         assert!(ended - begun < 20, "its child was waited for");
         assert!(run(&["/nonexistent"], 200, here, here).is_err());
-        // What it quotes of an encrypted set is for nobody.
+        // The output of an encrypted set's hook is withheld.
         let words = ["sh", "-c", "printf 'line %s: hunter2' 1; exit 1"];
         let hook = SetHook { command: words.map(str::to_owned).into(), timeout_ms: 5_000 };
         let state = tempfile::tempdir().unwrap();
@@ -317,7 +320,7 @@ mod tests {
             std::fs::create_dir(dir).unwrap();
         }
         std::fs::write(live.join("f"), "as it was").unwrap();
-        // A file that stays is one inode in both.
+        // An unchanged file is the same inode in both trees.
         std::fs::hard_link(live.join("f"), next.join("f")).unwrap();
         for place in ["{tree}", live.to_str().unwrap()] {
             let script = format!("cd '{place}' && echo x >> f && rm f && echo y > f && touch new && grep -q y f");
@@ -347,7 +350,7 @@ mod tests {
         }
         assert_eq!(run(&["grep", "-q", "new", "{tree}/f"], 5_000, &live, &next), Ok(()));
         assert_eq!(std::fs::read_to_string(live.join("f")).unwrap(), "old");
-        // The first version has no place yet, and its check sees it there all the same.
+        // The check sees the first version at the target, although the target does not exist yet.
         std::fs::remove_dir_all(&live).unwrap();
         let seen = run(&["sh", "-c", &script], 5_000, &live, &next);
         assert_eq!(seen.is_ok(), rustix::process::geteuid().is_root(), "{seen:?}");

@@ -21,19 +21,19 @@ use super::watch_scope::{WatchFilter, WatchScope};
 use crate::fs::kernel::register;
 use crate::limits::{WATCH_SETTLES, WATCHES_MAX};
 
-/// A watch of some directories, each alone.
+/// A non-recursive watch on each of a set's directories.
 #[derive(Debug)]
 pub(crate) struct Watch {
     events: AsyncFd<OwnedFd>,
-    /// The directories by the kernel's numbers, from the target on.
+    /// The directories by watch descriptor, relative to the target.
     directories: HashMap<i32, PathBuf>,
     filter: Arc<WatchFilter>,
-    /// Notes who it was, for as long as this watches.
+    /// Records the authors of changes for as long as the watch exists.
     _witness: Option<AttributionTask>,
 }
 
 impl Watch {
-    /// Watches these directories, as far as the kernel lets us.
+    /// Watches the directories in `watched`, up to [`WATCHES_MAX`].
     pub(crate) fn new(watched: WatchScope, seen: Arc<ChangeAuthors>) -> io::Result<Self> {
         let witness = AttributionTask::begin(&watched, seen);
         if let Err(error) = &witness {
@@ -73,12 +73,12 @@ impl Watch {
             if heard {
                 return Ok(());
             }
-            // Whoever writes all the time is read now and then: the kernel puts together what is the same.
+            // Pause, so that a constant writer cannot keep this task busy. The kernel merges identical events.
             sleep(WATCH_SETTLES).await;
         }
     }
 
-    /// Reads what has happened, and returns whether any of it is heeded.
+    /// Drains the event queue, and returns whether any event is relevant.
     fn hear(&self) -> io::Result<bool> {
         let mut buffer = [MaybeUninit::uninit(); 4096];
         let mut reader = inotify::Reader::new(self.events.get_ref(), &mut buffer);
@@ -93,7 +93,8 @@ impl Watch {
         }
     }
 
-    /// Returns whether an event is one of the set's. What says nothing of a name (a directory itself, events that were lost), is.
+    /// Returns whether an event concerns the set. Events without a name do: those for a directory itself, and
+    /// overflows.
     fn heeds(&self, event: &inotify::Event<'_>) -> bool {
         let Some(name) = event.file_name().and_then(|name| name.to_str().ok()) else { return true };
         let path = self.directories.get(&event.wd()).map(|directory| directory.join(name));

@@ -105,8 +105,8 @@ impl Inputs {
         self.versions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Exchanges the idle renderer and its lifeline. One is kept while templates read the cluster, because a move causes
-    /// several renders, and starting a process takes longer than all of them.
+    /// Swaps the idle renderer process and its pipe. One is kept while templates read the cluster, because a server's
+    /// move causes several renders, and starting a process takes longer than all of them.
     pub(crate) fn swap_renderer(&self, new: Option<(TiedFiller, PipeWriter)>) -> Option<(TiedFiller, PipeWriter)> {
         std::mem::replace(&mut *self.renderer.lock().unwrap_or_else(PoisonError::into_inner), new)
     }
@@ -255,10 +255,10 @@ impl Inputs {
     }
 }
 
-/// What the last response said besides its values.
+/// The metadata of the last response.
 #[derive(Default)]
 struct Cursor {
-    /// Its fingerprint.
+    /// The fingerprint of its values.
     seen: Option<u64>,
     /// How long changed values must stay the same.
     settle: Duration,

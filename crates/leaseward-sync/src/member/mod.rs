@@ -84,7 +84,7 @@ pub mod internal {
     }
 }
 
-/// Below the state's directory: what is known of each set.
+/// The subdirectory of the state directory that holds each set's state.
 const SETS: &str = "sets";
 
 /// The version of a set that this machine should have.
@@ -127,7 +127,7 @@ pub struct Report {
     pub terms: RenderInputs,
 }
 
-/// A blob as a source gives it. It is verified in either form.
+/// A blob as a source supplies it. The member verifies either form.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Blob {
     /// The plain bytes.
@@ -136,7 +136,7 @@ pub enum Blob {
     Frame(SharedBytes),
 }
 
-/// Why a source could not give a blob.
+/// Why a source could not supply a blob.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("blob {digest}: {why}")]
 pub struct FetchError {
@@ -187,7 +187,8 @@ pub trait Source: Send + Sync + 'static {
         })
     }
 
-    /// Returns whether this machine holds a blob that need not be fetched: [`Source::read_here`] gives it when it is needed.
+    /// Returns whether this machine holds a blob, so that it need not be fetched and [`Source::read_here`] can supply
+    /// it.
     fn is_here(&self, digest: Digest) -> bool {
         let _ = digest;
         false
@@ -285,13 +286,13 @@ pub struct MemberConfig {
     /// The program that renders templates. With `None` they are rendered in this process, where a template can exhaust
     /// memory or cause an abort.
     pub filler: Option<Filler>,
-    /// Sets live at `<config_dir>/<set>`. Made if it is not there.
+    /// Each set is installed at `<config_dir>/<set>`. The directory is created if it is missing.
     pub config_dir: PathBuf,
     /// The directory for tree records and partly fetched versions.
     pub state_dir: PathBuf,
-    /// Sets that live elsewhere. No target may lie inside another one.
+    /// Sets that are installed elsewhere. No target may be inside another.
     pub targets: BTreeMap<SetName, PathBuf>,
-    /// Blobs fetched at one time for one set, 1 to 64. More fills a slow link and takes memory.
+    /// Concurrent fetches for one set, 1 to 64. More of them use a slow link better, and take more memory.
     pub parallel_fetches: usize,
     /// Free bytes that applying and fetching leave on the disk.
     pub reserve_bytes: u64,
@@ -313,7 +314,7 @@ impl MemberConfig {
         }
     }
 
-    /// Returns where a set lives and where its state is kept.
+    /// Returns a set's target and state directories.
     #[must_use]
     pub fn dirs(&self, set: &SetName) -> SetDirs {
         let target = self.targets.get(set).cloned().unwrap_or_else(|| self.config_dir.join(set.as_str()));
@@ -342,7 +343,7 @@ pub fn cut_short(state_dir: &Path) -> BTreeSet<SetName> {
     sets.filter_map(|set| SetName::new(set.file_name()?.to_str()?).ok()).collect()
 }
 
-/// Returns when a version was made live last of the set that keeps its state in this directory, if any ever was.
+/// Returns when a version was last made live, according to a set's state directory. `None` if none ever was.
 fn live_at(set_dir: &Path) -> Option<SystemTime> {
     let is_live =
         |file: &Path| file.file_name().and_then(OsStr::to_str).is_some_and(|name| is_record(name) || name == LIVE);
@@ -363,9 +364,9 @@ pub struct Member {
 }
 
 impl Member {
-    /// Starts the loop on the current tokio runtime. It ends when `wanted` loses its sender, too.
+    /// Starts the loop on the current tokio runtime. The loop also ends when the sender of `wanted` is dropped.
     ///
-    /// A full `reports` queue makes the set that reports wait; a closed one is ignored.
+    /// A full `reports` queue blocks the reporting set; a closed one is ignored.
     ///
     /// # Panics
     /// Outside of a tokio runtime.
@@ -394,7 +395,7 @@ impl Member {
         internal::spawn_with_inputs(config, wanted, source, gate, Some(servers), Arc::new(NoInputs), reports)
     }
 
-    /// Returns the bytes of blobs that are held in memory, of all sets, because they are in no tree yet.
+    /// Returns the bytes of fetched blobs that all sets hold in memory until they are installed.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
         self.room.taken()
@@ -418,7 +419,7 @@ async fn run(
     mut stopped: oneshot::Receiver<()>,
     room: Arc<MemoryBudget>,
 ) {
-    // Sets watch this copy; when it is dropped, they end.
+    // The sets' tasks watch this copy, and end when it is dropped.
     let (copy, watching) = watch::channel(Wanted::new());
     let (claims, mut known) = (Arc::new(Claims::default()), BTreeSet::new());
     let mut tasks = JoinSet::new();
@@ -427,10 +428,11 @@ async fn run(
         let now = wanted.borrow_and_update().clone();
         let new = now.keys().filter(|set| !known.contains(*set)).map(|set| (set.clone(), config.dirs(set)));
         let mut new: Vec<_> = new.collect();
-        // Of two that ask for one directory the one whose files stand there has it: it was live last.
+        // Claim the directories before any task starts. If two sets conflict, the one that was live last wins, because
+        // its files are there.
         new.sort_by_key(|(_, dirs)| Reverse(live_at(&dirs.state_dir)));
         for (set, dirs) in &new {
-            // Other sets do not wait for a file system that hangs.
+            // A hung file system must not delay the other sets.
             let target = timeout(RESOLVED_WITHIN, resolved(dirs.target.clone())).await;
             claims.take(set, target.unwrap_or_else(|_| dirs.target.clone())).ok();
         }
@@ -474,15 +476,15 @@ async fn run(
     while tasks.join_next().await.is_some() {}
 }
 
-/// Which set has which directory of this machine.
+/// The directory that each set has claimed on this machine.
 #[derive(Debug, Default)]
 pub(crate) struct Claims(Mutex<BTreeMap<SetName, PathBuf>>);
 
 impl Claims {
-    /// Gives a set its target, if no other one has a directory that is, contains or lies in it.
+    /// Claims `target` for a set, unless it equals, contains or is inside another set's directory.
     ///
     /// # Errors
-    /// That one.
+    /// The name of the conflicting set.
     pub(crate) fn take(&self, set: &SetName, target: PathBuf) -> Result<(), SetName> {
         let mut taken = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let is_in_the_way = |other: &PathBuf| other.starts_with(&target) || target.starts_with(other);

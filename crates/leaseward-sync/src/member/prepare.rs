@@ -35,15 +35,15 @@ use crate::member::template::{Facts, Filler, Filling};
 /// A version that has been fetched and rendered for this member.
 #[derive(Debug, Clone)]
 pub(crate) struct PreparedVersion {
-    /// Its number, and the name of the manifest as this member has it.
+    /// The version number, and the digest of the manifest as rendered for this member.
     pub(crate) wanted: Live,
     pub(crate) manifest: Arc<EncodedManifest>,
-    /// Chunks that are in no store.
+    /// Rendered and decrypted chunks, which are in no store.
     pub(crate) made: Arc<DigestMap<Arc<Vec<u8>>>>,
     here: LocalBlobs,
-    /// Whether everything is on this machine that it needs.
+    /// Whether every chunk that the version needs is on this machine.
     pub(crate) is_all_here: bool,
-    /// Whether some of that may have been left with this machine's voter, unread.
+    /// Whether some chunks may have been left with this machine's voter, unverified.
     pub(crate) relies_on_here: bool,
 }
 
@@ -71,7 +71,7 @@ impl LocalBlobs {
     }
 }
 
-/// What a version depends on, beside itself.
+/// The member's settings and services that preparing and reloading a version depend on.
 #[derive(Clone)]
 pub(crate) struct Member {
     pub(crate) set: SetName,
@@ -86,7 +86,7 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// Fetches what this machine lacks of a version. Cancel safe: what was stored stays.
+    /// Fetches the missing blobs of a version and renders it. Cancel safe: fetched blobs stay cached.
     pub(crate) async fn fetch(&self, fetch: &Fetch, want: WantedVersion) -> Result<PreparedVersion, Failure> {
         let here = LocalBlobs(Arc::clone(&fetch.source));
         if !render::is_needed(&self.spec) {
@@ -116,7 +116,7 @@ impl Member {
         let render = |inputs| {
             let (member, cache, laid) = (self.clone(), Arc::clone(&fetch.cache), laid.clone());
             async move {
-                // The thread goes on when this is dropped; the filler does not.
+                // Dropping this future cannot stop the blocking thread, but closing `waits` stops the renderer.
                 let filler = member.filler.as_ref().filter(|_| member.spec.templates);
                 let keeper = Arc::clone(&member.inputs);
                 let tied = filler.map(|filler| keeper.swap_renderer(None).map_or_else(|| filler.tie(), Ok));
@@ -163,8 +163,10 @@ impl Member {
 }
 
 impl PreparedVersion {
-    /// Writes the version beside the live one and runs the set's check over it. Blocks. What had no room here is fetched as long as
-    /// `goes_on`. The check runs as long as it `is_awaited`; otherwise nothing is staged, and false is returned.
+    /// Stages the version and runs the set's check hook on it. Blocks.
+    ///
+    /// Chunks that did not fit in the cache are fetched while `goes_on` is true. If `is_awaited` becomes false during
+    /// the check, the hook is killed, the version is unstaged and the result is `false`.
     pub(crate) fn stage(
         &self,
         opened: &OpenSet,
@@ -210,13 +212,13 @@ impl PreparedVersion {
         let environment = environment(&member.set, self.wanted.version, before);
         let is_secret = member.spec.key.is_some();
         let run = Run { hook, environment, target: &target, tree: &tree, state_dir: &member.state_dir, is_secret };
-        // It may do without.
+        // The check may pass without the ignored files, so a failed copy only adds to its error message.
         let lacks = match disk.lend_own() {
             Ok(None) => String::new(),
             Ok(Some((all, first))) => {
                 format!("; {all} of the ignored paths could not be copied for the check: {first} …")
             }
-            // Without it there is no tree to check.
+            // With the files layout, this step also builds the tree to check.
             Err(error) if !disk.is_whole() => return disk.unstage().and(Err(error)),
             Err(error) => format!("; the ignored paths could not be copied for the check: {error}"),
         };
@@ -224,7 +226,7 @@ impl PreparedVersion {
             let _running = member.running.begin(SetStep::Check, hook);
             run.as_long_as(is_awaited)
         } else {
-            // At the set's own path it would see the old files, and pass for nothing.
+            // At the set's own path the hook would check the old files.
             Err("with layout=files, `check.command` must use {tree} to see the new version".to_owned())
         };
         if checked == Ok(true)
@@ -233,7 +235,7 @@ impl PreparedVersion {
             disk.unstage()?;
             return Err(error);
         }
-        // What has not passed its check is not kept: the next attempt begins anew.
+        // Discard a version that did not pass, because a staged version counts as checked.
         if checked != Ok(true)
             && let Err(error) = disk.unstage()
         {
@@ -243,7 +245,7 @@ impl PreparedVersion {
     }
 }
 
-/// Returns what a set's programs are told.
+/// Returns the environment variables for a set's hooks.
 pub(crate) fn environment(set: &SetName, version: u64, before: u64) -> BTreeMap<&'static str, String> {
     BTreeMap::from([
         ("LEASEWARD_SET", set.to_string()),

@@ -22,14 +22,14 @@ use crate::member::template::include::readers;
 use crate::member::template::vars::VARS;
 use crate::member::template::{Facts, Filling};
 
-/// The ending of a file that is filled in.
+/// The file name suffix of a template.
 pub(crate) const TEMPLATE: &str = ".tmpl";
 
 /// The tree rendered for one member.
 #[derive(Debug, Default)]
 pub(crate) struct Rendered {
     pub(crate) manifest: Manifest,
-    /// Chunks that stand in no store: what was filled in or opened.
+    /// Rendered and decrypted chunks, which are in no store.
     pub(crate) made: DigestMap<Arc<Vec<u8>>>,
 }
 
@@ -37,7 +37,7 @@ pub(crate) struct Rendered {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct OverlaidManifest {
     pub(crate) manifest: Manifest,
-    /// Where files of layers were published: a secret is bound to that path.
+    /// The published path of each file that comes from an overlay. A secret's encryption is bound to that path.
     pub(crate) from: BTreeMap<String, String>,
 }
 
@@ -47,12 +47,13 @@ impl From<Manifest> for OverlaidManifest {
     }
 }
 
-/// Returns whether members of such a set have something else than what was published.
+/// Returns whether members derive their own tree from the published one.
 pub(crate) fn is_needed(spec: &SetSpec) -> bool {
     spec.overlays || spec.templates || spec.key.is_some()
 }
 
-/// Lays the layers for this member over the rest. With `templates`, one and the file that it makes take each other's place. Pure.
+/// Applies this member's overlays to the base files. With `templates`, an overlay's template also replaces the file
+/// that it renders to, and the reverse. Pure.
 pub(crate) fn lay(published: &Manifest, facts: &Facts, templates: bool) -> OverlaidManifest {
     let mut layers: Vec<(&str, Vec<&ManifestEntry>)> = Vec::new();
     let mut tree: BTreeMap<String, (&str, ManifestNode)> = BTreeMap::new();
@@ -67,14 +68,14 @@ pub(crate) fn lay(published: &Manifest, facts: &Facts, templates: bool) -> Overl
             _ => layers.push((top, vec![entry])),
         }
     }
-    // Labels first, by their names; what is for this machine alone comes last.
+    // Later layers win: labels in name order, then the layer for this machine.
     layers.retain(|(layer, _)| is_for(layer, facts));
     layers.sort_by_key(|(layer, _)| (layer.starts_with("@machine="), *layer));
     for (layer, entries) in layers {
         for entry in entries {
             let Some(path) = entry.path.strip_prefix(layer).and_then(|path| path.strip_prefix('/')) else { continue };
             if !matches!(entry.node, ManifestNode::Directory { .. }) {
-                // A file in the place of a directory takes all of it away.
+                // A file that replaces a directory removes everything below it.
                 let below = format!("{path}/");
                 tree.retain(|other, _| !other.starts_with(&below));
             }
@@ -87,7 +88,7 @@ pub(crate) fn lay(published: &Manifest, facts: &Facts, templates: bool) -> Overl
             }
             let mut node = entry.node.clone();
             match (&mut node, tree.get(path)) {
-                // Whoever makes a directory only to put a file into it opens nothing that was closed.
+                // An overlay's directory may exist only to hold a file, so it must not widen the permissions.
                 (ManifestNode::Directory { mode }, Some((_, ManifestNode::Directory { mode: below }))) => {
                     *mode &= below;
                 }
@@ -105,7 +106,7 @@ pub(crate) fn lay(published: &Manifest, facts: &Facts, templates: bool) -> Overl
             tree.insert(path.to_owned(), (&entry.path, node));
         }
     }
-    // Attributes go along with the file that they were published with.
+    // Extended attributes follow the file that they were published with.
     let xattrs = published.xattrs.as_ref().map(|all| {
         let of = |(path, (from, _)): (&String, &(&str, _))| Some((path.clone(), all.get(*from)?.clone()));
         tree.iter().filter_map(of).collect()
@@ -124,7 +125,7 @@ fn is_for(layer: &str, facts: &Facts) -> bool {
     }
 }
 
-/// Returns the files of a laid tree whose content must be read to know what the member should have.
+/// Returns the files of an overlaid tree that rendering must read.
 pub(crate) fn sources<'a>(laid: &'a Manifest, spec: &'a SetSpec) -> impl Iterator<Item = &'a ManifestEntry> {
     laid.entries.iter().filter(|entry| {
         matches!(entry.node, ManifestNode::File { .. })
@@ -132,11 +133,11 @@ pub(crate) fn sources<'a>(laid: &'a Manifest, spec: &'a SetSpec) -> impl Iterato
     })
 }
 
-/// Opens and fills in what is to be, with the content of files from `read`.
+/// Decrypts secrets and renders templates, reading file content through `read`.
 ///
 /// # Errors
-/// [`Error::IllegalTree`] for a template that cannot be filled in, a secret that cannot be opened, or two files of one
-/// name; what `read` returns.
+/// [`Error::IllegalTree`] for a template that cannot be rendered, a secret that cannot be decrypted, or two files with
+/// the same path; any error from `read`.
 pub(crate) fn render(
     laid: OverlaidManifest,
     spec: &SetSpec,
@@ -150,7 +151,7 @@ pub(crate) fn render(
     let mut xattrs = laid.manifest.xattrs.clone();
     let mut entries = laid.manifest.entries.clone();
     let mut content = Content { laid: &laid, spec, keys, read };
-    // Every template needs the variables.
+    // The variables file goes first, because every template needs it.
     entries.sort_by_key(|entry| entry.path != VARS);
     for ManifestEntry { path, node } in entries {
         let ManifestNode::File { mode, size, chunks, .. } = &node else {
@@ -213,7 +214,7 @@ struct Content<'a> {
 }
 
 impl<'a> Content<'a> {
-    /// Returns the set's key if the file is encrypted. A version from before the set had its key may come back.
+    /// Returns the set's key if the file is encrypted. A rollback may restore a version from before the set had a key.
     fn key(&mut self, chunks: &[Chunk]) -> Result<Option<&'a str>> {
         let (Some(key), Some(first)) = (self.spec.key.as_deref(), chunks.first()) else { return Ok(None) };
         Ok(is_sealed(&(self.read)(first.digest)?).then_some(key))
@@ -273,8 +274,8 @@ fn bounded(size: u64) -> Result<()> {
     Err(Error::TooLarge { what: "bytes of templates and secrets in a set", size, limit: RENDERED_BYTES_MAX })
 }
 
-/// Refuses a version whose secrets no member would open: it would be rejected everywhere. Where layers differ for members,
-/// each file is asked by itself.
+/// Refuses a version whose secrets exceed the size limit, because every member would reject it. With overlays, members
+/// get different files, so each file is checked on its own.
 ///
 /// # Errors
 /// [`Error::TooLarge`].

@@ -83,7 +83,7 @@ fn layers_are_for_labels_first_and_for_the_machine_last() {
     let m2 = has(&scanned, &spec, &facts("m2", &[]), &Keys::default()).unwrap();
     let expected = [("app.conf", "base"), ("conf.d/a", "base a"), ("dir/x", "x")];
     assert_eq!(m2, expected.map(|(path, text)| (path.to_owned(), text.to_owned())).into());
-    // A set that does not ask for it has them as they are.
+    // A set without overlays keeps the layer directories.
     assert!(
         has(&scanned, &SetSpec::default(), &facts("m1", &[]), &Keys::default())
             .unwrap()
@@ -114,7 +114,7 @@ fn attributes_go_along_with_the_file_that_they_were_published_with() {
 fn a_layer_leads_nowhere_out_of_the_tree() {
     let (temp, _) = published(&[("@zone=a/sub/f", "x")]);
     std::os::unix::fs::symlink("../../up", temp.path().join("@zone=a/sub/link")).unwrap();
-    // Legal two levels deep, and not when the layer is laid.
+    // The link is legal two levels deep, but not once the overlay is applied.
     let scanned = scan(temp.path()).unwrap();
     let spec = SetSpec { overlays: true, ..SetSpec::default() };
     let why = has(&scanned, &spec, &facts("m1", &[("zone", "a")]), &Keys::default()).unwrap_err().to_string();

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use crate::limits::COMMAND_BYTES_SHOWN;
 use crate::progress::Progress;
 
-/// A program that runs.
+/// A running hook.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Step {
     pub(crate) step: SetStep,
@@ -17,7 +17,7 @@ pub(crate) struct Step {
     pub(crate) timeout_ms: u64,
 }
 
-/// Says what runs, and how far a version is written. Clones share it.
+/// The running hook and the staging progress of a set. Clones share the state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Running {
     step: watch::Sender<Option<Step>>,
@@ -25,7 +25,7 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    /// Says that this program runs, until what is returned is dropped.
+    /// Marks a hook as running until the guard is dropped.
     pub(crate) fn begin(&self, step: SetStep, hook: &SetHook) -> Guard<'_> {
         let mut command = hook.action().to_string();
         if command.len() > COMMAND_BYTES_SHOWN {
@@ -41,7 +41,7 @@ impl Running {
     }
 }
 
-/// Says that it ended when it is dropped.
+/// Marks the hook as finished on drop.
 pub(crate) struct Guard<'a>(&'a Running);
 
 impl Drop for Guard<'_> {

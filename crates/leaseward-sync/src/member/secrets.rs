@@ -17,10 +17,10 @@ use crate::error::Result;
 use crate::fs::dir::Dir;
 use crate::install::tree::SetDirs;
 
-/// A file in the set's state, with each directory that the set had meanwhile and a zero byte after it.
+/// The marker file in the set's state directory. It lists each target that held secrets, terminated by NUL.
 const NAME: &str = "had-secrets";
 
-/// Returns the note of this set, or that of another one whose directory was the same, or above or below it. Blocks on the disk.
+/// Returns this set's marker, or that of another set whose target overlaps this one. Blocks on the disk.
 pub(super) fn noted(dirs: &SetDirs) -> Option<PathBuf> {
     let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let target = real(&dirs.target);
@@ -34,7 +34,7 @@ fn targets(note: &[u8]) -> impl Iterator<Item = &Path> {
     note.split(|byte| *byte == 0).filter(|path| !path.is_empty()).map(|path| Path::new(OsStr::from_bytes(path)))
 }
 
-/// Notes it, durably. Blocks on the disk.
+/// Durably adds the set's target to its marker. Blocks on the disk.
 pub(super) fn note(dirs: &SetDirs) -> Result<()> {
     let before = std::fs::read(dirs.state_dir.join(NAME)).unwrap_or_default();
     if targets(&before).any(|target| target == dirs.target) {
@@ -43,8 +43,8 @@ pub(super) fn note(dirs: &SetDirs) -> Result<()> {
     Dir::open(&dirs.state_dir)?.write_durably(NAME, &[&before, dirs.target.as_os_str().as_bytes(), &[0]])
 }
 
-/// Forgets it, if a directory that is as a live version of this set should be has nothing else: single files stand among others, and what
-/// is ignored stays. A note that stays only keeps files from being adopted.
+/// Removes the marker if a directory without drift can hold no old secrets. That excludes the files layout and sets
+/// with ignored paths, where other files survive a switch. A leftover marker only prevents drift from being adopted.
 pub(super) fn forget_if_plain(state_dir: &Path, spec: &SetSpec) {
     if spec.key.is_none() && spec.layout == Layout::Tree && Links::patterns_in(&spec.ignore).is_empty() {
         std::fs::remove_file(state_dir.join(NAME)).ok();

@@ -71,9 +71,9 @@ pub(crate) struct SetTask {
     pub(crate) filler: Option<Filler>,
     pub(crate) parallel: usize,
     pub(crate) reserve: u64,
-    /// What the caches of all sets may hold in memory.
+    /// The memory budget that the caches of all sets share.
     pub(crate) room: Arc<MemoryBudget>,
-    /// Those of the last attempt.
+    /// The render inputs of the last attempt.
     pub(crate) terms: RenderInputs,
     pub(crate) now: TaskState,
 }
@@ -81,11 +81,11 @@ pub(crate) struct SetTask {
 /// A version whose reload failed here.
 struct FailedReload {
     version: WantedVersion,
-    /// In which attempt, and made how: other files of it may work.
+    /// The attempt and render inputs. With others, the version's files may load.
     terms: RenderInputs,
-    /// With which command: another one may work.
+    /// The reload hook. Another hook may succeed.
     reload: Option<SetHook>,
-    /// With which files, if its templates read the cluster.
+    /// The digest of the rendered manifest, if the templates read the cluster.
     files: Option<Digest>,
     why: String,
 }
@@ -94,76 +94,78 @@ struct FailedReload {
 #[derive(Default)]
 pub(crate) struct TaskState {
     opened: Option<OpenSet>,
-    /// What is live; nothing before the set was opened.
+    /// The live version. `None` before the set is opened.
     live: Option<Live>,
-    /// The published version that is known to be live as this member should have it.
+    /// The published version whose files, as rendered for this member, are known to be live.
     settled: Option<WantedVersion>,
-    /// The operator's attempt that was made last.
+    /// The last value of [`WantedSet::attempt`] that was acted on.
     attempt: Option<u64>,
-    /// What he asked for was called off before it was done, as something else was wanted: it is for the next attempt.
+    /// Whether an operator's request was superseded before it was done, and so carries over to the next attempt.
     is_asked_still: bool,
     refused: Option<FailedReload>,
     following: Following,
     /// The version that reads the cluster and fails to render or pass its check, and since when.
     failing: Option<(WantedVersion, Instant)>,
     last: Option<Report>,
-    /// The last attempt failed: what this machine was said to hold may have been the reason.
+    /// Whether the last attempt failed. The local voter's blobs may have been the cause, so the next does not rely on
+    /// them.
     has_failed: bool,
-    /// The version that nobody gives, though they answer, and since when.
+    /// The version that the voters cannot supply although they respond, and since when.
     not_given: Option<(u64, Instant)>,
-    /// The manifest for which the cache was filled last, by this run or an earlier one.
+    /// The manifest that the cache was last filled for, by this run or an earlier one.
     came_for: Option<Digest>,
-    /// The failure that was logged last, so that a repeated one is not.
+    /// The last failure that was logged, to suppress repeats.
     said: Option<String>,
     watch: Option<Watch>,
-    /// Who was seen to change something since.
+    /// The authors of changes since the last switch or clean scan.
     seen: Arc<ChangeAuthors>,
-    /// Something was heard, and nobody has looked since.
+    /// Whether the watch has reported a change since the last scan.
     heard: AtomicBool,
-    /// The last look found something else than what is live, or nothing could be found out.
+    /// Whether the directory may have drifted: the last scan found drift or failed, or a scan is due.
     astray: bool,
-    /// There was no directory when that was looked at last.
+    /// Whether the set's directory was missing at the last check.
     is_gone: bool,
-    /// Why what was changed by hand could not be put right.
+    /// Why drift could not be repaired.
     not_repaired: Option<String>,
-    /// What stays live while another version is refused.
+    /// The current rejection, and the condition of the version that stays live.
     stays: RejectionState,
-    /// How long that lasts where it is.
+    /// The backoff for repairs that are undone at once.
     repairs: Pace,
-    /// Whom everything should belong to, when that was looked at last.
+    /// The `owner` policy at the last attempt.
     owner: Option<String>,
-    /// Who that was the last time that the machine knew it.
+    /// The last `owner` policy that could be resolved, with its IDs.
     found: Option<(String, Owners)>,
-    /// What programs write themselves, when that was looked at last.
+    /// The `ignore` policy at the last attempt.
     ignored: Option<Vec<String>>,
-    /// What the disk says of that, and of patterns that were forgotten.
+    /// The on-disk record of current and lost `ignore` patterns.
     noted: IgnoreRecord,
     /// Whether the last attempt used overlays and templates, and with which facts.
     made_from: Option<(bool, bool, Arc<Facts>)>,
-    /// Somebody else is named since: what belongs to the one before is nobody's change by hand.
+    /// Whether the `owner` policy has changed. Files that still have the old owner are then repaired, whatever the
+    /// drift rule.
     is_given_away: bool,
-    /// The set asked its machine to leave the load balancer, and has not let it come back since.
+    /// Whether this set keeps the machine out of its load balancer.
     is_out: bool,
-    /// A version was live here, and loaded ([`SetTask::is_of_use`]).
+    /// Whether a version has been live and loaded here; see [`SetTask::is_of_use`].
     was_of_use: bool,
-    /// The machine served before it was given the set: it has sessions, though it has no version.
+    /// Whether the machine was serving before it got the set, and so has sessions without having a version.
     served_before: bool,
-    /// The last agent died in a reload for which the machine was out, and none has ended since: it stays out.
+    /// Whether the previous agent crashed during a drained reload. The machine stays out until a reload ends.
     was_cut_short: bool,
-    /// How often the machine has left for a reload that failed.
+    /// The backoff for drains whose reload fails.
     in_vain: Pace,
-    /// Other machines wait while this one is out.
+    /// The drain slot, which makes other machines wait while this one is out.
     turn: Option<Arc<dyn Turn>>,
-    /// Since when its sessions are waited for, and for which version now.
+    /// When the drain began, and the version that it is currently for.
     leaves: Option<(Instant, WantedVersion)>,
 }
 
 enum Outcome {
-    /// Nothing is left to do but to look now and then.
+    /// Only periodic scans remain.
     Settled,
     Superseded,
     Failed(Failure),
-    /// What was changed by hand could not be put right, which was said.
+    /// Drift could not be repaired. This has already been reported.
     NotRepaired(String),
 }
 
@@ -182,10 +184,10 @@ impl SetTask {
         self.put_down().await;
     }
 
-    /// Brings about what is wanted until nobody wants anything any more.
+    /// Reconciles the set until the sender of the wanted state is dropped.
     async fn follow(&mut self) {
         let mut pause = RETRY_FIRST;
-        // The operator's request that nothing is left to be done for. The first one of this run is none.
+        // The last operator request that was fully handled. The first value seen in this run is not a request.
         let mut answered = None;
         loop {
             let want = self.wanted.borrow_and_update().get(&self.set).cloned();
@@ -194,7 +196,7 @@ impl SetTask {
             let mut look = None;
             let (mut is_refused, mut had_moved) = (false, false);
             if want.is_none() {
-                // Who forgot the set forgot what was said of it, too, and nobody looks at it until it is wanted again.
+                // The cluster deleted the set and its reports. Nothing scans the files until the set is wanted again.
                 (self.now.last, self.now.settled, self.now.astray) = (None, None, true);
                 (self.now.attempt, answered, self.now.stays) = (None, None, RejectionState::nobodys());
                 (self.now.is_asked_still, self.now.is_gone) = (false, false);
@@ -224,7 +226,7 @@ impl SetTask {
                 match outcome {
                     Ok(Outcome::Superseded) => {
                         pause = RETRY_FIRST;
-                        // Nobody wants anything any more once the sender is gone.
+                        // A dropped sender means that the member is stopping.
                         if self.wanted.has_changed().is_err() {
                             return;
                         }
@@ -241,7 +243,7 @@ impl SetTask {
                             }
                         }
                         answered = Some(want.attempt);
-                        // Where it is disabled, somebody may put files there, or take the directory away.
+                        // Scan even while sync is disabled: the directory may be filled or removed.
                         let looks = want.live.is_some() || want.staged.is_none();
                         look = looks.then(|| Duration::from_millis(want.spec.scan_each_ms));
                         self.drop_unwanted(want).await;
@@ -272,7 +274,7 @@ impl SetTask {
                         let lasts =
                             |failure: &Failure| matches!(failure, Failure::Local(error) if !error.is_repairable());
                         let for_ever = lasts(&failure) && outdated.as_ref().is_none_or(lasts);
-                        // Other sets need the memory, too, while this one waits.
+                        // Free the cache's memory for other sets during a long wait.
                         if for_ever || pause > HELD_FOR {
                             self.put_down().await;
                         }
@@ -304,7 +306,7 @@ impl SetTask {
                             break;
                         }
                         if is_refused {
-                            // What is refused is not tried again for that.
+                            // A scan does not retry the rejected version.
                             self.look_after_what_stays(want, false).await;
                             continue;
                         }
@@ -320,11 +322,11 @@ impl SetTask {
         }
     }
 
-    /// Lets go of the set's directory, which may be another one's now.
+    /// Closes the set and releases its directory, which another set may then claim.
     async fn close(&mut self) {
         self.put_down().await;
         let held = (self.now.opened.take(), self.now.watch.take());
-        // To end a watch takes time.
+        // Closing a watch is slow, so do it on a blocking thread.
         let dropped = move || {
             drop(held);
             Ok(())
@@ -333,7 +335,7 @@ impl SetTask {
         self.claims.give_back(&self.set);
     }
 
-    /// Waits until something else is wanted, or until it is time to try again or to look.
+    /// Waits until the wanted state or the inputs change, or a retry or a scan is due.
     async fn wait(&mut self, want: Option<&WantedSet>, again: Option<Instant>, look: Option<Instant>) -> WakeReason {
         let (set, inputs) = (&self.set, self.inputs_changed());
         let changed = self.wanted.wait_for(|wanted| wanted.get(set) != want);
@@ -347,21 +349,21 @@ impl SetTask {
         let (is_gone, target) = (self.now.is_gone, &self.dirs.target);
         let look = async {
             let Some(look) = look else { return std::future::pending().await };
-            // No watch hears that.
+            // No watch reports that a missing directory has returned.
             let is_back = async {
                 while !is_directory(target).await {
                     sleep(GONE_LOOK_EACH).await;
                 }
             };
             let heard = async {
-                // What was heard when something else came up is not said twice.
+                // The watch reports an event only once, so remember it in case this wait is cancelled.
                 if !unlooked.load(Ordering::Relaxed) {
                     match watch {
                         Some(watch) if watch.changed().await.is_ok() => unlooked.store(true, Ordering::Relaxed),
                         _ => std::future::pending().await,
                     }
                 }
-                // Who edits one file edits the next.
+                // Wait for further edits, which usually follow.
                 sleep(WATCH_SETTLES).await;
             };
             tokio::select! {
@@ -392,17 +394,17 @@ impl SetTask {
     async fn attempt(&mut self, want: &WantedSet) -> Result<Outcome, Failure> {
         self.claim().await?;
         if want.live.is_none() && want.staged.is_none() {
-            // Whoever may change it does so unheard.
+            // Sync is disabled, so changes to the files go unnoticed.
             (self.now.settled, self.now.astray, self.now.is_asked_still) = (None, true, false);
             *self.now.heard.get_mut() = false;
             if self.now.opened.is_none() && live_at(&self.dirs.state_dir).is_some() {
-                // What is there is said, and stays as it is, whatever is wrong with it.
+                // Open the set only to report its version. Nothing is repaired.
                 let is_said = self.now.last.as_ref().is_some_and(|last| last.state == SyncState::Disabled);
                 if let (Err(error), false) = (self.open(want).await, is_said) {
                     tracing::info!(set = %self.set, %error, "cannot determine the installed version");
                 }
             }
-            // Nobody waits for a version here, but nobody serves with nothing.
+            // The machine does not wait for a version, but must not serve with an empty directory.
             if want.spec.drain != DrainRule::Never && self.has_nothing().await {
                 self.end_turn();
                 self.lack();
@@ -424,17 +426,17 @@ impl SetTask {
             self.lack();
         }
         if self.now.was_cut_short {
-            // What that left half loaded is to get no requests, whichever version is wanted by now.
+            // A partly reloaded program must get no requests, whichever version is wanted now.
             self.now.is_out = true;
             self.gate.leave(&self.set, Duration::ZERO).await;
         }
-        // Only now: it ends what kept the machine out under the last agent.
+        // This must come after the calls above, because it ends the previous agent's hold on the machine.
         self.gate.has_version(&self.set, is_of_use);
-        // The first attempt of this run is no request: it was answered by an earlier one, or there was none.
+        // The first attempt number of this run is not a request: an earlier run handled it, or there was none.
         let asked = self.now.attempt.replace(want.attempt).is_some_and(|last| last != want.attempt);
         let asked = std::mem::take(&mut self.now.is_asked_still) || asked;
         if asked {
-            // What is said now is an answer, also if it was said before.
+            // The next report answers the request, so send it even if it is unchanged.
             self.now.last = None;
         }
         if want.spec.owner.is_some() && self.now.owner != want.spec.owner {
@@ -443,7 +445,7 @@ impl SetTask {
         self.now.owner.clone_from(&want.spec.owner);
         let made_from = Some(self.made_from(&want.spec));
         if self.now.made_from != made_from {
-            // The same version is other files now.
+            // The same version now renders to other files.
             if self.now.made_from.is_some() {
                 opened.with(Disk::unstage).await?;
             }
@@ -463,16 +465,16 @@ impl SetTask {
                     }
                 }
             }
-            // It may have left for a version that is not wanted any more.
+            // The machine may have drained for a version that is no longer wanted.
             self.come_back_if_of_use();
-            // What could not be put right is not tried again and again over the next version, which others wait for.
+            // Do not keep retrying a failed repair while other members wait for the next version to be staged.
             let next = want.staged.filter(|staged| *staged != goal);
-            // Nor is what somebody changed said over and over between two refusals of the next one.
+            // Nor report the same drift again between two rejections of the next version.
             let is_left =
                 next.is_some_and(|next| self.now.not_repaired.is_some() || self.now.stays.is_refused(next.number));
             if asked || !is_left && (self.now.astray || self.now.is_given_away) {
                 if let Err(failure) = self.look(want, asked).await {
-                    // The next version is made ready all the same: others wait for it.
+                    // Stage the next version anyway, because the rollout waits for it.
                     let ready = match next {
                         Some(staged) => self.hold_ready(want, staged, &opened).await?,
                         None => Outcome::Settled,
@@ -483,7 +485,7 @@ impl SetTask {
                 self.now.is_asked_still = asked && self.now.astray && !self.still_wanted(|now| now == want);
             } else if !is_left {
                 match next {
-                    // That what is live is as it should be is no news while the next one is refused.
+                    // While the next version is rejected, that report takes precedence.
                     Some(staged) => self.progress(SyncState::Applied, staged.number).await,
                     None => self.report(SyncState::Applied).await,
                 }
@@ -540,7 +542,7 @@ impl SetTask {
             return Ok(Outcome::Superseded);
         }
         let drains = is_news && self.drains(want);
-        // What comes now may take its time.
+        // Report now, because a drain or a reload may take long.
         if drains {
             self.report(SyncState::OnDisk { version: goal.number }).await;
         } else if want.spec.reload.is_some() && is_news {
@@ -564,20 +566,20 @@ impl SetTask {
         }
         tracing::info!(set = %self.set, version = goal.number, "version applied");
         self.note_rendered(goal, &prepared);
-        // A set that was forgotten and made anew may have the same numbers again: nothing was said of this version.
+        // A set that was deleted and recreated may reuse version numbers, so an equal report must be sent again.
         self.now.last = None;
         self.now.said = None;
         self.now.refused = None;
         self.now.settled = Some(goal);
         (self.now.astray, self.now.not_repaired) = (false, None);
-        // What its reload writes may be another thing.
+        // This version's reload may not cause the drift that the previous one did.
         self.now.repairs = Pace::default();
         let deaf = self.now.watch.take();
-        // Whoever still hears by the old watch notes it where nobody looks.
+        // Late events from the old watch go to the old table, which is discarded.
         self.now.seen = Arc::default();
         self.listen(opened).await;
         if !asked {
-            // Before what can wait.
+            // Report before the cleanup, because the rollout waits for the report.
             self.report(SyncState::Applied).await;
             self.rest(want).await;
         }
@@ -586,8 +588,8 @@ impl SetTask {
         Ok(Outcome::Settled)
     }
 
-    /// Returns whether programs have anything to load: not where a version has the files of the live one, as after a rollout that was
-    /// taken back before it came here, and these are known to be as they were.
+    /// Returns whether the version needs a reload. It does not if its files equal the live ones and those have not
+    /// drifted, as after a rollout that was rolled back before it reached this member.
     async fn is_news(&self, prepared: &PreparedVersion, opened: &OpenSet) -> bool {
         let is_same = self.now.live.is_some_and(|live| live.manifest == prepared.wanted.manifest);
         if !is_same || self.now.astray || ReloadMarker::of(&self.dirs).is_noted() {

@@ -42,8 +42,8 @@ pub struct Facts {
     pub labels: BTreeMap<String, String>,
 }
 
-/// Returns the file, or why there is none. Of a template that `is_secret` that names the line alone: the engine quotes what it cannot read.
-/// Adds what it reads of the cluster to `read`, even if it fails.
+/// Renders a template. If it `is_secret`, an error gives only the line and kind, because the engine's messages quote
+/// the source. Adds the template's cluster reads to `read`, even on failure.
 fn fill_in(
     bytes: &[u8],
     includes: &Arc<Includes>,
@@ -78,7 +78,7 @@ fn fill_in(
         _ => describe(error, is_secret || saw_secret),
     };
     let why = included.map(|name| format!("in {name}, ")).unwrap_or_default() + why.lines().next().unwrap_or_default();
-    // It goes into the log of every voter, and a template can have anything quoted.
+    // Limit the length: the message enters the Raft log, and a template can make it quote anything.
     Err(why[..why.floor_char_boundary(OUTPUT_BYTES_MAX)].to_owned())
 }
 
@@ -87,7 +87,7 @@ fn describe(error: &minijinja::Error, is_secret: bool) -> String {
     format!("line {}: {}{}", error.line().unwrap_or(1), error.kind(), detail.unwrap_or_default())
 }
 
-/// Returns which values a template asks for that this machine has not, and which it has: the engine names none.
+/// Lists the undefined values that a template uses, and the machine's labels, because the engine's error names neither.
 fn unknown(
     environment: &Environment<'_>,
     text: &str,

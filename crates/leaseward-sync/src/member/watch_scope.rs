@@ -28,7 +28,7 @@ impl WatchFilter {
 #[derive(Debug)]
 pub(crate) struct WatchScope {
     pub(crate) target: PathBuf,
-    /// The target, and directories below it.
+    /// The target and the directories below it.
     pub(crate) directories: Vec<PathBuf>,
     pub(crate) filter: Arc<WatchFilter>,
 }

@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 const NAME: &str = "program";
 
-/// By this the very first moments of a program are found, in which its agent may die before it has noted who it is.
+/// The environment variable that identifies a hook if the agent crashes before it records the PID.
 const RUN: &str = "LEASEWARD_RUN";
 
 /// The file that identifies a running hook. Removed on drop.
@@ -23,10 +23,11 @@ pub(super) struct ProcessRecord {
 }
 
 impl ProcessRecord {
-    /// Notes in a set's directory that a program is about to run. It need not be durable: no program outlives a power cut.
+    /// Records in the state directory that a hook is about to start. The record need not be durable, because no process
+    /// survives a power loss.
     pub(super) fn write(state_dir: &Path, command: &mut Command) -> Self {
         let mut random = [0; 16];
-        // Where the kernel has none yet, the set's directory alone names it.
+        // Early in boot the kernel may have no randomness. The ID is then all zeros.
         rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::NONBLOCK).ok();
         let note = Self { path: state_dir.join(NAME), run: format!("{:032x}", u128::from_be_bytes(random)) };
         note.save(&note.run);
@@ -34,7 +35,7 @@ impl ProcessRecord {
         note
     }
 
-    /// Notes who it is.
+    /// Adds the identity of the started process to the record.
     pub(super) fn is(&self, leader: Pid) {
         if let Some(identity) = identity(leader) {
             self.save(&format!("{} {identity}", self.run));
@@ -43,7 +44,7 @@ impl ProcessRecord {
 
     fn save(&self, text: &str) {
         if let Err(error) = fs::write(&self.path, text) {
-            // A full disk is no reason not to check what may free it.
+            // A full disk must not stop the check of a version that may free space.
             tracing::warn!(path = %self.path.display(), %error,
                 "cannot record the hook's process; an agent crash would leave it running");
         }
@@ -52,12 +53,12 @@ impl ProcessRecord {
 
 impl Drop for ProcessRecord {
     fn drop(&mut self) {
-        // One that stays names a process that has ended.
+        // A leftover record is harmless, because its process has exited.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-/// Ends what an earlier agent left running for a set.
+/// Kills the hook that an earlier agent left running for a set.
 pub(crate) fn end_left(state_dir: &Path) {
     let path = state_dir.join(NAME);
     let Ok(noted) = fs::read_to_string(&path) else { return };
@@ -67,7 +68,7 @@ pub(crate) fn end_left(state_dir: &Path) {
     };
     if let Some(leader) = left {
         tracing::info!(pid = leader.as_raw_nonzero(), "killing a hook left running by a previous agent");
-        // It may end this very moment.
+        // The hook may have just exited.
         let _ = kill_process_group(leader, Signal::KILL);
     }
     let _ = fs::remove_file(&path);
@@ -85,18 +86,18 @@ fn begun(run: &str) -> Option<Pid> {
         let environment = fs::read(format!("/proc/{}/environ", pid.as_raw_nonzero())).unwrap_or_default();
         environment.split(|byte| *byte == 0).any(|found| found == word.as_bytes())
     };
-    // Not asked of threads of the kernel, which are in no group.
+    // Call this second: kernel threads have no process group.
     let leads = |pid: &Pid| rustix::process::getpgid(Some(*pid)).is_ok_and(|group| group == *pid);
     let names = fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     names.filter_map(|name| pid_in(&name)).find(|pid| is_of(pid) && leads(pid))
 }
 
-/// Returns what nobody else has at any time: the process's number, when it began, and since which start of the machine that is
-/// counted; `None` if it has ended.
+/// Returns an identity that no other process ever has: the PID, the start time and the boot ID. Returns `None` if the
+/// process has exited.
 fn identity(process: Pid) -> Option<String> {
     let pid = process.as_raw_nonzero();
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The second field is the program's name, which may hold anything; the 22nd is when it began (proc(5)).
+    // The second field is the program's name, which may contain anything. The 22nd is the start time; see proc(5).
     let began = stat.rsplit_once(") ")?.1.split(' ').nth(22 - 3)?;
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     Some(format!("{pid} {began} {}", boot.trim()))
@@ -109,7 +110,7 @@ mod tests {
 
     use super::*;
 
-    /// Starts a program with a child of its own, and returns it once that runs, with its note.
+    /// Starts a process with a child, and returns the process and its record once the child runs.
     fn family(dir: &Path) -> (Child, Pid, ProcessRecord) {
         use std::os::unix::process::CommandExt as _;
         let mut command = Command::new("sh");
@@ -140,7 +141,7 @@ mod tests {
         let (mut leader, pid, note) = family(temp.path());
         note.is(pid);
 
-        // Somebody else has its number now.
+        // Another process has reused the PID.
         let identity = noted();
         let began = identity.split(' ').nth(2).unwrap();
         fs::write(temp.path().join(NAME), identity.replace(began, "1")).unwrap();
@@ -148,7 +149,7 @@ mod tests {
         assert!(leader.try_wait().unwrap().is_none(), "another process was ended");
         assert!(!temp.path().join(NAME).exists());
 
-        // What its agent saw to the end is noted no more.
+        // A hook that the agent waited for leaves no record.
         note.is(pid);
         assert_eq!(noted(), identity);
         drop(note);
@@ -157,7 +158,7 @@ mod tests {
         kill_process_group(pid, Signal::KILL).unwrap();
         leader.wait().unwrap();
 
-        // Its agent died, before it noted who it is and after.
+        // The agent crashes before or after it records the PID.
         for is_known in [false, true] {
             let temp = tempfile::tempdir().unwrap();
             let (mut leader, pid, note) = family(temp.path());
@@ -175,7 +176,7 @@ mod tests {
         }
     }
 
-    /// Returns whether it has ended, or only its parent has yet to hear of it.
+    /// Returns whether the process is gone or a zombie.
     fn is_dead(pid: i32) -> bool {
         fs::read_to_string(format!("/proc/{pid}/stat")).map_or(true, |stat| stat.contains(") Z "))
     }

@@ -15,16 +15,16 @@ use nix::mount::{MsFlags, mount};
 
 use crate::fs::access::LocalAccess;
 
-/// What the program may write.
+/// The tmpfs options, which limit how much the hook may write.
 const SIZE: &str = "size=256m,mode=0700";
 
-/// Where that is, in the directory of a set.
+/// The mount point of the tmpfs, in the set's state directory.
 const SCRATCH: &str = "check";
 
-/// Covers a directory with what is written there from now on.
+/// Mounts an overlay on `place`, so that writes go to a tmpfs.
 ///
 /// # Errors
-/// What the kernel says; the directory is as it was then.
+/// The kernel's error. `place` is then unchanged.
 pub(super) fn over(state_dir: &Path, place: &Path) -> io::Result<()> {
     let scratch = state_dir.join(SCRATCH);
     if !scratch.is_dir() {
@@ -35,13 +35,13 @@ pub(super) fn over(state_dir: &Path, place: &Path) -> io::Result<()> {
     create_dir(&upper)?;
     create_dir(&work)?;
     let (lower, upper, work) = (File::open(place)?, File::open(upper)?, File::open(work)?);
-    // The root of what is seen then.
+    // The overlay's root takes its owner and mode from the upper directory.
     let there = lower.metadata()?;
     chown(path(&upper), Some(there.uid()), Some(there.gid()))?;
     // The hook's user may depend on an ACL. A tmpfs without ACLs must not cost the overlay.
     let _ = LocalAccess::of(&lower, place).and_then(|access| access.give(&upper, there.mode(), place));
     upper.set_permissions(Permissions::from_mode(there.mode() & 0o7777))?;
-    // By their descriptors: a path may hold what separates options.
+    // Refer to the directories by descriptor, because a path may contain the option separators.
     let options = format!("lowerdir={},upperdir={},workdir={}", path(&lower), path(&upper), path(&work));
     mount(Some("overlay"), place, Some("overlay"), MsFlags::empty(), Some(options.as_str()))?;
     Ok(())

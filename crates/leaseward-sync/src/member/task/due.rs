@@ -18,7 +18,7 @@ use crate::install::tree::{Live, SetDirs};
 
 const NAME: &str = "reload-due";
 
-/// An empty file that is there while a reload runs for which the machine has left its load balancer.
+/// An empty marker file that exists while a reload runs on a drained machine.
 const OUT: &str = "reload-out";
 
 pub(in crate::member) struct ReloadMarker {
@@ -30,7 +30,7 @@ impl ReloadMarker {
         Self::at(dirs.state_dir.clone())
     }
 
-    /// Returns the notes of the set that keeps its state in this directory.
+    /// Returns the markers in a set's state directory.
     pub(in crate::member) fn at(state_dir: PathBuf) -> Self {
         Self { state_dir }
     }
@@ -43,20 +43,21 @@ impl ReloadMarker {
         self.path().exists()
     }
 
-    /// Returns the version that was live before, as it was noted.
+    /// Returns the previous version that the marker names.
     pub(super) fn before(&self) -> Option<Live> {
         let text = std::fs::read_to_string(self.path()).ok()?;
         let (version, manifest) = text.trim().split_once(' ')?;
         Some(Live { version: version.parse().ok()?, manifest: Digest::parse(manifest)? })
     }
 
-    /// Notes it, durably. A death or a full disk meanwhile leaves what was noted before.
+    /// Durably writes the marker. A crash or a full disk during the write leaves the previous marker.
     pub(super) fn note(&self, before: Option<Live>) -> Result<()> {
         let text = before.map_or_else(String::new, |live| format!("{} {}\n", live.version, live.manifest));
         Dir::open(&self.state_dir)?.write_durably(NAME, &[text.as_bytes()])
     }
 
-    /// Notes whether a reload runs for which the machine is out. Not durably: after a power cut nothing is half loaded.
+    /// Records whether a reload is running on a drained machine. This need not be durable, because no partly reloaded
+    /// program survives a power loss.
     pub(super) fn note_out(&self, is_out: bool) {
         let path = self.state_dir.join(OUT);
         let noted = if is_out { std::fs::write(&path, "") } else { std::fs::remove_file(&path) };
@@ -66,12 +67,13 @@ impl ReloadMarker {
         }
     }
 
-    /// Returns whether an agent died in a reload while its machine was out. One that failed is due, too, and was not cut short.
+    /// Returns whether an agent crashed during a reload on a drained machine. A failed reload is also pending, but was
+    /// not interrupted.
     pub(in crate::member) fn was_cut_short(&self) -> bool {
         self.is_noted() && self.state_dir.join(OUT).exists()
     }
 
-    /// Forgets it. Lost in a power cut, this costs another reload.
+    /// Removes the marker without syncing. If a power loss restores it, the reload only runs again.
     pub(super) fn forget(&self) -> Result<()> {
         match std::fs::remove_file(self.path()) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(at("remove", self.path())(error)),

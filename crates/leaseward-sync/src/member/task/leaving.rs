@@ -18,13 +18,13 @@ use crate::member::fetch::blocking;
 use crate::member::{Wanted, WantedSet, WantedVersion, inside};
 
 impl SetTask {
-    /// Says that the set has no version here yet.
+    /// Tells the gate that the set has no version here yet.
     pub(super) fn lack(&mut self) {
         (self.now.is_out, self.now.leaves) = (true, None);
         self.now.served_before = self.gate.lacks(&self.set);
     }
 
-    /// Gives up waiting for the reload that the last agent died in: it was done, or cannot be.
+    /// Stops waiting for the reload that the previous agent's crash interrupted: it has been repeated, or cannot be.
     pub(super) fn forget_cut_short(&mut self) {
         if std::mem::take(&mut self.now.was_cut_short) {
             ReloadMarker::of(&self.dirs).note_out(false);
@@ -32,12 +32,13 @@ impl SetTask {
         }
     }
 
-    /// Returns for how long the machine does not leave again for a reload that fails each time.
+    /// Returns the delay before the machine may drain again for a reload that keeps failing.
     pub(super) fn rests_for(&mut self) -> Option<Duration> {
         self.now.in_vain.undone(REPAIR_PAUSE_MAX)
     }
 
-    /// Ends the machine's turn after an attempt. One that served without the set goes on without it, or all might follow it out.
+    /// Releases the drain slot after an attempt. A machine that served without the set returns to service without it;
+    /// otherwise every machine could drain in turn and stay out.
     pub(super) fn end_turn(&mut self) {
         self.come_back_if_of_use();
         if self.now.is_out && self.now.served_before {
@@ -46,9 +47,11 @@ impl SetTask {
         self.now.turn = None;
     }
 
-    /// Leaves for a version when it is this machine's turn, and waits for its sessions. Returns false as soon as another one is wanted, or
-    /// nothing any more, or the policy is another one: what was taken back meanwhile must not become live, nor what is ignored by now be removed.
-    /// If it has left it stays out then, and what was waited counts for the next one: somebody may publish more often than sessions end.
+    /// Waits for a drain slot, leaves the load balancer and waits for the machine's sessions to end.
+    ///
+    /// Returns `false` as soon as the wanted version or the policy changes: a version that was rolled back must not
+    /// become live, and newly ignored files must not be removed. A machine that has left then stays out, and the time
+    /// waited counts for the next version, because versions may be published faster than sessions end.
     pub(super) async fn leave_for(&mut self, goal: WantedVersion, want: &WantedSet) -> bool {
         let spec = &*want.spec;
         let (mut watching, set) = (self.wanted.clone(), self.set.clone());
@@ -56,13 +59,13 @@ impl SetTask {
             |wanted: &Wanted| wanted.get(&set).is_none_or(|now| now.live != want.live || now.spec != want.spec);
         tokio::select! {
             biased;
-            // Without the lock that it returns.
+            // Drop the returned guard, which locks the channel.
             () = async { drop(watching.wait_for(is_other).await) } => false,
             () = self.leave_in_turn(goal, spec) => true,
         }
     }
 
-    /// Who loses his turn meanwhile comes back, and waits for another one.
+    /// Drains with a slot. If the slot is lost, the machine returns to service and waits for another.
     async fn leave_in_turn(&mut self, goal: WantedVersion, spec: &SetSpec) {
         loop {
             if self.now.turn.is_none() {
@@ -81,35 +84,36 @@ impl SetTask {
 
     async fn leave(&mut self, goal: WantedVersion, spec: &SetSpec) {
         self.report_unless_refused(SyncState::Draining, goal).await;
-        // A new machine was never in.
+        // A new machine has no sessions to wait for.
         let within = if self.is_of_use() || self.now.served_before { spec.drain_ms } else { 0 };
         let since = self.now.leaves.map_or_else(Instant::now, |(since, _)| since);
         (self.now.leaves, self.now.is_out) = (Some((since, goal)), true);
         self.gate.leave(&self.set, Duration::from_millis(within).saturating_sub(since.elapsed())).await;
     }
 
-    /// A refusal goes on being what is said while the version that stays is loaded again.
+    /// Reports `state`, unless this is a reload of the live version while another is rejected. The rejection then
+    /// remains the status.
     async fn report_unless_refused(&mut self, state: SyncState, goal: WantedVersion) {
         if !self.is_beside_refusal(goal.number) {
             self.report(state).await;
         }
     }
 
-    /// Returns whether programs have had a version here, and so the machine has its place in its load balancer: also while only half of one
-    /// stands there, as a disk refused the rest. A first version counts once it is loaded.
+    /// Returns whether programs have had a version here, so that the machine belongs in its load balancer. A first
+    /// version counts once it is loaded. An interrupted in-place switch does not change the result.
     pub(super) fn is_of_use(&mut self) -> bool {
         if self.now.was_of_use {
             return true;
         }
         let due = ReloadMarker::of(&self.dirs);
-        // Nobody is to load it any more where the set has no reload now.
+        // A pending reload does not matter if the set no longer has a reload hook.
         let is_loaded =
             !due.is_noted() || due.before().is_some() || self.still_wanted(|want| want.spec.reload.is_none());
         self.now.was_of_use = self.now.live.is_some() && is_loaded;
         self.now.was_of_use
     }
 
-    /// Returns whether no version is live, and nobody has put anything else there.
+    /// Returns whether no version is live and the directory is empty or missing.
     pub(super) async fn has_nothing(&self) -> bool {
         let target = self.dirs.target.clone();
         self.now.live.is_none() && blocking(move || Ok(inside(&target).next().is_none())).await.unwrap_or(true)

@@ -21,7 +21,7 @@ use crate::member::{WantedSet, secrets};
 use crate::patterns::Patterns;
 
 impl SetTask {
-    /// Takes the set's directory from other sets. Who has it open has done so.
+    /// Claims the set's directory, so that no other set uses it. An open set already has its claim.
     pub(super) async fn claim(&self) -> Result<(), Failure> {
         if self.now.opened.is_some() {
             return Ok(());
@@ -29,20 +29,21 @@ impl SetTask {
         let Err(by) = self.claims.take(&self.set, resolved(self.dirs.target.clone()).await) else { return Ok(()) };
         let is_given_back = !self.wanted.borrow().contains_key(&by);
         let taken = Error::TargetTaken { path: self.dirs.target.clone(), by: by.to_string() };
-        // Whoever was forgotten a moment ago is about to let go of it: that is nobody's refusal.
+        // A set that was just deleted is about to release the directory, so retry without rejecting the version.
         Err(match is_given_back {
             true => Failure::Source { why: taken.to_string(), is_answered: false },
             false => taken.into(),
         })
     }
 
-    /// Returns whether the set is open, and its path leads elsewhere: the next attempt says so, or opens it anew.
+    /// Returns whether the set is open and its path now resolves elsewhere. The next attempt reports that or reopens
+    /// it.
     pub(super) async fn has_moved(&self) -> bool {
         let (Some(opened), target) = (&self.now.opened, self.dirs.target.clone()) else { return false };
         opened.with(move |disk| Ok(disk.leads(&target))).await.is_ok_and(|leads| leads != TargetLocation::Here)
     }
 
-    /// Returns the set on its disk, kept as it is wanted.
+    /// Returns the open set with the wanted layout and policy, opening or reopening it if necessary.
     pub(super) async fn open(&mut self, want: &WantedSet) -> Result<OpenSet, Failure> {
         let layout = want.spec.layout;
         if let Some(opened) = &self.now.opened {
@@ -55,16 +56,16 @@ impl SetTask {
                     return Ok(opened);
                 }
                 (TargetLocation::Astray, _) if !is_asked => {
-                    // It is looked at when it is back.
+                    // Scan the directory once it is back.
                     self.now.astray = true;
                     return Err(Error::TargetMoved { path: self.dirs.target.clone() }.into());
                 }
                 _ => {}
             }
-            // The set is kept in another way from now on, or its path leads elsewhere. The lock goes with the old one.
+            // The layout changed, or the path resolves elsewhere. Dropping the old state releases the set's lock.
             let TaskState { last, live, attempt, is_asked_still, is_out, was_of_use, served_before, .. } =
                 std::mem::take(&mut self.now);
-            // What is live stays so, whether or not it can be kept in the new way.
+            // The live version stays live, even if the set cannot be reopened.
             self.now = TaskState {
                 last,
                 live,
@@ -93,9 +94,9 @@ impl SetTask {
         self.now.live = live;
         self.now.was_of_use |= is_half;
         self.now.was_cut_short = ReloadMarker::of(&self.dirs).was_cut_short();
-        // What became of it while nobody had it open is not known.
+        // The files may have drifted while the set was closed.
         self.now.astray = true;
-        // An earlier run may have left something.
+        // An earlier run may have left blobs in the cache. This digest matches no version, so they are cleaned up.
         self.now.came_for = Some(Digest([0; 32]));
         self.keep(want, &opened).await?;
         self.now.opened = Some(opened.clone());
@@ -113,7 +114,7 @@ impl SetTask {
                 None => None,
                 Some(name) => match (Owners::find(&name), known) {
                     (Ok(owners), _) => Some((name, owners)),
-                    // Whoever was known a moment ago is: a directory service may be away.
+                    // The name service may be down, so keep the IDs that this policy resolved to before.
                     (Err(_), Some((before, owners))) if before == name => Some((name, owners)),
                     (Err(error), _) => return Err(error),
                 },
@@ -123,7 +124,7 @@ impl SetTask {
         });
         self.now.found = found.await?;
         let ignored = self.now.ignored.replace(want.spec.ignore.clone());
-        // What was a program's is the set's now, or the other way round: nobody has looked at that.
+        // Paths have changed between ignored and managed, so they need a scan.
         self.now.astray |= ignored.is_some_and(|before| before != want.spec.ignore);
         Ok(())
     }

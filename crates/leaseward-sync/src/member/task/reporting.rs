@@ -18,7 +18,7 @@ use crate::member::running::{Running, Step};
 use crate::member::{Report, WantedSet};
 
 impl SetTask {
-    /// Waits for work, and says what it writes and runs if that takes its time.
+    /// Waits for `work`, and reports its write progress and its hook if they take long.
     pub(super) async fn telling<T>(&mut self, running: &Running, version: u64, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         let mut heard = running.listen();
@@ -38,7 +38,7 @@ impl SetTask {
             tokio::select! {
                 done = &mut work => return done,
                 Ok(()) = heard.changed() => said = false,
-                // Its tree is whole before a program runs.
+                // Writing is complete before any hook runs.
                 _ = tick.tick(), if !has_run => {
                     let (done, total) = running.written.read();
                     let has_moved = std::mem::replace(&mut counted, done) != done;
@@ -84,14 +84,15 @@ impl SetTask {
                 if since.elapsed() < GIVEN_WITHIN {
                     return;
                 }
-                // Whoever rolls it out must not wait for this member for ever.
+                // Reject the version, so that its rollout does not wait for this member forever.
                 Code::ContentMissing.message(format!("cannot fetch the version's content from any voter: {why}"))
             }
         };
         self.refused(version, why).await;
     }
 
-    /// Reports progress, but not over a refusal of the same version: that stands until it is applied.
+    /// Reports progress, unless this version was rejected. The rejection remains the status until the version is
+    /// applied.
     pub(super) async fn progress(&mut self, state: SyncState, version: u64) {
         let refused = self.now.last.as_ref().is_some_and(
             |last| matches!(&last.state, SyncState::Rejected { version: refused, .. } if *refused == version),
@@ -113,12 +114,12 @@ impl SetTask {
             state = SyncState::Drifted { paths: vec![remark(&stale)], all: 1 };
         }
         let applied = self.now.live.map_or(0, |live| live.version);
-        // Where it is disabled, an operator answers for what stands there.
+        // While sync is disabled, the operator is responsible for the directory's content.
         let has = state == SyncState::Disabled && !self.has_nothing().await || self.is_of_use();
         self.gate.has_version(&self.set, has);
         let report = Report { set: self.set.clone(), applied, state, terms: self.terms.clone() };
         if self.now.last.as_ref() != Some(&report) {
-            // Whoever no longer listens does not stop the sync.
+            // A closed receiver does not stop the sync.
             let _ = self.reports.send(report.clone()).await;
             self.now.last = Some(report);
         }

@@ -143,14 +143,14 @@ impl SetTask {
                 () = std::future::ready(()) => {}
             }
         }
-        // A failed reload condemns these files, not a version.
+        // A failed reload rejects these files, not the version.
         let refused = self.now.refused.take();
         let switched = self.switch_or_again(want, (goal, &prepared), opened).await;
         let failed = std::mem::replace(&mut self.now.refused, refused);
         self.now.following.unloadable = failed.map(|failed| (prepared.wanted.manifest, failed.reload, failed.why));
         self.come_back_if_of_use();
         if restarts && turn.is_some() {
-            // With the turn still held, so that no member acts on the state of a server in mid-restart.
+            // Keep the slot during this wait, so that no member acts on the state of a restarting server.
             self.unless_superseded(want, sleep(RESTART_SETTLES)).await;
             self.now.following.restarts.done();
         }

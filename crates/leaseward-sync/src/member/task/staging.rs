@@ -17,7 +17,7 @@ use crate::member::{WantedSet, WantedVersion};
 use crate::progress::Progress;
 
 impl SetTask {
-    /// Has a version ready beside the live one.
+    /// Stages a version without making it live.
     pub(super) async fn hold_ready(
         &mut self,
         want: &WantedSet,
@@ -39,7 +39,7 @@ impl SetTask {
         Ok(Outcome::Settled)
     }
 
-    /// Fetches a version, and says how far it is; `None` if something else is wanted meanwhile.
+    /// Fetches and renders a version, and reports progress. Returns `None` if the wanted state changes first.
     pub(super) async fn fetch(
         &mut self,
         want: &WantedSet,
@@ -58,14 +58,14 @@ impl SetTask {
             cache: Arc::clone(&opened.cache),
             set: self.set.clone(),
             parallel: self.parallel,
-            // What puts a live version right is tried once, and little: it must not fail for a copy that is gone.
+            // A repair is small and is tried only once, so it must not fail because the local voter's copy is gone.
             relies_on_here: !self.now.has_failed && self.now.live.is_none_or(|live| live.version != goal.number),
             keeps: keeps.then(|| wanted_manifests(want)),
             door: CacheGate::default(),
             progress: Arc::clone(&progress),
         };
         let fetched = self.fetch_unless_superseded(want, goal, &fetch, &progress).await;
-        // Threads may still be at work for what was given up.
+        // Blocking threads may still be working on a cancelled fetch.
         fetch.door.close().await;
         if let Ok(Some(prepared)) = &fetched
             && prepared.is_all_here
@@ -87,7 +87,7 @@ impl SetTask {
         let mut watching = self.wanted.clone();
         let set = self.set.clone();
         let mut fetching = std::pin::pin!(member.fetch(fetch, goal));
-        // Without the lock that it returns.
+        // Drop the returned guard, which locks the channel.
         let mut superseded =
             std::pin::pin!(async { drop(watching.wait_for(|wanted| wanted.get(&set) != Some(want)).await) });
         let mut tick = interval_at(began + PROGRESS_AFTER, PROGRESS_EACH);
@@ -101,7 +101,7 @@ impl SetTask {
                     let state = SyncState::Fetching { version: goal.number, done, total, elapsed_ms };
                     self.progress(state, goal.number).await;
                     if self.now.leaves.is_none_or(|(_, left_for)| left_for != goal) {
-                        // It may have left for the version before: this one takes its time.
+                        // The machine may have drained for an earlier version. It can serve during this slow fetch.
                         self.come_back_if_of_use();
                     }
                 }
@@ -123,7 +123,8 @@ impl SetTask {
         }
     }
 
-    /// Writes a version beside the live one and has it checked. Returns false if its check was called off: nobody waits for its word.
+    /// Stages a version and runs its check hook. Returns `false` if the check was cancelled because its result is no
+    /// longer needed.
     pub(super) async fn stage(
         &mut self,
         want: &WantedSet,
@@ -141,11 +142,13 @@ impl SetTask {
             prepared.stage(&opened, &member, &|| now().as_ref() == Some(&want), &is_awaited)
         });
         match self.telling(&running, version, staged).await {
-            // Nobody gives what had no room here before: that says nothing of the version, and is said if it lasts.
+            // No voter supplied a chunk that had not fit in the cache. That is not the version's fault, and is reported
+            // only if it persists.
             Err(error @ Error::BlobMissing { .. }) if !is_all_here => {
                 Err(Failure::Source { why: error.to_string(), is_answered: true })
             }
-            // Nor does one voter's bad copy, and a refusal might take it back for everybody. The next attempt asks the others.
+            // Nor is the local voter's bad copy, and a rejection could roll back every member. The next attempt uses
+            // the other voters.
             Err(error @ (Error::BlobMissing { .. } | Error::BlobCorrupt { .. })) if relies_on_here => {
                 Err(Failure::Source { why: error.to_string(), is_answered: true })
             }
@@ -154,7 +157,8 @@ impl SetTask {
     }
 }
 
-/// Returns whether the check of a version, begun for what was wanted `then`, still counts. It does where only its turn has come.
+/// Returns whether a check that began for the wanted state `then` is still needed. It is if the version has only moved
+/// from staged to live.
 fn awaits_check(now: &WantedSet, then: &WantedSet, number: u64) -> bool {
     let it = |want: &WantedSet| want.live.into_iter().chain(want.staged).find(|version| version.number == number);
     it(now) == it(then) && now.spec.check == then.spec.check

@@ -23,25 +23,25 @@ use crate::member::{WantedSet, WantedVersion};
 /// The current rejection, and the condition of the version that stays live.
 #[derive(Debug, Default)]
 pub(super) struct RejectionState {
-    /// The version that is refused, and why.
+    /// The rejected version and the reason.
     refusal: Option<(u64, String)>,
-    /// What is wrong with the one that stays.
+    /// The drift or failed repair of the version that stays live.
     wrong: Option<String>,
-    /// Why it could not be rendered with the current inputs.
+    /// Why the live version could not be rendered with the current inputs.
     pub(super) outdated: Option<String>,
-    /// It was put right by half: single files are replaced one by one.
+    /// The version whose repair was interrupted. Only the files layout can be partly repaired.
     half: Option<Live>,
-    /// The set was forgotten, and nothing of the new one was ever live.
+    /// Whether the set was deleted, and no version of its successor has been live yet.
     is_nobodys: bool,
 }
 
 impl RejectionState {
-    /// Returns what is known once a set was forgotten.
+    /// Returns the state after a set is deleted.
     pub(super) fn nobodys() -> Self {
         Self { is_nobodys: true, ..Self::default() }
     }
 
-    /// Notes that something else is wanted.
+    /// Clears the rejection.
     pub(super) fn nothing_is_refused(&mut self) {
         (self.refusal, self.wrong, self.outdated) = (None, None, None);
     }
@@ -52,7 +52,7 @@ impl RejectionState {
 }
 
 impl SetTask {
-    /// Says which version is refused, and what is wrong with the one that stays.
+    /// Reports a rejected version, with any problem of the version that stays live.
     pub(super) async fn refused(&mut self, version: u64, why: String) {
         self.now.stays.refusal = Some((version, why));
         self.say_refusal().await;
@@ -71,14 +71,14 @@ impl SetTask {
         self.report(SyncState::Rejected { version, why }).await;
     }
 
-    /// Returns whether this version is the one that stays: its progress is no news while another one is refused.
+    /// Returns whether `version` stays live while another is rejected. Its progress is then not reported.
     pub(super) fn is_beside_refusal(&self, version: u64) -> bool {
         let stays = self.now.live.or(self.now.stays.half).is_some_and(|live| live.version == version);
         stays && self.now.stays.refusal.is_some() && !self.now.stays.is_refused(version)
     }
 
-    /// Puts right what was changed by hand in the version that stays, where the set's rule says so, or an operator (`deep`), and
-    /// has it loaded if that is still to be done. What is left is said beside the refusal.
+    /// Repairs drift in the version that stays live, if the drift rule or an operator (`deep`) asks for it, and runs
+    /// its pending reload. Remaining problems are reported with the rejection.
     pub(super) async fn look_after_what_stays(&mut self, want: &WantedSet, deep: bool) {
         let live = self.now.live.or(self.now.stays.half);
         let (Some(opened), Some(live)) = (self.now.opened.clone(), live) else { return };
@@ -101,8 +101,8 @@ impl SetTask {
         });
         let is_given_away = self.now.is_given_away && drifts.iter().all(|drift| drift.kind == DriftKind::Owner);
         let asks = deep || is_due || is_given_away || want.spec.drift == DriftRule::Repair;
-        // What was opened for this machine alone is nowhere else, and nothing that names it may be said. And what was never loaded is not
-        // loaded for this.
+        // A repair is impossible in two cases. Decrypted content exists nowhere else, and its digests must not be
+        // disclosed. And a version that was never loaded must not be loaded by a repair.
         let can = !is_wrong || want.spec.key.is_none() && (is_due || !due.is_noted());
         if (is_wrong || is_due)
             && asks
@@ -110,7 +110,7 @@ impl SetTask {
             && (deep || self.now.repairs.undone(REPAIR_PAUSE_MAX).or(self.rests_for()).is_none())
         {
             let goal = WantedVersion { number: live.version, manifest: live.manifest };
-            // Before the machine leaves its load balancer for it.
+            // Check this before the machine drains.
             if is_wrong && let Err(error) = self.refuse_to_lose(want, None, &opened).await {
                 self.now.stays.wrong =
                     Some(format!("v{} stays live, and cannot be repaired: {}", live.version, error.code()));
@@ -134,7 +134,7 @@ impl SetTask {
                 (self.now.stays.wrong, self.now.astray, self.now.is_given_away) = (None, false, false);
                 self.now.repairs.done();
                 if self.now.stays.refusal.is_none() {
-                    // Nobody gives the next version yet: that its reload runs is not to be the last word.
+                    // The next version is not available yet, and the status must not remain that of the running reload.
                     self.report(SyncState::Applied).await;
                 }
                 self.finish(&opened, None).await;
@@ -143,7 +143,7 @@ impl SetTask {
         self.say_refusal().await;
     }
 
-    /// Makes a version that is live, or was before it was put right by half, what it was, and has it loaded.
+    /// Reinstalls and reloads the live version, or the one whose repair was interrupted.
     async fn restore(&mut self, want: &WantedSet, goal: WantedVersion, opened: &OpenSet) -> Result<(), Failure> {
         let live = Live { version: goal.number, manifest: goal.manifest };
         for is_last in [false, true] {

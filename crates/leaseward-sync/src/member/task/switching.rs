@@ -29,21 +29,21 @@ use crate::member::prepare::{Member, environment};
 use crate::member::{WantedSet, WantedVersion};
 
 impl SetTask {
-    /// As [`Self::switch`]. If somebody changed the live tree meanwhile, the version is made once more, from files that are
-    /// looked at anew, and from what is fetched in place of those.
+    /// Like [`Self::switch`]. If the live tree was edited since staging, stages the version once more, checking every
+    /// file and fetching the content of those that changed.
     pub(super) async fn switch_or_again(
         &mut self,
         want: &WantedSet,
         (goal, prepared): (WantedVersion, &PreparedVersion),
         opened: &OpenSet,
     ) -> Result<Outcome, Failure> {
-        // Programs have gone on writing while it was checked, and while the machine left its load balancer.
+        // Check again: programs kept writing during the check hook and the drain.
         self.refuse_to_lose(want, Some(Arc::clone(&prepared.manifest)), opened).await?;
         match self.switch(want, goal, opened).await {
             Err(Failure::Local(Error::Changed { .. })) => {}
             done => return done.map(|()| Outcome::Settled),
         }
-        // What was changed may have been the only copy on this machine.
+        // The edited file may have been the only local copy of its content.
         let Some(prepared) = self.fetch(want, goal, opened).await? else { return Ok(Outcome::Superseded) };
         if !self.stage(want, &prepared, opened).await? {
             return Ok(Outcome::Superseded);
@@ -53,8 +53,8 @@ impl SetTask {
         Ok(Outcome::Settled)
     }
 
-    /// Makes what is staged live where it has the files of what was loaded: there is nothing to load. If somebody touched them
-    /// meanwhile, it all begins anew.
+    /// Switches to a staged version whose files equal the loaded ones, without a reload. If the files were edited in
+    /// the meantime, the attempt starts over.
     pub(super) async fn renumber(&mut self, opened: &OpenSet) -> Result<Outcome, Failure> {
         let done = opened.with(|disk| disk.switch().map(drop)).await;
         self.now.live = opened.with(|disk| Ok(disk.live())).await?;
@@ -67,12 +67,12 @@ impl SetTask {
         }
     }
 
-    /// Makes what is staged live and has it loaded; takes it back if that fails.
+    /// Makes the staged version live and reloads it. Rolls back if the reload fails.
     async fn switch(&mut self, want: &WantedSet, goal: WantedVersion, opened: &OpenSet) -> Result<(), Failure> {
         self.load(want, goal, opened, true).await
     }
 
-    /// Has a version loaded once it is live, and takes it back if that fails. `switches`: what is staged becomes live first.
+    /// Runs the reload hook, and rolls back if it fails. With `switches`, first makes the staged version live.
     pub(super) async fn load(
         &mut self,
         want: &WantedSet,
@@ -114,19 +114,19 @@ impl SetTask {
             ReloadMarker::of(&self.dirs).note_out(false);
         }
         match &done {
-            // Not where the version before was loaded in its place.
+            // Back off only if the reload is still pending, not after a successful rollback.
             Ok(Err(_)) if is_out && ReloadMarker::of(&self.dirs).is_noted() => {
                 self.now.in_vain.done();
-                // Counted now: whoever asks after a long pause would take it for something that lasted.
+                // Count the failure now. After a long pause, the backoff would take the action to have held.
                 self.now.in_vain.undone(Duration::ZERO);
             }
             _ => self.now.in_vain = Pace::default(),
         }
-        // What could be switched and what not is the disk's to say.
+        // After a failure, only the disk knows which version is live.
         let live = opened.with(|disk| Ok(disk.live())).await?;
         self.now.live = live;
         let Err((error, files)) = done? else { return Ok(()) };
-        // What stays is loaded once more; what was taken back is tried again when somebody asks for it.
+        // A version that stays live is reloaded again. One that was rolled back is retried only on request.
         if let Error::ReloadFailed { why, stays: false } = &error {
             let (terms, reload) = (self.terms.clone(), want.spec.reload.clone());
             let files = files.filter(|_| self.inputs.follows(goal));
@@ -137,7 +137,7 @@ impl SetTask {
         Err(Failure::Local(error))
     }
 
-    /// Returns where what is not on this machine any more comes from, for the way back. It blocks.
+    /// Returns a blocking source for the chunks that a rollback needs and this disk no longer has.
     pub(super) fn elsewhere(&self, want: &WantedSet) -> impl Fn(Digest) -> Result<ChunkBytes> + Send + 'static {
         let (source, handle, is_secret) = (Arc::clone(&self.source), Handle::current(), want.spec.key.is_some());
         let (until, made) = (OnceLock::new(), Arc::clone(&self.now.following.made));
@@ -145,7 +145,7 @@ impl SetTask {
             if let Some(bytes) = made.get(&digest) {
                 return Ok(ChunkBytes::Proven(Arc::clone(bytes)));
             }
-            // What was opened here bears no name that anybody else should hear.
+            // The digests of decrypted content must not leave this machine.
             if is_secret {
                 return Err(Error::BlobMissing { digest });
             }
@@ -154,7 +154,7 @@ impl SetTask {
         }
     }
 
-    /// Takes what is live for settled. Whoever died before the reload was done left it to be done.
+    /// Accepts the live version as the wanted one, after running any reload that a crash or a failure left pending.
     pub(super) async fn settle(
         &mut self,
         want: &WantedSet,
@@ -170,7 +170,7 @@ impl SetTask {
             self.load(want, goal, opened, false).await?;
         }
         self.now.settled = Some(goal);
-        // What was changed while another version was wanted may not be heard any more.
+        // Edits made while another version was wanted may have gone unnoticed, so scan.
         self.now.astray = true;
         self.listen(opened).await;
         Ok(Outcome::Settled)
@@ -187,31 +187,31 @@ fn load(member: &Member, disk: &Disk, version: u64, before: u64) -> Result<(), S
         .reload(&*member.servers)
 }
 
-/// Returns the version that a switch may be taken back to. After one that could not be ended that is what it noted: what was live
-/// then may be the version that was to be taken back.
+/// Returns the rollback target for a switch. After an incomplete switch, prefers the version in the marker, because the
+/// last complete version may be the one that was being rolled back.
 fn way_back(disk: &Disk, due: &ReloadMarker) -> Option<(Live, Arc<EncodedManifest>)> {
     let after_half = || noted(disk, due).or_else(|| disk.last_whole()).or_else(|| disk.previous_manifest());
     disk.whole().or_else(after_half)
 }
 
-/// Returns the version that was loaded before the reload that is due.
+/// Returns the version that was loaded before the pending reload.
 fn was_loaded(disk: &Disk, due: &ReloadMarker) -> Option<(Live, Arc<EncodedManifest>)> {
     if due.before().is_some() { noted(disk, due) } else { disk.previous_manifest() }
 }
 
-/// Returns the version that the note names, if it is known here.
+/// Returns the version that the marker names, if its manifest is on this machine.
 fn noted(disk: &Disk, due: &ReloadMarker) -> Option<(Live, Arc<EncodedManifest>)> {
     let before = due.before()?;
     disk.last_whole().into_iter().chain(disk.previous_manifest()).find(|(live, _)| *live == before)
 }
 
-/// Puts a version that was live beside what is live now.
+/// Stages a version that is or was live.
 pub(super) fn stage_again(
     disk: &mut Disk,
     (cache, elsewhere): (&Cache, &dyn Fn(Digest) -> Result<ChunkBytes>),
     (version, manifest): &(Live, Arc<EncodedManifest>),
 ) -> Result<()> {
-    // What somebody had changed by hand is on this disk no more as it was published.
+    // The published content of drifted files is no longer on this disk, and must be fetched.
     let mut source = |digest| match cache.get(digest) {
         Ok(got) => Ok(ChunkBytes::Proven(got)),
         Err(_) => elsewhere(digest),
@@ -219,8 +219,8 @@ pub(super) fn stage_again(
     disk.stage(*version, manifest, &mut source, cache)
 }
 
-/// Makes the version from before live again, as it was, and returns whether it is loaded. What is left of the attempt is said
-/// in the log only: the report names the reason why it was needed.
+/// Rolls back to the previous version and reloads it. Returns whether that succeeded. A failure is only logged, because
+/// the report gives the reason for the rollback.
 fn go_back(
     member: &Member,
     disk: &mut Disk,

@@ -48,7 +48,7 @@ impl Place {
         live
     }
 
-    /// Lets a switch fail once its files are in their places, on a disk that also refuses the undo.
+    /// Makes a switch fail after its files are in place, on a disk that also fails the undo.
     fn fails_halfway(&self, disk: &mut Disk, version: u64) {
         self.stage(disk, version);
         failing::after(1);

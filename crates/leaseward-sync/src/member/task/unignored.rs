@@ -26,13 +26,15 @@ use crate::member::disk::Disk;
 use crate::member::fetch::blocking;
 use crate::patterns::Patterns;
 
-/// A file in the set's state, with a zero byte after each word: the life, `+` and each pattern, `-` and each one that was forgotten.
+/// The record's file in the set's state directory. Its fields end with NUL: the incarnation, `+` and each current
+/// pattern, `-` and each lost pattern.
 const NAME: &str = "ignored";
 
 /// The member's record of current and lost `ignore` patterns.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct IgnoreRecord {
-    /// Tells a set from one that was restored or made anew. An operator's request to look again changes it, too: in doubt files are spared.
+    /// Identifies the set's incarnation, which a restore or a recreation changes. An operator's retry request changes
+    /// it too, which errs on the side of keeping files.
     life: String,
     patterns: Vec<String>,
     forgotten: Vec<String>,
@@ -65,7 +67,7 @@ impl IgnoreRecord {
         Dir::open(state_dir)?.write_durably(NAME, &[self.encode().as_bytes()])
     }
 
-    /// Returns what is to be remembered once this is wanted. Of a set that ignores nothing, nothing.
+    /// Returns the record after `want` is applied. It is empty for a set without current or lost patterns.
     fn after(&self, want: &WantedSet) -> Self {
         let (life, patterns) = (format!("{} {}", want.restores, want.attempt), Links::patterns_in(&want.spec.ignore));
         let lost = self.patterns.iter().filter(|_| life != self.life);
@@ -75,7 +77,7 @@ impl IgnoreRecord {
 }
 
 impl SetTask {
-    /// Notes what the set ignores, durably.
+    /// Durably records the set's `ignore` patterns.
     pub(super) async fn note_ignored(&mut self, want: &WantedSet) -> Result<()> {
         if self.now.opened.is_none() {
             let state_dir = self.dirs.state_dir.clone();
@@ -84,7 +86,7 @@ impl SetTask {
         self.note(self.now.noted.after(want)).await
     }
 
-    /// Nothing of programs is left where the forgotten patterns were: what comes there from now on is a change by hand like any other.
+    /// Drops the lost patterns, once no program's file matches them. New files at those paths then count as drift.
     pub(super) async fn forget_unignored(&mut self) {
         if let Err(error) = self.note(IgnoreRecord { forgotten: Vec::new(), ..self.now.noted.clone() }).await {
             tracing::warn!(set = %self.set, %error,
@@ -100,7 +102,8 @@ impl SetTask {
         Ok(())
     }
 
-    /// Refuses the `next` version, or a repair of the live one, if it would remove or replace what a program wrote under a forgotten pattern.
+    /// Refuses the `next` version, or a repair of the live one, if it would remove or replace a program's file under a
+    /// lost pattern.
     pub(super) async fn refuse_to_lose(
         &self,
         want: &WantedSet,
@@ -117,13 +120,13 @@ impl SetTask {
 
 fn refuse_loss(disk: &Disk, next: Option<&EncodedManifest>, forgotten: &[String], ignore: &Patterns) -> Result<()> {
     let target = disk.target();
-    // What is no directory is put right, or refused, for that.
+    // A target that is not a directory is repaired or refused elsewhere.
     let Ok(root) = Dir::open(&target) else { return Ok(()) };
     let (was, live) = (Patterns::new(forgotten)?, disk.last_whole());
     let versions = || live.iter().map(|(_, live)| &**live).chain(next).map(|version| -> &Manifest { version });
     let mut look = |path: &str, dir: &Dir, name: &OsStr, stat: &Stat| {
         let is_a_programs = || match kind(stat) {
-            // Nobody knows what is in one that may not be looked into.
+            // An unreadable directory may hold a program's files.
             Kind::Directory => dir.child(name).and_then(|below| below.names()).is_err_and(
                 |error| matches!(error, Error::Io { source, .. } if source.kind() == ErrorKind::PermissionDenied),
             ),
@@ -137,7 +140,7 @@ fn refuse_loss(disk: &Disk, next: Option<&EncodedManifest>, forgotten: &[String]
     if disk.layout() == Layout::Tree {
         return root.roam_mount(&mut look);
     }
-    // Single files stand among those of others, which nothing touches.
+    // The files layout touches only the paths of these versions.
     let mut parents = Parents::new(&root);
     for path in versions().flat_map(|version| &version.entries).map(|entry| entry.path.as_str()) {
         let found = parents.of(path).and_then(|(dir, name)| match dir.stat(name)? {

@@ -29,13 +29,14 @@ use crate::patterns::Patterns;
 use crate::scan::ScanRules;
 
 impl SetTask {
-    /// Lets others go first, unless something else is wanted meanwhile, or template inputs change.
+    /// Delays the cleanup after a switch so that urgent work goes first. Ends early if the wanted state or the template
+    /// inputs change.
     pub(super) async fn rest(&mut self, want: &WantedSet) {
         let rest = timeout(FINISH_AFTER, self.inputs_changed());
         self.unless_superseded(want, rest).await;
     }
 
-    /// Does what a switch left to be done. To end a watch takes time, too.
+    /// Does the cleanup that a switch deferred, and closes the old watch, which is slow too.
     pub(super) async fn finish(&self, opened: &OpenSet, deaf: Option<Watch>) {
         let finished = opened.with(move |disk| {
             drop(deaf);
@@ -43,19 +44,19 @@ impl SetTask {
         });
         match finished.await {
             Ok(true) => {}
-            // It was no event of a watch that still hears.
+            // A file was modified before the current watch began, so schedule a scan.
             Ok(false) => self.now.heard.store(true, Ordering::Relaxed),
             Err(error) => tracing::warn!(set = %self.set, %error, "could not clean up after a switch"),
         }
     }
 
-    /// Looks whether somebody changed files by hand, and does what the set's rule says.
+    /// Scans for drift and applies the set's drift rule. With `deep`, reads every file and always repairs.
     pub(super) async fn look(&mut self, want: &WantedSet, deep: bool) -> Result<(), Failure> {
         let (Some(opened), Some(goal)) = (self.now.opened.clone(), want.live) else { return Ok(()) };
         if self.now.settled != Some(goal) {
             return Ok(());
         }
-        // Before the look, so that what is changed meanwhile is heard.
+        // Watch before scanning, so that an edit during the scan triggers another.
         self.listen(&opened).await;
         self.now.astray = true;
         let look = move |disk: &mut Disk| {
@@ -67,7 +68,7 @@ impl SetTask {
         let drifts = match opened.with(look).await {
             Ok(drifts) => drifts,
             Err(error) => {
-                // Nobody knows what stands there: that is not "applied".
+                // The directory's state is unknown, so it must not be reported as applied.
                 let why = format!("cannot scan for drift: {}: {error}", error.code());
                 self.report(SyncState::Drifted { paths: vec![remark(&why)], all: 1 }).await;
                 return Err(error.into());
@@ -81,19 +82,19 @@ impl SetTask {
             return Ok(());
         }
         if self.now.is_given_away && drifts.iter().all(|drift| drift.kind == DriftKind::Owner) {
-            // The policy is to be as true as a version.
+            // An owner change is enforced like a new version, whatever the drift rule.
             let told = self.told(&drifts).await;
             return self.repair_or_say(want, goal, &opened, (&told, drifts.len() as u64)).await;
         }
         tracing::warn!(set = %self.set, files = drifts.len(), first = %drifts[0].path, "drift detected");
         if want.spec.drift != DriftRule::Repair && !deep {
-            // Nobody tries that any more.
+            // The rule no longer asks for a repair, so its last failure is irrelevant.
             self.now.not_repaired = None;
         }
         let not_adopted = self.not_adopted(want, &drifts, &opened).await;
         let (told, all) = (self.told(&drifts).await, drifts.len() as u64);
         self.report(self.drifted(not_adopted.as_deref(), &told, all)).await;
-        // What an operator asks for by name is put right whatever the rule says.
+        // An operator's explicit request repairs drift whatever the rule.
         if want.spec.drift == DriftRule::Repair || deep {
             if !deep && self.now.repairs.undone(REPAIR_PAUSE_MAX).is_some() {
                 let times = self.now.repairs.times();
@@ -107,7 +108,7 @@ impl SetTask {
         Ok(())
     }
 
-    /// Puts differences right, or says them with why that failed.
+    /// Repairs drift. If that fails, reports the drift with the cause.
     async fn repair_or_say(
         &mut self,
         want: &WantedSet,
@@ -123,7 +124,7 @@ impl SetTask {
         repaired
     }
 
-    /// Returns what is said of the first differences, and who was seen at them.
+    /// Describes the first differences for a report, with their authors where known.
     async fn told(&self, drifts: &[Drift]) -> Vec<DriftedPath> {
         let extra = |path: &str| {
             let at = drifts.binary_search_by(|drift| drift.path.as_str().cmp(path));
@@ -144,8 +145,8 @@ impl SetTask {
         some.into_iter().map(told).collect()
     }
 
-    /// Returns why what was changed by hand cannot be everybody's, where the set asks for that. The leader, who takes it, hears
-    /// of it, too, but nobody asks him.
+    /// Returns why the drift cannot be adopted, if the drift rule is `adopt`. The leader, which adopts drift, reaches
+    /// the same result but does not report it.
     async fn not_adopted(&self, want: &WantedSet, drifts: &[Drift], opened: &OpenSet) -> Option<String> {
         if want.spec.drift != DriftRule::Adopt {
             return None;
@@ -157,7 +158,7 @@ impl SetTask {
             return Some("not adopted: the set uses overlays or templates: publish its sources instead".to_owned());
         }
         let tree = opened.with(|disk| Ok(disk.whole())).await.ok()??.1;
-        // With the directories above them: a tree without those is none.
+        // Include the parent directories, which a valid tree needs.
         let paths = drifts.iter().flat_map(|drift| Path::new(&drift.path).ancestors());
         let changed: BTreeSet<String> = paths.map(|path| path.to_string_lossy().into_owned()).collect();
         let (target, spec) = (self.dirs.target.clone(), Arc::clone(&want.spec));
@@ -167,7 +168,7 @@ impl SetTask {
                 ScanRules::new(spec.xattrs, &spec.ignore).scan(&target, None, &|path| changed.contains(path))?;
             let stay = ignore.other_files(&tree).filter(|(path, _)| !changed.contains(*path));
             let sizes = stay.chain(ignore.other_files(found.spelled())).map(|(_, size)| size);
-            // What stands in for programs' files stays in the version.
+            // Placeholders for ignored files stay in the version.
             let stand_in = tree.totals().1 - ignore.other_files(&tree).map(|(_, size)| size).sum::<u64>();
             Ok(match (sizes.reduce(u64::saturating_add).map(|bytes| bytes + stand_in), spec.quota_bytes) {
                 (None, _) => Some("no files are left: if that is intended, publish from that machine".to_owned()),
@@ -181,7 +182,7 @@ impl SetTask {
         Some(format!("not adopted: {why}"))
     }
 
-    /// Returns what is said of differences, with the reason why they are not adopted, or not put right if that was tried.
+    /// Builds the drift report, with the reason why the drift was not adopted or its repair failed.
     fn drifted(&self, not_adopted: Option<&str>, told: &[DriftedPath], all: u64) -> SyncState {
         let why = not_adopted.into_iter().chain(self.now.not_repaired.as_deref()).map(remark);
         SyncState::Drifted { paths: why.chain(told.iter().cloned()).collect(), all }
@@ -199,7 +200,7 @@ impl SetTask {
             return Ok(());
         }
         if self.drains(want) && self.now.last != said {
-            // Its progress is no news any more, and would hide what is wrong until the machine's turn comes.
+            // Staging progress has replaced the drift report, and would hide it until a drain slot is free.
             let drifted = said.map(|said| said.state).filter(|state| matches!(state, SyncState::Drifted { .. }));
             self.report(drifted.unwrap_or(SyncState::Behind)).await;
         }
@@ -229,14 +230,15 @@ impl SetTask {
         self.gate.is_gone(&self.set, self.now.is_gone);
     }
 
-    /// Hears of changes from now on; what was heard before was our own. It comes before each look and after each switch.
+    /// Starts a new watch and discards earlier events. Called before each scan, which covers them, and after each
+    /// switch, which caused them.
     pub(super) async fn listen(&mut self, opened: &OpenSet) {
         let (seen, before) = (Arc::clone(&self.now.seen), self.now.watch.take());
         let disk = Arc::clone(&opened.disk);
         let watched = blocking(move || {
             let watched = disk.lock().unwrap_or_else(PoisonError::into_inner).watched();
             let watch = Watch::new(watched, seen);
-            // Not earlier, so that nothing goes unheard; and to end it takes time.
+            // Close the old watch only now, so that there is no gap. Closing it is slow, so do it on this thread.
             drop(before);
             Ok(watch)
         });
@@ -254,7 +256,7 @@ impl SetTask {
         self.look_for_directory().await;
     }
 
-    /// Puts what came for a version where it does not take memory: nobody knows when it is needed.
+    /// Moves fetched blobs from memory to disk, because they may not be needed soon.
     pub(super) async fn put_down(&self) {
         let Some(opened) = self.now.opened.clone() else { return };
         if let Err(error) = blocking(move || opened.cache.put_down()).await {
@@ -262,7 +264,7 @@ impl SetTask {
         }
     }
 
-    /// Drops what came for a version that is not wanted any more, if anything did.
+    /// Drops the cached blobs of versions that are no longer wanted.
     pub(super) async fn drop_unwanted(&mut self, want: &WantedSet) {
         let wanted = wanted_manifests(want);
         let Some(opened) = self.now.opened.clone().filter(|_| !wanted.is_empty()) else { return };
@@ -275,18 +277,18 @@ impl SetTask {
         }
     }
 
-    /// Forgets cached blobs that no longer help. What cannot be removed is tried after the next version.
+    /// Drops the cached blobs that are no longer needed after a switch. A failure is retried after the next version.
     pub(super) async fn clean(&mut self, want: &WantedSet, goal: WantedVersion, opened: &OpenSet) {
         let (working, rendered) = (opened.clone(), render::is_needed(&want.spec));
         let cleaned = blocking(move || {
-            // What the version was made from is read again, and what was replaced in place is the way back.
+            // Keep the sources of a rendered version, which are read again, and the files layout's rollback data.
             let mut kept = if rendered { working.cache.named_by(&[goal.manifest]) } else { BTreeSet::new() };
             kept.extend(way_back(&working.disk.lock().unwrap_or_else(PoisonError::into_inner)));
             working.cache.retain(&kept)?;
             working.cache.compact()
         });
         match cleaned.await {
-            // Nothing is left of it that the next version would have to look for, while everybody waits for that.
+            // The cache has no leftovers, so the next fetch can skip a cleanup that would delay its rollout.
             Ok(()) if !rendered => self.now.came_for = None,
             Ok(()) => {}
             Err(error) => tracing::debug!(set = %self.set, %error, "cannot clean the blob cache"),
@@ -300,7 +302,7 @@ pub(super) async fn is_directory(path: &Path) -> bool {
     blocking(move || Ok(path.is_dir())).await.unwrap_or(true)
 }
 
-/// Returns what is to be said of the set's directory as a whole.
+/// Returns a drift entry about the set's directory as a whole.
 pub(super) fn remark(what: &str) -> DriftedPath {
     DriftedPath { path: String::new(), what: what.to_owned(), owner: None, at: None }
 }

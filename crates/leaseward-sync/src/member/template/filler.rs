@@ -31,7 +31,7 @@ use crate::limits::{TEMPLATE_INCLUDES_MAX, TEMPLATE_MEMORY_BYTES, TEMPLATE_STACK
 /// The first argument with which the `leaseward` binary runs [`main`].
 pub const WORD: &str = "fill-in";
 
-/// The exit code of a filler whose engine panicked.
+/// The exit code of a renderer whose engine panicked.
 const PANICKED: u8 = 101;
 
 /// The template renderer: a program that runs [`main`] from the same build.
@@ -44,13 +44,13 @@ pub struct Filler {
 }
 
 impl Filler {
-    /// Returns the running program with [`WORD`], also after its file was replaced.
+    /// Returns the running program with [`WORD`]. This works even after its file has been replaced.
     #[must_use]
     pub fn this_program() -> Self {
         Self { exe: "/proc/self/exe".into(), arguments: vec![WORD.into()] }
     }
 
-    /// Returns it with a lifeline, whose other end is to be held by whoever waits for it.
+    /// Returns the renderer with a lifeline pipe. The caller holds the write end for as long as it needs the renderer.
     pub(crate) fn tie(&self) -> Result<(TiedFiller, PipeWriter)> {
         let (lifeline, held) = io::pipe().map_err(|error| Error::io("create a pipe for", &self.exe, error))?;
         Ok((TiedFiller { filler: self.clone(), lifeline, idle: Cell::new(None) }, held))
@@ -65,7 +65,8 @@ pub(crate) struct TiedFiller {
     idle: Cell<Option<Running>>,
 }
 
-/// What goes through the pipes: the scope, then in turns a template after its includes, and its reads and answer.
+/// The message types on the pipes. The member sends the scope, then each template after its includes. The renderer
+/// replies to each with its reads and the result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Scope,
@@ -102,7 +103,7 @@ pub(super) fn send(to: &mut impl Write, kind: Kind, bytes: &[u8]) -> io::Result<
     to.flush()
 }
 
-/// Tells `will_be` the length before anything is allocated for it.
+/// Receives one message. Calls `will_be` with its length before allocating the buffer.
 pub(super) fn receive(from: &mut impl Read, will_be: impl Fn(u64) -> io::Result<()>) -> io::Result<(Kind, Vec<u8>)> {
     let mut head = [0; 5];
     from.read_exact(&mut head)?;
@@ -132,12 +133,12 @@ fn answer(template: &[u8], includes: &Arc<Includes>, scope: &Scope, is_secret: b
     }
 }
 
-/// The templates of one version being filled in: by a filler, started for the first one, or without one in this process.
+/// The rendering of one version's templates: in a renderer process, started on first use, or else in this process.
 pub(crate) struct Filling<'a> {
     scope: Scope,
     read: Option<&'a mut InputReads>,
     filler: Option<&'a TiedFiller>,
-    /// Whether the filler has this scope.
+    /// Whether the renderer has received this scope.
     is_scope_sent: bool,
 }
 
@@ -165,10 +166,10 @@ impl<'a> Filling<'a> {
         Ok(())
     }
 
-    /// Returns the file that a template makes. `load` returns the text at a path of the set, if there is a file. Blocks.
+    /// Renders a template. `load` returns the text of a file of the set, if it exists. Blocks.
     ///
     /// # Errors
-    /// [`Error::Unusable`] if it is the template's fault; [`Error::Io`] if the filler cannot be started, or somebody ended it.
+    /// [`Error::Unusable`] if the template is at fault; [`Error::Io`] if the renderer cannot be started or was killed.
     pub(crate) fn fill_in(
         &mut self,
         path: &str,
@@ -247,7 +248,7 @@ impl<'a> Filling<'a> {
     }
 }
 
-/// Returns what a template did to end a filler so.
+/// Explains how a template caused the renderer's exit status. Fails if no template can have caused it.
 fn blame(status: ExitStatus) -> io::Result<String> {
     match status.signal().and_then(Signal::from_named_raw) {
         Some(Signal::XCPU) => {
@@ -263,7 +264,7 @@ fn blame(status: ExitStatus) -> io::Result<String> {
     }
 }
 
-/// A filler that runs, until this is dropped.
+/// A running renderer process, killed on drop.
 struct Running {
     child: Child,
     input: ChildStdin,
@@ -284,7 +285,7 @@ impl Running {
         Ok(self)
     }
 
-    /// Returns how it ended. One that has closed its pipes by dying has its status already.
+    /// Kills the process and returns its exit status. A process that has already died keeps its original status.
     fn end(&mut self) -> io::Result<ExitStatus> {
         self.child.kill()?;
         self.child.wait()
@@ -298,10 +299,11 @@ impl Drop for Running {
     }
 }
 
-/// Fills in the templates that come on standard input, until that ends. For a process that does nothing else: it lowers the process's limits.
+/// Renders templates from standard input until it closes. Call this only in a dedicated process, because it lowers the
+/// process's limits.
 #[must_use]
 pub fn main() -> ExitCode {
-    // A stack of one size wherever it runs, so that members agree on what is too deep.
+    // Use a fixed stack size, so that all members agree on which templates nest too deeply.
     let serving = confine().and_then(|()| std::thread::Builder::new().stack_size(TEMPLATE_STACK_BYTES).spawn(serve));
     match serving.map(std::thread::JoinHandle::join) {
         Ok(Ok(Err(error))) if error.kind() == io::ErrorKind::UnexpectedEof => ExitCode::SUCCESS,
@@ -311,10 +313,10 @@ pub fn main() -> ExitCode {
 }
 
 fn confine() -> io::Result<()> {
-    // On a machine with less memory than its limit it is the first to go. Without `/proc` it is one among others.
+    // Make the OOM killer pick this process first. Without `/proc`, it keeps the default score.
     std::fs::write("/proc/self/oom_score_adj", "1000").ok();
     std::thread::Builder::new().spawn(|| {
-        // Nothing ever comes.
+        // No data is ever sent: the read returns when the lifeline closes.
         rustix::io::retry_on_intr(|| rustix::io::read(io::stderr(), &mut [0])).ok();
         std::process::exit(1);
     })?;
@@ -331,7 +333,7 @@ fn serve() -> io::Result<()> {
     let (mut input, mut output) = (io::stdin().lock(), io::stdout().lock());
     let (mut scope, mut includes) = (Scope::default(), Arc::default());
     loop {
-        // The template, and the file, which may be twice too large and is copied when it grows.
+        // Allow memory for the template and its output, whose buffer may be twice its size and is copied as it grows.
         let (kind, bytes) = receive(&mut input, |length| limit(Resource::Data, TEMPLATE_MEMORY_BYTES + 4 * length))?;
         match kind {
             Kind::Scope => {

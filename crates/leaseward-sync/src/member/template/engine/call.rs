@@ -126,7 +126,7 @@ pub(super) fn pairs(map: &Value) -> Result<Vec<(Value, Value)>> {
     map.try_iter()?.map(|key| map.get_item(&key).map(|value| (key, value))).collect()
 }
 
-/// Refuses a list or a map with an item that has no value. That of an `if` without `else` is meant to be empty.
+/// Refuses a list or map with an undefined item. The result of an `if` without `else` is allowed, and renders as empty.
 pub(super) fn has_all_items(state: &State<'_, '_>, value: &Value) -> Result<()> {
     if !is_map(value) && !is_list(value) {
         return Ok(());

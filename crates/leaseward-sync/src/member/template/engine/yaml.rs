@@ -22,7 +22,7 @@ pub(super) const FILTERS: &[Function] = &[
 
 struct Style {
     indent: usize,
-    /// Whether collections are written in brackets. By default, those are that hold only scalars.
+    /// Whether collections use flow style. By default, only those that hold nothing but scalars do.
     flow: Option<bool>,
 }
 
