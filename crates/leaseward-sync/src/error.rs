@@ -307,7 +307,7 @@ impl Error {
         Self::Unusable { what: what.into(), why: why.into() }
     }
 
-    /// Returns the error for what the kernel said about `path`.
+    /// Converts an I/O error on `path`. A full disk and a refused symbolic link get their own variants.
     pub(crate) fn io(doing: &'static str, path: impl Into<PathBuf>, source: impl Into<std::io::Error>) -> Self {
         let (path, source) = (path.into(), source.into());
         match source.raw_os_error().map(rustix::io::Errno::from_raw_os_error) {
@@ -334,7 +334,7 @@ impl From<BadPath> for Error {
     }
 }
 
-/// Returns a closure for `map_err` that says what was being done to which path.
+/// Returns a closure for `map_err` that adds the operation and the path.
 pub(crate) fn at<E: Into<std::io::Error>>(doing: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(E) -> Error {
     let path = path.into();
     move |source| Error::io(doing, path, source)

@@ -2,11 +2,11 @@
 
 use std::process::Command;
 
-/// Tells the process that it is the one with the limit.
+/// The environment variable that marks the child process.
 const MARK: &str = "LEASEWARD_TEST_FEW_FILES";
 
-/// Returns whether this process may have no more than `most` files open. If not, runs the test `name` in one that may not,
-/// which must pass.
+/// Returns whether this process is the child that is limited to `most` open files. Otherwise runs the test `name` in
+/// such a child, and asserts that it passes.
 pub(crate) fn are_allowed(most: usize, name: &str) -> bool {
     if std::env::var_os(MARK).is_some() {
         return true;

@@ -10,11 +10,12 @@ use std::sync::{LazyLock, Mutex, PoisonError};
 
 use crate::limits::{SCAN_THREADS_MAX, SHARED_BYTES_MAX, SHARED_BYTES_MIN};
 
-/// How many threads share such work. To ask for it reads several files.
+/// The number of worker threads. Cached, because finding it reads several files.
 pub(crate) static THREADS: LazyLock<usize> =
     LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from).min(SCAN_THREADS_MAX));
 
-/// Returns what `work` makes of each thing, or the failure of the first one that fails. The caller's thread takes part.
+/// Applies `work` to each item and returns the results, or the first error in input order. The calling thread works
+/// too.
 pub(crate) fn map<T, R: Send, E: Send>(
     things: impl ExactSizeIterator<Item = T> + Send,
     work: impl Fn(T) -> Result<R, E> + Sync,
@@ -27,7 +28,7 @@ pub(crate) fn map<T, R: Send, E: Send>(
         things.map(|(at, thing)| (at, work(thing).inspect_err(|_| *left() = None))).collect()
     };
     let mut done = std::thread::scope(|scope| {
-        // Without another thread it takes longer, and nothing else.
+        // A thread that cannot be started only makes the work slower.
         let others: Vec<_> =
             (1..threads).filter_map(|_| std::thread::Builder::new().spawn_scoped(scope, take_part).ok()).collect();
         let mut done = take_part();
@@ -38,7 +39,8 @@ pub(crate) fn map<T, R: Send, E: Send>(
     done.into_iter().map(|(_, outcome)| outcome).collect()
 }
 
-/// As [`map`], for things of so many `bytes` each of which only some megabytes may be in memory at a time. A few bytes get no other thread.
+/// Like [`map`], but holds only a few megabytes of items, as measured by `bytes`, in memory at a time. Small inputs
+/// stay on the calling thread.
 pub(crate) fn stream<T: Send, R: Send>(
     mut things: impl Iterator<Item = T>,
     bytes: impl Fn(&T) -> usize,

@@ -39,7 +39,7 @@ impl Patterns {
     /// Reads patterns such as `cache/**`, `*.pid`.
     ///
     /// # Errors
-    /// [`Error::Unusable`] for what is no pattern.
+    /// [`Error::Unusable`] for an invalid pattern.
     pub fn new(patterns: &[String]) -> Result<Self> {
         let (links, patterns) = (Links::of(patterns), &Links::patterns_in(patterns));
         let globs = Self::anchored(patterns)?;

@@ -10,20 +10,20 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Notes that so many bytes more are to be done.
+    /// Adds `bytes` to the total.
     pub(crate) fn expect(&self, bytes: u64) {
         self.total.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Notes that so many bytes more are done.
+    /// Counts `bytes` as done.
     pub(crate) fn advance(&self, bytes: u64) {
         self.done.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Returns the bytes that are done, and of how many.
+    /// Returns the bytes done and the total.
     pub(crate) fn read(&self) -> (u64, u64) {
         let done = self.done.load(Ordering::Relaxed);
-        // A file that cannot be linked is written against the plan.
+        // The total can be too low, because a file that cannot be linked is written although the plan did not count it.
         (done, self.total.load(Ordering::Relaxed).max(done))
     }
 }

@@ -36,9 +36,9 @@ pub enum Next {
 /// A member's progress with the version being rolled out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum MemberProgress {
-    /// Not there yet.
+    /// The version is not staged yet.
     On,
-    /// On its disk and checked, not live.
+    /// The version is staged and checked, but not live.
     Ready,
     Live,
     Failed,
@@ -49,13 +49,13 @@ enum MemberProgress {
 #[must_use]
 pub fn is_quiet(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout) -> bool {
     let mut members = Members::of(state, name, set, rollout);
-    // Where only an order is kept, nobody waits for those that take no place in it.
+    // In an at-once rollout, members that have no version use no slot and are not waited for.
     let counts = |member: &Member<'_>| !member.bare || !set.spec.rollout.is_at_once();
     members.all.retain(|member| member.released && member.connected && counts(member));
     members.all.iter().all(|member| matches!(member.far, MemberProgress::Live | MemberProgress::Failed))
 }
 
-/// Returns the next step of a rollout. `quiet_for`: how long it has been quiet ([`is_quiet`]) since its last step.
+/// Returns the next step of a rollout. `quiet_for` is how long it has been quiet ([`is_quiet`]) since its last step.
 #[must_use]
 pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, quiet_for: Option<Duration>) -> Next {
     let rule = &set.spec.rollout;
@@ -64,7 +64,7 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
         return Next::Wait(None);
     }
     let goes_back = set.is_way_back(rollout.version);
-    // Where nobody asked for a rollout, an order is kept and nothing else: one sick machine is in nobody's way.
+    // An at-once rollout only orders the members, so one faulty machine must not stop the others.
     if failed.len() > rule.max_failed as usize && !goes_back && !rule.is_at_once() {
         let why = refused(state, name, &failed);
         let can_go_back = rule.roll_back && rollout.base != 0;
@@ -72,8 +72,8 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
     }
     let members = Members::of(state, name, set, rollout);
     if members.all.is_empty() {
-        // Where an operator keeps everybody where they are, nothing has proven itself: it goes on when he lets somebody go.
-        // Nor where those who had their turn, or an earlier version, are no members for a moment, as of a mistyped label.
+        // If every member is pinned, the version is untested, so wait until one is unpinned. Also wait if former
+        // members are temporarily not selected, as after a mistyped label.
         let had_members = rollout.released.iter().chain(rollout.kept.keys()).any(|had| state.machine(had).is_some());
         let is_kept = state.machines().any(|(machine, _)| state.sync(name, machine).is_some());
         let has_members = had_members || is_kept || state.members_of(name, set).next().is_some();
@@ -85,10 +85,12 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
     let tried = members.all.iter().filter(|member| !member.bare && failed.contains(member.name)).count();
     let is_tried = tried > 1 && members.under_way() == 0;
     if rule.is_at_once() && is_tried && !members.all.iter().any(|member| member.far == MemberProgress::Live) {
-        // Not the machines are sick: once the reason is gone all of them would take it together.
+        // The version is at fault, not the machines. Halt, or all members would apply it at once when the cause is
+        // fixed.
         return Next::Step(RolloutStep::Halt(refused(state, name, &failed)));
     }
-    // Everything is on every disk before anybody switches. Who refuses what he should have now gets nothing ready beside it.
+    // A staged rollout waits until every member has staged the version. A member that rejects its current version
+    // stages nothing, so it is not waited for.
     let refuses = |member: &&Member<'_>| {
         let has = rollout.kept.get(member.name).copied().unwrap_or(rollout.base);
         let said = state.sync(name, member.name).map(|sync| &sync.state);
@@ -98,12 +100,12 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
     if rule.staged && rollout.released.is_empty() && reachable().any(|member| member.far == MemberProgress::On) {
         return Next::Wait(None);
     }
-    // Who has what was being taken back has nothing to lose: he comes first, whatever is still to prove itself.
+    // Members that still have a rolled-back version have nothing to lose, so they go first, without waiting for a bake.
     let has_bad = |member: &&Member<'_>| rollout.kept.get(member.name).is_some_and(|kept| set.bad.contains_key(kept));
     let unreleased = || members.all.iter().filter(|member| member.connected && !member.released);
     let having = names(unreleased().filter(has_bad));
     if !having.is_empty() {
-        // Who is on his way to an older version takes nobody's place: he goes on with this one.
+        // A member that is still moving to an older version needs no new slot, so it gets this version at once.
         let late = names(unreleased().filter(has_bad).filter(|member| member.is_late));
         if !late.is_empty() {
             return release(state, name, set, late);
@@ -120,7 +122,7 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
     let proven = match quiet_for {
         Some(quiet) if quiet >= bake => true,
         Some(quiet) if members.under_way() == 0 && !rollout.released.is_empty() => {
-            // A server that waits for a first version would be given up before its machine's turn.
+            // A server that needs a first version would time out before its machine's turn.
             let needing = needing(state, name);
             let needy = names(unreleased().filter(|member| needing.contains(member.name)));
             return match members.room(set, 0).min(needy.len()) {
@@ -145,10 +147,10 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
         return release(state, name, set, late);
     }
     let mut waiting = names(unreleased());
-    // Who has the oldest first: where somebody publishes faster than it goes round, nobody waits for ever.
+    // Release members with the oldest version first, so that frequent publishing cannot starve any of them.
     waiting.sort_by_key(|machine| rollout.kept.get(machine).copied().unwrap_or(rollout.base));
     if waiting.is_empty() {
-        // Who is away gets it when he comes back.
+        // Disconnected members receive the version when they reconnect.
         let done = proven && members.under_way() == 0 && (rollout.released.is_empty() || quiet_for.is_some());
         let nobody = rollout.released.is_empty();
         return if done && !nobody { Next::Step(RolloutStep::Finish) } else { Next::Wait(None) };
@@ -168,7 +170,8 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
     release(state, name, set, waiting.into_iter().take(room).collect())
 }
 
-/// Returns the next step on the way back: who has nothing to take back has it at once, the others in turn.
+/// Returns the next step of a rollback. Members that never got the bad version are released at once, the others in
+/// batches.
 fn next_back(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, members: &Members<'_>) -> Next {
     let waiting = members.all.iter().filter(|member| member.connected && !member.released);
     let waiting = waiting.map(|member| member.name.clone());
@@ -176,7 +179,8 @@ fn next_back(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, 
     if !none.is_empty() {
         return Next::Step(RolloutStep::Release(none));
     }
-    // Who hangs with what he has anyway keeps nobody on what is taken back; who was about to take it is out all the same.
+    // A stuck member whose version does not change must not delay the others. One that was about to apply the bad
+    // version is still out of service, so it counts.
     let takes_it = |member: &&Member<'_>| {
         rollout.kept.contains_key(member.name)
             || state.sync(name, member.name).is_some_and(|sync| {
@@ -201,14 +205,14 @@ fn needing<'a>(state: &'a State, name: &SetName) -> BTreeSet<&'a MachineName> {
     machines.filter(|machine| state.sync(name, machine).is_none_or(|sync| sync.applied == 0)).collect()
 }
 
-/// Gives these their turn, unless they would leave their load balancers while others are out of them for another set.
+/// Releases these members, unless they would drain while other machines are drained for another set.
 fn release(state: &State, name: &SetName, set: &ConfigSet, mut turn: Vec<MachineName>) -> Next {
     let out = out_for_others(state, name, set);
     turn.retain(|machine| out.is_empty() || out.contains(machine));
     if turn.is_empty() { Next::Wait(None) } else { Next::Step(RolloutStep::Release(turn)) }
 }
 
-/// Returns the machines that are out of their load balancers for another set, or will be soon, where this one takes machines out, too.
+/// Returns the machines that are drained, or about to be, for another set. Empty if this set does not drain.
 fn out_for_others(state: &State, name: &SetName, set: &ConfigSet) -> BTreeSet<MachineName> {
     let mut out = BTreeSet::new();
     for (other, set) in state.sets().filter(|(other, found)| *other != name && set.drains() && found.drains()) {
@@ -220,7 +224,8 @@ fn out_for_others(state: &State, name: &SetName, set: &ConfigSet) -> BTreeSet<Ma
     out
 }
 
-/// Returns who refused it, and what the first of them says: it stays with the rollout, whatever members say later.
+/// Describes the members that rejected the version, with the first one's reason. The rollout stores this, so later
+/// reports do not change it.
 fn refused(state: &State, name: &SetName, failed: &BTreeSet<MachineName>) -> String {
     let names: Vec<&str> = failed.iter().map(MachineName::as_str).take(5).collect();
     let said = failed.iter().find_map(|machine| match &state.sync(name, machine)?.state {
@@ -237,9 +242,9 @@ struct Member<'a> {
     connected: bool,
     released: bool,
     far: MemberProgress,
-    /// It has no version while others have one, so it is out of its load balancer anyway, and takes nobody's place.
+    /// Whether it has no version while others do. It is then out of its load balancer anyway, and uses no slot.
     bare: bool,
-    /// It had its turn for a version before this one, and is still on its way to that.
+    /// Whether it was released for an earlier version, and has not applied that yet.
     is_late: bool,
 }
 
@@ -248,9 +253,9 @@ fn names<'m, 'a: 'm>(some: impl Iterator<Item = &'m Member<'a>>) -> Vec<MachineN
 }
 
 struct Members<'a> {
-    /// By ascending names, without those that an operator keeps somewhere.
+    /// The unpinned members, by ascending name.
     all: Vec<Member<'a>>,
-    /// Whether one of those others has not had its turn.
+    /// Whether a pinned member has not been released.
     pinned_follow: bool,
 }
 
@@ -264,7 +269,7 @@ impl<'a> Members<'a> {
             connected: machine.session.is_some(),
             released: rollout.released.contains(machine_name),
             far: far(state.sync(name, machine_name), rollout.version),
-            // Who was kept out says that he has none until he has looked.
+            // A member whose sync was disabled reports no version until it has checked its disk.
             bare: set.drains()
                 && rollout.base != 0
                 && state
@@ -291,10 +296,10 @@ impl<'a> Members<'a> {
         self.on_their_way().count()
     }
 
-    /// Returns how many more may be on their way, beside so many.
+    /// Returns how many more members may be released while `under_way` are in progress.
     fn room(&self, set: &ConfigSet, under_way: usize) -> usize {
         let most = match (set.spec.rollout.max_unavailable, set.drains()) {
-            // Out of its load balancer, each of them.
+            // Each member drains, so the default is one at a time.
             (0, true) => 1,
             (0, false) => return self.all.len(),
             (most, _) => most as usize,
@@ -302,18 +307,18 @@ impl<'a> Members<'a> {
         let is_drained =
             |member: &Member<'_>| set.drains() && member.machine.cordoned.as_ref().is_some_and(|cordon| cordon.drains);
         let away = self.all.iter().filter(|member| !member.connected || is_drained(member)).count();
-        // Machines that are away for good must not stop it for ever.
+        // Permanently disconnected machines must not block the rollout.
         most.saturating_sub(away).max(1).saturating_sub(under_way)
     }
 
-    /// Returns whether nobody but canaries has had his turn. Who is no member any more counts for nothing: another one is the
-    /// canary in his place.
+    /// Returns whether only canaries have been released. A machine that is no longer a member does not count, and
+    /// another becomes a canary instead.
     fn are_only_canaries(&self, rule: &RolloutRule) -> bool {
         self.all.iter().filter(|member| member.released).count() <= rule.canaries as usize
     }
 
-    /// Returns whether one of the first went away after its turn, while nobody else had his: perhaps it is the version that took
-    /// it away. The first are canaries, or those who may be away together.
+    /// Returns whether one of the first members disconnected after its release, before any others were released. The
+    /// version may have caused that. The first members are the canaries, or else the first batch.
     fn has_lost_first(&self, set: &ConfigSet) -> bool {
         let rule = &set.spec.rollout;
         let first = match (rule.canaries, rule.max_unavailable) {
@@ -333,7 +338,7 @@ impl<'a> Members<'a> {
             let labels = &member.machine.profile.labels;
             rule.canary_labels.iter().all(|(key, value)| labels.get(key) == Some(value))
         };
-        // Those whose turn it was stay the canaries, whoever comes or goes.
+        // Released members stay the canaries when other members join or leave.
         reachable.sort_by_key(|member| (!member.released, !marked(member), member.name));
         reachable.into_iter().take(rule.canaries as usize).map(|member| member.name.clone()).collect()
     }

@@ -47,7 +47,7 @@ fn machines_that_leave_their_load_balancers_do_so_in_turn_also_on_the_way_back()
     let steer = RolloutAction::Abort;
     cluster.done(Command::SteerRollout { set: cluster.set.clone(), version: 2, steer, by: "ann".into() });
     assert_eq!(cluster.step(0), "m4", "it has what everybody comes back to");
-    // Whoever fails, or takes long with what he has anyway, is in nobody's way.
+    // A member that fails, or is slow with the version that it already has, blocks no other.
     assert_eq!((cluster.step(0), cluster.step(0)), ("m1".into(), "wait".into()));
     cluster.applied(&["m4"], 3);
     cluster.report("m1", 2, SyncState::Rejected { version: 3, why: "no".into() });
@@ -72,7 +72,7 @@ fn an_order_that_nobody_asked_for_is_stopped_by_nobody() {
     cluster.applied(&["m3"], 2);
     assert_eq!((cluster.step(0), cluster.step(0)), ("finish".into(), "over".into()));
 
-    // What nobody takes is no machine's fault.
+    // If every member rejects a version, the machines are not at fault.
     cluster.open("m2");
     cluster.applied(&machines, 2);
     cluster.publish();

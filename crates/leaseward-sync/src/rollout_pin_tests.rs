@@ -5,7 +5,7 @@ use super::*;
 const MACHINES: [&str; 3] = ["m1", "m2", "m3"];
 
 impl Cluster {
-    /// The canary has version 2, which is to prove itself.
+    /// The canary has version 2, which is baking.
     fn baking() -> Self {
         let rule = RolloutRule { canaries: 1, bake_ms: 1_000, ..RolloutRule::default() };
         let mut this = Self::first(&MACHINES, DrainRule::Never, rule);
@@ -134,7 +134,7 @@ fn a_version_that_is_published_while_its_set_has_no_members_waits_for_its_canary
     assert_eq!(cluster.step(0), "m1");
 }
 
-/// Version 2 is for everybody, and these refuse it. Nobody has it.
+/// Version 2 is released to all members. `machines` reject it, and none has applied it.
 fn refused_by(machines: &[&str]) -> Cluster {
     let mut cluster = Cluster::baking();
     cluster.steer(2, RolloutAction::Finish);

@@ -13,9 +13,9 @@ use leaseward_state::{ClusterMillis, Command, Entry, Request, SessionId, Term, U
 
 use super::*;
 
-/// A cluster with one set that goes in steps.
+/// A cluster with one set that rolls out in steps.
 struct Cluster {
-    /// What is spoken of.
+    /// The set under test.
     set: SetName,
     state: State,
     sessions: BTreeMap<String, SessionId>,
@@ -40,7 +40,7 @@ impl Cluster {
         this
     }
 
-    /// As [`Self::new`], at the newest feature level, where machines leave their load balancers for each version. Only those that are
+    /// Like [`Self::new`], at the newest feature level, with machines that drain for each version. Only those in
     /// `having` have version 1.
     fn draining(machines: &[&str], having: &[&str], rollout: RolloutRule) -> Self {
         let mut this = Self::first(machines, DrainRule::Always, rollout);
@@ -62,7 +62,7 @@ impl Cluster {
         this
     }
 
-    /// They have version 1 of the set, and version 2 is published.
+    /// The machines have version 1 of the set, and version 2 is published.
     fn begin(&mut self, machines: &[&str], spec: SetSpec) {
         self.done(Command::PutSet { set: self.set.clone(), spec: Box::new(spec), if_version: None });
         self.publish();
@@ -123,7 +123,7 @@ impl Cluster {
         self.done(Command::ReportSync { machine: name(machine), sets: vec![(self.set.clone(), applied, state)] });
     }
 
-    /// Returns what comes next, in words, and does it.
+    /// Takes the next step and describes it.
     fn step(&mut self, quiet_ms: u64) -> String {
         let set = self.state.set(&self.set).unwrap().clone();
         let Some(rollout) = &set.rollout else { return "over".into() };
@@ -291,7 +291,7 @@ fn nobody_follows_a_canary_that_was_lost_with_the_version() {
         let mut cluster = Cluster::new(&["a", "b", "c"], rule.clone());
         assert_eq!(cluster.step(0), "a");
         if applies {
-            // It has it, and dies before it has proven itself.
+            // The canary applies the version, and disconnects during the bake.
             cluster.applied(&["a"], 2);
         }
         cluster.lose("a");
@@ -350,7 +350,7 @@ fn who_refuses_what_he_should_have_now_holds_no_staged_version_up() {
     cluster.report("b", 1, SyncState::OnDisk { version: 2 });
     assert_eq!(cluster.step(0), "a b");
 
-    // What was refused and is over says nothing of the next one.
+    // The rejection of an earlier version does not affect the next one.
     let mut cluster = Cluster::new(&["a", "b"], RolloutRule { staged: true, ..RolloutRule::default() });
     cluster.refuses("a");
     cluster.refuses("b");

@@ -47,11 +47,11 @@ pub struct Scanned {
     manifest: Arc<EncodedManifest>,
     root: Dir,
     places: DigestMap<Place>,
-    /// How each entry looked before it was read, where that proves what it holds; as nothing does, elsewhere.
+    /// Each entry's stamp from before it was read, or the default stamp if that would not prove its content.
     looked: Vec<Stamp>,
-    /// Entries whose content was read, as it was not known.
+    /// The entries that were read, because the stat cache did not have them.
     read: HashSet<usize>,
-    /// What was read, as far as it is little: whoever publishes an edit sends it next.
+    /// A limited amount of the content that was read, because a publisher uploads it next.
     kept: ChunkCache,
     /// The user and group IDs of its entries.
     owners: BTreeSet<(u32, u32)>,
@@ -98,7 +98,7 @@ impl ChunkCache {
     }
 }
 
-/// Where the bytes of a chunk stand.
+/// The location of a chunk in the scanned tree.
 #[derive(Debug, Clone, Copy)]
 struct Place {
     entry: usize,
@@ -106,7 +106,7 @@ struct Place {
     size: u32,
 }
 
-/// Returns what `directory` holds, as a manifest, with a plan to read each chunk. Blocks while it reads every file.
+/// Scans `directory` into a manifest and the location of each chunk. Blocks while it reads every file.
 ///
 /// # Errors
 /// [`Error::IllegalTree`] for anything that may not be in a set, [`Error::Changed`] for a file that is being written,
@@ -115,8 +115,8 @@ pub fn scan(directory: &Path) -> Result<Scanned> {
     scan_all(directory, ScanRules::default(), StatCache::default, 0, &|_| true)
 }
 
-/// As [`scan_some`] of everything, and reads only files that are not as they were when [`Scanned::remember`] noted them in `seen`. That file
-/// need not exist.
+/// Like [`scan`], but reads only files that have changed since [`Scanned::remember`] wrote the stat cache `seen`. That
+/// file need not exist. `xattrs` is as in [`scan_some`].
 ///
 /// # Errors
 /// As [`scan`].
@@ -150,7 +150,7 @@ impl ScanRules {
     ) -> Result<Scanned> {
         let Some(seen) = seen else { return scan_all(directory, self, StatCache::default, 0, is_part) };
         std::thread::scope(|scope| {
-            // While the directory is listed: both take as long.
+            // Load the cache while the directory is listed, because both take about as long.
             let known = scope.spawn(|| StatCache::load(seen));
             let known = || known.join().unwrap_or_else(|panic| resume_unwind(panic));
             scan_all(directory, self, known, SCAN_KEPT_BYTES, is_part)
@@ -158,8 +158,8 @@ impl ScanRules {
     }
 }
 
-/// As [`scan`], without the paths that `is_part` refuses; it must take the directories above a path that it takes. With
-/// `xattrs` the extended attributes of files are part of the version.
+/// Like [`scan`], with only the paths that `is_part` accepts. It must also accept their parent directories. With
+/// `xattrs`, the version includes the files' extended attributes.
 ///
 /// # Errors
 /// As [`scan`].
@@ -288,7 +288,7 @@ fn permissions(stat: &Stat, here: impl Fn() -> PathBuf) -> Result<u32> {
     Ok(stat.st_mode & 0o777)
 }
 
-/// Fills in what the files hold, and returns those that have an ACL.
+/// Reads and chunks the `unread` files. Returns those that have an ACL.
 fn cut_files(
     root: &Dir,
     entries: &mut [ManifestEntry],
@@ -337,7 +337,7 @@ fn scan_file(mut file: File, path: PathBuf, mode: u32, kept: &ChunkCache) -> Res
     Ok((size, digest, chunks))
 }
 
-/// Returns the pieces that these bytes are stored in, as a file with that content is.
+/// Splits bytes into the same chunks as a scanned file with that content.
 #[must_use]
 pub fn pieces(bytes: &[u8]) -> Vec<&[u8]> {
     if bytes.len() <= CHUNK_BYTES_MAX {
@@ -347,10 +347,10 @@ pub fn pieces(bytes: &[u8]) -> Vec<&[u8]> {
     cuts.map(|piece| &bytes[piece.offset..piece.offset + piece.length]).collect()
 }
 
-/// Returns the hash of the file and its pieces: one up to the largest chunk, content-defined ones above.
+/// Returns a file's digest and chunks: one chunk up to the maximum chunk size, content-defined chunks above it.
 fn cut(file: &mut File, size: u64, path: &Path, kept: &ChunkCache) -> Result<(Digest, Vec<Chunk>)> {
     if size <= CHUNK_BYTES_MAX as u64 {
-        // One byte more shows a file that grows.
+        // Read one extra byte to detect a growing file.
         let bytes = read_piece(file, 0, size as u32 + 1, path)?;
         if bytes.len() as u64 != size {
             return Err(Error::Changed { path: path.to_owned() });
@@ -360,12 +360,12 @@ fn cut(file: &mut File, size: u64, path: &Path, kept: &ChunkCache) -> Result<(Di
         kept.keep(digest, bytes);
         return Ok((digest, chunks));
     }
-    // No more than was seen at first, so that a growing log ends the scan.
+    // Read no more than the initial size, so that a growing log cannot prolong the scan.
     let bounded = file.take(size);
     let pieces = StreamCDC::new(bounded, CHUNK_BYTES_MIN, CHUNK_BYTES_USUAL, CHUNK_BYTES_MAX);
     let failed = |error| Error::io("read", path, std::io::Error::from(error));
     std::thread::scope(|scope| {
-        // To cut takes as long as to hash: one thread each.
+        // Chunking takes as long as hashing, so each gets a thread.
         let (give, given) = sync_channel::<Vec<u8>>(PIECES_CUT_AHEAD);
         let hashing = scope.spawn(move || {
             let (mut whole, mut chunks) = (blake3::Hasher::new(), Vec::new());
@@ -388,7 +388,7 @@ fn cut(file: &mut File, size: u64, path: &Path, kept: &ChunkCache) -> Result<(Di
 }
 
 impl Scanned {
-    /// Returns the tree that stands at `root`, as `manifest` says.
+    /// Wraps the tree at `root`, which `manifest` describes, without scanning it.
     pub(crate) fn of(manifest: Arc<EncodedManifest>, root: Dir) -> Self {
         let places = places(&manifest);
         Self {
@@ -403,14 +403,14 @@ impl Scanned {
         }
     }
 
-    /// Returns how many users its files and directories belong to. A version does not say whose they are.
+    /// Returns how many distinct users own the entries. A version does not record owners.
     #[must_use]
     pub fn owners(&self) -> usize {
         self.owners.iter().map(|(user, _)| user).collect::<BTreeSet<_>>().len()
     }
 
-    /// Returns the `owner` policy that keeps the owners of the files, unless `policy` does so. `original` is the directory
-    /// whose encrypted copy was scanned, if it was one. Blocks on the directory service.
+    /// Returns the `owner` policy that keeps the owners of the files, unless `policy` does so. `original` is the
+    /// directory whose encrypted copy was scanned, if it was one. Blocks on the directory service.
     #[must_use]
     pub fn lost_owners(&self, original: Option<&Path>, policy: Option<&str>) -> Option<String> {
         let only = self.owners.first().filter(|_| self.owners.len() == 1 && original.is_none()).copied();
@@ -425,7 +425,7 @@ impl Scanned {
         owner::policy_to_keep(&paths.filter_map(|path| Some((path, ids(path)?))).collect::<Vec<_>>(), policy)
     }
 
-    /// Notes what was read, for the next [`scan_again`], if that is enough to be worth it.
+    /// Writes the stat cache for the next [`scan_again`], if it would save enough reading.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::DiskFull`].
@@ -441,19 +441,19 @@ impl Scanned {
         stat_cache::remember(seen, &self.manifest, &self.looked)
     }
 
-    /// Returns the names of the chunks of files that were read: all but those that [`scan_again`] knew. In ascending order.
+    /// Returns the chunk digests of the files that were read instead of found in the stat cache, in ascending order.
     pub fn read_now(&self) -> impl Iterator<Item = Digest> + '_ {
         let read = |place: &Place| self.read.contains(&place.entry);
         ascending(self.places.iter().filter(|(_, place)| read(place)).map(|(digest, _)| *digest))
     }
 
-    /// Returns what the directory held.
+    /// Returns the directory's manifest.
     #[must_use]
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    /// Returns the same with its stored form: the blob that a version names.
+    /// Returns the manifest with its encoding, which is the blob that a version refers to.
     #[must_use]
     pub fn spelled(&self) -> &Arc<EncodedManifest> {
         &self.manifest
@@ -465,22 +465,22 @@ impl Scanned {
         self.places.len()
     }
 
-    /// Returns the names of all chunks, each once, in ascending order.
+    /// Returns the digests of all chunks, each once, in ascending order.
     pub fn digests(&self) -> impl Iterator<Item = Digest> + '_ {
         ascending(self.places.keys().copied())
     }
 
-    /// Returns how many bytes a chunk has, if it is of this tree.
+    /// Returns the size of a chunk, if it is in this tree.
     #[must_use]
     pub fn size_of(&self, digest: Digest) -> Option<u32> {
         self.places.get(&digest).map(|place| place.size)
     }
 
-    /// Returns the plain bytes of a chunk, as they were read or read again from their file and verified. Blocks on the disk.
+    /// Returns the bytes of a chunk, from memory or read again from its file and verified. Blocks on the disk.
     ///
     /// # Errors
-    /// [`Error::Changed`] if the file is no longer what it was, [`Error::BlobMissing`] for a digest that is not of
-    /// this tree, [`Error::Io`].
+    /// [`Error::Changed`] if the file has changed, [`Error::BlobMissing`] for a digest that is not in this tree,
+    /// [`Error::Io`].
     pub fn read(&self, digest: Digest) -> Result<Vec<u8>> {
         if let Some(bytes) = self.kept.get(digest) {
             return Ok(bytes);
@@ -493,7 +493,7 @@ impl Scanned {
         Ok(bytes)
     }
 
-    /// Returns what stands now where a chunk was: for whoever verifies what comes of it.
+    /// Returns the bytes now at a chunk's location, unverified. The caller must verify what it derives from them.
     ///
     /// # Errors
     /// As [`Scanned::read`].

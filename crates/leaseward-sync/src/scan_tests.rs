@@ -104,7 +104,7 @@ fn what_was_read_is_read_again_only_if_it_changed_however_well_that_is_hidden() 
     fs::create_dir(dir.path().join("d")).unwrap();
     fs::write(dir.path().join("d/a"), "good").unwrap();
     fs::write(dir.path().join("b"), "b").unwrap();
-    // A young file proves nothing: it might change within the same tick.
+    // A recently changed file is not cached, because it could change again within the same clock tick.
     let young = scan_again(dir.path(), false, &seen).unwrap();
     young.remember(&seen).unwrap();
     assert!(!seen.exists());
@@ -126,7 +126,7 @@ fn what_was_read_is_read_again_only_if_it_changed_however_well_that_is_hidden() 
     assert_eq!(renamed.read_now().count(), usize::from(!lasts), "the files of a renamed directory are what they were");
     fs::rename(dir.path().join("e"), dir.path().join("d")).unwrap();
 
-    // It is not read: what is remembered is believed.
+    // The file is not read: the cached entry is trusted.
     let mut record = crate::install::tree::Record::decode(&fs::read(&seen).unwrap()).unwrap();
     let mut manifest = record.manifest.manifest().clone();
     let ManifestNode::File { digest, chunks, .. } = &mut manifest.entries.last_mut().unwrap().node else { panic!() };
@@ -138,7 +138,7 @@ fn what_was_read_is_read_again_only_if_it_changed_however_well_that_is_hidden() 
     assert!(believed.digests().any(|digest| digest == digest_of(b"evil")));
     assert_eq!(believed.read(digest_of(b"evil")).unwrap_err().code(), "LW0807", "and never sent unread");
 
-    // Edits are seen, also with the old times and the old size, and a damaged memory is none.
+    // Edits are detected even with the old times and size, and a corrupt cache is ignored.
     let times = fs::metadata(dir.path().join("d/a")).unwrap();
     fs::write(dir.path().join("d/a"), "evil").unwrap();
     let file = File::options().write(true).open(dir.path().join("d/a")).unwrap();

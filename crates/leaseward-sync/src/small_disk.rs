@@ -6,10 +6,10 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-/// What tmpfs gives out at a time.
+/// The allocation unit of tmpfs.
 const PAGE_BYTES: u64 = 4096;
 
-/// It goes away with this value.
+/// A tmpfs that is unmounted on drop.
 pub(crate) struct SmallDisk {
     at: TempDir,
 }
@@ -34,7 +34,7 @@ impl SmallDisk {
         self.fill_but(0)
     }
 
-    /// Fills the disk and leaves so many pages free.
+    /// Fills the disk except for `pages` pages.
     pub(crate) fn fill_but(&self, pages: u64) -> PathBuf {
         let path = self.path().join("filler");
         let mut file = fs::File::create(&path).unwrap();
@@ -44,8 +44,8 @@ impl SmallDisk {
         path
     }
 
-    /// Gives back what was filled, at once: a child that another test is just starting may have a copy of the open file, and
-    /// then its removal alone does not.
+    /// Frees the filler's space immediately. Removing the file is not enough, because a child that another test has
+    /// just forked may hold it open.
     pub(crate) fn empty(filler: &Path) {
         fs::File::options().write(true).open(filler).unwrap().set_len(0).unwrap();
         fs::remove_file(filler).unwrap();

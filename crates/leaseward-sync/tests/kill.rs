@@ -18,7 +18,7 @@ fn published(world: &Path) -> [Scanned; 2] {
     ["one", "two"].map(|name| scan(&world.join(name)).expect("the versions are legal"))
 }
 
-/// The child: flips versions until it is killed. In an ordinary test run it has no world and does nothing.
+/// The child process, which switches versions until it is killed. In an ordinary test run it does nothing.
 #[test]
 fn child_that_flips() {
     let Some(world) = std::env::var_os(WORLD) else { return };
@@ -56,7 +56,7 @@ fn the_live_tree_is_whole_after_every_kill() {
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
-        // Let it flip some times, and then a little, other each round.
+        // Let the child switch a few times, then wait for a time that differs in each round.
         let target = world.join("etc/app");
         let inode = || std::fs::metadata(&target).map_or(0, |found| std::os::unix::fs::MetadataExt::ino(&found));
         let mut last = inode();
@@ -81,7 +81,7 @@ fn the_live_tree_is_whole_after_every_kill() {
 
 const STORE: &str = "LEASEWARD_SYNC_KILL_STORE";
 
-/// Blobs of one batch of the child that stores; every third one is removed again.
+/// Blobs in each of the child's batches. Every third one is removed again.
 const BATCH: u64 = 6;
 
 fn blob(number: u64) -> (Digest, Vec<u8>) {
@@ -89,7 +89,7 @@ fn blob(number: u64) -> (Digest, Vec<u8>) {
     (digest_of(&bytes), bytes)
 }
 
-/// The child: stores, settles, removes and compacts until it is killed, and says which batch is durable.
+/// The child process, which stores, settles, removes and compacts until it is killed, and prints each durable batch.
 #[test]
 fn child_that_stores() {
     let Some(at) = std::env::var_os(STORE) else { return };
@@ -120,7 +120,7 @@ fn what_was_said_to_be_durable_is_in_the_store_after_every_kill() {
             .unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let mut said = || lines.by_ref().find_map(|line| line.ok()?.strip_prefix("durable ")?.parse::<u64>().ok());
-        // Some batches, other each round; what it says until it is dead counts as well.
+        // Wait for a different number of batches in each round. Those reported until the kill count too.
         let some = said().expect("the child stores something") + round as u64 % 7;
         let killed = std::iter::from_fn(&mut said).find(|batch| *batch >= some);
         child.kill().unwrap();

@@ -22,15 +22,15 @@ use tokio::time::Instant;
 const WORLD: &str = "LEASEWARD_SYNC_POWER_WORLD";
 const LAYOUT: &str = "LEASEWARD_SYNC_POWER_LAYOUT";
 
-/// Cuts of each layout in the ordinary run.
+/// Power cuts for each layout in an ordinary run.
 const CUTS: u64 = 25;
 
 const DEVICE_BYTES: u64 = 96 << 20;
 
-/// How long anything may take that must happen.
+/// The timeout for anything that must happen.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A file that belongs to somebody else, where sets share a directory with others.
+/// An unmanaged file, for the files layout.
 const OTHERS: &str = "others.conf";
 
 fn disk(world: &Path) -> PathBuf {
@@ -41,11 +41,11 @@ fn dirs(world: &Path) -> SetDirs {
     SetDirs { target: disk(world).join("etc/app"), state_dir: disk(world).join("state") }
 }
 
-/// Versions of which most files differ, or one. A version's number says which of them it is.
+/// Versions that differ in most files, or in one. A version's number selects one of them.
 fn published(world: &Path) -> [Scanned; 4] {
     [("first", ""), ("second", ""), ("second", "a"), ("second", "b")].map(|(name, mark)| {
         let root = world.join(format!("{name}{mark}"));
-        // So many that the next tree is begun ahead.
+        // Enough files for prelinking.
         for i in 0..80 {
             let path = root.join(format!("d{}/f{i}", i % 4));
             fs::create_dir_all(path.parent().expect("a directory")).expect("made");
@@ -53,13 +53,13 @@ fn published(world: &Path) -> [Scanned; 4] {
             fs::write(path, text.repeat(1 + i * 47)).expect("written");
         }
         fs::write(root.join("d1/f1"), format!("{name}{mark}").repeat(900)).expect("written");
-        // What only some of them have.
+        // Files that only some versions have.
         fs::write(root.join(format!("only-{name}")), name).expect("written");
         scan(&root).expect("a legal version")
     })
 }
 
-/// The child: applies versions until it is killed, and says which one is live.
+/// The child process, which applies versions until it is killed, and prints each live one.
 #[test]
 fn child_that_applies() {
     let Some(world) = std::env::var_os(WORLD) else { return };
@@ -85,7 +85,7 @@ fn child_that_applies() {
         tree.stage(number, next.manifest(), &mut |digest| next.read(digest)).unwrap();
         tree.switch().unwrap();
         println!("live {number}");
-        // What can wait does not always come.
+        // Sometimes skip the deferred cleanup.
         if !number.is_multiple_of(3) {
             tree.finish().unwrap();
         }
@@ -98,11 +98,11 @@ fn must(program: &str, arguments: &[&str]) {
 }
 
 fn mount(image: &Path, at: &Path) {
-    // The journal is written when somebody asks for it.
+    // A long commit interval, so that only explicit syncs write the journal.
     must("mount", &["-o", "loop,commit=300", &image.to_string_lossy(), &at.to_string_lossy()]);
 }
 
-/// Unmounts what is left mounted, whatever the story ended with.
+/// Unmounts on drop, however the test ends.
 struct Mounted(PathBuf);
 
 impl Drop for Mounted {
@@ -111,7 +111,7 @@ impl Drop for Mounted {
     }
 }
 
-/// Stops a process, and returns when none of its threads does anything any more.
+/// Stops a process, and waits until all its threads have stopped.
 fn stop(child: &Child) {
     kill_process(Pid::from_child(child), Signal::STOP).unwrap();
     let since = Instant::now();
@@ -126,7 +126,7 @@ fn stop(child: &Child) {
     }
 }
 
-/// Copies what the device has. If somebody had everything written meanwhile, it is copied once more.
+/// Copies the device image. Copies it again if another process flushed it in the meantime.
 fn copy(image: &Path, to: &Path) {
     let [from, to] = [image, to].map(Path::to_string_lossy);
     let is_same = || Command::new("cmp").args(["-s", &from, &to]).status().unwrap().success();
@@ -139,7 +139,7 @@ fn copy(image: &Path, to: &Path) {
     panic!("somebody goes on writing to {from}");
 }
 
-/// Returns what is live after a boot, once it was proven to be whole.
+/// Returns the live version after a reboot, once it is verified to be complete.
 fn booted(world: &Path, layout: &str, versions: &[Scanned; 4]) -> u64 {
     let dirs = dirs(world);
     if layout == "files" {
@@ -196,14 +196,14 @@ fn cut(layout: &str) {
         for _ in 0..1 + round % 3 {
             last = Some(said().expect("the child goes on"));
         }
-        // Not to wait for anything: when the power fails is the attack.
+        // This delay varies the moment of the power cut. It does not wait for anything.
         std::thread::sleep(Duration::from_micros(round * 7_919 % 20_000));
         stop(&child);
         let next = world.join(format!("{round}.img"));
         copy(&image, &next);
         child.kill().unwrap();
         child.wait().unwrap();
-        // Also what it said meanwhile.
+        // Include the versions that it printed in the meantime.
         let last = std::iter::from_fn(said).last().or(last).expect("it said something");
         must("umount", &[&disk(world).to_string_lossy()]);
         fs::remove_file(std::mem::replace(&mut image, next)).unwrap();

@@ -35,11 +35,12 @@ const CRC_AT: usize = 84;
 /// How the chunks of a delta are written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Form {
-    /// All at once. Every release reads it.
+    /// All chunks in one frame. Every release can read it.
     Whole = 1,
-    /// A few at a time: shorter, quicker, and for larger changes.
+    /// A few chunks per frame: smaller, faster, and suitable for larger changes.
     Parts = 2,
-    /// As [`Form::Parts`], where not all of them fit: the chunks of the others are to be fetched. Never in the log.
+    /// Like [`Form::Parts`], without the parts that do not fit, whose chunks must be fetched. Never used in the Raft
+    /// log.
     SomeParts = 3,
 }
 
@@ -63,10 +64,10 @@ pub type ReadChunk<'a> = dyn Fn(Chunk) -> Result<Vec<u8>> + Sync + 'a;
 /// Receives a batch of decoded chunks with their digests.
 pub type KeepChunks<'a> = dyn FnMut(Vec<(Digest, Vec<u8>)>) -> Result<()> + 'a;
 
-/// Returns the chunks that `one` names and `other` does not, each once, in order of `one`.
+/// Returns the chunks that are in `one` but not in `other`, each once, in the order of `one`.
 #[must_use]
 pub fn only_in(one: &Manifest, other: &Manifest) -> Vec<Chunk> {
-    // Most files are the same in both, and stand in the same order: of those nothing is looked up.
+    // Most files are equal in both, so a merge pass skips them without a table lookup.
     let mut theirs = other.entries.iter().peekable();
     let (mut fresh, mut seen) = (Vec::<Chunk>::new(), DigestSet::default());
     for entry in &one.entries {
@@ -85,24 +86,25 @@ pub fn only_in(one: &Manifest, other: &Manifest) -> Vec<Chunk> {
     fresh
 }
 
-/// Returns the bytes of these chunks together.
+/// Returns the total uncompressed size of `chunks`.
 #[must_use]
 pub fn plain_bytes(chunks: &[Chunk]) -> u64 {
     chunks.iter().map(|chunk| u64::from(chunk.size)).sum()
 }
 
-/// Returns whether so many new bytes may be an edit of so many old ones. The delta of what replaces little is about as long as its blobs.
+/// Returns whether `new_bytes` can plausibly be an edit of `old_bytes`. If little is replaced, a delta is about as
+/// large as the blobs.
 #[must_use]
 pub fn is_edit(old_bytes: u64, new_bytes: u64) -> bool {
     4 * old_bytes >= new_bytes
 }
 
-/// What stands behind the header.
+/// The content of a delta after its header.
 struct Body {
     form: Form,
     manifest: Vec<u8>,
     chunks: Vec<u8>,
-    /// Plain bytes of those.
+    /// The uncompressed size of the chunks.
     chunk_bytes: u64,
 }
 
@@ -118,11 +120,11 @@ impl From<Error> for Stop {
     }
 }
 
-/// Returns the delta that makes `next` of `base`, or `None` if it would be longer than `most` bytes or is of more than its form
-/// holds. `read` is asked for chunks of both. [`Form::SomeParts`] is written only where something is left out.
+/// Returns the delta from `base` to `next`, or `None` if it would exceed `most` bytes or the form's limit. `read`
+/// supplies the chunks of both versions. [`Form::SomeParts`] is used only if a part is left out.
 ///
 /// # Errors
-/// What `read` returns; [`Error::BadDelta`] for a chunk that is not as long as its manifest says.
+/// Any error from `read`; [`Error::BadDelta`] for a chunk whose length differs from the manifest.
 pub fn encode(
     form: Form,
     base: &EncodedManifest,
@@ -217,24 +219,24 @@ impl<'a> Delta<'a> {
         self.next
     }
 
-    /// Returns whether it makes every chunk that only the new manifest names.
+    /// Returns whether the delta produces every chunk that is new in the resulting manifest.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.form != Form::SomeParts
     }
 
-    /// Returns the plain bytes of the chunks that it makes. It makes no more, whatever else is wrong with it.
+    /// Returns the uncompressed size of the chunks that the delta produces. Even a malformed delta produces no more.
     #[must_use]
     pub fn chunk_bytes(&self) -> u64 {
         self.chunk_bytes
     }
 
-    /// Returns the manifest that it makes of `base`. `read` is asked for chunks of `base`; `keep` is given each chunk that only the
-    /// result names and that was not left out, some at a time. After an error it may have been given chunks that nothing names.
+    /// Applies the delta to `base` and returns the new manifest. `read` supplies chunks of `base`, and `keep` receives
+    /// the new chunks in batches. After an error, `keep` may have received chunks that no manifest references.
     ///
     /// # Errors
-    /// [`Error::BadDelta`] if `base` is another tree or anything does not match its name; what `read` and `keep` return;
-    /// [`Error::BadManifest`], [`Error::IllegalTree`], [`Error::TooLarge`] for what it makes.
+    /// [`Error::BadDelta`] if `base` is another tree or a digest does not match; any error from `read` or `keep`;
+    /// [`Error::BadManifest`], [`Error::IllegalTree`] or [`Error::TooLarge`] for the resulting manifest.
     pub fn decode(
         &self,
         base: &EncodedManifest,
@@ -248,7 +250,7 @@ impl<'a> Delta<'a> {
         }
     }
 
-    /// Returns its manifest, whose frame refers to `prefix`.
+    /// Decompresses the new manifest against `prefix`, and verifies it.
     fn manifest(&self, prefix: &[u8], base: &EncodedManifest) -> Result<EncodedManifest> {
         let text = compress::expand(self.manifest, prefix, self.manifest_bytes)?;
         if digest_of(&text) != self.next {

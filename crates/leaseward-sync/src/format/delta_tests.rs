@@ -46,7 +46,7 @@ pub(crate) fn tree(files: &Files, blobs: &mut Blobs) -> EncodedManifest {
     EncodedManifest::new(Manifest { entries, ..Manifest::default() })
 }
 
-/// A generator of numbers, the same ones for the same seed.
+/// A deterministic random number generator.
 pub(crate) struct Dice(pub(crate) u64);
 
 impl Dice {
@@ -68,12 +68,12 @@ impl Dice {
 
 const FORMS: [Form; 2] = [Form::Whole, Form::Parts];
 
-/// What a delta took.
+/// Measurements of one delta round trip.
 struct Took {
     bytes: usize,
-    /// The most bytes that it made at one time.
+    /// The most bytes decoded in one batch.
     at_once: usize,
-    /// Bytes of the new chunks that it did not make.
+    /// Bytes of new chunks that the delta left out.
     left_out: usize,
 }
 
@@ -82,7 +82,7 @@ fn round_in(form: Form, one: &Files, other: &Files) -> Took {
     round_within(usize::MAX, form, one, other)
 }
 
-/// As [`round_in`], with a delta of so many bytes at most.
+/// Like [`round_in`], with a delta of at most `most` bytes.
 fn round_within(most: usize, form: Form, one: &Files, other: &Files) -> Took {
     let (mut old, mut new) = (Blobs::new(), Blobs::new());
     let (base, next) = (tree(one, &mut old), tree(other, &mut new));
@@ -103,18 +103,18 @@ fn round_within(most: usize, form: Form, one: &Files, other: &Files) -> Took {
     Took { bytes: bytes.len(), at_once, left_out: new.values().map(Vec::len).sum() }
 }
 
-/// As [`round_in`] each form. Returns the size of the newest.
+/// Runs [`round_in`] for each form. Returns the delta's size in the newest form.
 fn round(one: &Files, other: &Files) -> usize {
     FORMS.map(|form| round_in(form, one, other).bytes)[1]
 }
 
-/// Gives a delta the checksum that a liar makes.
+/// Gives a modified delta a valid checksum.
 fn sign(bytes: &mut [u8]) {
     let crc = checksum(bytes);
     bytes[CRC_AT..HEADER].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Two versions: one file is edited, one goes, and one comes.
+/// Two versions: one file is edited, one is removed and one is added.
 fn sample(blobs: &mut Blobs) -> [EncodedManifest; 2] {
     let text = |word: &str| format!("{0}{word}{0}", "one two ".repeat(9)).into_bytes();
     [[("a", text("three")), ("b", b"goes".to_vec())], [("a", text("four")), ("c", b"comes".to_vec())]]
@@ -146,7 +146,7 @@ fn random_trees_and_edits_come_back_as_they_were() {
                     let bytes = after.get_mut(&path).unwrap();
                     let from = dice.roll(bytes.len() as u64 + 1) as usize;
                     let to = bytes.len().min(from + dice.roll(600) as usize);
-                    // Cut out, or twice: then the same bytes could count for both ends.
+                    // Delete or duplicate a range, so that the same bytes could match as both prefix and suffix.
                     let put = bytes[from..to].repeat(2 * dice.roll(2) as usize);
                     bytes.splice(from..to, put).for_each(drop);
                 }
@@ -183,14 +183,15 @@ fn every_flipped_bit_and_every_cut_is_refused() {
         for length in 0..good.len() {
             assert!(Delta::open(&good[..length]).is_err());
         }
-        // Another base, and a chunk of the base that is not what it was.
+        // A wrong base, and a modified chunk of the base.
         assert!(decode(&good, &two, &read).is_err());
         let wrong = |chunk: Chunk| Ok(vec![b'x'; chunk.size as usize]);
         assert_eq!(decode(&good, &one, &wrong).unwrap_err().code(), "LW0810");
     }
 }
 
-/// Deltas stand in logs, snapshots and backups. Only reading is held to these bytes: another zstd may write others.
+/// Deltas are stored in logs, snapshots and backups. Only decoding is pinned, because another zstd version may encode
+/// differently.
 #[test]
 fn what_was_stored_in_each_form_is_read() {
     let names = "c4303750645f34e4053cde9885a4e9082e7f7a3bd8fe3c12dbeb43b5705cc417\
@@ -267,7 +268,7 @@ fn a_manifest_without_its_chunks_is_refused() {
     }
 }
 
-/// Returns bytes that nothing makes smaller.
+/// Returns incompressible bytes.
 pub(crate) fn noise(seed: usize, size: usize) -> Vec<u8> {
     let mut bytes = vec![0; size];
     blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut bytes);
@@ -293,7 +294,7 @@ fn a_file_of_more_than_memory_holds_may_change_everywhere_and_grow() {
     assert!(bytes < more.len() + (100 << 10) && at_once < 13 << 20, "{bytes} {at_once}");
 }
 
-/// Returns a tree of one file with these bytes, of which one in each chunk at least is another one.
+/// Returns a tree of one file with these bytes, with at least one byte changed in each chunk.
 pub(crate) fn edited_all_over(mut bytes: Vec<u8>) -> Files {
     bytes.iter_mut().step_by(16 << 10).for_each(|byte| *byte ^= 1);
     Files::from([("db".into(), bytes)])
@@ -346,7 +347,7 @@ fn what_is_too_much_is_given_up() {
         assert_eq!(encode(form, &one, &two, &read, 50_000).unwrap(), None);
         assert!(encode(form, &one, &two, &read, 110_000).unwrap().is_some());
     }
-    // Not even read: a manifest may name more than memory holds.
+    // No chunk is read, because a manifest may reference more than fits in memory.
     let chunk = |i: u32| Chunk { digest: digest_of(&i.to_le_bytes()), size: CHUNK_BYTES_MAX as u32 };
     let chunks: Vec<_> = (0..8_200).map(chunk).collect();
     let size = chunks.iter().map(|chunk| u64::from(chunk.size)).sum();

@@ -70,7 +70,7 @@ impl EncodedManifest {
         &self.tree
     }
 
-    /// As [`EncodedManifest::manifest`], to be changed.
+    /// Like [`EncodedManifest::manifest`], by value.
     #[must_use]
     pub fn into_manifest(self) -> Manifest {
         self.tree

@@ -19,15 +19,15 @@ const MAGIC: [u8; 4] = *b"LWBF";
 const VERSION: u8 = 1;
 const RAW: u8 = 0;
 const ZSTD: u8 = 1;
-/// As [`RAW`], and whoever keeps it compresses it when there is time, and has room for both forms meanwhile.
+/// Like [`RAW`], but compression is deferred to the store, which needs space for both forms while it compresses.
 const UNTRIED: u8 = 2;
 /// Magic 4, version 1, method 1, zero 2, plain length 4, crc32c 4 (of the first twelve bytes and the payload).
 pub(crate) const HEADER: usize = 16;
 
-/// Most bytes of a frame: a blob that does not compress, and the header.
+/// The maximum size of a frame: an incompressible blob and the header.
 pub const FRAME_BYTES_MAX: usize = BLOB_BYTES_MAX + HEADER;
 
-/// Most bytes that a blob takes beside its plain ones in what [`join`] puts together.
+/// The maximum overhead per blob in the output of [`join`].
 pub const JOINED_BYTES_MORE: usize = 36 + HEADER;
 
 static PACKERS: ContextPool<Compressor<'static>> = ContextPool(Mutex::new(Vec::new()));
@@ -42,7 +42,7 @@ impl<T> ContextPool<T> {
         make: impl FnOnce() -> std::io::Result<T>,
         work: impl FnOnce(&mut T) -> std::io::Result<R>,
     ) -> std::io::Result<R> {
-        // A panic while it was held cannot leave the list half-changed.
+        // A panic under the lock cannot leave the list inconsistent.
         let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let spare = lock().pop();
         let mut context = spare.map_or_else(make, Ok)?;
@@ -62,13 +62,13 @@ impl<T> ContextPool<T> {
 pub fn pack(plain: &[u8]) -> Result<Vec<u8>> {
     bounded(plain)?;
     let mut frame = vec![0; HEADER + zstd::zstd_safe::compress_bound(plain.len())];
-    // A failure to compress costs space, nothing else.
+    // A failure to compress only costs space.
     let squeezed = PACKERS
         .with(|| Compressor::new(BLOB_ZSTD_LEVEL), |packer| packer.compress_to_buffer(plain, &mut frame[HEADER..]));
     let method = match squeezed.ok().filter(|size| *size < plain.len()) {
         Some(size) => {
             frame.truncate(HEADER + size);
-            // Whoever gathers frames counts their bytes.
+            // Callers budget memory by a frame's length, so release the spare capacity.
             frame.shrink_to_fit();
             ZSTD
         }
@@ -95,12 +95,12 @@ pub fn pack_later(plain: &[u8]) -> Result<Vec<u8>> {
     Ok(frame)
 }
 
-/// Returns whether nobody tried yet to compress what a frame holds. It may be damaged.
+/// Returns whether a frame's compression was deferred. Does not validate the frame.
 pub(crate) fn is_untried(frame: &[u8]) -> bool {
     frame.get(5) == Some(&UNTRIED)
 }
 
-/// Returns a frame, which is as it was made, in the form in which it is kept and sent to others.
+/// Compresses a validated frame if its compression was deferred.
 pub(crate) fn tried(frame: Vec<u8>) -> Result<Vec<u8>> {
     if is_untried(&frame) { pack(&frame[HEADER..]) } else { Ok(frame) }
 }
@@ -110,7 +110,7 @@ fn bounded(plain: &[u8]) -> Result<()> {
     if size > limit { Err(Error::TooLarge { what, size, limit }) } else { Ok(()) }
 }
 
-/// Fills in the header of a frame whose payload stands after it.
+/// Fills in the header of a frame whose payload is already in place.
 fn seal(frame: &mut [u8], method: u8, plain_bytes: usize) {
     frame[..4].copy_from_slice(&MAGIC);
     frame[4..8].copy_from_slice(&[VERSION, method, 0, 0]);
@@ -127,7 +127,7 @@ pub fn check(digest: Digest, frame: &[u8], origin: &Path) -> Result<()> {
     parts(digest, frame, origin).map(drop)
 }
 
-/// Returns how many plain bytes a frame says that it holds; nobody has looked whether it is whole.
+/// Returns the uncompressed length in a frame's header, without validating the frame.
 pub(crate) fn plain_length(header: &[u8; HEADER]) -> u32 {
     u32::from_le_bytes([header[8], header[9], header[10], header[11]])
 }
@@ -175,7 +175,7 @@ pub fn unpack(digest: Digest, frame: &[u8], origin: &Path) -> Result<Vec<u8>> {
     Ok(plain)
 }
 
-/// Returns whether a frame holds `digest`, as [`unpack`] does, and none of its bytes.
+/// Like [`unpack`], without returning the bytes.
 ///
 /// # Errors
 /// As [`unpack`].
@@ -186,7 +186,7 @@ pub fn verify(digest: Digest, frame: &[u8], origin: &Path) -> Result<()> {
     }
 }
 
-/// Returns several frames as one run of bytes: each with its name and its length before it.
+/// Concatenates frames, each preceded by its digest and its length.
 #[must_use]
 pub fn join<B: AsRef<[u8]>>(frames: &[(Digest, B)]) -> Vec<u8> {
     let mut joined = Vec::with_capacity(frames.iter().map(|(_, frame)| 36 + frame.as_ref().len()).sum());
@@ -196,14 +196,14 @@ pub fn join<B: AsRef<[u8]>>(frames: &[(Digest, B)]) -> Vec<u8> {
     joined
 }
 
-/// Puts one more frame behind what [`join`] put together.
+/// Appends a frame in the format of [`join`].
 pub fn append(joined: &mut Vec<u8>, digest: Digest, frame: &[u8]) {
     joined.extend_from_slice(&digest.0);
     joined.extend_from_slice(&(frame.len() as u32).to_le_bytes());
     joined.extend_from_slice(frame);
 }
 
-/// Returns the frames that [`join`] put together; `None` for other bytes. They are not verified.
+/// Splits the output of [`join`] into frames, without verifying them. Returns `None` for malformed input.
 #[must_use]
 pub fn split(mut joined: &[u8]) -> Option<Vec<(Digest, &[u8])>> {
     let mut frames = Vec::new();

@@ -34,7 +34,7 @@ use crate::fs::xattr;
 use crate::limits::{BLOB_BYTES_MAX, CHUNK_BYTES_MAX, DEPTH_MAX, ENTRIES_MAX};
 
 const HEADER: &str = "leaseward manifest 1";
-/// Says that files have the attributes that stand here and no others.
+/// Declares that files have exactly the listed extended attributes.
 const XATTRS: &str = "xattrs";
 /// Hexadecimal digits of a digest.
 const DIGEST_CHARS: usize = 64;
@@ -45,7 +45,7 @@ pub fn encode(manifest: &Manifest) -> Vec<u8> {
     encode_lines(manifest).0
 }
 
-/// As [`encode`]. Returns also where the line of each entry ends.
+/// Like [`encode`], and also returns where each entry's line ends.
 pub(crate) fn encode_lines(manifest: &Manifest) -> (Vec<u8>, Vec<u32>) {
     let mut text = Vec::with_capacity(64 + manifest.entries.len() * 128);
     let mut ends = Vec::with_capacity(manifest.entries.len());
@@ -108,7 +108,7 @@ fn encode_entry(text: &mut Vec<u8>, entry: &ManifestEntry) {
     text.push(b'\n');
 }
 
-/// Writes a mode, as `{:o}` does and without its machinery: every path has one.
+/// Writes a mode like `{:o}`, but faster, because every path has one.
 fn octal(text: &mut Vec<u8>, mode: u32) {
     let digits = (32 - mode.leading_zeros()).div_ceil(3).max(1);
     for digit in (0..digits).rev() {
@@ -149,16 +149,16 @@ pub(crate) struct BaseCursor<'a> {
 }
 
 impl<'a> BaseCursor<'a> {
-    /// `ends`: as [`decode_beside`] returns them.
+    /// `ends` is as returned by [`decode_beside`].
     pub(crate) fn new(manifest: &'a Manifest, ends: &'a [u32], bytes: &'a [u8]) -> Self {
-        // Where attributes are kept, an entry has more than a line.
+        // With extended attributes, an entry may have several lines.
         if manifest.xattrs.is_some() {
             return Self::default();
         }
         Self { entries: &manifest.entries, ends, bytes, at: HEADER.len() + 1 }
     }
 
-    /// Returns the next entry, and the length of its line, if these bytes begin with that.
+    /// Returns the next entry and the length of its line, if `bytes` starts with that line.
     fn entry(&mut self, bytes: &[u8]) -> Option<(ManifestEntry, usize)> {
         let line = self.bytes.get(self.at..*self.ends.first()? as usize)?;
         let entry = self.entries.first().filter(|_| bytes.starts_with(line))?;
@@ -171,7 +171,7 @@ impl<'a> BaseCursor<'a> {
         (self.entries, self.ends) = (&self.entries[1..], &self.ends[1..]);
     }
 
-    /// Leaves out what comes no more after this path.
+    /// Skips the entries up to and including `path`.
     fn pass(&mut self, path: &str) {
         while self.entries.first().is_some_and(|entry| entry.path.as_str() <= path) {
             self.skip();
@@ -179,8 +179,7 @@ impl<'a> BaseCursor<'a> {
     }
 }
 
-/// As [`decode`], where another manifest is known: a line that is in both is not taken apart. Returns also where the line of
-/// each entry ends.
+/// Like [`decode`], but does not parse lines that `known` also has. Also returns where each entry's line ends.
 pub(crate) fn decode_beside(bytes: &[u8], mut known: BaseCursor<'_>) -> Result<(Manifest, Vec<u32>)> {
     let whole = |why: &str| Error::BadManifest { line: 0, why: why.to_owned() };
     if bytes.len() > BLOB_BYTES_MAX {
@@ -200,7 +199,7 @@ pub(crate) fn decode_beside(bytes: &[u8], mut known: BaseCursor<'_>) -> Result<(
     let (mut at, mut number) = (0, 0);
     while at < signed.len() {
         number += 1;
-        // The first line is no entry's.
+        // The first line is the header.
         if number > 1
             && let Some((entry, length)) = known.entry(&signed[at..])
         {
@@ -238,7 +237,7 @@ pub(crate) fn decode_beside(bytes: &[u8], mut known: BaseCursor<'_>) -> Result<(
     }
     // Voters and members apply the set's rule for links.
     check_with(&manifest, Links::Any)?;
-    // One tree, one spelling. Of attributes neither the order nor a double is seen where they are read.
+    // Each tree has one encoding. The parser above does not detect unordered or duplicate attributes.
     if manifest.xattrs.is_some() && encode(&manifest) != bytes {
         return Err(whole("the encoding is not canonical"));
     }
@@ -246,7 +245,7 @@ pub(crate) fn decode_beside(bytes: &[u8], mut known: BaseCursor<'_>) -> Result<(
     Ok((manifest, ends))
 }
 
-/// A line whose fields are cut off one after another.
+/// The remainder of a line, from which fields are taken in turn.
 struct Fields<'a>(&'a str);
 
 impl<'a> Fields<'a> {
@@ -330,14 +329,14 @@ fn decode_chunks(text: &str, size: u64, whole: Digest) -> Result<Vec<Chunk>, &'s
     }
 }
 
-/// Links that a path may lead through, as kernels have it.
+/// The maximum number of links that Linux follows in one path.
 const LINKS_FOLLOWED_MAX: usize = 40;
 
-/// Returns whether no link of the tree leads out of it, also by way of others: each by itself may stay inside and both
-/// together not. Asked of what is published; members take what was published before this was asked.
+/// Checks that no link leads out of the tree, even through other links: two links may each stay inside, yet escape
+/// together. Only publishing checks this, because members must accept versions that predate the check.
 ///
 /// # Errors
-/// [`Error::IllegalTree`] with every one that does.
+/// [`Error::IllegalTree`] with every link that leads out.
 pub fn check_links(manifest: &Manifest) -> Result<()> {
     let links = manifest.entries.iter().filter_map(|entry| match &entry.node {
         ManifestNode::Symlink { target } => Some((entry.path.as_str(), target.as_str())),
@@ -357,7 +356,7 @@ pub fn check_links(manifest: &Manifest) -> Result<()> {
     Error::unless_empty(refused.collect())
 }
 
-/// Goes where a link leads, as far as that is in the tree.
+/// Resolves a link within the tree, and fails if it leads out.
 fn follow(links: &BTreeMap<&str, &str>, path: &str, target: &str) -> Result<(), &'static str> {
     let mut at: Vec<&str> = path.split('/').collect();
     at.pop();
@@ -372,7 +371,7 @@ fn follow(links: &BTreeMap<&str, &str>, path: &str, target: &str) -> Result<(), 
                 let Some(target) = links.get(at.join("/").as_str()) else { continue };
                 followed += 1;
                 if followed > LINKS_FOLLOWED_MAX {
-                    // In a circle: nobody gets anywhere by it.
+                    // A loop leads nowhere, so it cannot escape.
                     return Ok(());
                 }
                 at.pop();
@@ -438,7 +437,7 @@ fn is_odd(byte: u8) -> bool {
     byte.is_ascii_control() || byte == b'\\'
 }
 
-/// Returns whether any of these is so. They are few, and one question for all of them is quicker than one for each.
+/// Returns whether any byte satisfies `is_so`. For short texts, this is faster without an early exit.
 fn has(text: &str, is_so: impl Fn(u8) -> bool) -> bool {
     text.bytes().fold(false, |found, byte| found | is_so(byte))
 }

@@ -38,7 +38,7 @@ fn sample() -> Manifest {
     }
 }
 
-/// Returns the manifest text with a right last line, whatever stands in `body`.
+/// Returns manifest text with these lines and a valid last line.
 fn sealed(lines: &[&str]) -> Vec<u8> {
     let mut text = String::from("leaseward manifest 1\n");
     for line in lines {
@@ -178,14 +178,14 @@ fn links_that_lead_out_only_by_way_of_others_are_refused_when_they_are_published
         assert!(check(&tree).is_ok(), "each of them stays inside: {out:?}");
         assert!(check_links(&tree).unwrap_err().to_string().contains("leads out"), "{out:?}");
     }
-    // Where it leads need not be there, a circle leads nowhere, and a link to the top of the tree is one that stays.
+    // A dangling link, a loop and a link to the top of the tree are all allowed.
     check_links(&tree(&[("a", "b"), ("b", "a")])).unwrap();
     let fine =
         [("current", "sub/in"), ("sub/d", "."), ("sub/in/a", "../.."), ("sub/l", "d/in/../none"), ("x", "none/y")];
     check_links(&tree(&fine)).unwrap();
 }
 
-/// Reads `text` alone and beside another manifest, and returns what both say.
+/// Decodes `text` with and without the help of another manifest, and returns their common result.
 fn read_both(text: &[u8], other: &EncodedManifest) -> Option<Manifest> {
     let (alone, beside) = (
         EncodedManifest::read(text.to_vec()),
@@ -214,7 +214,7 @@ fn what_is_read_beside_another_manifest_is_what_it_is_alone() {
         let text = std::str::from_utf8(text.text()).unwrap();
         let lines: Vec<&str> = text.lines().collect();
         let lines = &lines[..lines.len() - 1];
-        // Each line left out, doubled, changed places with the next one, or spelled otherwise; also the header.
+        // Omit, duplicate, swap and respell each line, including the header.
         for at in 0..lines.len() {
             let (before, after) = (&lines[..at], &lines[at + 1..]);
             let other_word = lines[at].replacen(['5', 'e'], "6", 1);

@@ -25,23 +25,24 @@ use crate::limits::{
     BLOB_BYTES_MAX, BLOB_ZSTD_LEVEL, FRAMES_ASKED_MAX, PATCH_BLOCK_BYTES, PATCH_HASH_BYTES, PATCH_PART_BYTES,
 };
 
-/// Blobs that a voter lacks, and those of its own that are likely to hold most of them.
+/// Blobs that a voter lacks, and the blobs that it has which probably contain most of their bytes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Part {
-    /// What they replace. Without any they are sent whole.
+    /// The replaced blobs. If there are none, the new blobs are sent in full.
     pub old: Vec<Digest>,
-    /// What is lacking, in order of the manifest.
+    /// The missing blobs, in manifest order.
     pub new: Vec<Digest>,
 }
 
-/// Returns the chunks of `next` that are `lacking`, each once, with those that stood at their paths in `base` and do so no more.
+/// Groups the chunks of `next` that are `lacking`, each once, with the chunks that they replace at the same path in
+/// `base`.
 #[must_use]
 pub fn parts(base: &Manifest, next: &Manifest, mut lacking: DigestSet) -> Vec<Part> {
     let (mut whole, mut parts, mut room) = (Part::default(), Vec::<Part>::new(), 0);
     for (old, new) in replaced(base, next, &mut lacking) {
         for (old, new) in side_by_side((&old, &new), PATCH_PART_BYTES, 1) {
             let (old_bytes, new_bytes) = (plain_bytes(old), plain_bytes(new));
-            // An edit spoils a block at least. And of what is not of like size little is the same.
+            // An edit costs at least one block, and content of very different sizes has little in common.
             if old_bytes.min(new_bytes) < 2 * u64::from(PATCH_BLOCK_BYTES) || old_bytes > 8 * new_bytes {
                 whole.new.extend(new.iter().map(|chunk| chunk.digest));
                 continue;
@@ -62,7 +63,8 @@ pub fn parts(base: &Manifest, next: &Manifest, mut lacking: DigestSet) -> Vec<Pa
 }
 
 impl Part {
-    /// Returns parts as they travel: of each the old names and the new ones, each list behind its length (4 bytes, the lowest first).
+    /// Encodes parts for transfer: for each, the old and the new digests. Each list follows its length as 4
+    /// little-endian bytes.
     #[must_use]
     pub fn join(parts: &[Self]) -> Vec<u8> {
         let mut bytes = Vec::new();
@@ -72,10 +74,10 @@ impl Part {
         bytes
     }
 
-    /// Returns what [`Part::join`] put together.
+    /// Decodes the output of [`Part::join`].
     ///
     /// # Errors
-    /// [`crate::Error::BadDelta`] for other bytes.
+    /// [`crate::Error::BadDelta`] for malformed input.
     pub fn split(mut bytes: &[u8]) -> Result<Vec<Self>> {
         let mut parts = Vec::new();
         while !bytes.is_empty() {
@@ -88,14 +90,15 @@ impl Part {
 /// The inputs and output sizes of a patch. Sent as the signature request and as the patch's header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outline {
-    /// The blobs that it refers to, as one run of bytes.
+    /// The old blobs, which the patch treats as one concatenated input.
     pub old: Vec<Digest>,
-    /// Bytes of each blob that it makes.
+    /// The size of each blob that the patch produces.
     pub sizes: Vec<u32>,
 }
 
 impl Outline {
-    /// Returns it as it travels: the names and the sizes, each list behind its length; numbers have 4 bytes, the lowest first.
+    /// Encodes the outline for transfer: the digests and the sizes, each list after its length. Numbers are 4
+    /// little-endian bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
@@ -107,7 +110,7 @@ impl Outline {
     /// Returns the outline that these bytes begin with, and the rest.
     ///
     /// # Errors
-    /// [`crate::Error::BadDelta`] if it is cut off, or about more than one patch may be.
+    /// [`crate::Error::BadDelta`] if it is truncated or exceeds the limits of a patch.
     pub fn decode(mut bytes: &[u8]) -> Result<(Self, &[u8])> {
         let outline = Self { old: take(&mut bytes, Digest)?, sizes: take(&mut bytes, u32::from_le_bytes)? };
         if outline.old.len().max(outline.sizes.len()) > FRAMES_ASKED_MAX || outline.bytes() > BLOB_BYTES_MAX as u64 {
@@ -120,8 +123,8 @@ impl Outline {
         self.sizes.iter().copied().map(u64::from).sum()
     }
 
-    /// Returns the signature of the old bytes, in librsync's form. Where they are more than the new ones its blocks are larger: it
-    /// never costs more than a thirtieth of what it may save.
+    /// Returns the librsync signature of the old bytes. The block size grows if they outnumber the new bytes, so the
+    /// signature never costs more than a thirtieth of what it can save.
     #[must_use]
     pub fn signature(&self, old: &[u8]) -> Vec<u8> {
         let times = (old.len() as u64 / self.bytes().max(1)).clamp(1, BLOB_BYTES_MAX as u64 >> 10) as u32;
@@ -129,13 +132,13 @@ impl Outline {
         Signature::calculate(old, options).into_serialized()
     }
 
-    /// Returns the outline, and behind it what makes `new` out of the bytes that have this signature: a delta in librsync's form, as
-    /// one frame of zstd.
+    /// Returns the outline, followed by a librsync delta in one zstd frame. The delta produces `new` from the bytes
+    /// that have this signature.
     ///
     /// # Errors
-    /// [`crate::Error::BadDelta`] for what is no signature.
+    /// [`crate::Error::BadDelta`] for an invalid signature.
     pub fn patch(&self, signature: Vec<u8>, new: &[u8]) -> Result<Vec<u8>> {
-        // With blocks of no bytes the search would stay where it is, for ever.
+        // A block size of zero would make the search loop forever.
         if signature.get(4..8) == Some(&[0; 4]) {
             return Err(bad("the signature's block size is zero"));
         }
@@ -147,23 +150,23 @@ impl Outline {
         Ok(bytes)
     }
 
-    /// Returns the blobs that a patch makes of the old bytes, as one run of bytes: [`Outline::blobs`] takes it apart.
+    /// Applies a patch to the old bytes and returns the new blobs, concatenated. [`Outline::blobs`] splits them.
     ///
     /// # Errors
-    /// [`crate::Error::BadDelta`] if it does not fit them, or makes more or less than the outline says.
+    /// [`crate::Error::BadDelta`] if the patch does not fit the old bytes, or its output size differs from the outline.
     pub fn apply(&self, old: &[u8], patch: &[u8]) -> Result<Vec<u8>> {
         let size = self.bytes() as usize;
         let mut decoder = zstd::stream::read::Decoder::with_buffer(patch).map_err(bad)?;
         decoder.window_log_max(BLOB_BYTES_MAX.ilog2()).map_err(bad)?;
         let mut steps = Vec::new();
-        // To refer to a block takes fewer bytes than it has, so the longest patch is all of the new bytes behind a few others.
+        // A block reference is shorter than its block, so the longest valid patch is all new bytes plus a short header.
         decoder.take(self.bytes() + u64::from(PATCH_BLOCK_BYTES)).read_to_end(&mut steps).map_err(bad)?;
         let mut new = Vec::with_capacity(size);
         fast_rsync::apply_limited(old, &steps, &mut new, size).map_err(bad)?;
         if new.len() == size { Ok(new) } else { Err(bad("length mismatch")) }
     }
 
-    /// Returns each blob of what [`Outline::apply`] made.
+    /// Splits the output of [`Outline::apply`] into blobs.
     pub fn blobs<'a>(&self, mut new: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
         self.sizes.iter().map_while(move |size| new.split_off(..*size as usize))
     }

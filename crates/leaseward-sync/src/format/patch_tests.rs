@@ -9,7 +9,8 @@ fn joined(blobs: &Blobs, names: &[Digest]) -> Vec<u8> {
     names.iter().map(|name| blobs[name].as_slice()).collect::<Vec<_>>().concat()
 }
 
-/// Brings what is new in `next` to a voter that has `base`. Returns the bytes of signatures and patches, and of what is sent whole.
+/// Sends the new chunks of `next` to a voter that has `base`. Returns the bytes of signatures and patches, and the
+/// bytes sent in full.
 fn bring(base: &Files, next: &Files) -> (usize, usize) {
     let (mut voter, mut publisher) = (Blobs::new(), Blobs::new());
     let (base, next) = (tree(base, &mut voter), tree(next, &mut publisher));

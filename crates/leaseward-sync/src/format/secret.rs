@@ -23,7 +23,7 @@ const MAGIC: [u8; 8] = *b"LWSEC\0\0\x01";
 const NONCE: usize = 24;
 const TAG: usize = 16;
 
-/// Bytes that an encrypted file has more than the plain one.
+/// The bytes that encryption adds to a file.
 pub const MORE_BYTES: u64 = (MAGIC.len() + NONCE + TAG) as u64;
 
 const HEADER: &str = "leaseward-key-1:";
@@ -39,7 +39,7 @@ impl fmt::Debug for Key {
 }
 
 impl Key {
-    /// Makes a new key from the kernel's randomness and writes it to a new file, for its owner alone.
+    /// Generates a key from the kernel's randomness and writes it to a new owner-only file.
     ///
     /// # Errors
     /// [`Error::Io`], also if the file exists.
@@ -93,7 +93,7 @@ impl Key {
     /// Encrypts a file. Reuses the buffer if it has [`MORE_BYTES`] of spare capacity.
     ///
     /// # Errors
-    /// [`Error::TooLarge`] for more than the cipher takes, which no file of a set has.
+    /// [`Error::TooLarge`] above the cipher's limit, which no file of a set reaches.
     pub fn seal(&self, path: &str, plain: Vec<u8>) -> Result<Vec<u8>> {
         let mut hasher = blake3::Hasher::new_keyed(&blake3::derive_key("leaseward 1 nonces of a set's files", &self.0));
         hasher.update(&(path.len() as u64).to_le_bytes()).update(path.as_bytes()).update(&plain);
@@ -112,7 +112,7 @@ impl Key {
     /// Decrypts a file, reusing the buffer.
     ///
     /// # Errors
-    /// [`Error::Unusable`] for what this key did not seal at this path.
+    /// [`Error::Unusable`] if the file was not encrypted with this key for this path.
     pub fn open(&self, path: &str, sealed: Vec<u8>) -> Result<Vec<u8>> {
         let refuse = |why: &str| Error::unusable(path, why);
         let mut bytes = sealed;
@@ -154,8 +154,8 @@ impl Keys {
         Self(keys.into_iter().map(|key| (key.fingerprint(), key)).collect())
     }
 
-    /// Returns the plain content of a file of a set whose key this is. One that was encrypted before the set got that key, as in a version that
-    /// came back, is opened with the key that it was made with, if this machine holds that, too.
+    /// Decrypts a file of a set whose key has this fingerprint. A file from before the set got that key, as after a
+    /// rollback, is decrypted with its original key if this machine has that too.
     pub(crate) fn open(&self, fingerprint: &str, path: &str, sealed: Vec<u8>) -> Result<Vec<u8>> {
         let missing = || Error::unusable(path, format!("the key {fingerprint} is not on this machine"));
         let named = self.0.get(fingerprint).ok_or_else(missing)?;

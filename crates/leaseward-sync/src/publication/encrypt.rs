@@ -116,7 +116,8 @@ impl<'a> TreeEncryptor<'a> {
         Ok(())
     }
 
-    /// Refuses what no member would open, before it is read. Where layers differ for members, each file counts by itself.
+    /// Enforces the members' size limit before a file is read. With overlays, members get different files, so each file
+    /// counts on its own.
     fn count(&mut self, bytes: u64) -> Result<(), Rejection> {
         self.total = if self.overlays { bytes } else { self.total + bytes };
         if self.total <= RENDERED_BYTES_MAX {

@@ -22,30 +22,30 @@ use crate::limits::SEEN_FILES_MAX;
 pub(crate) struct StatCache(Option<Record>);
 
 impl StatCache {
-    /// Returns what the file at `path` says; nothing if there is none, or it is damaged.
+    /// Loads the cache at `path`. It is empty if the file is missing or corrupt.
     pub(crate) fn load(path: &Path) -> Self {
         let record = std::fs::read(path).ok().and_then(|bytes| Record::decode(&bytes));
         Self(record)
     }
 
-    /// Returns what is known, for whoever goes through a directory in the order of its paths. `device`: where an inode is known by
-    /// its number alone.
+    /// Returns a cursor for lookups in ascending path order. On `device`, a file is also found by its inode number
+    /// alone.
     pub(crate) fn walk(&self, device: Option<u64>) -> Walk<'_> {
         Walk { record: self.0.as_ref(), at: 0, device, inodes: None }
     }
 }
 
-/// What was read, from the path on that was asked for last.
+/// A cursor over the stat cache.
 pub(crate) struct Walk<'a> {
     record: Option<&'a Record>,
     at: usize,
     device: Option<u64>,
-    /// Where each file stands in the record, once one is asked for that has no place there.
+    /// The record's entries by inode number. Built at the first lookup of an unknown path.
     inodes: Option<HashMap<u64, usize>>,
 }
 
 impl Walk<'_> {
-    /// Returns what a file holds, if it is known to be as it was. Paths are asked for in ascending order.
+    /// Returns a file's cached entry, if the file is unchanged. Paths must be looked up in ascending order.
     pub(crate) fn of(&mut self, path: &str, stat: &Stat) -> Option<ManifestNode> {
         let record = self.record?;
         let entries = &record.manifest.entries;
@@ -54,7 +54,7 @@ impl Walk<'_> {
         }
         let at = match entries.get(self.at) {
             Some(entry) if entry.path == path => self.at,
-            // Where a directory was renamed its files are what they were.
+            // Renaming a directory leaves its files unchanged, so look for the inode.
             _ if self.device != Some(stat.st_dev) => return None,
             _ => {
                 let inodes = || record.stamps.iter().enumerate().map(|(at, stamp)| (stamp.inode, at)).collect();
@@ -68,18 +68,18 @@ impl Walk<'_> {
     }
 }
 
-/// Returns about how many bytes a note of a directory has.
+/// Estimates the size of the stat cache for a manifest.
 pub(crate) fn bytes(manifest: &EncodedManifest) -> u64 {
     (manifest.text().len() + manifest.entries.len() * size_of::<Stamp>()) as u64
 }
 
-/// Notes what was read of a directory: how each entry looked before that, if its look proves something.
+/// Writes the stat cache: the manifest, and each entry's stamp from before it was read.
 pub(crate) fn remember(path: &Path, manifest: &Arc<EncodedManifest>, looked: &[Stamp]) -> Result<()> {
     let record = Record { stamps: looked.to_vec(), manifest: Arc::clone(manifest) };
     if let Some(above) = path.parent() {
         std::fs::create_dir_all(above).map_err(at("create directory", above))?;
     }
-    // Several may publish at a time.
+    // Several publishers may run at once.
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(format!(".{}", std::process::id()));
     let temporary = PathBuf::from(temporary);
@@ -88,7 +88,7 @@ pub(crate) fn remember(path: &Path, manifest: &Arc<EncodedManifest>, looked: &[S
     path.parent().map_or(Ok(()), forget_oldest)
 }
 
-/// Keeps the files of the directories that were published last.
+/// Deletes all but the [`SEEN_FILES_MAX`] newest caches.
 fn forget_oldest(dir: &Path) -> Result<()> {
     let mut files: Vec<_> = std::fs::read_dir(dir)
         .map_err(at("list", dir))?

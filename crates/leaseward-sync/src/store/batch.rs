@@ -21,21 +21,21 @@ use crate::limits::{FLOOR_LOOK_EACH, PACK_BYTES_MAX};
 pub(super) struct WrittenPack {
     pub(super) number: u32,
     pub(super) pack: (Table, u64),
-    /// What it was written through.
+    /// The file that the pack was written through.
     pub(super) file: Arc<File>,
-    /// Some of its frames nobody tried to compress.
+    /// Whether compression was deferred for some of its frames.
     pub(super) is_untried: bool,
-    /// The place of each blob when its frame was written.
+    /// Each blob's indexed location when its frame was written.
     pub(super) seen: Vec<Option<Place>>,
 }
 
-/// Frames on their way into packs. What is not finished is removed.
+/// Writes frames into packs. Unfinished packs are removed on drop.
 pub(super) struct Batch<'a> {
     store: &'a BlobStore,
     writing: Option<(u32, Writer<'a>, Vec<Option<Place>>)>,
     full: Vec<WrittenPack>,
     floor: u64,
-    /// Bytes that may be written before the free space is looked at again.
+    /// Bytes that may be written before the next free space check.
     checked: usize,
 }
 
@@ -77,7 +77,7 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Hands over every pack, one after another.
+    /// Passes each pack to `taken`.
     pub(super) fn finish(mut self, taken: &mut dyn FnMut(WrittenPack) -> Result<()>) -> Result<()> {
         self.close()?;
         while let Some(written) = self.full.pop() {
@@ -101,7 +101,7 @@ impl<'a> Batch<'a> {
     }
 
     fn forget(&self, number: u32) {
-        // What cannot be removed now is removed, or found again, when the store is opened again.
+        // A pack that cannot be removed now is removed or indexed when the store is next opened.
         if !self.store.index().packs.contains_key(&number) {
             for standing in [PackState::Loose, PackState::Named] {
                 let _ = self.store.root.unlink(name_of(number, standing));

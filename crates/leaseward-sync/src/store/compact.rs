@@ -16,11 +16,11 @@ use crate::error::{Error, Result};
 use crate::limits::{MOVED_BYTES_MAX, PACK_SMALL_BYTES, PACKS_SMALL_MAX};
 
 impl BlobStore {
-    /// Puts together what is left of packs of which less than half is needed, and small packs if there are many, and removes
-    /// them. A damaged blob keeps its pack.
+    /// Rewrites the remaining blobs of packs that are less than half used, and of small packs if there are many, and
+    /// removes those packs. A pack with a corrupt blob stays.
     ///
     /// # Errors
-    /// [`Error::DiskFull`], [`Error::Io`]; then everything is where it was, or in both places.
+    /// [`Error::DiskFull`], [`Error::Io`]; each blob is then in its old pack, or in both.
     pub fn compact(&self) -> Result<()> {
         let mut moving = {
             let index = self.index();
@@ -38,7 +38,7 @@ impl BlobStore {
         Ok(())
     }
 
-    /// Writes these blobs anew, durably, and lets their packs go of which nothing else is needed.
+    /// Durably copies these blobs to new packs, and removes the packs that become unused.
     fn move_blobs(&self, moving: Vec<(Place, Digest)>) -> Result<()> {
         let mut batch = Batch::with_floor(self, self.floor / 2);
         for (place, digest) in moving {
@@ -48,14 +48,15 @@ impl BlobStore {
                 Err(error) => warn!(%digest, %error, "cannot copy a blob during compaction"),
             }
         }
-        // A copy takes the place of one that is durable, so it is durable before.
+        // The originals are durable, so a copy must be durable before it replaces them in the index.
         batch.finish(&mut |written| {
             if !self.durable {
                 return self.add(&written, PackState::Durable);
             }
             let (from, to) = (name_of(written.number, PackState::Loose), name_of(written.number, PackState::Named));
             self.sync_pack(written.number, &written.file)?;
-            // The kernel says once that a sync failed: nobody else may ask meanwhile, and hear that all is well.
+            // The kernel reports a failed sync only once. Hold the lock, so that a concurrent sync cannot seem to
+            // succeed.
             let _turn = self.settling.lock().unwrap_or_else(PoisonError::into_inner);
             self.root.rename(&from, &to)?;
             self.root.sync().inspect_err(|_| self.doubt(&self.standing(PackState::Named)))?;
@@ -64,7 +65,7 @@ impl BlobStore {
     }
 }
 
-/// Returns how many of these blobs, which stand in packs one after another, are moved at one time: those of whole packs.
+/// Returns how many of these blobs, which are sorted by pack, to move in one round. A round moves whole packs.
 pub(super) fn one_time(moving: &[(Place, Digest)]) -> usize {
     let (mut count, mut bytes) = (0, 0);
     for pack in moving.chunk_by(|(one, _), (next, _)| one.pack == next.pack) {

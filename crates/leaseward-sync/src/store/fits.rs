@@ -18,10 +18,10 @@ use crate::error::{Error, Result};
 use crate::format::frame;
 
 impl BlobStore {
-    /// Compares what `next` says otherwise than `old` with the blobs that are whole here.
+    /// Checks the entries of `next` that differ from `old` against the intact blobs in this store.
     ///
     /// # Errors
-    /// [`Error::IllegalTree`] with the first path of which it says something wrong.
+    /// [`Error::IllegalTree`] with the first path whose entry is wrong.
     pub fn check_manifest(&self, next: &Manifest, old: &Manifest) -> Result<()> {
         let (mut named, mut sizes) = (None, None);
         let mut before = old.entries.iter().peekable();
@@ -35,7 +35,7 @@ impl BlobStore {
             }
             let had: DigestMap<u32> = had.iter().map(|chunk| (chunk.digest, chunk.size)).collect();
             for chunk in chunks.iter().filter(|chunk| had.get(&chunk.digest) != Some(&chunk.size)) {
-                // A voter that is behind may lack what the version before names.
+                // A lagging voter may lack the previous version's blobs, so fall back to its manifest.
                 let before = || sizes.get_or_insert_with(|| sizes_in(old)).get(&chunk.digest).copied();
                 if let Some(size) = self.size_of(*chunk).or_else(before).filter(|size| *size != chunk.size) {
                     let why = format!("chunk {} has {size} bytes, not {}", chunk.digest, chunk.size);
@@ -57,7 +57,7 @@ impl BlobStore {
         Ok(())
     }
 
-    /// Returns the size of a chunk's blob, if that is here.
+    /// Returns the size of a chunk's blob, if the store has it.
     fn size_of(&self, chunk: Chunk) -> Option<u32> {
         let (_, file, place) = self.open_pack(chunk.digest).ok()?;
         let mut header = [0; frame::HEADER];
@@ -82,7 +82,7 @@ fn sizes_in(manifest: &Manifest) -> DigestMap<u32> {
     manifest.chunks().map(|chunk| (chunk.digest, chunk.size)).collect()
 }
 
-/// Returns the chunks of each file by its name; `None` where two files of one name have different ones.
+/// Maps each file digest to its chunks, or to `None` if two files with that digest have different chunks.
 fn files_by_name<'a>(old: &'a Manifest, next: &'a Manifest) -> DigestMap<Option<&'a [Chunk]>> {
     let mut named = DigestMap::default();
     for entry in old.entries.iter().chain(&next.entries) {

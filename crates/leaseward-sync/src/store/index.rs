@@ -25,11 +25,11 @@ pub(super) struct Place {
 /// A pack's progress towards durability.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PackState {
-    /// Whole, under a name that a new start forgets.
+    /// Completely written, under a temporary name that a restart deletes.
     Loose,
-    /// Synced, under its last name, which may not be durable.
+    /// Synced and renamed, but the rename may not be durable.
     Named,
-    /// Nothing but damage takes it away.
+    /// Survives a power loss.
     Durable,
 }
 
@@ -38,14 +38,14 @@ pub(super) struct Pack {
     pub(super) standing: PackState,
     /// Bytes of its frames.
     pub(super) bytes: u64,
-    /// Bytes of its frames that are somebody's place.
+    /// Bytes of the frames that the index refers to.
     pub(super) needed: u64,
-    /// A sync of it failed.
+    /// Whether a sync of the pack has failed.
     pub(super) is_doubtful: bool,
-    /// Some of its frames nobody tried to compress.
+    /// Whether compression was deferred for some of its frames.
     pub(super) is_untried: bool,
-    /// The file that a loose pack was written through. The kernel tells of what it could not write by the inode, and may forget an
-    /// inode that nobody has open. `None` if so many are open that the whole file system is synced.
+    /// The file that a loose pack was written through. The kernel records write errors on the inode, and may evict an
+    /// inode that is not open. `None` if too many are open; the whole file system is then synced.
     pub(super) file: Option<Arc<File>>,
     blobs: usize,
 }
@@ -55,9 +55,9 @@ pub(super) struct Pack {
 pub(super) struct Index {
     pub(super) places: DigestMap<Place>,
     pub(super) packs: BTreeMap<u32, Pack>,
-    /// Those that were found damaged, and not whole since. They keep their places, and count as not here.
+    /// Blobs that were corrupt at their last read. They keep their locations, but count as missing.
     pub(super) damaged: DigestSet,
-    /// How many times something was lost that nobody removed.
+    /// How many times data was found missing or corrupt.
     pub(super) losses: u64,
 }
 
@@ -67,7 +67,7 @@ impl Index {
         Some(self.packs.get(&place.pack)?.standing)
     }
 
-    /// Returns the blobs of some packs, as they stand there one after another.
+    /// Returns the blobs of the selected packs, sorted by pack and offset.
     pub(super) fn in_packs(&self, wanted: impl Fn(&Pack) -> bool) -> Vec<(Place, Digest)> {
         let packs: BTreeSet<u32> =
             self.packs.iter().filter(|(_, pack)| wanted(pack)).map(|(number, _)| *number).collect();
@@ -80,8 +80,8 @@ impl Index {
         found
     }
 
-    /// Adds a pack. Each of its blobs gets its place there, if its place is still the one that `seen` says (the one that
-    /// was looked at when the frame was written). Returns the packs of which nothing is needed any more, perhaps this one.
+    /// Adds a pack. A blob moves to it only if its location is still the one that `seen` returns, which the writer
+    /// observed. Returns the packs that are now unused, possibly including this one.
     pub(super) fn add(
         &mut self,
         number: u32,
@@ -94,7 +94,7 @@ impl Index {
         let (mut offset, mut left) = (0, Vec::new());
         for (i, (digest, length)) in table.iter().enumerate() {
             let before = self.places.get(digest).copied();
-            // Twice in one pack: the first one stays.
+            // If a pack has a blob twice, the first copy counts.
             if before == seen(i, before) && before.is_none_or(|before| before.pack != number) {
                 if let Some(before) = before {
                     left.extend(self.leave(before));
@@ -125,7 +125,7 @@ impl Index {
         }
     }
 
-    /// Forgets a blob. Returns its pack, if nothing of that is needed any more.
+    /// Removes a blob. Returns its pack, if that is now unused.
     pub(super) fn remove(&mut self, digest: Digest) -> Option<(u32, PackState)> {
         let place = self.places.remove(&digest)?;
         self.damaged.remove(&digest);
@@ -142,7 +142,7 @@ impl Index {
         self.packs.remove(&place.pack).map(|pack| (place.pack, pack.standing))
     }
 
-    /// Forgets a pack that is gone, with all that it held.
+    /// Removes a missing pack and all its blobs.
     pub(super) fn forget(&mut self, number: u32) {
         self.packs.remove(&number);
         self.losses += 1;

@@ -43,7 +43,7 @@ use crate::{digest_of, parallel};
 
 const PACK: &str = "pack";
 const LOOSE: &str = "loose";
-/// A pack whose table cannot be believed: set aside for whoever wants to look at it, until nothing of it is missed.
+/// The suffix of a pack with a corrupt table. It is kept for inspection until no needed blob is missing.
 const DAMAGED: &str = "damaged";
 
 /// A blob in its stored form.
@@ -56,9 +56,9 @@ pub struct BlobStore {
     floor: u64,
     durable: bool,
     index: Mutex<Index>,
-    /// The pack that was read last: its blobs are mostly read one after another.
+    /// The pack that was read last, because a pack's blobs are usually read in sequence.
     last_read: Mutex<Option<(u32, Arc<File>)>>,
-    /// Held while loose packs settle: whoever asks for it meanwhile must find them durable afterwards.
+    /// Held while loose packs are made durable, so that a concurrent caller returns only once they are.
     settling: Mutex<()>,
     next: AtomicU32,
 }
@@ -72,7 +72,7 @@ impl BlobStore {
     pub fn open(dir: &Path) -> Result<Self> {
         let store = Self::load(dir, true)?;
         old_form::take_over(&store)?;
-        // A process that died may have left names that only memory knows.
+        // A crashed process may have left renames that are not durable yet.
         store.root.sync()?;
         if let Some(above) = dir.parent().filter(|above| !above.as_os_str().is_empty()) {
             File::open(above).and_then(|above| above.sync_all()).map_err(at("sync", above))?;
@@ -97,11 +97,12 @@ impl BlobStore {
             last = last.max(number);
             match ending {
                 PACK => match root.file(&name).and_then(|file| pack::read(&file, &dir.join(&name))) {
-                    // The disk may give it at another start. What it holds is missed until then, and fetched.
+                    // The pack may be readable at the next start. Until then its blobs count as missing, and are
+                    // fetched.
                     Err(error) if is_damage(&error) => warn!(%error,
                         "cannot read a blob pack; skipping it until the next start"),
                     Err(error) => return Err(error),
-                    // The newest copy of a blob stands: an older one was found damaged, or was about to be removed.
+                    // The newest copy of a blob wins: an older one was corrupt, or was about to be removed.
                     Ok(Some(pack)) => unneeded.extend(index.add(number, PackState::Durable, &pack, |_, before| before)),
                     Ok(None) if durable => {
                         let aside = format!("{number:010}.{DAMAGED}");
@@ -119,7 +120,7 @@ impl BlobStore {
                 "keeping corrupt blob packs from earlier starts until all needed content is recovered");
         }
         if durable && !unneeded.is_empty() {
-            // The newer copies may have names that only memory knows.
+            // Make the newer copies' names durable before the older copies are deleted.
             root.sync()?;
         }
         for (number, standing) in unneeded {
@@ -142,7 +143,7 @@ impl BlobStore {
         Self { floor: bytes, ..self }
     }
 
-    /// Returns the bytes that may be written yet.
+    /// Returns the bytes that may still be written.
     ///
     /// # Errors
     /// [`Error::Io`].
@@ -154,7 +155,7 @@ impl BlobStore {
         &self.root
     }
 
-    /// Returns whether this store and the directory that `target` is in share a file system.
+    /// Returns whether this store is on the same file system as the parent of `target`.
     pub(crate) fn is_on_disk_of(&self, target: &Path) -> Result<bool> {
         let above = target.parent().unwrap_or(target);
         self.root.is_on_device_of(&Dir::open(above)?)
@@ -173,15 +174,15 @@ impl BlobStore {
         digests.iter().copied().filter(|digest| index.standing(*digest) != Some(PackState::Durable)).collect()
     }
 
-    /// Returns those of `digests` of which there is not even a loose copy here, in their order.
+    /// Returns those of `digests` that have not even a loose copy here, in their order.
     #[must_use]
     pub fn lacking(&self, digests: &[Digest]) -> Vec<Digest> {
         let index = self.index();
         digests.iter().copied().filter(|digest| index.standing(*digest).is_none()).collect()
     }
 
-    /// Stores plain bytes under their name and returns when they are durable. Storing them again changes nothing,
-    /// unless the stored copy is damaged: then it is replaced.
+    /// Durably stores uncompressed bytes under their digest. Storing them again does nothing, unless the stored copy is
+    /// corrupt; then it is replaced.
     ///
     /// # Errors
     /// [`Error::BlobCorrupt`] if `bytes` are not the content of `digest`, [`Error::TooLarge`],
@@ -217,7 +218,7 @@ impl BlobStore {
         self.settle()
     }
 
-    /// Stores blobs in their wire form, verified, and does not wait for the disk: a crash may forget them.
+    /// Verifies and stores blobs in their wire form without syncing, so a crash may lose them.
     ///
     /// # Errors
     /// As [`BlobStore::put`], for the first blob that fails.
@@ -242,7 +243,7 @@ impl BlobStore {
         self.write(parallel::stream(blobs, |(_, bytes)| bytes.len(), pack), self.floor)
     }
 
-    /// Writes what is not here yet, or damaged here. Loose, unless this is a cache.
+    /// Writes the blobs that are missing or corrupt here. The new packs are loose, unless this is a cache.
     fn write<'f>(&self, frames: impl Iterator<Item = Result<Frame<'f>>>, floor: u64) -> Result<()> {
         let mut batch = Batch::with_floor(self, floor);
         for item in frames {
@@ -251,7 +252,8 @@ impl BlobStore {
             let is_here = match self.get(digest) {
                 Ok(_) => true,
                 Err(error) if is_damage(&error) => false,
-                // What cannot be looked at now may be good and durable, and its pack goes once nothing of it is needed.
+                // An unreadable copy may still be good and durable. Replacing it with a loose one could delete its
+                // pack.
                 Err(error) => return Err(error),
             };
             if !is_here {
@@ -264,10 +266,10 @@ impl BlobStore {
         })
     }
 
-    /// Gives the blobs of a pack that was written their places.
+    /// Adds a written pack to the index.
     fn add(&self, written: &WrittenPack, standing: PackState) -> Result<()> {
         let mut index = self.index();
-        // What another thread put there meanwhile stays: it may be durable already.
+        // A copy that another thread has indexed in the meantime stays, because it may already be durable.
         let left = index.add(written.number, standing, &written.pack, |i, _| written.seen[i]);
         index.keep_open(written.number, &written.file);
         if let Some(pack) = index.packs.get_mut(&written.number) {
@@ -276,8 +278,8 @@ impl BlobStore {
         self.drop_packs(left)
     }
 
-    /// Removes the files of packs that the index has forgotten. Called with the index held, as a pack may be about to get
-    /// another name.
+    /// Deletes the files of packs that have left the index. Call this with the index locked, so that no pack is renamed
+    /// at the same time.
     fn drop_packs(&self, left: impl IntoIterator<Item = (u32, PackState)>) -> Result<()> {
         for (number, standing) in left {
             let mut last = self.last_read();
@@ -313,7 +315,7 @@ impl BlobStore {
         frame::tried(self.get_stored(digest)?)
     }
 
-    /// As [`BlobStore::get_frame`], in the form in which it is stored: for whoever reads it on this machine.
+    /// Like [`BlobStore::get_frame`], but skips any deferred compression. For readers on this machine.
     ///
     /// # Errors
     /// As [`BlobStore::get`].
@@ -323,7 +325,7 @@ impl BlobStore {
         self.judged(digest, place, whole)
     }
 
-    /// Notes whether a blob was found whole: whoever asks what is missed hears of one that is not, and may give another copy.
+    /// Records whether a blob was read intact. A corrupt one is reported as missing, so that another copy is fetched.
     fn judged<T>(&self, digest: Digest, place: Place, found: Result<T>) -> Result<T> {
         let mut index = self.index();
         match &found {
@@ -339,7 +341,7 @@ impl BlobStore {
         found
     }
 
-    /// Removes a blob, if it is here. It may come back when the store is opened again.
+    /// Removes a blob, if present. It may reappear when the store is reopened.
     ///
     /// # Errors
     /// [`Error::Io`].
@@ -349,7 +351,7 @@ impl BlobStore {
         self.drop_packs(left)
     }
 
-    /// Returns the names of all blobs, ascending.
+    /// Returns the digests of all blobs, ascending.
     #[must_use]
     pub fn digests(&self) -> Vec<Digest> {
         let mut all: Vec<Digest> = self.index().places.keys().copied().collect();
@@ -373,12 +375,12 @@ impl BlobStore {
     }
 
     fn index(&self) -> MutexGuard<'_, Index> {
-        // A panic while it was held cannot leave a table half-changed.
+        // A panic under the lock cannot leave the index inconsistent.
         self.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn last_read(&self) -> MutexGuard<'_, Option<(u32, Arc<File>)>> {
-        // A panic while it was held cannot leave an option half-changed.
+        // A panic under the lock cannot leave the option inconsistent.
         self.last_read.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -401,7 +403,7 @@ impl BlobStore {
                 Ok(file) => {
                     let file = Arc::new(file);
                     let index = self.index();
-                    // What is forgotten meanwhile must not stay open.
+                    // Do not cache a pack that has just been removed, or its file would stay open.
                     if index.packs.contains_key(&place.pack) {
                         *self.last_read() = Some((place.pack, Arc::clone(&file)));
                     }
@@ -410,7 +412,8 @@ impl BlobStore {
                 Err(error) if is_absent(&error) => {
                     let mut index = self.index();
                     let standing = index.packs.get(&place.pack).map(|pack| pack.standing);
-                    // It got another name, or all of it another place; or somebody took it away.
+                    // The pack was renamed or compacted, and the loop retries. If the index is unchanged, the file is
+                    // lost.
                     if standing.is_some_and(|standing| name_of(place.pack, standing) == name) {
                         warn!(path = %path.display(), "blob pack is missing");
                         index.forget(place.pack);
@@ -421,7 +424,7 @@ impl BlobStore {
         }
     }
 
-    /// Returns where a blob stands, and what could be read there.
+    /// Returns a blob's location and the result of reading it.
     fn read(&self, digest: Digest) -> Result<(Place, PackRead)> {
         let (path, file, place) = self.open_pack(digest)?;
         let mut bytes = vec![0; place.length as usize];
@@ -436,10 +439,10 @@ impl BlobStore {
     }
 }
 
-/// The path of a pack, and what was read there.
+/// The path of a pack and the bytes read from it.
 type PackRead = Result<(PathBuf, Vec<u8>)>;
 
-/// Returns the packs of a store's directory and what they hold durably, whoever owns the store: for a look from outside.
+/// Lists the durable blobs in a store's directory, with their packs. Works while another process owns the store.
 ///
 /// # Errors
 /// [`Error::Io`].
@@ -452,7 +455,7 @@ pub fn stored(dir: &Path) -> Result<BTreeMap<Digest, PathBuf>> {
     }
 }
 
-/// As [`stored`]; `None` if a pack went meanwhile: what it held may stand in one that came.
+/// Like [`stored`], but returns `None` if a pack disappeared, because its blobs may have moved to a new one.
 fn stored_now(root: &Dir) -> Result<Option<BTreeMap<Digest, PathBuf>>> {
     let mut stored = BTreeMap::new();
     for name in root.names()? {
@@ -472,13 +475,13 @@ fn stored_now(root: &Dir) -> Result<Option<BTreeMap<Digest, PathBuf>>> {
     Ok(Some(stored))
 }
 
-/// Returns a frame that is as it was made.
+/// Returns a frame after validating its checksum.
 fn checked<B: AsRef<[u8]>>((digest, bytes): &(Digest, B)) -> Result<Frame<'_>> {
     frame::check(*digest, bytes.as_ref(), Path::new("a received frame"))?;
     Ok((*digest, Cow::Borrowed(bytes.as_ref())))
 }
 
-/// Returns a frame that holds what it should.
+/// Returns a frame after verifying its digest.
 fn verified<B: AsRef<[u8]>>((digest, bytes): &(Digest, B)) -> Result<Frame<'_>> {
     frame::verify(*digest, bytes.as_ref(), Path::new("a received frame"))?;
     Ok((*digest, Cow::Borrowed(bytes.as_ref())))
@@ -488,7 +491,7 @@ fn is_absent(error: &Error) -> bool {
     matches!(error, Error::Io { source, .. } if source.kind() == std::io::ErrorKind::NotFound)
 }
 
-/// Returns whether a blob that was read is not there, or not whole: reading it again would not help.
+/// Returns whether `error` means that data is missing or corrupt, so that reading it again would not help.
 pub(crate) fn is_damage(error: &Error) -> bool {
     match error {
         Error::BlobMissing { .. } | Error::BlobCorrupt { .. } => true,
@@ -506,7 +509,7 @@ fn name_of(number: u32, standing: PackState) -> String {
     format!("{number:010}.{ending}")
 }
 
-/// Returns the number and the ending of a file of ours.
+/// Parses a pack's file name into its number and suffix.
 pub(crate) fn parse(name: &str) -> Option<(u32, &str)> {
     let (number, ending) = name.split_once('.')?;
     let known = [PACK, LOOSE, DAMAGED];

@@ -12,7 +12,7 @@ use crate::error::{Error, Result, at};
 use crate::fs::dir::{Dir, Kind, kind};
 use crate::limits::FRAMES_BYTES_MAX;
 
-/// Takes over what stands there in the old form, if anything does.
+/// Migrates any blobs in the legacy format.
 pub(super) fn take_over(store: &BlobStore) -> Result<()> {
     store.root.remove_tree("tmp")?;
     for shard in store.root.names()? {
@@ -20,7 +20,7 @@ pub(super) fn take_over(store: &BlobStore) -> Result<()> {
         if is_shard {
             match take_shard(store, &store.root.child(&shard)?, &shard.to_string_lossy()) {
                 Ok(()) => store.root.remove_tree(&shard)?,
-                // A voter has more to do than to keep content.
+                // A voter must start even without its content.
                 Err(error @ Error::DiskFull { .. }) => {
                     warn!(%error,
                         "no space to migrate legacy blobs to packs; free space and restart to make them available");
@@ -59,6 +59,6 @@ fn take_shard(store: &BlobStore, shard: &Dir, name: &str) -> Result<()> {
 }
 
 fn put(store: &BlobStore, frames: &[(Digest, Vec<u8>)]) -> Result<()> {
-    // It gives back what it takes.
+    // Migration may use half of the reserve, because it frees as much as it writes.
     store.write(frames.iter().map(|(digest, frame)| Ok((*digest, frame.into()))), store.floor / 2)
 }

@@ -19,15 +19,15 @@ use crate::fs::dir::{Dir, begin_to_sync};
 use crate::limits::{PACK_BUFFER_BYTES, PACK_SMALL_BYTES};
 
 pub(crate) const MAGIC: [u8; 4] = *b"LWP1";
-/// Name 32, length 4.
+/// Digest 32, length 4.
 const ROW: usize = 36;
 /// Rows 4, crc32c 4 (of all rows and their number), magic 4.
 const FOOTER: usize = 12;
 
-/// Names and lengths, in the order in which the frames stand.
+/// The digest and length of each frame, in file order.
 pub(super) type Table = Vec<(Digest, u32)>;
 
-/// A pack that is being written. It is removed again unless it is finished.
+/// A pack that is being written. It is removed on drop unless it was finished.
 pub(super) struct Writer<'a> {
     dir: &'a Dir,
     name: String,
@@ -58,7 +58,7 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Returns whether somebody should still try to compress some of its frames.
+    /// Returns whether compression was deferred for some of its frames.
     pub(super) fn is_untried(&self) -> bool {
         self.is_untried
     }
@@ -75,8 +75,8 @@ impl<'a> Writer<'a> {
         rows.extend_from_slice(&MAGIC);
         let written = self.file.write_all(&rows).and_then(|()| self.file.flush());
         written.map_err(at("write", self.dir.path().join(&self.name)))?;
-        // A small one is mostly of an edit, whose members are about to sync their trees: it waits for its turn. One that is
-        // written once more goes before it is synced.
+        // Start writeback early, with two exceptions. A small pack is usually an edit, whose members are about to sync
+        // their trees and should go first. An uncompressed pack is rewritten before it is synced.
         if self.bytes >= PACK_SMALL_BYTES && !self.is_untried {
             begin_to_sync(self.file.get_ref());
         }
@@ -88,13 +88,13 @@ impl<'a> Writer<'a> {
 impl Drop for Writer<'_> {
     fn drop(&mut self) {
         if !self.is_finished {
-            // What cannot be removed now is removed when the store is opened again.
+            // If this fails, the file is removed when the store is next opened.
             let _ = self.dir.unlink(&self.name);
         }
     }
 }
 
-/// Returns the table of a pack and the bytes of its frames; `None` if it is not whole.
+/// Returns the table of a pack and the total size of its frames, or `None` if it is truncated or corrupt.
 pub(crate) fn read(file: &File, path: &Path) -> Result<Option<(Table, u64)>> {
     let bytes = file.metadata().map_err(at("stat", path))?.len();
     let Some(before) = bytes.checked_sub(FOOTER as u64) else { return Ok(None) };

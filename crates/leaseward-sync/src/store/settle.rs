@@ -16,11 +16,11 @@ use crate::error::{Error, Result, at};
 use crate::parallel;
 
 impl BlobStore {
-    /// Makes every loose blob durable, also those that another thread has begun with. After a sync that failed, what it was
-    /// about is written once more, by the next one.
+    /// Makes every loose blob durable, including those of other threads. Packs whose sync has failed before are written
+    /// again first.
     ///
     /// # Errors
-    /// [`Error::Io`], [`Error::DiskFull`]; what is not durable then is done by the next one.
+    /// [`Error::Io`], [`Error::DiskFull`]; the next call handles the blobs that are not durable yet.
     pub fn settle(&self) -> Result<()> {
         if !self.durable {
             return Ok(());
@@ -55,8 +55,8 @@ impl BlobStore {
         Ok(())
     }
 
-    /// Compresses the blobs that came uncompressed, for whoever is about to give them to others: otherwise each
-    /// [`BlobStore::get_frame`] does. Waits for nobody if there are none.
+    /// Performs deferred compression before blobs are sent to others; otherwise each [`BlobStore::get_frame`] repeats
+    /// it. Does not wait if there is nothing to compress.
     pub fn compress(&self) {
         if self.index().packs.values().any(is_uncompressed) {
             let _turn = self.settling.lock().unwrap_or_else(PoisonError::into_inner);
@@ -66,18 +66,18 @@ impl BlobStore {
 
     fn compress_in_turn(&self) {
         if let Err(error) = self.write_again(is_uncompressed) {
-            // It takes more room as it is, and is as good.
+            // The uncompressed blobs are still valid, and only use more space.
             debug!(%error, "cannot compress blobs; storing them uncompressed");
         }
     }
 
-    /// Returns the packs that are so far on their way.
+    /// Returns the packs in the state `wanted`.
     pub(super) fn standing(&self, wanted: PackState) -> Vec<u32> {
         self.index().packs.iter().filter(|(_, pack)| pack.standing == wanted).map(|(number, _)| *number).collect()
     }
 
-    /// Notes packs of which a sync failed. The kernel says so once, and forgets what it could not write: another sync of
-    /// the same file proves nothing.
+    /// Marks packs whose sync failed. The kernel reports the error once and drops the unwritten data, so another sync
+    /// of the same file would prove nothing.
     pub(super) fn doubt(&self, numbers: &[u32]) {
         let mut index = self.index();
         for number in numbers {
@@ -87,7 +87,7 @@ impl BlobStore {
         }
     }
 
-    /// Writes what stands in some packs, doubtful ones for example, into new ones, as far as it can be read.
+    /// Copies the readable blobs of the selected packs into new loose packs.
     fn write_again(&self, wanted: impl Fn(&Pack) -> bool) -> Result<()> {
         let again = self.index().in_packs(wanted);
         let mut batch = Batch::new(self);
@@ -114,7 +114,7 @@ impl BlobStore {
         file.sync_data().map_err(at("sync", self.root.path().join(name_of(number, PackState::Loose))))
     }
 
-    /// Gives a pack that is synced its last name, unless it is gone.
+    /// Renames a synced pack to its final name, unless it has been removed.
     pub(super) fn name(&self, number: u32) -> Result<()> {
         let mut index = self.index();
         let Some(pack) = index.packs.get_mut(&number) else { return Ok(()) };

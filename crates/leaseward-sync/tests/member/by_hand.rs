@@ -13,7 +13,7 @@ use leaseward_test_support::left_out;
 use super::{hook, script};
 use crate::world::*;
 
-/// Returns what is said of the changes that are reported next and that `wanted` accepts.
+/// Returns the descriptions in the next drift report that `wanted` accepts.
 async fn drifted(world: &mut World, wanted: impl Fn(&[String]) -> bool) -> Vec<String> {
     let said = |state: &SyncState| match state {
         SyncState::Drifted { paths, .. } => {
@@ -44,7 +44,7 @@ async fn whatever_somebody_puts_there_hides_no_other_change() {
     let deep = (0..200).fold(world.path("app/deep"), |path, _| path.join("d"));
     fs::create_dir_all(deep).unwrap();
     drifted(&mut world, |said| has(said, "d/b content") && has(said, "deep extra")).await;
-    // It stands in nobody's way, and what programs wrote is taken along under its own name.
+    // The entry blocks nothing, and programs' files are preserved under their own names.
     world.keep("app", |spec| (spec.drift, spec.ignore) = (DriftRule::Repair, vec!["cache".into()]));
     world.applied("app", 1).await;
     assert_eq!(world.read("app/d/b"), "1");
@@ -59,11 +59,11 @@ async fn who_changes_a_file_by_hand_is_named() {
         return;
     }
     let mut world = World::new();
-    // As seldom as can be: the watch must do.
+    // Scan as rarely as possible, so that only the watch can find the drift.
     world.want("app", world.voter.publish(1, &[("a", "1"), ("d/b", "1"), ("d/c", "1")]));
     world.applied("app", 1).await;
     world.at_rest("app").await;
-    // It lives until it is asked to end: of who is gone nothing is known.
+    // The process lives until it is told to exit, because an exited process cannot be identified.
     let work = "echo by hand > d/b; rm d/c; mkdir ../new; echo x > ../new/e; mv ../new new; read -r _";
     let mut editor = Command::new("sh");
     editor.args(["-c", work]).current_dir(world.path("app")).stdin(Stdio::piped());
@@ -74,10 +74,10 @@ async fn who_changes_a_file_by_hand_is_named() {
     assert!(has(&said, "d/b content by ") && has(&said, "root with sh"), "{said:?}");
     // `rm` and `mv` may be gone by then.
     assert!(has(&said, "d/c missing") && has(&said, "new extra"), "{said:?}");
-    // What is put right is nobody's any more.
+    // A repair clears the attribution.
     world.order("app", |wanted| wanted.attempt = 1);
     world.applied("app", 1).await;
-    // Not written in place: a child that another story is starting might be the last to close it.
+    // Do not write in place: a child that another test is starting might be the last to close the file.
     fs::write(world.temp.path().join("b"), "by this process").unwrap();
     fs::rename(world.temp.path().join("b"), world.path("app/d/b")).unwrap();
     let said = drifted(&mut world, |said| has(said, "d/b content")).await;
@@ -114,7 +114,7 @@ async fn a_target_that_became_a_link_is_drift_and_what_it_leads_to_is_left_alone
     symlink(&elsewhere, world.path("app")).unwrap();
     let said = drifted(&mut world, |said| has(said, "not repaired")).await;
     assert!(has(&said, "LW0805") && has(&said, " content"), "{said:?}");
-    // An operator who asks is not told that all is well, either.
+    // An operator's request does not report success either.
     world.order("app", |wanted| wanted.attempt = 1);
     drifted(&mut world, |said| has(said, "not repaired")).await;
     assert_eq!(fs::read_to_string(elsewhere.join("a")).unwrap(), "somebody else's");
@@ -145,7 +145,7 @@ async fn among_files_of_others_a_directory_that_became_something_else_is_drift_a
     assert_eq!(fs::read_to_string(elsewhere.join("e/b")).unwrap(), "somebody else's");
     assert_eq!(fs::read_to_string(world.temp.path().join("state/sets/app/found/f")).unwrap(), "a note");
 
-    // A directory with somebody's files is not removed for a file of the set, nor does it stop the set for ever.
+    // A directory with unmanaged files is not removed for a file of the set, but does not block the set forever.
     fs::remove_file(world.path("app/a")).unwrap();
     fs::create_dir(world.path("app/a")).unwrap();
     fs::write(world.path("app/a/mine"), "mine").unwrap();
@@ -165,7 +165,7 @@ async fn what_was_changed_by_hand_is_drift_also_after_the_set_is_kept_in_another
     world.want("app", world.voter.publish(1, files));
     world.applied("app", 1).await;
     for (round, layout) in [(1, Layout::Files), (2, Layout::Tree), (3, Layout::Files)] {
-        // The member hears of the policy first or of the file: it must be the same.
+        // The result must be the same whether the member sees the policy or the edit first.
         fs::write(world.path("app/a"), "by hand").unwrap();
         world.keep("app", |spec| spec.layout = layout);
         drifted(&mut world, |said| has(said, "a content")).await;
@@ -178,13 +178,13 @@ async fn what_was_changed_by_hand_is_drift_also_after_the_set_is_kept_in_another
         }
     }
     assert!(!world.story().iter().any(|word| word.contains("rejected")), "{:?}", world.story());
-    // Where others have files it is not taken for a tree.
+    // A directory with unmanaged files is not converted to the tree layout.
     fs::write(world.path("app/hosts"), "not ours").unwrap();
     world.keep("app", |spec| spec.layout = Layout::Tree);
     let why = world.rejected(1).await;
     assert!(why.starts_with("LW0805") && why.contains("app/hosts"), "{why}");
     assert_eq!(world.read("app/hosts"), "not ours");
-    // What of it is the set's stays known, whatever is published until somebody decides.
+    // The set's files stay managed, whatever is published until an operator decides.
     world.want("app", world.voter.publish(2, &[("a", "2"), ("d/b", "1")]));
     world.rejected(2).await;
     assert_eq!(world.read("app/a"), "1");
@@ -249,7 +249,7 @@ async fn a_reload_that_a_death_interrupted_is_done_by_the_next_start() {
     let note = world.temp.path().join("state/sets/app/reload-due");
     assert!(!note.exists(), "it was done");
     world.stop().await;
-    // As a death leaves it that came after the switch.
+    // The marker that a crash after the switch leaves.
     fs::write(&note, "").unwrap();
     world.start();
     world.applied("app", 1).await;
@@ -261,7 +261,8 @@ async fn a_reload_that_a_death_interrupted_is_done_by_the_next_start() {
     assert_eq!(world.read("loaded"), "11", "once is enough");
     world.stop().await;
 
-    // A first version has no way back: its reload stays due, and another start or policy does not make it good.
+    // A first version cannot be rolled back. Its reload stays pending, and neither a restart nor a policy change clears
+    // it.
     let mut world = World::new();
     world.keep("app", |spec| spec.reload = hook(&["false"]));
     world.want("app", world.voter.publish(1, &[("a", "1")]));
@@ -289,7 +290,7 @@ async fn who_owns_the_files_is_as_true_as_what_they_say() {
         let owner =
             |world: &World, path: &str| fs::metadata(world.path(path)).map(|meta| (meta.uid(), meta.gid())).unwrap();
         assert_eq!(owner(&world, "app/a"), (0, 0));
-        // The policy alone changes it, without a version, whatever is done about changes by hand.
+        // A policy change alone changes the owner, without a new version and under any drift rule.
         world.keep("app", |spec| spec.owner = Some("1:2".into()));
         let given = async {
             while [owner(&world, "app/a"), owner(&world, "app/d"), owner(&world, "app/d/b")] != [(1, 2); 3] {
@@ -298,13 +299,13 @@ async fn who_owns_the_files_is_as_true_as_what_they_say() {
         };
         tokio::time::timeout(BOUND, given).await.expect("they are given away");
         assert!(!world.story().iter().any(|word| word.contains("Drifted")), "{:?}", world.story());
-        // And somebody who changes it by hand is seen.
+        // A manual change of the owner is drift.
         std::os::unix::fs::chown(world.path("app/d/b"), Some(3), None).unwrap();
         drifted(&mut world, |said| has(said, "d/b owner")).await;
         world.keep("app", |spec| spec.drift = DriftRule::Repair);
         world.applied("app", 1).await;
         assert_eq!(owner(&world, "app/d/b"), (1, 2));
-        // Some paths may be another's; content that is there already does not bring its owner along.
+        // Some paths may have another owner. Reused content does not bring its old owner along.
         world.keep("app", |spec| spec.owner = Some("1:2, d=3:4, d/*.pub=5:6".into()));
         world.want("app", world.voter.publish(2, &[("d/a", "1"), ("d/b", "2"), ("d/c.pub", "2"), ("e", "2")]));
         world.applied("app", 2).await;
@@ -340,10 +341,10 @@ async fn a_set_that_was_forgotten_and_made_anew_is_spoken_of_again() {
     let one = world.voter.publish(1, &[("a", "1")]);
     world.want("app", one);
     world.applied("app", 1).await;
-    // Nobody knows any more what was said.
+    // Deleting the set also deletes its reports.
     let forget = async |world: &World| {
         world.wanted.send_modify(|wanted| drop(wanted.remove(&set("app"))));
-        // While it is busy it does not look: what is forgotten and wanted again meanwhile was never forgotten.
+        // A busy member does not read the wanted state, so it would miss a deletion that is followed by a recreation.
         let lock = fs::File::open(world.temp.path().join("state/sets/app/lock")).unwrap();
         let let_go = async {
             while lock.try_lock().is_err() {
@@ -358,14 +359,14 @@ async fn a_set_that_was_forgotten_and_made_anew_is_spoken_of_again() {
     world.applied("other", 1).await;
     world.want("app", one);
     world.applied("app", 1).await;
-    // What was changed meanwhile is no part of it.
+    // An edit made while the set was deleted is not part of the version.
     forget(&world).await;
     world.want("other", world.voter.publish(2, &[("a", "2")]));
     world.applied("other", 2).await;
     fs::write(world.path("app/a"), "by hand").unwrap();
     world.want("app", one);
     drifted(&mut world, |said| has(said, "a content")).await;
-    // The member may hear of both at once: another version of the same number.
+    // The member may see both changes at once, as a different version with the same number.
     world.want("app", world.voter.publish(1, &[("a", "another")]));
     world.applied("app", 1).await;
     world.want("app", one);
@@ -391,7 +392,7 @@ async fn what_was_put_right_stays_though_its_reload_fails_and_is_loaded_once_tha
         let is_said = |report: &Report| matches!(&report.state, SyncState::Rejected { version: 2, why } if why.contains("it is broken"));
         let report = world.until(is_said).await;
         assert_eq!((report.applied, world.read("app/a")), (2, "2".into()), "{layout:?}: an older version came back");
-        // Also for whoever comes after a death.
+        // The same holds after a restart.
         world.stop().await;
         world.start();
         let report = world.until(is_said).await;
@@ -399,7 +400,7 @@ async fn what_was_put_right_stays_though_its_reload_fails_and_is_loaded_once_tha
         fs::remove_file(&broken).unwrap();
         world.applied("app", 2).await;
 
-        // A version that is refused goes back to what was live, and not beyond.
+        // A rejected version rolls back to the previously live one, and no further.
         world.keep("app", |spec| spec.reload = script("! grep -q bad $LEASEWARD_TARGET/a"));
         world.want("app", world.voter.publish(3, &[("a", "bad"), ("b", "same")]));
         let report = world.until(|report| matches!(&report.state, SyncState::Rejected { version: 3, .. })).await;
@@ -414,7 +415,7 @@ async fn what_is_no_longer_a_programs_own_is_looked_at_at_once() {
     world.want("app", world.voter.publish(1, &[("a", "1")]));
     world.applied("app", 1).await;
     fs::write(world.path("app/x.conf"), "x").unwrap();
-    // The next look would be a minute later.
+    // The next periodic scan would be a minute later.
     world.keep("app", |spec| spec.ignore.clear());
     world.until(|report| matches!(report.state, SyncState::Drifted { all: 1, .. })).await;
     fs::write(world.path("app/y.conf"), "y").unwrap();
@@ -432,7 +433,7 @@ async fn what_is_changed_again_each_time_is_put_right_ever_more_seldom() {
     assert!(has(&said, "a content"), "{said:?}");
     let reloads = fs::read(&log).unwrap().len();
     assert!((5..=7).contains(&reloads), "{reloads}");
-    // It is not given up, and whoever asks does not wait.
+    // The repair is not abandoned, and an operator's request skips the backoff.
     world.applied("app", 1).await;
     world.keep("app", |spec| spec.reload = None);
     world.order("app", |wanted| wanted.attempt = 1);
@@ -463,7 +464,7 @@ async fn the_version_that_stays_is_looked_after_while_another_one_is_refused() {
         let is_said = |report: &Report| matches!(&report.state, SyncState::Rejected { version: 2, why } if why.contains("v1 stays live, and 1 of its files"));
         world.until(is_said).await;
         assert_eq!(world.read("app/b"), "by hand", "the rule is to report it");
-        // An operator asks for all to be looked at.
+        // An operator requests full verification.
         world.order("app", |wanted| wanted.attempt = 1);
         world.until_file("app/b", "1").await;
         world.keep("app", |spec| spec.drift = DriftRule::Repair);

@@ -31,7 +31,7 @@ async fn what_came_for_a_version_that_nobody_wants_any_more_takes_no_memory() {
             "back" => world.want("app", one),
             _ => world.order("app", |wanted| wanted.live = None),
         }
-        // The manifest came before anything that is stuck. A machine that is taken out may want it when it comes back.
+        // The manifest arrived before any stuck blob. A machine whose sync is disabled may need it later.
         match given_up {
             "back" => {
                 world.holds(0).await;
@@ -51,7 +51,7 @@ async fn of_what_came_for_a_version_that_was_superseded_only_what_the_newer_one_
     world.want("app", world.voter.publish(1, &[("a", "1")]));
     world.applied("app", 1).await;
     let (old, both) = ("o".repeat(50_000), "b".repeat(30_000));
-    // Asked for last, as chunks go in ascending order.
+    // This chunk is requested last, because chunks are fetched in ascending order.
     let is_last =
         |text: &String| [&old, &both].iter().all(|other| digest_of(other.as_bytes()) < digest_of(text.as_bytes()));
     let mut texts = (0..).map(|i| format!("stuck {i}")).filter(is_last);
@@ -68,7 +68,7 @@ async fn of_what_came_for_a_version_that_was_superseded_only_what_the_newer_one_
     let given = world.voter.given.lock().unwrap().clone();
     assert_eq!(given[&digest_of(both.as_bytes())], 1, "what both need is fetched once");
     assert!(!world.is_in_a_file("app", two.manifest) && !world.is_in_a_file("app", digest_of(old.as_bytes())));
-    // Neither does a restart leave what nobody wants.
+    // A restart leaves no unwanted blobs either.
     world.stop().await;
     assert!(world.is_in_a_file("app", three.manifest), "what came for it is put down");
     world.start();
@@ -130,7 +130,7 @@ async fn a_source_that_fails_and_then_works_is_asked_again() {
 async fn who_is_not_given_a_version_for_long_says_so_and_takes_it_when_it_comes() {
     let mut world = World::new();
     let one = world.voter.publish(1, &[("a", "x")]);
-    // At first nobody answers, and then nobody has it.
+    // At first no voter responds, and then none has the blob.
     world.voter.failing.lock().unwrap().insert(digest_of(b"x"), 3);
     let lost = world.voter.blobs.lock().unwrap().remove(&digest_of(b"x")).unwrap();
     let began = tokio::time::Instant::now();
@@ -150,7 +150,7 @@ async fn who_is_not_given_a_version_for_long_says_so_and_takes_it_when_it_comes(
 #[tokio::test(start_paused = true)]
 async fn a_voter_that_gives_what_nobody_asked_for_is_refused_by_name_and_holds_nobody_up() {
     let mut world = World::new();
-    // Three attempts of three questions each come to nothing; without a bound the first one asked for ever.
+    // Three attempts of three requests each fail. Without a limit, the first attempt would never end.
     world.voter.lies.store(9, Ordering::Relaxed);
     let began = tokio::time::Instant::now();
     world.want("app", world.voter.publish(1, &[("a", "x")]));
@@ -231,7 +231,7 @@ async fn a_member_that_takes_long_to_write_a_version_says_how_far_it_is() {
     let mut world = World::new();
     world.want("app", world.voter.publish(1, &[("a", "abc")]));
     world.applied("app", 1).await;
-    // What is copied from a file that stays counts, too.
+    // Bytes copied from an unchanged file count too.
     let two = world.voter.publish(2, &[("a", "abc"), ("b", "abc"), ("c", "defg")]);
     world.voter.here.lock().unwrap().insert(digest_of(b"defg"), Some(Blob::Plain(b"defg".into())));
     let (slow, over) = std::sync::mpsc::channel();
@@ -269,7 +269,7 @@ async fn what_was_changed_by_hand_is_put_right_though_the_copy_on_this_machine_i
     world.at_rest("app").await;
     world.voter.here.lock().unwrap().insert(digest_of(b"x"), None);
     std::fs::write(world.path("app/a"), "by hand").unwrap();
-    // The same version is asked for again, and everything is looked at.
+    // Request the same version again, with full verification.
     world.order("app", |wanted| wanted.attempt += 1);
     let right = async {
         while world.read("app/a") != "x" {
@@ -285,7 +285,7 @@ async fn a_restart_in_the_middle_resumes() {
     let files: Vec<(String, String)> = (0..20).map(|i| (format!("f{i}"), format!("content {i}"))).collect();
     let files: Vec<(&str, &str)> = files.iter().map(|(path, text)| (path.as_str(), text.as_str())).collect();
     let one = world.voter.publish(1, &files);
-    // The last one that is asked for, as chunks go in ascending order.
+    // This chunk is requested last, because chunks are fetched in ascending order.
     let last = files.iter().map(|(_, text)| digest_of(text.as_bytes())).max().unwrap();
     world.voter.stuck.lock().unwrap().insert(last);
     world.want("app", one);

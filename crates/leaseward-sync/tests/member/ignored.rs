@@ -15,7 +15,7 @@ async fn a_file_that_becomes_a_programs_own_stays_in_both_layouts() {
         world.want("app", world.voter.publish(2, &[("a", "2")]));
         world.applied("app", 2).await;
         assert_eq!(world.read("app/db.json"), "{}", "{layout:?}");
-        // Also where what was before comes back.
+        // The same holds for a rollback.
         fs::write(world.path("app/db.json"), "more").unwrap();
         world.want("app", world.voter.publish(3, &[("a", "1"), ("db.json", "{}")]));
         world.applied("app", 3).await;
@@ -51,7 +51,7 @@ async fn what_a_failed_reload_wrote_is_not_in_the_way_back() {
     let report = world.until(|report| matches!(report.state, SyncState::Rejected { .. })).await;
     assert_eq!((report.applied, world.read("app/b")), (1, "a file".into()));
 
-    // Whoever goes back by himself is told what would be lost.
+    // A manual rollback is refused, and names the file that would be lost.
     world.keep("app", |spec| spec.reload = None);
     world.applied("app", 2).await;
     fs::write(world.path("app/b/s.db"), "its own").unwrap();
@@ -74,7 +74,7 @@ async fn what_a_version_has_where_programs_write_stands_in_until_one_does() {
             world.applied("app", version).await;
             assert_eq!([world.read("app/idle.db"), world.read("app/d/gone.db")], [seed; 2], "{layout:?}");
             fs::remove_file(world.path("app/d/gone.db")).unwrap();
-            // Its program has it open all the time.
+            // The program keeps the file open.
             let used = || fs::File::options().append(true).open(world.path("app/d/used.db")).unwrap();
             write!(open.get_or_insert_with(used), " {version}").unwrap();
         }
@@ -117,9 +117,9 @@ async fn a_check_sees_what_will_be_live_of_programs_files_and_of_those_that_stan
         assert_eq!([world.read("app/d/idle.pem"), world.read("app/d/used.pem")], ["2", "real"], "{layout:?}");
         assert_eq!(world.read("app/more/new.pem"), "real", "{layout:?}: the check writes to copies");
         assert_eq!(world.read("runs"), "x", "what was out of the tree for the check is no reason to make it anew");
-        // Where no copy can be made, something stands there all the same.
+        // A file that cannot be copied is still present for the check.
         fs::File::options().write(true).open(world.path("app/d/used.pem")).unwrap().set_len(1 << 30).unwrap();
-        // In a whole tree that is the version's own file, which only root's checks may write to.
+        // With the tree layout that is the version's own file, which only a check run as root may write to.
         let writes = if layout == Layout::Files { "echo no >" } else { "test -s" };
         let check = format!("test -e {{tree}}/d/used.pem && {writes} {{tree}}/d/used.pem && test -s {{tree}}/out.pem");
         world.keep("app", |spec| spec.check = script(&check));
@@ -168,7 +168,7 @@ async fn a_check_sees_that_a_programs_link_would_lead_nowhere() {
     }
 }
 
-/// Returns a member whose program has written `d/own.db` under version 1, where that version has a file that stands in.
+/// Returns a member at version 1 whose program has replaced the placeholder `d/own.db`.
 async fn with_a_programs_file(layout: Layout) -> World {
     let mut world = World::new();
     world.keep("app", |spec| (spec.layout, spec.ignore) = (layout, vec!["**/*.db".to_owned()]));
@@ -178,7 +178,7 @@ async fn with_a_programs_file(layout: Layout) -> World {
     world
 }
 
-/// Has the set's `ignore` forgotten, by a restore or with the set, and a version wanted in the same step.
+/// Loses the set's `ignore` policy through a restore or a deletion, and requests a version in the same step.
 fn forget(world: &World, is_restored: bool, number: u64, files: &[(&str, &str)]) {
     let live = Some(world.voter.publish(number, files));
     world.order("app", |wanted| {
@@ -238,7 +238,7 @@ async fn a_forgotten_pattern_spares_nothing_once_a_version_has_what_the_program_
         let mut world = with_a_programs_file(layout).await;
         forget(&world, true, 2, &[("d/own.db", "its own")]);
         world.applied("app", 2).await;
-        // Once the next one is live it is done with that.
+        // Once the next version is live, the lost pattern is dropped.
         world.want("app", world.voter.publish(3, &[("d/own.db", "its own"), ("a", "3")]));
         world.applied("app", 3).await;
         fs::write(world.path("app/d/own.db"), "by hand").unwrap();
@@ -252,7 +252,7 @@ async fn what_a_program_writes_while_a_version_is_checked_is_spared_too() {
     let mut world = World::new();
     world.want("app", world.voter.publish(1, &[("a", "1")]));
     world.applied("app", 1).await;
-    // It hears of the pattern while nothing is to be touched there.
+    // The member learns the pattern while sync is disabled.
     world
         .order("app", |wanted| (wanted.live, Arc::make_mut(&mut wanted.spec).ignore) = (None, vec!["*.db".to_owned()]));
     world.until(|report| report.state == SyncState::Disabled).await;

@@ -34,7 +34,7 @@ async fn versions_arrive_one_after_the_other_and_each_step_is_reported_once() {
     world.want("app", world.voter.publish(2, &[("a", "2"), ("d/b", "1")]));
     world.applied("app", 2).await;
     assert_eq!(world.read("app/a"), "2");
-    // Back to an older version is a version like any other.
+    // Returning to older content is an ordinary version.
     world.want("app", world.voter.publish(3, &[("a", "1"), ("d/b", "1")]));
     world.applied("app", 3).await;
     assert_eq!(world.story(), ["1 applied", "2 applied", "3 applied"], "what takes no time is not spoken of");
@@ -87,7 +87,7 @@ async fn a_change_by_hand_is_not_forgotten_over_another_policy_that_comes_right_
     world.applied("app", 1).await;
     for round in 0..3 {
         fs::write(world.path("app/a"), "by hand").unwrap();
-        // It is heard within a moment, and looked at a tenth of a second later: policies come in between, and until then.
+        // The edit is noticed at once and scanned 100 ms later. Policy changes arrive throughout that time.
         for step in 0..8 {
             tokio::time::sleep(Duration::from_millis(12)).await;
             world.keep("app", |spec| spec.drain_ms = 1_000 * (1 + round * 8 + step));
@@ -143,7 +143,7 @@ async fn sets_do_not_disturb_each_other_and_an_unwanted_one_is_left_alone() {
     world.want("b", world.voter.publish(7, &[("b", "7")]));
     world.applied("b", 7).await;
     assert_eq!(fs::read_to_string(elsewhere.join("b")).unwrap(), "7");
-    // A target inside another set's target would be torn away with it.
+    // A target inside another set's target would be swapped out with it.
     world.want("c", world.voter.publish(1, &[("c", "1")]));
     world.until(|report| report.set == set("c") && matches!(report.state, SyncState::Rejected { .. })).await;
     world.wanted.send_modify(|wanted| {
@@ -176,7 +176,7 @@ async fn what_somebody_changed_by_hand_is_said_and_put_right_if_the_rule_says_so
     fs::write(world.path("app/d/b"), "by hand").unwrap();
     fs::remove_file(world.path("app/gone")).unwrap();
     fs::write(world.path("app/extra"), "extra").unwrap();
-    // Seen by watching: the next look would be a minute later.
+    // The watch must find this, because the next scan is a minute away.
     let all = |report: &Report| matches!(&report.state, SyncState::Drifted { all: 3, .. });
     let SyncState::Drifted { paths, .. } = world.until(all).await.state else { panic!() };
     let what: Vec<_> = paths.iter().map(|drift| (drift.path.as_str(), drift.what.as_str())).collect();
@@ -198,7 +198,7 @@ async fn what_somebody_changed_by_hand_is_said_and_put_right_if_the_rule_says_so
         "by hand",
         "what was found is kept"
     );
-    // And the next version takes them along, too.
+    // The next version preserves them too.
     world.want("app", world.voter.publish(2, &[("a", "2")]));
     world.applied("app", 2).await;
     assert_eq!((world.read("app/app.pid"), world.read("app/run/x")), ("42".into(), "x".into()));
@@ -219,7 +219,7 @@ async fn a_change_that_no_watch_sees_is_found_by_looking() {
     let report = world.until(|report| matches!(report.state, SyncState::Drifted { .. })).await;
     let SyncState::Drifted { paths, .. } = report.state else { panic!() };
     assert_eq!(paths[0].path, "a");
-    // Somebody puts it back: that is said, too.
+    // Undoing the edit is reported too.
     fs::write(&other, "1234").unwrap();
     world.applied("app", 1).await;
 }
@@ -337,7 +337,7 @@ async fn a_set_may_live_among_files_of_others_and_goes_back_from_there() {
 
 #[tokio::test]
 async fn a_version_among_files_of_others_wins_over_a_change_by_hand_while_it_waited_and_the_change_is_kept() {
-    // As with a whole tree: a rule is for what lies between two versions, and a newer one wins whatever it says.
+    // As with the tree layout, the drift rule applies between versions, and a newer version wins under any rule.
     for rule in [DriftRule::Report, DriftRule::Repair, DriftRule::Adopt] {
         let mut world = World::new();
         world.keep("app", |spec| (spec.layout, spec.drift) = (Layout::Files, rule));
@@ -345,7 +345,7 @@ async fn a_version_among_files_of_others_wins_over_a_change_by_hand_while_it_wai
         let two = world.voter.publish(2, &[("a", "2"), ("stays", "s")]);
         world.want("app", one);
         world.applied("app", 1).await;
-        // What is heard of a change is looked at a moment later: the version that waits comes first.
+        // The scan follows an edit only after a delay, so the staged version comes first.
         world.order("app", |wanted| wanted.staged = Some(two));
         world.until(|report| report.state == SyncState::OnDisk { version: 2 }).await;
         world.change_and_want("app", two, |app| {
@@ -395,7 +395,7 @@ async fn layers_templates_and_secrets_are_made_for_this_member_alone() {
     world.want("app", world.voter.publish(1, files));
     world.applied("app", 1).await;
     assert_eq!((world.read("app/a"), world.read("app/b")), ("on m1".into(), "zone a".into()));
-    // After a restart it knows that it has it.
+    // After a restart, the member knows that it has the version.
     world.stop().await;
     let given = world.voter.given.lock().unwrap().clone();
     world.start_with(again);
@@ -412,7 +412,7 @@ async fn layers_templates_and_secrets_are_made_for_this_member_alone() {
     world.applied("keys", 2).await;
     assert_eq!(world.read("keys/p"), "secret");
     assert_eq!(fs::metadata(world.path("keys/p")).unwrap().permissions().mode() & 0o777, 0o600);
-    // Nothing that Leaseward keeps besides holds it, nor what waits for its turn.
+    // The plaintext is in none of Leaseward's state files, and neither is that of a staged version.
     fs::write(temp.path().join("p"), key.seal("p", b"next secret".to_vec()).unwrap()).unwrap();
     let next = world.voter.publish_dir(9, temp.path());
     world.order("keys", |wanted| wanted.staged = Some(next));
@@ -426,7 +426,7 @@ async fn layers_templates_and_secrets_are_made_for_this_member_alone() {
     drop(state);
     let config = MemberConfig { keys: Keys::new([key.clone()]), ..world.config() };
     world.start_with(config);
-    // What was published before the set had its key may come back.
+    // A version from before the set had its key can be applied again.
     world.want("keys", world.voter.publish(3, &[("p", "plain")]));
     world.applied("keys", 3).await;
     assert_eq!(world.read("keys/p"), "plain");
@@ -485,7 +485,7 @@ async fn who_refused_what_is_to_be_ready_says_nothing_else_until_that_is_over() 
     world.until(|report| report.state == SyncState::OnDisk { version: 2 }).await;
     let said: Vec<_> = world.seen[before..].iter().map(|report| &report.state).collect();
     assert_eq!(said, [&SyncState::OnDisk { version: 2 }], "it is one refusal however often it is tried");
-    // Nobody wants it any more: all is well.
+    // The version is no longer wanted, so the rejection ends.
     fs::remove_file(world.path("ok")).unwrap();
     let three = world.voter.publish(3, &[("a", "bad again")]);
     world.order("app", |wanted| wanted.staged = Some(three));
@@ -500,7 +500,7 @@ async fn what_a_switch_left_to_be_done_is_not_waited_for_when_a_newer_version_co
     let versions: Vec<_> = (1..=5).map(|number| world.voter.publish(number, &[("a", &number.to_string())])).collect();
     world.want("app", versions[0]);
     world.applied("app", 1).await;
-    // By a clock that goes on only when nobody has anything to do but to wait for it.
+    // The paused clock advances only while every task is idle.
     let began = tokio::time::Instant::now();
     for version in &versions[1..] {
         world.want("app", *version);
@@ -531,7 +531,7 @@ async fn of_two_sets_with_one_directory_the_one_whose_files_stand_there_has_it()
     world.applied("zz", 1).await;
     world.want("zz", world.voter.publish(2, &[("a", "3")]));
     world.applied("zz", 2).await;
-    // Once it is forgotten the other one gets it by itself.
+    // Once that set is deleted, the other takes over the directory.
     world.wanted.send_modify(|wanted| drop(wanted.remove(&set("zz"))));
     world.applied("aa", 1).await;
     assert_eq!(world.read("shared/below/a"), "2");

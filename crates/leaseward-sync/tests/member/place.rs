@@ -17,7 +17,7 @@ fn sh(world: &World, text: &str) {
     assert!(Command::new("sh").args(["-ec", text]).current_dir(&world.temp).status().unwrap().success(), "{text}");
 }
 
-/// Returns a member with a first version, who looks often and repairs.
+/// Returns a member with a first version, frequent scans and drift repair.
 async fn repairing(layout: Layout) -> World {
     let mut world = World::new();
     world.want("app", world.voter.publish(1, &[("a", "1")]));

@@ -16,7 +16,7 @@ use super::{hook, script};
 #[tokio::test]
 async fn a_check_that_says_no_keeps_the_old_version_and_is_asked_again() {
     let mut world = World::new();
-    // The new version at its own place as root; at `{tree}` for everybody.
+    // As root the check sees the new version at the set's path; any user sees it at `{tree}`.
     world.keep("app", |spec| spec.check = script("! grep -q bad {tree}/a"));
     world.want("app", world.voter.publish(1, &[("a", "good")]));
     world.applied("app", 1).await;
@@ -25,13 +25,13 @@ async fn a_check_that_says_no_keeps_the_old_version_and_is_asked_again() {
     assert!(why.starts_with("LW0811") && why.contains("exited with 1"), "{why}");
     assert_eq!(world.read("app/a"), "good");
     assert!(!world.path(".app.leaseward-next").exists(), "what was refused is left on the disk");
-    // The program was mended: the same version is taken, by itself.
+    // Once the hook is fixed, the same version is applied automatically.
     world.keep("app", |spec| spec.check = script("grep -q bad {tree}/a"));
     world.applied("app", 2).await;
     assert_eq!(world.read("app/a"), "bad");
 }
 
-/// Returns a check that notes each file that it is run for, and hangs over a bad one while `hangs` is there.
+/// Returns a check that logs each file it runs on, and hangs on a bad one while `hangs` exists.
 fn hanging(world: &World) -> Option<SetHook> {
     let (runs, hangs) = (world.path("runs"), world.temp.path().join("hangs"));
     fs::write(&hangs, "").unwrap();
@@ -80,7 +80,7 @@ async fn a_check_goes_on_when_the_turn_of_its_version_comes() {
     world.order("app", |wanted| wanted.staged = Some(one));
     world.until_file("runs", "bad").await;
     world.want("app", one);
-    // That is said long after it was looked whether it is awaited.
+    // This report comes long after the first test for cancellation.
     world.until(|report| matches!(report.state, SyncState::Running { .. })).await;
     assert_eq!(world.read("runs"), "bad");
     fs::remove_file(world.temp.path().join("hangs")).unwrap();
@@ -102,12 +102,12 @@ async fn a_reload_that_fails_takes_the_version_back_and_is_not_tried_in_circles(
     assert!(why.starts_with("LW0812"), "{why}");
     assert_eq!(world.read("app/a"), "good");
     assert_eq!(fs::read_to_string(&log).unwrap(), "good\nbad\ngood\n", "the old version was loaded again");
-    // Nothing is tried again by itself; an operator may ask.
+    // There is no automatic retry, but an operator can request one.
     world.order("app", |wanted| wanted.attempt = 1);
     world.rejected(2).await;
     let reloads = fs::read_to_string(&log).unwrap();
     assert_eq!(reloads, "good\nbad\ngood\nbad\ngood\n", "{reloads}");
-    // And a command that was put right is.
+    // A changed command is tried at once.
     world.keep("app", |spec| spec.reload = script("true"));
     world.applied("app", 2).await;
     world.want("app", world.voter.publish(3, &[("a", "better")]));
@@ -128,7 +128,7 @@ async fn what_is_taken_back_leads_to_what_was_published_though_somebody_had_chan
     assert_eq!(world.read("app/a"), "good");
 }
 
-/// As after a rollout that was taken back before it came here.
+/// This happens after a rollout that was rolled back before it reached this member.
 #[tokio::test]
 async fn a_version_with_the_files_of_the_live_one_disturbs_nobody() {
     let mut world = World::new();
@@ -143,7 +143,7 @@ async fn a_version_with_the_files_of_the_live_one_disturbs_nobody() {
     world.applied("app", 3).await;
     assert_eq!(fs::read_to_string(&log).unwrap(), "1", "it was loaded again");
     assert_eq!(*world.gate.0.lock().unwrap(), before, "the machine left its load balancer");
-    // What somebody changed may have been loaded.
+    // A drifted file may have been loaded.
     let four = world.voter.publish(4, &[("a", "1")]);
     world.change_and_want("app", four, |app| fs::write(app.join("a"), "by hand").unwrap());
     world.applied("app", 4).await;
@@ -182,7 +182,7 @@ async fn a_machine_waits_for_no_version_of_a_set_that_it_is_not_to_have_any_more
     refused(&world);
     world.rejected(1).await;
     assert!(world.gate.is_shut(), "it came back before the set was wanted again");
-    // As a pin without a version makes it.
+    // This is the wanted state under a pin without a version.
     world.keep("app", |spec| spec.scan_each_ms = 20);
     world.order("app", |wanted| wanted.live = None);
     world.until(|report| report.state == SyncState::Disabled).await;
@@ -199,7 +199,7 @@ async fn a_check_finds_what_programs_write_themselves_and_leaves_nothing_behind(
     world.applied("app", 1).await;
     fs::create_dir(world.path("app/certs")).unwrap();
     fs::write(world.path("app/certs/x.pem"), "first").unwrap();
-    // What it leaves would stand in the way of the program's own file, or be taken for a change by hand.
+    // The check's files would obstruct the program's own file, or count as drift.
     let check =
         script("test -s {tree}/certs/x.pem && echo worse > {tree}/certs/x.pem && touch {tree}/new.log {tree}/new");
     world.keep("app", |spec| spec.check = check);
@@ -209,7 +209,7 @@ async fn a_check_finds_what_programs_write_themselves_and_leaves_nothing_behind(
     let next: Vec<_> =
         fs::read_dir(world.path(".app.leaseward-next")).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert_eq!((next, world.read("app/certs/x.pem")), (vec!["a".into()], "first".into()));
-    // It is long until the switch, and the program goes on.
+    // The program keeps writing until the switch.
     fs::write(world.path("app/certs/y.pem"), "second").unwrap();
     fs::rename(world.path("app/certs/y.pem"), world.path("app/certs/x.pem")).unwrap();
     world.want("app", two);
@@ -228,20 +228,20 @@ async fn a_version_that_was_taken_back_while_sessions_ended_never_becomes_live()
     world.gate.1.store(true, Ordering::Relaxed);
     world.want("app", world.voter.publish(2, &[("a", "bad")]));
     world.until(|report| report.state == SyncState::Draining).await;
-    // What comes back has the files that are live: nobody leaves for that.
+    // The rollback has the files that are already live, so the machine does not drain.
     world.want("app", world.voter.publish(3, &[("a", "1")]));
     world.applied("app", 3).await;
     world.gate.opens().await;
     assert!(!world.seen.iter().any(|report| report.applied == 2), "{:?}", world.story());
 
-    // Nor does it stay out where what it has is wanted again.
+    // Nor does it stay out if its live version is wanted again.
     let three = world.wanted.borrow()[&set("app")].live.unwrap();
     world.want("app", world.voter.publish(5, &[("a", "bad")]));
     world.until(|report| report.state == SyncState::Draining).await;
     world.want("app", three);
     world.gate.opens().await;
 
-    // Nor does a member that is to end wait for it.
+    // Nor does a stopping member wait for the drain.
     world.want("app", world.voter.publish(6, &[("a", "6")]));
     world.until(|report| report.state == SyncState::Draining).await;
     world.stop().await;
@@ -260,7 +260,7 @@ async fn who_is_told_of_newer_versions_all_the_time_stays_out_until_its_sessions
     for number in 2.. {
         assert!(number < 100, "it never takes any: {:?}", world.story());
         world.want("app", world.voter.publish(number, &[("a", &number.to_string())]));
-        // Not before this one is ready: a slow disk would make none so.
+        // Wait until this version is staged. Otherwise none ever would be on a slow disk.
         let ready = world.until(|report| report.applied > 1 || report.state == SyncState::Draining).await;
         if ready.applied > 1 {
             break;
@@ -275,7 +275,7 @@ async fn who_is_told_of_newer_versions_all_the_time_stays_out_until_its_sessions
     assert!(told.iter().filter(|told| **told == "come back").count() <= 1, "it goes in and out: {told:?}");
 }
 
-/// It keeps the old version, and the others must have their turn.
+/// The machine keeps the old version, and must free the drain slot for the others.
 #[tokio::test]
 async fn a_machine_whose_disk_refuses_a_version_halfway_comes_back_into_its_load_balancer() {
     use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
@@ -307,7 +307,7 @@ async fn a_reload_that_was_cut_short_is_done_again_though_nobody_gives_the_next_
     world.want("app", world.voter.publish(1, &[("a", "1")]));
     world.applied("app", 1).await;
     world.stop().await;
-    // As a death in it leaves them.
+    // The markers that a crash during the reload leaves.
     for note in ["reload-due", "reload-out"] {
         fs::write(world.temp.path().join("state/sets/app").join(note), "").unwrap();
     }
@@ -331,7 +331,7 @@ async fn a_machine_whose_reload_fails_each_time_leaves_ever_more_seldom_and_not_
     fs::write(fails, "").unwrap();
     let began = tokio::time::Instant::now();
     world.want("app", world.voter.publish(2, &[("a", "2")]));
-    // Those of v1, of v2 and of the way back, and so many more that pauses of one and of two seconds lie between.
+    // The reloads of v1, v2 and the rollback, and enough retries to include pauses of one and two seconds.
     world.until_file("runs", &"x".repeat(4 + UNDONE_AT_ONCE as usize)).await;
     assert!(began.elapsed() > Duration::from_secs(2), "{:?}", began.elapsed());
 }

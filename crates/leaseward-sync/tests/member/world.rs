@@ -26,24 +26,24 @@ pub(crate) const BOUND: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub(crate) struct Voter {
     pub(crate) blobs: Mutex<BTreeMap<Digest, Vec<u8>>>,
-    /// How often each blob was given.
+    /// How often each blob was supplied.
     pub(crate) given: Mutex<BTreeMap<Digest, usize>>,
-    /// Blobs that are refused so many times.
+    /// How many more times each blob's fetch fails.
     pub(crate) failing: Mutex<BTreeMap<Digest, usize>>,
-    /// Blobs that are given wrong so many times.
+    /// How many more times each blob is returned corrupt.
     pub(crate) corrupt: Mutex<BTreeMap<Digest, usize>>,
-    /// Blobs that are never given, though they are asked for.
+    /// Blobs whose fetch never completes.
     pub(crate) stuck: Mutex<BTreeSet<Digest>>,
     pub(crate) asked_stuck: Notify,
-    /// Answers that hold only what nobody asked for, so many.
+    /// How many more responses contain only blobs that were not requested.
     pub(crate) lies: AtomicUsize,
-    /// What the member's machine is said to hold, and what is read there.
+    /// The blobs that the member's machine claims to hold, and what reading each returns.
     pub(crate) here: Mutex<BTreeMap<Digest, Option<Blob>>>,
-    /// Reading this blob there lasts until the sender is dropped.
+    /// A local read of this blob blocks until the sender is dropped.
     pub(crate) slow_here: Mutex<Option<(Digest, std::sync::mpsc::Receiver<()>)>>,
-    /// What is given for any delta.
+    /// The response to every delta request.
     pub(crate) delta: Mutex<Option<Vec<u8>>>,
-    /// Who was refused, and why.
+    /// The suppliers that the member reported, with the reasons.
     pub(crate) refused: Mutex<Vec<(String, String)>>,
 }
 
@@ -152,7 +152,7 @@ pub(crate) struct World {
     pub(crate) seen: Vec<Report>,
 }
 
-/// A load balancer that is told. Sessions go on as long as they may while its second field says so.
+/// A load balancer that records its calls. While the second field is set, sessions last until the drain times out.
 #[derive(Default)]
 pub(crate) struct Door(pub(crate) Mutex<Vec<&'static str>>, pub(crate) AtomicBool);
 
@@ -226,7 +226,7 @@ impl World {
         self.reports = reports;
     }
 
-    /// Changes files of a set and has a version wanted at once: nobody comes between to look at them.
+    /// Changes a set's files and requests a version in one step, so that no scan falls in between.
     pub(crate) fn change_and_want(&self, name: &str, version: WantedVersion, change: impl FnOnce(&Path)) {
         change(&self.path(name));
         self.want(name, version);
@@ -243,7 +243,7 @@ impl World {
         });
     }
 
-    /// Returns the first report of which `found` holds, with a bound.
+    /// Returns the first report that `found` accepts, with a timeout.
     pub(crate) async fn until(&mut self, found: impl Fn(&Report) -> bool) -> Report {
         let search = async {
             loop {
@@ -269,7 +269,7 @@ impl World {
         fs::read_to_string(self.temp.path().join("config").join(path)).unwrap_or_default()
     }
 
-    /// Waits until a file says this.
+    /// Waits until a file has this content.
     pub(crate) async fn until_file(&self, path: &str, text: &str) {
         let says = async {
             while self.read(path) != text {
@@ -280,7 +280,7 @@ impl World {
         assert!(said.is_ok(), "{path} says {:?} in place of {text:?}", self.read(path));
     }
 
-    /// Waits until `found` holds of the last report, and no other one has come for a moment.
+    /// Waits until `found` accepts the last report, and no other has arrived for a moment.
     pub(crate) async fn ends_with(&mut self, found: impl Fn(&Report) -> bool) {
         loop {
             while let Ok(Some(report)) = tokio::time::timeout(Duration::from_millis(300), self.reports.recv()).await {
@@ -293,7 +293,7 @@ impl World {
         }
     }
 
-    /// Says how the set is kept, and asks for nothing new.
+    /// Changes the set's policy, but not its wanted version.
     pub(crate) fn keep(&self, name: &str, change: impl FnOnce(&mut SetSpec)) {
         self.wanted.send_modify(|wanted| {
             let none = || WantedSet { live: None, staged: None, attempt: 0, restores: 0, spec: Arc::default() };
@@ -306,7 +306,7 @@ impl World {
         self.wanted.send_modify(|wanted| change(wanted.get_mut(&set(name)).unwrap()));
     }
 
-    /// Waits until so many bytes are held in memory for what is in no tree yet.
+    /// Waits until the member holds `bytes` bytes of fetched blobs in memory.
     pub(crate) async fn holds(&self, bytes: usize) {
         let member = self.member.as_ref().unwrap();
         let holds = async {
@@ -318,19 +318,19 @@ impl World {
         assert!(held.is_ok(), "{} bytes are held in place of {bytes}", member.held_bytes());
     }
 
-    /// Returns whether a blob that came is kept in a file.
+    /// Returns whether a fetched blob is cached on disk.
     pub(crate) fn is_in_a_file(&self, name: &str, digest: Digest) -> bool {
         let files = self.temp.path().join("state/sets").join(name).join("blobs");
         leaseward_sync::stored(&files).unwrap().contains_key(&digest)
     }
 
-    /// Waits until a switch has left nothing to be done: the record of the live tree says how its last file looks.
+    /// Waits for the cleanup after a switch, until the live tree's record has a stamp for its last file.
     pub(crate) async fn at_rest(&self, name: &str) {
         let state = self.temp.path().join("state/sets").join(name);
         let records = || fs::read_dir(&state).unwrap().map(|entry| entry.unwrap().path());
         let is_proven = |path: std::path::PathBuf| {
             let is_record = path.extension().is_some_and(|ending| ending == "tree");
-            // Its last stamp stands before its checksum.
+            // The last stamp comes just before the checksum.
             is_record && fs::read(path).is_ok_and(|bytes| bytes[bytes.len() - 52..bytes.len() - 4] != [0; 48])
         };
         let rest = async {

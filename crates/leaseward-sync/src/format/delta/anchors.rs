@@ -12,8 +12,8 @@
 use foldhash::HashMap;
 use leaseward_state::config::Chunk;
 
-/// Cuts both at their anchors. Nothing is cut where those may mislead: if they changed places, are so few that they may be chance, or
-/// leave much on both sides without a counterpart.
+/// Splits both versions at their anchors. Does not split if the anchors may mislead: if they are out of order, are few
+/// enough to be chance, or leave much of both sides unpaired.
 pub(super) fn stretches<'a>(old: &'a [Chunk], new: &'a [Chunk]) -> Vec<(&'a [Chunk], &'a [Chunk])> {
     let before = cuts(old);
     let anchors = cuts(new).into_iter().filter_map(|(sizes, now)| before.get(&sizes)?.zip(now));
@@ -27,9 +27,10 @@ pub(super) fn stretches<'a>(old: &'a [Chunk], new: &'a [Chunk]) -> Vec<(&'a [Chu
     ends.windows(2).map(|ends| (&old[ends[0].0..ends[1].0], &new[ends[0].1..ends[1].1])).collect()
 }
 
-/// Returns by the sizes on both sides of a cut how many chunks stand before it; `None` where there are several such cuts.
+/// Maps each pair of consecutive chunk sizes to the position of the boundary between them, or to `None` if the pair
+/// repeats.
 fn cuts(chunks: &[Chunk]) -> HashMap<[u32; 2], Option<usize>> {
-    // The largest size is not by content, and says nothing.
+    // A chunk of the maximum size was cut by the limit, so its size says nothing about its content.
     let is_by_content = |chunk: &Chunk| (chunk.size as usize) < crate::limits::CHUNK_BYTES_MAX;
     let mut cuts = HashMap::default();
     for (at, pair) in (1..).zip(chunks.windows(2)).filter(|(_, pair)| pair.iter().all(is_by_content)) {

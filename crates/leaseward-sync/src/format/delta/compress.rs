@@ -12,10 +12,10 @@ use super::{Stop, bad};
 use crate::error::{Error, Result};
 use crate::limits::{BLOB_ZSTD_LEVEL, DELTA_LARGE_BYTES, DELTA_TABLE_BYTES_MAX, DELTA_ZSTD_LEVEL};
 
-/// Entries of the table by which the level of blobs finds what repeats, as a power of two.
+/// The size of the match table at the blob compression level, as a power of two.
 const HASH_LOG_USUAL: u32 = 14;
 
-/// Returns the frame of `pieces`, which have `size` bytes together, with `prefix` to refer to. It has `most` bytes at most.
+/// Compresses `pieces`, which total `size` bytes, against `prefix` into a frame of at most `most` bytes.
 pub(super) fn squeeze(
     prefix: &[u8],
     pieces: impl IntoIterator<Item = Result<impl AsRef<[u8]>>>,
@@ -34,12 +34,12 @@ pub(super) fn squeeze(
     let window = (prefix.len() + size).max(1 << 10).next_power_of_two().trailing_zeros();
     encoder.set_pledged_src_size(Some(size as u64)).map_err(failed)?;
     encoder.window_log(window).map_err(failed)?;
-    // The table of the level covers some hundred kilobytes. Up to some megabytes a larger one is quick, and finds more than
-    // a search for long matches, which is what is left beyond that.
+    // The level's default table covers a few hundred kilobytes. Up to a few megabytes, a larger table is fast and finds
+    // more than long-distance matching, which is the only option beyond that.
     if prefix.len() > DELTA_TABLE_BYTES_MAX {
         encoder.long_distance_matching(true).map_err(failed)?;
     } else if is_large {
-        // Every third place of the prefix has an entry.
+        // The table indexes every third position of the prefix.
         let entries = (prefix.len() / 4).next_power_of_two().trailing_zeros();
         encoder.set_parameter(CParameter::HashLog(entries.max(HASH_LOG_USUAL))).map_err(failed)?;
     }
@@ -49,7 +49,7 @@ pub(super) fn squeeze(
     Ok(encoder.finish().map_err(failed)?.out)
 }
 
-/// Takes so many bytes and no more.
+/// A writer that fails once it would exceed `most` bytes.
 struct Bounded {
     out: Vec<u8>,
     most: usize,
@@ -68,7 +68,7 @@ impl Write for Bounded {
     }
 }
 
-/// Returns the `size` bytes that a frame makes with this prefix.
+/// Decompresses a frame against `prefix`. The result must have exactly `size` bytes.
 pub(super) fn expand(frame: &[u8], prefix: &[u8], size: usize) -> Result<Vec<u8>> {
     let mut context = DCtx::try_create().ok_or_else(|| bad("out of memory for decompression"))?;
     context.ref_prefix(prefix).map_err(|_| bad("decompression failed"))?;

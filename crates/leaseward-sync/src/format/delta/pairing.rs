@@ -30,14 +30,14 @@ pub(super) fn made(pairs: &[Pair]) -> Vec<Chunk> {
     pairs.iter().filter_map(|pair| pair.new).collect()
 }
 
-/// Returns whether the new chunks replace enough to be made of it.
+/// Returns whether the new chunks replace enough old bytes to count as an edit.
 pub(super) fn is_edit(pairs: &[Pair]) -> bool {
     let new = plain_bytes(&made(pairs));
     super::is_edit(bytes(pairs) - new, new)
 }
 
-/// Returns the pairs of each part. What stands at a path is made of what stood there; the rest, which may have been renamed and edited at
-/// once, of all else that goes.
+/// Returns the pairs of each part. A file's new chunks are paired with the old chunks at the same path. The rest may
+/// come from files that were both renamed and edited, so they are paired with all other removed chunks.
 pub(super) fn parts(base: &Manifest, next: &Manifest) -> Vec<Vec<Pair>> {
     let mut fresh: DigestSet = only_in(next, base).iter().map(|chunk| chunk.digest).collect();
     let (mut parts, mut used, mut rest) = (Parts::default(), DigestSet::default(), Vec::new());
@@ -53,7 +53,7 @@ pub(super) fn parts(base: &Manifest, next: &Manifest) -> Vec<Vec<Pair>> {
         let mut gone = only_in(base, next);
         gone.retain(|chunk| !used.contains(&chunk.digest));
         if plain_bytes(&rest) > parts.room {
-            // They may be left out, and no edit with them.
+            // Start a new part, so that leaving these chunks out does not also drop an edit.
             parts.room = 0;
         }
         parts.add(&gone, &rest);
@@ -61,8 +61,8 @@ pub(super) fn parts(base: &Manifest, next: &Manifest) -> Vec<Vec<Pair>> {
     parts.all
 }
 
-/// Returns for each file of `next` the chunks that stood at its path in `base` and do so no more, and those that it takes out of `wanted`.
-/// Files that take none are left out, and a large one comes stretch by stretch.
+/// Returns, for each file of `next`, the chunks that it had in `base` and has lost, and its chunks in `wanted`, which
+/// are removed from that set. Files with no wanted chunks are skipped, and large files are split into stretches.
 pub(crate) fn replaced<'a>(
     base: &'a Manifest,
     next: &'a Manifest,
@@ -84,8 +84,8 @@ pub(crate) fn replaced<'a>(
     })
 }
 
-/// Cuts `new` into runs of about `run_bytes`, each with the old chunks that were as far into theirs and `margin` more on either side: the
-/// two are not cut at the same places.
+/// Splits `new` into runs of about `run_bytes`. Each comes with the old chunks at the same relative position, plus
+/// `margin` chunks on each side, because the two versions have different boundaries.
 pub(crate) fn side_by_side<'a>(
     (old, new): (&'a [Chunk], &'a [Chunk]),
     run_bytes: u64,
@@ -108,10 +108,10 @@ pub(crate) fn side_by_side<'a>(
     })
 }
 
-/// What is too much for one part goes in runs of so many bytes.
+/// The size of the runs for a file that is too large for one part.
 const RUN_BYTES: u64 = 12 << 20;
 
-/// Old chunks on either side of such a run: some 6 MiB, by which what is in a file may have moved.
+/// The old chunks added on each side of a run: about 6 MiB, by which content may have moved.
 const RUN_MARGIN: usize = 78;
 
 const _: () =
@@ -120,15 +120,15 @@ const _: () =
 #[derive(Default)]
 struct Parts {
     all: Vec<Vec<Pair>>,
-    /// Bytes that the last one takes yet.
+    /// The bytes that still fit in the last part.
     room: u64,
 }
 
 impl Parts {
-    /// Adds new chunks, with those that they are made of.
+    /// Adds new chunks with the old chunks that they derive from.
     fn add(&mut self, old: &[Chunk], new: &[Chunk]) {
         let (old_bytes, new_bytes) = (plain_bytes(old), plain_bytes(new));
-        // To read much more than it could save is not worth the time.
+        // Reading far more old bytes than the delta could save is not worth the time.
         if old.is_empty() || old_bytes > 8 * new_bytes + DELTA_PART_BYTES {
             new.chunks(1).for_each(|new| self.push(&[], new));
         } else if old_bytes + new_bytes <= DELTA_PLAIN_BYTES_MAX as u64 {

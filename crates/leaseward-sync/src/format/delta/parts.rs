@@ -26,36 +26,36 @@ use crate::limits::{
 };
 use crate::{EncodedManifest, digest_of, parallel};
 
-/// Some chunks that are made at one time. Parts stand one after another.
+/// A group of chunks that are encoded together. A delta's parts are stored consecutively.
 #[derive(Debug)]
 pub(super) struct Part<'a> {
     pub(super) splices: Vec<Splice>,
-    /// What the splices put in, with what they take out to refer to.
+    /// The inserted bytes, compressed against the removed bytes.
     pub(super) frame: &'a [u8],
-    /// The crc32c of the names that it makes: an old chunk that is not what it was is found before anything of the part is kept.
+    /// The crc32c of the new chunks' digests. It reveals a modified old chunk before any of the part is stored.
     pub(super) check: u32,
 }
 
-/// A chunk with some of its bytes replaced. Where nothing is left it makes no chunk, and only lends to the others.
+/// An old chunk with its middle replaced. A splice with an empty result makes no chunk, and only adds to the prefix.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Splice {
-    /// The number of the chunk among all that the old manifest names, from 1; 0 stands for one without bytes.
+    /// The position of the old chunk in the old manifest, from 1. 0 means an empty chunk.
     pub(super) old: u32,
-    /// Bytes that stay at its beginning.
+    /// Bytes kept at the start.
     pub(super) head: u32,
-    /// Bytes that stay at its end.
+    /// Bytes kept at the end.
     pub(super) tail: u32,
-    /// Bytes that are put between.
+    /// Bytes inserted between them.
     pub(super) put: u32,
 }
 
 impl Splice {
-    /// Returns which bytes of a chunk are between those that stay.
+    /// Returns the range of `chunk` between the kept head and tail.
     fn middle(self, chunk: &[u8]) -> Range<usize> {
         self.head as usize..chunk.len() - self.tail as usize
     }
 
-    /// Returns the bytes of the chunk that it makes.
+    /// Returns the size of the resulting chunk.
     fn size(self) -> u64 {
         [self.head, self.put, self.tail].map(u64::from).iter().sum()
     }
@@ -72,7 +72,7 @@ pub(super) fn encode(
     if parts.iter().map(|pairs| pairing::bytes(pairs)).sum::<u64>() > DELTA_PARTS_BYTES_MAX {
         return Err(Stop::TooLong);
     }
-    // Edits save most, so they have the room first.
+    // Edits save the most, so they get the space first.
     parts.sort_by_key(|pairs| !pairing::is_edit(pairs));
     let (edits, new) = parts.split_at(parts.partition_point(|pairs| pairing::is_edit(pairs)));
     let (writer, may_leave_out) = (Writer::new(base, &parts, read, most), form == Form::SomeParts);
@@ -90,7 +90,7 @@ pub(super) fn encode(
     };
     let is_all = written.len() == parts.len() && room(&written).is_some();
     let complete = if is_all { body(Form::Parts, &written) } else { Err(Stop::TooLong) };
-    // The manifest has the rest of the room: it spells the names of all that is left out.
+    // Leave a quarter of the space for the manifest, which must contain the digests of all omitted chunks.
     keep_what_saves(&mut written, most / 4 * 3);
     match complete {
         Err(Stop::TooLong) if may_leave_out && !written.is_empty() => body(Form::SomeParts, &written),
@@ -101,7 +101,8 @@ pub(super) fn encode(
 /// The pairs of a part, and its stored form.
 type EncodedPart<'a> = (&'a [Pair], Vec<u8>);
 
-/// Keeps the parts that are likely to be shorter than their chunks as blobs, which take a third of a text, as far as there is room.
+/// Keeps the parts that fit in `room` and are probably smaller than their chunks as blobs. Text compresses to about a
+/// third.
 fn keep_what_saves(written: &mut Vec<EncodedPart<'_>>, mut room: usize) {
     written.retain(|(pairs, bytes)| {
         let stays = bytes.len() <= room && 4 * bytes.len() as u64 <= plain_bytes(&pairing::made(pairs));
@@ -110,18 +111,19 @@ fn keep_what_saves(written: &mut Vec<EncodedPart<'_>>, mut room: usize) {
     });
 }
 
-/// What the threads share that make parts.
+/// The state shared by the threads that encode parts.
 struct Writer<'a> {
     read: &'a ReadChunk<'a>,
-    /// Of old chunks, as in a splice. By name and size: a manifest may say another size of the same name elsewhere.
+    /// The [`Splice::old`] number of each old chunk. The key includes the size, because a manifest may list one digest
+    /// with two sizes.
     numbers: HashMap<(Digest, u32), u32>,
-    /// Bytes of a part at most.
+    /// The maximum size of an encoded part.
     most: usize,
-    /// Held by whoever has a large part in memory.
+    /// Held while a large part is in memory, so that there is only one.
     large: Mutex<()>,
 }
 
-/// A splice, with what it takes out and what it puts in.
+/// A splice with its removed and inserted bytes.
 struct Cut {
     splice: Splice,
     taken: Vec<u8>,
@@ -140,11 +142,12 @@ impl<'a> Writer<'a> {
         Self { read, numbers, most, large: Mutex::default() }
     }
 
-    /// Writes parts until `effort` bytes were written, of use or not. Returns those that are no longer than a delta may be.
+    /// Encodes parts until `effort` bytes have been produced, including discarded ones. Returns the parts within the
+    /// delta's size limit.
     fn parts<'p>(&self, parts: &'p [Vec<Pair>], effort: usize) -> Result<Vec<EncodedPart<'p>>> {
         let cost = |written: &Option<EncodedPart<'_>>| written.as_ref().map_or(self.most, |(_, bytes)| bytes.len());
         let spent = AtomicUsize::new(0);
-        // Asked while it is taken, in order: only parts before it can keep one from being begun.
+        // This is evaluated in order as threads take parts, so only earlier parts can stop one from starting.
         let parts = parts.iter().map(|pairs| (spent.load(Ordering::Relaxed) < effort).then_some(pairs));
         let mut written = parallel::map(parts, |pairs| {
             let Some(pairs) = pairs else { return Ok(None) };
@@ -157,7 +160,7 @@ impl<'a> Writer<'a> {
             spent.fetch_add(cost(&written), Ordering::Relaxed);
             Ok(written)
         })?;
-        // As many as one thread would have written, so that equal trees make equal deltas.
+        // Keep only the parts that a single thread would have encoded, so that equal trees give equal deltas.
         let mut left = effort;
         written.retain(|part| {
             let is_begun = left > 0;
@@ -188,7 +191,8 @@ impl<'a> Writer<'a> {
         let number = pair.old.map_or(0, |old| self.numbers[&(old.digest, old.size)]);
         let (head, tail) = common_ends(&old, &new);
         if 2 * (head + tail) <= new.len() {
-            // Much is new, and may be like what stays.
+            // Much of the chunk is new and may resemble the unchanged bytes, so compress it against the whole old
+            // chunk.
             let splice = Splice { old: number, head: 0, tail: 0, put: new.len() as u32 };
             return Ok(Cut { splice, taken: old, put: new });
         }
@@ -198,16 +202,16 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// Gives back the memory that a part of so many plain bytes took, if that is much: another thread may make the next one.
+/// Returns a large part's memory to the kernel, because another thread may handle the next part.
 fn release(bytes: u64) {
     if bytes >= RELEASED_BYTES_MIN as u64 {
         kernel::release_free_memory();
     }
 }
 
-/// Returns how many bytes are the same at the beginning of both, and how many others at the end.
+/// Returns the lengths of the common prefix and of the common suffix after it.
 fn common_ends(one: &[u8], other: &[u8]) -> (usize, usize) {
-    /// Bytes that are compared at one time.
+    /// The bytes compared at a time.
     const BLOCK: usize = 256;
     fn same<T: PartialEq>(one: impl Iterator<Item = T>, other: impl Iterator<Item = T>) -> usize {
         one.zip(other).take_while(|(one, other)| one == other).count()
@@ -272,8 +276,8 @@ fn split<'a>(delta: &Delta<'a>, old: &[Option<Chunk>]) -> Result<Vec<Part<'a>>> 
 }
 
 impl<'a> Part<'a> {
-    /// Returns the stored form: how many splices, the four numbers of each and the length of the frame, all in LEB128; then the frame,
-    /// and the check (4 bytes, the lowest first).
+    /// Encodes the part: the number of splices, each splice's four numbers and the frame's length, all in LEB128; then
+    /// the frame, and the check as 4 little-endian bytes.
     pub(super) fn write(&self) -> Vec<u8> {
         let splices = self.splices.iter().flat_map(|splice| [splice.old, splice.head, splice.tail, splice.put]);
         let mut bytes = Vec::new();
@@ -287,7 +291,7 @@ impl<'a> Part<'a> {
         [&bytes, self.frame, &self.check.to_le_bytes()].concat()
     }
 
-    /// Takes a part off the beginning of these bytes.
+    /// Decodes a part from the start of `left`, and advances `left`.
     fn read(left: &mut &'a [u8]) -> Option<Self> {
         let mut number = || {
             let last = left.iter().take(5).position(|byte| *byte < 0x80)?;
@@ -303,7 +307,7 @@ impl<'a> Part<'a> {
         Some(Self { splices, frame, check: u32::from_le_bytes(check.try_into().ok()?) })
     }
 
-    /// Returns the chunks that it makes. [`split`] has found that it fits `old`.
+    /// Returns the chunks that the part produces. [`split`] has checked that it fits `old`.
     fn make(&self, old: &[Option<Chunk>], read: &ReadChunk<'_>) -> Result<Vec<(Digest, Vec<u8>)>> {
         let taken = |splice: &Splice| old[splice.old as usize].map_or(0, |old| old.size - splice.head - splice.tail);
         let mut prefix = Vec::with_capacity(self.splices.iter().map(taken).sum::<u32>() as usize);
@@ -331,10 +335,11 @@ impl<'a> Part<'a> {
     }
 }
 
-/// Bytes of a name in a manifest.
+/// The length of a digest in a manifest.
 const NAME_BYTES: usize = 64;
 
-/// Returns what the frame of the new manifest refers to: the old one, and each new chunk as the line of a small file has it.
+/// Returns the compression prefix for the new manifest: the old manifest, then each new chunk's size and digest as in
+/// the line of a small file.
 fn with_names(base: &EncodedManifest, made: &[Chunk]) -> Vec<u8> {
     let mut text = Vec::with_capacity(base.text().len() + made.len() * (NAME_BYTES + 8));
     text.extend_from_slice(base.text());

@@ -32,7 +32,7 @@ fn every_damage_of_a_blob_is_detected_named_and_mended_by_another_put() {
     drop(kept);
     let kept = store(&temp);
     assert_eq!(kept.get(digest).unwrap(), bytes, "the newer copy stands");
-    // A whole frame under a wrong name.
+    // An intact frame under the wrong digest.
     let (other, more) = blob(2);
     kept.put(other, &more).unwrap();
     let (from, to) = (file_of(&temp, other), file_of(&temp, digest));
@@ -71,7 +71,7 @@ fn every_damage_of_a_table_sets_the_pack_aside_and_the_store_opens() {
         assert_eq!(fs::read(&aside[0]).unwrap(), bad, "somebody may want to look at it");
         fs::remove_file(&aside[0]).unwrap();
     }
-    // A cache has nobody who would look.
+    // A cache deletes a corrupt pack instead of keeping it for inspection.
     fs::write(&path, &good[1..]).unwrap();
     assert_eq!(BlobStore::open_cache(temp.path()).unwrap().missing(&digests), digests[..2]);
     assert_eq!((files(&temp, DAMAGED), files(&temp, PACK).len()), (vec![], 1));
@@ -101,7 +101,7 @@ fn what_does_not_match_its_name_is_not_stored() {
     assert_eq!(store.put(digest, &vec![0; BLOB_BYTES_MAX + 1]).unwrap_err().code(), "LW0802");
     let huge = vec![0; BLOB_BYTES_MAX + 1];
     assert_eq!(store.put(digest_of(&huge), &huge).unwrap_err().code(), "LW0808");
-    // Also if another one before it does.
+    // The same holds if a valid frame comes first.
     let frames = [(digest, frame::pack(&bytes).unwrap()), (other, frame::pack(&bytes).unwrap())];
     assert_eq!(store.put_loose(&frames).unwrap_err().code(), "LW0802");
     assert_eq!(store.digests(), []);
@@ -121,7 +121,7 @@ fn what_another_voter_has_verified_is_looked_at_by_its_checksum() {
     }
     store.put_checked(&[(digest, &good), (other, &good)]).unwrap();
     assert_eq!(store.get(digest).unwrap(), bytes);
-    // Whoever has lied about the name is found out before anybody uses it, and a good copy takes its place.
+    // A wrong digest is detected before the blob is used, and a good copy replaces it.
     assert_eq!(store.get(other).unwrap_err().code(), "LW0802");
     store.put(other, &blob(2).1).unwrap();
     assert_eq!(store.get(other).unwrap(), blob(2).1);
@@ -134,7 +134,7 @@ fn what_cannot_be_looked_at_now_stays_as_it_is() {
     let (digest, bytes) = blob(1);
     first.put(digest, &bytes).unwrap();
     let (path, aside) = (file_of(&temp, digest), temp.path().join("aside"));
-    // As with too many open files: no word about the pack.
+    // Simulate an error such as too many open files, which says nothing about the pack.
     fs::rename(&path, &aside).unwrap();
     std::os::unix::fs::symlink(&aside, &path).unwrap();
     assert!(first.put_loose(&[(digest, frame::pack(&bytes).unwrap())]).is_err());

@@ -27,7 +27,7 @@ fn names(blobs: &[(Digest, Vec<u8>)]) -> Vec<Digest> {
     blobs.iter().map(|(digest, _)| *digest).collect()
 }
 
-/// The files of a store, by what they are.
+/// Returns a store's files with this suffix.
 fn files(temp: &tempfile::TempDir, ending: &str) -> Vec<PathBuf> {
     let all = fs::read_dir(temp.path()).unwrap().map(|entry| entry.unwrap().path());
     let mut found: Vec<_> = all.filter(|path| path.extension().is_some_and(|found| found == ending)).collect();
@@ -117,7 +117,7 @@ fn what_nobody_took_leaves_nothing_behind() {
         batch.push(digest, &frame, None).unwrap();
         drop(batch);
         assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 0);
-        // Also under its last name.
+        // The same holds once the pack has its final name.
         let mut batch = Batch::new(&store);
         batch.push(digest, &frame, None).unwrap();
         let fail = |written: WrittenPack| {

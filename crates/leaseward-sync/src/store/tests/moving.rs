@@ -13,7 +13,7 @@ fn compacting_gives_room_back_and_loses_nothing() {
     first.put_many(&blobs[50..]).unwrap();
     let bytes = |temp| files(temp, PACK).iter().map(|path| fs::metadata(path).unwrap().len()).sum::<u64>();
     let before = bytes(&temp);
-    // Most of the one goes, and little of the other one.
+    // Remove most of one pack and a little of the other.
     for (digest, _) in blobs[..40].iter().chain(&blobs[50..60]) {
         first.remove(*digest).unwrap();
     }
@@ -30,7 +30,7 @@ fn compacting_gives_room_back_and_loses_nothing() {
     let second = store(&temp);
     assert_eq!(second.digests().len(), 10 + 50, "what a pack still holds comes back with a new start");
     assert!(kept().all(|(digest, bytes)| second.get(*digest).unwrap() == *bytes));
-    // A pack of which nothing is needed goes at once.
+    // A pack with no needed blob is deleted at once.
     second.digests().into_iter().for_each(|digest| second.remove(digest).unwrap());
     assert_eq!(files(&temp, PACK).len(), 0);
 }

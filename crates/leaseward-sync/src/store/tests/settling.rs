@@ -21,7 +21,7 @@ fn loose_blobs_are_read_and_not_counted_on_until_they_settle() {
         assert_eq!(first.get(*digest).unwrap(), *bytes);
     }
     drop(first);
-    // A crash forgets them, all or nothing of each.
+    // A crash loses them, and never leaves part of one.
     let second = store(&temp);
     assert_eq!(second.lacking(&digests), digests);
     second.put_loose(&frames).unwrap();
@@ -80,7 +80,7 @@ fn a_name_that_is_not_yet_durable_does_not_count() {
     let blobs = [blob(1)];
     put_plain(&store, &blobs).unwrap();
     let number = *store.index().packs.keys().next().unwrap();
-    // As far as a settling goes before it syncs the names.
+    // Run `settle` up to the directory sync.
     store.name(number).unwrap();
     assert!(!store.contains(blobs[0].0), "a power cut could still take it");
     assert_eq!(store.get(blobs[0].0).unwrap(), blobs[0].1);
@@ -135,7 +135,7 @@ fn what_could_not_be_settled_is_settled_by_the_next_one() {
     let (one, other) = ([blob(1), blob(2)], [blob(3)]);
     put_plain(&store, &one).unwrap();
     put_plain(&store, &other).unwrap();
-    // The second pack cannot get its name.
+    // The second pack cannot be renamed.
     let number = *store.index().packs.keys().max().unwrap();
     let in_the_way = temp.path().join(name_of(number, PackState::Named));
     fs::write(&in_the_way, "").unwrap();
@@ -146,7 +146,7 @@ fn what_could_not_be_settled_is_settled_by_the_next_one() {
     fs::remove_file(&in_the_way).unwrap();
     store.settle().unwrap();
     assert_eq!(store.missing(&all), []);
-    // One that went away meanwhile is in nobody's way.
+    // A pack that has been removed in the meantime does not block the others.
     put_plain(&store, &[blob(9)]).unwrap();
     store.remove(blob(9).0).unwrap();
     store.settle().unwrap();
@@ -160,7 +160,7 @@ fn after_a_sync_that_failed_another_file_is_synced_and_not_that_one() {
     let blobs: Vec<_> = (0..3).map(blob).collect();
     put_plain(&store, &blobs[..2]).unwrap();
     let path = files(&temp, LOOSE).remove(0);
-    // The file that it was written through tells of an error, whatever bears its name now; and tells it once.
+    // The file that the pack was written through reports the error, whatever is now under its name, and only once.
     let number = *store.index().packs.keys().next().unwrap();
     let good = store.index().packs.get_mut(&number).unwrap().file.replace(unsyncable());
     assert!(store.settle().is_err());
@@ -174,7 +174,7 @@ fn after_a_sync_that_failed_another_file_is_synced_and_not_that_one() {
     assert_eq!((files(&temp, LOOSE).len(), files(&temp, PACK).len()), (0, 2));
 }
 
-/// Returns something whose sync fails.
+/// Returns a file whose sync fails.
 fn unsyncable() -> Arc<File> {
     let (end, _) = std::io::pipe().unwrap();
     Arc::new(std::os::fd::OwnedFd::from(end).into())
@@ -190,7 +190,7 @@ fn so_many_loose_packs_that_not_all_are_open_are_synced_with_their_file_system()
     }
     let open = |store: &BlobStore| store.index().packs.values().filter(|pack| pack.file.is_some()).count();
     assert_eq!(open(&store), PACKS_OPEN_MAX);
-    // One that is open goes: the one that is not must not be left out.
+    // Remove an open pack. The pack that is not open must still be synced.
     store.remove(blobs[0].0).unwrap();
     for pack in store.index().packs.values_mut().filter(|pack| pack.file.is_some()) {
         pack.file = Some(unsyncable());
@@ -221,7 +221,7 @@ fn what_a_failed_sync_took_is_missed_and_said() {
 
 #[test]
 fn names_whose_sync_failed_do_not_count_and_what_they_name_is_written_again() {
-    // One pack after the other is synced, or the whole file system for many; then the names are.
+    // Each pack is synced, or the whole file system if there are many; then the directory.
     for (packs, fails) in [(1, 0), (PACKS_OPEN_MAX + 1, 0), (PACKS_OPEN_MAX + 1, 1)] {
         let temp = tempfile::tempdir().unwrap();
         let store = store(&temp);
@@ -238,7 +238,7 @@ fn names_whose_sync_failed_do_not_count_and_what_they_name_is_written_again() {
             let all = fs::read_dir(temp.path()).unwrap().map(|entry| entry.unwrap().metadata().unwrap().ino());
             all.collect()
         };
-        // Held open, so that no new file can have the number of one that went.
+        // Keep the files open, so that no new file can reuse an inode number.
         let open: Vec<_> =
             fs::read_dir(temp.path()).unwrap().map(|entry| fs::File::open(entry.unwrap().path())).collect();
         let doubted = inodes();
@@ -253,7 +253,7 @@ fn names_whose_sync_failed_do_not_count_and_what_they_name_is_written_again() {
     }
 }
 
-/// The kernel says it once, to whoever asks first.
+/// The kernel reports a failed sync once, to the first caller.
 #[test]
 fn a_sync_that_failed_for_a_compaction_failed_for_whoever_settles_too() {
     let temp = tempfile::tempdir().unwrap();
@@ -263,7 +263,7 @@ fn a_sync_that_failed_for_a_compaction_failed_for_whoever_settles_too() {
     worn[..8].iter().for_each(|(digest, _)| store.remove(*digest).unwrap());
     let new = [blob(100)];
     put_plain(&store, &new).unwrap();
-    // As far as a settling goes before it syncs the names.
+    // Run `settle` up to the directory sync.
     let number = *store.index().packs.keys().max().unwrap();
     store.name(number).unwrap();
     let before = files(&temp, PACK);
