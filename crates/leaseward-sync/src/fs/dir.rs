@@ -195,11 +195,14 @@ impl Dir {
         self.unlink(&temporary)?;
         let path = self.path.join(&temporary);
         let mut file = self.create(&temporary)?;
+
+        // Sync the content before the rename, or a power loss could leave the name with partial content.
         let written = parts.iter().try_for_each(|part| file.write_all(part)).and_then(|()| file.sync_all());
         if let Err(error) = written {
             self.unlink(&temporary)?;
             return Err(Error::io("write", path, error));
         }
+
         rustix::fs::renameat(&self.fd, &temporary, &self.fd, name).map_err(at("rename", &path))?;
         self.sync()
     }
@@ -401,6 +404,7 @@ impl Dir {
         if depth > DEPTH_MAX + 2 {
             return Err(Error::illegal(self.path.join(name), "the directory is nested too deeply to remove"));
         }
+
         if stat.st_mode & CHANGEABLE != CHANGEABLE && !self.is_across(name)? {
             // A directory that its owner may not list or change cannot be emptied by an ordinary user.
             let _ = rustix::fs::chmodat(&self.fd, Path::new(name), Mode::RWXU, AtFlags::empty());
@@ -410,6 +414,7 @@ impl Dir {
             Err(error) if is_shut(&error) => return if self.remove_empty(name)? { Ok(()) } else { Err(error) },
             child => child?,
         };
+
         for inner in child.names()? {
             child.remove_below(&inner, depth + 1)?;
         }

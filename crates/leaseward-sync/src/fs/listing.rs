@@ -59,6 +59,7 @@ fn list_at_most(most: usize, root: &Dir, is_part: &IsPart<'_>) -> Result<Vec<Lis
         listing.work();
     });
     let Shared { mut found, failed, .. } = listing.shared.into_inner().unwrap_or_else(PoisonError::into_inner);
+
     // Check the limit first: the thread that hits it abandons the queue, so `failed` would depend on timing.
     if found.len() > most {
         return Err(Error::TooLarge { what: "paths in a set", size: most as u64 + 1, limit: most as u64 });
@@ -90,8 +91,10 @@ impl Listing<'_> {
             };
             shared.busy += 1;
             drop(shared);
+
             let (mut found, mut below) = (Vec::new(), Vec::new());
             let done = look(self, &path, depth, &mut found, &mut below);
+
             let mut shared = self.shared();
             shared.busy -= 1;
             shared.found.append(&mut found);

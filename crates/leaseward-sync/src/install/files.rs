@@ -144,6 +144,7 @@ impl InPlace {
         let lock = Lock::take(&dirs.state_dir.join("lock"))?;
         let target = dirs.target.canonicalize().map_err(at("resolve", &dirs.target))?;
         let state_dir = Dir::open(&dirs.state_dir)?;
+
         let mut this = Self {
             above: target.parent().and_then(identity),
             target,
@@ -161,6 +162,8 @@ impl InPlace {
             is_journaled: false,
             _lock: lock,
         };
+
+        // Load the recorded state before the replay, which uses it to tell managed files from unmanaged ones.
         this.live = read_version(&this.state_dir, LIVE);
         this.left = read_paths(&this.state_dir, LEFT);
         this.read_halves()?;
@@ -173,6 +176,8 @@ impl InPlace {
                 this.doubt(begun);
             }
         }
+
+        // A journal that could not be replayed still needs its staged files.
         if !this.is_journaled {
             this.root()?.remove_tree(STAGE)?;
         }
@@ -372,13 +377,17 @@ impl InPlace {
         if self.ready.as_ref().is_some_and(|ready| (ready.version, &ready.manifest) == (version, manifest)) {
             return Ok(());
         }
+
         self.ready = None;
         // If this is a rollback, the previous version's owner-only files come from these chunks.
         let held = std::mem::take(&mut self.back);
+
+        // Check before clearing the staging directory, so that a refused version leaves a pending journal replayable.
         self.needs(manifest)?;
         self.clear_stage()?;
         let root = self.root()?;
         let stage = root.mkdir(STAGE)?;
+
         let mut source = |digest| held.chunks.get(&digest).cloned().map_or_else(|| source(digest), Ok);
         let staged = self.stage_into(&root, &stage, version, manifest, &mut source, cache);
         match staged {
@@ -416,6 +425,7 @@ impl InPlace {
             return Err(Error::Changed { path: self.target.clone() });
         };
         let root = self.root()?;
+
         // Back up drifted files before any is replaced. Backups from an interrupted switch are kept, because they are
         // the only copies.
         let looked = put_aside(&root, &by_hand, &self.state_dir, FOUND, !self.halves.is_empty())
@@ -423,8 +433,11 @@ impl InPlace {
             // Check after the backup, so that a file edited during the copy makes the version be staged again.
             .and_then(|()| refuse_mounts(&root, &ops))
             .and_then(|()| stood.check(&root))
+            // This comes after the check, because its hard links change ctime.
             .and_then(|()| Undo::prepare(root, &ops));
         let undo = looked.or_else(|error| self.clear_stage().and(Err(error)))?;
+
+        // The journal must be durable before the first file is replaced, so that a crash leads to the new version.
         let begun = SwitchJournal { version, manifest, ops };
         if let Err(error) = write_durably(&self.state_dir, JOURNAL, &journal(&begun)) {
             // The rename may have succeeded before the failure, and then the next open replays the journal.
@@ -433,7 +446,10 @@ impl InPlace {
             }
             return Err(error);
         }
+
+        // Readers may see a mix of versions until the steps are complete or undone.
         let Err(error) = self.play(&begun) else { return Ok(done) };
+
         let is_undone = self.undo(&undo, &begun).inspect_err(|error| {
             tracing::error!(target = %self.target.display(), %error,
                 "cannot undo the failed switch; the files are mixed until a version can be installed");
@@ -480,6 +496,9 @@ impl InPlace {
         let root = self.root()?;
         let before = self.live.as_ref().map(|(_, manifest)| manifest);
         JournalRunner::new(&root, &begun.manifest, before, &self.owners).run(&begun.ops)?;
+
+        // The files are durable, so the version can be recorded. `PREVIOUS` goes first, because overwriting `LIVE`
+        // loses the old manifest. The journal goes last, so that a crash in between replays it.
         if let Some((before, tree)) = &self.live
             && *before != begun.version
         {
@@ -488,6 +507,8 @@ impl InPlace {
         write_durably(&self.state_dir, LIVE, &encode_version(begun.version, &begun.manifest))?;
         self.forget_halves()?;
         self.live = Some((begun.version, begun.manifest.clone()));
+
+        // The version is live. The rest is cleanup, and cannot fail the switch.
         let left = self.left.len();
         self.left.retain(|path| begun.manifest.entry(path).is_none());
         if self.left.len() < left

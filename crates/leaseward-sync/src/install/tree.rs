@@ -377,8 +377,11 @@ impl Applier {
             return Ok(());
         }
         self.ready = None;
+
         // Repeat a known refusal now, because the machine may leave its load balancer before the switch.
         self.stuck.as_ref().map_or(Ok(()), |stuck| stuck.refuse_again(&self.target(), &self.ignore))?;
+
+        // The previous switch's cleanup uses the staging path, so it must run before the build.
         self.finish_if_possible()?;
         let outcome = self.build(wanted, manifest, source);
         self.cleaned_up(outcome)
@@ -412,6 +415,7 @@ impl Applier {
         }
     }
 
+    /// Runs recovery if `outcome` is an error, so that a failed apply leaves no staged tree behind.
     fn cleaned_up<T>(&mut self, outcome: Result<T>) -> Result<T> {
         #[cfg(test)]
         if matches!(outcome, Err(Error::Killed)) {
@@ -456,6 +460,7 @@ impl Applier {
         Some(record)
     }
 
+    /// Replaces the cached record of the live tree.
     fn know(&self, record: Option<(TreeId, Arc<Record>)>) {
         *self.known.lock().unwrap_or_else(PoisonError::into_inner) = record;
     }
@@ -486,11 +491,13 @@ impl Applier {
         self.apply(version, manifest, &mut |digest| store.get(digest))
     }
 
+    /// Returns whether the directory at the live path is the one that the state records as live.
     fn target_is_ours(&self) -> Result<bool> {
         let found = root_id(&self.parent, &self.names.live)?;
         Ok(found.is_some() && found == self.slots.state().live.map(|tree| tree.root))
     }
 
+    /// Builds and syncs the new tree at the staging path, and records it as staged.
     fn build(&mut self, wanted: Live, manifest: &Arc<EncodedManifest>, source: &mut Source<'_>) -> Result<()> {
         let (mut plan, mut lenders, mut exists) = self.plan_of(wanted.manifest, manifest)?;
         let ahead = self.take_ahead()?;
@@ -498,10 +505,13 @@ impl Applier {
             // The plan relies on a prelinked tree that has since been removed or replaced.
             (plan, lenders, exists) = self.prepare(manifest, &|_| false)?;
         }
+
+        // The root gets its ACL before it has entries, because new entries inherit the default ACL.
         let root = if ahead.is_some() { self.parent.child(&self.names.next)? } else { self.make_root()? };
         let live = exists.then(|| self.parent.child(&self.names.live)).transpose()?;
         let mut replaced = ReplacedAccess::default();
         self.dress_root(&root, exists, replaced.read(live.as_ref(), ".", Kind::Directory)?)?;
+
         // The state may name the staged tree before that tree is complete, because recovery trusts it only at the live
         // path. So the state file is synced together with the tree, which saves one wait for the disk.
         let next = root_id(&self.parent, &self.names.next)?.ok_or_else(|| self.changed(&self.names.next))?;
@@ -509,6 +519,7 @@ impl Applier {
         let staged = State { phase: Phase::Staged, next: Some(next), ..*self.slots.state() };
         self.steps.before(Step::WriteState)?;
         let noted = if self.slots.put(staged)? { vec![self.slots.file()?] } else { Vec::new() };
+
         let mut build = Build {
             root: &root,
             live: live.as_ref(),
@@ -530,6 +541,8 @@ impl Applier {
         };
         let expected = build.run(manifest)?;
         let done = build.done;
+
+        // The build has synced the state file. Only now may the next write go to the other slot.
         self.slots.settle(staged);
         self.ready = Some(StagedTree {
             wanted,

@@ -146,17 +146,20 @@ fn copy(root: &Dir, path: &str, aside: &Dir, left: &mut u64) -> Result<Option<st
     if !may_be_kept(path, &stat) || size > *left {
         return Ok(None);
     }
+
     let to = aside.path().join(&flat);
     if aside.stat(&flat)?.is_some() {
         // An earlier attempt left a backup. Keep it if its content differs.
         let is_same = says(aside, &flat).is_some_and(|kept| Some(kept) == says(dir, name));
         if is_same { aside.unlink(&flat) } else { keep_earlier(aside, &flat) }?;
     }
+
     if kind(&stat) == Kind::Symlink {
         // Copy the link itself and never follow it, wherever it points.
         let said = std::fs::read_link(dir.path().join(name)).and_then(|said| std::os::unix::fs::symlink(said, &to));
         return said.map_err(at("copy", &to)).map(|()| Some(to));
     }
+
     let mut from = match dir.file(name) {
         Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::PermissionDenied => return Ok(None),
         opened => opened?,

@@ -53,11 +53,14 @@ impl InPlace {
             // removal.
             let half = format!("{HALF}{}", numbers.last().map_or(0, |last| last + 1));
             write_durably(&self.state_dir, &half, &journal(newest))?;
+
             // Limit the records: days of retries would each leave the same one.
             let surplus = (numbers.len() + 1).saturating_sub(HALVES_MAX);
             for number in &numbers[..surplus] {
                 self.state_dir.unlink(format!("{HALF}{number}"))?;
             }
+
+            // The journal must be durably gone before its staged files are, or a crash would replay it without them.
             self.state_dir.unlink(JOURNAL)?;
             self.state_dir.sync()?;
             self.halves.drain(..self.halves.len().saturating_sub(HALVES_MAX));

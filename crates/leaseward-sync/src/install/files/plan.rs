@@ -115,6 +115,7 @@ impl InPlace {
         Ok(is_in_the_way)
     }
 
+    /// Durably writes the new files to `stage`, saves the rollback data, and returns the steps of the switch.
     pub(super) fn stage_into(
         &mut self,
         root: &Dir,
@@ -130,6 +131,7 @@ impl InPlace {
         // Take the baseline before reading any file, so that the switch detects every edit made after a read.
         let (own, others): (Vec<_>, Vec<_>) = paths.partition(|path| self.ignore.ignores(path));
         let (mut stood, own) = (Baseline::look(root, others.into_iter())?, Baseline::look_at_those_possible(root, own));
+
         let (mut by_hand, mut gone_by_hand, mut left) = (Vec::new(), Vec::new(), BTreeSet::new());
         let mut puts = Vec::new();
         let mut done = Applied::default();
@@ -137,6 +139,8 @@ impl InPlace {
         let changed = self.changed(root, manifest)?;
         // Programs may keep writing ignored files, except those that the switch replaces.
         stood.add(own, changed.iter().map(|entry| entry.path.as_str()));
+
+        // Write each new file under its step number, and save the content that it replaces for a rollback.
         let each = changed.len() <= SYNC_EACH_MAX;
         self.written.expect(changed.iter().map(|entry| plain_bytes(entry.node.chunks())).sum());
         for entry in changed {
@@ -161,10 +165,13 @@ impl InPlace {
                         done.bytes += bytes.len() as u64;
                         self.written.advance(bytes.len() as u64);
                     }
+
                     if hasher.finalize().as_bytes() != &digest.0 {
                         let why = "digest or length mismatch";
                         return Err(Error::BlobCorrupt { path: PathBuf::from("the source"), digest: *digest, why });
                     }
+
+                    // The mode comes last, once the group is right. A read-only mode would also forbid attributes.
                     if let Some(owner) = self.owners.of(&entry.path) {
                         give(&file, owner.user, owner.group, &path)?;
                     }
@@ -179,10 +186,12 @@ impl InPlace {
                     done.written += 1;
                 }
             }
+
             self.remember(root, &entry.path, cache, &mut back)?;
             by_hand.extend(self.changed_by_hand(root, &entry.path)?);
             puts.push(Op::Put(number, entry.path.clone()));
         }
+
         let wanted: BTreeMap<&str, &ManifestNode> =
             manifest.entries.iter().map(|entry| (entry.path.as_str(), &entry.node)).collect();
         // Entries below a path that becomes a file must be removed first. The others are removed last, so that readers
@@ -202,6 +211,8 @@ impl InPlace {
             let is_below_a_file = above.any(|node| !matches!(node, ManifestNode::Directory { .. }));
             if is_below_a_file { first.push(op) } else { last.push(op) }
         }
+
+        // The staged files must be durable before a journal refers to them.
         if each {
             stage.sync()?;
             // Recovery finds the files through the staging directory's own entry.
@@ -209,6 +220,7 @@ impl InPlace {
         } else {
             stage.sync_file_system()?;
         }
+
         done.linked = manifest.totals().0.saturating_sub(done.written);
         let ops = [first, puts, last].concat();
         refuse_immutable(root, &ops)?;
@@ -253,6 +265,7 @@ impl InPlace {
                 _ => return Ok(Some(Op::Remove(path.to_owned()))),
             }
         }
+
         // An interrupted switch removed the path, but the removal may not be durable.
         if is_missing && self.is_doubted(root, path) {
             return Ok(Some(Op::Remove(path.to_owned())));
@@ -260,6 +273,8 @@ impl InPlace {
         if is_missing || !self.is_in_live(path) {
             return Ok(None);
         }
+
+        // The path has drifted, so remove it only if its content can be backed up.
         let mut parents = Parents::new(root);
         let (dir, name) = parents.of(path)?;
         let Some(stat) = dir.stat(name)? else { return Ok(None) };

@@ -81,6 +81,7 @@ impl<'a> JournalRunner<'a> {
         Ok(())
     }
 
+    /// Runs one step, which may already have run before a crash.
     fn take(&mut self, op: &Op) -> Result<()> {
         let path = op.path();
         let mut parents = Parents::new(self.root);
@@ -89,6 +90,7 @@ impl<'a> JournalRunner<'a> {
             Err(error) if matches!(op, Op::Remove(_) | Op::RemoveDirectory(_)) && is_gone(&error) => return Ok(()),
             found => found?,
         };
+
         self.touched.insert(path.rsplit_once('/').map_or("", |(above, _)| above).to_owned());
         match op {
             Op::Directory(_, mode) => {
@@ -100,6 +102,8 @@ impl<'a> JournalRunner<'a> {
                     }
                     None => drop(dir.mkdir(name)?),
                 }
+
+                // The directory stays writable for the later steps, and gets its final mode at the end.
                 let made = dir.child(name)?;
                 if let Some(owner) = self.owners.of(path) {
                     made.give_to(owner.user, owner.group)?;
@@ -120,6 +124,7 @@ impl<'a> JournalRunner<'a> {
                         let _ = rustix::fs::unlinkat(dir, name, AtFlags::REMOVEDIR);
                         rustix::fs::renameat(&stage, &from, dir, name).map_err(at("replace", dir.path().join(name)))?;
                     }
+                    // The rename happened before a crash.
                     _ if self.stands(path)? => {}
                     _ => return Err(Error::Changed { path: self.root.path().join(path) }),
                 }

@@ -76,7 +76,11 @@ impl Undo {
                 let _ = dir.set_mode(mode | CHANGEABLE);
             }
         }
+
+        // Undo in reverse order, because a later step may depend on an earlier one.
         ops.iter().enumerate().rev().try_for_each(|(step, op)| self.restore(step, op))?;
+
+        // Restore the directories last and deepest first, because their modes may forbid the changes above.
         for (path, (old, access)) in self.directories.iter().rev() {
             let (dir, mode) = (self.root.child(path)?, old.st_mode & 0o7777);
             let now = dir.own_stat()?;

@@ -38,6 +38,7 @@ impl InPlace {
         let stage = root.child(STAGE)?;
         stage.remove_tree(WHOLE)?;
         let whole = stage.mkdir(WHOLE)?;
+
         let put: BTreeMap<&str, u64> = ready
             .ops
             .iter()
@@ -46,6 +47,7 @@ impl InPlace {
                 _ => None,
             })
             .collect();
+
         let mut parents = Parents::new(&whole);
         let show = |entry: &ManifestEntry| {
             let (dir, name) = parents.of(&entry.path)?;
@@ -65,6 +67,8 @@ impl InPlace {
             stays && self.ignore.ignores(&entry.path)
         });
         others.into_iter().try_for_each(show)?;
+
+        // Ignored files are copied, so that the check hook cannot write to a running program's files.
         if self.ignore.is_empty() {
             return Ok(None);
         }
@@ -139,6 +143,7 @@ fn from_tree(applier: Applier, dirs: &SetDirs) -> Result<()> {
     {
         write_durably(&state_dir, LIVE, &encode_version(live.version, &manifest))?;
     }
+    // The files layout has durably recorded the version, so the tree layout's state can go.
     applier.hand_over()
 }
 
@@ -151,6 +156,7 @@ pub(crate) fn open_tree(dirs: &SetDirs, ignore: &Patterns) -> Result<Applier> {
     if !dirs.state_dir.join(LIVE).exists() {
         return Applier::open_beside(dirs, ignore);
     }
+
     // Opening replays an interrupted switch. If that fails, the tree layout treats the mixed files as drift.
     let mut files = InPlace::open_beside(dirs, ignore)?;
     let live = files.live.clone();
@@ -163,6 +169,8 @@ pub(crate) fn open_tree(dirs: &SetDirs, ignore: &Patterns) -> Result<Applier> {
     }
     files.forget_halves()?;
     drop(files);
+
+    // Record the version for the tree layout before deleting the old records, so that a crash cannot lose it.
     let mut applier = Applier::open_beside(dirs, ignore)?;
     if let Some((version, manifest)) = live {
         applier.take_over(version, manifest)?;

@@ -116,15 +116,20 @@ pub(crate) struct Build<'a> {
 impl Build<'_> {
     /// Builds and syncs the tree. Returns the stamp that each file had when its content was known to be correct.
     pub(crate) fn run(&mut self, manifest: &Arc<EncodedManifest>) -> Result<ExpectedTree> {
+        // Remove outdated entries from a prelinked tree first, because new entries need their names.
         let mut kept = match self.ahead {
             Some(ahead) => ahead.clear(self.root, manifest, self.plan, self.lenders, self.steps)?,
             None => PrelinkedEntries::default(),
         };
+
+        // Choose between one `fsync` per inode and one `syncfs` before writing: the former keeps each file open.
         let each = kept.fresh(&self.plan.actions) < SYNC_EACH_MAX
             && (self.steps.others_write() || !self.root.is_quickly_synced()?);
         self.unsynced = each.then(Vec::new);
         let fresh = manifest.entries.iter().zip(&self.plan.actions).filter(|(_, action)| **action == Action::Write);
         self.written.expect(fresh.map(|(entry, _)| plain_bytes(entry.node.chunks())).sum());
+
+        // The manifest is sorted by path, so each directory is created before its entries.
         let mut expected = vec![Stamp::default(); manifest.entries.len()];
         let mut stood = vec![false; manifest.entries.len()];
         let mut parents = Parents::new(self.root);
@@ -180,9 +185,13 @@ impl Build<'_> {
                 }
             }
         }
+
+        // Directory modes come after the entries, because a mode may forbid writing. The record comes before the sync,
+        // so that it is durable before the tree can become live.
         self.finish_directories(manifest, &kept)?;
         self.steps.before(Step::SaveRecord)?;
         self.save_record(&Record::unproven(Arc::clone(manifest)))?;
+
         self.steps.before(Step::SyncTree)?;
         let mut expected = ExpectedTree { stamps: expected, stood, look: None };
         if self.ahead.is_none() {
@@ -190,6 +199,8 @@ impl Build<'_> {
             self.sync()?;
             return Ok(expected);
         }
+
+        // Check the tree during the sync, so that a switch that follows at once can skip its own check.
         let (root, owners) = (self.root, self.owners);
         let (synced, look) = std::thread::scope(|scope| {
             // If the thread cannot start, the switch runs the check.
@@ -246,6 +257,7 @@ impl Build<'_> {
         } else {
             self.root.sync_file_system()?;
             self.writeback.end().map_err(at("write to the file system of", self.root.path()))?;
+            // `syncfs` covers only one file system.
             if !self.root.is_on_device_of(self.state_dir)? {
                 sync(&self.noted)?;
             }
@@ -295,10 +307,13 @@ impl Build<'_> {
         let proven = proven.and_then(|proven| lender.prove_again((origin.entry, proven), from, path, self.owners));
         let Some(proven) = proven else { return Ok(None) };
         let Ok((from, from_name)) = from.of(path) else { return Ok(None) };
+
         self.steps.before(Step::LinkFile)?;
         if !self.steps.can_link() || !dir.hard_link(name, from, from_name)? {
             return Ok(None);
         }
+
+        // An edit between the verification and the link shows in the inode number, size or mtime.
         if let Some(linked) = dir.stat(name)?.as_ref().map(Stamp::of).filter(|linked| linked.same_data(&proven)) {
             self.done.linked += 1;
             return Ok(Some(linked));
@@ -319,6 +334,8 @@ impl Build<'_> {
             unreachable!("only files are written")
         };
         let path = dir.path().join(name);
+
+        // The file is private to the agent until it gets its owner and mode below.
         self.steps.before(Step::CreateFile)?;
         let mut file = dir.create(name)?;
         let mut hasher = blake3::Hasher::new();
@@ -337,10 +354,13 @@ impl Build<'_> {
                 self.writeback.wrote(self.root, bytes.len() as u64);
             }
         }
+
         // A single chunk has the same digest as its file, and is already verified.
         if chunks.len() > 1 && hasher.finalize().as_bytes() != &digest.0 {
             return Err(Error::illegal(path, "the chunks do not match the file's digest"));
         }
+
+        // Set the mode last: it must not open the file to the wrong group, and a read-only mode forbids attributes.
         self.steps.before(Step::FinishFile)?;
         if let Some(owner) = self.owners.of(&entry.path) {
             crate::fs::dir::give(&file, owner.user, owner.group, &path)?;
@@ -353,6 +373,8 @@ impl Build<'_> {
         }
         access::set_mode(&file, *mode, &path)?;
         self.done.written += 1;
+
+        // Take the stamp after the last change, since each change above advances ctime.
         let stamp = Stamp::of(&rustix::fs::fstat(&file).map_err(at("stat", &path))?);
         self.is_written(|| Ok(file.into()), &path)?;
         Ok(stamp)

@@ -58,6 +58,7 @@ impl Applier {
         self.clear(&self.names.gone.clone())?;
         let Some(ready) = self.ready.as_mut().filter(|ready| ready.exists) else { return Ok(()) };
         let (from, to) = (self.parent.child(&self.names.live)?, self.parent.child(&self.names.next)?);
+
         let mut aside = None;
         for (i, entry) in ready.manifest.entries.iter().enumerate() {
             let path = entry.path.as_str();
@@ -70,6 +71,7 @@ impl Applier {
             if below(&from, path, |dir| Ok(dir.stat(name)?.filter(|stat| is_own(dir, stat))))?.is_none() {
                 continue;
             }
+
             let aside = match &aside {
                 Some(aside) => aside,
                 None => aside.insert(self.parent.mkdir(&self.names.gone)?),
@@ -128,17 +130,20 @@ pub(crate) fn lend(
     let free = free(to, to.path(), reserve)?;
     // Each copy counts as at least one block, so this budget also leaves half of the inodes free.
     let mut bytes = LENT_BYTES_MAX.min(free.bytes / 2).min((free.inodes / 2).saturating_mul(BLOCK_BYTES));
+
     let (mut top, mut in_top) = (String::new(), 0);
     let (mut left_out, mut first) = (0, None);
     from.roam_mount(&mut |path, dir, name, stat| {
         if !is_own(path) {
             return Ok(());
         }
+
         // Limit each ignored directory separately, so that a cache leaves budget for the certificates after it.
         match path.strip_prefix(top.as_str()).is_some_and(|rest| rest.starts_with('/')) {
             true => in_top += 1,
             false => (top, in_top) = (path.to_owned(), 0),
         }
+
         let copied = in_top <= LENT_BELOW_MAX
             && make_parents(from, to, path)
                 .and_then(|()| {
@@ -174,6 +179,7 @@ fn copy((dir, name, stat): (&Dir, &OsStr, &Stat), into: &Dir, bytes: &mut u64) -
     let size = if kind(stat) == Kind::File { stat.st_size as u64 } else { 0 };
     let Some(left) = bytes.checked_sub(size.max(1).next_multiple_of(BLOCK_BYTES)) else { return Ok(false) };
     *bytes = left;
+
     match kind(stat) {
         Kind::Directory => {
             let made = into.mkdir(part)?;

@@ -96,11 +96,13 @@ pub(crate) fn compare(
     let mut wanted: BTreeMap<&str, (usize, &ManifestNode)> =
         manifest.entries.iter().enumerate().map(|(i, entry)| (entry.path.as_str(), (i, &entry.node))).collect();
     let mut drifts = Vec::new();
+
     // The root's owner can replace any entry, so it is compared too. The root's mode is not part of a version.
     let top = root.own_stat()?;
     if owners.of("").is_some_and(|owner| (owner.user, owner.group) != (top.st_uid, top.st_gid)) {
         drifts.push(Drift::found("", DriftKind::Owner, &top));
     }
+
     root.roam(&mut |path, dir, name, stat| {
         let known = wanted.remove(path);
         if ignore.ignores(path) {
@@ -130,6 +132,8 @@ pub(crate) fn compare(
         }
         Ok(())
     })?;
+
+    // The walk removed every path that it found from `wanted`, so the rest are missing.
     let gone = wanted.keys().filter(|path| !ignore.ignores(path));
     drifts.extend(gone.map(|path| Drift::of(path, DriftKind::Missing)));
     drifts.sort_unstable();
@@ -137,6 +141,7 @@ pub(crate) fn compare(
     Ok(drifts)
 }
 
+/// Returns how one directory entry differs from `node`. A file that matches its stamp in `proven` is not hashed.
 pub(crate) fn differs(
     node: &ManifestNode,
     (xattrs, owner): (Option<&Xattrs>, Option<Owner>),
@@ -165,6 +170,8 @@ pub(crate) fn differs(
             (same, Some(*mode))
         }
     };
+
+    // Only the first difference is reported, and content takes precedence.
     Ok(match mode {
         _ if !same => Some(DriftKind::Content),
         Some(mode) if !has_mode((dir, name), stat, mode) => Some(DriftKind::Mode),

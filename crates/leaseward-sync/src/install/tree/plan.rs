@@ -153,6 +153,7 @@ pub(crate) fn staying(new: &Manifest, old: &Manifest) -> Vec<Option<usize>> {
     new.entries.iter().map(&mut find).collect()
 }
 
+/// Returns the current stamp of the file at `path`, if its content, mode, owner and attributes are as required.
 fn prove_file(
     parents: &mut Parents<'_>,
     path: &str,
@@ -174,10 +175,12 @@ fn prove_file(
     {
         return Ok(None);
     }
+
     let now = Stamp::of(&stat);
     if now == *stamp {
         return Ok(Some(now));
     }
+
     // The file was linked, unlinked or edited since its stamp, so hash it. The `fstat` detects an edit during the read.
     let mut file = dir.file(name)?;
     let same = hash_file(&mut file, &dir.path().join(name))? == digest;
@@ -215,6 +218,7 @@ pub(crate) fn plan(manifest: &Manifest, lenders: &[SourceTree], owners: &Owners)
     };
     let actions = manifest.entries.iter().map(node).collect();
     let mut plan = Plan { actions, need: Space { bytes: BLOCK_BYTES, inodes: 1 }, ..Plan::default() };
+
     // Match files at the same path first, so that a renamed file cannot take an inode that an unchanged path needs.
     for (tree, lender) in lenders.iter().enumerate() {
         for (action, old) in plan.actions.iter_mut().zip(staying(manifest, &lender.record.manifest)) {
@@ -227,6 +231,8 @@ pub(crate) fn plan(manifest: &Manifest, lenders: &[SourceTree], owners: &Owners)
             }
         }
     }
+
+    // Then match the remaining files by content, at any path.
     let shelf = ReuseIndex::new(lenders, owners, &plan.unmet(manifest));
     for (entry, action) in manifest.entries.iter().zip(&mut plan.actions) {
         let ManifestNode::File { mode, digest, .. } = &entry.node else { continue };
@@ -238,6 +244,8 @@ pub(crate) fn plan(manifest: &Manifest, lenders: &[SourceTree], owners: &Owners)
             }
         }
     }
+
+    // The rest must be written, from local chunks where possible.
     plan.chunks = shelf.chunks(&plan.unmet(manifest));
     count(manifest, &mut plan);
     plan

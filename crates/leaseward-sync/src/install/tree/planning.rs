@@ -79,6 +79,8 @@ impl Applier {
         self.refuse_mounts()?;
         self.refuse_binds(true)?;
         let exists = self.refuse_target_of_others(manifest)?;
+
+        // Start with the live tree: most of its files match their stamps and need no hashing.
         let mut lenders = Vec::new();
         if self.target_is_ours()? {
             lenders.extend(self.lender(&self.slots.state().live, &self.names.live)?);
@@ -93,6 +95,7 @@ impl Applier {
             lender.prove(&stays, &unmet(manifest, |entry| stays[entry].is_some()), owners);
         }
         let mut planned = plan(manifest, &lenders, owners);
+
         // Later links have outdated the previous tree's stamps, so reusing its files means hashing them. Do that only
         // if chunks are still missing. Search the live tree again too: if a file that should have stayed was edited,
         // its content may be there under another path.
@@ -102,6 +105,7 @@ impl Applier {
             lenders.iter_mut().for_each(|lender| lender.prove(&[], &wanted, owners));
             planned = plan(manifest, &lenders, owners);
         }
+
         space::fits(planned.need, &self.parent, self.reserve)?;
         Ok((planned, lenders, exists))
     }
@@ -122,6 +126,7 @@ impl Applier {
         mounts::refuse_below(&self.parent, &[live, next, previous, gone])
     }
 
+    /// Opens the directory `name` as a source of files, if it still is `tree` and its record is readable.
     pub(super) fn lender(&self, tree: &Option<TreeId>, name: &str) -> Result<Option<SourceTree>> {
         let Some(tree) = tree else { return Ok(None) };
         if root_id(&self.parent, name)? != Some(tree.root) {
@@ -193,6 +198,7 @@ fn buried(root: &Dir, live: &Manifest, entry: &ManifestEntry, ignore: &Patterns)
     let is_a_programs = |path: &str, place: (&Dir, &OsStr), stat: &Stat| {
         kind(stat) != Kind::Directory && ignore.ignores(path) && !is_as_put(live, path, place, stat)
     };
+
     let at = entry.path.as_str();
     let mut first = None;
     let looked = match is_directory(entry) {
@@ -213,6 +219,7 @@ fn buried(root: &Dir, live: &Manifest, entry: &ManifestEntry, ignore: &Patterns)
         }),
         _ => Ok(()),
     };
+
     match looked {
         Err(error) if !is_shut(&error) => Err(error),
         _ => Ok(first),

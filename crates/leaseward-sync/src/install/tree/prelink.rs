@@ -124,6 +124,7 @@ impl PrelinkedTree {
     ) -> Result<PrelinkedEntries> {
         let mut clearing = Clearing { root, steps, manifest: &self.manifest, changed: HashSet::new() };
         let mut stands = vec![false; manifest.entries.len()];
+
         // The first source tree is the one that was copied, unless the plan is outdated.
         let live = lenders.first().filter(|lender| lender.record.manifest.name() == self.manifest.name());
         let (mut moved, mut is_lent) = (HashMap::new(), vec![false; self.manifest.entries.len()]);
@@ -133,6 +134,7 @@ impl PrelinkedTree {
             }
         }
         let mut live = live.map(|lender| (Parents::new(&lender.root), &lender.proven));
+
         let mut left = manifest.entries.len();
         // Walk backwards, so that a directory's entries are removed before it is. Both manifests are sorted, so one
         // merge pass is enough.
@@ -156,6 +158,7 @@ impl PrelinkedTree {
                 (Action::Directory, ManifestNode::Directory { .. }) => true,
                 _ => false,
             });
+
             match at.filter(|_| stays) {
                 Some(at) => {
                     stands[at] = true;
@@ -177,6 +180,8 @@ impl PrelinkedTree {
                 None => clearing.remove(&entry.path)?,
             }
         }
+
+        // The build adds the missing entries, so their directories must be writable and must be synced.
         for (entry, _) in manifest.entries.iter().zip(&stands).filter(|(_, stands)| !**stands) {
             clearing.touch(&entry.path)?;
         }
@@ -211,6 +216,7 @@ impl Applier {
         Ok(())
     }
 
+    /// Creates a durable hard-linked copy of the live tree at the staging path.
     fn link_all(
         &mut self,
         live: TreeId,
@@ -249,11 +255,15 @@ impl Applier {
                 }
             }
         }
+
+        // Set modes last and deepest first, because a mode may forbid access to the entries below.
         for entry in manifest.entries.iter().rev() {
             if let ManifestNode::Directory { mode } = entry.node {
                 finish_directory(&next, &entry.path, mode, self.owners.of(&entry.path))?;
             }
         }
+
+        // An apply syncs only the entries that it changes, so the copy must be durable before it is offered.
         self.steps.before(Step::SyncTree)?;
         next.sync_file_system()?;
         let found = root_id(&self.parent, &self.names.next)?.ok_or_else(|| self.changed(&self.names.next))?;

@@ -250,6 +250,7 @@ impl PreservedPaths {
         Ok(busy)
     }
 
+    /// Brings one path of the new tree up to date with the old tree. Returns whether anything changed.
     fn take(
         &mut self,
         trees: Trees<'_>,
@@ -262,7 +263,9 @@ impl PreservedPaths {
         let key = (path.to_owned(), name.to_owned());
         let directory = kind(stat) == Kind::Directory;
         let here = below(trees.to, path, |into| into.inode(name))?;
+
         let taken = match (self.taken.get(&key), here) {
+            // The path is new.
             (None, None) => {
                 make_parents(trees.from, trees.to, path)?;
                 let mut parents = Parents::new(trees.to);
@@ -279,6 +282,7 @@ impl PreservedPaths {
                 }
                 into.inode(name)?
             }
+            // A program replaced the path in the old tree, and has not touched it in the new one.
             (Some(taken), Some(here)) if taken.to == here && is_other(*taken, trees, path, dir, name, stat)? => {
                 match (taken.directory, directory) {
                     // The directory's entries are handled one by one.
@@ -297,6 +301,7 @@ impl PreservedPaths {
             }
             _ => return Ok(false),
         };
+
         let Some(to) = taken else { return Ok(false) };
         self.taken.insert(key, PreservedInode { to, directory });
         Ok(true)
@@ -414,6 +419,9 @@ fn put_over(
         _ => beside.hard_link(spare, dir, name)?,
     };
     let Some(ours) = beside.inode(spare)?.filter(|_| made) else { return Ok(None) };
+
+    // Exchange instead of renaming over the path. A program may write it at the same moment, and only an exchange shows
+    // which inode was displaced.
     let mut parents = Parents::new(trees.to);
     let (into, _) = parents.of(path)?;
     let (mut in_hand, mut expected) = (ours, old);
@@ -424,6 +432,7 @@ fn put_over(
         // A program has just installed a newer file, so swap that one back in.
         (in_hand, expected) = (out, in_hand);
     }
+
     steps.before(Step::Carry)?;
     beside.remove_tree(spare)?;
     Ok(Some(ours))
@@ -440,6 +449,7 @@ fn swap(from: &Dir, to: &Dir, (path, name): &Key, old: Inode) -> Result<()> {
     if dir.inode(name)? == Some(old) {
         return Ok(());
     }
+    // A program replaced the file between the check and the exchange, and its newer file wins.
     into.exchange_with(name, dir, name)
 }
 
@@ -454,6 +464,8 @@ fn take_away(trees: Trees<'_>, path: &str, name: &OsStr, taken: PreservedInode, 
     if taken.directory {
         return into.remove_empty(name).map(drop);
     }
+
+    // Move the file aside instead of unlinking it, so that a file which a program has just written can be put back.
     let (beside, spare) = trees.aside;
     beside.remove_tree(spare)?;
     into.move_to(name, beside, spare)?;

@@ -226,6 +226,7 @@ pub(crate) fn check_tree(root: &Dir, tree: &Manifest, expected: &ExpectedTree, o
             };
             Ok(same && (!expected.stood[i] || is_ours(mode)))
         };
+
         // An entry that cannot be examined counts as changed.
         if !look().unwrap_or(false) {
             return Err(Error::Changed { path: root.path().join(&entry.path) });
@@ -240,6 +241,8 @@ pub(crate) fn check_tree(root: &Dir, tree: &Manifest, expected: &ExpectedTree, o
 pub(crate) fn unlink_shared(root: &Dir, gone: Option<&Dir>, tree: &Manifest, stamps: &mut [Stamp]) -> Result<()> {
     let mut here = Parents::new(root);
     let mut there = gone.map(|gone| (gone, Parents::new(gone)));
+
+    // First the files that have the same path in both trees, which is nearly all of them.
     for (entry, stamp) in tree.entries.iter().zip(stamps.iter_mut()) {
         if !matches!(entry.node, ManifestNode::File { .. }) {
             continue;
@@ -256,6 +259,7 @@ pub(crate) fn unlink_shared(root: &Dir, gone: Option<&Dir>, tree: &Manifest, sta
             *stamp = if after.same_data(stamp) { after } else { Stamp::default() };
         }
     }
+
     let Some((gone, _)) = there else { return Ok(()) };
     // Few files remain: those that changed, and those that moved. Find the moved ones by inode.
     let mut places: HashMap<u64, usize> = stamps.iter().enumerate().map(|(at, stamp)| (stamp.inode, at)).collect();

@@ -54,6 +54,8 @@ impl Applier {
     /// Completes or discards an interrupted apply, based on the state file and the directories on disk.
     pub(super) fn recover(&mut self) -> Result<()> {
         (self.planned, self.unfinished, self.carried, self.ahead) = (None, None, None, None);
+
+        // Decide first, without changing the disk.
         let state = *self.slots.state();
         let found = FoundRoots {
             live: root_id(&self.parent, &self.names.live)?,
@@ -65,6 +67,8 @@ impl Applier {
         let was_switched = state.phase == Phase::Staged && verdict.live.is_some() && verdict.live == state.next;
         verdict.keep_next |=
             was_switched && verdict.previous.is_none() && found.next.is_some() && !self.ignore.is_empty();
+
+        // An unknown directory at the live path may be a restored copy of a known version.
         let is_unknown = verdict.live.is_none() && found.live.is_some();
         let was_not_switched = state.next.is_none_or(|next| Some(next.root) == found.next);
         // A tree that is still at the staging path is not live, even if the target has the same content.
@@ -75,6 +79,7 @@ impl Applier {
             let candidates = if was_not_switched { &unstaged } else { &state };
             verdict.live = if is_hidden { state.live } else { self.adopt(candidates)? };
         }
+
         if state.phase == Phase::Staged {
             // After a kill between the exchange and its sync, the exchange may be in memory only. Make it durable
             // before any tree is removed or the state file relies on it.
@@ -85,6 +90,8 @@ impl Applier {
                 self.write_state(unstaged)?;
             }
         }
+
+        // Complete a switch that stopped after the exchange: retain the replaced tree.
         if verdict.keep_next {
             self.retire_previous()?;
             self.steps.before(Step::KeepPrevious)?;
@@ -92,6 +99,8 @@ impl Applier {
             self.steps.before(Step::SyncParent)?;
             self.parent.sync()?;
         }
+
+        // Any other tree at the staging path is discarded.
         if !verdict.keep_next && found.next.is_some() {
             // It may have been live.
             self.keep_if_in_use(&self.names.next)?;
@@ -107,7 +116,12 @@ impl Applier {
         for name in [self.names.next.clone(), self.names.gone.clone()] {
             self.clear(&name)?;
         }
+
+        // Enclosing a tree needs the staging path, which is now free.
         self.enclose_exposed()?;
+
+        // Write `Idle` after the renames, so that an interrupted recovery decides the same again. Drop records last,
+        // when the state no longer refers to them.
         let (live, previous) = (verdict.live, verdict.previous);
         self.write_state(State { phase: Phase::Idle, live, previous, next: None })?;
         self.drop_records()
@@ -146,14 +160,17 @@ impl Applier {
     /// Deletes the previous tree and removes it from the state.
     pub(super) fn give_up_previous(&mut self) -> Result<()> {
         let state = *self.slots.state();
+        // Rename the tree durably before deleting it, so that a crash cannot leave a partial tree as the previous one.
         self.put_aside_previous()?;
         self.steps.before(Step::SyncParent)?;
         self.parent.sync()?;
         self.write_state(State { previous: None, ..state })?;
+
         // The deletion changes the ctime of shared files, which invalidates the plan and the prelinked tree.
         (self.planned, self.ahead, self.carried) = (None, None, None);
         self.steps.before(Step::RemoveTree)?;
         self.parent.remove_tree(&self.names.next)?;
+
         let record = state.live.and_then(|live| Some((live, self.record(&live)?)));
         let Some((live, record)) = record else { return self.parent.remove_tree(&self.names.gone) };
         let root = self.parent.child(&self.names.live)?;
@@ -202,6 +219,7 @@ impl Applier {
         Ok(())
     }
 
+    /// Deletes the records of all trees other than the live and the previous one.
     pub(super) fn drop_records(&mut self) -> Result<()> {
         let state = self.slots.state();
         let kept: Vec<String> = [state.live, state.previous]

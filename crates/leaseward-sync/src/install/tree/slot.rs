@@ -125,6 +125,7 @@ impl Slots {
         if self.written == Some(state) {
             return Ok(false);
         }
+        // The generation advances only after a sync, so a retry reuses this slot and spares the last durable one.
         let generation = self.generation + 1;
         let offset = (generation % 2) * SLOT as u64;
         self.written = None;

@@ -32,6 +32,9 @@ impl Applier {
         let Some(StagedTree { wanted, manifest, mut expected, replaced, exists, done, .. }) = self.ready.take() else {
             return Err(self.changed(&self.names.next));
         };
+
+        // Repeat the plan's checks. A check hook or a load balancer may have taken long, and the target may have been
+        // replaced or mounted over in that time.
         self.refuse_mounts()?;
         self.refuse_target_of_others(&manifest)?;
         if exists && !self.target_is_ours()? {
@@ -39,6 +42,8 @@ impl Applier {
             self.refuse_binds(true)?;
         }
         self.hold_mounted_previous()?;
+
+        // Link the ignored files before the exchange, so that programs find them in the new tree at once.
         let before = *self.slots.state();
         let root = self.parent.child(&self.names.next)?;
         let mut carried = None;
@@ -57,6 +62,8 @@ impl Applier {
                 root.set_mode(live.st_mode & 0o7777)?;
             }
         }
+
+        // Check the tree as late as possible: it shares inodes with the live tree, so an edit there changes both.
         self.steps.before(Step::Check)?;
         let stamps = match expected.look.take().and_then(TreeCheck::just_now) {
             Some(stamps) => stamps,
@@ -67,16 +74,25 @@ impl Applier {
                 check_tree(&root, &manifest, &expected, &self.owners)?
             }
         };
+
+        // Programs' files replace published placeholders only after the check, which would report them as changes.
         if let Some(carried) = carried.as_mut().filter(|_| !self.ignore.is_empty()) {
             let (from, old) = (self.parent.child(&self.names.live)?, self.live_manifest());
             let trees = Trees { from: &from, to: &root, aside: (&self.parent, &self.names.gone) };
             let versions = (old.as_deref().map(|old| &**old), &**manifest);
             carried.keep_changed(trees, versions, &self.ignore, &mut self.steps)?;
         }
+
+        // The state file must durably name the new root before the exchange. After a crash, recovery looks for that
+        // root at the live path to tell whether the exchange happened. Readers see the new version from the exchange
+        // on.
         let next = root_id(&self.parent, &self.names.next)?.ok_or_else(|| self.changed(&self.names.next))?;
         let next = TreeId { version: wanted.version, manifest: wanted.manifest, root: next };
         self.write_state(State { phase: Phase::Staged, next: Some(next), ..before })?;
         self.exchange(exists)?;
+
+        // The old tree is now at the staging path. The switch is durable once the parent is synced; until then, any
+        // failure exchanges the trees back.
         let (mut left, mut is_retained) = (None, false);
         let complete = || -> Result<Option<TreeId>> {
             if let Some(mut carried) = carried {
@@ -86,6 +102,7 @@ impl Applier {
                 carried.follow(trees, &manifest, &self.ignore, &mut self.steps)?;
                 left = Some((carried, from));
             }
+
             self.put_aside_previous()?;
             let displaced = root_id(&self.parent, &self.names.next)?;
             let previous = before.live.filter(|live| Some(live.root) == displaced);
@@ -95,6 +112,7 @@ impl Applier {
                 self.parent.rename(&self.names.next, &self.names.previous)?;
                 is_retained = true;
             }
+
             self.steps.before(Step::SyncParent)?;
             self.parent.sync().map(|()| previous)
         };
@@ -108,6 +126,8 @@ impl Applier {
                 return Err(error);
             }
         };
+
+        // The switch is final. These steps could not be undone, so they come after the sync and cannot fail the switch.
         if is_retained {
             self.enclose(&self.names.previous);
         }
@@ -115,6 +135,7 @@ impl Applier {
             carried.move_refused(&from, &root);
             self.carried = previous.is_some().then_some(carried);
         }
+
         // Recovery derives this state from `Staged` and the directories, so writing it is deferred to `finish`.
         self.slots.note(State { phase: Phase::Idle, live: Some(next), previous, next: None });
         self.planned = None;
@@ -155,8 +176,11 @@ impl Applier {
     /// [`crate::Error::Io`], [`crate::Error::DiskFull`]. Reopening the set or the next apply then does the cleanup.
     pub fn finish(&mut self) -> Result<()> {
         let Some(mut stamps) = self.unfinished.take() else { return Ok(()) };
+
+        // Make `Idle` durable first, so that recovery no longer interprets what it finds at the staging path.
         let state = *self.slots.state();
         self.write_state(state)?;
+
         let Some(live) = state.live else { return Ok(()) };
         let Some(record) = self.record(&live) else { return Ok(()) };
         let root = self.parent.child(&self.names.live)?;
@@ -164,6 +188,8 @@ impl Applier {
         self.steps.before(Step::RemoveTree)?;
         self.parent.remove_tree(&self.names.next)?;
         self.drop_records()?;
+
+        // Unlinking and prelinking both change the ctime of live files, so the stamps are recorded after them.
         self.begin_next(live, &root, &record.manifest, &mut stamps)?;
         self.prove(live, &root, &record.manifest, stamps)?;
         remove_unused(&self.target())

@@ -56,6 +56,7 @@ impl Applier {
             return self.verify();
         }
         let Some(mut record) = self.record(&live) else { return Ok(vec![Drift::of("", DriftKind::Missing)]) };
+
         // Drop the cached reference, so that `make_mut` updates the stamps in place instead of copying them.
         self.know(None);
         let root = self.parent.child(&self.names.live)?;
