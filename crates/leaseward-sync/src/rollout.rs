@@ -64,12 +64,14 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
         return Next::Wait(None);
     }
     let goes_back = set.is_way_back(rollout.version);
+
     // An at-once rollout only orders the members, so one faulty machine must not stop the others.
     if failed.len() > rule.max_failed as usize && !goes_back && !rule.is_at_once() {
         let why = refused(state, name, &failed);
         let can_go_back = rule.roll_back && rollout.base != 0;
         return Next::Step(if can_go_back { RolloutStep::RollBack(why) } else { RolloutStep::Halt(why) });
     }
+
     let members = Members::of(state, name, set, rollout);
     if members.all.is_empty() {
         // If every member is pinned, the version is untested, so wait until one is unpinned. Also wait if former
@@ -79,6 +81,7 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
         let has_members = had_members || is_kept || state.members_of(name, set).next().is_some();
         return if has_members { Next::Wait(None) } else { Next::Step(RolloutStep::Finish) };
     }
+
     if goes_back {
         return next_back(state, name, set, rollout, &members);
     }
@@ -89,6 +92,7 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
         // fixed.
         return Next::Step(RolloutStep::Halt(refused(state, name, &failed)));
     }
+
     // A staged rollout waits until every member has staged the version. A member that rejects its current version
     // stages nothing, so it is not waited for.
     let refuses = |member: &&Member<'_>| {
@@ -100,6 +104,7 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
     if rule.staged && rollout.released.is_empty() && reachable().any(|member| member.far == MemberProgress::On) {
         return Next::Wait(None);
     }
+
     // Members that still have a rolled-back version have nothing to lose, so they go first, without waiting for a bake.
     let has_bad = |member: &&Member<'_>| rollout.kept.get(member.name).is_some_and(|kept| set.bad.contains_key(kept));
     let unreleased = || members.all.iter().filter(|member| member.connected && !member.released);
@@ -115,6 +120,7 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
             room => release(state, name, set, having.into_iter().take(room).collect()),
         };
     }
+
     let bake = Duration::from_millis(rule.bake_ms);
     if members.has_lost_first(set) {
         return Next::Wait(None);
@@ -132,6 +138,7 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
         }
         _ => rollout.released.is_empty(),
     };
+
     let canaries = members.canaries(rule);
     if canaries.iter().any(|canary| !rollout.released.contains(canary)) {
         let mut waiting = canaries;
@@ -142,6 +149,7 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
         }
         return release(state, name, set, waiting);
     }
+
     let late = names(unreleased().filter(|member| member.is_late));
     if proven && !late.is_empty() {
         return release(state, name, set, late);
@@ -155,6 +163,7 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
         let nobody = rollout.released.is_empty();
         return if done && !nobody { Next::Step(RolloutStep::Finish) } else { Next::Wait(None) };
     }
+
     let only_canaries = members.are_only_canaries(rule) && !rollout.released.is_empty();
     if !proven && (only_canaries || rule.bake_ms > 0) {
         return Next::Wait(quiet_for.and_then(|quiet| bake.checked_sub(quiet)));
@@ -163,6 +172,7 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
     if rule.is_at_once() && !bare.is_empty() {
         return Next::Step(RolloutStep::Release(bare));
     }
+
     let room = members.room(set, members.under_way());
     if room == 0 {
         return Next::Wait(None);

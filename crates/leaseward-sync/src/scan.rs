@@ -179,6 +179,7 @@ fn scan_all(
     let found = listing::list(&root, is_part)?;
     let (mut unread, mut looked, mut owners) = (Vec::new(), Vec::with_capacity(found.len()), BTreeSet::new());
     manifest.entries.reserve_exact(found.len());
+
     let seen = seen();
     let (mut parents, mut seen) = (Parents::new(&root), seen.walk(root.device_with_lasting_inodes()?));
     let mut refused = Vec::new();
@@ -214,6 +215,7 @@ fn scan_all(
         manifest.entries.push(ManifestEntry { path, node });
     }
     Error::unless_empty(refused)?;
+
     let kept = ChunkCache::with_room(keeps);
     let mut with_acl = cut_files(&root, &mut manifest.entries, &unread, &kept)?;
     for (index, ManifestEntry { path, node }) in manifest.entries.iter_mut().enumerate() {
@@ -226,6 +228,7 @@ fn scan_all(
     }
     // The cache does not record ACLs.
     with_acl.iter().for_each(|entry| looked[*entry] = Stamp::default());
+
     manifest::check_with(&manifest, links)?;
     let places = places(&manifest);
     let read = unread.into_iter().collect();

@@ -121,6 +121,7 @@ impl AttributionTask {
             | InitFlags::FAN_UNLIMITED_MARKS
             | InitFlags::from_bits_retain(libc::FAN_REPORT_DFID_NAME);
         let group = Fanotify::init(flags, EventFFlags::O_RDONLY)?;
+
         let what = MaskFlags::FAN_MODIFY
             | MaskFlags::FAN_CLOSE_WRITE
             | MaskFlags::FAN_ATTRIB
@@ -142,6 +143,7 @@ impl AttributionTask {
                 Err(error) => return Err(error),
             }
         }
+
         let ear = FanotifyGroup(Some((register(group.into())?, seat)));
         let (filter, ours) = (Arc::clone(&watched.filter), std::process::id() as i32);
         let noting = async move {

@@ -148,6 +148,7 @@ impl Fetch {
         if pieces.is_empty() {
             return Ok(pieces);
         }
+
         let sizes: BTreeMap<Digest, u64> = pieces.iter().map(|piece| (piece.digest, piece.size.into())).collect();
         let Progress { done, total } = &*self.progress;
         let before = done.load(Ordering::Relaxed);
@@ -155,6 +156,7 @@ impl Fetch {
         let came = |came: &[Digest]| {
             done.fetch_add(came.iter().filter_map(|digest| sizes.get(digest)).sum(), Ordering::Relaxed);
         };
+
         self.source.wait_here(sizes.keys().copied().collect(), &came).await;
         let (fetch, all) = (self.clone(), bytes(&pieces));
         let left = blocking(move || {
@@ -164,6 +166,7 @@ impl Fetch {
             Ok(pieces)
         });
         let left = left.await?;
+
         // The remaining chunks are counted again when they are fetched.
         done.store(before + all - bytes(&left), Ordering::Relaxed);
         total.fetch_sub(bytes(&left), Ordering::Relaxed);
@@ -297,6 +300,7 @@ impl Fetch {
         if (delta.base(), delta.next()) != (base, next) {
             return Err(bad("base or target version mismatch"));
         }
+
         let (lent, target) = {
             let disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
             (disk.live_tree()?, disk.target())
@@ -305,6 +309,7 @@ impl Fetch {
         if delta.chunk_bytes() > self.cache.room_beside(&target, delta.chunk_bytes())? {
             return Ok(None);
         }
+
         let keep = &mut |chunks| self.cache.keep_proven(chunks);
         let made = match &lent {
             // The delta's output is verified, so its input is verified only if the first attempt fails.
@@ -317,6 +322,7 @@ impl Fetch {
                 keep,
             )?,
         };
+
         // Cache the manifest last, because a retry that finds it requests no delta.
         self.cache.keep_proven([(next, made.text().to_vec())])?;
         Ok(Some(made))
@@ -326,6 +332,7 @@ impl Fetch {
     fn missing(&self, name: Digest, tree: &Manifest) -> Result<(Vec<Piece>, Space), Error> {
         let relies_on_here = self.can_rely_on_here();
         let is_held = |digest: Digest| self.cache.holds(digest) || relies_on_here && self.source.is_here(digest);
+
         let (needs, live) = {
             let mut disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
             let mut needs = disk.needs(name, tree, &is_held, &self.cache);
@@ -343,6 +350,7 @@ impl Fetch {
             }
             (needs?, disk.live_files()?)
         };
+
         let stands = |digest| live.as_ref().is_some_and(|live| live.read(digest).is_ok());
         let mut missing = Vec::new();
         for Chunk { digest, size } in needs.fetch {
@@ -433,6 +441,7 @@ pub(crate) fn fetch_now(
         }
         None
     };
+
     match handle.block_on(given) {
         Some(Blob::Plain(plain)) => Ok(ChunkBytes::Claimed(plain)),
         Some(Blob::Frame(bytes)) => {

@@ -98,6 +98,7 @@ impl Run<'_> {
         let names_tree = self.names_tree();
         let HookAction { argv, user, .. } = self.action();
         let (program, arguments) = argv.split_first().ok_or("the hook's command is empty")?;
+
         let mut command = Command::new(program);
         command
             .args(arguments)
@@ -110,12 +111,16 @@ impl Run<'_> {
             .stdin(Stdio::null());
         use std::os::unix::process::CommandExt as _;
         command.process_group(0);
+
         let (output, write) = std::io::pipe().map_err(|error| error.to_string())?;
         let errors = write.try_clone().map_err(|error| error.to_string())?;
         account::apply(&mut command, user.as_deref(), &write)?;
         let mark = survivors::Mark::new(&mut command);
         command.stdout(write).stderr(errors);
+
+        // Record the hook before it starts, so that an agent crash cannot leave an unknown process.
         let note = left::ProcessRecord::write(self.state_dir, &mut command);
+
         let is_check = self.tree != self.target;
         let is_shown = is_check && !names_tree;
         // Before the first version, the target does not exist, so the check needs a temporary mount point.
@@ -125,6 +130,7 @@ impl Run<'_> {
         } else {
             command.spawn().map_err(|error| format!("{program}: {error}"))
         };
+
         // Close this process's write ends of the pipe, or the reader would never see the end of the output.
         drop(command);
         let said = OutputTail::by(output);
@@ -132,6 +138,7 @@ impl Run<'_> {
         let outcome = child.and_then(|child| wait(child, within, is_awaited, &note));
         drop(note);
         drop(place);
+
         let name = argv.join(" ");
         mark.warn_about_survivors(self.environment.get("LEASEWARD_SET").cloned().unwrap_or_default(), name.clone());
         let said = match outcome {
@@ -166,6 +173,8 @@ impl Run<'_> {
                     }
                     Err(_) => {}
                 }
+
+                // Bind the tree after the overlay is on it, so that writes through the set's path are discarded too.
                 if is_shown {
                     mount(Some(self.tree), self.target, NONE, MsFlags::MS_BIND, NONE)
                         .map_err(|error| format!("cannot mount the new version at the set's path: {error}"))?;
@@ -206,6 +215,7 @@ fn wait(
     if let Some(leader) = group {
         note.is(leader);
     }
+
     let (ended, waiting) = mpsc::channel();
     let waiter = std::thread::spawn(move || {
         let status = child.wait();
@@ -213,6 +223,7 @@ fn wait(
         ended.send(()).ok();
         status
     });
+
     let (mut left, mut in_time, mut is_called_off) = (within, false, false);
     while !(left.is_zero() || in_time || is_called_off) {
         let step = left.min(AWAITED_LOOK_EACH);
@@ -220,6 +231,8 @@ fn wait(
         in_time = waiting.recv_timeout(step).is_ok();
         is_called_off = !in_time && !is_awaited();
     }
+
+    // Kill the whole group before reporting, so that no child of the hook outlives the failure.
     if !in_time && let Some(group) = group {
         // The hook may have just exited.
         let _ = kill_process_group(group, Signal::KILL);

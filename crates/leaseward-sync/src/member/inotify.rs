@@ -39,6 +39,7 @@ impl Watch {
         if let Err(error) = &witness {
             tracing::debug!(target = %watched.target.display(), %error, "drift attribution is unavailable");
         }
+
         let WatchScope { target, directories, filter } = watched;
         let fd = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC)?;
         let what = inotify::WatchFlags::CLOSE_WRITE
@@ -51,6 +52,7 @@ impl Watch {
             | inotify::WatchFlags::DELETE_SELF
             | inotify::WatchFlags::ONLYDIR
             | inotify::WatchFlags::DONT_FOLLOW;
+
         let mut known = HashMap::new();
         for directory in directories.iter().take(WATCHES_MAX) {
             match inotify::add_watch(&fd, directory, what) {

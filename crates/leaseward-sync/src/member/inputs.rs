@@ -163,6 +163,7 @@ impl Inputs {
         if is_new {
             values = self.read(version, &fetched).await;
         }
+
         let (mut rounds, mut may_list_keys) = (0, true);
         let mut has_earlier_reads = fetched != InputReads::default();
         let outcome = loop {
@@ -175,6 +176,7 @@ impl Inputs {
                 Ok(inputs) => inputs,
                 Err(why) => break Err(Error::unusable("cannot read the templates' inputs", why.clone())),
             };
+
             let (outcome, read) = render(Arc::clone(inputs)).await?;
             if reads::covers(&fetched, &read) {
                 // A failure may depend on more than was recorded, such as the size of all keys.
@@ -184,6 +186,7 @@ impl Inputs {
                 }
                 break outcome;
             }
+
             if rounds == INPUT_ROUNDS_MAX {
                 let why = "too many single keys of a large prefix: read them with `keys.under(PREFIX)`";
                 break Err(Error::unusable("cannot read the templates' inputs", why));
@@ -207,6 +210,7 @@ impl Inputs {
             }
             values = self.read(version, &fetched).await;
         };
+
         if is_new {
             self.follow(version, fetched, values);
         }

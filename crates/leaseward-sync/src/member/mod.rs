@@ -424,10 +424,12 @@ async fn run(
     let (claims, mut known) = (Arc::new(Claims::default()), BTreeSet::new());
     let mut tasks = JoinSet::new();
     let (facts, keys) = (Arc::new(config.facts.clone()), Arc::new(config.keys.clone()));
+
     loop {
         let now = wanted.borrow_and_update().clone();
         let new = now.keys().filter(|set| !known.contains(*set)).map(|set| (set.clone(), config.dirs(set)));
         let mut new: Vec<_> = new.collect();
+
         // Claim the directories before any task starts. If two sets conflict, the one that was live last wins, because
         // its files are there.
         new.sort_by_key(|(_, dirs)| Reverse(live_at(&dirs.state_dir)));
@@ -436,6 +438,7 @@ async fn run(
             let target = timeout(RESOLVED_WITHIN, resolved(dirs.target.clone())).await;
             claims.take(set, target.unwrap_or_else(|_| dirs.target.clone())).ok();
         }
+
         for (set, dirs) in new {
             known.insert(set.clone());
             tasks.spawn(
@@ -462,6 +465,7 @@ async fn run(
                 .run(),
             );
         }
+
         copy.send_if_modified(|copy| {
             let changed = *copy != now;
             *copy = now;
@@ -472,6 +476,8 @@ async fn run(
             _ = &mut stopped => break,
         }
     }
+
+    // Wait for the tasks instead of aborting them, so that a switch in progress completes.
     drop(copy);
     while tasks.join_next().await.is_some() {}
 }

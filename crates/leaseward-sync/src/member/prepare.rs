@@ -101,6 +101,8 @@ impl Member {
             let (made, relies_on_here) = (Arc::default(), fetch.relies_on_here);
             return Ok(PreparedVersion { wanted, manifest, made, here, is_all_here, relies_on_here });
         }
+
+        // Apply the overlays first, so that only this member's templates and secrets are fetched.
         let published = fetch.manifest(want).await?;
         let laid = match self.spec.overlays {
             true => render::lay(&published, &self.facts, self.spec.templates),
@@ -113,6 +115,7 @@ impl Member {
             }
         }
         fetch.chunks(sources.into_values().collect()).await?;
+
         let render = |inputs| {
             let (member, cache, laid) = (self.clone(), Arc::clone(&fetch.cache), laid.clone());
             async move {
@@ -135,6 +138,7 @@ impl Member {
                 })
             }
         };
+
         // Only a render shows which other files the templates include.
         let mut requested = crate::DigestSet::default();
         let rendered = loop {
@@ -145,6 +149,8 @@ impl Member {
                 rendered => break rendered?,
             }
         };
+
+        // Only the rendered manifest shows which of the plain files this machine lacks.
         let made = Arc::new(rendered.made);
         let (disk, tree, held) = (Arc::clone(&fetch.disk), rendered.manifest, Arc::clone(&made));
         let cache = Arc::clone(&fetch.cache);
@@ -175,6 +181,8 @@ impl PreparedVersion {
         is_awaited: &dyn Fn() -> bool,
     ) -> Result<bool> {
         let mut disk = opened.disk.lock().unwrap_or_else(PoisonError::into_inner);
+
+        // Chunk sources, cheapest first: rendered output, the cache, live files, the local voter, other voters.
         let live = disk.live_files()?;
         let from_live = |digest| match live.as_ref().map(|live| live.read(digest)) {
             Some(Ok(bytes)) => Ok(ChunkBytes::Claimed(bytes)),
@@ -203,8 +211,10 @@ impl PreparedVersion {
             }
             found
         };
+
         disk.count_in(Arc::clone(&member.running.written));
         disk.stage(self.wanted, &self.manifest, &mut source, &opened.cache)?;
+
         let Some(hook) = &member.spec.check else { return Ok(true) };
         let tree = disk.staged_tree()?;
         let before = disk.live().map_or(0, |live| live.version);
@@ -212,6 +222,7 @@ impl PreparedVersion {
         let environment = environment(&member.set, self.wanted.version, before);
         let is_secret = member.spec.key.is_some();
         let run = Run { hook, environment, target: &target, tree: &tree, state_dir: &member.state_dir, is_secret };
+
         // The check may pass without the ignored files, so a failed copy only adds to its error message.
         let lacks = match disk.lend_own() {
             Ok(None) => String::new(),
@@ -222,6 +233,7 @@ impl PreparedVersion {
             Err(error) if !disk.is_whole() => return disk.unstage().and(Err(error)),
             Err(error) => format!("; the ignored paths could not be copied for the check: {error}"),
         };
+
         let checked = if disk.is_whole() || run.names_tree() {
             let _running = member.running.begin(SetStep::Check, hook);
             run.as_long_as(is_awaited)
@@ -229,6 +241,8 @@ impl PreparedVersion {
             // At the set's own path the hook would check the old files.
             Err("with layout=files, `check.command` must use {tree} to see the new version".to_owned())
         };
+
+        // Remove the copies and the hook's own files before the version can become live.
         if checked == Ok(true)
             && let Err(error) = disk.take_back_own()
         {

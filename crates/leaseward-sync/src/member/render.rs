@@ -68,6 +68,7 @@ pub(crate) fn lay(published: &Manifest, facts: &Facts, templates: bool) -> Overl
             _ => layers.push((top, vec![entry])),
         }
     }
+
     // Later layers win: labels in name order, then the layer for this machine.
     layers.retain(|(layer, _)| is_for(layer, facts));
     layers.sort_by_key(|(layer, _)| (layer.starts_with("@machine="), *layer));
@@ -106,6 +107,7 @@ pub(crate) fn lay(published: &Manifest, facts: &Facts, templates: bool) -> Overl
             tree.insert(path.to_owned(), (&entry.path, node));
         }
     }
+
     // Extended attributes follow the file that they were published with.
     let xattrs = published.xattrs.as_ref().map(|all| {
         let of = |(path, (from, _)): (&String, &(&str, _))| Some((path.clone(), all.get(*from)?.clone()));
@@ -151,6 +153,7 @@ pub(crate) fn render(
     let mut xattrs = laid.manifest.xattrs.clone();
     let mut entries = laid.manifest.entries.clone();
     let mut content = Content { laid: &laid, spec, keys, read };
+
     // The variables file goes first, because every template needs it.
     entries.sort_by_key(|entry| entry.path != VARS);
     for ManifestEntry { path, node } in entries {
@@ -165,6 +168,8 @@ pub(crate) fn render(
             put(&mut tree, path, node)?;
             continue;
         }
+
+        // Check the size limit before reading the file into memory.
         given += if key.is_some() { size.saturating_sub(MORE_BYTES) } else { *size };
         bounded(given)?;
         let (mut bytes, mode) = content.open(&path, *mode, chunks, key)?;
@@ -175,6 +180,7 @@ pub(crate) fn render(
             }
             continue;
         }
+
         let mut to = path.clone();
         if template {
             let (shown_to, mut included) = (readers(&laid.manifest, &path, mode), 0);
@@ -187,6 +193,7 @@ pub(crate) fn render(
                 all.insert(to.clone(), found);
             }
         }
+
         total += bytes.len() as u64;
         bounded(total)?;
         let digest = digest_of(&bytes);
@@ -199,6 +206,7 @@ pub(crate) fn render(
         }
         put(&mut tree, to, ManifestNode::File { mode, size, digest, chunks })?;
     }
+
     done.manifest.xattrs = xattrs;
     done.manifest.entries = tree.into_iter().map(|(path, node)| ManifestEntry { path, node }).collect();
     crate::format::manifest::check_with(&done.manifest, Links::of(&spec.ignore))?;

@@ -195,6 +195,7 @@ impl SetTask {
             let mut again = None;
             let mut look = None;
             let (mut is_refused, mut had_moved) = (false, false);
+
             if want.is_none() {
                 // The cluster deleted the set and its reports. Nothing scans the files until the set is wanted again.
                 (self.now.last, self.now.settled, self.now.astray) = (None, None, true);
@@ -203,6 +204,7 @@ impl SetTask {
                 self.come_back();
                 self.close().await;
             }
+
             if let Some(want) = &want {
                 let asked = *answered.get_or_insert(want.attempt) != want.attempt;
                 self.facts = self.facts_under(&want.spec);
@@ -217,12 +219,14 @@ impl SetTask {
                 {
                     outcome = Ok(Outcome::Superseded);
                 }
+
                 if matches!(outcome, Ok(Outcome::Settled | Outcome::NotRepaired(_))) {
                     if self.now.failing.take().is_some() {
                         self.now.said = None;
                     }
                     self.forget_cut_short();
                 }
+
                 match outcome {
                     Ok(Outcome::Superseded) => {
                         pause = RETRY_FIRST;
@@ -282,8 +286,11 @@ impl SetTask {
                     }
                 }
             }
+
+            // Sleep until the next retry, a scan, or a change of the wanted state or the inputs.
             pause = if again.is_some() { (pause * 2).min(RETRY_LONGEST) } else { RETRY_FIRST };
             let again = again.map(|pause| Instant::now() + pause.max(self.rests_for().unwrap_or_default()));
+
             loop {
                 let next_look = look.map(|each| Instant::now() + each);
                 match self.wait(want.as_ref(), again, next_look).await {
@@ -345,6 +352,7 @@ impl SetTask {
                 None => std::future::pending().await,
             }
         };
+
         let (watch, unlooked) = (&self.now.watch, &self.now.heard);
         let (is_gone, target) = (self.now.is_gone, &self.dirs.target);
         let look = async {
@@ -372,6 +380,7 @@ impl SetTask {
                 () = sleep_until(look) => {}
             }
         };
+
         tokio::select! {
             changed = changed => if changed.is_ok() { WakeReason::Changed } else { WakeReason::Ended },
             () = inputs => WakeReason::Inputs,
@@ -391,8 +400,10 @@ impl SetTask {
         (spec.overlays, spec.templates, self.facts_under(spec))
     }
 
+    /// Makes one pass toward `want`: opens the set, makes `want.live` live, handles drift and stages `want.staged`.
     async fn attempt(&mut self, want: &WantedSet) -> Result<Outcome, Failure> {
         self.claim().await?;
+
         if want.live.is_none() && want.staged.is_none() {
             // Sync is disabled, so changes to the files go unnoticed.
             (self.now.settled, self.now.astray, self.now.is_asked_still) = (None, true, false);
@@ -420,6 +431,8 @@ impl SetTask {
             self.look_for_directory().await;
             return Ok(Outcome::Settled);
         }
+
+        // Decide the load balancer state before any slow work.
         let opened = self.open(want).await?;
         let is_of_use = self.is_of_use();
         if !is_of_use && want.spec.drain != DrainRule::Never && self.now.leaves.is_none() {
@@ -432,6 +445,7 @@ impl SetTask {
         }
         // This must come after the calls above, because it ends the previous agent's hold on the machine.
         self.gate.has_version(&self.set, is_of_use);
+
         // The first attempt number of this run is not a request: an earlier run handled it, or there was none.
         let asked = self.now.attempt.replace(want.attempt).is_some_and(|last| last != want.attempt);
         let asked = std::mem::take(&mut self.now.is_asked_still) || asked;
@@ -439,6 +453,8 @@ impl SetTask {
             // The next report answers the request, so send it even if it is unchanged.
             self.now.last = None;
         }
+
+        // Discard work that a change of the policy or of the wanted versions has made obsolete.
         if want.spec.owner.is_some() && self.now.owner != want.spec.owner {
             self.now.is_given_away = true;
         }
@@ -455,6 +471,8 @@ impl SetTask {
             let live = want.live.map_or(0, |live| live.number);
             opened.with(move |disk| disk.unstage_other(live)).await?;
         }
+
+        // The live version comes before the staged one, because both are built at the same staging path.
         if let Some(goal) = want.live {
             if self.now.settled != Some(goal) || asked {
                 match self.bring(want, goal, &opened, asked).await? {
@@ -465,8 +483,10 @@ impl SetTask {
                     }
                 }
             }
+
             // The machine may have drained for a version that is no longer wanted.
             self.come_back_if_of_use();
+
             // Do not keep retrying a failed repair while other members wait for the next version to be staged.
             let next = want.staged.filter(|staged| *staged != goal);
             // Nor report the same drift again between two rejections of the next version.
@@ -491,6 +511,7 @@ impl SetTask {
                 }
             }
         }
+
         match want.staged {
             Some(staged) if want.live != Some(staged) => {
                 let ready = self.hold_ready(want, staged, &opened).await?;
@@ -515,6 +536,8 @@ impl SetTask {
         if !render::is_needed(&want.spec) && self.now.live == Some(plain) {
             return self.settle(want, goal, opened).await;
         }
+
+        // Do not retry a version whose reload failed, unless its files or its hook may have changed.
         let refused = self.now.refused.as_ref().filter(|refused| {
             (refused.version, &refused.terms, &refused.reload) == (goal, &self.terms, &want.spec.reload) && !asked
         });
@@ -522,6 +545,7 @@ impl SetTask {
         if let Some((None, error)) = refused {
             return Err(error.into());
         }
+
         if asked && self.inputs.follows(goal) {
             self.inputs.expire(goal);
             self.now.settled = None;
@@ -534,9 +558,12 @@ impl SetTask {
             self.now.refused.take_if(|refused| refused.version == goal && refused.files.is_some());
             return self.keep_files(want, (goal, &prepared), opened).await;
         }
+
         if self.is_following(goal) && !asked {
             return self.rerender(want, (goal, prepared), opened).await;
         }
+
+        // Stage and check before draining, so that the machine is out only for the switch and the reload.
         let is_news = self.is_news(&prepared, opened).await;
         if !self.stage(want, &prepared, opened).await? {
             return Ok(Outcome::Superseded);
@@ -548,6 +575,8 @@ impl SetTask {
         } else if want.spec.reload.is_some() && is_news {
             self.progress(SyncState::OnDisk { version: goal.number }, goal.number).await;
         }
+
+        // Staging and draining take time, so confirm after each that the switch is still wanted and possible.
         let is_made_alike = |spec: &SetSpec| self.now.made_from == Some(self.made_from(spec));
         if !self.still_wanted(|wanted| wanted.live == Some(goal) && is_made_alike(&wanted.spec)) {
             return Ok(Outcome::Superseded);
@@ -555,6 +584,7 @@ impl SetTask {
         if drains && !self.leave_for(goal, want).await {
             return Ok(Outcome::Superseded);
         }
+
         let switched = match is_news {
             _ if self.has_moved().await => Ok(Outcome::Superseded),
             true => self.switch_or_again(want, (goal, &prepared), opened).await,
@@ -564,6 +594,7 @@ impl SetTask {
         if let Outcome::Superseded = switched? {
             return Ok(Outcome::Superseded);
         }
+
         tracing::info!(set = %self.set, version = goal.number, "version applied");
         self.note_rendered(goal, &prepared);
         // A set that was deleted and recreated may reuse version numbers, so an equal report must be sent again.
@@ -574,6 +605,8 @@ impl SetTask {
         (self.now.astray, self.now.not_repaired) = (false, None);
         // This version's reload may not cause the drift that the previous one did.
         self.now.repairs = Pace::default();
+
+        // The old watch is on the replaced tree. Start the new one before the cleanup, so that no edit is missed.
         let deaf = self.now.watch.take();
         // Late events from the old watch go to the old table, which is discarded.
         self.now.seen = Arc::default();

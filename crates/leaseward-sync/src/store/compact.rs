@@ -48,6 +48,7 @@ impl BlobStore {
                 Err(error) => warn!(%digest, %error, "cannot copy a blob during compaction"),
             }
         }
+
         // The originals are durable, so a copy must be durable before it replaces them in the index.
         batch.finish(&mut |written| {
             if !self.durable {

@@ -115,10 +115,12 @@ impl BlobStore {
                 _ => aside += 1,
             }
         }
+
         if aside > 0 {
             warn!(dir = %dir.display(), packs = aside,
                 "keeping corrupt blob packs from earlier starts until all needed content is recovered");
         }
+
         if durable && !unneeded.is_empty() {
             // Make the newer copies' names durable before the older copies are deleted.
             root.sync()?;

@@ -28,6 +28,8 @@ impl BlobStore {
         let _turn = self.settling.lock().unwrap_or_else(PoisonError::into_inner);
         self.write_again(|pack| pack.is_doubtful)?;
         self.compress_in_turn();
+
+        // Sync the content before the rename, because a restart trusts every pack that has its final name.
         let loose = self.standing(PackState::Loose);
         let open: Vec<_> =
             loose.iter().filter_map(|number| Some((*number, self.index().packs.get(number)?.file.clone()?))).collect();
@@ -38,9 +40,12 @@ impl BlobStore {
         } else {
             self.root.sync_file_system().inspect_err(|_| self.doubt(&loose))?;
         }
+
         for number in loose {
             self.name(number)?;
         }
+
+        // The packs count as durable only once the directory with their new names is synced.
         let named = self.standing(PackState::Named);
         if named.is_empty() {
             return Ok(());

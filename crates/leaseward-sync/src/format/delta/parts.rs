@@ -72,6 +72,7 @@ pub(super) fn encode(
     if parts.iter().map(|pairs| pairing::bytes(pairs)).sum::<u64>() > DELTA_PARTS_BYTES_MAX {
         return Err(Stop::TooLong);
     }
+
     // Edits save the most, so they get the space first.
     parts.sort_by_key(|pairs| !pairing::is_edit(pairs));
     let (edits, new) = parts.split_at(parts.partition_point(|pairs| pairing::is_edit(pairs)));
@@ -81,6 +82,7 @@ pub(super) fn encode(
     if let Some(room) = room(&written).filter(|_| written.len() == edits.len()) {
         written.extend(writer.parts(new, room)?);
     }
+
     let body = |form, written: &[EncodedPart<'_>]| {
         let made: Vec<Chunk> = written.iter().flat_map(|(pairs, _)| pairing::made(pairs)).collect();
         let chunks = written.iter().map(|(_, bytes)| bytes.as_slice()).collect::<Vec<_>>().concat();

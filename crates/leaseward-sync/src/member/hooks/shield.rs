@@ -35,12 +35,14 @@ pub(super) fn over(state_dir: &Path, place: &Path) -> io::Result<()> {
     create_dir(&upper)?;
     create_dir(&work)?;
     let (lower, upper, work) = (File::open(place)?, File::open(upper)?, File::open(work)?);
+
     // The overlay's root takes its owner and mode from the upper directory.
     let there = lower.metadata()?;
     chown(path(&upper), Some(there.uid()), Some(there.gid()))?;
     // The hook's user may depend on an ACL. A tmpfs without ACLs must not cost the overlay.
     let _ = LocalAccess::of(&lower, place).and_then(|access| access.give(&upper, there.mode(), place));
     upper.set_permissions(Permissions::from_mode(there.mode() & 0o7777))?;
+
     // Refer to the directories by descriptor, because a path may contain the option separators.
     let options = format!("lowerdir={},upperdir={},workdir={}", path(&lower), path(&upper), path(&work));
     mount(Some("overlay"), place, Some("overlay"), MsFlags::empty(), Some(options.as_str()))?;

@@ -62,6 +62,7 @@ impl SetTask {
                 }
                 _ => {}
             }
+
             // The layout changed, or the path resolves elsewhere. Dropping the old state releases the set's lock.
             let TaskState { last, live, attempt, is_asked_still, is_out, was_of_use, served_before, .. } =
                 std::mem::take(&mut self.now);
@@ -78,6 +79,7 @@ impl SetTask {
             };
             self.claim().await?;
         }
+
         let (dirs, reserve, room) = (self.dirs.clone(), self.reserve, Arc::clone(&self.room));
         let ignore = Patterns::new(&want.spec.ignore)?;
         let (opened, live, is_half) = blocking(move || {
@@ -85,12 +87,14 @@ impl SetTask {
                 std::fs::create_dir_all(parent).map_err(crate::error::at("create directory", parent))?;
             }
             let disk = Disk::open(&dirs, layout, &ignore, reserve)?;
+            // The set's lock is now held, so a recorded hook belongs to an agent that is gone.
             end_left(&dirs.state_dir);
             let cache = Cache::open(&dirs.state_dir.join("blobs"), reserve, room)?;
             let (live, is_half) = (disk.live(), disk.live().is_none() && disk.last_whole().is_some());
             Ok((OpenSet { disk: Arc::new(Mutex::new(disk)), cache: Arc::new(cache) }, live, is_half))
         })
         .await?;
+
         self.now.live = live;
         self.now.was_of_use |= is_half;
         self.now.was_cut_short = ReloadMarker::of(&self.dirs).was_cut_short();
@@ -103,9 +107,12 @@ impl SetTask {
         Ok(opened)
     }
 
+    /// Applies the `ignore` and `owner` policies to the open set, after durably recording its patterns and secrets
+    /// marker.
     async fn keep(&mut self, want: &WantedSet, opened: &OpenSet) -> Result<()> {
         let (ignore, named) = (Patterns::new(&want.spec.ignore)?, want.spec.owner.clone());
         self.note_ignored(want).await?;
+
         let known = self.now.found.clone();
         let of_secrets = want.spec.key.is_some().then(|| self.dirs.clone());
         let found = opened.with(move |disk| {
@@ -123,6 +130,7 @@ impl SetTask {
             Ok(found)
         });
         self.now.found = found.await?;
+
         let ignored = self.now.ignored.replace(want.spec.ignore.clone());
         // Paths have changed between ignored and managed, so they need a scan.
         self.now.astray |= ignored.is_some_and(|before| before != want.spec.ignore);

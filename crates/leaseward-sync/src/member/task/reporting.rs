@@ -58,12 +58,15 @@ impl SetTask {
         }
     }
 
+    /// Logs a failed attempt, and rejects the version if the cause is local or the voters persistently lack its
+    /// content.
     pub(super) async fn failed(&mut self, want: &WantedSet, failure: &Failure) {
         let version = match (want.live, want.staged) {
             (Some(live), Some(staged)) if self.now.settled == Some(live) => staged.number,
             (Some(live), _) => live.number,
             (None, staged) => staged.map_or(0, |staged| staged.number),
         };
+
         let why = failure.to_string();
         if self.now.said.as_ref() == Some(&why) {
             tracing::debug!(set = %self.set, version, why, "version still not applied");
@@ -71,6 +74,7 @@ impl SetTask {
             tracing::warn!(set = %self.set, version, why, "version not applied");
             self.now.said = Some(why.clone());
         }
+
         let why = match failure {
             Failure::Local(_) => why,
             Failure::Source { is_answered: false, .. } => {

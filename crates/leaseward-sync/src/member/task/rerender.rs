@@ -105,6 +105,7 @@ impl SetTask {
         {
             return Err(Error::ReloadFailed { why: why.clone(), stays: false }.into());
         }
+
         let restarts = want.spec.reload.as_ref().is_some_and(|hook| hook.action().restart);
         let pause = self.now.following.restarts.undone(REPAIR_PAUSE_MAX).filter(|_| restarts);
         if pause.is_some_and(|pause| pause > LASTS_FROM) {
@@ -112,6 +113,8 @@ impl SetTask {
                        that the restart changes, or reload with a signal";
             return Err(Error::ReloadFailed { why: why.to_owned(), stays: true }.into());
         }
+
+        // Wait for a slot before staging. The inputs may change during the wait, so render again afterwards.
         let source = Arc::clone(&self.inputs.source);
         let turn = async {
             if let Some(pause) = pause {
@@ -128,6 +131,7 @@ impl SetTask {
             }
             prepared = newer;
         }
+
         self.now.following.switches.spend(RERENDER_EACH);
         if !self.stage(want, &prepared, opened).await?
             || !self.still_wanted(|now| (now.live, &now.spec) == (want.live, &want.spec))
@@ -136,6 +140,8 @@ impl SetTask {
         {
             return Ok(Outcome::Superseded);
         }
+
+        // Check the slot last, because staging and draining may have outlasted it.
         if let Some(turn) = &turn {
             tokio::select! {
                 biased;
@@ -143,12 +149,14 @@ impl SetTask {
                 () = std::future::ready(()) => {}
             }
         }
+
         // A failed reload rejects these files, not the version.
         let refused = self.now.refused.take();
         let switched = self.switch_or_again(want, (goal, &prepared), opened).await;
         let failed = std::mem::replace(&mut self.now.refused, refused);
         self.now.following.unloadable = failed.map(|failed| (prepared.wanted.manifest, failed.reload, failed.why));
         self.come_back_if_of_use();
+
         if restarts && turn.is_some() {
             // Keep the slot during this wait, so that no member acts on the state of a restarting server.
             self.unless_superseded(want, sleep(RESTART_SETTLES)).await;
@@ -158,11 +166,14 @@ impl SetTask {
         if let Outcome::Superseded = switched? {
             return Ok(Outcome::Superseded);
         }
+
         tracing::info!(set = %self.set, version = goal.number, "template inputs changed; files updated");
         self.note_rendered(goal, &prepared);
         self.now.settled = Some(goal);
         self.now.said.take_if(|_| want.live == Some(goal));
         (self.now.astray, self.now.not_repaired) = (false, None);
+
+        // Start the new watch before the cleanup, so that no edit is missed.
         let deaf = self.now.watch.take();
         self.now.seen = Arc::default();
         self.listen(opened).await;

@@ -50,6 +50,7 @@ impl SetTask {
             // Its last values may be older than those of the live files.
             self.inputs.expire(goal);
         }
+
         let keeps = self.now.came_for.replace(goal.manifest).is_some_and(|other| other != goal.manifest);
         let progress = Arc::new(Progress::default());
         let fetch = Fetch {
@@ -64,6 +65,7 @@ impl SetTask {
             door: CacheGate::default(),
             progress: Arc::clone(&progress),
         };
+
         let fetched = self.fetch_unless_superseded(want, goal, &fetch, &progress).await;
         // Blocking threads may still be working on a cancelled fetch.
         fetch.door.close().await;
@@ -91,6 +93,7 @@ impl SetTask {
         let mut superseded =
             std::pin::pin!(async { drop(watching.wait_for(|wanted| wanted.get(&set) != Some(want)).await) });
         let mut tick = interval_at(began + PROGRESS_AFTER, PROGRESS_EACH);
+
         loop {
             tokio::select! {
                 fetched = &mut fetching => return fetched.map(Some),
@@ -132,6 +135,7 @@ impl SetTask {
         opened: &OpenSet,
     ) -> Result<bool, Failure> {
         self.refuse_to_lose(want, Some(Arc::clone(&prepared.manifest)), opened).await?;
+
         let (member, prepared, opened) = (self.member(want), prepared.clone(), opened.clone());
         let (running, version) = (member.running.clone(), prepared.wanted.version);
         let (watching, set, want) = (self.wanted.clone(), self.set.clone(), want.clone());
@@ -141,6 +145,7 @@ impl SetTask {
             let is_awaited = || now().is_some_and(|now| awaits_check(&now, &want, version));
             prepared.stage(&opened, &member, &|| now().as_ref() == Some(&want), &is_awaited)
         });
+
         match self.telling(&running, version, staged).await {
             // No voter supplied a chunk that had not fit in the cache. That is not the version's fault, and is reported
             // only if it persists.

@@ -85,12 +85,15 @@ impl SetTask {
         if want.live.is_none() || self.now.stays.is_nobodys || self.has_moved().await {
             return;
         }
+
+        // Watch before scanning, so that no edit falls between the two.
         self.listen(&opened).await;
         let drifts = match opened.with(move |disk| disk.drifts(deep)).await {
             Ok(drifts) => drifts,
             Err(error) => return tracing::warn!(set = %self.set, %error, "cannot scan for drift"),
         };
         self.now.astray = !drifts.is_empty();
+
         let due = ReloadMarker::of(&self.dirs);
         let is_due = want.spec.reload.is_some() && (due.before() == Some(live) || self.now.was_cut_short);
         let is_wrong = !drifts.is_empty() || self.now.live.is_none();
@@ -99,6 +102,7 @@ impl SetTask {
             let waits = if want.spec.drift == DriftRule::Adopt { "; not adopted over a newer version" } else { "" };
             format!("v{number} stays live, and {files} of its files drifted: {path} {what}{waits}")
         });
+
         let is_given_away = self.now.is_given_away && drifts.iter().all(|drift| drift.kind == DriftKind::Owner);
         let asks = deep || is_due || is_given_away || want.spec.drift == DriftRule::Repair;
         // A repair is impossible in two cases. Decrypted content exists nowhere else, and its digests must not be
@@ -116,9 +120,11 @@ impl SetTask {
                     Some(format!("v{} stays live, and cannot be repaired: {}", live.version, error.code()));
                 return self.say_refusal().await;
             }
+
             if self.drains(want) && !self.leave_for(goal, want).await {
                 return self.end_turn();
             }
+
             let done = match is_wrong {
                 true => self.restore(want, goal, &opened).await,
                 false => self.load(want, goal, &opened, false).await,
@@ -126,6 +132,7 @@ impl SetTask {
             self.end_turn();
             self.listen(&opened).await;
             self.now.stays.half = Some(live).filter(|_| self.now.live.is_none());
+
             if let Err(failure) = done {
                 self.now.stays.wrong = Some(format!("v{} stays live, and cannot be repaired: {failure}", live.version));
             } else {
@@ -140,6 +147,7 @@ impl SetTask {
                 self.finish(&opened, None).await;
             }
         }
+
         self.say_refusal().await;
     }
 

@@ -43,6 +43,7 @@ impl SetTask {
             Err(Failure::Local(Error::Changed { .. })) => {}
             done => return done.map(|()| Outcome::Settled),
         }
+
         // The edited file may have been the only local copy of its content.
         let Some(prepared) = self.fetch(want, goal, opened).await? else { return Ok(Outcome::Superseded) };
         if !self.stage(want, &prepared, opened).await? {
@@ -84,13 +85,20 @@ impl SetTask {
         let running = member.running.clone();
         let before = self.now.live.map_or(0, |live| live.version);
         let elsewhere = self.elsewhere(want);
+
+        // Mark a drained reload before it starts, so that the machine stays out if the agent crashes during it.
         let is_out = self.now.leaves.is_some() && want.spec.reload.is_some();
         if is_out {
             due.note_out(true);
         }
+
+        // The switch, the reload and any rollback run as one blocking job under the disk lock, so cancelling this
+        // future cannot separate them.
         let done = blocking(move || {
             let mut disk = working.disk.lock().unwrap_or_else(PoisonError::into_inner);
             let reloads = member.spec.reload.is_some();
+
+            // The marker must be durable before the switch, or a crash after the switch would skip the reload.
             let was = if switches { way_back(&disk, &due) } else { was_loaded(&disk, &due) };
             if switches {
                 if reloads {
@@ -98,9 +106,13 @@ impl SetTask {
                 }
                 disk.switch()?;
             }
+
             let Err(why) = load(&member, &disk, goal.number, before) else {
                 return if reloads { due.forget().map(|()| Ok(())) } else { Ok(Ok(())) };
             };
+
+            // The reload failed. The marker stays unless the previous version is loaded again, so that a reload is
+            // retried.
             let files = disk.live().map(|live| live.manifest);
             let stays = was.as_ref().is_none_or(|(live, _)| disk.live() == Some(*live));
             let back = was.filter(|_| !stays);
@@ -110,6 +122,7 @@ impl SetTask {
             Ok(Err((Error::ReloadFailed { why, stays }, files)))
         });
         let done = self.telling(&running, goal.number, done).await;
+
         if std::mem::take(&mut self.now.was_cut_short) || is_out {
             ReloadMarker::of(&self.dirs).note_out(false);
         }
@@ -122,10 +135,12 @@ impl SetTask {
             }
             _ => self.now.in_vain = Pace::default(),
         }
+
         // After a failure, only the disk knows which version is live.
         let live = opened.with(|disk| Ok(disk.live())).await?;
         self.now.live = live;
         let Err((error, files)) = done? else { return Ok(()) };
+
         // A version that stays live is reloaded again. One that was rolled back is retried only on request.
         if let Error::ReloadFailed { why, stays: false } = &error {
             let (terms, reload) = (self.terms.clone(), want.spec.reload.clone());

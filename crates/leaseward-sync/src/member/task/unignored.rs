@@ -124,6 +124,7 @@ fn refuse_loss(disk: &Disk, next: Option<&EncodedManifest>, forgotten: &[String]
     let Ok(root) = Dir::open(&target) else { return Ok(()) };
     let (was, live) = (Patterns::new(forgotten)?, disk.last_whole());
     let versions = || live.iter().map(|(_, live)| &**live).chain(next).map(|version| -> &Manifest { version });
+
     let mut look = |path: &str, dir: &Dir, name: &OsStr, stat: &Stat| {
         let is_a_programs = || match kind(stat) {
             // An unreadable directory may hold a program's files.
@@ -137,9 +138,11 @@ fn refuse_loss(disk: &Disk, next: Option<&EncodedManifest>, forgotten: &[String]
             false => Ok(()),
         }
     };
+
     if disk.layout() == Layout::Tree {
         return root.roam_mount(&mut look);
     }
+
     // The files layout touches only the paths of these versions.
     let mut parents = Parents::new(&root);
     for path in versions().flat_map(|version| &version.entries).map(|entry| entry.path.as_str()) {

@@ -56,6 +56,7 @@ impl SetTask {
         if self.now.settled != Some(goal) {
             return Ok(());
         }
+
         // Watch before scanning, so that an edit during the scan triggers another.
         self.listen(&opened).await;
         self.now.astray = true;
@@ -74,6 +75,7 @@ impl SetTask {
                 return Err(error.into());
             }
         };
+
         if drifts.is_empty() {
             (self.now.astray, self.now.not_repaired) = (false, None);
             self.now.is_given_away = false;
@@ -81,11 +83,13 @@ impl SetTask {
             self.report(SyncState::Applied).await;
             return Ok(());
         }
+
         if self.now.is_given_away && drifts.iter().all(|drift| drift.kind == DriftKind::Owner) {
             // An owner change is enforced like a new version, whatever the drift rule.
             let told = self.told(&drifts).await;
             return self.repair_or_say(want, goal, &opened, (&told, drifts.len() as u64)).await;
         }
+
         tracing::warn!(set = %self.set, files = drifts.len(), first = %drifts[0].path, "drift detected");
         if want.spec.drift != DriftRule::Repair && !deep {
             // The rule no longer asks for a repair, so its last failure is irrelevant.
@@ -94,6 +98,7 @@ impl SetTask {
         let not_adopted = self.not_adopted(want, &drifts, &opened).await;
         let (told, all) = (self.told(&drifts).await, drifts.len() as u64);
         self.report(self.drifted(not_adopted.as_deref(), &told, all)).await;
+
         // An operator's explicit request repairs drift whatever the rule.
         if want.spec.drift == DriftRule::Repair || deep {
             if !deep && self.now.repairs.undone(REPAIR_PAUSE_MAX).is_some() {
@@ -158,6 +163,7 @@ impl SetTask {
             return Some("not adopted: the set uses overlays or templates: publish its sources instead".to_owned());
         }
         let tree = opened.with(|disk| Ok(disk.whole())).await.ok()??.1;
+
         // Include the parent directories, which a valid tree needs.
         let paths = drifts.iter().flat_map(|drift| Path::new(&drift.path).ancestors());
         let changed: BTreeSet<String> = paths.map(|path| path.to_string_lossy().into_owned()).collect();
@@ -188,6 +194,7 @@ impl SetTask {
         SyncState::Drifted { paths: why.chain(told.iter().cloned()).collect(), all }
     }
 
+    /// Repairs drift by installing the live version again.
     pub(super) async fn repair(
         &mut self,
         want: &WantedSet,
@@ -199,11 +206,13 @@ impl SetTask {
         if !self.stage(want, &prepared, opened).await? {
             return Ok(());
         }
+
         if self.drains(want) && self.now.last != said {
             // Staging progress has replaced the drift report, and would hide it until a drain slot is free.
             let drifted = said.map(|said| said.state).filter(|state| matches!(state, SyncState::Drifted { .. }));
             self.report(drifted.unwrap_or(SyncState::Behind)).await;
         }
+
         let switched = match !self.has_moved().await && (!self.drains(want) || self.leave_for(goal, want).await) {
             true => self.switch_or_again(want, (goal, &prepared), opened).await,
             false => Ok(Outcome::Superseded),
@@ -212,10 +221,13 @@ impl SetTask {
         if let Outcome::Superseded = switched? {
             return Ok(());
         }
+
         self.now.settled = Some(goal);
         (self.now.astray, self.now.not_repaired) = (false, None);
         self.now.repairs.done();
         self.now.is_given_away = false;
+
+        // Start the new watch before the cleanup, so that no edit is missed.
         let deaf = self.now.watch.take();
         self.now.seen = Arc::default();
         self.listen(opened).await;
