@@ -13,7 +13,7 @@ use rustix::fs::{Mode, Stat, XattrFlags, fchmod, fremovexattr, fsetxattr};
 use rustix::io::Errno;
 
 use super::acl::{ACCESS, Acl, DEFAULT};
-use super::dir::{Dir, Kind, Parents, is_shut, kind};
+use super::dir::{Dir, Kind, Parents, is_unreachable, kind};
 use super::xattr;
 use crate::error::{Result, at};
 
@@ -42,7 +42,7 @@ impl LocalAccess {
             stat.map(|_| Self::of(dir.file(name)?, &dir.path().join(name))).transpose()
         });
         match found {
-            Err(error) if is_shut(&error) => Ok(None),
+            Err(error) if is_unreachable(&error) => Ok(None),
             found => found,
         }
     }

@@ -28,7 +28,7 @@ impl Host {
         fs::create_dir_all(host.path("src/d")).unwrap();
         fs::set_permissions(host.path("src/d"), Permissions::from_mode(0o700)).unwrap();
         let ignore = Patterns::new(&["cache".to_owned()]).unwrap();
-        host.tree = is_tree.then(|| Applier::open_beside(&host.dirs(), &ignore).unwrap().with_reserve(0));
+        host.tree = is_tree.then(|| Applier::open_with_ignored(&host.dirs(), &ignore).unwrap().with_reserve(0));
         host.publish(&[("a", "a1"), ("d/b", "b1")]);
         Some(host)
     }

@@ -162,7 +162,7 @@ impl Dir {
         match self.open_within(relative.as_ref(), OFlags::PATH, 0, ON_THIS_MOUNT) {
             Err(Error::OtherFileSystem { .. }) => Ok(true),
             Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::PermissionDenied => Ok(true),
-            Err(error) if is_shut(&error) => Ok(false),
+            Err(error) if is_unreachable(&error) => Ok(false),
             found => found.map(|_| false),
         }
     }
@@ -411,7 +411,7 @@ impl Dir {
         }
         let child = match self.child_within(name, ON_THIS_MOUNT) {
             // An unreadable directory can still be removed if it is empty.
-            Err(error) if is_shut(&error) => return if self.remove_empty(name)? { Ok(()) } else { Err(error) },
+            Err(error) if is_unreachable(&error) => return if self.remove_empty(name)? { Ok(()) } else { Err(error) },
             child => child?,
         };
 
@@ -429,16 +429,16 @@ impl Dir {
     /// The walk tolerates concurrent changes and any content. It skips entries that disappear, and does not enter
     /// directories that are unreadable or too deep for a set. A non-UTF-8 name is visited with a lossy path, and is not
     /// entered.
-    pub(crate) fn roam(&self, visit: &mut impl FnMut(&str, &Self, &OsStr, &Stat) -> Result<()>) -> Result<()> {
-        self.roam_below("", 1, BENEATH, visit)
+    pub(crate) fn visit_all(&self, visit: &mut impl FnMut(&str, &Self, &OsStr, &Stat) -> Result<()>) -> Result<()> {
+        self.visit_below("", 1, BENEATH, visit)
     }
 
-    /// Like [`Self::roam`], but does not enter mounts.
-    pub(crate) fn roam_mount(&self, visit: &mut impl FnMut(&str, &Self, &OsStr, &Stat) -> Result<()>) -> Result<()> {
-        self.roam_below("", 1, ON_THIS_MOUNT, visit)
+    /// Like [`Self::visit_all`], but does not enter mounts.
+    pub(crate) fn visit_mount(&self, visit: &mut impl FnMut(&str, &Self, &OsStr, &Stat) -> Result<()>) -> Result<()> {
+        self.visit_below("", 1, ON_THIS_MOUNT, visit)
     }
 
-    fn roam_below(
+    fn visit_below(
         &self,
         above: &str,
         depth: usize,
@@ -454,16 +454,16 @@ impl Dir {
                 continue;
             }
             match self.child_within(&name, within) {
-                Ok(child) => child.roam_below(&path, depth + 1, within, visit)?,
+                Ok(child) => child.visit_below(&path, depth + 1, within, visit)?,
                 Err(Error::OtherFileSystem { .. }) => {}
-                Err(error) if is_shut(&error) => {}
+                Err(error) if is_unreachable(&error) => {}
                 Err(error) => return Err(error),
             }
         }
         Ok(())
     }
 
-    /// Like [`Self::roam`], but fails on entries that no set may contain.
+    /// Like [`Self::visit_all`], but fails on entries that no set may contain.
     #[cfg(test)]
     pub(crate) fn walk(&self, visit: &mut impl FnMut(&str, &Self, &OsStr, &Stat) -> Result<()>) -> Result<()> {
         self.walk_below("", 1, visit)
@@ -494,7 +494,7 @@ impl Dir {
 }
 
 /// Returns whether `error` means that a directory is missing, is no longer a directory, or is inaccessible.
-pub(crate) fn is_shut(error: &Error) -> bool {
+pub(crate) fn is_unreachable(error: &Error) -> bool {
     use std::io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
     match error {
         // A symbolic link is in the way.

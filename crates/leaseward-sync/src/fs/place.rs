@@ -10,10 +10,10 @@ pub(crate) enum TargetLocation {
     /// The path resolves to the open directory.
     Here,
     /// The path resolves elsewhere and no live files are left behind, so the set can be reopened.
-    Anew,
+    Reopenable,
     /// The path resolves elsewhere, but the live and ignored files may still be at the old location. This may be
     /// temporary.
-    Astray,
+    Displaced,
 }
 
 /// Returns the device and inode of a path, following symbolic links.

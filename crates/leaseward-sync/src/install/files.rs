@@ -28,11 +28,11 @@ use std::sync::Arc;
 
 use leaseward_state::config::{Digest, Manifest, ManifestEntry, ManifestNode};
 
-use self::baseline::{Baseline, DriftedFiles, put_aside};
+use self::baseline::{Baseline, DriftedFiles, back_up};
 use self::journal::{
     Op, SwitchJournal, encode_paths, encode_version, journal, read_journal, read_paths, read_version, write_durably,
 };
-use self::plan::{StoredBytes, as_it_was_put, refuse_mounts};
+use self::plan::{StoredBytes, read_intact_chunk, refuse_mounts};
 use self::play::JournalRunner;
 use self::undo::Undo;
 use crate::error::{Error, Result, at};
@@ -40,7 +40,7 @@ use crate::format::frame;
 use crate::format::manifest::{check_with, encode};
 use crate::format::tables::DigestMap;
 use crate::fs::binds::{self, Bind};
-use crate::fs::dir::{Dir, Parents, is_shut};
+use crate::fs::dir::{Dir, Parents, is_unreachable};
 use crate::fs::owner::{Owner, Owners};
 use crate::fs::place::{TargetLocation, identity};
 use crate::fs::space;
@@ -77,10 +77,10 @@ pub struct InPlace {
     /// The chunks of replaced owner-only files. They stay in memory, because a secret is never copied to another file.
     back: RollbackChunks,
     /// Interrupted switches, oldest first. Files at their paths may have been installed by them.
-    halves: Vec<SwitchJournal>,
+    interrupted: Vec<SwitchJournal>,
     /// The paths of interrupted switches. Their directory entries may not be durable, and retrying a failed sync would
     /// prove nothing.
-    doubted: BTreeSet<String>,
+    unsynced_paths: BTreeSet<String>,
     /// Drifted paths that a version dropped, but that were left in place because they could not be backed up. A later
     /// version that has such a path may replace it.
     left: BTreeSet<String>,
@@ -98,9 +98,9 @@ struct StagedFiles {
     ops: Vec<Op>,
     done: Applied,
     /// The metadata of the affected paths at staging.
-    stood: Baseline,
+    staged_metadata: Baseline,
     /// Drifted files that the switch replaces or removes.
-    by_hand: DriftedFiles,
+    drifted: DriftedFiles,
     /// Drifted paths that the switch leaves in place; see [`InPlace::left`].
     left: BTreeSet<String>,
 }
@@ -133,12 +133,12 @@ impl InPlace {
     /// # Errors
     /// [`Error::Busy`] if another process has it open, [`Error::Io`], [`Error::DiskFull`].
     pub fn open(dirs: &SetDirs) -> Result<Self> {
-        Self::open_beside(dirs, &Patterns::default())
+        Self::open_with_ignored(dirs, &Patterns::default())
     }
 
     /// Like [`InPlace::open`], with the set's ignored paths. Recovery needs them, because programs may have written
     /// those paths since the crash.
-    pub(crate) fn open_beside(dirs: &SetDirs, ignore: &Patterns) -> Result<Self> {
+    pub(crate) fn open_with_ignored(dirs: &SetDirs, ignore: &Patterns) -> Result<Self> {
         std::fs::create_dir_all(&dirs.target).map_err(at("create directory", &dirs.target))?;
         std::fs::create_dir_all(&dirs.state_dir).map_err(at("create directory", &dirs.state_dir))?;
         let lock = Lock::take(&dirs.state_dir.join("lock"))?;
@@ -156,8 +156,8 @@ impl InPlace {
             owners: Owners::default(),
             reserve: RESERVE_BYTES,
             back: RollbackChunks::default(),
-            halves: Vec::new(),
-            doubted: BTreeSet::new(),
+            interrupted: Vec::new(),
+            unsynced_paths: BTreeSet::new(),
             left: BTreeSet::new(),
             is_journaled: false,
             _lock: lock,
@@ -166,14 +166,14 @@ impl InPlace {
         // Load the recorded state before the replay, which uses it to tell managed files from unmanaged ones.
         this.live = read_version(&this.state_dir, LIVE);
         this.left = read_paths(&this.state_dir, LEFT);
-        this.read_halves()?;
+        this.read_interrupted()?;
         if let Some(begun) = read_journal(&this.state_dir, JOURNAL) {
             let (target, version) = (this.target.display().to_string(), begun.version);
             tracing::info!(target, version, "resuming an interrupted switch");
             if let Err(error) = this.resume(&begun) {
                 tracing::warn!(target, version, %error,
                     "cannot resume the interrupted switch; no version is complete until the next apply");
-                this.doubt(begun);
+                this.mark_interrupted(begun);
             }
         }
 
@@ -206,7 +206,7 @@ impl InPlace {
     /// Returns the live version, or `None` after an incomplete switch.
     #[must_use]
     pub fn live(&self) -> Option<Live> {
-        let whole = self.live.as_ref().filter(|_| self.halves.is_empty());
+        let whole = self.live.as_ref().filter(|_| self.interrupted.is_empty());
         whole.map(|(version, manifest)| Live { version: *version, manifest: digest_of(&encode(manifest)) })
     }
 
@@ -217,7 +217,7 @@ impl InPlace {
     }
 
     /// Returns the last completely installed version and its manifest, even after an incomplete switch.
-    pub(crate) fn last_whole(&self) -> Option<(Live, Manifest)> {
+    pub(crate) fn last_complete(&self) -> Option<(Live, Manifest)> {
         let (version, manifest) = self.live.clone()?;
         Some((Live { version, manifest: digest_of(&encode(&manifest)) }, manifest))
     }
@@ -278,13 +278,13 @@ impl InPlace {
 
     /// Returns whether `target`, the path that the set was opened with, still resolves to the set's directory. This
     /// layout keeps no directory open, so it uses whichever one is at the resolved path.
-    pub(crate) fn leads(&self, target: &Path) -> TargetLocation {
+    pub(crate) fn locate_target(&self, target: &Path) -> TargetLocation {
         let is_gone = matches!(self.target.try_exists(), Ok(false));
         if !is_gone && identity(target) == identity(&self.target) {
             return TargetLocation::Here;
         }
         let is_removed = is_gone && self.target.parent().and_then(identity) == self.above;
-        if is_removed || self.live.is_none() { TargetLocation::Anew } else { TargetLocation::Astray }
+        if is_removed || self.live.is_none() { TargetLocation::Reopenable } else { TargetLocation::Displaced }
     }
 
     /// Returns how the files of the live version differ from it. Other files in the directory are not examined.
@@ -343,11 +343,11 @@ impl InPlace {
 
     /// Like [`InPlace::needs`], plus the space for the rollback data in `cache`. If the uncompressed data would not
     /// fit, it is compressed to find its real size.
-    pub(crate) fn needs_beside(&self, manifest: &Manifest, cache: &BlobStore) -> Result<crate::Needs> {
+    pub(crate) fn needs_with_rollback(&self, manifest: &Manifest, cache: &BlobStore) -> Result<crate::Needs> {
         let (mut needs, root) = (self.needs(manifest)?, self.root()?);
         let own = needs.space;
         let fits = |stored: &StoredBytes<'_>| {
-            let back = self.way_back(manifest, cache, stored);
+            let back = self.rollback_space(manifest, cache, stored);
             if !root.is_on_device_of(cache.root())? {
                 return space::fits(back, cache.root(), self.reserve).map(|()| own);
             }
@@ -355,7 +355,7 @@ impl InPlace {
             space::fits(both, &root, self.reserve).map(|()| both)
         };
         let packed = |path: &str, offset, chunk| {
-            let plain = as_it_was_put(&root, path, offset, chunk).ok()??;
+            let plain = read_intact_chunk(&root, path, offset, chunk).ok()??;
             Some(frame::pack(&plain).ok()?.len() as u64)
         };
         needs.space = fits(&|_, _, chunk| Some(chunk.size.into())).or_else(|_| fits(&packed))?;
@@ -393,7 +393,7 @@ impl InPlace {
         match staged {
             Ok(ready) => {
                 self.ready = Some(ready);
-                if !self.halves.is_empty() {
+                if !self.interrupted.is_empty() {
                     // Files that the failed switch replaced now exist only in these chunks.
                     self.back.bytes += held.bytes;
                     self.back.chunks.extend(held.chunks);
@@ -421,18 +421,19 @@ impl InPlace {
     /// staged, or if a file of the set was modified since staging; [`Error::OtherFileSystem`] if a path is mounted
     /// over. The next [`InPlace::stage`] then checks every file.
     pub fn switch(&mut self) -> Result<Applied> {
-        let Some(StagedFiles { version, manifest, ops, done, stood, by_hand, left }) = self.ready.take() else {
+        let Some(StagedFiles { version, manifest, ops, done, staged_metadata, drifted, left }) = self.ready.take()
+        else {
             return Err(Error::Changed { path: self.target.clone() });
         };
         let root = self.root()?;
 
         // Back up drifted files before any is replaced. Backups from an interrupted switch are kept, because they are
         // the only copies.
-        let looked = put_aside(&root, &by_hand, &self.state_dir, FOUND, !self.halves.is_empty())
+        let looked = back_up(&root, &drifted, &self.state_dir, FOUND, !self.interrupted.is_empty())
             .and_then(|()| self.leave(left))
             // Check after the backup, so that a file edited during the copy makes the version be staged again.
             .and_then(|()| refuse_mounts(&root, &ops))
-            .and_then(|()| stood.check(&root))
+            .and_then(|()| staged_metadata.check(&root))
             // This comes after the check, because its hard links change ctime.
             .and_then(|()| Undo::prepare(root, &ops));
         let undo = looked.or_else(|error| self.clear_stage().and(Err(error)))?;
@@ -442,7 +443,7 @@ impl InPlace {
         if let Err(error) = write_durably(&self.state_dir, JOURNAL, &journal(&begun)) {
             // The rename may have succeeded before the failure, and then the next open replays the journal.
             if !self.state_dir.stat(JOURNAL).is_ok_and(|found| found.is_none()) {
-                self.doubt(begun);
+                self.mark_interrupted(begun);
             }
             return Err(error);
         }
@@ -457,7 +458,7 @@ impl InPlace {
         if is_undone.unwrap_or(false) {
             self.clear_stage()?;
         } else {
-            self.doubt(begun);
+            self.mark_interrupted(begun);
         }
         Err(error)
     }
@@ -466,11 +467,11 @@ impl InPlace {
     /// one is already recorded.
     fn undo(&mut self, undo: &Undo, begun: &SwitchJournal) -> Result<bool> {
         let is_recorded = read_version(&self.state_dir, LIVE) != self.live || self.state_dir.stat(JOURNAL)?.is_none();
-        if is_recorded || !self.halves.is_empty() {
+        if is_recorded || !self.interrupted.is_empty() {
             return Ok(false);
         }
         undo.run(&begun.ops)?;
-        self.forget_halves().map(|()| true)
+        self.clear_interrupted().map(|()| true)
     }
 
     /// Durably records the drifted paths that a version leaves in place.
@@ -486,8 +487,8 @@ impl InPlace {
     /// backs up new drift.
     fn resume(&mut self, begun: &SwitchJournal) -> Result<()> {
         let root = self.root()?;
-        JournalRunner::new(&root, &begun.manifest, None, &self.owners).prove(&begun.ops)?;
-        put_aside(&root, &self.by_hand_since(&root, begun)?, &self.state_dir, FOUND, true)?;
+        JournalRunner::new(&root, &begun.manifest, None, &self.owners).verify_staged(&begun.ops)?;
+        back_up(&root, &self.drifted_since(&root, begun)?, &self.state_dir, FOUND, true)?;
         self.play(begun)
     }
 
@@ -505,7 +506,7 @@ impl InPlace {
             write_durably(&self.state_dir, PREVIOUS, &encode_version(*before, tree))?;
         }
         write_durably(&self.state_dir, LIVE, &encode_version(begun.version, &begun.manifest))?;
-        self.forget_halves()?;
+        self.clear_interrupted()?;
         self.live = Some((begun.version, begun.manifest.clone()));
 
         // The version is live. The rest is cleanup, and cannot fail the switch.
@@ -544,7 +545,7 @@ fn difference(
     let mut parents = Parents::new(root);
     let (dir, name) = match parents.of(&entry.path) {
         // A parent directory is missing, inaccessible or no longer a directory.
-        Err(error) if is_shut(&error) => return Ok(Some(DriftKind::Missing)),
+        Err(error) if is_unreachable(&error) => return Ok(Some(DriftKind::Missing)),
         found => found?,
     };
     match dir.stat(name)? {

@@ -192,8 +192,8 @@ fn whatever_was_touched_since_it_was_looked_at_is_looked_at_again_before_anythin
         let stands = place.files();
         assert!(matches!(open.switch(), Err(Error::Changed { .. })), "{what}");
         let is_stage = |path: &str| path.starts_with(STAGE);
-        let stood: BTreeMap<_, _> = stands.into_iter().filter(|(path, _)| !is_stage(path)).collect();
-        assert_eq!(place.files(), stood, "{what}: something was replaced");
+        let staged_metadata: BTreeMap<_, _> = stands.into_iter().filter(|(path, _)| !is_stage(path)).collect();
+        assert_eq!(place.files(), staged_metadata, "{what}: something was replaced");
         assert_eq!((open.staged(), open.live().unwrap().version), (None, 1), "{what}");
         // When staged again, the version wins, and unmanaged files are left alone.
         let again = place.apply(&mut open, 2, &two);
@@ -472,7 +472,7 @@ fn a_path_on_another_file_system_is_refused_before_anything_is_replaced() {
     // A later mount with the same content.
     stage(&mut open, 2).unwrap();
     let Some(mount) = Mount::at(&at) else { return };
-    open.ready.as_mut().unwrap().stood = Baseline::default();
+    open.ready.as_mut().unwrap().staged_metadata = Baseline::default();
     refused(open.switch().map(drop), &open);
     drop(mount);
     place.apply(&mut open, 2, &two).unwrap();

@@ -22,7 +22,7 @@ use super::tree::{DriftKind, differs};
 use crate::digest_of;
 use crate::error::{Error, Result, at};
 use crate::format::manifest::encode;
-use crate::fs::dir::{Dir, Kind, Parents, is_shut, kind};
+use crate::fs::dir::{Dir, Kind, Parents, is_unreachable, kind};
 use crate::fs::owner::Owners;
 use crate::patterns::Patterns;
 
@@ -56,12 +56,12 @@ impl TakeoverPlan {
             Ok(())
         };
         if layout == Layout::Tree {
-            root.roam(&mut visit)?;
+            root.visit_all(&mut visit)?;
         } else {
             for entry in entries() {
                 let mut parents = Parents::new(root);
                 let (dir, name) = match parents.of(&entry.path) {
-                    Err(error) if is_shut(&error) => continue,
+                    Err(error) if is_unreachable(&error) => continue,
                     place => place?,
                 };
                 if let Some(stat) = dir.stat(name)? {

@@ -61,12 +61,12 @@ use crate::{BlobStore, EncodedManifest, Scanned, digest_of};
 
 pub use self::build::Applied;
 pub(crate) use self::build::{ChunkBytes, Source};
-pub(crate) use self::checked::lend;
+pub(crate) use self::checked::copy_ignored;
 pub(crate) use self::drift::differs;
 pub use self::drift::{Drift, DriftKind};
-pub(crate) use self::hand_over::refuse_others;
+pub(crate) use self::hand_over::refuse_unmanaged_files;
 pub(crate) use self::lock::Lock;
-pub(crate) use self::preserve::is_as_put;
+pub(crate) use self::preserve::has_published_content;
 pub(crate) use self::record::{Record, Stamp, is_name as is_record};
 pub(crate) use self::retired::{remove_unused, stale_process};
 
@@ -111,14 +111,14 @@ pub struct Applier {
     /// Progress of writing the files that are being staged.
     pub(crate) written: Arc<Progress>,
     /// Whether this is a rollback after a failed reload. Conflicts with ignored files do not block a rollback.
-    is_going_back: bool,
+    is_rolling_back: bool,
     /// Whether no old tree has been found bind-mounted since the last switch, so that the next plan can skip that
     /// check.
     are_old_trees_free: AtomicBool,
     /// The next tree, prelinked before any version needs it.
-    ahead: Option<PrelinkedTree>,
+    prelinked: Option<PrelinkedTree>,
     /// The minimum number of files for which prelinking pays off.
-    ahead_from: usize,
+    prelink_min_files: usize,
     /// The cached record of the live tree, including stamps that were refreshed since it was written.
     known: Mutex<Option<(TreeId, Arc<Record>)>>,
     /// The most recent plan, kept so that staging need not repeat the work of [`Applier::plan_for`].
@@ -126,7 +126,7 @@ pub struct Applier {
     /// The stamps of the live tree from just before its switch. `Some` until [`Applier::finish`] takes them.
     unfinished: Option<Vec<Stamp>>,
     /// The ignored paths that the last switch preserved. The previous tree still has links to the files.
-    carried: Option<preserve::PreservedPaths>,
+    preserved: Option<preserve::PreservedPaths>,
     /// The ignored path that blocked the last switch, because it could not be preserved.
     stuck: Option<preserve::UnmovablePath>,
     steps: Steps,
@@ -194,7 +194,7 @@ impl Applier {
 
     /// Like [`Applier::open`], with the set's ignored paths. Recovery needs them to recognize a tree restored from a
     /// backup, which also contains ignored files.
-    pub(crate) fn open_beside(dirs: &SetDirs, ignore: &Patterns) -> Result<Self> {
+    pub(crate) fn open_with_ignored(dirs: &SetDirs, ignore: &Patterns) -> Result<Self> {
         Self::open_with(dirs, ignore.clone(), Steps::default())
     }
 
@@ -217,14 +217,14 @@ impl Applier {
             owners: Owners::default(),
             ready: None,
             written: Arc::default(),
-            is_going_back: false,
+            is_rolling_back: false,
             are_old_trees_free: AtomicBool::new(false),
-            ahead: None,
-            ahead_from: AHEAD_FILES_MIN,
+            prelinked: None,
+            prelink_min_files: AHEAD_FILES_MIN,
             known: Mutex::default(),
             planned: None,
             unfinished: None,
-            carried: None,
+            preserved: None,
             stuck: None,
             steps,
             _lock: lock,
@@ -244,7 +244,7 @@ impl Applier {
         let owners = owners.into();
         self.ignore = ignore;
         if self.owners != owners {
-            (self.planned, self.ahead) = (None, None);
+            (self.planned, self.prelinked) = (None, None);
             self.owners = owners;
             // The staged tree was built with the previous owners.
             if let Err(error) = self.unstage() {
@@ -255,8 +255,8 @@ impl Applier {
     }
 
     /// Sets whether the following stages and switches are a rollback after a failed reload.
-    pub(crate) fn going_back(&mut self, is: bool) {
-        self.is_going_back = is;
+    pub(crate) fn set_rolling_back(&mut self, is: bool) {
+        self.is_rolling_back = is;
     }
 
     /// Returns the version that is live, as verified when the set was opened or last applied.
@@ -277,8 +277,8 @@ impl Applier {
     /// # Errors
     /// [`Error::Io`].
     pub fn live_tree(&self) -> Result<Option<Scanned>> {
-        let lender = self.lender(&self.slots.state().live, &self.names.live)?;
-        Ok(lender.map(|lender| Scanned::of(Arc::clone(&lender.record.manifest), lender.root)))
+        let source_tree = self.source_tree(&self.slots.state().live, &self.names.live)?;
+        Ok(source_tree.map(|source_tree| Scanned::of(Arc::clone(&source_tree.record.manifest), source_tree.root)))
     }
 
     /// Returns the `ignore` patterns and the owners.
@@ -461,7 +461,7 @@ impl Applier {
     }
 
     /// Replaces the cached record of the live tree.
-    fn know(&self, record: Option<(TreeId, Arc<Record>)>) {
+    fn cache_record(&self, record: Option<(TreeId, Arc<Record>)>) {
         *self.known.lock().unwrap_or_else(PoisonError::into_inner) = record;
     }
 
@@ -472,14 +472,14 @@ impl Applier {
     }
 
     /// Returns whether `target`, the path that the set was opened with, still resolves to the open directory.
-    pub(crate) fn leads(&self, target: &Path) -> TargetLocation {
+    pub(crate) fn locate_target(&self, target: &Path) -> TargetLocation {
         let Ok(own) = self.parent.own_stat().map(|own| Some((own.st_dev, own.st_ino))) else {
-            return TargetLocation::Anew;
+            return TargetLocation::Reopenable;
         };
         match identity(above(target)) == own {
             true if identity(self.parent.path()) == own => TargetLocation::Here,
-            false if self.target_is_ours().unwrap_or(false) => TargetLocation::Astray,
-            _ => TargetLocation::Anew,
+            false if self.target_is_ours().unwrap_or(false) => TargetLocation::Displaced,
+            _ => TargetLocation::Reopenable,
         }
     }
 
@@ -499,18 +499,18 @@ impl Applier {
 
     /// Builds and syncs the new tree at the staging path, and records it as staged.
     fn build(&mut self, wanted: Live, manifest: &Arc<EncodedManifest>, source: &mut Source<'_>) -> Result<()> {
-        let (mut plan, mut lenders, mut exists) = self.plan_of(wanted.manifest, manifest)?;
-        let ahead = self.take_ahead()?;
-        if ahead.is_none() && lenders.iter().any(SourceTree::assumes) {
+        let (mut plan, mut source_trees, mut exists) = self.plan_of(wanted.manifest, manifest)?;
+        let prelinked = self.take_prelinked()?;
+        if prelinked.is_none() && source_trees.iter().any(SourceTree::assumes) {
             // The plan relies on a prelinked tree that has since been removed or replaced.
-            (plan, lenders, exists) = self.prepare(manifest, &|_| false)?;
+            (plan, source_trees, exists) = self.prepare(manifest, &|_| false)?;
         }
 
         // The root gets its ACL before it has entries, because new entries inherit the default ACL.
-        let root = if ahead.is_some() { self.parent.child(&self.names.next)? } else { self.make_root()? };
+        let root = if prelinked.is_some() { self.parent.child(&self.names.next)? } else { self.make_root()? };
         let live = exists.then(|| self.parent.child(&self.names.live)).transpose()?;
         let mut replaced = ReplacedAccess::default();
-        self.dress_root(&root, exists, replaced.read(live.as_ref(), ".", Kind::Directory)?)?;
+        self.copy_root_access(&root, exists, replaced.read(live.as_ref(), ".", Kind::Directory)?)?;
 
         // The state may name the staged tree before that tree is complete, because recovery trusts it only at the live
         // path. So the state file is synced together with the tree, which saves one wait for the disk.
@@ -527,9 +527,9 @@ impl Applier {
             parent: &self.parent,
             state_dir: &self.state_dir,
             record: &record::name(wanted.version, wanted.manifest),
-            lenders: &lenders,
+            source_trees: &source_trees,
             plan: &plan,
-            ahead: ahead.as_ref(),
+            prelinked: prelinked.as_ref(),
             owners: &self.owners,
             steps: &mut self.steps,
             source: &mut |digest| source(digest),
@@ -570,7 +570,7 @@ impl Applier {
 
     /// Gives the root of the next tree the owner and mode of the live one. The root stays writable for the build; the
     /// switch sets the exact mode.
-    fn dress_root(&self, root: &Dir, exists: bool, access: Option<LocalAccess>) -> Result<()> {
+    fn copy_root_access(&self, root: &Dir, exists: bool, access: Option<LocalAccess>) -> Result<()> {
         let mut mode = 0o755;
         if exists && let Some(live) = self.parent.stat(&self.names.live)? {
             mode = live.st_mode & 0o777;

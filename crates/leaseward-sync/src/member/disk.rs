@@ -56,10 +56,10 @@ impl Disk {
         }
     }
 
-    /// See [`Applier::going_back`]. The files layout retains no replaced tree, so it makes no exception for a rollback.
-    pub(crate) fn going_back(&mut self, is: bool) {
+    /// See [`Applier::set_rolling_back`]. The files layout retains no replaced tree, so it makes no exception for a rollback.
+    pub(crate) fn set_rolling_back(&mut self, is: bool) {
         if let Self::Tree(disk) = self {
-            disk.going_back(is);
+            disk.set_rolling_back(is);
         }
     }
 
@@ -78,10 +78,10 @@ impl Disk {
     }
 
     /// Returns whether `target` still resolves to the open directory.
-    pub(crate) fn leads(&self, target: &Path) -> TargetLocation {
+    pub(crate) fn locate_target(&self, target: &Path) -> TargetLocation {
         match self {
-            Self::Tree(disk) => disk.leads(target),
-            Self::Files(disk) => disk.leads(target),
+            Self::Tree(disk) => disk.locate_target(target),
+            Self::Files(disk) => disk.locate_target(target),
         }
     }
 
@@ -111,11 +111,11 @@ impl Disk {
     }
 
     /// Like [`Self::whole`], but with the files layout also returns the version from before an incomplete switch.
-    pub(crate) fn last_whole(&self) -> Option<(Live, Arc<EncodedManifest>)> {
+    pub(crate) fn last_complete(&self) -> Option<(Live, Arc<EncodedManifest>)> {
         match self {
             Self::Tree(_) => self.whole(),
             Self::Files(disk) => {
-                disk.last_whole().map(|(live, manifest)| (live, Arc::new(EncodedManifest::new(manifest))))
+                disk.last_complete().map(|(live, manifest)| (live, Arc::new(EncodedManifest::new(manifest))))
             }
         }
     }
@@ -141,7 +141,7 @@ impl Disk {
         let (target, layout) = (self.target(), self.layout());
         let (needs, rules) = match self {
             Self::Tree(disk) => (disk.plan_for(name, manifest, is_held), disk.rules()),
-            Self::Files(disk) => (disk.needs_beside(manifest, cache.files()), disk.rules()),
+            Self::Files(disk) => (disk.needs_with_rollback(manifest, cache.files()), disk.rules()),
         };
         if let Err(Error::TargetNotOurs { .. }) = needs {
             takeover::answer(&target, manifest, rules, layout)?;
@@ -231,18 +231,18 @@ impl Disk {
 
     /// Prepares the staged version for the check hook by copying the ignored files into it. The files layout first
     /// builds a complete tree. Returns the number of paths left out and the first of them, if there are any.
-    pub(crate) fn lend_own(&mut self) -> Result<Option<(usize, String)>> {
+    pub(crate) fn add_ignored_for_check(&mut self) -> Result<Option<(usize, String)>> {
         match self {
-            Self::Tree(disk) => disk.lend_own(),
-            Self::Files(disk) => disk.show_whole(),
+            Self::Tree(disk) => disk.add_ignored_for_check(),
+            Self::Files(disk) => disk.build_check_tree(),
         }
     }
 
     /// Restores the staged version to its published content after the check hook.
-    pub(crate) fn take_back_own(&mut self) -> Result<()> {
+    pub(crate) fn undo_check_changes(&mut self) -> Result<()> {
         match self {
-            Self::Tree(disk) => disk.take_back_own(),
-            Self::Files(disk) => disk.hide_whole(),
+            Self::Tree(disk) => disk.undo_check_changes(),
+            Self::Files(disk) => disk.remove_check_tree(),
         }
     }
 

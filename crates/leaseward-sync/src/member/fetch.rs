@@ -340,7 +340,7 @@ impl Fetch {
                 // Cached chunks may be using the space, and can be fetched again.
                 let mut kept = way_back(&disk);
                 kept.insert(name);
-                if let (Layout::Files, Some((_, live))) = (disk.layout(), disk.last_whole()) {
+                if let (Layout::Files, Some((_, live))) = (disk.layout(), disk.last_complete()) {
                     // Chunks of files that are already replaced exist only in the cache.
                     kept.extend(live.chunk_names());
                 }

@@ -224,7 +224,7 @@ impl PreparedVersion {
         let run = Run { hook, environment, target: &target, tree: &tree, state_dir: &member.state_dir, is_secret };
 
         // The check may pass without the ignored files, so a failed copy only adds to its error message.
-        let lacks = match disk.lend_own() {
+        let lacks = match disk.add_ignored_for_check() {
             Ok(None) => String::new(),
             Ok(Some((all, first))) => {
                 format!("; {all} of the ignored paths could not be copied for the check: {first} …")
@@ -244,7 +244,7 @@ impl PreparedVersion {
 
         // Remove the copies and the hook's own files before the version can become live.
         if checked == Ok(true)
-            && let Err(error) = disk.take_back_own()
+            && let Err(error) = disk.undo_check_changes()
         {
             disk.unstage()?;
             return Err(error);

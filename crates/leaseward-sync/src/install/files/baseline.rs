@@ -13,7 +13,7 @@ use rustix::fs::Stat;
 
 use crate::digest_of;
 use crate::error::{Error, Result, at};
-use crate::fs::dir::{Dir, Kind, Parents, hash_file, is_shut, kind};
+use crate::fs::dir::{Dir, Kind, Parents, hash_file, is_unreachable, kind};
 use crate::install::tree::Stamp;
 use crate::limits::{FOUND_BYTES_MAX, FOUND_EARLIER_MAX};
 
@@ -43,7 +43,7 @@ impl Baseline {
     }
 
     /// Like [`Self::look`], but skips paths that cannot be examined: programs may remove ignored files at any moment.
-    pub(super) fn look_at_those_possible(root: &Dir, paths: Vec<&str>) -> Self {
+    pub(super) fn record_reachable(root: &Dir, paths: Vec<&str>) -> Self {
         let mut parents = Parents::new(root);
         let looked = |path: &str| Some((path.to_owned(), look(&mut parents, path, is_young).ok()?));
         Self(paths.into_iter().filter_map(looked).collect())
@@ -79,7 +79,7 @@ fn is_young(stamp: &Stamp) -> bool {
 fn look(parents: &mut Parents<'_>, path: &str, reads: impl Fn(&Stamp) -> bool) -> Result<PathState> {
     let (dir, name) = match parents.of(path) {
         // Without its parent directory, the path counts as missing.
-        Err(error) if is_shut(&error) => return Ok(None),
+        Err(error) if is_unreachable(&error) => return Ok(None),
         found => found?,
     };
     let Some(stat) = dir.stat(name)? else { return Ok(None) };
@@ -107,7 +107,7 @@ fn flat(path: &str) -> String {
 }
 
 /// Returns whether an entry can be backed up: a link, or a file that is not owner-only and not too large.
-pub(super) fn may_be_kept(path: &str, stat: &Stat) -> bool {
+pub(super) fn can_back_up(path: &str, stat: &Stat) -> bool {
     let is_read_by_others =
         kind(stat) == Kind::File && stat.st_mode & 0o077 != 0 && stat.st_size as u64 <= FOUND_BYTES_MAX;
     (is_read_by_others || kind(stat) == Kind::Symlink) && flat(path).len() <= 255
@@ -115,8 +115,8 @@ pub(super) fn may_be_kept(path: &str, stat: &Stat) -> bool {
 
 /// Durably backs up drifted files to the directory `into`. Earlier backups are deleted, unless `stays` is set. Files
 /// that are or were owner-only, and replaced files beyond the size limit, are only logged.
-pub(super) fn put_aside(root: &Dir, by_hand: &DriftedFiles, state_dir: &Dir, into: &str, stays: bool) -> Result<()> {
-    if by_hand.replaced.is_empty() && by_hand.gone.is_empty() {
+pub(super) fn back_up(root: &Dir, drifted: &DriftedFiles, state_dir: &Dir, into: &str, stays: bool) -> Result<()> {
+    if drifted.replaced.is_empty() && drifted.gone.is_empty() {
         return Ok(());
     }
     if !stays {
@@ -124,8 +124,8 @@ pub(super) fn put_aside(root: &Dir, by_hand: &DriftedFiles, state_dir: &Dir, int
     }
     let aside = child_or_new(state_dir, into)?;
     let mut left = FOUND_BYTES_MAX;
-    let gone = by_hand.gone.iter().map(|path| (path, true));
-    for ((path, is_private), goes) in gone.chain(by_hand.replaced.iter().map(|path| (path, false))) {
+    let gone = drifted.gone.iter().map(|path| (path, true));
+    for ((path, is_private), goes) in gone.chain(drifted.replaced.iter().map(|path| (path, false))) {
         let mut own = FOUND_BYTES_MAX;
         let left = if goes { &mut own } else { &mut left };
         let kept = if *is_private { None } else { copy(root, path, &aside, left)? };
@@ -143,14 +143,14 @@ fn copy(root: &Dir, path: &str, aside: &Dir, left: &mut u64) -> Result<Option<st
     let Ok((dir, name)) = parents.of(path) else { return Ok(None) };
     let Some(stat) = dir.stat(name)? else { return Ok(None) };
     let size = stat.st_size as u64;
-    if !may_be_kept(path, &stat) || size > *left {
+    if !can_back_up(path, &stat) || size > *left {
         return Ok(None);
     }
 
     let to = aside.path().join(&flat);
     if aside.stat(&flat)?.is_some() {
         // An earlier attempt left a backup. Keep it if its content differs.
-        let is_same = says(aside, &flat).is_some_and(|kept| Some(kept) == says(dir, name));
+        let is_same = fingerprint(aside, &flat).is_some_and(|kept| Some(kept) == fingerprint(dir, name));
         if is_same { aside.unlink(&flat) } else { keep_earlier(aside, &flat) }?;
     }
 
@@ -182,7 +182,7 @@ fn copy(root: &Dir, path: &str, aside: &Dir, left: &mut u64) -> Result<Option<st
 }
 
 /// Returns the kind of an entry and the digest of its content or link target, if it can be read.
-fn says(dir: &Dir, name: &str) -> Option<(Kind, Digest)> {
+fn fingerprint(dir: &Dir, name: &str) -> Option<(Kind, Digest)> {
     let path = dir.path().join(name);
     match kind(&dir.stat(name).ok()??) {
         Kind::File => Some((Kind::File, hash_file(&mut dir.file(name).ok()?, &path).ok()?)),

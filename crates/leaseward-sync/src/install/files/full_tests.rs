@@ -51,7 +51,7 @@ fn what_is_kept_for_the_way_back_counts_before_anything_is_written_with_the_room
             std::fs::write(open.target().join("a"), "by hand").unwrap();
         }
         disk.fill_but(10);
-        let foreseen = open.needs_beside(&two.0, &cache);
+        let foreseen = open.needs_with_rollback(&two.0, &cache);
         assert_eq!(matches!(foreseen, Err(Error::NotEnoughSpace { .. })), !fits, "{foreseen:?}");
         assert_eq!(open.stage(2, &two.0, &mut |digest| Err(Error::BlobMissing { digest }), &cache).is_ok(), fits);
     }

@@ -19,7 +19,7 @@ fn fails_halfway(place: &Place, open: &mut InPlace, version: u64, tree: &(Manife
     open.stage(version, &tree.0, &mut give, &place.cache()).unwrap();
     let ready = open.ready.as_mut().unwrap();
     // Hide the obstacle from the switch's check, as if it had appeared afterwards.
-    ready.stood = Baseline::default();
+    ready.staged_metadata = Baseline::default();
     shut(place);
     crate::fs::dir::failing::UNDO.set(true);
     open.switch().unwrap_err();
@@ -37,7 +37,7 @@ fn failed_switch_is_undone() {
         let mut open = place.open();
         place.apply(&mut open, 1, &one).unwrap();
         open.stage(2, &two.0, &mut |digest| Ok(two.1[&digest].clone()), &place.cache()).unwrap();
-        open.ready.as_mut().unwrap().stood = Baseline::default();
+        open.ready.as_mut().unwrap().staged_metadata = Baseline::default();
         if is_after_all_steps {
             failing::after(1);
         } else {
@@ -73,7 +73,7 @@ fn a_switch_that_failed_halfway_is_played_when_the_set_is_opened_and_nothing_els
 #[test]
 fn what_a_program_wrote_since_is_not_replaced_by_a_switch_that_is_played_later() {
     let (place, ignore) = (Place::new(), Patterns::new(&["z".to_owned()]).unwrap());
-    let open = || InPlace::open_beside(&place.dirs, &ignore).unwrap().with_reserve(0);
+    let open = || InPlace::open_with_ignored(&place.dirs, &ignore).unwrap().with_reserve(0);
     let (mut first, two) = (open(), published(&[(SHUT, "2"), ("z", "2")]));
     place.apply(&mut first, 1, &published(&[("z", "1")])).unwrap();
     fails_halfway(&place, &mut first, 2, &two);
@@ -117,7 +117,7 @@ fn what_is_staged_for_one_version_is_never_put_for_another_whoever_dies_in_betwe
         assert!(!place.dirs.state_dir.join(FOUND).exists(), "what was ours was taken for changed by hand");
         drop(open);
         let open = place.open();
-        assert!(open.live().is_some() && open.halves.is_empty() && open.doubted.is_empty());
+        assert!(open.live().is_some() && open.interrupted.is_empty() && open.unsynced_paths.is_empty());
     }
 }
 
@@ -167,7 +167,7 @@ fn halves_are_bounded_however_often_it_is_tried() {
             fs::remove_dir_all(place.dirs.target.join(SHUT)).unwrap();
         }
     }
-    assert!(open.halves.len() <= HALVES_MAX + 1, "{}", open.halves.len());
+    assert!(open.interrupted.len() <= HALVES_MAX + 1, "{}", open.interrupted.len());
     place.apply(&mut open, 100, &published(&[("a", "100"), ("z", "100")])).unwrap();
     place.has(&[("a", "100"), ("z", "100")]);
     let left = fs::read_dir(&place.dirs.state_dir).unwrap().map(|entry| entry.unwrap().file_name());

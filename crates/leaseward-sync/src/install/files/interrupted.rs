@@ -25,29 +25,29 @@ impl InPlace {
 
     /// Loads the records from earlier runs. An unreadable one is skipped, so the files that its switch installed count
     /// as unmanaged.
-    pub(super) fn read_halves(&mut self) -> Result<()> {
+    pub(super) fn read_interrupted(&mut self) -> Result<()> {
         for number in self.numbers()? {
             if let Some(begun) = read_journal(&self.state_dir, &format!("{HALF}{number}")) {
-                self.take_for_half(begun);
+                self.add_interrupted(begun);
             }
         }
         Ok(())
     }
 
-    fn take_for_half(&mut self, begun: SwitchJournal) {
-        self.doubted.extend(begun.ops.iter().map(|op| op.path().to_owned()));
-        self.halves.push(begun);
+    fn add_interrupted(&mut self, begun: SwitchJournal) {
+        self.unsynced_paths.extend(begun.ops.iter().map(|op| op.path().to_owned()));
+        self.interrupted.push(begun);
     }
 
     /// Records that the journal's switch is incomplete.
-    pub(super) fn doubt(&mut self, begun: SwitchJournal) {
-        self.take_for_half(begun);
+    pub(super) fn mark_interrupted(&mut self, begun: SwitchJournal) {
+        self.add_interrupted(begun);
         self.is_journaled = true;
     }
 
     /// Removes the staging directory, after retiring any journal that refers to it.
     pub(super) fn clear_stage(&mut self) -> Result<()> {
-        if let Some(newest) = self.halves.last().filter(|_| self.is_journaled) {
+        if let Some(newest) = self.interrupted.last().filter(|_| self.is_journaled) {
             let numbers = self.numbers()?;
             // Write a new file instead of renaming the journal, which may be gone if the failure was in syncing its
             // removal.
@@ -63,22 +63,22 @@ impl InPlace {
             // The journal must be durably gone before its staged files are, or a crash would replay it without them.
             self.state_dir.unlink(JOURNAL)?;
             self.state_dir.sync()?;
-            self.halves.drain(..self.halves.len().saturating_sub(HALVES_MAX));
+            self.interrupted.drain(..self.interrupted.len().saturating_sub(HALVES_MAX));
             self.is_journaled = false;
         }
         self.root()?.remove_tree(STAGE)
     }
 
     /// Deletes the journal and all records of interrupted switches, once a version is completely installed.
-    pub(super) fn forget_halves(&mut self) -> Result<()> {
+    pub(super) fn clear_interrupted(&mut self) -> Result<()> {
         for number in self.numbers()? {
             self.state_dir.unlink(format!("{HALF}{number}"))?;
         }
         // The journal goes last, so that the replay after a crash deletes any remaining records.
         self.state_dir.unlink(JOURNAL)?;
         self.state_dir.sync()?;
-        self.halves.clear();
-        self.doubted.clear();
+        self.interrupted.clear();
+        self.unsynced_paths.clear();
         self.is_journaled = false;
         Ok(())
     }

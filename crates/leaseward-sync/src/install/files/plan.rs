@@ -14,14 +14,14 @@ use std::path::{Path, PathBuf};
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode};
 use rustix::fs::StatVfsMountFlags;
 
-use super::baseline::{Baseline, DriftedFiles, may_be_kept};
+use super::baseline::{Baseline, DriftedFiles, can_back_up};
 use super::journal::{Op, SwitchJournal};
 use super::undo::refuse_immutable;
 use super::{InPlace, RollbackChunks, StagedFiles, difference};
 use crate::error::{Error, Result, at};
 use crate::format::delta::plain_bytes;
 use crate::fs::access::{self, LocalAccess};
-use crate::fs::dir::{Dir, Kind, Parents, give, is_shut, kind, read_piece};
+use crate::fs::dir::{Dir, Kind, Parents, give, is_unreachable, kind, read_piece};
 use crate::fs::xattr;
 use crate::install::tree::DriftKind;
 use crate::limits::{BLOCK_BYTES, PACKED_BYTES_MORE, RENDERED_BYTES_MAX, SYNC_EACH_MAX};
@@ -31,7 +31,7 @@ impl InPlace {
     /// Returns the entries for `path` in the live version and in interrupted switches.
     fn known<'a>(&'a self, path: &'a str) -> impl Iterator<Item = (&'a ManifestEntry, &'a Manifest)> {
         let live = self.live.iter().map(|(_, manifest)| manifest);
-        let all = live.chain(self.halves.iter().map(|half| &half.manifest));
+        let all = live.chain(self.interrupted.iter().map(|half| &half.manifest));
         all.filter_map(move |manifest| Some((manifest.entry(path)?, manifest)))
     }
 
@@ -44,8 +44,8 @@ impl InPlace {
 
     /// Returns whether an interrupted switch may have changed `path`. A path that has since been mounted over does not
     /// count: it cannot be rewritten, and must not block a rollback.
-    fn is_doubted(&self, root: &Dir, path: &str) -> bool {
-        self.doubted.contains(path) && root.refuse_across(path).is_ok()
+    fn may_be_unsynced(&self, root: &Dir, path: &str) -> bool {
+        self.unsynced_paths.contains(path) && root.refuse_across(path).is_ok()
     }
 
     /// Returns whether `path` has the content of a known version, or an operator has approved its replacement.
@@ -66,11 +66,11 @@ impl InPlace {
             let not_ours = || Err(Error::TargetNotOurs { path: self.target.join(&entry.path) });
             match difference(root, entry, manifest, self.owners.of(&entry.path))? {
                 // The content is right, but its directory entry may not be durable, so write it again.
-                None if self.is_doubted(root, &entry.path) => {}
+                None if self.may_be_unsynced(root, &entry.path) => {}
                 None => continue,
                 Some(DriftKind::Missing) => {}
                 Some(DriftKind::Content) if self.is_in_the_way(root, entry)? => return not_ours(),
-                Some(DriftKind::Content) if self.is_a_programs(root, entry)? => match entry.node {
+                Some(DriftKind::Content) if self.is_program_file(root, entry)? => match entry.node {
                     // The directory's entries would have no place.
                     ManifestNode::Directory { .. } => return not_ours(),
                     _ => continue,
@@ -93,7 +93,7 @@ impl InPlace {
     }
 
     /// Returns whether a program has written its own file where the version has something.
-    fn is_a_programs(&self, root: &Dir, entry: &ManifestEntry) -> Result<bool> {
+    fn is_program_file(&self, root: &Dir, entry: &ManifestEntry) -> Result<bool> {
         Ok(self.ignore.ignores(&entry.path) && !self.is_ours(root, &entry.path)?)
     }
 
@@ -103,11 +103,11 @@ impl InPlace {
             return Ok(false);
         }
         let found = match root.child(&entry.path) {
-            Err(error) if is_shut(&error) => return Ok(false),
+            Err(error) if is_unreachable(&error) => return Ok(false),
             found => found?,
         };
         let mut is_in_the_way = false;
-        found.roam(&mut |path, _, _, _| {
+        found.visit_all(&mut |path, _, _, _| {
             let path = format!("{}/{path}", entry.path);
             is_in_the_way = is_in_the_way || self.ignore.ignores(&path) || self.removal(root, &path)?.is_none();
             Ok(())
@@ -125,20 +125,21 @@ impl InPlace {
         source: &mut dyn FnMut(Digest) -> Result<Vec<u8>>,
         cache: &BlobStore,
     ) -> Result<StagedFiles> {
-        let old = self.live.iter().map(|(_, live)| live).chain(self.halves.iter().map(|half| &half.manifest));
+        let old = self.live.iter().map(|(_, live)| live).chain(self.interrupted.iter().map(|half| &half.manifest));
         let old: BTreeSet<&str> = old.flat_map(|tree| &tree.entries).map(|entry| entry.path.as_str()).collect();
         let paths = manifest.entries.iter().map(|entry| entry.path.as_str()).chain(old.iter().copied());
         // Take the baseline before reading any file, so that the switch detects every edit made after a read.
         let (own, others): (Vec<_>, Vec<_>) = paths.partition(|path| self.ignore.ignores(path));
-        let (mut stood, own) = (Baseline::look(root, others.into_iter())?, Baseline::look_at_those_possible(root, own));
+        let (mut staged_metadata, own) =
+            (Baseline::look(root, others.into_iter())?, Baseline::record_reachable(root, own));
 
-        let (mut by_hand, mut gone_by_hand, mut left) = (Vec::new(), Vec::new(), BTreeSet::new());
+        let (mut drifted, mut drifted_gone, mut left) = (Vec::new(), Vec::new(), BTreeSet::new());
         let mut puts = Vec::new();
         let mut done = Applied::default();
         let mut back = RollbackChunks::default();
         let changed = self.changed(root, manifest)?;
         // Programs may keep writing ignored files, except those that the switch replaces.
-        stood.add(own, changed.iter().map(|entry| entry.path.as_str()));
+        staged_metadata.add(own, changed.iter().map(|entry| entry.path.as_str()));
 
         // Write each new file under its step number, and save the content that it replaces for a rollback.
         let each = changed.len() <= SYNC_EACH_MAX;
@@ -148,8 +149,8 @@ impl InPlace {
             let name = number.to_string();
             match &entry.node {
                 ManifestNode::Directory { mode } => {
-                    self.remember(root, &entry.path, cache, &mut back)?;
-                    by_hand.extend(self.changed_by_hand(root, &entry.path)?);
+                    self.save_for_rollback(root, &entry.path, cache, &mut back)?;
+                    drifted.extend(self.drifted_file(root, &entry.path)?);
                     puts.push(Op::Directory(entry.path.clone(), *mode));
                     continue;
                 }
@@ -187,8 +188,8 @@ impl InPlace {
                 }
             }
 
-            self.remember(root, &entry.path, cache, &mut back)?;
-            by_hand.extend(self.changed_by_hand(root, &entry.path)?);
+            self.save_for_rollback(root, &entry.path, cache, &mut back)?;
+            drifted.extend(self.drifted_file(root, &entry.path)?);
             puts.push(Op::Put(number, entry.path.clone()));
         }
 
@@ -200,12 +201,12 @@ impl InPlace {
         let is_left = |path: &&&str| !wanted.contains_key(**path) && !self.ignore.ignores(path);
         for path in old.iter().rev().filter(is_left) {
             let Some(op) = self.removal(root, path)? else {
-                left.extend(self.changed_by_hand(root, path)?.map(|(path, _)| path));
+                left.extend(self.drifted_file(root, path)?.map(|(path, _)| path));
                 continue;
             };
             if let Op::Remove(path) = &op {
-                self.remember(root, path, cache, &mut back)?;
-                gone_by_hand.extend(self.changed_by_hand(root, path)?);
+                self.save_for_rollback(root, path, cache, &mut back)?;
+                drifted_gone.extend(self.drifted_file(root, path)?);
             }
             let mut above = path.match_indices('/').filter_map(|(end, _)| wanted.get(&path[..end]));
             let is_below_a_file = above.any(|node| !matches!(node, ManifestNode::Directory { .. }));
@@ -225,32 +226,32 @@ impl InPlace {
         let ops = [first, puts, last].concat();
         refuse_immutable(root, &ops)?;
         self.back = back;
-        let by_hand = DriftedFiles { replaced: by_hand, gone: gone_by_hand };
-        Ok(StagedFiles { version, manifest: manifest.clone(), ops, done, stood, by_hand, left })
+        let drifted = DriftedFiles { replaced: drifted, gone: drifted_gone };
+        Ok(StagedFiles { version, manifest: manifest.clone(), ops, done, staged_metadata, drifted, left })
     }
 
     /// Returns the drifted files that an interrupted switch has yet to replace or remove. Like staging, refuses to
     /// replace an unmanaged file or to remove a file that cannot be backed up.
-    pub(super) fn by_hand_since(&self, root: &Dir, begun: &SwitchJournal) -> Result<DriftedFiles> {
-        let mut by_hand = DriftedFiles::default();
+    pub(super) fn drifted_since(&self, root: &Dir, begun: &SwitchJournal) -> Result<DriftedFiles> {
+        let mut drifted = DriftedFiles::default();
         for op in &begun.ops {
             let path = op.path();
             let not_ours = || Err(Error::TargetNotOurs { path: self.target.join(path) });
-            let is_others = || Ok::<_, Error>(!self.is_in_live(path) && !self.is_ours(root, path)?);
+            let is_unmanaged = || Ok::<_, Error>(!self.is_in_live(path) && !self.is_ours(root, path)?);
             let stands = || matches!(Parents::new(root).of(path).and_then(|(dir, name)| dir.stat(name)), Ok(Some(_)));
             match begun.manifest.entry(path) {
                 Some(entry) if difference(root, entry, &begun.manifest, None)? != Some(DriftKind::Content) => {}
-                Some(entry) if is_others()? || self.is_a_programs(root, entry)? => return not_ours(),
-                Some(_) => by_hand.replaced.extend(self.changed_by_hand(root, path)?),
+                Some(entry) if is_unmanaged()? || self.is_program_file(root, entry)? => return not_ours(),
+                Some(_) => drifted.replaced.extend(self.drifted_file(root, path)?),
                 None if matches!(op, Op::RemoveDirectory(_)) || !stands() => {}
-                None if is_others()? => return not_ours(),
-                None => match self.changed_by_hand(root, path)? {
+                None if is_unmanaged()? => return not_ours(),
+                None => match self.drifted_file(root, path)? {
                     Some(_) if self.removal(root, path)?.is_none() => return not_ours(),
-                    found => by_hand.gone.extend(found),
+                    found => drifted.gone.extend(found),
                 },
             }
         }
-        Ok(by_hand)
+        Ok(drifted)
     }
 
     /// Returns the step that removes a path which the new version lacks. Returns `None` unless the path has managed
@@ -267,7 +268,7 @@ impl InPlace {
         }
 
         // An interrupted switch removed the path, but the removal may not be durable.
-        if is_missing && self.is_doubted(root, path) {
+        if is_missing && self.may_be_unsynced(root, path) {
             return Ok(Some(Op::Remove(path.to_owned())));
         }
         if is_missing || !self.is_in_live(path) {
@@ -283,7 +284,7 @@ impl InPlace {
         }
         let was_private = self.known(path).any(|(entry, _)| is_private(entry));
         let is_read = kind(&stat) != Kind::File || dir.file(name).is_ok();
-        if was_private || !is_read || !may_be_kept(path, &stat) {
+        if was_private || !is_read || !can_back_up(path, &stat) {
             tracing::warn!(path, "drifted file was removed from the set but cannot be backed up; leaving it in place");
             return Ok(None);
         }
@@ -291,7 +292,7 @@ impl InPlace {
     }
 
     /// Returns the path if its content has drifted, and whether the set has it as an owner-only file.
-    fn changed_by_hand(&self, root: &Dir, path: &str) -> Result<Option<(String, bool)>> {
+    fn drifted_file(&self, root: &Dir, path: &str) -> Result<Option<(String, bool)>> {
         if self.ignore.ignores(path) || !self.is_in_live(path) || self.is_ours(root, path)? {
             return Ok(None);
         }
@@ -310,7 +311,7 @@ impl InPlace {
 
     /// Returns the space in `cache` for the files that `manifest` replaces or removes, which a rollback needs. `stored`
     /// gives the stored size of each chunk.
-    pub(super) fn way_back(&self, manifest: &Manifest, cache: &BlobStore, stored: &StoredBytes<'_>) -> Space {
+    pub(super) fn rollback_space(&self, manifest: &Manifest, cache: &BlobStore, stored: &StoredBytes<'_>) -> Space {
         let goes = |old: &&ManifestEntry| match manifest.entry(&old.path) {
             Some(new) => new != *old,
             None => !self.ignore.ignores(&old.path),
@@ -332,10 +333,10 @@ impl InPlace {
 
     /// Saves the chunks of a file for a rollback. They go to `cache`, except those of an owner-only file, which may be
     /// a secret and stays in memory. The memory limit is enough for one version's secrets.
-    fn remember(&self, root: &Dir, path: &str, cache: &BlobStore, back: &mut RollbackChunks) -> Result<()> {
+    fn save_for_rollback(&self, root: &Dir, path: &str, cache: &BlobStore, back: &mut RollbackChunks) -> Result<()> {
         let Some(old) = self.live.as_ref().and_then(|(_, manifest)| manifest.entry(path)) else { return Ok(()) };
         for (path, offset, chunk) in pieces(old) {
-            let Some(bytes) = as_it_was_put(root, path, offset, chunk)? else { continue };
+            let Some(bytes) = read_intact_chunk(root, path, offset, chunk)? else { continue };
             if !is_private(old) {
                 cache.put(chunk.digest, &bytes)?;
             } else if back.bytes + u64::from(chunk.size) <= RENDERED_BYTES_MAX {
@@ -359,7 +360,7 @@ fn pieces(entry: &ManifestEntry) -> impl Iterator<Item = (&str, u64, Chunk)> {
 }
 
 /// Reads a chunk from an installed file. Returns `None` if the bytes no longer match its digest.
-pub(super) fn as_it_was_put(root: &Dir, path: &str, offset: u64, chunk: Chunk) -> Result<Option<Vec<u8>>> {
+pub(super) fn read_intact_chunk(root: &Dir, path: &str, offset: u64, chunk: Chunk) -> Result<Option<Vec<u8>>> {
     let file = root.file(path).ok().filter(|file| file.metadata().is_ok_and(|meta| meta.is_file()));
     let bytes = file.map(|file| read_piece(&file, offset, chunk.size, Path::new(path))).transpose()?;
     Ok(bytes.filter(|bytes| digest_of(bytes) == chunk.digest))
@@ -382,7 +383,7 @@ pub(super) fn refuse_mounts(root: &Dir, ops: &[Op]) -> Result<()> {
             Op::Remove(path) | Op::Directory(path, _) => match Parents::new(root).of(path) {
                 // An entry on another file system can be removed, but a mount point cannot.
                 Ok((above, name)) => above.refuse_across(name).and_then(|()| refuse_read_only(above))?,
-                Err(error) if is_shut(&error) => {}
+                Err(error) if is_unreachable(&error) => {}
                 Err(error) => return Err(error),
             },
             Op::RemoveDirectory(_) => {}

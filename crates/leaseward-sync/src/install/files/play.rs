@@ -47,7 +47,7 @@ impl<'a> JournalRunner<'a> {
     pub(super) fn run(mut self, ops: &[Op]) -> Result<()> {
         for op in ops {
             for (end, _) in op.path().match_indices('/') {
-                self.open_up(&op.path()[..end])?;
+                self.make_writable(&op.path()[..end])?;
             }
             self.take(op)?;
         }
@@ -58,7 +58,7 @@ impl<'a> JournalRunner<'a> {
     ///
     /// # Errors
     /// [`Error::Changed`] with the first that does not; [`Error::Io`].
-    pub(super) fn prove(&self, ops: &[Op]) -> Result<()> {
+    pub(super) fn verify_staged(&self, ops: &[Op]) -> Result<()> {
         let stage = match self.root.child(STAGE) {
             Err(error) if is_gone(&error) => return Ok(()),
             found => found?,
@@ -147,7 +147,7 @@ impl<'a> JournalRunner<'a> {
 
     /// Makes a read-only directory writable for its owner, if it has a version's mode or was made writable before a
     /// crash.
-    fn open_up(&mut self, path: &str) -> Result<()> {
+    fn make_writable(&mut self, path: &str) -> Result<()> {
         let trees = [Some(self.manifest), self.before];
         let Some(mode) = trees.into_iter().flatten().find_map(|tree| mode_of(tree, path)) else { return Ok(()) };
         if mode & CHANGEABLE == CHANGEABLE || self.modes.contains_key(path) {

@@ -13,7 +13,7 @@ use super::STAGE;
 use super::journal::Op;
 use crate::error::{Error, Result, at};
 use crate::fs::access::LocalAccess;
-use crate::fs::dir::{CHANGEABLE, Dir, Inode, Kind, Parents, is_shut, kind};
+use crate::fs::dir::{CHANGEABLE, Dir, Inode, Kind, Parents, is_unreachable, kind};
 
 /// The state of a switch's paths before its first step.
 pub(super) struct Undo {
@@ -32,7 +32,7 @@ fn backup_name(step: usize) -> String {
 /// Turns the error for a missing or inaccessible directory into `None`.
 fn reachable<T>(found: Result<T>) -> Result<Option<T>> {
     match found {
-        Err(error) if is_shut(&error) => Ok(None),
+        Err(error) if is_unreachable(&error) => Ok(None),
         found => found.map(Some),
     }
 }
@@ -99,7 +99,7 @@ impl Undo {
         let ((old, new), was_directory) = (self.files[step], self.directories.contains_key(op.path()));
         let mut parents = Parents::new(&self.root);
         let (dir, name) = match parents.of(op.path()) {
-            Err(error) if is_shut(&error) && old.is_none() => return Ok(()),
+            Err(error) if is_unreachable(&error) && old.is_none() => return Ok(()),
             found => found?,
         };
         let now = dir.inode(name)?;

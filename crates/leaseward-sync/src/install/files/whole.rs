@@ -15,14 +15,14 @@ use super::{InPlace, LIVE, PREVIOUS, STAGE};
 use crate::SetDirs;
 use crate::error::{Error, Result};
 use crate::fs::dir::{Dir, Kind, Parents, kind};
-use crate::install::tree::{Applier, lend, refuse_others};
+use crate::install::tree::{Applier, copy_ignored, refuse_unmanaged_files};
 use crate::patterns::Patterns;
 
 /// The subdirectory of the staging directory that shows the version as a complete tree.
 const WHOLE: &str = "whole";
 
 impl InPlace {
-    /// Returns the path of the tree that [`InPlace::show_whole`] builds.
+    /// Returns the path of the tree that [`InPlace::build_check_tree`] builds.
     pub(crate) fn staged_tree(&self) -> PathBuf {
         self.target.join(STAGE).join(WHOLE)
     }
@@ -32,7 +32,7 @@ impl InPlace {
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::DiskFull`], [`Error::Changed`] if nothing is staged.
-    pub(crate) fn show_whole(&self) -> Result<Option<(usize, String)>> {
+    pub(crate) fn build_check_tree(&self) -> Result<Option<(usize, String)>> {
         let Some(ready) = &self.ready else { return Err(Error::Changed { path: self.target.clone() }) };
         let root = self.root()?;
         let stage = root.child(STAGE)?;
@@ -74,7 +74,7 @@ impl InPlace {
         }
         let is_missing = |path: &str| whole.path().join(path).symlink_metadata().is_err();
         let is_own = |path: &str| !Path::new(path).starts_with(STAGE) && self.ignore.ignores(path) && is_missing(path);
-        let lacks = lend(&root, &whole, self.reserve, &is_own)?;
+        let lacks = copy_ignored(&root, &whole, self.reserve, &is_own)?;
         // Use an empty file where the copy failed: a link would let the check write to the original.
         for entry in own.into_iter().filter(|entry| is_missing(&entry.path)) {
             let (dir, name) = parents.of(&entry.path)?;
@@ -87,12 +87,12 @@ impl InPlace {
     /// Repairs ignored symbolic links that lead out of the set or to unmanaged files. They would dangle in this tree,
     /// which is at another path.
     fn point_links_out(&self, whole: &Dir) -> Result<()> {
-        whole.roam_mount(&mut |path, dir, name, stat| {
+        whole.visit_mount(&mut |path, dir, name, stat| {
             let there = self.target.join(path);
             let is_own = kind(stat) == Kind::Symlink && self.ignore.ignores(path);
             if let (true, Some(name), Some(text)) = (is_own, name.to_str(), there.to_str())
                 && !whole.path().join(path).exists()
-                && there.canonicalize().is_ok_and(|to| self.is_of_others(&to))
+                && there.canonicalize().is_ok_and(|to| self.is_unmanaged(&to))
             {
                 dir.unlink(name)?;
                 dir.symlink(text, name)?;
@@ -103,16 +103,16 @@ impl InPlace {
 
     /// Returns whether a path is neither managed nor ignored. For those two kinds, the check must see the staged file
     /// or a copy instead.
-    fn is_of_others(&self, path: &Path) -> bool {
+    fn is_unmanaged(&self, path: &Path) -> bool {
         let Some(inside) = path.strip_prefix(&self.target).ok().and_then(Path::to_str) else { return true };
         !self.ignore.ignores(inside) && self.live.as_ref().is_none_or(|(_, live)| live.entry(inside).is_none())
     }
 
-    /// Removes the tree that [`InPlace::show_whole`] built, including the copies.
+    /// Removes the tree that [`InPlace::build_check_tree`] built, including the copies.
     ///
     /// # Errors
     /// [`Error::Io`].
-    pub(crate) fn hide_whole(&self) -> Result<()> {
+    pub(crate) fn remove_check_tree(&self) -> Result<()> {
         self.root()?.child(STAGE)?.remove_tree(WHOLE)
     }
 }
@@ -122,8 +122,8 @@ impl InPlace {
 /// # Errors
 /// As [`InPlace::open`].
 pub(crate) fn open_files(dirs: &SetDirs, ignore: &Patterns) -> Result<InPlace> {
-    if Applier::was_here(dirs) {
-        match Applier::open_beside(dirs, ignore) {
+    if Applier::has_state(dirs) {
+        match Applier::open_with_ignored(dirs, ignore) {
             Ok(applier) => from_tree(applier, dirs)?,
             Err(error @ Error::Busy { .. }) => return Err(error),
             // The target is missing or has been replaced.
@@ -131,7 +131,7 @@ pub(crate) fn open_files(dirs: &SetDirs, ignore: &Patterns) -> Result<InPlace> {
                 "cannot read the set's tree layout state; continuing with the files layout"),
         }
     }
-    InPlace::open_beside(dirs, ignore)
+    InPlace::open_with_ignored(dirs, ignore)
 }
 
 fn from_tree(applier: Applier, dirs: &SetDirs) -> Result<()> {
@@ -154,24 +154,24 @@ fn from_tree(applier: Applier, dirs: &SetDirs) -> Result<()> {
 /// layout.
 pub(crate) fn open_tree(dirs: &SetDirs, ignore: &Patterns) -> Result<Applier> {
     if !dirs.state_dir.join(LIVE).exists() {
-        return Applier::open_beside(dirs, ignore);
+        return Applier::open_with_ignored(dirs, ignore);
     }
 
     // Opening replays an interrupted switch. If that fails, the tree layout treats the mixed files as drift.
-    let mut files = InPlace::open_beside(dirs, ignore)?;
+    let mut files = InPlace::open_with_ignored(dirs, ignore)?;
     let live = files.live.clone();
     files.clear_stage()?;
     if let Some((_, manifest)) = &live
         && dirs.target.is_dir()
     {
-        let halves = files.halves.iter().map(|half| &half.manifest);
-        refuse_others(&files.root()?, halves.chain([manifest]), ignore)?;
+        let interrupted = files.interrupted.iter().map(|half| &half.manifest);
+        refuse_unmanaged_files(&files.root()?, interrupted.chain([manifest]), ignore)?;
     }
-    files.forget_halves()?;
+    files.clear_interrupted()?;
     drop(files);
 
     // Record the version for the tree layout before deleting the old records, so that a crash cannot lose it.
-    let mut applier = Applier::open_beside(dirs, ignore)?;
+    let mut applier = Applier::open_with_ignored(dirs, ignore)?;
     if let Some((version, manifest)) = live {
         applier.take_over(version, manifest)?;
     }

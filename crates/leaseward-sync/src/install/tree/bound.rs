@@ -26,7 +26,7 @@ impl Applier {
 
     /// Refuses to delete a mounted old tree and, if `replaces_live`, to replace a mounted unmanaged one.
     pub(super) fn refuse_binds(&self, replaces_live: bool) -> Result<()> {
-        if self.is_going_back {
+        if self.is_rolling_back {
             return Ok(());
         }
         let mut names = vec![self.names.previous.as_str(), &self.names.held];
@@ -44,7 +44,7 @@ impl Applier {
     /// Sets a mounted previous tree aside before a rollback, which cannot be refused. The next version removes it.
     pub(super) fn hold_mounted_previous(&mut self) -> Result<()> {
         self.are_old_trees_free.store(false, Ordering::Relaxed);
-        if !self.is_going_back {
+        if !self.is_rolling_back {
             self.keep_if_in_use(&self.names.held)?;
             return self.parent.remove_tree(&self.names.held);
         }

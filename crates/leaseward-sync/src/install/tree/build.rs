@@ -96,10 +96,10 @@ pub(crate) struct Build<'a> {
     /// The directory for the tree's record. `record` is its file name.
     pub(crate) state_dir: &'a Dir,
     pub(crate) record: &'a str,
-    pub(crate) lenders: &'a [SourceTree],
+    pub(crate) source_trees: &'a [SourceTree],
     pub(crate) plan: &'a Plan,
     /// The prelinked tree at `root`, if there is one.
-    pub(crate) ahead: Option<&'a PrelinkedTree>,
+    pub(crate) prelinked: Option<&'a PrelinkedTree>,
     pub(crate) owners: &'a Owners,
     pub(crate) steps: &'a mut Steps,
     pub(crate) source: &'a mut Source<'a>,
@@ -117,8 +117,8 @@ impl Build<'_> {
     /// Builds and syncs the tree. Returns the stamp that each file had when its content was known to be correct.
     pub(crate) fn run(&mut self, manifest: &Arc<EncodedManifest>) -> Result<ExpectedTree> {
         // Remove outdated entries from a prelinked tree first, because new entries need their names.
-        let mut kept = match self.ahead {
-            Some(ahead) => ahead.clear(self.root, manifest, self.plan, self.lenders, self.steps)?,
+        let mut kept = match self.prelinked {
+            Some(prelinked) => prelinked.clear(self.root, manifest, self.plan, self.source_trees, self.steps)?,
             None => PrelinkedEntries::default(),
         };
 
@@ -131,23 +131,27 @@ impl Build<'_> {
 
         // The manifest is sorted by path, so each directory is created before its entries.
         let mut expected = vec![Stamp::default(); manifest.entries.len()];
-        let mut stood = vec![false; manifest.entries.len()];
+        let mut reused = vec![false; manifest.entries.len()];
         let mut parents = Parents::new(self.root);
-        let lenders = self.lenders;
-        let mut from: Vec<Parents<'_>> = lenders.iter().map(|lender| Parents::new(&lender.root)).collect();
+        let source_trees = self.source_trees;
+        let mut from: Vec<Parents<'_>> =
+            source_trees.iter().map(|source_tree| Parents::new(&source_tree.root)).collect();
         for (i, entry) in manifest.entries.iter().enumerate() {
-            if kept.stands(i) {
-                stood[i] = true;
+            if kept.is_in_place(i) {
+                reused[i] = true;
                 if self.keep_directory_access(entry)? {
                     kept.mark_changed(&entry.path);
                 }
                 if let Action::Link(origin) = self.plan.actions[i] {
-                    let lender = &lenders[origin.tree];
+                    let source_tree = &source_trees[origin.tree];
                     // A file that has changed gets no valid stamp, so the check before the switch rejects it.
-                    let proven = lender.proven[origin.entry].and_then(|proven| match lender.assumed[origin.entry] {
-                        true => Some(proven),
-                        false => lender.prove_again((origin.entry, proven), &mut parents, &entry.path, self.owners),
-                    });
+                    let proven =
+                        source_tree.proven[origin.entry].and_then(|proven| match source_tree.assumed[origin.entry] {
+                            true => Some(proven),
+                            false => {
+                                source_tree.prove_again((origin.entry, proven), &mut parents, &entry.path, self.owners)
+                            }
+                        });
                     expected[i] = proven.unwrap_or_default();
                     self.done.linked += 1;
                 }
@@ -167,20 +171,20 @@ impl Build<'_> {
                 ManifestNode::File { .. } => {
                     let (linked, twin) = match self.plan.actions[i] {
                         // An assumed file is unverified. The final check covers that only for prelinked entries.
-                        Action::Link(origin) if lenders[origin.tree].assumed[origin.entry] => {
+                        Action::Link(origin) if source_trees[origin.tree].assumed[origin.entry] => {
                             return Err(Error::Changed { path: dir.path().join(name) });
                         }
                         Action::Link(origin) if !self.has_right_access(origin, dir, &entry.path)? => {
                             (None, Some(origin))
                         }
                         Action::Link(origin) => {
-                            let proven = kept.moved(origin).or(lenders[origin.tree].proven[origin.entry]);
+                            let proven = kept.moved(origin).or(source_trees[origin.tree].proven[origin.entry]);
                             (self.link(dir, name, (origin, proven), &mut from[origin.tree])?, Some(origin))
                         }
                         _ => (None, None),
                     };
                     let xattrs = manifest.xattrs_of(&entry.path);
-                    stood[i] = linked.is_some();
+                    reused[i] = linked.is_some();
                     expected[i] = linked.map_or_else(|| self.write(dir, name, (entry, xattrs), twin), Ok)?;
                 }
             }
@@ -193,8 +197,8 @@ impl Build<'_> {
         self.save_record(&Record::unproven(Arc::clone(manifest)))?;
 
         self.steps.before(Step::SyncTree)?;
-        let mut expected = ExpectedTree { stamps: expected, stood, look: None };
-        if self.ahead.is_none() {
+        let mut expected = ExpectedTree { stamps: expected, reused, look: None };
+        if self.prelinked.is_none() {
             // A full build syncs for so long that a concurrent check would expire before the switch.
             self.sync()?;
             return Ok(expected);
@@ -226,12 +230,12 @@ impl Build<'_> {
 
     /// Returns whether a file has the attributes for `path` in `dir`. One from another path or version has its own.
     fn has_right_access(&mut self, origin: Origin, dir: &Dir, path: &str) -> Result<bool> {
-        let lender = &self.lenders[origin.tree];
-        let from = &lender.record.manifest.entries[origin.entry].path;
-        if from == path && self.live.is_some_and(|live| live.path() == lender.root.path()) {
+        let source_tree = &self.source_trees[origin.tree];
+        let from = &source_tree.record.manifest.entries[origin.entry].path;
+        if from == path && self.live.is_some_and(|live| live.path() == source_tree.root.path()) {
             return Ok(true);
         }
-        let Some(own) = LocalAccess::at(&lender.root, from, Kind::File)? else { return Ok(false) };
+        let Some(own) = LocalAccess::at(&source_tree.root, from, Kind::File)? else { return Ok(false) };
         Ok(match self.replaced.read(self.live, path, Kind::File)? {
             Some(replaced) => own == replaced,
             None => !own.has_acl() && !LocalAccess::of(dir, dir.path())?.has_acl(),
@@ -284,7 +288,7 @@ impl Build<'_> {
 
     /// Registers a written file or directory for the final sync. If hard links fail, more files are written than
     /// planned. When too many would have to stay open, the build falls back to syncing the whole file system.
-    fn is_written(&mut self, file: impl FnOnce() -> Result<OwnedFd>, path: &Path) -> Result<()> {
+    fn register_for_sync(&mut self, file: impl FnOnce() -> Result<OwnedFd>, path: &Path) -> Result<()> {
         match &mut self.unsynced {
             Some(unsynced) if unsynced.len() >= UNSYNCED_MAX => self.unsynced = None,
             Some(unsynced) => unsynced.push((file()?, path.to_owned())),
@@ -302,9 +306,9 @@ impl Build<'_> {
         (origin, proven): (Origin, Option<Stamp>),
         from: &mut Parents<'_>,
     ) -> Result<Option<Stamp>> {
-        let lender = &self.lenders[origin.tree];
-        let path = &lender.record.manifest.entries[origin.entry].path;
-        let proven = proven.and_then(|proven| lender.prove_again((origin.entry, proven), from, path, self.owners));
+        let source_tree = &self.source_trees[origin.tree];
+        let path = &source_tree.record.manifest.entries[origin.entry].path;
+        let proven = proven.and_then(|proven| source_tree.prove_again((origin.entry, proven), from, path, self.owners));
         let Some(proven) = proven else { return Ok(None) };
         let Ok((from, from_name)) = from.of(path) else { return Ok(None) };
 
@@ -376,7 +380,7 @@ impl Build<'_> {
 
         // Take the stamp after the last change, since each change above advances ctime.
         let stamp = Stamp::of(&rustix::fs::fstat(&file).map_err(at("stat", &path))?);
-        self.is_written(|| Ok(file.into()), &path)?;
+        self.register_for_sync(|| Ok(file.into()), &path)?;
         Ok(stamp)
     }
 
@@ -384,7 +388,7 @@ impl Build<'_> {
     /// then the source.
     fn chunk(&mut self, chunk: Chunk, twin: Option<(Origin, u64)>) -> Result<ChunkBytes> {
         for (origin, offset) in self.plan.chunks.get(&chunk.digest).copied().into_iter().chain(twin) {
-            if let Ok(bytes) = self.lent(origin, offset, chunk)
+            if let Ok(bytes) = self.read_local_chunk(origin, offset, chunk)
                 && digest_of(&bytes) == chunk.digest
             {
                 return Ok(ChunkBytes::Claimed(bytes));
@@ -399,10 +403,10 @@ impl Build<'_> {
         Ok(bytes)
     }
 
-    fn lent(&self, origin: Origin, offset: u64, chunk: Chunk) -> Result<Vec<u8>> {
-        let lender = &self.lenders[origin.tree];
-        let relative = &lender.record.manifest.entries[origin.entry].path;
-        read_piece(&lender.root.file(relative)?, offset, chunk.size, Path::new(relative))
+    fn read_local_chunk(&self, origin: Origin, offset: u64, chunk: Chunk) -> Result<Vec<u8>> {
+        let source_tree = &self.source_trees[origin.tree];
+        let relative = &source_tree.record.manifest.entries[origin.entry].path;
+        read_piece(&source_tree.root.file(relative)?, offset, chunk.size, Path::new(relative))
     }
 
     /// Sets the owners and modes of directories, deepest first, because a mode may forbid access to the entries below.
@@ -413,7 +417,7 @@ impl Build<'_> {
                 continue;
             }
             let dir = finish_directory(self.root, &entry.path, *mode, self.owners.of(&entry.path))?;
-            self.is_written(|| dir.fd(), dir.path())?;
+            self.register_for_sync(|| dir.fd(), dir.path())?;
         }
         Ok(())
     }

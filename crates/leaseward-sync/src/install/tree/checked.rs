@@ -15,7 +15,7 @@ use leaseward_state::config::ManifestNode;
 use rustix::fs::{Mode, Stat};
 
 use super::Applier;
-use super::preserve::{below, is_as_put, like, make_parents, named};
+use super::preserve::{below, copy_metadata, has_published_content, make_parents, named};
 use super::record::Stamp;
 use super::unlocked::unlocked;
 use crate::error::{Result, at};
@@ -30,7 +30,7 @@ impl Applier {
     ///
     /// # Errors
     /// [`crate::Error::Io`]; the staged tree may then hold some of the copies.
-    pub(crate) fn lend_own(&mut self) -> Result<Option<(usize, String)>> {
+    pub(crate) fn add_ignored_for_check(&mut self) -> Result<Option<(usize, String)>> {
         if let Some(ready) = &mut self.ready {
             // The check hook may write to the tree, so the switch must check it again.
             ready.expected.look = None;
@@ -38,22 +38,22 @@ impl Applier {
         if self.ignore.is_empty() {
             return Ok(None);
         }
-        self.set_stand_ins_aside()?;
+        self.move_placeholders_aside()?;
         let Some(ready) = self.ready.as_ref().filter(|ready| ready.exists) else { return Ok(None) };
         let (from, to) = (self.parent.child(&self.names.live)?, self.parent.child(&self.names.next)?);
         let mut named = named(&ready.manifest);
         for entry in &ready.aside {
             named.remove(ready.manifest.entries[*entry].path.as_str());
         }
-        let lacks = lend(&from, &to, self.reserve, &|path| !named.contains(path) && self.ignore.ignores(path));
+        let lacks = copy_ignored(&from, &to, self.reserve, &|path| !named.contains(path) && self.ignore.ignores(path));
         // If a program's file is too large or unreadable, the check gets the published placeholder instead.
-        self.put_stand_ins_back(|there| there.is_none())?;
+        self.restore_placeholders(|there| there.is_none())?;
         lacks
     }
 
     /// Moves placeholders out of the staged tree: published files at ignored paths where a program has written its own
     /// file. The program's file is the one that will be live.
-    fn set_stand_ins_aside(&mut self) -> Result<()> {
+    fn move_placeholders_aside(&mut self) -> Result<()> {
         let Some(old) = self.live_manifest() else { return Ok(()) };
         self.clear(&self.names.gone.clone())?;
         let Some(ready) = self.ready.as_mut().filter(|ready| ready.exists) else { return Ok(()) };
@@ -66,8 +66,9 @@ impl Applier {
                 continue;
             }
             let name = OsStr::new(path.rsplit('/').next().unwrap_or(path));
-            let is_own =
-                |dir: &Dir, stat: &Stat| kind(stat) != Kind::Directory && !is_as_put(&old, path, (dir, name), stat);
+            let is_own = |dir: &Dir, stat: &Stat| {
+                kind(stat) != Kind::Directory && !has_published_content(&old, path, (dir, name), stat)
+            };
             if below(&from, path, |dir| Ok(dir.stat(name)?.filter(|stat| is_own(dir, stat))))?.is_none() {
                 continue;
             }
@@ -85,7 +86,7 @@ impl Applier {
     }
 
     /// Moves placeholders back into the staged tree, where `gives_way` accepts the metadata of what is now at the path.
-    fn put_stand_ins_back(&mut self, gives_way: impl Fn(Option<Stat>) -> bool) -> Result<()> {
+    fn restore_placeholders(&mut self, gives_way: impl Fn(Option<Stat>) -> bool) -> Result<()> {
         let Some(ready) = self.ready.as_mut().filter(|ready| !ready.aside.is_empty()) else { return Ok(()) };
         let (root, aside) = (self.parent.child(&self.names.next)?, self.parent.child(&self.names.gone)?);
         for i in &ready.aside {
@@ -105,8 +106,8 @@ impl Applier {
     ///
     /// # Errors
     /// [`crate::Error::Io`]; the tree must then not become live.
-    pub(crate) fn take_back_own(&mut self) -> Result<()> {
-        self.put_stand_ins_back(|_| true)?;
+    pub(crate) fn undo_check_changes(&mut self) -> Result<()> {
+        self.restore_placeholders(|_| true)?;
         let Some(ready) = &self.ready else { return Ok(()) };
         let root = self.parent.child(&self.names.next)?;
         let above = |path: &str| path.rsplit_once('/').map_or_else(String::new, |(above, _)| above.to_owned());
@@ -121,7 +122,7 @@ impl Applier {
 
 /// Copies the paths that `is_own` selects from `from` into `to`, within size limits. Returns the number of paths left
 /// out and the first of them, if there are any.
-pub(crate) fn lend(
+pub(crate) fn copy_ignored(
     from: &Dir,
     to: &Dir,
     reserve: u64,
@@ -133,7 +134,7 @@ pub(crate) fn lend(
 
     let (mut top, mut in_top) = (String::new(), 0);
     let (mut left_out, mut first) = (0, None);
-    from.roam_mount(&mut |path, dir, name, stat| {
+    from.visit_mount(&mut |path, dir, name, stat| {
         if !is_own(path) {
             return Ok(());
         }
@@ -183,7 +184,7 @@ fn copy((dir, name, stat): (&Dir, &OsStr, &Stat), into: &Dir, bytes: &mut u64) -
     match kind(stat) {
         Kind::Directory => {
             let made = into.mkdir(part)?;
-            like(&made, (dir, part), stat)?;
+            copy_metadata(&made, (dir, part), stat)?;
             // Keep the directory writable, or an unprivileged agent could not copy its entries.
             made.set_mode(stat.st_mode & 0o7777 | CHANGEABLE)?;
         }
@@ -207,7 +208,7 @@ fn copy((dir, name, stat): (&Dir, &OsStr, &Stat), into: &Dir, bytes: &mut u64) -
 /// Returns the topmost paths of a tree that are not in `named`.
 fn others(root: &Dir, named: &HashSet<&str>) -> Result<Vec<(String, OsString)>> {
     let mut others: Vec<(String, OsString)> = Vec::new();
-    root.roam_mount(&mut |path, _, name, _| {
+    root.visit_mount(&mut |path, _, name, _| {
         let last = others.last().and_then(|(last, _)| path.strip_prefix(last.as_str()));
         if !named.contains(path) && !last.is_some_and(|rest| rest.starts_with('/')) {
             others.push((path.to_owned(), name.to_owned()));

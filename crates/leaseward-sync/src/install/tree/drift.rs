@@ -103,7 +103,7 @@ pub(crate) fn compare(
         drifts.push(Drift::found("", DriftKind::Owner, &top));
     }
 
-    root.roam(&mut |path, dir, name, stat| {
+    root.visit_all(&mut |path, dir, name, stat| {
         let known = wanted.remove(path);
         if ignore.ignores(path) {
             return Ok(());

@@ -21,13 +21,13 @@ use crate::patterns::Patterns;
 ///
 /// # Errors
 /// [`Error::TargetNotOurs`] with the first such file; [`Error::Io`].
-pub(crate) fn refuse_others<'a>(
+pub(crate) fn refuse_unmanaged_files<'a>(
     root: &Dir,
     versions: impl Iterator<Item = &'a Manifest>,
     ignore: &Patterns,
 ) -> Result<()> {
     let ours: HashSet<&str> = versions.flat_map(named).collect();
-    root.roam(&mut |path, _, _, _| match ours.contains(path) || ignore.ignores(path) {
+    root.visit_all(&mut |path, _, _, _| match ours.contains(path) || ignore.ignores(path) {
         true => Ok(()),
         false => Err(Error::TargetNotOurs { path: root.path().join(path) }),
     })
@@ -35,8 +35,8 @@ pub(crate) fn refuse_others<'a>(
 
 impl Applier {
     /// Returns whether the state directory has a state file of the tree layout.
-    pub(crate) fn was_here(dirs: &SetDirs) -> bool {
-        Slots::are_in(&dirs.state_dir)
+    pub(crate) fn has_state(dirs: &SetDirs) -> bool {
+        Slots::exist_in(&dirs.state_dir)
     }
 
     /// Clears the tree layout's state and removes every tree except the live one, which the files layout now manages.
@@ -54,7 +54,7 @@ impl Applier {
     }
 
     /// Records the directory at the target as this version, without stamps, so that edited files count as drift. The
-    /// caller has checked that it holds no unmanaged files ([`refuse_others`]).
+    /// caller has checked that it holds no unmanaged files ([`refuse_unmanaged_files`]).
     pub(crate) fn take_over(&mut self, version: u64, manifest: Manifest) -> Result<()> {
         let Some(root) = root_id(&self.parent, &self.names.live)?.filter(|_| self.live().is_none()) else {
             return Ok(());

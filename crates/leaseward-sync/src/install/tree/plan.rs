@@ -83,11 +83,11 @@ impl SourceTree {
     }
 
     /// Trusts the recorded stamps of the files in `staying` without a `stat`, where they equal the stamps in the
-    /// prelinked tree (`begun`).
-    pub(crate) fn assume(&mut self, staying: &[Option<usize>], begun: &[Stamp]) {
+    /// prelinked tree (`prelinked_stamps`).
+    pub(crate) fn assume(&mut self, staying: &[Option<usize>], prelinked_stamps: &[Stamp]) {
         for old in staying.iter().flatten().copied() {
             let stamp = self.record.stamps[old];
-            if stamp != Stamp::default() && begun[old] == stamp {
+            if stamp != Stamp::default() && prelinked_stamps[old] == stamp {
                 (self.proven[old], self.assumed[old]) = (Some(stamp), true);
             }
         }
@@ -209,7 +209,7 @@ impl Plan {
 }
 
 /// Plans the build of `manifest` from the verified files of the source trees. Earlier trees are preferred.
-pub(crate) fn plan(manifest: &Manifest, lenders: &[SourceTree], owners: &Owners) -> Plan {
+pub(crate) fn plan(manifest: &Manifest, source_trees: &[SourceTree], owners: &Owners) -> Plan {
     let mut used = InodeSet::with_capacity_and_hasher(manifest.entries.len(), Default::default());
     let node = |entry: &ManifestEntry| match &entry.node {
         ManifestNode::Directory { .. } => Action::Directory,
@@ -220,11 +220,11 @@ pub(crate) fn plan(manifest: &Manifest, lenders: &[SourceTree], owners: &Owners)
     let mut plan = Plan { actions, need: Space { bytes: BLOCK_BYTES, inodes: 1 }, ..Plan::default() };
 
     // Match files at the same path first, so that a renamed file cannot take an inode that an unchanged path needs.
-    for (tree, lender) in lenders.iter().enumerate() {
-        for (action, old) in plan.actions.iter_mut().zip(staying(manifest, &lender.record.manifest)) {
+    for (tree, source_tree) in source_trees.iter().enumerate() {
+        for (action, old) in plan.actions.iter_mut().zip(staying(manifest, &source_tree.record.manifest)) {
             if *action == Action::Write
                 && let Some(entry) = old
-                && let Some(stamp) = lender.proven[entry]
+                && let Some(stamp) = source_tree.proven[entry]
                 && used.insert(stamp.inode)
             {
                 *action = Action::Link(Origin { tree, entry });
@@ -233,12 +233,12 @@ pub(crate) fn plan(manifest: &Manifest, lenders: &[SourceTree], owners: &Owners)
     }
 
     // Then match the remaining files by content, at any path.
-    let shelf = ReuseIndex::new(lenders, owners, &plan.unmet(manifest));
+    let index = ReuseIndex::new(source_trees, owners, &plan.unmet(manifest));
     for (entry, action) in manifest.entries.iter().zip(&mut plan.actions) {
         let ManifestNode::File { mode, digest, .. } = &entry.node else { continue };
         if *action == Action::Write {
             let mut others =
-                shelf.with_content((*digest, *mode, owners.of(&entry.path), manifest.xattrs_of(&entry.path)));
+                index.with_content((*digest, *mode, owners.of(&entry.path), manifest.xattrs_of(&entry.path)));
             if let Some((origin, _)) = others.find(|(_, inode)| used.insert(*inode)) {
                 *action = Action::Link(origin);
             }
@@ -246,7 +246,7 @@ pub(crate) fn plan(manifest: &Manifest, lenders: &[SourceTree], owners: &Owners)
     }
 
     // The rest must be written, from local chunks where possible.
-    plan.chunks = shelf.chunks(&plan.unmet(manifest));
+    plan.chunks = index.chunks(&plan.unmet(manifest));
     count(manifest, &mut plan);
     plan
 }
@@ -272,7 +272,7 @@ fn count(manifest: &Manifest, plan: &mut Plan) {
 
 /// An index of the verified local files that hold wanted content.
 struct ReuseIndex<'a> {
-    lenders: &'a [SourceTree],
+    source_trees: &'a [SourceTree],
     /// Files with their inode numbers, because the previous tree shares most inodes with the live one.
     contents: HashMap<ReuseKey<'a>, Vec<(Origin, u64)>>,
 }
@@ -282,20 +282,20 @@ struct ReuseIndex<'a> {
 type ReuseKey<'a> = (Digest, u32, Option<Owner>, Option<&'a Xattrs>);
 
 impl<'a> ReuseIndex<'a> {
-    fn new(lenders: &'a [SourceTree], owners: &Owners, wanted: &DigestSet) -> Self {
-        let mut shelf = Self { lenders, contents: HashMap::new() };
-        for (tree, lender) in lenders.iter().enumerate() {
-            for (entry, found) in lender.record.manifest.entries.iter().enumerate() {
+    fn new(source_trees: &'a [SourceTree], owners: &Owners, wanted: &DigestSet) -> Self {
+        let mut index = Self { source_trees, contents: HashMap::new() };
+        for (tree, source_tree) in source_trees.iter().enumerate() {
+            for (entry, found) in source_tree.record.manifest.entries.iter().enumerate() {
                 let ManifestNode::File { mode, digest, .. } = &found.node else { continue };
-                let Some(stamp) = lender.proven[entry] else { continue };
+                let Some(stamp) = source_tree.proven[entry] else { continue };
                 if wanted.contains(digest) {
-                    let looks = lender.record.manifest.xattrs_of(&found.path);
+                    let looks = source_tree.record.manifest.xattrs_of(&found.path);
                     let look = (*digest, *mode, owners.of(&found.path), looks);
-                    shelf.contents.entry(look).or_default().push((Origin { tree, entry }, stamp.inode));
+                    index.contents.entry(look).or_default().push((Origin { tree, entry }, stamp.inode));
                 }
             }
         }
-        shelf
+        index
     }
 
     fn with_content(&self, look: ReuseKey<'a>) -> impl Iterator<Item = (Origin, u64)> + '_ {
@@ -304,10 +304,10 @@ impl<'a> ReuseIndex<'a> {
 
     fn chunks(&self, wanted: &DigestSet) -> DigestMap<(Origin, u64)> {
         let mut chunks = DigestMap::default();
-        for (tree, lender) in self.lenders.iter().enumerate() {
-            for (entry, found) in lender.record.manifest.entries.iter().enumerate() {
+        for (tree, source_tree) in self.source_trees.iter().enumerate() {
+            for (entry, found) in source_tree.record.manifest.entries.iter().enumerate() {
                 let ManifestNode::File { chunks: pieces, .. } = &found.node else { continue };
-                if lender.proven[entry].is_none() {
+                if source_tree.proven[entry].is_none() {
                     continue;
                 }
                 let mut offset = 0;

@@ -35,22 +35,22 @@ fn tree(words: &str) -> Manifest {
 }
 
 /// Returns a source tree whose files have the given inodes. 0 means that the file is unverified.
-fn lender(words: &str, inodes: &[u64]) -> SourceTree {
+fn source_tree(words: &str, inodes: &[u64]) -> SourceTree {
     let record = Record::unproven(Arc::new(EncodedManifest::new(tree(words))));
-    let mut lender = SourceTree::new(Dir::open(std::path::Path::new("/")).unwrap(), Arc::new(record));
-    for (proven, inode) in lender.proven.iter_mut().zip(inodes) {
+    let mut source_tree = SourceTree::new(Dir::open(std::path::Path::new("/")).unwrap(), Arc::new(record));
+    for (proven, inode) in source_tree.proven.iter_mut().zip(inodes) {
         *proven = (*inode != 0).then(|| Stamp { inode: *inode, ..Stamp::default() });
     }
-    lender
+    source_tree
 }
 
 /// Checks the action and the source for each path.
-fn check(new: &str, lenders: &[SourceTree], expected: Expect) {
+fn check(new: &str, source_trees: &[SourceTree], expected: Expect) {
     let manifest = tree(new);
-    let planned = plan(&manifest, lenders, &Owners::default());
-    assert_eq!(planned, plan(&manifest, lenders, &Owners::default()), "equal inputs, equal plans");
+    let planned = plan(&manifest, source_trees, &Owners::default());
+    assert_eq!(planned, plan(&manifest, source_trees, &Owners::default()), "equal inputs, equal plans");
     let path_of = |origin: &Origin| {
-        format!("{}:{}", origin.tree, lenders[origin.tree].record.manifest.entries[origin.entry].path)
+        format!("{}:{}", origin.tree, source_trees[origin.tree].record.manifest.entries[origin.entry].path)
     };
     let mut said = String::new();
     for (entry, action) in manifest.entries.iter().zip(&planned.actions) {
@@ -102,7 +102,7 @@ fn a_file_stays_only_with_its_path_content_mode_and_attributes() {
 fn what_stays_is_linked_where_it_is_and_what_moved_from_where_it_was() {
     check(
         "a=1, b=2, d, d/e=3",
-        &[lender("a=1, c=2, d, d/e=3", &[10, 11, 0, 12])],
+        &[source_tree("a=1, c=2, d, d/e=3", &[10, 11, 0, 12])],
         expect![[r#"
         a <- 0:a
         b <- 0:c
@@ -114,7 +114,7 @@ fn what_stays_is_linked_where_it_is_and_what_moved_from_where_it_was() {
     // Swapped.
     check(
         "a=2, b=1",
-        &[lender("a=1, b=2", &[10, 11])],
+        &[source_tree("a=1, b=2", &[10, 11])],
         expect![[r#"
         a <- 0:b
         b <- 0:a
@@ -124,7 +124,7 @@ fn what_stays_is_linked_where_it_is_and_what_moved_from_where_it_was() {
     // A new path does not take the inode of an unchanged one, although it sorts first.
     check(
         "a=1, b=1, c=1",
-        &[lender("b=1", &[10])],
+        &[source_tree("b=1", &[10])],
         expect![[r#"
         a written
         b <- 0:b
@@ -140,7 +140,7 @@ fn no_inode_is_linked_twice_whoever_has_it() {
     // A user has hard-linked two paths.
     check(
         "a=1, b=1",
-        &[lender("a=1, b=1", &[10, 10])],
+        &[source_tree("a=1, b=1", &[10, 10])],
         expect![[r#"
         a <- 0:a
         b written
@@ -150,7 +150,7 @@ fn no_inode_is_linked_twice_whoever_has_it() {
     );
     check(
         "c=1, d=1",
-        &[lender("a=1, b=1", &[10, 10])],
+        &[source_tree("a=1, b=1", &[10, 10])],
         expect![[r#"
         c <- 0:a
         d written
@@ -161,7 +161,7 @@ fn no_inode_is_linked_twice_whoever_has_it() {
     // The previous tree has the same inode under another name, and one of its own.
     check(
         "a=1, b=1, c=1",
-        &[lender("b=1", &[10]), lender("a=1, c=1", &[10, 11])],
+        &[source_tree("b=1", &[10]), source_tree("a=1, c=1", &[10, 11])],
         expect![[r#"
         a written
         b <- 0:b
@@ -176,7 +176,7 @@ fn no_inode_is_linked_twice_whoever_has_it() {
 fn only_proven_files_lend_and_the_live_tree_does_first() {
     check(
         "a=1, b=2",
-        &[lender("a=1, b=2", &[0, 11])],
+        &[source_tree("a=1, b=2", &[0, 11])],
         expect![[r#"
         a written
         b <- 0:b
@@ -185,7 +185,7 @@ fn only_proven_files_lend_and_the_live_tree_does_first() {
     );
     check(
         "a=1",
-        &[lender("a=1", &[0]), lender("a=1", &[20])],
+        &[source_tree("a=1", &[0]), source_tree("a=1", &[20])],
         expect![[r#"
         a <- 1:a
         0 to fetch, 1 inodes
@@ -193,7 +193,7 @@ fn only_proven_files_lend_and_the_live_tree_does_first() {
     );
     check(
         "a=1",
-        &[lender("b=1", &[10]), lender("b=1", &[20])],
+        &[source_tree("b=1", &[10]), source_tree("b=1", &[20])],
         expect![[r#"
         a <- 0:b
         0 to fetch, 1 inodes
@@ -202,7 +202,7 @@ fn only_proven_files_lend_and_the_live_tree_does_first() {
     // A different mode needs a new inode with the same bytes.
     check(
         "a=1#600",
-        &[lender("a=1", &[10])],
+        &[source_tree("a=1", &[10])],
         expect![[r#"
         a written
         chunk 1 from 0:a@0
@@ -215,7 +215,7 @@ fn only_proven_files_lend_and_the_live_tree_does_first() {
 fn chunks_of_what_is_written_come_from_proven_files_and_those_of_the_rest_are_not_looked_for() {
     check(
         "a=one+four+three, b=same+text",
-        &[lender("a=one+two+three, b=same+text, c=four+five", &[10, 11, 0]), lender("z=zzz+four", &[20])],
+        &[source_tree("a=one+two+three, b=same+text, c=four+five", &[10, 11, 0]), source_tree("z=zzz+four", &[20])],
         expect![[r#"
             a written
             b <- 0:b

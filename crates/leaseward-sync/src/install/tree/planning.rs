@@ -10,13 +10,13 @@ use leaseward_state::config::{Digest, Manifest, ManifestEntry, ManifestNode};
 use rustix::fs::Stat;
 
 use super::plan::{Plan, SourceTree, plan, staying, unmet};
-use super::preserve::is_as_put;
+use super::preserve::has_published_content;
 use super::slot::{TreeId, root_id};
 use super::{Applier, Names, Needs, drift};
 use crate::error::{Error, Result};
 use crate::format::manifest::check_with;
 use crate::format::tables::DigestSet;
-use crate::fs::dir::{Dir, Kind, Parents, is_shut, kind};
+use crate::fs::dir::{Dir, Kind, Parents, is_unreachable, kind};
 use crate::fs::mounts;
 use crate::fs::owner::Owners;
 use crate::fs::space;
@@ -28,7 +28,7 @@ use crate::patterns::Patterns;
 pub(super) struct CachedPlan {
     manifest: Digest,
     plan: Plan,
-    lenders: Vec<SourceTree>,
+    source_trees: Vec<SourceTree>,
     exists: bool,
 }
 
@@ -51,7 +51,7 @@ impl Applier {
         manifest: &Manifest,
         is_held: &dyn Fn(Digest) -> bool,
     ) -> Result<Needs> {
-        let (plan, lenders, exists) = match self.prepare(manifest, is_held) {
+        let (plan, source_trees, exists) = match self.prepare(manifest, is_held) {
             // Installing the new version matters more than a fast rollback.
             Err(Error::NotEnoughSpace { need, free, .. })
                 if need.bytes > free.bytes
@@ -60,13 +60,13 @@ impl Applier {
             {
                 tracing::info!(target = %self.names.live, %need, %free,
                     "deleting the previous tree to free space for the new version");
-                self.give_up_previous()?;
+                self.delete_previous()?;
                 self.prepare(manifest, is_held)?
             }
             prepared => prepared?,
         };
         let needs = plan.needs();
-        self.planned = Some(CachedPlan { manifest: name, plan, lenders, exists });
+        self.planned = Some(CachedPlan { manifest: name, plan, source_trees, exists });
         Ok(needs)
     }
 
@@ -78,36 +78,36 @@ impl Applier {
     ) -> Result<(Plan, Vec<SourceTree>, bool)> {
         self.refuse_mounts()?;
         self.refuse_binds(true)?;
-        let exists = self.refuse_target_of_others(manifest)?;
+        let exists = self.refuse_unmanaged_target(manifest)?;
 
         // Start with the live tree: most of its files match their stamps and need no hashing.
-        let mut lenders = Vec::new();
+        let mut source_trees = Vec::new();
         if self.target_is_ours()? {
-            lenders.extend(self.lender(&self.slots.state().live, &self.names.live)?);
+            source_trees.extend(self.source_tree(&self.slots.state().live, &self.names.live)?);
         }
         let owners = &self.owners;
-        let begun = self.begun()?;
-        for lender in &mut lenders {
-            let stays = staying(manifest, &lender.record.manifest);
-            if let Some(begun) = begun {
-                lender.assume(&stays, begun);
+        let prelinked_stamps = self.prelinked_stamps()?;
+        for source_tree in &mut source_trees {
+            let stays = staying(manifest, &source_tree.record.manifest);
+            if let Some(prelinked_stamps) = prelinked_stamps {
+                source_tree.assume(&stays, prelinked_stamps);
             }
-            lender.prove(&stays, &unmet(manifest, |entry| stays[entry].is_some()), owners);
+            source_tree.prove(&stays, &unmet(manifest, |entry| stays[entry].is_some()), owners);
         }
-        let mut planned = plan(manifest, &lenders, owners);
+        let mut planned = plan(manifest, &source_trees, owners);
 
         // Later links have outdated the previous tree's stamps, so reusing its files means hashing them. Do that only
         // if chunks are still missing. Search the live tree again too: if a file that should have stayed was edited,
         // its content may be there under another path.
         if planned.fetch.keys().any(|digest| !is_held(*digest)) {
-            lenders.extend(self.lender(&self.slots.state().previous, &self.root_of(&self.names.previous))?);
+            source_trees.extend(self.source_tree(&self.slots.state().previous, &self.root_of(&self.names.previous))?);
             let wanted = planned.unmet(manifest);
-            lenders.iter_mut().for_each(|lender| lender.prove(&[], &wanted, owners));
-            planned = plan(manifest, &lenders, owners);
+            source_trees.iter_mut().for_each(|source_tree| source_tree.prove(&[], &wanted, owners));
+            planned = plan(manifest, &source_trees, owners);
         }
 
         space::fits(planned.need, &self.parent, self.reserve)?;
-        Ok((planned, lenders, exists))
+        Ok((planned, source_trees, exists))
     }
 
     /// Estimates the bytes that deleting the previous tree would free.
@@ -127,7 +127,7 @@ impl Applier {
     }
 
     /// Opens the directory `name` as a source of files, if it still is `tree` and its record is readable.
-    pub(super) fn lender(&self, tree: &Option<TreeId>, name: &str) -> Result<Option<SourceTree>> {
+    pub(super) fn source_tree(&self, tree: &Option<TreeId>, name: &str) -> Result<Option<SourceTree>> {
         let Some(tree) = tree else { return Ok(None) };
         if root_id(&self.parent, name)? != Some(tree.root) {
             return Ok(None);
@@ -137,13 +137,13 @@ impl Applier {
     }
 
     /// Refuses a target that holds unmanaged files which the version would destroy. Returns whether the target exists.
-    pub(super) fn refuse_target_of_others(&self, manifest: &Manifest) -> Result<bool> {
+    pub(super) fn refuse_unmanaged_target(&self, manifest: &Manifest) -> Result<bool> {
         let exists = root_id(&self.parent, &self.names.live)?.is_some();
         if exists && !self.target_is_ours()? && !self.may_replace(manifest)? {
             return Err(Error::TargetNotOurs { path: self.parent.path().join(&self.names.live) });
         }
         if exists {
-            self.refuse_to_bury(manifest)?;
+            self.refuse_ignored_conflicts(manifest)?;
         }
         Ok(exists)
     }
@@ -151,16 +151,16 @@ impl Applier {
     /// Refuses a version that leaves no place for an ignored file: it has a file or link where a program has a
     /// directory with files, or a directory where a program has a file. A rollback after a failed reload only logs the
     /// conflict.
-    fn refuse_to_bury(&self, manifest: &Manifest) -> Result<()> {
+    fn refuse_ignored_conflicts(&self, manifest: &Manifest) -> Result<()> {
         if self.ignore.is_empty() {
             return Ok(());
         }
         let live = self.live_manifest().unwrap_or_default();
         let root = self.parent.child(&self.names.live)?;
         for entry in &manifest.entries {
-            let Some(path) = buried(&root, &live, entry, &self.ignore)? else { continue };
+            let Some(path) = conflicting_file(&root, &live, entry, &self.ignore)? else { continue };
             let path = root.path().join(path);
-            if !self.is_going_back {
+            if !self.is_rolling_back {
                 return Err(Error::TargetNotOurs { path });
             }
             tracing::warn!(path = %path.display(),
@@ -183,9 +183,9 @@ impl Applier {
     pub(super) fn plan_of(&mut self, name: Digest, manifest: &Manifest) -> Result<(Plan, Vec<SourceTree>, bool)> {
         match self.planned.take() {
             Some(planned) if planned.manifest == name && planned.exists == self.target_is_ours()? => {
-                let CachedPlan { plan, lenders, exists, .. } = planned;
+                let CachedPlan { plan, source_trees, exists, .. } = planned;
                 space::fits(plan.need, &self.parent, self.reserve)?;
-                Ok((plan, lenders, exists))
+                Ok((plan, source_trees, exists))
             }
             _ => self.prepare(manifest, &|_| false),
         }
@@ -193,25 +193,25 @@ impl Applier {
 }
 
 /// Returns the first ignored file in the live tree that conflicts with `entry` of the next version.
-fn buried(root: &Dir, live: &Manifest, entry: &ManifestEntry, ignore: &Patterns) -> Result<Option<String>> {
+fn conflicting_file(root: &Dir, live: &Manifest, entry: &ManifestEntry, ignore: &Patterns) -> Result<Option<String>> {
     let is_directory = |entry: &ManifestEntry| matches!(entry.node, ManifestNode::Directory { .. });
-    let is_a_programs = |path: &str, place: (&Dir, &OsStr), stat: &Stat| {
-        kind(stat) != Kind::Directory && ignore.ignores(path) && !is_as_put(live, path, place, stat)
+    let is_program_file = |path: &str, place: (&Dir, &OsStr), stat: &Stat| {
+        kind(stat) != Kind::Directory && ignore.ignores(path) && !has_published_content(live, path, place, stat)
     };
 
     let at = entry.path.as_str();
     let mut first = None;
     let looked = match is_directory(entry) {
         true if ignore.ignores(at) => Parents::new(root).of(at).and_then(|(dir, name)| {
-            let found = dir.stat(name)?.filter(|stat| is_a_programs(at, (dir, name.as_ref()), stat));
+            let found = dir.stat(name)?.filter(|stat| is_program_file(at, (dir, name.as_ref()), stat));
             first = found.map(|_| at.to_owned());
             Ok(())
         }),
         // Programs create their own directories, and keep using those that a version removed.
         false if ignore.ignores(at) || live.entry(at).is_none_or(is_directory) => root.child(at).and_then(|below| {
-            below.roam_mount(&mut |path, dir, name, stat| {
+            below.visit_mount(&mut |path, dir, name, stat| {
                 let path = format!("{at}/{path}");
-                if first.is_none() && is_a_programs(&path, (dir, name), stat) {
+                if first.is_none() && is_program_file(&path, (dir, name), stat) {
                     first = Some(path);
                 }
                 Ok(())
@@ -221,7 +221,7 @@ fn buried(root: &Dir, live: &Manifest, entry: &ManifestEntry, ignore: &Patterns)
     };
 
     match looked {
-        Err(error) if !is_shut(&error) => Err(error),
+        Err(error) if !is_unreachable(&error) => Err(error),
         _ => Ok(first),
     }
 }

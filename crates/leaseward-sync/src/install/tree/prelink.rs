@@ -38,7 +38,7 @@ pub(crate) struct PrelinkedTree {
 #[derive(Debug, Default)]
 pub(crate) struct PrelinkedEntries {
     /// For each entry of the new manifest: whether it is already in place.
-    stands: Vec<bool>,
+    is_in_place: Vec<bool>,
     /// Existing directories whose entries or mode change. The root is not listed, because it always counts as changed.
     changed: HashSet<String>,
     /// Files of the live tree that get another path, with their stamps after the old path was unlinked.
@@ -52,8 +52,8 @@ impl PrelinkedEntries {
     }
 
     /// Returns whether an entry of the new manifest is already in place.
-    pub(crate) fn stands(&self, entry: usize) -> bool {
-        self.stands.get(entry).copied().unwrap_or(false)
+    pub(crate) fn is_in_place(&self, entry: usize) -> bool {
+        self.is_in_place.get(entry).copied().unwrap_or(false)
     }
 
     /// Records that a directory must get its mode again, and be synced.
@@ -63,13 +63,13 @@ impl PrelinkedEntries {
 
     /// Returns whether a directory is already in place and needs no more work.
     pub(crate) fn is_done(&self, entry: usize, path: &str) -> bool {
-        self.stands(entry) && !self.changed.contains(path)
+        self.is_in_place(entry) && !self.changed.contains(path)
     }
 
     /// Returns how many files and directories must be written or changed, and therefore synced.
     pub(crate) fn fresh(&self, actions: &[Action]) -> usize {
         let made = |(entry, action): (usize, &Action)| {
-            matches!(action, Action::Write | Action::Directory) && !self.stands(entry)
+            matches!(action, Action::Write | Action::Directory) && !self.is_in_place(entry)
         };
         actions.iter().enumerate().filter(|each| made(*each)).count() + self.changed.len()
     }
@@ -119,21 +119,22 @@ impl PrelinkedTree {
         root: &Dir,
         manifest: &Manifest,
         plan: &Plan,
-        lenders: &[SourceTree],
+        source_trees: &[SourceTree],
         steps: &mut Steps,
     ) -> Result<PrelinkedEntries> {
         let mut clearing = Clearing { root, steps, manifest: &self.manifest, changed: HashSet::new() };
-        let mut stands = vec![false; manifest.entries.len()];
+        let mut is_in_place = vec![false; manifest.entries.len()];
 
         // The first source tree is the one that was copied, unless the plan is outdated.
-        let live = lenders.first().filter(|lender| lender.record.manifest.name() == self.manifest.name());
-        let (mut moved, mut is_lent) = (HashMap::new(), vec![false; self.manifest.entries.len()]);
+        let live =
+            source_trees.first().filter(|source_tree| source_tree.record.manifest.name() == self.manifest.name());
+        let (mut moved, mut is_reused) = (HashMap::new(), vec![false; self.manifest.entries.len()]);
         for action in plan.actions.iter().filter(|_| live.is_some()) {
             if let Action::Link(Origin { tree: 0, entry }) = action {
-                is_lent[*entry] = true;
+                is_reused[*entry] = true;
             }
         }
-        let mut live = live.map(|lender| (Parents::new(&lender.root), &lender.proven));
+        let mut live = live.map(|source_tree| (Parents::new(&source_tree.root), &source_tree.proven));
 
         let mut left = manifest.entries.len();
         // Walk backwards, so that a directory's entries are removed before it is. Both manifests are sorted, so one
@@ -150,7 +151,7 @@ impl PrelinkedTree {
             let at = left.checked_sub(1).filter(|at| manifest.entries[*at].path == entry.path);
             let stays = at.is_some_and(|at| match (plan.actions[at], &entry.node) {
                 (Action::Link(origin), ManifestNode::File { .. }) => {
-                    let proven = lenders[origin.tree].proven[origin.entry];
+                    let proven = source_trees[origin.tree].proven[origin.entry];
                     proven.is_some_and(|proven| proven.same_data(&self.stamps[i]))
                 }
                 (Action::Symlink, node) => manifest.entries[at].node == *node,
@@ -161,12 +162,12 @@ impl PrelinkedTree {
 
             match at.filter(|_| stays) {
                 Some(at) => {
-                    stands[at] = true;
+                    is_in_place[at] = true;
                     if manifest.entries[at].node != entry.node {
                         clearing.changed.insert(entry.path.clone());
                     }
                 }
-                None if is_lent[i]
+                None if is_reused[i]
                     && let Some((live, proven)) = &mut live =>
                 {
                     // Unlinking changes ctime. Refresh the stamp, or the file would have to be hashed.
@@ -182,17 +183,17 @@ impl PrelinkedTree {
         }
 
         // The build adds the missing entries, so their directories must be writable and must be synced.
-        for (entry, _) in manifest.entries.iter().zip(&stands).filter(|(_, stands)| !**stands) {
+        for (entry, _) in manifest.entries.iter().zip(&is_in_place).filter(|(_, is_in_place)| !**is_in_place) {
             clearing.touch(&entry.path)?;
         }
-        Ok(PrelinkedEntries { stands, changed: clearing.changed, moved })
+        Ok(PrelinkedEntries { is_in_place, changed: clearing.changed, moved })
     }
 }
 
 impl Applier {
     /// Prelinks the next tree if the live one is large enough, and refreshes `stamps`, because linking changes ctime. A
     /// failure only makes the next apply slower.
-    pub(super) fn begin_next(
+    pub(super) fn prelink_next(
         &mut self,
         live: TreeId,
         root: &Dir,
@@ -200,11 +201,11 @@ impl Applier {
         stamps: &mut [Stamp],
     ) -> Result<()> {
         let files = manifest.entries.iter().filter(|entry| matches!(entry.node, ManifestNode::File { .. }));
-        if files.count() < self.ahead_from {
+        if files.count() < self.prelink_min_files {
             return Ok(());
         }
         match self.link_all(live, root, manifest, stamps) {
-            Ok(ahead) => self.ahead = Some(ahead),
+            Ok(prelinked) => self.prelinked = Some(prelinked),
             #[cfg(test)]
             Err(Error::Killed) => return Err(Error::Killed),
             Err(error) => {
@@ -271,20 +272,20 @@ impl Applier {
     }
 
     /// Returns the stamps of the prelinked tree, if it is still a copy of the live tree.
-    pub(super) fn begun(&self) -> Result<Option<&[Stamp]>> {
-        let Some(ahead) = &self.ahead else { return Ok(None) };
-        Ok(self.is_copy_of_live(ahead)?.then_some(&ahead.stamps))
+    pub(super) fn prelinked_stamps(&self) -> Result<Option<&[Stamp]>> {
+        let Some(prelinked) = &self.prelinked else { return Ok(None) };
+        Ok(self.is_copy_of_live(prelinked)?.then_some(&prelinked.stamps))
     }
 
     /// Takes the prelinked tree, if it is still a copy of the live tree.
-    pub(super) fn take_ahead(&mut self) -> Result<Option<PrelinkedTree>> {
-        let Some(ahead) = self.ahead.take() else { return Ok(None) };
-        Ok(self.is_copy_of_live(&ahead)?.then_some(ahead))
+    pub(super) fn take_prelinked(&mut self) -> Result<Option<PrelinkedTree>> {
+        let Some(prelinked) = self.prelinked.take() else { return Ok(None) };
+        Ok(self.is_copy_of_live(&prelinked)?.then_some(prelinked))
     }
 
-    fn is_copy_of_live(&self, ahead: &PrelinkedTree) -> Result<bool> {
-        Ok(self.slots.state().live == Some(ahead.live)
+    fn is_copy_of_live(&self, prelinked: &PrelinkedTree) -> Result<bool> {
+        Ok(self.slots.state().live == Some(prelinked.live)
             && self.target_is_ours()?
-            && root_id(&self.parent, &self.names.next)? == Some(ahead.root))
+            && root_id(&self.parent, &self.names.next)? == Some(prelinked.root))
     }
 }

@@ -28,7 +28,7 @@ use super::step::{Step, Steps};
 use super::unlocked::unlocked;
 use crate::error::{Error, Result};
 use crate::fs::access::LocalAccess;
-use crate::fs::dir::{Dir, Inode, Kind, Parents, is_shut, kind, link_target};
+use crate::fs::dir::{Dir, Inode, Kind, Parents, is_unreachable, kind, link_target};
 use crate::limits::{CARRY_PASSES_MAX, CARRY_SWAPS_MAX};
 use crate::patterns::Patterns;
 
@@ -93,12 +93,12 @@ impl UnmovablePath {
 impl PreservedPaths {
     /// Gives the new tree every ignored path of the old one that it does not have.
     pub(super) fn begin(trees: Trees<'_>, manifest: &Manifest, ignore: &Patterns, steps: &mut Steps) -> Result<Self> {
-        let mut carried = Self::default();
+        let mut preserved = Self::default();
         if !ignore.is_empty() {
-            carried.take_all(trees, &named(manifest), ignore, steps)?;
-            carried.refuse_left_behind(trees.from)?;
+            preserved.take_all(trees, &named(manifest), ignore, steps)?;
+            preserved.refuse_left_behind(trees.from)?;
         }
-        Ok(carried)
+        Ok(preserved)
     }
 
     /// Refuses a switch that would leave a program's files behind: those in an unreadable directory, and those that can
@@ -108,7 +108,10 @@ impl PreservedPaths {
         let mut directories = self.taken.iter().filter(|(_, taken)| taken.directory).map(|(key, _)| key);
         let shut = directories.find(|(path, _)| from.child(path).is_err_and(|error| is_denied(&error)));
         let is_stuck = |(path, name): &&Key| {
-            matches!(below(from, path, |dir| Ok(dir.stat(name)?.map(|stat| gives_up(dir, &stat)))), Ok(Some(false)))
+            matches!(
+                below(from, path, |dir| Ok(dir.stat(name)?.map(|stat| may_move_out_of(dir, &stat)))),
+                Ok(Some(false))
+            )
         };
         match shut.or_else(|| self.refused.iter().find(is_stuck)) {
             Some((path, _)) => Err(Error::NotCarried { path: from.path().join(path) }),
@@ -134,7 +137,9 @@ impl PreservedPaths {
             let keep = |dir: &Dir| {
                 let Some(stat) = dir.stat(name)?.filter(|stat| kind(stat) != Kind::Directory) else { return Ok(None) };
                 // Also track a file that both trees share, because its program may replace it at any moment.
-                if dir.inode(name)? != Some(to) && old.is_some_and(|old| is_as_put(old, path, (dir, name), &stat)) {
+                if dir.inode(name)? != Some(to)
+                    && old.is_some_and(|old| has_published_content(old, path, (dir, name), &stat))
+                {
                     return Ok(None);
                 }
                 self.taken.insert((path.to_owned(), name.to_owned()), PreservedInode { to, directory: false });
@@ -147,7 +152,7 @@ impl PreservedPaths {
 
     /// Refreshes the stamps of managed files that are also hard-linked at an ignored path, because preserving that path
     /// changed their ctime.
-    pub(super) fn explain(&self, expected: &mut ExpectedTree) {
+    pub(super) fn refresh_stamps(&self, expected: &mut ExpectedTree) {
         if self.relinked.is_empty() {
             return;
         }
@@ -201,7 +206,7 @@ impl PreservedPaths {
                 }
             };
             let moved = unlocked(from, path, || unlocked(to, path, work));
-            passed_over(moved.map(|()| true)).err().map(|error| (&key.0, error))
+            ignore_races(moved.map(|()| true)).err().map(|error| (&key.0, error))
         });
         if let Some((path, error)) = stay.next() {
             let others = stay.count();
@@ -239,12 +244,12 @@ impl PreservedPaths {
         steps: &mut Steps,
     ) -> Result<bool> {
         let mut busy = false;
-        trees.from.roam_mount(&mut |path, dir, name, stat| {
+        trees.from.visit_mount(&mut |path, dir, name, stat| {
             let is_the_sets = named.contains(path) && !self.taken.contains_key(&(path.to_owned(), name.to_owned()));
             if !ignore.ignores(path) || is_the_sets {
                 return Ok(());
             }
-            busy |= passed_over(self.take(trees, path, dir, name, stat, steps))?;
+            busy |= ignore_races(self.take(trees, path, dir, name, stat, steps))?;
             Ok(())
         })?;
         Ok(busy)
@@ -288,7 +293,7 @@ impl PreservedPaths {
                     // The directory's entries are handled one by one.
                     (true, true) => Some(taken.to),
                     (false, false) => {
-                        let put = || put_over(trees, path, dir, name, stat, taken.to, steps);
+                        let put = || replace_preserved(trees, path, dir, name, stat, taken.to, steps);
                         let put = unlocked(trees.to, path, put)?;
                         if put.is_none() {
                             self.refused.insert(key.clone());
@@ -312,7 +317,7 @@ impl PreservedPaths {
         let gone = |(path, name): &Key, taken: &PreservedInode| match below(trees.from, path, |dir| dir.stat(name)) {
             Ok(found) => Ok(found.is_none_or(|found| (kind(&found) == Kind::Directory) != taken.directory)),
             // The path cannot be examined, so keep it.
-            Err(error) if is_shut(&error) => Ok(false),
+            Err(error) if is_unreachable(&error) => Ok(false),
             Err(error) => Err(error),
         };
         let mut all = Vec::new();
@@ -322,8 +327,8 @@ impl PreservedPaths {
             }
         }
         for (key, taken) in &all {
-            let take = || take_away(trees, &key.0, &key.1, *taken, steps);
-            passed_over(unlocked(trees.to, &key.0, take).map(|()| true))?;
+            let take = || remove_preserved(trees, &key.0, &key.1, *taken, steps);
+            ignore_races(unlocked(trees.to, &key.0, take).map(|()| true))?;
             self.taken.remove(key);
         }
         Ok(!all.is_empty())
@@ -331,7 +336,7 @@ impl PreservedPaths {
 }
 
 /// Returns whether the agent may move `file` out of `dir`. It can make a directory that it owns writable for that.
-fn gives_up(dir: &Dir, file: &Stat) -> bool {
+fn may_move_out_of(dir: &Dir, file: &Stat) -> bool {
     let (Ok(own), me) = (dir.own_stat(), rustix::process::geteuid()) else { return true };
     let is_denied = accessat(dir, ".", Access::WRITE_OK, AtFlags::EACCESS) == Err(Errno::ACCESS);
     let is_sticky = own.st_mode & 0o1000 != 0 && file.st_uid != me.as_raw() && !me.is_root();
@@ -353,7 +358,7 @@ fn is_other(taken: PreservedInode, trees: Trees<'_>, path: &str, dir: &Dir, name
 }
 
 /// Returns whether the entry at `path` has the content that `version` installed.
-pub(crate) fn is_as_put(version: &Manifest, path: &str, place: (&Dir, &OsStr), stat: &Stat) -> bool {
+pub(crate) fn has_published_content(version: &Manifest, path: &str, place: (&Dir, &OsStr), stat: &Stat) -> bool {
     let found = version.entry(path).map(|put| differs(&put.node, (None, None), place, stat, None));
     matches!(found, Some(Ok(drift)) if drift != Some(DriftKind::Content))
 }
@@ -364,7 +369,7 @@ pub(super) fn named(manifest: &Manifest) -> HashSet<&str> {
 
 /// Ignores errors from races with programs. If a program made a directory where the version has a file, or the reverse,
 /// the version wins. A path that a program has removed stays removed.
-fn passed_over(done: Result<bool>) -> Result<bool> {
+fn ignore_races(done: Result<bool>) -> Result<bool> {
     use std::io::ErrorKind::{AlreadyExists, NotADirectory, NotFound};
     match done {
         Err(Error::Io { source, .. }) if matches!(source.kind(), NotADirectory | AlreadyExists | NotFound) => Ok(false),
@@ -394,7 +399,7 @@ fn make(into: &Dir, part: &str, path: &str, dir: &Dir, name: &OsStr, stat: &Stat
             tracing::warn!(path, "cannot preserve an ignored path in the new version: the name is not UTF-8");
             Ok(false)
         }
-        Kind::Directory => like(&into.mkdir(part)?, (dir, part), stat).map(|()| true),
+        Kind::Directory => copy_metadata(&into.mkdir(part)?, (dir, part), stat).map(|()| true),
         Kind::Symlink => into.symlink(&link_target(dir, name)?, part).map(|()| true),
         Kind::File | Kind::Special => into.hard_link(name, dir, name),
     }
@@ -402,7 +407,7 @@ fn make(into: &Dir, part: &str, path: &str, dir: &Dir, name: &OsStr, stat: &Stat
 
 /// Atomically replaces the inode `old` at `path` in the new tree with the old tree's entry. Returns the installed
 /// inode, or `None` if the entry cannot be linked.
-fn put_over(
+fn replace_preserved(
     trees: Trees<'_>,
     path: &str,
     dir: &Dir,
@@ -454,7 +459,13 @@ fn swap(from: &Dir, to: &Dir, (path, name): &Key, old: Inode) -> Result<()> {
 }
 
 /// Removes `path` from the new tree, if it is still the inode that was preserved.
-fn take_away(trees: Trees<'_>, path: &str, name: &OsStr, taken: PreservedInode, steps: &mut Steps) -> Result<()> {
+fn remove_preserved(
+    trees: Trees<'_>,
+    path: &str,
+    name: &OsStr,
+    taken: PreservedInode,
+    steps: &mut Steps,
+) -> Result<()> {
     let mut parents = Parents::new(trees.to);
     let (into, _) = parents.of(path)?;
     if into.inode(name)? != Some(taken.to) {
@@ -489,14 +500,14 @@ pub(super) fn make_parents(from: &Dir, to: &Dir, path: &str) -> Result<()> {
         let (into, part) = parents.of(above)?;
         if into.stat(part)?.is_none() {
             let made = unlocked(to, above, || into.mkdir(part))?;
-            like(&made, (from, above), &from.child(above)?.own_stat()?)?;
+            copy_metadata(&made, (from, above), &from.child(above)?.own_stat()?)?;
         }
     }
     Ok(())
 }
 
 /// Gives a new directory the owner, mode and attributes of the one at `path` in `from`.
-pub(super) fn like(made: &Dir, (from, path): (&Dir, &str), stat: &Stat) -> Result<()> {
+pub(super) fn copy_metadata(made: &Dir, (from, path): (&Dir, &str), stat: &Stat) -> Result<()> {
     let (owner, group) = (rustix::fs::Uid::from_raw(stat.st_uid), rustix::fs::Gid::from_raw(stat.st_gid));
     // Only root may change the owner. An unprivileged agent can still set the group, if it is a member.
     let _ = rustix::fs::fchown(made, Some(owner), Some(group)).or_else(|_| rustix::fs::fchown(made, None, Some(group)));

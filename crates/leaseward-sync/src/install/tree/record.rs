@@ -172,7 +172,7 @@ pub(crate) struct ExpectedTree {
     /// changes the ctime itself, so any difference is an outside change.
     pub(crate) stamps: Vec<Stamp>,
     /// For each entry: whether it was prelinked or linked instead of created. Its mode and owner must be checked too.
-    pub(crate) stood: Vec<bool>,
+    pub(crate) reused: Vec<bool>,
     /// A check that has already found the tree as expected.
     pub(crate) look: Option<TreeCheck>,
 }
@@ -192,7 +192,7 @@ impl TreeCheck {
     }
 
     /// Returns the stamps, if the check is recent enough to stand in for another.
-    pub(crate) fn just_now(self) -> Option<Vec<Stamp>> {
+    pub(crate) fn if_recent(self) -> Option<Vec<Stamp>> {
         (self.began.elapsed() <= LOOK_COUNTS_FOR).then_some(self.stamps)
     }
 }
@@ -224,7 +224,7 @@ pub(crate) fn check_tree(root: &Dir, tree: &Manifest, expected: &ExpectedTree, o
                 }
                 ManifestNode::Symlink { .. } => unreachable!("symbolic links are handled above"),
             };
-            Ok(same && (!expected.stood[i] || is_ours(mode)))
+            Ok(same && (!expected.reused[i] || is_ours(mode)))
         };
 
         // An entry that cannot be examined counts as changed.
@@ -264,7 +264,7 @@ pub(crate) fn unlink_shared(root: &Dir, gone: Option<&Dir>, tree: &Manifest, sta
     // Few files remain: those that changed, and those that moved. Find the moved ones by inode.
     let mut places: HashMap<u64, usize> = stamps.iter().enumerate().map(|(at, stamp)| (stamp.inode, at)).collect();
     places.remove(&Stamp::default().inode);
-    let unlinked = gone.roam_mount(&mut |path, dir, name, stat| {
+    let unlinked = gone.visit_mount(&mut |path, dir, name, stat| {
         let Some(at) = places.get(&stat.st_ino).copied().filter(|_| kind(stat) == Kind::File) else { return Ok(()) };
         let (stamp, now) = (&mut stamps[at], &tree.entries[at].path);
         let is_it = look(&mut here, now) == *stamp;

@@ -53,7 +53,7 @@ const LEFT_MAX: usize = 16;
 impl Applier {
     /// Completes or discards an interrupted apply, based on the state file and the directories on disk.
     pub(super) fn recover(&mut self) -> Result<()> {
-        (self.planned, self.unfinished, self.carried, self.ahead) = (None, None, None, None);
+        (self.planned, self.unfinished, self.preserved, self.prelinked) = (None, None, None, None);
 
         // Decide first, without changing the disk.
         let state = *self.slots.state();
@@ -104,7 +104,7 @@ impl Applier {
         if !verdict.keep_next && found.next.is_some() {
             // It may have been live.
             self.keep_if_in_use(&self.names.next)?;
-            match self.shed_next(&state, &verdict) {
+            match self.discard_next(&state, &verdict) {
                 #[cfg(test)]
                 Err(Error::Killed) => return Err(Error::Killed),
                 // Files that lose their stamps are hashed again.
@@ -128,7 +128,7 @@ impl Applier {
     }
 
     /// Removes the tree at the staging path, and refreshes the stamps of the live files that it shares.
-    fn shed_next(&mut self, state: &State, verdict: &Verdict) -> Result<()> {
+    fn discard_next(&mut self, state: &State, verdict: &Verdict) -> Result<()> {
         let Some(live) = verdict.live.filter(|live| state.live == Some(*live)) else { return Ok(()) };
         let Some(record) = self.record(&live) else { return Ok(()) };
         let mut stamps = record.stamps.clone();
@@ -136,10 +136,10 @@ impl Applier {
             return Ok(());
         }
         let root = self.parent.child(&self.names.live)?;
-        self.shed(&self.names.next.clone(), &root, &record, &mut stamps)?;
+        self.remove_sharing_tree(&self.names.next.clone(), &root, &record, &mut stamps)?;
         self.steps.before(Step::RemoveTree)?;
         self.parent.remove_tree(&self.names.gone)?;
-        self.prove(live, &root, &record.manifest, stamps)
+        self.save_stamps(live, &root, &record.manifest, stamps)
     }
 
     /// Returns the known version whose content equals a target with an unknown root, as after a restore from backup or
@@ -158,7 +158,7 @@ impl Applier {
     }
 
     /// Deletes the previous tree and removes it from the state.
-    pub(super) fn give_up_previous(&mut self) -> Result<()> {
+    pub(super) fn delete_previous(&mut self) -> Result<()> {
         let state = *self.slots.state();
         // Rename the tree durably before deleting it, so that a crash cannot leave a partial tree as the previous one.
         self.put_aside_previous()?;
@@ -167,7 +167,7 @@ impl Applier {
         self.write_state(State { previous: None, ..state })?;
 
         // The deletion changes the ctime of shared files, which invalidates the plan and the prelinked tree.
-        (self.planned, self.ahead, self.carried) = (None, None, None);
+        (self.planned, self.prelinked, self.preserved) = (None, None, None);
         self.steps.before(Step::RemoveTree)?;
         self.parent.remove_tree(&self.names.next)?;
 
@@ -175,8 +175,8 @@ impl Applier {
         let Some((live, record)) = record else { return self.parent.remove_tree(&self.names.gone) };
         let root = self.parent.child(&self.names.live)?;
         let mut stamps = record.stamps.clone();
-        self.shed(&self.names.gone.clone(), &root, &record, &mut stamps)?;
-        self.prove(live, &root, &record.manifest, stamps)
+        self.remove_sharing_tree(&self.names.gone.clone(), &root, &record, &mut stamps)?;
+        self.save_stamps(live, &root, &record.manifest, stamps)
     }
 
     /// Deletes the older retained tree.

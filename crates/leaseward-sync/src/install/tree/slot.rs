@@ -102,7 +102,7 @@ impl Slots {
     }
 
     /// Returns whether there is a state file.
-    pub(crate) fn are_in(dir: &Path) -> bool {
+    pub(crate) fn exist_in(dir: &Path) -> bool {
         dir.join(NAME).exists()
     }
 

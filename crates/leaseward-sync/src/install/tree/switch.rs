@@ -36,7 +36,7 @@ impl Applier {
         // Repeat the plan's checks. A check hook or a load balancer may have taken long, and the target may have been
         // replaced or mounted over in that time.
         self.refuse_mounts()?;
-        self.refuse_target_of_others(&manifest)?;
+        self.refuse_unmanaged_target(&manifest)?;
         if exists && !self.target_is_ours()? {
             // An unmanaged tree may not be retained, so a mount made since the plan would be emptied.
             self.refuse_binds(true)?;
@@ -46,15 +46,15 @@ impl Applier {
         // Link the ignored files before the exchange, so that programs find them in the new tree at once.
         let before = *self.slots.state();
         let root = self.parent.child(&self.names.next)?;
-        let mut carried = None;
+        let mut preserved = None;
         if exists {
             // Free the scratch name, which is used to swap in files that programs replace during the switch.
             self.clear(&self.names.gone.clone())?;
             let from = self.parent.child(&self.names.live)?;
             let trees = Trees { from: &from, to: &root, aside: (&self.parent, &self.names.gone) };
             let begun = PreservedPaths::begin(trees, &manifest, &self.ignore, &mut self.steps)?;
-            begun.explain(&mut expected);
-            carried = Some(begun);
+            begun.refresh_stamps(&mut expected);
+            preserved = Some(begun);
         }
         if exists && let Some(live) = self.parent.stat(&self.names.live)? {
             // The root gets its exact mode only now: it had to stay writable, and entries must not inherit its group.
@@ -65,7 +65,7 @@ impl Applier {
 
         // Check the tree as late as possible: it shares inodes with the live tree, so an edit there changes both.
         self.steps.before(Step::Check)?;
-        let stamps = match expected.look.take().and_then(TreeCheck::just_now) {
+        let stamps = match expected.look.take().and_then(TreeCheck::if_recent) {
             Some(stamps) => stamps,
             None => {
                 if exists {
@@ -76,11 +76,11 @@ impl Applier {
         };
 
         // Programs' files replace published placeholders only after the check, which would report them as changes.
-        if let Some(carried) = carried.as_mut().filter(|_| !self.ignore.is_empty()) {
+        if let Some(preserved) = preserved.as_mut().filter(|_| !self.ignore.is_empty()) {
             let (from, old) = (self.parent.child(&self.names.live)?, self.live_manifest());
             let trees = Trees { from: &from, to: &root, aside: (&self.parent, &self.names.gone) };
             let versions = (old.as_deref().map(|old| &**old), &**manifest);
-            carried.keep_changed(trees, versions, &self.ignore, &mut self.steps)?;
+            preserved.keep_changed(trees, versions, &self.ignore, &mut self.steps)?;
         }
 
         // The state file must durably name the new root before the exchange. After a crash, recovery looks for that
@@ -95,12 +95,12 @@ impl Applier {
         // failure exchanges the trees back.
         let (mut left, mut is_retained) = (None, false);
         let complete = || -> Result<Option<TreeId>> {
-            if let Some(mut carried) = carried {
+            if let Some(mut preserved) = preserved {
                 // Repeat the changes that programs made in the old tree between the linking and the exchange.
                 let from = self.parent.child(&self.names.next)?;
                 let trees = Trees { from: &from, to: &root, aside: (&self.parent, &self.names.gone) };
-                carried.follow(trees, &manifest, &self.ignore, &mut self.steps)?;
-                left = Some((carried, from));
+                preserved.follow(trees, &manifest, &self.ignore, &mut self.steps)?;
+                left = Some((preserved, from));
             }
 
             self.put_aside_previous()?;
@@ -131,15 +131,15 @@ impl Applier {
         if is_retained {
             self.enclose(&self.names.previous);
         }
-        if let Some((carried, from)) = left {
-            carried.move_refused(&from, &root);
-            self.carried = previous.is_some().then_some(carried);
+        if let Some((preserved, from)) = left {
+            preserved.move_refused(&from, &root);
+            self.preserved = previous.is_some().then_some(preserved);
         }
 
         // Recovery derives this state from `Staged` and the directories, so writing it is deferred to `finish`.
         self.slots.note(State { phase: Phase::Idle, live: Some(next), previous, next: None });
         self.planned = None;
-        self.know(Some((next, Arc::new(Record::unproven(manifest)))));
+        self.cache_record(Some((next, Arc::new(Record::unproven(manifest)))));
         self.unfinished = Some(stamps);
         Ok(done)
     }
@@ -184,14 +184,14 @@ impl Applier {
         let Some(live) = state.live else { return Ok(()) };
         let Some(record) = self.record(&live) else { return Ok(()) };
         let root = self.parent.child(&self.names.live)?;
-        self.shed(&self.names.gone.clone(), &root, &record, &mut stamps)?;
+        self.remove_sharing_tree(&self.names.gone.clone(), &root, &record, &mut stamps)?;
         self.steps.before(Step::RemoveTree)?;
         self.parent.remove_tree(&self.names.next)?;
         self.drop_records()?;
 
         // Unlinking and prelinking both change the ctime of live files, so the stamps are recorded after them.
-        self.begin_next(live, &root, &record.manifest, &mut stamps)?;
-        self.prove(live, &root, &record.manifest, stamps)?;
+        self.prelink_next(live, &root, &record.manifest, &mut stamps)?;
+        self.save_stamps(live, &root, &record.manifest, stamps)?;
         remove_unused(&self.target())
     }
 
@@ -214,13 +214,19 @@ impl Applier {
         let Some(previous) = self.slots.state().previous else { return Ok(()) };
         let Some(record) = self.record(&previous) else { return Ok(()) };
         let root = self.root_of(&self.names.previous);
-        let Some(carried) = &mut self.carried else { return Ok(()) };
+        let Some(preserved) = &mut self.preserved else { return Ok(()) };
         let (from, to) = (self.parent.child(root)?, self.parent.child(&self.names.live)?);
-        carried.release(&from, &to, &record.manifest)
+        preserved.release(&from, &to, &record.manifest)
     }
 
     /// Deletes a tree that may share files with the live one, and refreshes `stamps`, because unlinking changes ctime.
-    pub(super) fn shed(&mut self, name: &str, root: &Dir, record: &Record, stamps: &mut [Stamp]) -> Result<()> {
+    pub(super) fn remove_sharing_tree(
+        &mut self,
+        name: &str,
+        root: &Dir,
+        record: &Record,
+        stamps: &mut [Stamp],
+    ) -> Result<()> {
         mounts::refuse_below(&self.parent, &[name])?;
         let gone = if self.parent.stat(name)?.is_some() { Some(self.parent.child(self.root_of(name))?) } else { None };
         self.steps.before(Step::RemoveTree)?;
@@ -230,7 +236,7 @@ impl Applier {
     }
 
     /// Saves the stamps of the live tree. Call this after the last operation that changes the ctime of its files.
-    pub(super) fn prove(
+    pub(super) fn save_stamps(
         &mut self,
         live: TreeId,
         root: &Dir,
@@ -244,7 +250,7 @@ impl Applier {
         self.parent.remove_tree(&self.names.gone)?;
         settled?;
         let record = Arc::new(Record { manifest: Arc::clone(manifest), stamps });
-        self.know(Some((live, Arc::clone(&record))));
+        self.cache_record(Some((live, Arc::clone(&record))));
         self.steps.before(Step::SaveRecord)?;
         record.save(&self.state_dir, &record::name(live.version, live.manifest))
     }

@@ -40,7 +40,7 @@ impl Applier {
         let found = self.look(true)?;
         if !found.is_empty() {
             // The cached plan and the prelinked tree may refer to the corrupt inode.
-            (self.planned, self.ahead) = (None, None);
+            (self.planned, self.prelinked) = (None, None);
         }
         Ok(found)
     }
@@ -58,7 +58,7 @@ impl Applier {
         let Some(mut record) = self.record(&live) else { return Ok(vec![Drift::of("", DriftKind::Missing)]) };
 
         // Drop the cached reference, so that `make_mut` updates the stamps in place instead of copying them.
-        self.know(None);
+        self.cache_record(None);
         let root = self.parent.child(&self.names.live)?;
         let manifest = Arc::clone(&record.manifest);
         let stamps = &mut Arc::make_mut(&mut record).stamps;
@@ -66,7 +66,7 @@ impl Applier {
             stamps.fill(Stamp::default());
         }
         let found = drift::compare(&root, &manifest, &self.ignore, &self.owners, Some(stamps));
-        self.know(Some((live, record)));
+        self.cache_record(Some((live, record)));
         found
     }
 

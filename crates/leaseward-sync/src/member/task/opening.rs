@@ -40,7 +40,10 @@ impl SetTask {
     /// it.
     pub(super) async fn has_moved(&self) -> bool {
         let (Some(opened), target) = (&self.now.opened, self.dirs.target.clone()) else { return false };
-        opened.with(move |disk| Ok(disk.leads(&target))).await.is_ok_and(|leads| leads != TargetLocation::Here)
+        opened
+            .with(move |disk| Ok(disk.locate_target(&target)))
+            .await
+            .is_ok_and(|location| location != TargetLocation::Here)
     }
 
     /// Returns the open set with the wanted layout and policy, opening or reopening it if necessary.
@@ -49,13 +52,13 @@ impl SetTask {
         if let Some(opened) = &self.now.opened {
             let target = self.dirs.target.clone();
             let is_asked = self.now.attempt.is_some_and(|last| last != want.attempt);
-            match opened.with(move |disk| Ok((disk.leads(&target), disk.layout() == layout))).await? {
+            match opened.with(move |disk| Ok((disk.locate_target(&target), disk.layout() == layout))).await? {
                 (TargetLocation::Here, true) => {
                     let opened = opened.clone();
                     self.keep(want, &opened).await?;
                     return Ok(opened);
                 }
-                (TargetLocation::Astray, _) if !is_asked => {
+                (TargetLocation::Displaced, _) if !is_asked => {
                     // Scan the directory once it is back.
                     self.now.astray = true;
                     return Err(Error::TargetMoved { path: self.dirs.target.clone() }.into());
@@ -90,7 +93,7 @@ impl SetTask {
             // The set's lock is now held, so a recorded hook belongs to an agent that is gone.
             end_left(&dirs.state_dir);
             let cache = Cache::open(&dirs.state_dir.join("blobs"), reserve, room)?;
-            let (live, is_half) = (disk.live(), disk.live().is_none() && disk.last_whole().is_some());
+            let (live, is_half) = (disk.live(), disk.live().is_none() && disk.last_complete().is_some());
             Ok((OpenSet { disk: Arc::new(Mutex::new(disk)), cache: Arc::new(cache) }, live, is_half))
         })
         .await?;

@@ -159,7 +159,7 @@ impl SetTask {
             let (working, elsewhere) = (opened.clone(), self.elsewhere(want));
             let staged = blocking(move || {
                 let mut disk = working.disk.lock().unwrap_or_else(PoisonError::into_inner);
-                let known = disk.last_whole().filter(|(known, _)| *known == live);
+                let known = disk.last_complete().filter(|(known, _)| *known == live);
                 let whole = known.ok_or_else(|| Error::Changed { path: disk.target() })?;
                 stage_again(&mut disk, (&working.cache, &elsewhere), &whole)
             });

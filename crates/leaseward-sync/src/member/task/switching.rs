@@ -205,7 +205,7 @@ fn load(member: &Member, disk: &Disk, version: u64, before: u64) -> Result<(), S
 /// Returns the rollback target for a switch. After an incomplete switch, prefers the version in the marker, because the
 /// last complete version may be the one that was being rolled back.
 fn way_back(disk: &Disk, due: &ReloadMarker) -> Option<(Live, Arc<EncodedManifest>)> {
-    let after_half = || noted(disk, due).or_else(|| disk.last_whole()).or_else(|| disk.previous_manifest());
+    let after_half = || noted(disk, due).or_else(|| disk.last_complete()).or_else(|| disk.previous_manifest());
     disk.whole().or_else(after_half)
 }
 
@@ -217,7 +217,7 @@ fn was_loaded(disk: &Disk, due: &ReloadMarker) -> Option<(Live, Arc<EncodedManif
 /// Returns the version that the marker names, if its manifest is on this machine.
 fn noted(disk: &Disk, due: &ReloadMarker) -> Option<(Live, Arc<EncodedManifest>)> {
     let before = due.before()?;
-    disk.last_whole().into_iter().chain(disk.previous_manifest()).find(|(live, _)| *live == before)
+    disk.last_complete().into_iter().chain(disk.previous_manifest()).find(|(live, _)| *live == before)
 }
 
 /// Stages a version that is or was live.
@@ -243,11 +243,11 @@ fn go_back(
     failed: u64,
     (before, manifest): (Live, Arc<EncodedManifest>),
 ) -> bool {
-    disk.going_back(true);
+    disk.set_rolling_back(true);
     let back = stage_again(disk, (cache, elsewhere), &(before, manifest))
         .and_then(|()| disk.switch())
         .map_err(|error| error.to_string());
-    disk.going_back(false);
+    disk.set_rolling_back(false);
     match back.and_then(|_| load(member, disk, before.version, failed)) {
         Ok(()) => {
             tracing::warn!(set = %member.set, version = failed, back_to = before.version, "reload failed; rolled back");

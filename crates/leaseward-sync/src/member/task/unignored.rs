@@ -19,8 +19,8 @@ use rustix::fs::Stat;
 use super::{OpenSet, SetTask};
 use crate::EncodedManifest;
 use crate::error::{Error, Result, at};
-use crate::fs::dir::{Dir, Kind, Parents, is_shut, kind};
-use crate::install::tree::is_as_put;
+use crate::fs::dir::{Dir, Kind, Parents, is_unreachable, kind};
+use crate::install::tree::has_published_content;
 use crate::member::WantedSet;
 use crate::member::disk::Disk;
 use crate::member::fetch::blocking;
@@ -122,25 +122,27 @@ fn refuse_loss(disk: &Disk, next: Option<&EncodedManifest>, forgotten: &[String]
     let target = disk.target();
     // A target that is not a directory is repaired or refused elsewhere.
     let Ok(root) = Dir::open(&target) else { return Ok(()) };
-    let (was, live) = (Patterns::new(forgotten)?, disk.last_whole());
+    let (was, live) = (Patterns::new(forgotten)?, disk.last_complete());
     let versions = || live.iter().map(|(_, live)| &**live).chain(next).map(|version| -> &Manifest { version });
 
     let mut look = |path: &str, dir: &Dir, name: &OsStr, stat: &Stat| {
-        let is_a_programs = || match kind(stat) {
+        let is_program_file = || match kind(stat) {
             // An unreadable directory may hold a program's files.
             Kind::Directory => dir.child(name).and_then(|below| below.names()).is_err_and(
                 |error| matches!(error, Error::Io { source, .. } if source.kind() == ErrorKind::PermissionDenied),
             ),
-            _ => was.ignores(path) && !versions().any(|version| is_as_put(version, path, (dir, name), stat)),
+            _ => {
+                was.ignores(path) && !versions().any(|version| has_published_content(version, path, (dir, name), stat))
+            }
         };
-        match !ignore.ignores(path) && is_a_programs() {
+        match !ignore.ignores(path) && is_program_file() {
             true => Err(Error::Unignored { path: target.join(path), patterns: forgotten.join(", ") }),
             false => Ok(()),
         }
     };
 
     if disk.layout() == Layout::Tree {
-        return root.roam_mount(&mut look);
+        return root.visit_mount(&mut look);
     }
 
     // The files layout touches only the paths of these versions.
@@ -150,7 +152,7 @@ fn refuse_loss(disk: &Disk, next: Option<&EncodedManifest>, forgotten: &[String]
             Some(stat) => look(path, dir, name.as_ref(), &stat),
             None => Ok(()),
         });
-        found.or_else(|error| if is_shut(&error) { Ok(()) } else { Err(error) })?;
+        found.or_else(|error| if is_unreachable(&error) { Ok(()) } else { Err(error) })?;
     }
     Ok(())
 }

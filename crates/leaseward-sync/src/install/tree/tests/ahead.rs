@@ -61,7 +61,7 @@ fn files_that_move_are_neither_written_nor_read() {
     };
     let machine = Machine::new();
     let mut applier = machine.open();
-    applier.ahead_from = 0;
+    applier.prelink_min_files = 0;
     put(&mut applier, 1, &named("one")).unwrap();
     let before = failing::HASHED.get();
     for (number, dir) in [(2, "two"), (3, "three"), (4, "one"), (5, "four")] {
@@ -76,7 +76,7 @@ fn files_that_move_are_neither_written_nor_read() {
 fn a_small_set_is_built_when_it_is_wanted() {
     let machine = Machine::new();
     let mut applier = machine.open();
-    applier.ahead_from = 3;
+    applier.prelink_min_files = 3;
     put(&mut applier, 1, &Published::new(&[("a", "1"), ("b", "1")])).unwrap();
     assert_eq!(machine.siblings(), ["app"]);
     put(&mut applier, 2, &Published::new(&[("a", "1"), ("b", "1"), ("c", "1")])).unwrap();
@@ -245,9 +245,9 @@ fn a_tree_is_looked_at_again_after_a_program_that_checks_it() {
     let mut applier = machine.open();
     put(&mut applier, 1, &numbered(10, 1)).unwrap();
     stage(&mut applier, 2, &numbered(10, 2));
-    applier.lend_own().unwrap();
+    applier.add_ignored_for_check().unwrap();
     fs::write(machine.temp.path().join("etc/.app.leaseward-next/d2/f2"), "by the check").unwrap();
-    applier.take_back_own().unwrap();
+    applier.undo_check_changes().unwrap();
     assert_eq!(applier.switch().unwrap_err().code(), "LW0807");
     assert_eq!(machine.tree(), numbered(10, 1).manifest);
 }
@@ -272,7 +272,7 @@ fn what_is_staged_is_looked_at_however_long_it_waited() {
             }
             let machine = Machine::new();
             let mut applier = machine.open();
-            applier.ahead_from = if begun_ahead { 0 } else { usize::MAX };
+            applier.prelink_min_files = if begun_ahead { 0 } else { usize::MAX };
             put(&mut applier, 1, &Published::new(&files("1"))).unwrap();
             let two = Published::new(&files("2"));
             stage(&mut applier, 2, &two);
@@ -294,7 +294,7 @@ fn a_plan_may_be_old_when_it_is_carried_out() {
         for begun_ahead in [true, false] {
             let machine = Machine::new();
             let mut applier = machine.open();
-            applier.ahead_from = if begun_ahead { 0 } else { usize::MAX };
+            applier.prelink_min_files = if begun_ahead { 0 } else { usize::MAX };
             put(&mut applier, 1, &Published::new(&files("1"))).unwrap();
             let two = Published::new(&files("2"));
             let name = digest_of(&crate::format::manifest::encode(&two.manifest));

@@ -252,7 +252,7 @@ fn a_restored_tree_with_what_programs_wrote_in_it_is_the_sets_if_that_is_known()
     fs::remove_dir_all(&machine.dirs.target).unwrap();
     copy(&copied, &machine.dirs.target);
     let patterns = Patterns::new(&["**/*.db", "cache", "now"].map(str::to_owned)).unwrap();
-    let mut applier = Applier::open_beside(&machine.dirs, &patterns).unwrap().with_reserve(0);
+    let mut applier = Applier::open_with_ignored(&machine.dirs, &patterns).unwrap().with_reserve(0);
     assert_eq!(applier.live().map(|live| live.version), Some(1));
     put(&mut applier, 2, &two).unwrap();
     assert_eq!((read(machine.path("a")), read(machine.path("kept.db"))), ("2".into(), "old".into()));
@@ -260,7 +260,7 @@ fn a_restored_tree_with_what_programs_wrote_in_it_is_the_sets_if_that_is_known()
 
     // Without state, the tree is replaced only if nothing but ignored files differs.
     fs::remove_dir_all(&machine.dirs.state_dir).unwrap();
-    let mut applier = Applier::open_beside(&machine.dirs, &patterns).unwrap().with_reserve(0);
+    let mut applier = Applier::open_with_ignored(&machine.dirs, &patterns).unwrap().with_reserve(0);
     fs::write(machine.path("unmanaged"), "").unwrap();
     assert_eq!(put(&mut applier, 3, &two).unwrap_err().code(), "LW0805");
     fs::remove_file(machine.path("unmanaged")).unwrap();
@@ -351,8 +351,8 @@ fn directories_that_their_owner_may_not_change_go_along_with_what_is_in_them() {
         // The same holds when files are copied for a check and removed again.
         put(&mut applier, 3, &one).unwrap();
         applier.stage(4, &two.manifest, &mut |digest| two.give(digest)).unwrap();
-        assert_eq!(applier.lend_own().unwrap(), None);
-        applier.take_back_own().unwrap();
+        assert_eq!(applier.add_ignored_for_check().unwrap(), None);
+        applier.undo_check_changes().unwrap();
         applier.switch().unwrap();
         applier.finish().unwrap();
     });

@@ -77,14 +77,14 @@ impl Machine {
     /// Opens the set with prelinking enabled regardless of its size.
     pub(super) fn open(&self) -> Applier {
         let mut applier = Applier::open(&self.dirs).unwrap().with_reserve(0);
-        applier.ahead_from = 0;
+        applier.prelink_min_files = 0;
         applier
     }
 
     pub(super) fn open_with(&self, hook: impl FnMut(Step) -> bool + Send + 'static) -> Result<Applier> {
         let steps = Steps { hook: Some(Box::new(hook)), ..Steps::default() };
         let mut applier = Applier::open_with(&self.dirs, Patterns::default(), steps)?.with_reserve(0);
-        applier.ahead_from = 0;
+        applier.prelink_min_files = 0;
         Ok(applier)
     }
 
@@ -209,7 +209,7 @@ fn a_file_that_is_damaged_though_it_looks_as_it_did_is_made_anew_after_every_fil
     let live = applier.slots.state().live.unwrap();
     let mut record = Record::clone(&applier.record(&live).unwrap());
     record.stamps[0] = Stamp::of(&applier.parent.child("app").unwrap().stat("a").unwrap().unwrap());
-    applier.know(Some((live, Arc::new(record))));
+    applier.cache_record(Some((live, Arc::new(record))));
     assert_eq!(applier.scan().unwrap(), []);
     assert_eq!(applier.verify_all().unwrap()[0].path, "a");
     applier.rebuild(1, &one.manifest, &mut |digest| one.give(digest)).unwrap();

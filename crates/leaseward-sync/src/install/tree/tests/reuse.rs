@@ -28,9 +28,9 @@ fn a_stamp_that_still_fits_spares_the_reading() {
     let machine = Machine::new();
     put(&mut machine.open(), 1, &Published::new(&[("a", "1")])).unwrap();
     let applier = machine.open();
-    let lender = applier.lender(&applier.slots.state().live, &applier.names.live).unwrap().unwrap();
+    let source_tree = applier.source_tree(&applier.slots.state().live, &applier.names.live).unwrap().unwrap();
     let stat = applier.parent.child("app").unwrap().stat("a").unwrap().unwrap();
-    assert_eq!(record::Stamp::of(&stat), lender.record.stamps[0]);
+    assert_eq!(record::Stamp::of(&stat), source_tree.record.stamps[0]);
 }
 
 #[test]
@@ -169,10 +169,10 @@ fn what_cannot_be_linked_is_written_from_its_twin_and_needs_no_source() {
     let large: String = (0..80_000).map(|i| format!("line {i}\n")).collect();
     let files = |a| [("a", a), ("d/keep", "k"), ("large", large.as_str())];
     let (one, mut two) = (Published::new(&files("1")), Published::new(&files("2")));
-    for ahead_from in [0, usize::MAX] {
+    for prelink_min_files in [0, usize::MAX] {
         let machine = Machine::new();
         let mut applier = open_without_links(&machine);
-        applier.ahead_from = ahead_from;
+        applier.prelink_min_files = prelink_min_files;
         put(&mut applier, 1, &one).unwrap();
         let (keep, piece) = (inode(&machine.path("d/keep")), inode(&machine.path("large")));
         two.chunks.retain(|digest, _| *digest == digest_of(b"2"));
@@ -219,7 +219,7 @@ fn a_file_that_is_edited_between_the_plan_and_its_link_is_written_anew() {
             true
         })
         .unwrap();
-    applier.ahead_from = usize::MAX;
+    applier.prelink_min_files = usize::MAX;
     assert_eq!(offline(&mut applier, 2, &two).unwrap_err().code(), "LW0801", "nobody has what was there");
     assert_eq!(fs::read_to_string(&keep).unwrap(), "evil and longer", "the live tree is only read");
     let done = put(&mut applier, 2, &two).unwrap();
@@ -238,14 +238,14 @@ fn the_kept_tree_is_consulted_for_what_nobody_holds_and_for_that_alone() {
     put(&mut applier, 1, &one).unwrap();
     put(&mut applier, 2, &two).unwrap();
     let plan = |is_held: bool| {
-        let (plan, lenders, _) = applier
+        let (plan, source_trees, _) = applier
             .prepare(&one.manifest, &|digest| {
                 assert_eq!(digest, digest_of(b"1"), "only what the live tree lacks");
                 is_held
             })
             .unwrap();
         let proven: Vec<Vec<bool>> =
-            lenders.iter().map(|lender| lender.proven.iter().map(Option::is_some).collect()).collect();
+            source_trees.iter().map(|source_tree| source_tree.proven.iter().map(Option::is_some).collect()).collect();
         (plan.fetch.len(), plan.actions[0], proven)
     };
     let (live, kept) = (vec![false, true, true], vec![true, false, false]);
