@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// How often a thread that waits for a blob checks whether the blob is still needed.
-pub(crate) const WAITS_LOOKED_AT_EACH: Duration = Duration::from_millis(200);
+pub(crate) const BLOB_WAIT_POLL_EACH: Duration = Duration::from_millis(200);
 
 /// Timeout for each chunk that is fetched during the build because there was no space to prefetch it.
 pub(crate) const FETCHED_LATE_WITHIN: Duration = Duration::from_secs(30);
@@ -97,7 +97,7 @@ pub(crate) const SYNCS_AT_ONCE: usize = 12;
 
 /// How long a verification of the staged tree stays valid. It runs during the sync so that the switch need not wait for
 /// it. A change in this window is detected as drift after the switch.
-pub(crate) const LOOK_COUNTS_FOR: Duration = Duration::from_millis(250);
+pub(crate) const TREE_CHECK_VALID_FOR: Duration = Duration::from_millis(250);
 
 /// Minimum files for prelinking the next tree. A smaller tree is built within a millisecond.
 pub const AHEAD_FILES_MIN: usize = 64;
@@ -292,22 +292,22 @@ pub const HALVES_MAX: usize = 16;
 pub const WATCHES_MAX: usize = 8192;
 
 /// Maximum entries copied for a check from below each ignored path: enough for certificates and keys, not for caches.
-pub(crate) const LENT_BELOW_MAX: usize = 512;
+pub(crate) const CHECK_COPY_ENTRIES_MAX: usize = 512;
 
 /// Maximum bytes of ignored files copied for a check, further limited to half of the free space.
-pub(crate) const LENT_BYTES_MAX: u64 = 256 << 20;
+pub(crate) const CHECK_COPY_BYTES_MAX: u64 = 256 << 20;
 
 /// Maximum paths per set with drift attribution.
-pub(crate) const WITNESSED_MAX: usize = 1024;
+pub(crate) const ATTRIBUTED_PATHS_MAX: usize = 1024;
 
 /// Maximum sets with drift attribution. Each uses one of the 128 fanotify groups that root's processes share.
-pub(crate) const WITNESSES_MAX: usize = 32;
+pub(crate) const ATTRIBUTED_SETS_MAX: usize = 32;
 
 /// Timeout for resolving user names for a report. After it, numeric IDs are shown.
 pub(crate) const USERS_NAMED_WITHIN: Duration = Duration::from_secs(1);
 
 /// Pause between reads of fanotify events. After an idle period this long, a process is identified immediately.
-pub(crate) const WITNESS_RESTS: Duration = Duration::from_millis(20);
+pub(crate) const ATTRIBUTION_PAUSE: Duration = Duration::from_millis(20);
 
 /// How long a repair or adoption must hold to reset the backoff.
 pub(crate) const LASTS_FROM: Duration = Duration::from_secs(10);

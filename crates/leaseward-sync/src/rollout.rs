@@ -52,7 +52,7 @@ pub fn is_quiet(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollou
     // In an at-once rollout, members that have no version use no slot and are not waited for.
     let counts = |member: &Member<'_>| !member.bare || !set.spec.rollout.is_at_once();
     members.all.retain(|member| member.released && member.connected && counts(member));
-    members.all.iter().all(|member| matches!(member.far, MemberProgress::Live | MemberProgress::Failed))
+    members.all.iter().all(|member| matches!(member.progress, MemberProgress::Live | MemberProgress::Failed))
 }
 
 /// Returns the next step of a rollout. `quiet_for` is how long it has been quiet ([`is_quiet`]) since its last step.
@@ -87,7 +87,7 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
     }
     let tried = members.all.iter().filter(|member| !member.bare && failed.contains(member.name)).count();
     let is_tried = tried > 1 && members.under_way() == 0;
-    if rule.is_at_once() && is_tried && !members.all.iter().any(|member| member.far == MemberProgress::Live) {
+    if rule.is_at_once() && is_tried && !members.all.iter().any(|member| member.progress == MemberProgress::Live) {
         // The version is at fault, not the machines. Halt, or all members would apply it at once when the cause is
         // fixed.
         return Next::Step(RolloutStep::Halt(refused(state, name, &failed)));
@@ -101,7 +101,7 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
         matches!(said, Some(SyncState::Rejected { version, .. }) if [has, rollout.version].contains(version))
     };
     let reachable = || members.all.iter().filter(|member| member.connected && !refuses(member));
-    if rule.staged && rollout.released.is_empty() && reachable().any(|member| member.far == MemberProgress::On) {
+    if rule.staged && rollout.released.is_empty() && reachable().any(|member| member.progress == MemberProgress::On) {
         return Next::Wait(None);
     }
 
@@ -160,8 +160,8 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
     if waiting.is_empty() {
         // Disconnected members receive the version when they reconnect.
         let done = proven && members.under_way() == 0 && (rollout.released.is_empty() || quiet_for.is_some());
-        let nobody = rollout.released.is_empty();
-        return if done && !nobody { Next::Step(RolloutStep::Finish) } else { Next::Wait(None) };
+        let is_none_released = rollout.released.is_empty();
+        return if done && !is_none_released { Next::Step(RolloutStep::Finish) } else { Next::Wait(None) };
     }
 
     let only_canaries = members.are_only_canaries(rule) && !rollout.released.is_empty();
@@ -251,7 +251,7 @@ struct Member<'a> {
     machine: &'a Machine,
     connected: bool,
     released: bool,
-    far: MemberProgress,
+    progress: MemberProgress,
     /// Whether it has no version while others do. It is then out of its load balancer anyway, and uses no slot.
     bare: bool,
     /// Whether it was released for an earlier version, and has not applied that yet.
@@ -278,7 +278,7 @@ impl<'a> Members<'a> {
             machine,
             connected: machine.session.is_some(),
             released: rollout.released.contains(machine_name),
-            far: far(state.sync(name, machine_name), rollout.version),
+            progress: progress(state.sync(name, machine_name), rollout.version),
             // A member whose sync was disabled reports no version until it has checked its disk.
             bare: set.drains()
                 && rollout.base != 0
@@ -287,7 +287,8 @@ impl<'a> Members<'a> {
                     .is_none_or(|sync| sync.applied == 0 && sync.state != SyncState::Disabled),
             is_late: rollout.kept.get(machine_name).is_some_and(|kept| {
                 state.sync(name, machine_name).is_none_or(|sync| {
-                    let is_over = sync.state == SyncState::Disabled || far(Some(sync), *kept) == MemberProgress::Failed;
+                    let is_over =
+                        sync.state == SyncState::Disabled || progress(Some(sync), *kept) == MemberProgress::Failed;
                     sync.applied != *kept && !is_over
                 })
             }),
@@ -298,7 +299,7 @@ impl<'a> Members<'a> {
 
     fn on_their_way(&self) -> impl Iterator<Item = &Member<'a>> {
         let is_on =
-            |member: &Member<'_>| if member.released { member.far < MemberProgress::Live } else { member.is_late };
+            |member: &Member<'_>| if member.released { member.progress < MemberProgress::Live } else { member.is_late };
         self.all.iter().filter(move |member| member.connected && !member.bare && is_on(member))
     }
 
@@ -360,7 +361,7 @@ impl PartialOrd for MemberProgress {
     }
 }
 
-fn far(sync: Option<&MemberSync>, version: u64) -> MemberProgress {
+fn progress(sync: Option<&MemberSync>, version: u64) -> MemberProgress {
     let Some(sync) = sync else { return MemberProgress::On };
     match &sync.state {
         SyncState::Rejected { version: refused, .. } if *refused == version => MemberProgress::Failed,
@@ -377,7 +378,7 @@ fn far(sync: Option<&MemberSync>, version: u64) -> MemberProgress {
 pub fn waits_for(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout) -> BTreeSet<MachineName> {
     let members = Members::of(state, name, set, rollout);
     let lost = members.has_lost_first(set);
-    let is_late = |member: &&Member<'_>| if member.connected { member.far < MemberProgress::Live } else { lost };
+    let is_late = |member: &&Member<'_>| if member.connected { member.progress < MemberProgress::Live } else { lost };
     let late = members.all.iter().filter(|member| member.released).filter(is_late);
     let late: BTreeSet<MachineName> = late.map(|member| member.name.clone()).collect();
     if late.is_empty() { out_for_others(state, name, set) } else { late }

@@ -96,13 +96,13 @@ pub fn pack_later(plain: &[u8]) -> Result<Vec<u8>> {
 }
 
 /// Returns whether a frame's compression was deferred. Does not validate the frame.
-pub(crate) fn is_untried(frame: &[u8]) -> bool {
+pub(crate) fn is_compression_deferred(frame: &[u8]) -> bool {
     frame.get(5) == Some(&UNTRIED)
 }
 
 /// Compresses a validated frame if its compression was deferred.
 pub(crate) fn tried(frame: Vec<u8>) -> Result<Vec<u8>> {
-    if is_untried(&frame) { pack(&frame[HEADER..]) } else { Ok(frame) }
+    if is_compression_deferred(&frame) { pack(&frame[HEADER..]) } else { Ok(frame) }
 }
 
 fn bounded(plain: &[u8]) -> Result<()> {

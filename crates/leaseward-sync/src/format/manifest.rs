@@ -135,7 +135,7 @@ fn encode_xattr(text: &mut Vec<u8>, name: &str, value: &[u8]) {
 /// [`Error::BadManifest`] for bytes that [`encode`] would not write; [`Error::IllegalTree`] for a path, mode or chunk
 /// that may not be in a set; [`Error::TooLarge`] for too many paths or bytes.
 pub fn decode(bytes: &[u8]) -> Result<Manifest> {
-    decode_beside(bytes, BaseCursor::default()).map(|(manifest, _)| manifest)
+    decode_with_base(bytes, BaseCursor::default()).map(|(manifest, _)| manifest)
 }
 
 /// A cursor over an already decoded manifest, used to skip parsing identical lines in another one.
@@ -149,7 +149,7 @@ pub(crate) struct BaseCursor<'a> {
 }
 
 impl<'a> BaseCursor<'a> {
-    /// `ends` is as returned by [`decode_beside`].
+    /// `ends` is as returned by [`decode_with_base`].
     pub(crate) fn new(manifest: &'a Manifest, ends: &'a [u32], bytes: &'a [u8]) -> Self {
         // With extended attributes, an entry may have several lines.
         if manifest.xattrs.is_some() {
@@ -180,7 +180,7 @@ impl<'a> BaseCursor<'a> {
 }
 
 /// Like [`decode`], but does not parse lines that `known` also has. Also returns where each entry's line ends.
-pub(crate) fn decode_beside(bytes: &[u8], mut known: BaseCursor<'_>) -> Result<(Manifest, Vec<u32>)> {
+pub(crate) fn decode_with_base(bytes: &[u8], mut known: BaseCursor<'_>) -> Result<(Manifest, Vec<u32>)> {
     let whole = |why: &str| Error::BadManifest { line: 0, why: why.to_owned() };
     if bytes.len() > BLOB_BYTES_MAX {
         return Err(Error::TooLarge {

@@ -25,7 +25,7 @@ use tokio::time::{sleep, timeout};
 
 use super::watch_scope::WatchScope;
 use crate::fs::kernel::{handle_of, register};
-use crate::limits::{USERS_NAMED_WITHIN, WATCHES_MAX, WITNESS_RESTS, WITNESSED_MAX, WITNESSES_MAX};
+use crate::limits::{ATTRIBUTED_PATHS_MAX, ATTRIBUTED_SETS_MAX, ATTRIBUTION_PAUSE, USERS_NAMED_WITHIN, WATCHES_MAX};
 
 /// The process that changed a path.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,8 +59,8 @@ impl ChangeAuthor {
 }
 
 /// Resolves the authors' user names. Returns none if the name service times out.
-pub(crate) async fn names(doers: impl Iterator<Item = &ChangeAuthor>) -> HashMap<u32, String> {
-    let users: BTreeSet<u32> = doers.flat_map(|doer| doer.login.into_iter().chain([doer.user])).collect();
+pub(crate) async fn names(authors: impl Iterator<Item = &ChangeAuthor>) -> HashMap<u32, String> {
+    let users: BTreeSet<u32> = authors.flat_map(|author| author.login.into_iter().chain([author.user])).collect();
     let look = |user: u32| Some((user, User::from_uid(Uid::from_raw(user)).ok()??.name));
     let looking = spawn_blocking(move || users.into_iter().filter_map(look).collect());
     timeout(USERS_NAMED_WITHIN, looking).await.ok().and_then(Result::ok).unwrap_or_default()
@@ -84,11 +84,11 @@ impl ChangeAuthors {
     }
 
     /// Records the author of a change. `None` means that the process has exited, so the author is unknown.
-    fn note(&self, path: String, pid: i32, doer: Option<&ChangeAuthor>) {
+    fn note(&self, path: String, pid: i32, author: Option<&ChangeAuthor>) {
         let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        match doer {
-            Some(doer) if seen.len() < WITNESSED_MAX || seen.contains_key(&path) => {
-                seen.insert(path, doer.clone());
+        match author {
+            Some(author) if seen.len() < ATTRIBUTED_PATHS_MAX || seen.contains_key(&path) => {
+                seen.insert(path, author.clone());
             }
             // Keep an entry that was recorded while the same process was alive.
             None if seen.get(&path).is_some_and(|before| before.pid != pid) => drop(seen.remove(&path)),
@@ -113,7 +113,7 @@ impl AttributionTask {
     /// # Errors
     /// If fanotify is unavailable, or too many sets already use it.
     pub(crate) fn begin(watched: &WatchScope, seen: Arc<ChangeAuthors>) -> io::Result<Self> {
-        let seat = GroupPermit::take().ok_or_else(|| io::Error::other("too many sets use fanotify"))?;
+        let permit = GroupPermit::take().ok_or_else(|| io::Error::other("too many sets use fanotify"))?;
         // Unlimited marks need the same privilege as receiving other processes' IDs, so this fails early without it.
         let flags = InitFlags::FAN_CLASS_NOTIF
             | InitFlags::FAN_CLOEXEC
@@ -144,10 +144,10 @@ impl AttributionTask {
             }
         }
 
-        let ear = FanotifyGroup(Some((register(group.into())?, seat)));
+        let reader = FanotifyGroup(Some((register(group.into())?, permit)));
         let (filter, ours) = (Arc::clone(&watched.filter), std::process::id() as i32);
         let noting = async move {
-            while let Ok(told) = ear.hear().await {
+            while let Ok(told) = reader.read_events().await {
                 let mut last: Option<(i32, Option<ChangeAuthor>)> = None;
                 for FanotifyEvent { directory, name, pid } in events(&told).filter(|told| told.pid != ours) {
                     let Some(path) = directories.get(directory).map(|directory| join(directory, name)) else {
@@ -159,10 +159,10 @@ impl AttributionTask {
                     if last.as_ref().is_none_or(|(last, _)| *last != pid) {
                         last = Some((pid, ChangeAuthor::of(pid)));
                     }
-                    seen.note(path, pid, last.as_ref().and_then(|(_, doer)| doer.as_ref()));
+                    seen.note(path, pid, last.as_ref().and_then(|(_, author)| author.as_ref()));
                 }
                 // Pause, so that a constant writer cannot keep this task busy.
-                sleep(WITNESS_RESTS).await;
+                sleep(ATTRIBUTION_PAUSE).await;
             }
         };
         Ok(Self(tokio::spawn(noting).abort_handle()))
@@ -181,18 +181,18 @@ fn join(directory: &str, name: &[u8]) -> String {
 /// Permission to use one of the fanotify groups that a user's processes share.
 struct GroupPermit;
 
-static SEATS_TAKEN: AtomicUsize = AtomicUsize::new(0);
+static PERMITS_TAKEN: AtomicUsize = AtomicUsize::new(0);
 
 impl GroupPermit {
     fn take() -> Option<Self> {
-        let more = |taken: usize| (taken < WITNESSES_MAX).then_some(taken + 1);
-        SEATS_TAKEN.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok().then_some(Self)
+        let more = |taken: usize| (taken < ATTRIBUTED_SETS_MAX).then_some(taken + 1);
+        PERMITS_TAKEN.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok().then_some(Self)
     }
 }
 
 impl Drop for GroupPermit {
     fn drop(&mut self) {
-        SEATS_TAKEN.fetch_sub(1, Ordering::Relaxed);
+        PERMITS_TAKEN.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -201,7 +201,7 @@ struct FanotifyGroup(Option<(AsyncFd<OwnedFd>, GroupPermit)>);
 
 impl FanotifyGroup {
     /// Returns the next events in the kernel's format. Cancel safe.
-    async fn hear(&self) -> io::Result<Vec<u8>> {
+    async fn read_events(&self) -> io::Result<Vec<u8>> {
         let (fd, _) = self.0.as_ref().ok_or(io::ErrorKind::NotConnected)?;
         let mut told = vec![0; 16 << 10];
         loop {
@@ -221,7 +221,7 @@ impl FanotifyGroup {
 
 impl Drop for FanotifyGroup {
     fn drop(&mut self) {
-        let Some(fd) = self.0.take().map(|(fd, seat)| (fd.into_inner(), seat)) else { return };
+        let Some(fd) = self.0.take().map(|(fd, permit)| (fd.into_inner(), permit)) else { return };
         if let Ok(runtime) = Handle::try_current() {
             runtime.spawn_blocking(move || drop(fd));
         }
@@ -314,7 +314,7 @@ mod tests {
             ChangeAuthor { pid: 1, program: "vi".into(), user: 0, login: None },
             ChangeAuthor { pid: 2, program: "sed".into(), user: 0, login: Some(1_000) },
         );
-        let who = |path: &str| seen.who(path, |above| above == "new").map(|doer| doer.program);
+        let who = |path: &str| seen.who(path, |above| above == "new").map(|author| author.program);
         for path in ["d", "new", "d/x"] {
             seen.note(path.into(), 1, Some(&vi));
         }

@@ -72,7 +72,7 @@ impl Cache {
     ///
     /// # Errors
     /// [`Error::Io`].
-    pub(crate) fn room_beside(&self, target: &Path, tree: u64) -> Result<u64> {
+    pub(crate) fn capacity_left(&self, target: &Path, tree: u64) -> Result<u64> {
         let held = HELD_BYTES_MAX.saturating_sub(self.room.taken()) as u64;
         let taken = if self.files.is_on_disk_of(target)? { tree } else { 0 };
         // Use only half of the free space, because other programs write there too.
@@ -155,7 +155,7 @@ impl Cache {
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::DiskFull`]; blobs that could not be written are dropped.
-    pub(crate) fn put_down(&self) -> Result<()> {
+    pub(crate) fn spill(&self) -> Result<()> {
         let held: Vec<(Digest, Arc<Vec<u8>>)> =
             self.held().iter().map(|(digest, bytes)| (*digest, Arc::clone(bytes))).collect();
         if held.is_empty() {
@@ -163,12 +163,12 @@ impl Cache {
         }
         let written = self.files.put_plain(held.iter().map(|(digest, bytes)| (*digest, bytes.as_slice())));
         drop(held);
-        self.let_go();
+        self.drop_memory();
         written
     }
 
     /// Drops all blobs in memory.
-    pub(crate) fn let_go(&self) {
+    pub(crate) fn drop_memory(&self) {
         self.forget(|_| true);
     }
 
@@ -187,7 +187,7 @@ impl Cache {
     /// [`Error::Io`], [`Error::DiskFull`]; blobs that could not be written are dropped.
     pub(crate) fn retain(&self, kept: &BTreeSet<Digest>) -> Result<()> {
         self.forget(|digest| !kept.contains(digest));
-        let written = self.put_down();
+        let written = self.spill();
         self.drop_others(kept)?;
         written
     }
@@ -234,7 +234,7 @@ impl Cache {
 
 impl Drop for Cache {
     fn drop(&mut self) {
-        self.let_go();
+        self.drop_memory();
     }
 }
 
@@ -281,10 +281,10 @@ mod tests {
         let (digest, frame) = (blobs[3].0, frame::pack(&blobs[3].1).unwrap());
         take(&one, digest, Blob::Frame(frame.into())).unwrap();
         assert!(one.holds(digest), "the other set is gone, and there is room");
-        one.put_down().unwrap();
+        one.spill().unwrap();
         assert_eq!((files(&one), one.holds(digest)), (4, false));
         one.keep_proven([blob(9, 10)]).unwrap();
-        one.let_go();
+        one.drop_memory();
         assert_eq!(room.taken(), 0);
         assert_eq!(one.get(blob(9, 10).0).unwrap_err().code(), "LW0801");
     }

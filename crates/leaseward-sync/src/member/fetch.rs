@@ -28,7 +28,7 @@ use crate::error::Error;
 use crate::format::delta::{Delta, bad};
 use crate::format::frame;
 use crate::install::tree::ChunkBytes;
-use crate::limits::{CORRUPT_TRIES, DELTA_SENT_BYTES_MAX, FRAMES_ASKED_MAX, FRAMES_BYTES_MAX, WAITS_LOOKED_AT_EACH};
+use crate::limits::{BLOB_WAIT_POLL_EACH, CORRUPT_TRIES, DELTA_SENT_BYTES_MAX, FRAMES_ASKED_MAX, FRAMES_BYTES_MAX};
 use crate::progress::Progress;
 use crate::{EncodedManifest, Space, empty_tree};
 
@@ -87,7 +87,7 @@ pub(crate) struct Fetch {
     /// The manifests whose blobs stay cached once the fetched manifest is known; other blobs are dropped. `None` if
     /// nothing was fetched for another version.
     pub(crate) keeps: Option<Arc<[Digest]>>,
-    pub(crate) door: CacheGate,
+    pub(crate) gate: CacheGate,
     pub(crate) progress: Arc<Progress>,
 }
 
@@ -110,13 +110,13 @@ impl CacheGate {
         &self,
         work: impl FnOnce() -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Failure> {
-        let door = Arc::clone(&self.0).read_owned().await;
-        if door.0 {
+        let gate = Arc::clone(&self.0).read_owned().await;
+        if gate.0 {
             return Err(Failure::Source { why: "the fetch was cancelled".to_owned(), is_answered: false });
         }
         let work = blocking(move || {
             let done = work();
-            drop(door);
+            drop(gate);
             done
         });
         Ok(work.await?)
@@ -127,24 +127,24 @@ impl Fetch {
     /// Fetches the missing blobs of a version. Returns its manifest, and whether every blob is now local: on a nearly
     /// full disk, some are left for the build to fetch. Cancel safe: fetched blobs stay cached.
     pub(crate) async fn version(&self, want: WantedVersion) -> Result<(Arc<EncodedManifest>, bool), Failure> {
-        if let Some(tree) = self.beside(want.manifest).await? {
+        if let Some(tree) = self.local_manifest(want.manifest).await? {
             return Ok((tree, true));
         }
         let tree = Arc::new(self.manifest(want).await?);
         let (fetch, manifest) = (self.clone(), Arc::clone(&tree));
         let look = move || {
             let (pieces, space) = fetch.missing(want.manifest, &manifest)?;
-            let (all, pieces) = (pieces.len(), fetch.that_fit(pieces, space)?);
+            let (all, pieces) = (pieces.len(), fetch.chunks_that_fit(pieces, space)?);
             Ok((pieces.len() == all, pieces))
         };
         let (is_all, pieces) = blocking(look).await?;
-        self.all(self.after_voter_here(pieces).await?).await?;
+        self.all(self.wait_for_local_voter(pieces).await?).await?;
         Ok((tree, is_all))
     }
 
     /// Waits for the chunks that this machine's voter is receiving, and returns those that must still be fetched.
     /// Cancel safe.
-    async fn after_voter_here(&self, mut pieces: Vec<Piece>) -> Result<Vec<Piece>, Error> {
+    async fn wait_for_local_voter(&self, mut pieces: Vec<Piece>) -> Result<Vec<Piece>, Error> {
         if pieces.is_empty() {
             return Ok(pieces);
         }
@@ -174,9 +174,9 @@ impl Fetch {
     }
 
     /// Returns as many of the first chunks as the cache can hold while leaving space for `tree`.
-    fn that_fit(&self, mut pieces: Vec<Piece>, tree: Space) -> Result<Vec<Piece>, Error> {
+    fn chunks_that_fit(&self, mut pieces: Vec<Piece>, tree: Space) -> Result<Vec<Piece>, Error> {
         let target = self.disk.lock().unwrap_or_else(PoisonError::into_inner).target();
-        let mut room = self.cache.room_beside(&target, tree.bytes)?;
+        let mut room = self.cache.capacity_left(&target, tree.bytes)?;
         let has_room = |piece: &&Piece| {
             // Count the uncompressed size, because the stored size is not known yet.
             let left = room.checked_sub(u64::from(piece.size));
@@ -194,7 +194,7 @@ impl Fetch {
 
     /// Returns a version's manifest if this machine's voter has it and all its chunks are local. No delta is needed
     /// then. Cancel safe.
-    async fn beside(&self, name: Digest) -> Result<Option<Arc<EncodedManifest>>, Failure> {
+    async fn local_manifest(&self, name: Digest) -> Result<Option<Arc<EncodedManifest>>, Failure> {
         let fetch = self.clone();
         let look = move || {
             if !fetch.can_rely_on_here() || !fetch.source.is_here(name) {
@@ -233,7 +233,7 @@ impl Fetch {
         };
         if let Some(keeps) = self.keeps.clone() {
             let fetch = self.clone();
-            self.door.pass(move || drop_leftovers(&fetch.disk, &fetch.cache, &keeps)).await?;
+            self.gate.pass(move || drop_leftovers(&fetch.disk, &fetch.cache, &keeps)).await?;
         }
         Ok(tree)
     }
@@ -277,7 +277,7 @@ impl Fetch {
         };
         let GivenBy { who, given: bytes } = self.source.delta(&self.set, base, want.manifest).await?;
         let (fetch, set) = (self.clone(), &self.set);
-        match self.door.pass(move || fetch.take_delta(bytes.as_slice(), base, want.manifest)).await {
+        match self.gate.pass(move || fetch.take_delta(bytes.as_slice(), base, want.manifest)).await {
             Ok(got) => got,
             Err(Failure::Source { .. }) => None,
             Err(Failure::Local(error)) => {
@@ -306,7 +306,7 @@ impl Fetch {
             (disk.live_tree()?, disk.target())
         };
         // The tree needs at least as much space again.
-        if delta.chunk_bytes() > self.cache.room_beside(&target, delta.chunk_bytes())? {
+        if delta.chunk_bytes() > self.cache.capacity_left(&target, delta.chunk_bytes())? {
             return Ok(None);
         }
 
@@ -338,7 +338,7 @@ impl Fetch {
             let mut needs = disk.needs(name, tree, &is_held, &self.cache);
             if let Err(Error::NotEnoughSpace { .. }) = &needs {
                 // Cached chunks may be using the space, and can be fetched again.
-                let mut kept = way_back(&disk);
+                let mut kept = rollback_chunks(&disk);
                 kept.insert(name);
                 if let (Layout::Files, Some((_, live))) = (disk.layout(), disk.last_complete()) {
                     // Chunks of files that are already replaced exist only in the cache.
@@ -395,7 +395,7 @@ impl Fetch {
             let ask: Vec<Digest> = left.iter().copied().collect();
             let GivenBy { who, given } = self.source.fetch_many(&ask, turn).await?;
             let (cache, wanted) = (Arc::clone(&self.cache), left.clone());
-            let (kept, wrong) = self.door.pass(move || keep_wanted(&cache, &wanted, &given)).await?;
+            let (kept, wrong) = self.gate.pass(move || keep_wanted(&cache, &wanted, &given)).await?;
             left.retain(|digest| !kept.contains(digest));
             if let Some(why) = wrong {
                 tracing::warn!(set = %self.set, who, why, "voter returned invalid content; preferring other voters");
@@ -426,7 +426,7 @@ pub(crate) fn fetch_now(
             let answer = loop {
                 tokio::select! {
                     answer = &mut asked => break answer,
-                    () = sleep(WAITS_LOOKED_AT_EACH) => {}
+                    () = sleep(BLOB_WAIT_POLL_EACH) => {}
                 }
                 if is_over() {
                     return None;
@@ -436,7 +436,7 @@ pub(crate) fn fetch_now(
                 Ok(blob) => return Some(blob),
                 // The voters responded, and none has the blob.
                 Err(refused) if refused.is_answered => return None,
-                Err(_) => sleep(WAITS_LOOKED_AT_EACH).await,
+                Err(_) => sleep(BLOB_WAIT_POLL_EACH).await,
             }
         }
         None
@@ -455,12 +455,12 @@ pub(crate) fn fetch_now(
 /// Drops the cached blobs that neither the manifests in `keeps` nor a rollback need.
 pub(crate) fn drop_leftovers(disk: &Mutex<Disk>, cache: &Cache, keeps: &[Digest]) -> Result<(), Error> {
     let mut kept = cache.named_by(keeps);
-    kept.extend(way_back(&disk.lock().unwrap_or_else(PoisonError::into_inner)));
+    kept.extend(rollback_chunks(&disk.lock().unwrap_or_else(PoisonError::into_inner)));
     cache.drop_others(&kept)
 }
 
 /// Returns the chunks that a rollback in the files layout needs. They exist only in the cache.
-pub(crate) fn way_back(disk: &Disk) -> BTreeSet<Digest> {
+pub(crate) fn rollback_chunks(disk: &Disk) -> BTreeSet<Digest> {
     match disk.layout() {
         Layout::Tree => BTreeSet::new(),
         Layout::Files => disk.previous_manifest().map(|(_, tree)| tree.chunk_names()).unwrap_or_default(),
@@ -522,7 +522,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_is_on_its_way_when_a_fetch_is_given_up_is_waited_for_and_nothing_is_kept_afterwards() {
-        let (door, (begin, begun), (go_on, goes_on)) =
+        let (gate, (begin, begun), (go_on, goes_on)) =
             (CacheGate::default(), tokio::sync::oneshot::channel(), std::sync::mpsc::channel());
         let kept = Arc::new(AtomicU64::new(0));
         let keep = |kept: &Arc<AtomicU64>| {
@@ -532,7 +532,7 @@ mod tests {
                 Ok(())
             }
         };
-        let (passing, first) = (door.clone(), keep(&kept));
+        let (passing, first) = (gate.clone(), keep(&kept));
         let slow = tokio::spawn(async move {
             let work = move || {
                 begin.send(()).expect("the test waits");
@@ -544,7 +544,7 @@ mod tests {
         begun.await.unwrap();
         // Cancel the caller. The blocking thread keeps running.
         slow.abort();
-        let mut closing = std::pin::pin!(door.close());
+        let mut closing = std::pin::pin!(gate.close());
         assert!(
             tokio::time::timeout(std::time::Duration::ZERO, &mut closing).await.is_err(),
             "something is on its way"
@@ -552,7 +552,7 @@ mod tests {
         go_on.send(()).unwrap();
         closing.await;
         assert_eq!(kept.load(Ordering::Relaxed), 1);
-        assert!(door.pass(keep(&kept)).await.is_err());
+        assert!(gate.pass(keep(&kept)).await.is_err());
         assert_eq!(kept.load(Ordering::Relaxed), 1);
     }
 

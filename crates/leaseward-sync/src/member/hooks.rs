@@ -26,7 +26,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use rustix::process::{Pid, Signal, kill_process_group};
 
-pub(crate) use left::end_left;
+pub(crate) use left::kill_orphaned_hook;
 
 use crate::limits::{AWAITED_LOOK_EACH, OUTPUT_BYTES_MAX, SAID_WITHIN};
 use crate::member::servers::{ServerReload, Servers};
@@ -65,7 +65,7 @@ impl Run<'_> {
     /// Runs a reload, in the context of its server if it names one. Blocks, on a blocking thread of the runtime.
     pub(crate) fn reload(&self, servers: &dyn Servers) -> Result<(), String> {
         let action = self.action();
-        let Some(server) = action.server.clone() else { return self.to_end() };
+        let Some(server) = action.server.clone() else { return self.run_to_end() };
         let paths = ["LEASEWARD_TREE", "LEASEWARD_TARGET"].map(|key| (key, self.target.display().to_string()));
         let variables = self.environment.clone().into_iter().chain(paths);
         let environment = variables.map(|(key, value)| (key.to_owned(), value)).collect();
@@ -88,12 +88,12 @@ impl Run<'_> {
     ///
     /// # Errors
     /// The cause of the failure, with the end of the hook's output.
-    pub(crate) fn to_end(&self) -> Result<(), String> {
-        self.as_long_as(&|| true).map(drop)
+    pub(crate) fn run_to_end(&self) -> Result<(), String> {
+        self.run_while(&|| true).map(drop)
     }
 
-    /// Like [`Self::to_end`], but kills the hook and returns `false` once `is_awaited` returns `false`.
-    pub(crate) fn as_long_as(&self, is_awaited: &dyn Fn() -> bool) -> Result<bool, String> {
+    /// Like [`Self::run_to_end`], but kills the hook and returns `false` once `is_awaited` returns `false`.
+    pub(crate) fn run_while(&self, is_awaited: &dyn Fn() -> bool) -> Result<bool, String> {
         let tree = self.tree.display().to_string();
         let names_tree = self.names_tree();
         let HookAction { argv, user, .. } = self.action();
@@ -126,7 +126,7 @@ impl Run<'_> {
         // Before the first version, the target does not exist, so the check needs a temporary mount point.
         let place = (is_shown && !self.target.exists()).then(|| Place::make(self.target)).transpose()?;
         let child = if is_check {
-            self.spawn_apart(&mut command, is_shown).map_err(|why| format!("{program}: {why}"))
+            self.spawn_isolated(&mut command, is_shown).map_err(|why| format!("{program}: {why}"))
         } else {
             command.spawn().map_err(|error| format!("{program}: {error}"))
         };
@@ -150,7 +150,7 @@ impl Run<'_> {
 
     /// Starts a check in a private mount namespace that discards its writes to the tree. With `is_shown`, also mounts
     /// the new tree at the set's path. A temporary thread creates the namespace, and only the hook stays in it.
-    fn spawn_apart(&self, command: &mut Command, is_shown: bool) -> Result<Child, String> {
+    fn spawn_isolated(&self, command: &mut Command, is_shown: bool) -> Result<Child, String> {
         const NONE: Option<&str> = None;
         std::thread::scope(|scope| {
             let spawned = scope.spawn(|| {
@@ -224,12 +224,12 @@ fn wait(
         status
     });
 
-    let (mut left, mut in_time, mut is_called_off) = (within, false, false);
-    while !(left.is_zero() || in_time || is_called_off) {
+    let (mut left, mut in_time, mut is_cancelled) = (within, false, false);
+    while !(left.is_zero() || in_time || is_cancelled) {
         let step = left.min(AWAITED_LOOK_EACH);
         left -= step;
         in_time = waiting.recv_timeout(step).is_ok();
-        is_called_off = !in_time && !is_awaited();
+        is_cancelled = !in_time && !is_awaited();
     }
 
     // Kill the whole group before reporting, so that no child of the hook outlives the failure.
@@ -242,7 +242,7 @@ fn wait(
         .map_err(|_| "the thread waiting for the hook panicked".to_owned())?
         .map_err(|error| error.to_string())?;
     match (in_time, status.code()) {
-        _ if is_called_off => Ok(false),
+        _ if is_cancelled => Ok(false),
         (false, _) => Err(format!("timed out after {} ms and was killed", within.as_millis())),
         (true, Some(0)) => Ok(true),
         (true, Some(code)) => Err(format!("exited with {code}")),
@@ -291,7 +291,7 @@ mod tests {
         let hook = SetHook { command: command.iter().map(|word| (*word).to_owned()).collect(), timeout_ms };
         let environment = BTreeMap::from([("LEASEWARD_SET", "app".to_owned())]);
         let state = tempfile::tempdir().unwrap();
-        Run { hook: &hook, environment, target, tree, state_dir: state.path(), is_secret: false }.to_end()
+        Run { hook: &hook, environment, target, tree, state_dir: state.path(), is_secret: false }.run_to_end()
     }
 
     #[test]
@@ -313,7 +313,7 @@ mod tests {
         let state_dir = state.path();
         let secret =
             Run { hook: &hook, environment: BTreeMap::new(), target: here, tree: here, state_dir, is_secret: true };
-        let why = secret.to_end().unwrap_err();
+        let why = secret.run_to_end().unwrap_err();
         assert!(why.contains("exited with 1") && why.contains("not shown") && !why.contains("line 1"), "{why}");
         // A daemon that holds the output is not waited for.
         assert_eq!(run(&["sh", "-c", "sleep 5 &"], 5_000, here, here), Ok(()));

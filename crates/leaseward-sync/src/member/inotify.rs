@@ -29,14 +29,14 @@ pub(crate) struct Watch {
     directories: HashMap<i32, PathBuf>,
     filter: Arc<WatchFilter>,
     /// Records the authors of changes for as long as the watch exists.
-    _witness: Option<AttributionTask>,
+    _attribution: Option<AttributionTask>,
 }
 
 impl Watch {
     /// Watches the directories in `watched`, up to [`WATCHES_MAX`].
     pub(crate) fn new(watched: WatchScope, seen: Arc<ChangeAuthors>) -> io::Result<Self> {
-        let witness = AttributionTask::begin(&watched, seen);
-        if let Err(error) = &witness {
+        let attribution = AttributionTask::begin(&watched, seen);
+        if let Err(error) = &attribution {
             tracing::debug!(target = %watched.target.display(), %error, "drift attribution is unavailable");
         }
 
@@ -63,14 +63,14 @@ impl Watch {
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(Self { events: register(fd)?, directories: known, filter, _witness: witness.ok() })
+        Ok(Self { events: register(fd)?, directories: known, filter, _attribution: attribution.ok() })
     }
 
     /// Returns when something may have changed. Cancel safe.
     pub(crate) async fn changed(&self) -> io::Result<()> {
         loop {
             let mut ready = self.events.readable().await?;
-            let heard = self.hear()?;
+            let heard = self.read_events()?;
             ready.clear_ready();
             if heard {
                 return Ok(());
@@ -81,13 +81,13 @@ impl Watch {
     }
 
     /// Drains the event queue, and returns whether any event is relevant.
-    fn hear(&self) -> io::Result<bool> {
+    fn read_events(&self) -> io::Result<bool> {
         let mut buffer = [MaybeUninit::uninit(); 4096];
         let mut reader = inotify::Reader::new(self.events.get_ref(), &mut buffer);
         let mut heard = false;
         loop {
             match reader.next() {
-                Ok(event) => heard = heard || self.heeds(&event),
+                Ok(event) => heard = heard || self.is_relevant(&event),
                 Err(rustix::io::Errno::AGAIN) => return Ok(heard),
                 Err(rustix::io::Errno::INTR) => {}
                 Err(error) => return Err(error.into()),
@@ -97,7 +97,7 @@ impl Watch {
 
     /// Returns whether an event concerns the set. Events without a name do: those for a directory itself, and
     /// overflows.
-    fn heeds(&self, event: &inotify::Event<'_>) -> bool {
+    fn is_relevant(&self, event: &inotify::Event<'_>) -> bool {
         let Some(name) = event.file_name().and_then(|name| name.to_str().ok()) else { return true };
         let path = self.directories.get(&event.wd()).map(|directory| directory.join(name));
         path.is_none_or(|path| path.to_str().is_none_or(|path| self.filter.matches(path)))
@@ -126,7 +126,7 @@ mod tests {
         let ignored = Patterns::new(&["./*.pid".to_owned(), "d/*.log".to_owned()]).expect("patterns");
         let all = watch(WatchFilter::AllBut(ignored));
         let only = watch(WatchFilter::Only(["d/b", "d"].map(str::to_owned).into()));
-        let heard = || (all.hear().expect("read"), only.hear().expect("read"));
+        let heard = || (all.read_events().expect("read"), only.read_events().expect("read"));
 
         assert_eq!(heard(), (false, false));
         write("x.pid");

@@ -236,7 +236,7 @@ impl PreparedVersion {
 
         let checked = if disk.is_whole() || run.names_tree() {
             let _running = member.running.begin(SetStep::Check, hook);
-            run.as_long_as(is_awaited)
+            run.run_while(is_awaited)
         } else {
             // At the set's own path the hook would check the old files.
             Err("with layout=files, `check.command` must use {tree} to see the new version".to_owned())

@@ -101,7 +101,7 @@ pub(crate) struct TaskState {
     /// The last value of [`WantedSet::attempt`] that was acted on.
     attempt: Option<u64>,
     /// Whether an operator's request was superseded before it was done, and so carries over to the next attempt.
-    is_asked_still: bool,
+    is_request_pending: bool,
     refused: Option<FailedReload>,
     following: Following,
     /// The version that reads the cluster and fails to render or pass its check, and since when.
@@ -111,18 +111,18 @@ pub(crate) struct TaskState {
     /// them.
     has_failed: bool,
     /// The version that the voters cannot supply although they respond, and since when.
-    not_given: Option<(u64, Instant)>,
+    content_missing: Option<(u64, Instant)>,
     /// The manifest that the cache was last filled for, by this run or an earlier one.
-    came_for: Option<Digest>,
+    cached_for: Option<Digest>,
     /// The last failure that was logged, to suppress repeats.
-    said: Option<String>,
+    last_logged: Option<String>,
     watch: Option<Watch>,
     /// The authors of changes since the last switch or clean scan.
-    seen: Arc<ChangeAuthors>,
+    authors: Arc<ChangeAuthors>,
     /// Whether the watch has reported a change since the last scan.
-    heard: AtomicBool,
+    needs_scan: AtomicBool,
     /// Whether the directory may have drifted: the last scan found drift or failed, or a scan is due.
-    astray: bool,
+    may_have_drifted: bool,
     /// Whether the set's directory was missing at the last check.
     is_gone: bool,
     /// Why drift could not be repaired.
@@ -143,17 +143,17 @@ pub(crate) struct TaskState {
     made_from: Option<(bool, bool, Arc<Facts>)>,
     /// Whether the `owner` policy has changed. Files that still have the old owner are then repaired, whatever the
     /// drift rule.
-    is_given_away: bool,
+    has_owner_changed: bool,
     /// Whether this set keeps the machine out of its load balancer.
     is_out: bool,
-    /// Whether a version has been live and loaded here; see [`SetTask::is_of_use`].
-    was_of_use: bool,
+    /// Whether a version has been live and loaded here; see [`SetTask::has_had_version`].
+    had_version: bool,
     /// Whether the machine was serving before it got the set, and so has sessions without having a version.
     served_before: bool,
     /// Whether the previous agent crashed during a drained reload. The machine stays out until a reload ends.
     was_cut_short: bool,
     /// The backoff for drains whose reload fails.
-    in_vain: Pace,
+    failed_drains: Pace,
     /// The drain slot, which makes other machines wait while this one is out.
     turn: Option<Arc<dyn Turn>>,
     /// When the drain began, and the version that it is currently for.
@@ -180,8 +180,8 @@ enum WakeReason {
 impl SetTask {
     pub(crate) async fn run(mut self) {
         self.follow().await;
-        self.come_back_if_of_use();
-        self.put_down().await;
+        self.come_back_if_ready();
+        self.spill().await;
     }
 
     /// Reconciles the set until the sender of the wanted state is dropped.
@@ -198,9 +198,9 @@ impl SetTask {
 
             if want.is_none() {
                 // The cluster deleted the set and its reports. Nothing scans the files until the set is wanted again.
-                (self.now.last, self.now.settled, self.now.astray) = (None, None, true);
-                (self.now.attempt, answered, self.now.stays) = (None, None, RejectionState::nobodys());
-                (self.now.is_asked_still, self.now.is_gone) = (false, false);
+                (self.now.last, self.now.settled, self.now.may_have_drifted) = (None, None, true);
+                (self.now.attempt, answered, self.now.stays) = (None, None, RejectionState::orphaned());
+                (self.now.is_request_pending, self.now.is_gone) = (false, false);
                 self.come_back();
                 self.close().await;
             }
@@ -222,7 +222,7 @@ impl SetTask {
 
                 if matches!(outcome, Ok(Outcome::Settled | Outcome::NotRepaired(_))) {
                     if self.now.failing.take().is_some() {
-                        self.now.said = None;
+                        self.now.last_logged = None;
                     }
                     self.forget_cut_short();
                 }
@@ -238,10 +238,10 @@ impl SetTask {
                     }
                     Ok(Outcome::Settled) => {
                         self.now.has_failed = false;
-                        self.now.stays.nothing_is_refused();
+                        self.now.stays.clear_rejection();
                         if want.live.is_some() {
                             self.now.stays = RejectionState::default();
-                            if !self.now.astray {
+                            if !self.now.may_have_drifted {
                                 secrets::forget_if_plain(&self.dirs.state_dir, &want.spec);
                                 self.forget_unignored().await;
                             }
@@ -251,7 +251,7 @@ impl SetTask {
                         let looks = want.live.is_some() || want.staged.is_none();
                         look = looks.then(|| Duration::from_millis(want.spec.scan_each_ms));
                         self.drop_unwanted(want).await;
-                        self.put_down().await;
+                        self.spill().await;
                     }
                     Ok(Outcome::NotRepaired(why)) => {
                         tracing::debug!(set = %self.set, why, "drift not repaired; retrying");
@@ -260,12 +260,12 @@ impl SetTask {
                     Ok(Outcome::Failed(failure)) | Err(failure) => {
                         self.now.has_failed = true;
                         self.failed(want, &failure).await;
-                        let outdated = self.rerender_what_stays(want).await;
+                        let outdated = self.rerender_live_version(want).await;
                         self.now.stays.outdated = outdated.as_ref().map(ToString::to_string);
                         is_refused = matches!(failure, Failure::Local(_));
                         had_moved = matches!(failure, Failure::Local(Error::TargetMoved { .. }));
                         if is_refused || self.now.was_cut_short {
-                            self.look_after_what_stays(want, asked && is_refused).await;
+                            self.maintain_live_version(want, asked && is_refused).await;
                             // Otherwise it was called off, and is for the next attempt.
                             if self.still_wanted(|now| now == want) {
                                 self.forget_cut_short();
@@ -280,7 +280,7 @@ impl SetTask {
                         let for_ever = lasts(&failure) && outdated.as_ref().is_none_or(lasts);
                         // Free the cache's memory for other sets during a long wait.
                         if for_ever || pause > HELD_FOR {
-                            self.put_down().await;
+                            self.spill().await;
                         }
                         again = (!for_ever).then_some(pause);
                     }
@@ -289,7 +289,7 @@ impl SetTask {
 
             // Sleep until the next retry, a scan, or a change of the wanted state or the inputs.
             pause = if again.is_some() { (pause * 2).min(RETRY_LONGEST) } else { RETRY_FIRST };
-            let again = again.map(|pause| Instant::now() + pause.max(self.rests_for().unwrap_or_default()));
+            let again = again.map(|pause| Instant::now() + pause.max(self.drain_backoff().unwrap_or_default()));
 
             loop {
                 let next_look = look.map(|each| Instant::now() + each);
@@ -297,7 +297,7 @@ impl SetTask {
                     WakeReason::Again => break,
                     WakeReason::Changed => {
                         pause = RETRY_FIRST;
-                        self.now.stays.nothing_is_refused();
+                        self.now.stays.clear_rejection();
                         break;
                     }
                     WakeReason::Inputs => {
@@ -307,14 +307,14 @@ impl SetTask {
                     WakeReason::Ended => return,
                     WakeReason::Look => {
                         let Some(want) = &want else { break };
-                        self.look_for_directory().await;
+                        self.check_directory().await;
                         if had_moved || self.has_moved().await {
-                            self.now.heard.store(false, Ordering::Relaxed);
+                            self.now.needs_scan.store(false, Ordering::Relaxed);
                             break;
                         }
                         if is_refused {
                             // A scan does not retry the rejected version.
-                            self.look_after_what_stays(want, false).await;
+                            self.maintain_live_version(want, false).await;
                             continue;
                         }
                         if let Err(failure) = self.look(want, false).await
@@ -331,7 +331,7 @@ impl SetTask {
 
     /// Closes the set and releases its directory, which another set may then claim.
     async fn close(&mut self) {
-        self.put_down().await;
+        self.spill().await;
         let held = (self.now.opened.take(), self.now.watch.take());
         // Closing a watch is slow, so do it on a blocking thread.
         let dropped = move || {
@@ -353,7 +353,7 @@ impl SetTask {
             }
         };
 
-        let (watch, unlooked) = (&self.now.watch, &self.now.heard);
+        let (watch, has_event) = (&self.now.watch, &self.now.needs_scan);
         let (is_gone, target) = (self.now.is_gone, &self.dirs.target);
         let look = async {
             let Some(look) = look else { return std::future::pending().await };
@@ -365,9 +365,9 @@ impl SetTask {
             };
             let heard = async {
                 // The watch reports an event only once, so remember it in case this wait is cancelled.
-                if !unlooked.load(Ordering::Relaxed) {
+                if !has_event.load(Ordering::Relaxed) {
                     match watch {
-                        Some(watch) if watch.changed().await.is_ok() => unlooked.store(true, Ordering::Relaxed),
+                        Some(watch) if watch.changed().await.is_ok() => has_event.store(true, Ordering::Relaxed),
                         _ => std::future::pending().await,
                     }
                 }
@@ -406,12 +406,12 @@ impl SetTask {
 
         if want.live.is_none() && want.staged.is_none() {
             // Sync is disabled, so changes to the files go unnoticed.
-            (self.now.settled, self.now.astray, self.now.is_asked_still) = (None, true, false);
-            *self.now.heard.get_mut() = false;
+            (self.now.settled, self.now.may_have_drifted, self.now.is_request_pending) = (None, true, false);
+            *self.now.needs_scan.get_mut() = false;
             if self.now.opened.is_none() && live_at(&self.dirs.state_dir).is_some() {
                 // Open the set only to report its version. Nothing is repaired.
-                let is_said = self.now.last.as_ref().is_some_and(|last| last.state == SyncState::Disabled);
-                if let (Err(error), false) = (self.open(want).await, is_said) {
+                let is_reported = self.now.last.as_ref().is_some_and(|last| last.state == SyncState::Disabled);
+                if let (Err(error), false) = (self.open(want).await, is_reported) {
                     tracing::info!(set = %self.set, %error, "cannot determine the installed version");
                 }
             }
@@ -428,14 +428,14 @@ impl SetTask {
             {
                 tracing::warn!(set = %self.set, %error, "cannot record the set's ignore patterns");
             }
-            self.look_for_directory().await;
+            self.check_directory().await;
             return Ok(Outcome::Settled);
         }
 
         // Decide the load balancer state before any slow work.
         let opened = self.open(want).await?;
-        let is_of_use = self.is_of_use();
-        if !is_of_use && want.spec.drain != DrainRule::Never && self.now.leaves.is_none() {
+        let has_had_version = self.has_had_version();
+        if !has_had_version && want.spec.drain != DrainRule::Never && self.now.leaves.is_none() {
             self.lack();
         }
         if self.now.was_cut_short {
@@ -444,11 +444,11 @@ impl SetTask {
             self.gate.leave(&self.set, Duration::ZERO).await;
         }
         // This must come after the calls above, because it ends the previous agent's hold on the machine.
-        self.gate.has_version(&self.set, is_of_use);
+        self.gate.has_version(&self.set, has_had_version);
 
         // The first attempt number of this run is not a request: an earlier run handled it, or there was none.
         let asked = self.now.attempt.replace(want.attempt).is_some_and(|last| last != want.attempt);
-        let asked = std::mem::take(&mut self.now.is_asked_still) || asked;
+        let asked = std::mem::take(&mut self.now.is_request_pending) || asked;
         if asked {
             // The next report answers the request, so send it even if it is unchanged.
             self.now.last = None;
@@ -456,7 +456,7 @@ impl SetTask {
 
         // Discard work that a change of the policy or of the wanted versions has made obsolete.
         if want.spec.owner.is_some() && self.now.owner != want.spec.owner {
-            self.now.is_given_away = true;
+            self.now.has_owner_changed = true;
         }
         self.now.owner.clone_from(&want.spec.owner);
         let made_from = Some(self.made_from(&want.spec));
@@ -475,34 +475,35 @@ impl SetTask {
         // The live version comes before the staged one, because both are built at the same staging path.
         if let Some(goal) = want.live {
             if self.now.settled != Some(goal) || asked {
-                match self.bring(want, goal, &opened, asked).await? {
+                match self.make_live(want, goal, &opened, asked).await? {
                     Outcome::Settled => {}
                     other => {
-                        self.now.is_asked_still = asked;
+                        self.now.is_request_pending = asked;
                         return Ok(other);
                     }
                 }
             }
 
             // The machine may have drained for a version that is no longer wanted.
-            self.come_back_if_of_use();
+            self.come_back_if_ready();
 
             // Do not keep retrying a failed repair while other members wait for the next version to be staged.
             let next = want.staged.filter(|staged| *staged != goal);
             // Nor report the same drift again between two rejections of the next version.
             let is_left =
                 next.is_some_and(|next| self.now.not_repaired.is_some() || self.now.stays.is_refused(next.number));
-            if asked || !is_left && (self.now.astray || self.now.is_given_away) {
+            if asked || !is_left && (self.now.may_have_drifted || self.now.has_owner_changed) {
                 if let Err(failure) = self.look(want, asked).await {
                     // Stage the next version anyway, because the rollout waits for it.
                     let ready = match next {
-                        Some(staged) => self.hold_ready(want, staged, &opened).await?,
+                        Some(staged) => self.stage_only(want, staged, &opened).await?,
                         None => Outcome::Settled,
                     };
                     let why = failure.to_string();
                     return Ok(if let Outcome::Settled = ready { Outcome::NotRepaired(why) } else { ready });
                 }
-                self.now.is_asked_still = asked && self.now.astray && !self.still_wanted(|now| now == want);
+                self.now.is_request_pending =
+                    asked && self.now.may_have_drifted && !self.still_wanted(|now| now == want);
             } else if !is_left {
                 match next {
                     // While the next version is rejected, that report takes precedence.
@@ -514,7 +515,7 @@ impl SetTask {
 
         match want.staged {
             Some(staged) if want.live != Some(staged) => {
-                let ready = self.hold_ready(want, staged, &opened).await?;
+                let ready = self.stage_only(want, staged, &opened).await?;
                 Ok(match (ready, &self.now.not_repaired) {
                     (Outcome::Settled, Some(why)) => Outcome::NotRepaired(why.clone()),
                     (ready, _) => ready,
@@ -525,7 +526,7 @@ impl SetTask {
     }
 
     /// Makes a version live.
-    async fn bring(
+    async fn make_live(
         &mut self,
         want: &WantedSet,
         goal: WantedVersion,
@@ -564,15 +565,15 @@ impl SetTask {
         }
 
         // Stage and check before draining, so that the machine is out only for the switch and the reload.
-        let is_news = self.is_news(&prepared, opened).await;
+        let needs_reload = self.needs_reload(&prepared, opened).await;
         if !self.stage(want, &prepared, opened).await? {
             return Ok(Outcome::Superseded);
         }
-        let drains = is_news && self.drains(want);
+        let drains = needs_reload && self.drains(want);
         // Report now, because a drain or a reload may take long.
         if drains {
             self.report(SyncState::OnDisk { version: goal.number }).await;
-        } else if want.spec.reload.is_some() && is_news {
+        } else if want.spec.reload.is_some() && needs_reload {
             self.progress(SyncState::OnDisk { version: goal.number }, goal.number).await;
         }
 
@@ -585,12 +586,12 @@ impl SetTask {
             return Ok(Outcome::Superseded);
         }
 
-        let switched = match is_news {
+        let switched = match needs_reload {
             _ if self.has_moved().await => Ok(Outcome::Superseded),
             true => self.switch_or_again(want, (goal, &prepared), opened).await,
             false => self.renumber(opened).await,
         };
-        self.come_back_if_of_use();
+        self.come_back_if_ready();
         if let Outcome::Superseded = switched? {
             return Ok(Outcome::Superseded);
         }
@@ -599,33 +600,33 @@ impl SetTask {
         self.note_rendered(goal, &prepared);
         // A set that was deleted and recreated may reuse version numbers, so an equal report must be sent again.
         self.now.last = None;
-        self.now.said = None;
+        self.now.last_logged = None;
         self.now.refused = None;
         self.now.settled = Some(goal);
-        (self.now.astray, self.now.not_repaired) = (false, None);
+        (self.now.may_have_drifted, self.now.not_repaired) = (false, None);
         // This version's reload may not cause the drift that the previous one did.
         self.now.repairs = Pace::default();
 
         // The old watch is on the replaced tree. Start the new one before the cleanup, so that no edit is missed.
-        let deaf = self.now.watch.take();
+        let old_watch = self.now.watch.take();
         // Late events from the old watch go to the old table, which is discarded.
-        self.now.seen = Arc::default();
-        self.listen(opened).await;
+        self.now.authors = Arc::default();
+        self.restart_watch(opened).await;
         if !asked {
             // Report before the cleanup, because the rollout waits for the report.
             self.report(SyncState::Applied).await;
             self.rest(want).await;
         }
-        self.finish(opened, deaf).await;
+        self.finish(opened, old_watch).await;
         self.clean(want, goal, opened).await;
         Ok(Outcome::Settled)
     }
 
     /// Returns whether the version needs a reload. It does not if its files equal the live ones and those have not
     /// drifted, as after a rollout that was rolled back before it reached this member.
-    async fn is_news(&self, prepared: &PreparedVersion, opened: &OpenSet) -> bool {
+    async fn needs_reload(&self, prepared: &PreparedVersion, opened: &OpenSet) -> bool {
         let is_same = self.now.live.is_some_and(|live| live.manifest == prepared.wanted.manifest);
-        if !is_same || self.now.astray || ReloadMarker::of(&self.dirs).is_noted() {
+        if !is_same || self.now.may_have_drifted || ReloadMarker::of(&self.dirs).is_noted() {
             return true;
         }
         !opened.with(|disk| Ok(disk.drifts(false)?.is_empty() && !disk.is_bound()?)).await.unwrap_or(false)
@@ -634,7 +635,7 @@ impl SetTask {
     fn drains(&self, want: &WantedSet) -> bool {
         match want.spec.drain {
             DrainRule::Never => false,
-            DrainRule::First => !self.now.was_of_use,
+            DrainRule::First => !self.now.had_version,
             DrainRule::Always => true,
         }
     }

@@ -24,7 +24,7 @@ pub(super) struct WrittenPack {
     /// The file that the pack was written through.
     pub(super) file: Arc<File>,
     /// Whether compression was deferred for some of its frames.
-    pub(super) is_untried: bool,
+    pub(super) is_compression_deferred: bool,
     /// Each blob's indexed location when its frame was written.
     pub(super) seen: Vec<Option<Place>>,
 }
@@ -70,9 +70,9 @@ impl<'a> Batch<'a> {
 
     pub(super) fn close(&mut self) -> Result<()> {
         if let Some((number, writer, seen)) = self.writing.take() {
-            let is_untried = writer.is_untried();
+            let is_compression_deferred = writer.is_compression_deferred();
             let (pack, file) = writer.finish()?;
-            self.full.push(WrittenPack { number, pack, file, is_untried, seen });
+            self.full.push(WrittenPack { number, pack, file, is_compression_deferred, seen });
         }
         Ok(())
     }

@@ -32,7 +32,7 @@ impl BlobStore {
             })
         };
         while !moving.is_empty() {
-            let rest = moving.split_off(one_time(&moving));
+            let rest = moving.split_off(round_length(&moving));
             self.move_blobs(std::mem::replace(&mut moving, rest))?;
         }
         Ok(())
@@ -60,14 +60,14 @@ impl BlobStore {
             // succeed.
             let _turn = self.settling.lock().unwrap_or_else(PoisonError::into_inner);
             self.root.rename(&from, &to)?;
-            self.root.sync().inspect_err(|_| self.doubt(&self.standing(PackState::Named)))?;
+            self.root.sync().inspect_err(|_| self.mark_failed_sync(&self.standing(PackState::Named)))?;
             self.add(&written, PackState::Durable)
         })
     }
 }
 
 /// Returns how many of these blobs, which are sorted by pack, to move in one round. A round moves whole packs.
-pub(super) fn one_time(moving: &[(Place, Digest)]) -> usize {
+pub(super) fn round_length(moving: &[(Place, Digest)]) -> usize {
     let (mut count, mut bytes) = (0, 0);
     for pack in moving.chunk_by(|(one, _), (next, _)| one.pack == next.pack) {
         bytes += pack.iter().map(|(place, _)| u64::from(place.length)).sum::<u64>();

@@ -41,9 +41,9 @@ pub(super) struct Pack {
     /// Bytes of the frames that the index refers to.
     pub(super) needed: u64,
     /// Whether a sync of the pack has failed.
-    pub(super) is_doubtful: bool,
+    pub(super) has_failed_sync: bool,
     /// Whether compression was deferred for some of its frames.
-    pub(super) is_untried: bool,
+    pub(super) is_compression_deferred: bool,
     /// The file that a loose pack was written through. The kernel records write errors on the inode, and may evict an
     /// inode that is not open. `None` if too many are open; the whole file system is then synced.
     pub(super) file: Option<Arc<File>>,
@@ -89,8 +89,15 @@ impl Index {
         (table, bytes): &(Table, u64),
         seen: impl Fn(usize, Option<Place>) -> Option<Place>,
     ) -> Vec<(u32, PackState)> {
-        let mut pack =
-            Pack { standing, bytes: *bytes, needed: 0, is_doubtful: false, is_untried: false, file: None, blobs: 0 };
+        let mut pack = Pack {
+            standing,
+            bytes: *bytes,
+            needed: 0,
+            has_failed_sync: false,
+            is_compression_deferred: false,
+            file: None,
+            blobs: 0,
+        };
         let (mut offset, mut left) = (0, Vec::new());
         for (i, (digest, length)) in table.iter().enumerate() {
             let before = self.places.get(digest).copied();

@@ -275,7 +275,7 @@ impl BlobStore {
         let left = index.add(written.number, standing, &written.pack, |i, _| written.seen[i]);
         index.keep_open(written.number, &written.file);
         if let Some(pack) = index.packs.get_mut(&written.number) {
-            pack.is_untried = written.is_untried;
+            pack.is_compression_deferred = written.is_compression_deferred;
         }
         self.drop_packs(left)
     }
@@ -305,7 +305,7 @@ impl BlobStore {
     /// [`Error::BlobMissing`], [`Error::BlobCorrupt`] with the path of the damaged file, [`Error::Io`].
     pub fn get(&self, digest: Digest) -> Result<Vec<u8>> {
         let (place, read) = self.read(digest)?;
-        self.judged(digest, place, read.and_then(|(path, bytes)| frame::unpack(digest, &bytes, &path)))
+        self.record_damage(digest, place, read.and_then(|(path, bytes)| frame::unpack(digest, &bytes, &path)))
     }
 
     /// Returns a blob's frame, compressed if that saves space. Only the checksum is verified; the receiver must verify
@@ -324,11 +324,11 @@ impl BlobStore {
     pub fn get_stored(&self, digest: Digest) -> Result<Vec<u8>> {
         let (place, read) = self.read(digest)?;
         let whole = read.and_then(|(path, bytes)| frame::check(digest, &bytes, &path).map(|()| bytes));
-        self.judged(digest, place, whole)
+        self.record_damage(digest, place, whole)
     }
 
     /// Records whether a blob was read intact. A corrupt one is reported as missing, so that another copy is fetched.
-    fn judged<T>(&self, digest: Digest, place: Place, found: Result<T>) -> Result<T> {
+    fn record_damage<T>(&self, digest: Digest, place: Place, found: Result<T>) -> Result<T> {
         let mut index = self.index();
         match &found {
             Ok(_) => drop(index.damaged.remove(&digest)),
@@ -421,7 +421,7 @@ impl BlobStore {
                         index.forget(place.pack);
                     }
                 }
-                Err(error) => return self.judged(digest, place, Err(error)),
+                Err(error) => return self.record_damage(digest, place, Err(error)),
             }
         }
     }

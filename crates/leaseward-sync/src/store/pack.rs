@@ -34,7 +34,7 @@ pub(super) struct Writer<'a> {
     file: BufWriter<Arc<File>>,
     table: Table,
     bytes: u64,
-    is_untried: bool,
+    is_compression_deferred: bool,
     is_finished: bool,
 }
 
@@ -42,7 +42,7 @@ impl<'a> Writer<'a> {
     /// Creates the file `name`, which must not exist.
     pub(super) fn create(dir: &'a Dir, name: String) -> Result<Self> {
         let file = BufWriter::with_capacity(PACK_BUFFER_BYTES, Arc::new(dir.create(&name)?));
-        Ok(Self { dir, name, file, table: Table::new(), bytes: 0, is_untried: false, is_finished: false })
+        Ok(Self { dir, name, file, table: Table::new(), bytes: 0, is_compression_deferred: false, is_finished: false })
     }
 
     /// Returns how many bytes its frames have.
@@ -54,13 +54,13 @@ impl<'a> Writer<'a> {
         self.file.write_all(frame).map_err(at("write", self.dir.path().join(&self.name)))?;
         self.table.push((digest, frame.len() as u32));
         self.bytes += frame.len() as u64;
-        self.is_untried |= frame::is_untried(frame);
+        self.is_compression_deferred |= frame::is_compression_deferred(frame);
         Ok(())
     }
 
     /// Returns whether compression was deferred for some of its frames.
-    pub(super) fn is_untried(&self) -> bool {
-        self.is_untried
+    pub(super) fn is_compression_deferred(&self) -> bool {
+        self.is_compression_deferred
     }
 
     /// Writes the table and returns it with the bytes of all frames, and the file. Nothing is synced.
@@ -77,7 +77,7 @@ impl<'a> Writer<'a> {
         written.map_err(at("write", self.dir.path().join(&self.name)))?;
         // Start writeback early, with two exceptions. A small pack is usually an edit, whose members are about to sync
         // their trees and should go first. An uncompressed pack is rewritten before it is synced.
-        if self.bytes >= PACK_SMALL_BYTES && !self.is_untried {
+        if self.bytes >= PACK_SMALL_BYTES && !self.is_compression_deferred {
             begin_to_sync(self.file.get_ref());
         }
         self.is_finished = true;

@@ -26,7 +26,7 @@ impl BlobStore {
             return Ok(());
         }
         let _turn = self.settling.lock().unwrap_or_else(PoisonError::into_inner);
-        self.write_again(|pack| pack.is_doubtful)?;
+        self.write_again(|pack| pack.has_failed_sync)?;
         self.compress_in_turn();
 
         // Sync the content before the rename, because a restart trusts every pack that has its final name.
@@ -35,10 +35,10 @@ impl BlobStore {
             loose.iter().filter_map(|number| Some((*number, self.index().packs.get(number)?.file.clone()?))).collect();
         if open.len() == loose.len() {
             for (number, file) in open {
-                self.sync_pack(number, &file).inspect_err(|_| self.doubt(&[number]))?;
+                self.sync_pack(number, &file).inspect_err(|_| self.mark_failed_sync(&[number]))?;
             }
         } else {
-            self.root.sync_file_system().inspect_err(|_| self.doubt(&loose))?;
+            self.root.sync_file_system().inspect_err(|_| self.mark_failed_sync(&loose))?;
         }
 
         for number in loose {
@@ -50,7 +50,7 @@ impl BlobStore {
         if named.is_empty() {
             return Ok(());
         }
-        self.root.sync().inspect_err(|_| self.doubt(&named))?;
+        self.root.sync().inspect_err(|_| self.mark_failed_sync(&named))?;
         let mut index = self.index();
         for number in named {
             if let Some(pack) = index.packs.get_mut(&number) {
@@ -83,11 +83,11 @@ impl BlobStore {
 
     /// Marks packs whose sync failed. The kernel reports the error once and drops the unwritten data, so another sync
     /// of the same file would prove nothing.
-    pub(super) fn doubt(&self, numbers: &[u32]) {
+    pub(super) fn mark_failed_sync(&self, numbers: &[u32]) {
         let mut index = self.index();
         for number in numbers {
             if let Some(pack) = index.packs.get_mut(number) {
-                pack.is_doubtful = true;
+                pack.has_failed_sync = true;
             }
         }
     }
@@ -131,5 +131,5 @@ impl BlobStore {
 }
 
 fn is_uncompressed(pack: &Pack) -> bool {
-    pack.standing == PackState::Loose && pack.is_untried
+    pack.standing == PackState::Loose && pack.is_compression_deferred
 }

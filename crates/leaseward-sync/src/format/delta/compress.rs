@@ -16,7 +16,7 @@ use crate::limits::{BLOB_ZSTD_LEVEL, DELTA_LARGE_BYTES, DELTA_TABLE_BYTES_MAX, D
 const HASH_LOG_USUAL: u32 = 14;
 
 /// Compresses `pieces`, which total `size` bytes, against `prefix` into a frame of at most `most` bytes.
-pub(super) fn squeeze(
+pub(super) fn compress_with_prefix(
     prefix: &[u8],
     pieces: impl IntoIterator<Item = Result<impl AsRef<[u8]>>>,
     size: usize,

@@ -15,7 +15,7 @@ use std::sync::{Mutex, PoisonError};
 use foldhash::HashMap;
 use leaseward_state::config::{Chunk, Digest};
 
-use super::compress::{expand, squeeze};
+use super::compress::{compress_with_prefix, expand};
 use super::pairing::{self, Pair};
 use super::{Body, Delta, Form, HEADER, KeepChunks, ReadChunk, Stop, bad, only_in, plain_bytes, read_exactly};
 use crate::error::Result;
@@ -87,7 +87,7 @@ pub(super) fn encode(
         let made: Vec<Chunk> = written.iter().flat_map(|(pairs, _)| pairing::made(pairs)).collect();
         let chunks = written.iter().map(|(_, bytes)| bytes.as_slice()).collect::<Vec<_>>().concat();
         let room = most.saturating_sub(HEADER + chunks.len());
-        let manifest = squeeze(&with_names(base, &made), [Ok(next.text())], next.text().len(), room)?;
+        let manifest = compress_with_prefix(&with_names(base, &made), [Ok(next.text())], next.text().len(), room)?;
         Ok(Body { form, manifest, chunks, chunk_bytes: plain_bytes(&made) })
     };
     let is_all = written.len() == parts.len() && room(&written).is_some();
@@ -183,7 +183,7 @@ impl<'a> Writer<'a> {
             prefix.extend(std::mem::take(&mut cut.taken));
         }
         let (splices, size) = (cuts.iter().map(|cut| cut.splice).collect(), cuts.iter().map(|cut| cut.put.len()).sum());
-        let frame = squeeze(&prefix, cuts.into_iter().map(|cut| Ok(cut.put)), size, self.most)?;
+        let frame = compress_with_prefix(&prefix, cuts.into_iter().map(|cut| Ok(cut.put)), size, self.most)?;
         let check = check_of(pairs.iter().filter_map(|pair| Some(pair.new?.digest)));
         Ok(Part { splices, frame: &frame, check }.write())
     }

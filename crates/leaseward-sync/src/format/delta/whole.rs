@@ -6,7 +6,7 @@
 
 use leaseward_state::config::Chunk;
 
-use super::compress::{expand, squeeze};
+use super::compress::{compress_with_prefix, expand};
 use super::{Body, Delta, Form, KeepChunks, ReadChunk, Stop, bad, only_in, plain_bytes, read_exactly};
 use crate::error::Result;
 use crate::limits::DELTA_PLAIN_BYTES_MAX;
@@ -23,10 +23,10 @@ pub(super) fn encode(
     if plain_bytes(&gone) + size > DELTA_PLAIN_BYTES_MAX as u64 {
         return Err(Stop::TooLong);
     }
-    let manifest = squeeze(base.text(), [Ok(next.text())], next.text().len(), most)?;
+    let manifest = compress_with_prefix(base.text(), [Ok(next.text())], next.text().len(), most)?;
     let chunks = match size {
         0 => Vec::new(),
-        _ => squeeze(&joined(&gone, read)?, fresh.into_iter().map(read), size as usize, most)?,
+        _ => compress_with_prefix(&joined(&gone, read)?, fresh.into_iter().map(read), size as usize, most)?,
     };
     Ok(Body { form: Form::Whole, manifest, chunks, chunk_bytes: size })
 }

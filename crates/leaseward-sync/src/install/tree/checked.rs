@@ -22,7 +22,7 @@ use crate::error::{Result, at};
 use crate::fs::access::LocalAccess;
 use crate::fs::dir::{CHANGEABLE, Dir, Kind, Parents, give, kind, link_target};
 use crate::fs::space::free;
-use crate::limits::{BLOCK_BYTES, LENT_BELOW_MAX, LENT_BYTES_MAX};
+use crate::limits::{BLOCK_BYTES, CHECK_COPY_BYTES_MAX, CHECK_COPY_ENTRIES_MAX};
 
 impl Applier {
     /// Copies the live tree's ignored files into the staged tree, within size limits. Returns the number of paths left
@@ -130,7 +130,7 @@ pub(crate) fn copy_ignored(
 ) -> Result<Option<(usize, String)>> {
     let free = free(to, to.path(), reserve)?;
     // Each copy counts as at least one block, so this budget also leaves half of the inodes free.
-    let mut bytes = LENT_BYTES_MAX.min(free.bytes / 2).min((free.inodes / 2).saturating_mul(BLOCK_BYTES));
+    let mut bytes = CHECK_COPY_BYTES_MAX.min(free.bytes / 2).min((free.inodes / 2).saturating_mul(BLOCK_BYTES));
 
     let (mut top, mut in_top) = (String::new(), 0);
     let (mut left_out, mut first) = (0, None);
@@ -145,7 +145,7 @@ pub(crate) fn copy_ignored(
             false => (top, in_top) = (path.to_owned(), 0),
         }
 
-        let copied = in_top <= LENT_BELOW_MAX
+        let copied = in_top <= CHECK_COPY_ENTRIES_MAX
             && make_parents(from, to, path)
                 .and_then(|()| {
                     let mut parents = Parents::new(to);

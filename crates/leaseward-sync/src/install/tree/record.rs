@@ -23,7 +23,7 @@ use crate::error::{Error, Result, at};
 use crate::fs::access::has_mode;
 use crate::fs::dir::{Dir, Kind, Parents, kind, link_target};
 use crate::fs::owner::Owners;
-use crate::limits::{LOOK_COUNTS_FOR, SETTLE_TRIES, STAMP_OLD_ENOUGH};
+use crate::limits::{SETTLE_TRIES, STAMP_OLD_ENOUGH, TREE_CHECK_VALID_FOR};
 
 const MAGIC: [u8; 8] = *b"LWREC\0\0\x01";
 const STAMP: usize = 6 * 8;
@@ -193,7 +193,7 @@ impl TreeCheck {
 
     /// Returns the stamps, if the check is recent enough to stand in for another.
     pub(crate) fn if_recent(self) -> Option<Vec<Stamp>> {
-        (self.began.elapsed() <= LOOK_COUNTS_FOR).then_some(self.stamps)
+        (self.began.elapsed() <= TREE_CHECK_VALID_FOR).then_some(self.stamps)
     }
 }
 

@@ -59,7 +59,7 @@ impl Drop for ProcessRecord {
 }
 
 /// Kills the hook that an earlier agent left running for a set.
-pub(crate) fn end_left(state_dir: &Path) {
+pub(crate) fn kill_orphaned_hook(state_dir: &Path) {
     let path = state_dir.join(NAME);
     let Ok(noted) = fs::read_to_string(&path) else { return };
     let left = match noted.split_once(' ') {
@@ -145,7 +145,7 @@ mod tests {
         let identity = noted();
         let began = identity.split(' ').nth(2).unwrap();
         fs::write(temp.path().join(NAME), identity.replace(began, "1")).unwrap();
-        end_left(temp.path());
+        kill_orphaned_hook(temp.path());
         assert!(leader.try_wait().unwrap().is_none(), "another process was ended");
         assert!(!temp.path().join(NAME).exists());
 
@@ -153,7 +153,7 @@ mod tests {
         note.is(pid);
         assert_eq!(noted(), identity);
         drop(note);
-        end_left(temp.path());
+        kill_orphaned_hook(temp.path());
         assert!(leader.try_wait().unwrap().is_none());
         kill_process_group(pid, Signal::KILL).unwrap();
         leader.wait().unwrap();
@@ -167,7 +167,7 @@ mod tests {
             }
             std::mem::forget(note);
             let child: i32 = fs::read_to_string(temp.path().join("child")).unwrap().trim().parse().unwrap();
-            end_left(temp.path());
+            kill_orphaned_hook(temp.path());
             let ended = soon(|| is_dead(pid.as_raw_nonzero().get()));
             assert!(ended, "it was left running, known: {is_known}");
             leader.wait().unwrap();

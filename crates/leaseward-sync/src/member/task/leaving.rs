@@ -33,14 +33,14 @@ impl SetTask {
     }
 
     /// Returns the delay before the machine may drain again for a reload that keeps failing.
-    pub(super) fn rests_for(&mut self) -> Option<Duration> {
-        self.now.in_vain.undone(REPAIR_PAUSE_MAX)
+    pub(super) fn drain_backoff(&mut self) -> Option<Duration> {
+        self.now.failed_drains.undone(REPAIR_PAUSE_MAX)
     }
 
     /// Releases the drain slot after an attempt. A machine that served without the set returns to service without it;
     /// otherwise every machine could drain in turn and stay out.
     pub(super) fn end_turn(&mut self) {
-        self.come_back_if_of_use();
+        self.come_back_if_ready();
         if self.now.is_out && self.now.served_before {
             self.lack();
         }
@@ -85,7 +85,7 @@ impl SetTask {
     async fn leave(&mut self, goal: WantedVersion, spec: &SetSpec) {
         self.report_unless_refused(SyncState::Draining, goal).await;
         // A new machine has no sessions to wait for.
-        let within = if self.is_of_use() || self.now.served_before { spec.drain_ms } else { 0 };
+        let within = if self.has_had_version() || self.now.served_before { spec.drain_ms } else { 0 };
         let since = self.now.leaves.map_or_else(Instant::now, |(since, _)| since);
         (self.now.leaves, self.now.is_out) = (Some((since, goal)), true);
         self.gate.leave(&self.set, Duration::from_millis(within).saturating_sub(since.elapsed())).await;
@@ -94,23 +94,23 @@ impl SetTask {
     /// Reports `state`, unless this is a reload of the live version while another is rejected. The rejection then
     /// remains the status.
     async fn report_unless_refused(&mut self, state: SyncState, goal: WantedVersion) {
-        if !self.is_beside_refusal(goal.number) {
+        if !self.stays_during_rejection(goal.number) {
             self.report(state).await;
         }
     }
 
     /// Returns whether programs have had a version here, so that the machine belongs in its load balancer. A first
     /// version counts once it is loaded. An interrupted in-place switch does not change the result.
-    pub(super) fn is_of_use(&mut self) -> bool {
-        if self.now.was_of_use {
+    pub(super) fn has_had_version(&mut self) -> bool {
+        if self.now.had_version {
             return true;
         }
         let due = ReloadMarker::of(&self.dirs);
         // A pending reload does not matter if the set no longer has a reload hook.
         let is_loaded =
             !due.is_noted() || due.before().is_some() || self.still_wanted(|want| want.spec.reload.is_none());
-        self.now.was_of_use = self.now.live.is_some() && is_loaded;
-        self.now.was_of_use
+        self.now.had_version = self.now.live.is_some() && is_loaded;
+        self.now.had_version
     }
 
     /// Returns whether no version is live and the directory is empty or missing.
@@ -119,8 +119,8 @@ impl SetTask {
         self.now.live.is_none() && blocking(move || Ok(inside(&target).next().is_none())).await.unwrap_or(true)
     }
 
-    pub(super) fn come_back_if_of_use(&mut self) {
-        if self.is_of_use() && !self.now.was_cut_short {
+    pub(super) fn come_back_if_ready(&mut self) {
+        if self.has_had_version() && !self.now.was_cut_short {
             self.come_back();
         }
     }

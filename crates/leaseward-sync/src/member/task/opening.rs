@@ -16,7 +16,7 @@ use crate::fs::place::{TargetLocation, resolved};
 use crate::member::cache::Cache;
 use crate::member::disk::Disk;
 use crate::member::fetch::{Failure, blocking};
-use crate::member::hooks::end_left;
+use crate::member::hooks::kill_orphaned_hook;
 use crate::member::{WantedSet, secrets};
 use crate::patterns::Patterns;
 
@@ -60,23 +60,23 @@ impl SetTask {
                 }
                 (TargetLocation::Displaced, _) if !is_asked => {
                     // Scan the directory once it is back.
-                    self.now.astray = true;
+                    self.now.may_have_drifted = true;
                     return Err(Error::TargetMoved { path: self.dirs.target.clone() }.into());
                 }
                 _ => {}
             }
 
             // The layout changed, or the path resolves elsewhere. Dropping the old state releases the set's lock.
-            let TaskState { last, live, attempt, is_asked_still, is_out, was_of_use, served_before, .. } =
+            let TaskState { last, live, attempt, is_request_pending, is_out, had_version, served_before, .. } =
                 std::mem::take(&mut self.now);
             // The live version stays live, even if the set cannot be reopened.
             self.now = TaskState {
                 last,
                 live,
                 attempt,
-                is_asked_still,
+                is_request_pending,
                 is_out,
-                was_of_use,
+                had_version,
                 served_before,
                 ..TaskState::default()
             };
@@ -91,7 +91,7 @@ impl SetTask {
             }
             let disk = Disk::open(&dirs, layout, &ignore, reserve)?;
             // The set's lock is now held, so a recorded hook belongs to an agent that is gone.
-            end_left(&dirs.state_dir);
+            kill_orphaned_hook(&dirs.state_dir);
             let cache = Cache::open(&dirs.state_dir.join("blobs"), reserve, room)?;
             let (live, is_half) = (disk.live(), disk.live().is_none() && disk.last_complete().is_some());
             Ok((OpenSet { disk: Arc::new(Mutex::new(disk)), cache: Arc::new(cache) }, live, is_half))
@@ -99,12 +99,12 @@ impl SetTask {
         .await?;
 
         self.now.live = live;
-        self.now.was_of_use |= is_half;
+        self.now.had_version |= is_half;
         self.now.was_cut_short = ReloadMarker::of(&self.dirs).was_cut_short();
         // The files may have drifted while the set was closed.
-        self.now.astray = true;
+        self.now.may_have_drifted = true;
         // An earlier run may have left blobs in the cache. This digest matches no version, so they are cleaned up.
-        self.now.came_for = Some(Digest([0; 32]));
+        self.now.cached_for = Some(Digest([0; 32]));
         self.keep(want, &opened).await?;
         self.now.opened = Some(opened.clone());
         Ok(opened)
@@ -136,7 +136,7 @@ impl SetTask {
 
         let ignored = self.now.ignored.replace(want.spec.ignore.clone());
         // Paths have changed between ignored and managed, so they need a scan.
-        self.now.astray |= ignored.is_some_and(|before| before != want.spec.ignore);
+        self.now.may_have_drifted |= ignored.is_some_and(|before| before != want.spec.ignore);
         Ok(())
     }
 }

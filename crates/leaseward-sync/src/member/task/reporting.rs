@@ -19,7 +19,12 @@ use crate::member::{Report, WantedSet};
 
 impl SetTask {
     /// Waits for `work`, and reports its write progress and its hook if they take long.
-    pub(super) async fn telling<T>(&mut self, running: &Running, version: u64, work: impl Future<Output = T>) -> T {
+    pub(super) async fn with_progress<T>(
+        &mut self,
+        running: &Running,
+        version: u64,
+        work: impl Future<Output = T>,
+    ) -> T {
         let mut work = std::pin::pin!(work);
         let mut heard = running.listen();
         let mut said = false;
@@ -68,23 +73,23 @@ impl SetTask {
         };
 
         let why = failure.to_string();
-        if self.now.said.as_ref() == Some(&why) {
+        if self.now.last_logged.as_ref() == Some(&why) {
             tracing::debug!(set = %self.set, version, why, "version still not applied");
         } else {
             tracing::warn!(set = %self.set, version, why, "version not applied");
-            self.now.said = Some(why.clone());
+            self.now.last_logged = Some(why.clone());
         }
 
         let why = match failure {
             Failure::Local(_) => why,
             Failure::Source { is_answered: false, .. } => {
-                self.now.not_given = None;
+                self.now.content_missing = None;
                 return;
             }
             Failure::Source { .. } => {
-                self.now.stays.nothing_is_refused();
-                let known = self.now.not_given.filter(|(missed, _)| *missed == version);
-                let (_, since) = *self.now.not_given.insert(known.unwrap_or_else(|| (version, Instant::now())));
+                self.now.stays.clear_rejection();
+                let known = self.now.content_missing.filter(|(missed, _)| *missed == version);
+                let (_, since) = *self.now.content_missing.insert(known.unwrap_or_else(|| (version, Instant::now())));
                 if since.elapsed() < GIVEN_WITHIN {
                     return;
                 }
@@ -105,7 +110,7 @@ impl SetTask {
         let is_applied = self.now.following.version.is_some_and(|followed| followed.number == version)
             && self.now.last.as_ref().is_some_and(|last| last.applied == version && last.terms == self.terms);
         // A retry after the source failed does not go back from "on disk".
-        if !refused && !is_applied && !self.is_beside_refusal(version) {
+        if !refused && !is_applied && !self.stays_during_rejection(version) {
             self.report(state).await;
         }
     }
@@ -119,7 +124,7 @@ impl SetTask {
         }
         let applied = self.now.live.map_or(0, |live| live.version);
         // While sync is disabled, the operator is responsible for the directory's content.
-        let has = state == SyncState::Disabled && !self.has_nothing().await || self.is_of_use();
+        let has = state == SyncState::Disabled && !self.has_nothing().await || self.has_had_version();
         self.gate.has_version(&self.set, has);
         let report = Report { set: self.set.clone(), applied, state, terms: self.terms.clone() };
         if self.now.last.as_ref() != Some(&report) {

@@ -155,7 +155,7 @@ impl SetTask {
         let switched = self.switch_or_again(want, (goal, &prepared), opened).await;
         let failed = std::mem::replace(&mut self.now.refused, refused);
         self.now.following.unloadable = failed.map(|failed| (prepared.wanted.manifest, failed.reload, failed.why));
-        self.come_back_if_of_use();
+        self.come_back_if_ready();
 
         if restarts && turn.is_some() {
             // Keep the slot during this wait, so that no member acts on the state of a restarting server.
@@ -170,15 +170,15 @@ impl SetTask {
         tracing::info!(set = %self.set, version = goal.number, "template inputs changed; files updated");
         self.note_rendered(goal, &prepared);
         self.now.settled = Some(goal);
-        self.now.said.take_if(|_| want.live == Some(goal));
-        (self.now.astray, self.now.not_repaired) = (false, None);
+        self.now.last_logged.take_if(|_| want.live == Some(goal));
+        (self.now.may_have_drifted, self.now.not_repaired) = (false, None);
 
         // Start the new watch before the cleanup, so that no edit is missed.
-        let deaf = self.now.watch.take();
-        self.now.seen = Arc::default();
-        self.listen(opened).await;
+        let old_watch = self.now.watch.take();
+        self.now.authors = Arc::default();
+        self.restart_watch(opened).await;
         self.rest(want).await;
-        self.finish(opened, deaf).await;
+        self.finish(opened, old_watch).await;
         if want.live == Some(goal) && want.staged.is_none() {
             self.clean(want, goal, opened).await;
         }
@@ -195,7 +195,8 @@ impl SetTask {
         self.note_rendered(goal, prepared);
         // Frequent changes must neither cause a scan each, nor postpone scans for ever.
         let each = Duration::from_millis(want.spec.scan_each_ms);
-        let is_scanned = self.now.following.scanned.is_some_and(|at| at.elapsed() < each) && !*self.now.heard.get_mut();
+        let is_scanned =
+            self.now.following.scanned.is_some_and(|at| at.elapsed() < each) && !*self.now.needs_scan.get_mut();
         if !is_scanned || self.now.has_failed || ReloadMarker::of(&self.dirs).is_noted() {
             self.now.following.scanned = self.now.following.version.map(|_| Instant::now());
             return self.settle(want, goal, opened).await;
@@ -205,7 +206,7 @@ impl SetTask {
     }
 
     /// Updates the live version's files while another version cannot be installed. Returns why that failed.
-    pub(super) async fn rerender_what_stays(&mut self, want: &WantedSet) -> Option<Failure> {
+    pub(super) async fn rerender_live_version(&mut self, want: &WantedSet) -> Option<Failure> {
         let (opened, stays) = (self.now.opened.clone()?, self.now.following.version?);
         if [want.live, self.now.settled].contains(&Some(stays)) || !self.is_following(stays) || self.has_moved().await {
             return None;

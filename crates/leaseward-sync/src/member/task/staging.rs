@@ -18,7 +18,7 @@ use crate::progress::Progress;
 
 impl SetTask {
     /// Stages a version without making it live.
-    pub(super) async fn hold_ready(
+    pub(super) async fn stage_only(
         &mut self,
         want: &WantedSet,
         staged: WantedVersion,
@@ -34,7 +34,7 @@ impl SetTask {
             Ok(false) => return Ok(Outcome::Superseded),
             Err(failure) => return Ok(Outcome::Failed(failure)),
         }
-        self.now.said = None;
+        self.now.last_logged = None;
         self.report(SyncState::OnDisk { version: staged.number }).await;
         Ok(Outcome::Settled)
     }
@@ -51,7 +51,7 @@ impl SetTask {
             self.inputs.expire(goal);
         }
 
-        let keeps = self.now.came_for.replace(goal.manifest).is_some_and(|other| other != goal.manifest);
+        let keeps = self.now.cached_for.replace(goal.manifest).is_some_and(|other| other != goal.manifest);
         let progress = Arc::new(Progress::default());
         let fetch = Fetch {
             source: Arc::clone(&self.source),
@@ -62,17 +62,17 @@ impl SetTask {
             // A repair is small and is tried only once, so it must not fail because the local voter's copy is gone.
             relies_on_here: !self.now.has_failed && self.now.live.is_none_or(|live| live.version != goal.number),
             keeps: keeps.then(|| wanted_manifests(want)),
-            door: CacheGate::default(),
+            gate: CacheGate::default(),
             progress: Arc::clone(&progress),
         };
 
         let fetched = self.fetch_unless_superseded(want, goal, &fetch, &progress).await;
         // Blocking threads may still be working on a cancelled fetch.
-        fetch.door.close().await;
+        fetch.gate.close().await;
         if let Ok(Some(prepared)) = &fetched
             && prepared.is_all_here
         {
-            self.now.not_given = None;
+            self.now.content_missing = None;
         }
         fetched
     }
@@ -105,7 +105,7 @@ impl SetTask {
                     self.progress(state, goal.number).await;
                     if self.now.leaves.is_none_or(|(_, left_for)| left_for != goal) {
                         // The machine may have drained for an earlier version. It can serve during this slow fetch.
-                        self.come_back_if_of_use();
+                        self.come_back_if_ready();
                     }
                 }
             }
@@ -146,7 +146,7 @@ impl SetTask {
             prepared.stage(&opened, &member, &|| now().as_ref() == Some(&want), &is_awaited)
         });
 
-        match self.telling(&running, version, staged).await {
+        match self.with_progress(&running, version, staged).await {
             // No voter supplied a chunk that had not fit in the cache. That is not the version's fault, and is reported
             // only if it persists.
             Err(error @ Error::BlobMissing { .. }) if !is_all_here => {

@@ -32,17 +32,17 @@ pub(super) struct RejectionState {
     /// The version whose repair was interrupted. Only the files layout can be partly repaired.
     half: Option<Live>,
     /// Whether the set was deleted, and no version of its successor has been live yet.
-    is_nobodys: bool,
+    is_orphaned: bool,
 }
 
 impl RejectionState {
     /// Returns the state after a set is deleted.
-    pub(super) fn nobodys() -> Self {
-        Self { is_nobodys: true, ..Self::default() }
+    pub(super) fn orphaned() -> Self {
+        Self { is_orphaned: true, ..Self::default() }
     }
 
     /// Clears the rejection.
-    pub(super) fn nothing_is_refused(&mut self) {
+    pub(super) fn clear_rejection(&mut self) {
         (self.refusal, self.wrong, self.outdated) = (None, None, None);
     }
 
@@ -55,10 +55,10 @@ impl SetTask {
     /// Reports a rejected version, with any problem of the version that stays live.
     pub(super) async fn refused(&mut self, version: u64, why: String) {
         self.now.stays.refusal = Some((version, why));
-        self.say_refusal().await;
+        self.report_rejection().await;
     }
 
-    async fn say_refusal(&mut self) {
+    async fn report_rejection(&mut self) {
         let Some((version, why)) = self.now.stays.refusal.clone() else { return };
         let why = match &self.now.stays.outdated {
             Some(outdated) => format!("{why}; the live version cannot follow the cluster: {outdated}"),
@@ -72,27 +72,27 @@ impl SetTask {
     }
 
     /// Returns whether `version` stays live while another is rejected. Its progress is then not reported.
-    pub(super) fn is_beside_refusal(&self, version: u64) -> bool {
+    pub(super) fn stays_during_rejection(&self, version: u64) -> bool {
         let stays = self.now.live.or(self.now.stays.half).is_some_and(|live| live.version == version);
         stays && self.now.stays.refusal.is_some() && !self.now.stays.is_refused(version)
     }
 
     /// Repairs drift in the version that stays live, if the drift rule or an operator (`deep`) asks for it, and runs
     /// its pending reload. Remaining problems are reported with the rejection.
-    pub(super) async fn look_after_what_stays(&mut self, want: &WantedSet, deep: bool) {
+    pub(super) async fn maintain_live_version(&mut self, want: &WantedSet, deep: bool) {
         let live = self.now.live.or(self.now.stays.half);
         let (Some(opened), Some(live)) = (self.now.opened.clone(), live) else { return };
-        if want.live.is_none() || self.now.stays.is_nobodys || self.has_moved().await {
+        if want.live.is_none() || self.now.stays.is_orphaned || self.has_moved().await {
             return;
         }
 
         // Watch before scanning, so that no edit falls between the two.
-        self.listen(&opened).await;
+        self.restart_watch(&opened).await;
         let drifts = match opened.with(move |disk| disk.drifts(deep)).await {
             Ok(drifts) => drifts,
             Err(error) => return tracing::warn!(set = %self.set, %error, "cannot scan for drift"),
         };
-        self.now.astray = !drifts.is_empty();
+        self.now.may_have_drifted = !drifts.is_empty();
 
         let due = ReloadMarker::of(&self.dirs);
         let is_due = want.spec.reload.is_some() && (due.before() == Some(live) || self.now.was_cut_short);
@@ -103,22 +103,22 @@ impl SetTask {
             format!("v{number} stays live, and {files} of its files drifted: {path} {what}{waits}")
         });
 
-        let is_given_away = self.now.is_given_away && drifts.iter().all(|drift| drift.kind == DriftKind::Owner);
-        let asks = deep || is_due || is_given_away || want.spec.drift == DriftRule::Repair;
+        let has_owner_changed = self.now.has_owner_changed && drifts.iter().all(|drift| drift.kind == DriftKind::Owner);
+        let asks = deep || is_due || has_owner_changed || want.spec.drift == DriftRule::Repair;
         // A repair is impossible in two cases. Decrypted content exists nowhere else, and its digests must not be
         // disclosed. And a version that was never loaded must not be loaded by a repair.
         let can = !is_wrong || want.spec.key.is_none() && (is_due || !due.is_noted());
         if (is_wrong || is_due)
             && asks
             && can
-            && (deep || self.now.repairs.undone(REPAIR_PAUSE_MAX).or(self.rests_for()).is_none())
+            && (deep || self.now.repairs.undone(REPAIR_PAUSE_MAX).or(self.drain_backoff()).is_none())
         {
             let goal = WantedVersion { number: live.version, manifest: live.manifest };
             // Check this before the machine drains.
             if is_wrong && let Err(error) = self.refuse_to_lose(want, None, &opened).await {
                 self.now.stays.wrong =
                     Some(format!("v{} stays live, and cannot be repaired: {}", live.version, error.code()));
-                return self.say_refusal().await;
+                return self.report_rejection().await;
             }
 
             if self.drains(want) && !self.leave_for(goal, want).await {
@@ -130,7 +130,7 @@ impl SetTask {
                 false => self.load(want, goal, &opened, false).await,
             };
             self.end_turn();
-            self.listen(&opened).await;
+            self.restart_watch(&opened).await;
             self.now.stays.half = Some(live).filter(|_| self.now.live.is_none());
 
             if let Err(failure) = done {
@@ -138,7 +138,7 @@ impl SetTask {
             } else {
                 tracing::info!(set = %self.set, version = live.version,
                     "repaired the live version while another version is pending or rejected");
-                (self.now.stays.wrong, self.now.astray, self.now.is_given_away) = (None, false, false);
+                (self.now.stays.wrong, self.now.may_have_drifted, self.now.has_owner_changed) = (None, false, false);
                 self.now.repairs.done();
                 if self.now.stays.refusal.is_none() {
                     // The next version is not available yet, and the status must not remain that of the running reload.
@@ -148,7 +148,7 @@ impl SetTask {
             }
         }
 
-        self.say_refusal().await;
+        self.report_rejection().await;
     }
 
     /// Reinstalls and reloads the live version, or the one whose repair was interrupted.

@@ -61,7 +61,7 @@ impl SetTask {
         self.now.live = opened.with(|disk| Ok(disk.live())).await?;
         match done {
             Err(Error::Changed { .. }) => {
-                self.now.astray = true;
+                self.now.may_have_drifted = true;
                 Ok(Outcome::Superseded)
             }
             done => Ok(done.map(|()| Outcome::Settled)?),
@@ -99,7 +99,7 @@ impl SetTask {
             let reloads = member.spec.reload.is_some();
 
             // The marker must be durable before the switch, or a crash after the switch would skip the reload.
-            let was = if switches { way_back(&disk, &due) } else { was_loaded(&disk, &due) };
+            let was = if switches { rollback_target(&disk, &due) } else { was_loaded(&disk, &due) };
             if switches {
                 if reloads {
                     due.note(was.as_ref().map(|(live, _)| *live))?;
@@ -116,12 +116,12 @@ impl SetTask {
             let files = disk.live().map(|live| live.manifest);
             let stays = was.as_ref().is_none_or(|(live, _)| disk.live() == Some(*live));
             let back = was.filter(|_| !stays);
-            if back.is_some_and(|back| go_back(&member, &mut disk, (&working.cache, &elsewhere), goal.number, back)) {
+            if back.is_some_and(|back| roll_back(&member, &mut disk, (&working.cache, &elsewhere), goal.number, back)) {
                 due.forget()?;
             }
             Ok(Err((Error::ReloadFailed { why, stays }, files)))
         });
-        let done = self.telling(&running, goal.number, done).await;
+        let done = self.with_progress(&running, goal.number, done).await;
 
         if std::mem::take(&mut self.now.was_cut_short) || is_out {
             ReloadMarker::of(&self.dirs).note_out(false);
@@ -129,11 +129,11 @@ impl SetTask {
         match &done {
             // Back off only if the reload is still pending, not after a successful rollback.
             Ok(Err(_)) if is_out && ReloadMarker::of(&self.dirs).is_noted() => {
-                self.now.in_vain.done();
+                self.now.failed_drains.done();
                 // Count the failure now. After a long pause, the backoff would take the action to have held.
-                self.now.in_vain.undone(Duration::ZERO);
+                self.now.failed_drains.undone(Duration::ZERO);
             }
-            _ => self.now.in_vain = Pace::default(),
+            _ => self.now.failed_drains = Pace::default(),
         }
 
         // After a failure, only the disk knows which version is live.
@@ -186,8 +186,8 @@ impl SetTask {
         }
         self.now.settled = Some(goal);
         // Edits made while another version was wanted may have gone unnoticed, so scan.
-        self.now.astray = true;
-        self.listen(opened).await;
+        self.now.may_have_drifted = true;
+        self.restart_watch(opened).await;
         Ok(Outcome::Settled)
     }
 }
@@ -204,7 +204,7 @@ fn load(member: &Member, disk: &Disk, version: u64, before: u64) -> Result<(), S
 
 /// Returns the rollback target for a switch. After an incomplete switch, prefers the version in the marker, because the
 /// last complete version may be the one that was being rolled back.
-fn way_back(disk: &Disk, due: &ReloadMarker) -> Option<(Live, Arc<EncodedManifest>)> {
+fn rollback_target(disk: &Disk, due: &ReloadMarker) -> Option<(Live, Arc<EncodedManifest>)> {
     let after_half = || noted(disk, due).or_else(|| disk.last_complete()).or_else(|| disk.previous_manifest());
     disk.whole().or_else(after_half)
 }
@@ -236,7 +236,7 @@ pub(super) fn stage_again(
 
 /// Rolls back to the previous version and reloads it. Returns whether that succeeded. A failure is only logged, because
 /// the report gives the reason for the rollback.
-fn go_back(
+fn roll_back(
     member: &Member,
     disk: &mut Disk,
     (cache, elsewhere): (&Cache, &dyn Fn(Digest) -> Result<ChunkBytes>),

@@ -68,11 +68,11 @@ fn the_way_back_from_a_switch_that_could_not_be_ended_leads_to_what_was_live() {
         place.apply(&mut disk, 1);
         let two = place.apply(&mut disk, 2);
         if is_noted {
-            due.note(way_back(&disk, &due).map(|(live, _)| live)).unwrap();
+            due.note(rollback_target(&disk, &due).map(|(live, _)| live)).unwrap();
         }
         for version in [3, 3, 4] {
             place.fails_halfway(&mut disk, version);
-            assert_eq!(way_back(&disk, &due).map(|(live, _)| live), Some(two), "{version}, noted: {is_noted}");
+            assert_eq!(rollback_target(&disk, &due).map(|(live, _)| live), Some(two), "{version}, noted: {is_noted}");
         }
     }
 }
@@ -82,11 +82,11 @@ fn the_way_back_does_not_lead_to_a_version_that_could_only_halfway_be_taken_back
     let place = Place::new();
     let (mut disk, due) = (place.open(), ReloadMarker::of(&place.dirs));
     let two = place.apply(&mut disk, 2);
-    due.note(way_back(&disk, &due).map(|(live, _)| live)).unwrap();
+    due.note(rollback_target(&disk, &due).map(|(live, _)| live)).unwrap();
     // Its reload failed.
     place.apply(&mut disk, 3);
     place.fails_halfway(&mut disk, 2);
-    assert_eq!(way_back(&disk, &due).map(|(live, _)| live), Some(two));
+    assert_eq!(rollback_target(&disk, &due).map(|(live, _)| live), Some(two));
 }
 
 #[test]

@@ -21,7 +21,7 @@ use crate::install::tree::{Drift, DriftKind};
 use crate::limits::{DRIFTS_REPORTED_MAX, FINISH_AFTER, REPAIR_PAUSE_MAX};
 use crate::member::attribution::{ChangeAuthor, names};
 use crate::member::disk::Disk;
-use crate::member::fetch::{Failure, blocking, drop_leftovers, way_back};
+use crate::member::fetch::{Failure, blocking, drop_leftovers, rollback_chunks};
 use crate::member::inotify::Watch;
 use crate::member::render;
 use crate::member::{WantedSet, WantedVersion};
@@ -37,15 +37,15 @@ impl SetTask {
     }
 
     /// Does the cleanup that a switch deferred, and closes the old watch, which is slow too.
-    pub(super) async fn finish(&self, opened: &OpenSet, deaf: Option<Watch>) {
+    pub(super) async fn finish(&self, opened: &OpenSet, old_watch: Option<Watch>) {
         let finished = opened.with(move |disk| {
-            drop(deaf);
+            drop(old_watch);
             disk.finish()
         });
         match finished.await {
             Ok(true) => {}
             // A file was modified before the current watch began, so schedule a scan.
-            Ok(false) => self.now.heard.store(true, Ordering::Relaxed),
+            Ok(false) => self.now.needs_scan.store(true, Ordering::Relaxed),
             Err(error) => tracing::warn!(set = %self.set, %error, "could not clean up after a switch"),
         }
     }
@@ -58,8 +58,8 @@ impl SetTask {
         }
 
         // Watch before scanning, so that an edit during the scan triggers another.
-        self.listen(&opened).await;
-        self.now.astray = true;
+        self.restart_watch(&opened).await;
+        self.now.may_have_drifted = true;
         let look = move |disk: &mut Disk| {
             if let Err(error) = disk.release_removed() {
                 tracing::debug!(%error, "cannot free deleted ignored files; they use space until the next version");
@@ -77,17 +77,17 @@ impl SetTask {
         };
 
         if drifts.is_empty() {
-            (self.now.astray, self.now.not_repaired) = (false, None);
-            self.now.is_given_away = false;
-            self.now.seen.forget();
+            (self.now.may_have_drifted, self.now.not_repaired) = (false, None);
+            self.now.has_owner_changed = false;
+            self.now.authors.forget();
             self.report(SyncState::Applied).await;
             return Ok(());
         }
 
-        if self.now.is_given_away && drifts.iter().all(|drift| drift.kind == DriftKind::Owner) {
+        if self.now.has_owner_changed && drifts.iter().all(|drift| drift.kind == DriftKind::Owner) {
             // An owner change is enforced like a new version, whatever the drift rule.
             let told = self.told(&drifts).await;
-            return self.repair_or_say(want, goal, &opened, (&told, drifts.len() as u64)).await;
+            return self.repair_or_report(want, goal, &opened, (&told, drifts.len() as u64)).await;
         }
 
         tracing::warn!(set = %self.set, files = drifts.len(), first = %drifts[0].path, "drift detected");
@@ -108,13 +108,13 @@ impl SetTask {
                 self.report(self.drifted(None, &told, all)).await;
                 return Err(Error::Changed { path: self.dirs.target.clone() }.into());
             }
-            self.repair_or_say(want, goal, &opened, (&told, all)).await?;
+            self.repair_or_report(want, goal, &opened, (&told, all)).await?;
         }
         Ok(())
     }
 
     /// Repairs drift. If that fails, reports the drift with the cause.
-    async fn repair_or_say(
+    async fn repair_or_report(
         &mut self,
         want: &WantedSet,
         goal: WantedVersion,
@@ -136,13 +136,13 @@ impl SetTask {
             at.is_ok_and(|at| drifts[at].kind == DriftKind::Extra)
         };
         let some = drifts.iter().take(DRIFTS_REPORTED_MAX);
-        let some: Vec<_> = some.map(|drift| (drift, self.now.seen.who(&drift.path, extra))).collect();
-        let names = names(some.iter().filter_map(|(_, doer)| doer.as_ref())).await;
-        let told = |(drift, doer): (&Drift, Option<ChangeAuthor>)| {
+        let some: Vec<_> = some.map(|drift| (drift, self.now.authors.who(&drift.path, extra))).collect();
+        let names = names(some.iter().filter_map(|(_, author)| author.as_ref())).await;
+        let told = |(drift, author): (&Drift, Option<ChangeAuthor>)| {
             let word = drift.kind.word();
             DriftedPath {
                 path: drift.path.clone(),
-                what: doer.map_or_else(|| word.to_owned(), |doer| format!("{word} by {}", doer.told(&names))),
+                what: author.map_or_else(|| word.to_owned(), |author| format!("{word} by {}", author.told(&names))),
                 owner: drift.owner,
                 at: drift.at.map(UnixMillis),
             }
@@ -223,29 +223,29 @@ impl SetTask {
         }
 
         self.now.settled = Some(goal);
-        (self.now.astray, self.now.not_repaired) = (false, None);
+        (self.now.may_have_drifted, self.now.not_repaired) = (false, None);
         self.now.repairs.done();
-        self.now.is_given_away = false;
+        self.now.has_owner_changed = false;
 
         // Start the new watch before the cleanup, so that no edit is missed.
-        let deaf = self.now.watch.take();
-        self.now.seen = Arc::default();
-        self.listen(opened).await;
+        let old_watch = self.now.watch.take();
+        self.now.authors = Arc::default();
+        self.restart_watch(opened).await;
         self.report(SyncState::Applied).await;
-        self.finish(opened, deaf).await;
+        self.finish(opened, old_watch).await;
         Ok(())
     }
 
     /// Tells the gate whether the set has a directory.
-    pub(super) async fn look_for_directory(&mut self) {
+    pub(super) async fn check_directory(&mut self) {
         self.now.is_gone = !is_directory(&self.dirs.target).await;
         self.gate.is_gone(&self.set, self.now.is_gone);
     }
 
     /// Starts a new watch and discards earlier events. Called before each scan, which covers them, and after each
     /// switch, which caused them.
-    pub(super) async fn listen(&mut self, opened: &OpenSet) {
-        let (seen, before) = (Arc::clone(&self.now.seen), self.now.watch.take());
+    pub(super) async fn restart_watch(&mut self, opened: &OpenSet) {
+        let (seen, before) = (Arc::clone(&self.now.authors), self.now.watch.take());
         let disk = Arc::clone(&opened.disk);
         let watched = blocking(move || {
             let watched = disk.lock().unwrap_or_else(PoisonError::into_inner).watched();
@@ -255,7 +255,7 @@ impl SetTask {
             Ok(watch)
         });
         let watched = watched.await.ok();
-        self.now.heard.store(false, Ordering::Relaxed);
+        self.now.needs_scan.store(false, Ordering::Relaxed);
         self.now.watch = match watched {
             Some(Ok(watch)) => Some(watch),
             Some(Err(error)) => {
@@ -265,13 +265,13 @@ impl SetTask {
             }
             None => None,
         };
-        self.look_for_directory().await;
+        self.check_directory().await;
     }
 
     /// Moves fetched blobs from memory to disk, because they may not be needed soon.
-    pub(super) async fn put_down(&self) {
+    pub(super) async fn spill(&self) {
         let Some(opened) = self.now.opened.clone() else { return };
-        if let Err(error) = blocking(move || opened.cache.put_down()).await {
+        if let Err(error) = blocking(move || opened.cache.spill()).await {
             tracing::debug!(set = %self.set, %error, "cannot write fetched blobs to the cache; discarding them");
         }
     }
@@ -280,11 +280,11 @@ impl SetTask {
     pub(super) async fn drop_unwanted(&mut self, want: &WantedSet) {
         let wanted = wanted_manifests(want);
         let Some(opened) = self.now.opened.clone().filter(|_| !wanted.is_empty()) else { return };
-        if self.now.came_for.is_none_or(|came_for| wanted.contains(&came_for)) {
+        if self.now.cached_for.is_none_or(|cached_for| wanted.contains(&cached_for)) {
             return;
         }
         match blocking(move || drop_leftovers(&opened.disk, &opened.cache, &wanted)).await {
-            Ok(()) => self.now.came_for = None,
+            Ok(()) => self.now.cached_for = None,
             Err(error) => tracing::debug!(set = %self.set, %error, "cannot clean the blob cache"),
         }
     }
@@ -295,13 +295,13 @@ impl SetTask {
         let cleaned = blocking(move || {
             // Keep the sources of a rendered version, which are read again, and the files layout's rollback data.
             let mut kept = if rendered { working.cache.named_by(&[goal.manifest]) } else { BTreeSet::new() };
-            kept.extend(way_back(&working.disk.lock().unwrap_or_else(PoisonError::into_inner)));
+            kept.extend(rollback_chunks(&working.disk.lock().unwrap_or_else(PoisonError::into_inner)));
             working.cache.retain(&kept)?;
             working.cache.compact()
         });
         match cleaned.await {
             // The cache has no leftovers, so the next fetch can skip a cleanup that would delay its rollout.
-            Ok(()) if !rendered => self.now.came_for = None,
+            Ok(()) if !rendered => self.now.cached_for = None,
             Ok(()) => {}
             Err(error) => tracing::debug!(set = %self.set, %error, "cannot clean the blob cache"),
         }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::limits::{MOVED_BYTES_MAX, PACKS_SMALL_MAX};
-use crate::store::compact::one_time;
+use crate::store::compact::round_length;
 
 #[test]
 fn compacting_gives_room_back_and_loses_nothing() {
@@ -58,9 +58,9 @@ fn compacting_takes_little_room_at_a_time_also_from_the_floor() {
     let place = |pack, length| (Place { pack, offset: 0, length }, Digest([0; 32]));
     let half = MOVED_BYTES_MAX as u32 / 2;
     let moving = [place(1, half), place(1, half), place(2, 1), place(2, half), place(3, half - 1), place(4, 1)];
-    assert_eq!(one_time(&moving), 2);
-    assert_eq!(one_time(&moving[2..]), 3);
-    assert_eq!(one_time(&[place(1, 2 * half), place(1, half), place(2, 1)]), 2, "whole packs, and one at least");
+    assert_eq!(round_length(&moving), 2);
+    assert_eq!(round_length(&moving[2..]), 3);
+    assert_eq!(round_length(&[place(1, 2 * half), place(1, half), place(2, 1)]), 2, "whole packs, and one at least");
 
     let temp = tempfile::tempdir().unwrap();
     let blobs: Vec<_> = (0..10).map(blob).collect();

@@ -208,7 +208,7 @@ fn what_a_failed_sync_took_is_missed_and_said() {
     put_plain(&store, &blobs).unwrap();
     let path = files(&temp, LOOSE).remove(0);
     let number = *store.index().packs.keys().next().unwrap();
-    store.doubt(&[number]);
+    store.mark_failed_sync(&[number]);
     let mut bad = fs::read(&path).unwrap();
     bad[20] ^= 1;
     fs::write(&path, bad).unwrap();
