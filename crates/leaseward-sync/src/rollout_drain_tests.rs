@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn of_two_sets_that_drain_one_takes_machines_out_at_a_time_but_for_those_that_are_out() {
+fn only_one_set_drains_at_a_time_except_on_drained_machines() {
     let rollout = RolloutRule { max_unavailable: 1, ..RolloutRule::default() };
     let spec = SetSpec { rollout: rollout.clone(), drain: DrainRule::Always, ..SetSpec::default() };
     let mut cluster = Cluster::new(&["a", "b"], rollout);
@@ -26,7 +26,7 @@ fn of_two_sets_that_drain_one_takes_machines_out_at_a_time_but_for_those_that_ar
 }
 
 #[test]
-fn machines_that_an_operator_drained_take_their_share_of_the_room() {
+fn machines_drained_by_an_operator_count_as_unavailable() {
     let machines = ["a", "b", "c"];
     let mut cluster =
         Cluster::draining(&machines, &machines, RolloutRule { max_unavailable: 2, ..RolloutRule::default() });
@@ -36,7 +36,7 @@ fn machines_that_an_operator_drained_take_their_share_of_the_room() {
 }
 
 #[test]
-fn machines_that_leave_their_load_balancers_do_so_in_turn_also_on_the_way_back() {
+fn machines_drain_in_turn_also_in_a_rollback() {
     let machines = ["m1", "m2", "m3", "m4"];
     let rollout = RolloutRule { bake_ms: 100, ..RolloutRule::default() };
     let mut cluster = Cluster::draining(&machines, &machines, rollout);
@@ -59,7 +59,7 @@ fn machines_that_leave_their_load_balancers_do_so_in_turn_also_on_the_way_back()
 }
 
 #[test]
-fn an_order_that_nobody_asked_for_is_stopped_by_nobody() {
+fn failed_member_does_not_stop_an_at_once_rollout() {
     let machines = ["m1", "m2", "m3", "m4"];
     let mut cluster = Cluster::draining(&machines, &machines[..3], RolloutRule::default());
     assert_eq!(cluster.step(0), "m4", "it has none at all");
@@ -84,7 +84,7 @@ fn an_order_that_nobody_asked_for_is_stopped_by_nobody() {
 }
 
 #[test]
-fn who_has_what_was_being_taken_back_gets_the_next_version_first() {
+fn member_with_a_rolled_back_version_gets_the_next_one_first() {
     let machines = ["m1", "m2", "m3"];
     let rollout = RolloutRule { canaries: 1, bake_ms: 60_000, ..RolloutRule::default() };
     let mut cluster = Cluster::draining(&machines, &machines, rollout);
@@ -104,7 +104,7 @@ fn who_has_what_was_being_taken_back_gets_the_next_version_first() {
 }
 
 #[test]
-fn versions_that_come_one_upon_another_take_no_more_machines_out_than_one() {
+fn consecutive_versions_drain_only_one_machine() {
     let machines = ["m1", "m2", "m3"];
     let mut cluster = Cluster::draining(&machines, &machines, RolloutRule::default());
     assert_eq!(cluster.step(0), "m1");
@@ -134,7 +134,7 @@ fn a_canary_does_not_leave_while_another_machine_is_out_for_the_version_before()
 }
 
 #[test]
-fn who_was_about_to_take_what_is_taken_back_is_out_and_counts() {
+fn member_about_to_apply_a_rolled_back_version_counts_as_unavailable() {
     let machines = ["m1", "m2", "m3"];
     let mut cluster = Cluster::draining(&machines, &machines, RolloutRule::default());
     assert_eq!(cluster.step(0), "m1");

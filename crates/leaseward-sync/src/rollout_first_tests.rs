@@ -24,7 +24,7 @@ fn machines_leave_in_turn_for_a_first_version() {
 }
 
 #[test]
-fn a_first_version_that_its_canary_refuses_stands_still_until_a_better_one_comes() {
+fn first_version_rejected_by_its_canary_halts_until_the_next() {
     let rule = RolloutRule { canaries: 1, roll_back: true, ..RolloutRule::default() };
     let mut cluster = Cluster::first(&MACHINES, DrainRule::Never, rule);
     assert_eq!(cluster.step(0), "m1");
@@ -40,7 +40,7 @@ fn a_first_version_that_its_canary_refuses_stands_still_until_a_better_one_comes
 }
 
 #[test]
-fn a_server_that_waits_for_it_cuts_the_bake_short_for_its_machine_unless_the_canary_is_lost() {
+fn waiting_server_skips_the_bake_unless_the_canary_is_lost() {
     let rule = RolloutRule { canaries: 1, bake_ms: 100, ..RolloutRule::default() };
     let mut cluster = Cluster::first(&MACHINES, DrainRule::Never, rule);
     let server = ServerName::new("pay").unwrap();

@@ -39,7 +39,7 @@ impl Cluster {
 }
 
 #[test]
-fn a_version_is_not_taken_for_good_because_who_lacks_it_is_pinned() {
+fn version_is_not_considered_good_because_members_without_it_are_pinned() {
     for pinned in [&[None][..], &[Some("m2"), Some("m3")]] {
         let mut cluster = Cluster::baking();
         pinned.iter().for_each(|machine| cluster.pin_as_is(*machine));
@@ -50,7 +50,7 @@ fn a_version_is_not_taken_for_good_because_who_lacks_it_is_pinned() {
 }
 
 #[test]
-fn who_is_let_go_during_a_rollout_stays_where_he_was_kept_until_his_turn() {
+fn member_unpinned_during_a_rollout_keeps_its_version_until_released() {
     for is_finished in [false, true] {
         let mut cluster = Cluster::baking();
         if is_finished {
@@ -68,7 +68,7 @@ fn who_is_let_go_during_a_rollout_stays_where_he_was_kept_until_his_turn() {
 }
 
 #[test]
-fn a_pin_at_the_version_that_goes_round_ends_when_it_is_lifted() {
+fn pin_at_the_rolling_version_ends_when_lifted() {
     let mut cluster = Cluster::baking();
     cluster.pin(None, Some(2));
     cluster.applied(&["m2"], 2);
@@ -77,7 +77,7 @@ fn a_pin_at_the_version_that_goes_round_ends_when_it_is_lifted() {
 }
 
 #[test]
-fn one_machine_that_is_pinned_for_good_costs_the_others_no_version() {
+fn permanently_pinned_machine_does_not_block_the_others() {
     let mut cluster = Cluster::baking();
     cluster.pin_as_is(Some("m3"));
     assert_eq!(cluster.step(1_000), "m2");
@@ -97,7 +97,7 @@ fn a_rollout_whose_canary_is_lost_does_not_end_because_the_others_are_pinned() {
 }
 
 #[test]
-fn a_machine_that_is_forgotten_leaves_no_pin_to_the_next_one_of_its_name() {
+fn removed_machine_leaves_no_pin_to_its_successor() {
     let mut cluster = Cluster::baking();
     cluster.pin_as_is(Some("m3"));
     cluster.steer(2, RolloutAction::Finish);
@@ -146,7 +146,7 @@ fn refused_by(machines: &[&str]) -> Cluster {
 }
 
 #[test]
-fn a_version_that_everybody_refuses_is_no_way_back_and_is_not_what_a_restore_brings() {
+fn version_rejected_by_all_is_no_rollback_or_restore_target() {
     let mut cluster = refused_by(&MACHINES);
     let restored = cluster.state.anew(UnixMillis(0)).unwrap();
     assert_eq!(restored.set(&app()).unwrap().newest().unwrap().parent, 1);
@@ -160,7 +160,7 @@ fn a_version_that_everybody_refuses_is_no_way_back_and_is_not_what_a_restore_bri
 }
 
 #[test]
-fn who_was_away_while_the_others_refused_a_version_has_no_turn_for_that() {
+fn disconnected_member_is_not_released_for_a_version_the_others_rejected() {
     let mut cluster = refused_by(&["m1", "m2"]);
     cluster.lose("m3");
     cluster.publish();
@@ -169,7 +169,7 @@ fn who_was_away_while_the_others_refused_a_version_has_no_turn_for_that() {
 }
 
 #[test]
-fn a_version_stays_the_way_back_while_somebody_has_it_or_may_yet_take_it() {
+fn version_stays_the_rollback_target_while_a_member_has_or_may_apply_it() {
     for has_it in [false, true] {
         let mut cluster = refused_by(&["m1", "m2"]);
         if has_it {

@@ -175,7 +175,7 @@ mod first;
 mod pins;
 
 #[test]
-fn who_is_canary_in_place_of_one_that_was_removed_is_waited_for_like_the_first() {
+fn replacement_canary_is_waited_for_like_the_first() {
     for bake_ms in [0, 100] {
         let rule = RolloutRule { canaries: 1, bake_ms, ..RolloutRule::default() };
         let mut cluster = Cluster::new(&["m1", "m2", "m3", "m4"], rule);
@@ -194,7 +194,7 @@ fn who_is_canary_in_place_of_one_that_was_removed_is_waited_for_like_the_first()
 }
 
 #[test]
-fn canaries_come_first_prove_themselves_and_then_batches() {
+fn canaries_go_first_and_bake_before_the_batches() {
     let canary_labels = BTreeMap::from([("role".into(), "canary".into())]);
     let rule = RolloutRule { canaries: 1, canary_labels, max_unavailable: 2, bake_ms: 100, ..RolloutRule::default() };
     let mut cluster = Cluster::new(&["a1", "a2", "a3", "c1", "c2"], rule);
@@ -215,7 +215,7 @@ fn canaries_come_first_prove_themselves_and_then_batches() {
 }
 
 #[test]
-fn a_canary_on_its_way_holds_the_rest_back_and_stays_the_canary_whoever_comes_back() {
+fn pending_canary_holds_back_the_rest_and_stays_the_canary() {
     for max_unavailable in [0, 3] {
         let rule = RolloutRule { canaries: 1, max_unavailable, ..RolloutRule::default() };
         let mut cluster = Cluster::new(&["a", "b", "c", "d"], rule);
@@ -230,7 +230,7 @@ fn a_canary_on_its_way_holds_the_rest_back_and_stays_the_canary_whoever_comes_ba
 }
 
 #[test]
-fn without_a_time_to_prove_itself_the_next_one_goes_as_soon_as_there_is_room() {
+fn without_bake_time_the_next_member_goes_when_a_slot_is_free() {
     let rule = RolloutRule { max_unavailable: 2, ..RolloutRule::default() };
     let mut cluster = Cluster::new(&["a", "b", "c", "d"], rule);
     assert_eq!(cluster.step(0), "a b");
@@ -244,7 +244,7 @@ fn without_a_time_to_prove_itself_the_next_one_goes_as_soon_as_there_is_room() {
 }
 
 #[test]
-fn one_failure_too_many_stops_it_or_takes_everybody_back() {
+fn one_failure_too_many_halts_or_rolls_back() {
     let rule = RolloutRule { canaries: 1, max_failed: 0, ..RolloutRule::default() };
     let mut cluster = Cluster::new(&["a", "b", "c"], rule.clone());
     assert_eq!(cluster.step(0), "a");
@@ -285,7 +285,7 @@ fn staged_means_ready_everywhere_and_then_all_together() {
 }
 
 #[test]
-fn nobody_follows_a_canary_that_was_lost_with_the_version() {
+fn lost_canary_blocks_the_rollout() {
     let rule = RolloutRule { canaries: 1, bake_ms: 1_000, ..RolloutRule::default() };
     for applies in [false, true] {
         let mut cluster = Cluster::new(&["a", "b", "c"], rule.clone());
@@ -313,7 +313,7 @@ fn nobody_follows_a_canary_that_was_lost_with_the_version() {
 }
 
 #[test]
-fn nobody_follows_the_first_batch_either_where_there_are_no_canaries() {
+fn lost_first_batch_blocks_a_rollout_without_canaries() {
     for bake_ms in [0, 100] {
         let rule = RolloutRule { max_unavailable: 1, bake_ms, ..RolloutRule::default() };
         let mut cluster = Cluster::new(&["a", "b", "c"], rule);
@@ -331,7 +331,7 @@ fn nobody_follows_the_first_batch_either_where_there_are_no_canaries() {
 }
 
 #[test]
-fn a_version_that_went_nowhere_proves_itself_once_somebody_may_have_it() {
+fn unreleased_version_bakes_once_a_member_may_have_it() {
     let mut cluster = Cluster::new(&["a", "b", "c"], RolloutRule { canaries: 1, ..RolloutRule::default() });
     assert_eq!(cluster.step(0), "a");
     cluster.pin(None, Some(1));
@@ -343,7 +343,7 @@ fn a_version_that_went_nowhere_proves_itself_once_somebody_may_have_it() {
 }
 
 #[test]
-fn who_refuses_what_he_should_have_now_holds_no_staged_version_up() {
+fn member_rejecting_its_current_version_does_not_block_a_staged_rollout() {
     let mut cluster = Cluster::new(&["a", "b"], RolloutRule { staged: true, ..RolloutRule::default() });
     cluster.report("a", 0, SyncState::Rejected { version: 1, why: "no".into() });
     assert_eq!(cluster.step(0), "wait");
@@ -360,7 +360,7 @@ fn who_refuses_what_he_should_have_now_holds_no_staged_version_up() {
 }
 
 #[test]
-fn a_first_batch_of_everybody_ends_though_one_of_it_is_lost() {
+fn first_batch_of_all_members_finishes_although_one_is_lost() {
     for (machines, rule) in [
         (&["a", "b"][..], RolloutRule { max_unavailable: 2, ..RolloutRule::default() }),
         (&["a", "b"][..], RolloutRule { canaries: 2, ..RolloutRule::default() }),
@@ -374,7 +374,7 @@ fn a_first_batch_of_everybody_ends_though_one_of_it_is_lost() {
 }
 
 #[test]
-fn machines_that_are_away_do_not_stop_it_and_take_their_share_of_the_room() {
+fn disconnected_machines_count_as_unavailable_but_do_not_block() {
     let rule = RolloutRule { canaries: 1, max_unavailable: 2, ..RolloutRule::default() };
     let mut cluster = Cluster::new(&["a", "b", "c", "d"], rule);
     cluster.lose("a");
@@ -388,7 +388,7 @@ fn machines_that_are_away_do_not_stop_it_and_take_their_share_of_the_room() {
 }
 
 #[test]
-fn pinned_members_are_passed_over() {
+fn pinned_members_are_skipped() {
     let rule = RolloutRule { max_unavailable: 1, ..RolloutRule::default() };
     let mut cluster = Cluster::new(&["a", "b"], rule);
     cluster.pin(Some("a"), Some(1));
@@ -398,7 +398,7 @@ fn pinned_members_are_passed_over() {
 }
 
 #[test]
-fn every_rule_comes_to_its_end_whatever_order_members_answer_in() {
+fn every_rule_finishes_in_any_order_of_reports() {
     use std::hash::{DefaultHasher, Hash, Hasher};
     let dice = |seed: u64, i: u64, below: u64| {
         let mut hasher = DefaultHasher::new();
@@ -451,7 +451,7 @@ fn every_rule_comes_to_its_end_whatever_order_members_answer_in() {
 }
 
 #[test]
-fn a_machine_with_a_control_script_is_no_member_that_anybody_waits_for() {
+fn machine_with_a_control_script_is_not_waited_for() {
     let rollout = RolloutRule { staged: true, max_unavailable: 1, ..RolloutRule::default() };
     let mut cluster = Cluster::draining(&["m1", "s1"], &["m1"], rollout);
     cluster.report("m1", 1, SyncState::OnDisk { version: 2 });

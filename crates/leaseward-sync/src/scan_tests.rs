@@ -6,7 +6,7 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use super::*;
 
 #[test]
-fn it_is_counted_how_many_users_the_files_belong_to() {
+fn distinct_owners_are_counted() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("a"), "a").unwrap();
     std::fs::write(dir.path().join("b"), "b").unwrap();
@@ -47,7 +47,7 @@ fn equal_trees_have_equal_manifests_and_large_files_are_cut() {
 }
 
 #[test]
-fn what_cannot_be_rebuilt_elsewhere_is_refused_with_its_path() {
+fn unsupported_entries_are_refused_with_their_paths() {
     type Make = fn(&Path);
     let cases: [(&str, Make); 7] = [
         ("pipe", |path| rustix::fs::mkfifoat(rustix::fs::CWD, path, 0o600.into()).unwrap()),
@@ -98,7 +98,7 @@ fn a_file_that_changes_between_scan_and_read_is_an_error() {
 }
 
 #[test]
-fn what_was_read_is_read_again_only_if_it_changed_however_well_that_is_hidden() {
+fn stat_cache_rereads_only_changed_files_even_if_disguised() {
     let (dir, cache) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let seen = cache.path().join("seen/one");
     fs::create_dir(dir.path().join("d")).unwrap();

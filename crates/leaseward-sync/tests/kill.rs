@@ -108,7 +108,7 @@ fn child_that_stores() {
 }
 
 #[test]
-fn what_was_said_to_be_durable_is_in_the_store_after_every_kill() {
+fn blobs_reported_durable_survive_every_kill() {
     let temp = tempfile::tempdir().unwrap();
     let mut durable = 0;
     for round in 0..ROUNDS {

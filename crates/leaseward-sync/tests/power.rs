@@ -219,6 +219,6 @@ fn a_power_cut_leaves_one_version_whole() {
 }
 
 #[test]
-fn a_power_cut_leaves_one_version_whole_where_single_files_are_replaced() {
+fn power_cut_leaves_one_complete_version_with_the_files_layout() {
     cut("files");
 }

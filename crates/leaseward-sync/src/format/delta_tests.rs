@@ -122,7 +122,7 @@ fn sample(blobs: &mut Blobs) -> [EncodedManifest; 2] {
 }
 
 #[test]
-fn random_trees_and_edits_come_back_as_they_were() {
+fn random_edits_round_trip() {
     for seed in 0..60 {
         let mut dice = Dice(seed);
         let mut files = Files::new();
@@ -193,7 +193,7 @@ fn every_flipped_bit_and_every_cut_is_refused() {
 /// Deltas are stored in logs, snapshots and backups. Only decoding is pinned, because another zstd version may encode
 /// differently.
 #[test]
-fn what_was_stored_in_each_form_is_read() {
+fn stored_deltas_of_each_form_decode() {
     let names = "c4303750645f34e4053cde9885a4e9082e7f7a3bd8fe3c12dbeb43b5705cc417\
                  c9ccdc7a56c648599d9b004a27d0af7b71251fd3a64a432d6680615bc8303171";
     let stored = [
@@ -219,7 +219,7 @@ fn what_was_stored_in_each_form_is_read() {
 }
 
 #[test]
-fn parts_that_ask_for_too_much_are_refused_before_anything_is_read() {
+fn oversized_parts_are_refused_before_any_read() {
     let base = tree(&Files::from([("a".into(), vec![0; CHUNK_BYTES_MAX])]), &mut Blobs::new());
     let never = |_: Chunk| -> Result<Vec<u8>> { panic!("nothing is read") };
     let refusal = |[old, head, tail, put]: [u32; 4], splices, parts| {
@@ -241,7 +241,7 @@ fn parts_that_ask_for_too_much_are_refused_before_anything_is_read() {
 }
 
 #[test]
-fn a_base_that_says_two_sizes_of_one_chunk_is_built_upon_by_the_true_one() {
+fn base_with_two_sizes_for_one_digest_uses_the_true_size() {
     let mut blobs = Blobs::new();
     let [one, two] = sample(&mut blobs);
     let mut one = one.into_manifest();
@@ -276,7 +276,7 @@ pub(crate) fn noise(seed: usize, size: usize) -> Vec<u8> {
 }
 
 #[test]
-fn edits_in_more_than_memory_holds_cost_less_than_the_names_of_their_files() {
+fn edits_larger_than_memory_cost_less_than_their_digests() {
     let files: Files = (0..400).map(|i| (format!("f{i}"), noise(i, 100 << 10))).collect();
     let mut after = files.clone();
     after.values_mut().zip(0..).for_each(|(bytes, i)| bytes.insert(i * 200, 0));
@@ -285,7 +285,7 @@ fn edits_in_more_than_memory_holds_cost_less_than_the_names_of_their_files() {
 }
 
 #[test]
-fn a_file_of_more_than_memory_holds_may_change_everywhere_and_grow() {
+fn file_larger_than_memory_may_change_everywhere_and_grow() {
     let (old, more) = (noise(1, 40 << 20), noise(2, 1 << 20));
     // No chunk keeps its size.
     let new = [more.as_slice(), &old].concat().chunks(16 << 10).collect::<Vec<_>>().join(&0);
@@ -301,7 +301,7 @@ pub(crate) fn edited_all_over(mut bytes: Vec<u8>) -> Files {
 }
 
 #[test]
-fn a_large_file_is_made_stretch_by_stretch_unless_those_changed_places() {
+fn large_file_is_encoded_by_stretches_unless_they_are_reordered() {
     let old = Files::from([("db".into(), noise(1, 12 << 20))]);
     let (one, other) = old["db"].split_at(4 << 20);
     let Took { bytes, at_once, .. } = round_in(Form::Parts, &old, &edited_all_over(other.to_vec()));
@@ -311,7 +311,7 @@ fn a_large_file_is_made_stretch_by_stretch_unless_those_changed_places() {
 }
 
 #[test]
-fn edits_stay_cheap_beside_what_is_new_or_written_anew_and_does_not_fit() {
+fn edits_stay_cheap_when_other_parts_do_not_fit() {
     let (most, large) = (2 << 20, 1_200_000);
     let rebuilt = |seed: usize| (0..4).map(move |i| (format!("{i}.jar"), noise(seed + i, large)));
     let old: Files = rebuilt(10).chain([("db".into(), noise(2, 5 << 20))]).collect();
@@ -326,7 +326,7 @@ fn edits_stay_cheap_beside_what_is_new_or_written_anew_and_does_not_fit() {
 }
 
 #[test]
-fn what_is_edited_costs_little_also_under_another_name_and_beside_a_copy_of_what_it_was() {
+fn edit_stays_cheap_after_a_rename_or_a_copy() {
     let files: Files = (0..10).map(|i| (format!("f{i}"), noise(i, 20_000))).collect();
     let edited = |ending: &str| -> Files {
         files.iter().map(|(path, bytes)| (format!("{path}{ending}"), [b"head", &bytes[..], b"tail"].concat())).collect()
@@ -338,7 +338,7 @@ fn what_is_edited_costs_little_also_under_another_name_and_beside_a_copy_of_what
 }
 
 #[test]
-fn what_is_too_much_is_given_up() {
+fn oversized_change_gives_no_delta() {
     let mut blobs = Blobs::new();
     let one = tree(&Files::from([("a".into(), b"x".to_vec())]), &mut blobs);
     let two = tree(&Files::from([("a".into(), noise(1, 100_000))]), &mut blobs);
@@ -375,7 +375,7 @@ fn site() -> Files {
 }
 
 #[test]
-fn an_edit_costs_what_it_changes() {
+fn delta_size_follows_the_size_of_the_edit() {
     let files = site();
     let paths: Vec<String> = files.keys().cloned().collect();
     let edited = |edit: &dyn Fn(usize, &mut Vec<u8>)| {

@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_gives_back_its_bytes_and_is_small() {
+    fn frame_round_trips_and_is_small() {
         for plain in blobs() {
             let frame = pack(&plain).unwrap();
             assert!(frame.len() <= plain.len() + HEADER);
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn joined_frames_come_apart_and_cut_ones_do_not() {
+    fn joined_frames_split_unless_truncated() {
         let frames: Vec<_> = blobs().iter().map(|plain| (digest_of(plain), pack(plain).unwrap())).collect();
         let joined = join(&frames);
         let back: Vec<_> =
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn the_stored_form_stays() {
+    fn stored_format_is_stable() {
         let hex: String = pack(b"leaseward").unwrap().iter().map(|byte| format!("{byte:02x}")).collect();
         expect_test::expect!["4c57424601000000090000008aaa81d66c6561736577617264"].assert_eq(&hex);
     }

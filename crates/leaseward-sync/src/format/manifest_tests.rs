@@ -50,7 +50,7 @@ fn sealed(lines: &[&str]) -> Vec<u8> {
 }
 
 #[test]
-fn the_text_form_stays() {
+fn text_format_is_stable() {
     let bytes = encode(&sample());
     expect![[r#"
         leaseward manifest 1
@@ -141,7 +141,7 @@ fn deep_trees_are_refused() {
 }
 
 #[test]
-fn modes_and_sizes_are_spelled_as_formatting_spells_them() {
+fn modes_and_sizes_are_encoded_like_std_formatting() {
     let around = |bit: u32| [1u32 << bit, (1 << bit) - 1, (1 << bit) | 1];
     for mode in (0..=0o7777).chain((0..32).flat_map(around)).chain([u32::MAX]) {
         let mut text = Vec::new();
@@ -160,7 +160,7 @@ fn modes_and_sizes_are_spelled_as_formatting_spells_them() {
 }
 
 #[test]
-fn links_that_lead_out_only_by_way_of_others_are_refused_when_they_are_published() {
+fn links_that_escape_through_other_links_are_refused_at_publish() {
     let tree = |links: &[(&str, &str)]| {
         let mut entries: BTreeMap<String, ManifestNode> =
             BTreeMap::from(["sub", "sub/in"].map(|path| (path.to_owned(), ManifestNode::Directory { mode: 0o755 })));
@@ -202,7 +202,7 @@ fn read_both(text: &[u8], other: &EncodedManifest) -> Option<Manifest> {
 }
 
 #[test]
-fn what_is_read_beside_another_manifest_is_what_it_is_alone() {
+fn decoding_with_a_base_equals_decoding_alone() {
     let base = EncodedManifest::new(sample());
     let mut marked = sample();
     let value = BTreeMap::from([("user.origin".to_owned(), b"here".to_vec())]);

@@ -38,7 +38,7 @@ fn bring(base: &Files, next: &Files) -> (usize, usize) {
 }
 
 #[test]
-fn whatever_becomes_of_a_file_arrives() {
+fn every_kind_of_edit_round_trips() {
     let text = Dice(1).text(3 * PATCH_PART_BYTES as usize);
     let sizes = [0, 5, 1_024, 9_000, 400_000, text.len()];
     for (before, after) in sizes.into_iter().flat_map(|before| sizes.map(|after| (before, after))) {
@@ -74,13 +74,13 @@ fn a_large_file_that_is_edited_all_over_may_grow() {
 }
 
 #[test]
-fn a_signature_of_much_is_short_where_little_is_to_be_made() {
+fn signature_of_a_large_base_is_short_for_a_small_output() {
     let outline = Outline { old: Vec::new(), sizes: vec![30_000] };
     assert!(outline.signature(&vec![1; 4 << 20]).len() <= 1_000);
 }
 
 #[test]
-fn what_is_cut_off_too_much_or_of_other_bytes_is_refused() {
+fn truncated_oversized_or_mismatched_patch_is_refused() {
     let old = Dice(3).text(4_000);
     let new = [b"head", old.as_slice()].concat();
     let outline = Outline { old: vec![digest_of(&old)], sizes: vec![new.len() as u32] };

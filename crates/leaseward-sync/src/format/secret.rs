@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_opens_with_its_key_at_its_path_and_nowhere_else() {
+    fn secret_decrypts_only_with_its_key_at_its_path() {
         let temp = tempfile::tempdir().unwrap();
         let (one, two) = (temp.path().join("one.key"), temp.path().join("two.key"));
         let (key, other) = (Key::create(&one).unwrap(), Key::create(&two).unwrap());

@@ -39,7 +39,7 @@ fn walked(root: &Dir) -> Result<Vec<(String, u64)>> {
 }
 
 #[test]
-fn the_list_is_what_a_walk_finds_by_ascending_whole_paths_and_no_link_is_followed() {
+fn listing_matches_a_walk_in_path_order_and_follows_no_link() {
     let (temp, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     make(outside.path(), "secret/file");
     for path in ["a/b", "a-b", "a.b/c", "a/b-c/d", "a/b.c", "z", "ä/ö"] {
@@ -62,7 +62,7 @@ fn the_list_is_what_a_walk_finds_by_ascending_whole_paths_and_no_link_is_followe
 }
 
 #[test]
-fn a_failure_in_the_smallest_directory_is_the_one_that_is_told() {
+fn failure_in_the_smallest_path_is_reported() {
     let temp = tempfile::tempdir().unwrap();
     for dir in ["m/deep/below", "b/c", "z", "y/x", "b-c"] {
         spoil(temp.path(), dir);
@@ -77,7 +77,7 @@ fn a_failure_in_the_smallest_directory_is_the_one_that_is_told() {
 }
 
 #[test]
-fn a_tree_is_as_deep_as_for_a_walk() {
+fn depth_limit_matches_a_walk() {
     for (deep, is_legal) in [(DEPTH_MAX - 1, true), (DEPTH_MAX, false)] {
         let temp = tempfile::tempdir().unwrap();
         fs::create_dir_all(temp.path().join(vec!["d"; deep].join("/"))).unwrap();
@@ -92,7 +92,7 @@ fn a_tree_is_as_deep_as_for_a_walk() {
 }
 
 #[test]
-fn only_what_counts_counts_and_too_much_is_told_before_anything_else() {
+fn size_limit_counts_only_included_paths_and_is_reported_first() {
     let temp = tempfile::tempdir().unwrap();
     for i in 0..10 {
         make(temp.path(), &format!("cache/{i}"));

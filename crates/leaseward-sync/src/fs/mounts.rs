@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_of_a_mount_table_are_read_with_their_escapes() {
+    fn mount_points_are_unescaped() {
         let table = "27 1 254:0 / / rw shared:1 - ext4 /dev/vda rw\n30 27 0:30 /x /a\\040b/\\134 rw - tmpfs none rw\nnonsense\n";
         let found: Vec<_> = points(table).collect();
         assert_eq!(found, [Path::new("/"), Path::new("/a b/\\")]);

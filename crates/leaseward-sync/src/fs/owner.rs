@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn some_paths_belong_to_somebody_else() {
+    fn patterns_override_the_default_owner() {
         let owners = Owners::find("1, keys/=2:3, keys/*.pub=4").unwrap();
         let of = |path: &str| owners.of(path).map(|owner| (owner.user, owner.group));
         assert_eq!(["a", "keys", "keys/deep/a", "keys/a.pub"].map(of), [(1, 1), (2, 3), (2, 3), (4, 4)].map(Some));

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_on_its_way_to_the_disk_is_read_as_the_kernel_says_it() {
+    fn unwritten_bytes_are_parsed_from_meminfo() {
         let text =
             "MemTotal:       24105 kB\nDirty:               144 kB\nWriteback:             2 kB\nWritebackTmp: 9 kB\n";
         assert_eq!(unwritten(text), Some(146 << 10));

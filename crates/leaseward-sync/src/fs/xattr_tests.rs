@@ -1,5 +1,5 @@
 //! Tests extended attributes on real directories. For file systems without support, see
-//! `write_refuses_where_none_are_kept`.
+//! `write_fails_without_attribute_support`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -70,7 +70,7 @@ fn one(name: &str, value: &[u8]) -> Xattrs {
 }
 
 #[test]
-fn a_changed_attribute_is_a_version_and_gets_an_inode_of_its_own() {
+fn changed_attribute_makes_a_new_version_and_a_new_inode() {
     let Some(mut world) = World::new() else { return };
     world.set("source/a", "user.origin", b"one");
     let first = world.publish();
@@ -111,7 +111,7 @@ fn equal_content_with_other_attributes_is_not_linked_under_another_name() {
 }
 
 #[test]
-fn a_set_that_begins_to_keep_attributes_takes_no_file_of_which_it_does_not_know_them() {
+fn enabling_attributes_reuses_no_file_with_unknown_attributes() {
     let Some(mut world) = World::new() else { return };
     let kept = world.publish();
     let alone = Manifest { xattrs: None, ..kept.clone() };
@@ -126,7 +126,7 @@ fn a_set_that_begins_to_keep_attributes_takes_no_file_of_which_it_does_not_know_
 }
 
 #[test]
-fn an_attribute_changed_by_hand_is_drift_and_is_put_right() {
+fn attribute_drift_is_detected_and_repaired() {
     let Some(mut world) = World::new() else { return };
     world.set("source/a", "user.origin", b"one");
     let version = world.publish();
@@ -147,7 +147,7 @@ fn an_attribute_changed_by_hand_is_drift_and_is_put_right() {
 }
 
 #[test]
-fn files_that_are_replaced_where_they_stand_have_them_too() {
+fn files_layout_installs_attributes() {
     let Some(mut world) = World::new() else { return };
     world.set("source/a", "user.origin", b"one");
     let first = world.publish();
@@ -166,7 +166,7 @@ fn files_that_are_replaced_where_they_stand_have_them_too() {
 }
 
 #[test]
-fn the_text_form_holds_them_and_refuses_what_no_file_may_have() {
+fn manifest_encodes_attributes_and_refuses_invalid_ones() {
     let digest = crate::digest_of(b"");
     let node = leaseward_state::config::ManifestNode::File { mode: 0o644, size: 0, digest, chunks: vec![] };
     let entries = vec![leaseward_state::config::ManifestEntry { path: "a".into(), node }];
@@ -206,7 +206,7 @@ fn the_text_form_holds_them_and_refuses_what_no_file_may_have() {
 }
 
 #[test]
-fn more_than_a_version_keeps_is_refused_when_it_is_published() {
+fn attributes_over_the_limit_are_refused_at_publish() {
     let Some(world) = World::new() else { return };
     world.set("source/a", "user.large", &vec![b'x'; XATTR_BYTES_MAX]);
     let error = scan_some(&world.temp.path().join("source"), true, &|_| true).unwrap_err();
@@ -214,7 +214,7 @@ fn more_than_a_version_keeps_is_refused_when_it_is_published() {
 }
 
 #[test]
-fn write_refuses_where_none_are_kept() {
+fn write_fails_without_attribute_support() {
     // procfs keeps no attributes, and its files can be opened for writing.
     let path = Path::new("/proc/self/comm");
     let file = File::options().write(true).open(path).unwrap();

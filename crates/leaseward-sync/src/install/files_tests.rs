@@ -76,7 +76,7 @@ impl Place {
 }
 
 #[test]
-fn files_are_replaced_among_those_of_others() {
+fn files_are_replaced_among_unmanaged_ones() {
     let place = Place::new();
     let mut open = place.open();
     let one = published(&[("app.conf", "1"), ("conf.d/a", "a"), ("conf.d/b", "b")]);
@@ -96,7 +96,7 @@ fn files_are_replaced_among_those_of_others() {
 }
 
 #[test]
-fn a_file_of_somebody_else_is_never_overwritten_or_removed() {
+fn unmanaged_file_is_never_overwritten_or_removed() {
     let place = Place::new();
     let mut open = place.open();
     let bad = published(&[("hosts", "ours now")]);
@@ -116,7 +116,7 @@ fn a_file_of_somebody_else_is_never_overwritten_or_removed() {
 }
 
 #[test]
-fn a_version_without_a_file_that_was_changed_by_hand_takes_it_away_and_the_way_back_is_free() {
+fn version_removes_a_drifted_file_and_can_be_rolled_back() {
     let one = published(&[("a", "1"), ("dir/b", "2"), ("dir/link", "3")]);
     // Without them, and with a file in the place of their directory.
     for (two, left) in [(published(&[("c", "3")]), ("c", "3")), (published(&[("dir", "3")]), ("dir", "3"))] {
@@ -137,7 +137,7 @@ fn a_version_without_a_file_that_was_changed_by_hand_takes_it_away_and_the_way_b
 }
 
 #[test]
-fn what_may_not_be_copied_stays_when_a_version_takes_it_away_and_is_in_nobodys_way() {
+fn drifted_file_without_a_backup_stays_and_blocks_no_version() {
     let (one, two) = (published(&[("a", "1"), ("key", "1")]), published(&[("a", "1")]));
     let place = Place::new();
     let mut open = place.open();
@@ -162,7 +162,7 @@ fn what_may_not_be_copied_stays_when_a_version_takes_it_away_and_is_in_nobodys_w
 type Touch = fn(&Path);
 
 #[test]
-fn whatever_was_touched_since_it_was_looked_at_is_looked_at_again_before_anything_is_replaced() {
+fn change_after_staging_is_detected_before_any_file_is_replaced() {
     let same_size_and_time = |target: &Path| {
         let file = fs::File::options().write(true).open(target.join("a")).unwrap();
         let before = file.metadata().unwrap().modified().unwrap();
@@ -205,7 +205,7 @@ fn whatever_was_touched_since_it_was_looked_at_is_looked_at_again_before_anythin
 }
 
 #[test]
-fn what_a_program_writes_itself_and_what_others_do_beside_holds_nothing_up() {
+fn ignored_and_unmanaged_writes_do_not_block_a_switch() {
     let place = Place::new();
     let mut open = place.open();
     open.keep(Patterns::new(&["d/*.cache".to_owned()]).unwrap(), None);
@@ -221,7 +221,7 @@ fn what_a_program_writes_itself_and_what_others_do_beside_holds_nothing_up() {
 }
 
 #[test]
-fn what_a_program_writes_while_a_new_stand_in_waits_is_not_replaced() {
+fn programs_write_is_not_replaced_by_a_staged_placeholder() {
     let place = Place::new();
     let mut open = place.open();
     open.keep(Patterns::new(&["*.db".to_owned()]).unwrap(), None);
@@ -236,7 +236,7 @@ fn what_a_program_writes_while_a_new_stand_in_waits_is_not_replaced() {
 }
 
 #[test]
-fn what_was_changed_by_hand_is_put_aside_before_a_version_takes_its_place_unless_it_may_be_a_secret() {
+fn drifted_file_is_backed_up_unless_it_may_be_a_secret() {
     let place = Place::new();
     let mut open = place.open();
     place.apply(&mut open, 1, &published(&[("a", "1"), ("d/b", "1"), ("p", "1"), ("untouched", "1")])).unwrap();
@@ -265,7 +265,7 @@ fn what_was_changed_by_hand_is_put_aside_before_a_version_takes_its_place_unless
 }
 
 #[test]
-fn after_a_death_at_any_step_the_set_is_whole_once_it_is_opened() {
+fn set_is_complete_on_open_after_a_crash_at_any_step() {
     let one: &[(&str, &str)] = &[("a", "1"), ("b", "1"), ("dir/c", "1"), ("gone/d", "1")];
     let two: &[(&str, &str)] = &[("a", "2"), ("b", "2"), ("dir/c", "2"), ("new/e", "2")];
     // The journal is durable from here on. A crash may follow any step.
@@ -310,7 +310,7 @@ fn after_a_death_at_any_step_the_set_is_whole_once_it_is_opened() {
 }
 
 /// Returns a set whose agent crashed right after writing its journal, and in which a file was then written.
-fn written_after_a_death(path: &str, mode: u32) -> Place {
+fn written_after_a_crash(path: &str, mode: u32) -> Place {
     let place = Place::new();
     let mut open = place.open();
     place.apply(&mut open, 1, &published(&[("replaced", "1"), ("removed", "1")])).unwrap();
@@ -324,16 +324,16 @@ fn written_after_a_death(path: &str, mode: u32) -> Place {
 }
 
 #[test]
-fn what_is_written_between_a_death_and_the_end_of_its_switch_is_put_aside_or_left_alone() {
+fn write_between_a_crash_and_the_replay_is_backed_up_or_left_alone() {
     for path in ["replaced", "removed"] {
-        let place = written_after_a_death(path, 0o644);
+        let place = written_after_a_crash(path, 0o644);
         assert_eq!(place.open().live().unwrap().version, 2);
         place.has(&[("replaced", "2"), ("new", "2")]);
         assert_eq!(fs::read_to_string(place.dirs.state_dir.join(FOUND).join(path)).unwrap(), "by hand");
     }
     // An unmanaged file, and one that cannot be backed up.
     for (path, mode) in [("new", 0o644), ("removed", 0o600)] {
-        let place = written_after_a_death(path, mode);
+        let place = written_after_a_crash(path, mode);
         let mut open = place.open();
         assert_eq!(open.live(), None);
         place.apply(&mut open, 3, &published(&[("replaced", "3")])).unwrap();
@@ -342,8 +342,8 @@ fn what_is_written_between_a_death_and_the_end_of_its_switch_is_put_aside_or_lef
 }
 
 #[test]
-fn a_journal_that_was_played_and_not_forgotten_removes_nothing_that_came_since() {
-    let place = written_after_a_death("replaced", 0o644);
+fn replaying_a_completed_journal_removes_no_newer_file() {
+    let place = written_after_a_crash("replaced", 0o644);
     let journal = fs::read(place.dirs.state_dir.join(JOURNAL)).unwrap();
     drop(place.open());
     fs::write(place.dirs.state_dir.join(JOURNAL), journal).unwrap();
@@ -369,7 +369,7 @@ fn a_torn_journal_counts_as_none() {
 }
 
 #[test]
-fn what_is_staged_for_another_owner_is_forgotten() {
+fn owner_change_discards_the_staged_version() {
     use std::os::unix::fs::MetadataExt as _;
     let place = Place::new();
     let mut set = place.open();
@@ -385,7 +385,7 @@ fn what_is_staged_for_another_owner_is_forgotten() {
 }
 
 #[test]
-fn what_only_its_owner_may_read_goes_back_and_is_copied_nowhere() {
+fn owner_only_file_rolls_back_without_being_copied() {
     let private = |text: &str| {
         let temp = tempfile::tempdir().unwrap();
         fs::write(temp.path().join("p"), text).unwrap();
@@ -407,7 +407,7 @@ fn what_only_its_owner_may_read_goes_back_and_is_copied_nowhere() {
 }
 
 #[test]
-fn a_version_whose_names_cannot_be_made_durable_is_not_reported_until_they_are() {
+fn version_is_not_live_until_its_directory_entries_are_durable() {
     let (one, two) =
         (published(&[("a", "1"), ("sub/b", "1")]), published(&[("a", "2"), ("sub/b", "2"), ("new/c", "2")]));
     let mut anew = 0;
@@ -480,7 +480,7 @@ fn a_path_on_another_file_system_is_refused_before_anything_is_replaced() {
 }
 
 #[test]
-fn what_is_mounted_for_reading_is_found_before_anything_is_replaced() {
+fn read_only_mount_is_detected_before_any_file_is_replaced() {
     let one = [("a", "1"), ("m", "1"), ("sub/x", "1"), ("sub/y", "1")];
     let removes = [("a", "2"), ("m", "1"), ("sub/y", "1")];
     let adds = [("a", "2"), ("m", "1"), ("sub/x", "1"), ("sub/y", "1")];
@@ -503,7 +503,7 @@ fn what_is_mounted_for_reading_is_found_before_anything_is_replaced() {
 }
 
 #[test]
-fn a_directory_becomes_a_file_and_a_file_a_directory_whenever_somebody_dies() {
+fn directory_and_file_change_types_despite_a_crash_at_any_step() {
     let (dir, file) = ([("a/b", "1"), ("a/c/d", "1"), ("z", "1")], [("a", "2"), ("z", "2")]);
     for (one, two) in [(&dir[..], &file[..]), (&file[..], &dir[..])] {
         let place = Place::new();
@@ -550,7 +550,7 @@ fn a_directory_becomes_a_file_and_a_file_a_directory_whenever_somebody_dies() {
 }
 
 #[test]
-fn directories_that_their_owner_may_not_write_to_are_filled_changed_and_emptied() {
+fn read_only_directories_are_filled_changed_and_emptied() {
     let with_mode = |mode: u32, files: &[(&str, &str)]| {
         let (mut manifest, chunks) = published(files);
         for entry in &mut manifest.entries {

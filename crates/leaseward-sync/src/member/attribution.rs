@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_read_as_far_as_they_are_whole() {
+    fn only_complete_events_are_parsed() {
         let named = libc::FAN_EVENT_INFO_TYPE_DFID_NAME;
         let all = [raw(7, named, b"one", b"a"), raw(8, 1, b"no name", b""), raw(9, named, b"two", b".")].concat();
         let read = |told: &[u8]| events(told).map(|told| (told.pid, told.name.to_vec())).collect::<Vec<_>>();
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_named_is_who_was_there_last_or_put_the_directory_there() {
+    fn author_is_the_last_writer_or_the_creator_of_the_directory() {
         let seen = ChangeAuthors::default();
         let (vi, sed) = (
             ChangeAuthor { pid: 1, program: "vi".into(), user: 0, login: None },

@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_undone_each_time_is_done_ever_more_seldom_and_what_lasts_at_once() {
+    async fn backoff_grows_while_undone_and_resets_once_an_action_holds() {
         let mut pace = Pace::default();
         assert_eq!(pace.undone(LONGEST), None, "it was never done");
         let mut waited = Vec::new();

@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_the_memory_of_all_sets_goes_to_files_and_room_comes_back() {
+    fn blobs_over_the_shared_budget_spill_to_disk_until_memory_is_freed() {
         let (temp, room) = (tempfile::tempdir().unwrap(), Arc::new(MemoryBudget::default()));
         let open = |name: &str| Cache::open(&temp.path().join(name), 0, Arc::clone(&room)).unwrap();
         let (one, other) = (open("one"), open("other"));
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_the_memory_is_one_file_however_many_blobs_it_is() {
+    fn spilled_batch_is_one_file() {
         let temp = tempfile::tempdir().unwrap();
         let room = Arc::new(MemoryBudget::default());
         assert!(room.take(HELD_BYTES_MAX), "somebody else holds it all");
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_retained_is_in_files_and_the_rest_is_gone() {
+    fn retain_spills_kept_blobs_and_drops_the_rest() {
         let temp = tempfile::tempdir().unwrap();
         let cache = Cache::open(temp.path(), 0, Arc::default()).unwrap();
         let blobs: Vec<_> = (0..4).map(|byte| blob(byte, 100)).collect();
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_removed_takes_no_room_for_ever_beside_what_stays() {
+    fn compaction_frees_the_space_of_removed_blobs() {
         let temp = tempfile::tempdir().unwrap();
         let open = || Cache::open(temp.path(), 0, Arc::default()).unwrap();
         let cache = open();

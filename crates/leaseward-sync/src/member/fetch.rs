@@ -521,7 +521,7 @@ mod tests {
     use crate::digest_of;
 
     #[tokio::test]
-    async fn what_is_on_its_way_when_a_fetch_is_given_up_is_waited_for_and_nothing_is_kept_afterwards() {
+    async fn closed_gate_waits_for_running_writes_and_rejects_later_ones() {
         let (gate, (begin, begun), (go_on, goes_on)) =
             (CacheGate::default(), tokio::sync::oneshot::channel(), std::sync::mpsc::channel());
         let kept = Arc::new(AtomicU64::new(0));
@@ -557,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_are_of_about_equal_bytes() {
+    fn requests_have_about_equal_sizes() {
         let piece = |size: u32| Piece { digest: digest_of(&size.to_le_bytes()), size };
         let sizes = |batches: Vec<Vec<Piece>>| -> Vec<Vec<u32>> {
             batches.iter().map(|batch| batch.iter().map(|piece| piece.size).collect()).collect()

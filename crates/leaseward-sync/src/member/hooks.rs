@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_says_why_it_failed_and_does_not_run_for_ever() {
+    fn hook_reports_its_failure_and_times_out() {
         let here = Path::new("/");
         assert_eq!(run(&["true"], 5_000, here, here), Ok(()));
         let why = run(&["sh", "-c", "echo one; echo $LEASEWARD_SET two >&2; exit 3"], 5_000, here, here).unwrap_err();
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_check_writes_reaches_no_file_that_stays() {
+    fn writes_of_a_check_are_discarded() {
         if !rustix::process::geteuid().is_root() {
             leaseward_test_support::left_out!("a mount namespace needs root");
             return;
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_sees_the_new_tree_at_the_live_path_and_nobody_else_does() {
+    fn only_the_check_sees_the_new_tree_at_the_live_path() {
         let temp = tempfile::tempdir().unwrap();
         let (live, next) = (temp.path().join("app"), temp.path().join("next"));
         for (dir, text) in [(&live, "old"), (&next, "new")] {

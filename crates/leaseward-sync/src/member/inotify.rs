@@ -112,7 +112,7 @@ mod tests {
     use crate::patterns::Patterns;
 
     #[tokio::test]
-    async fn what_is_not_the_sets_is_not_heard() {
+    async fn changes_outside_the_set_are_filtered_out() {
         let temp = tempfile::tempdir().expect("a directory");
         let target = temp.path().to_owned();
         let write = |path: &str| fs::write(temp.path().join(path), path).expect("written");

@@ -45,7 +45,7 @@ fn has(scanned: &Scanned, spec: &SetSpec, facts: &Facts, keys: &Keys) -> Result<
 }
 
 #[test]
-fn a_layer_replaces_a_template_by_a_file_and_the_other_way_round_and_opens_no_directory() {
+fn overlay_swaps_templates_and_files_and_widens_no_directory_mode() {
     use std::os::unix::fs::PermissionsExt as _;
     let (temp, _) = published(&[
         ("keys/a.tmpl", "base"),
@@ -111,7 +111,7 @@ fn attributes_go_along_with_the_file_that_they_were_published_with() {
 }
 
 #[test]
-fn a_layer_leads_nowhere_out_of_the_tree() {
+fn overlay_link_cannot_escape_the_tree() {
     let (temp, _) = published(&[("@zone=a/sub/f", "x")]);
     std::os::unix::fs::symlink("../../up", temp.path().join("@zone=a/sub/link")).unwrap();
     // The link is legal two levels deep, but not once the overlay is applied.
@@ -142,7 +142,7 @@ fn a_template_knows_the_machine_and_nothing_else() {
 }
 
 #[test]
-fn a_secret_is_plain_on_the_member_and_for_its_owner_alone() {
+fn secret_is_decrypted_as_an_owner_only_file() {
     let temp = tempfile::tempdir().unwrap();
     let key = Key::create(&temp.path().join("key")).unwrap();
     let sealed = key.seal("db.conf.tmpl", b"password of {{ machine }}".to_vec()).unwrap();
@@ -212,7 +212,7 @@ fn a_secret_of_a_layer_is_bound_to_the_path_that_it_was_published_with() {
 }
 
 #[test]
-fn what_was_published_before_the_set_had_its_key_is_taken_as_it_is() {
+fn file_from_before_the_set_had_a_key_is_installed_unchanged() {
     let (_temp, scanned) = published(&[("a", "plain"), ("empty", "")]);
     let spec = SetSpec { key: Some("0123456789abcdef".into()), ..SetSpec::default() };
     // Also by a member without the key.
@@ -227,7 +227,7 @@ fn what_was_published_before_the_set_had_its_key_is_taken_as_it_is() {
 }
 
 #[test]
-fn nothing_is_quoted_of_a_secret_that_cannot_be_filled_in() {
+fn render_error_quotes_nothing_of_a_secret() {
     for text in ["\npw=x{%hunter2", "\npw={{hunter2}}", "\npw={{machine|hunter2}}"] {
         let why = |is_secret| {
             Filling::new(&Facts::default(), None)

@@ -30,7 +30,7 @@ fn has(said: &[String], what: &str) -> bool {
 }
 
 #[tokio::test]
-async fn whatever_somebody_puts_there_hides_no_other_change() {
+async fn unexpected_entry_hides_no_other_drift() {
     let mut world = World::new();
     world.keep("app", |spec| spec.ignore = vec!["cache".into()]);
     world.want("app", world.voter.publish(1, &[("a", "1"), ("d/b", "1")]));
@@ -53,7 +53,7 @@ async fn whatever_somebody_puts_there_hides_no_other_change() {
 }
 
 #[tokio::test]
-async fn who_changes_a_file_by_hand_is_named() {
+async fn drift_names_its_author() {
     if !rustix::process::geteuid().is_root() {
         left_out!("only root hears who changes files");
         return;
@@ -85,7 +85,7 @@ async fn who_changes_a_file_by_hand_is_named() {
 }
 
 #[tokio::test]
-async fn why_a_change_by_hand_cannot_be_everybodys_is_said_where_it_is_shown() {
+async fn drift_report_says_why_it_cannot_be_adopted() {
     let mut world = World::new();
     world.keep("app", |spec| (spec.drift, spec.scan_each_ms) = (DriftRule::Adopt, 100));
     world.want("app", world.voter.publish(1, &[("d/a", "1")]));
@@ -101,7 +101,7 @@ async fn why_a_change_by_hand_cannot_be_everybodys_is_said_where_it_is_shown() {
 }
 
 #[tokio::test]
-async fn a_target_that_became_a_link_is_drift_and_what_it_leads_to_is_left_alone() {
+async fn target_replaced_by_a_link_is_drift_and_the_link_is_not_followed() {
     let mut world = World::new();
     world.keep("app", |spec| (spec.drift, spec.scan_each_ms) = (DriftRule::Repair, 100));
     world.want("app", world.voter.publish(1, &[("a", "1")]));
@@ -125,7 +125,7 @@ async fn a_target_that_became_a_link_is_drift_and_what_it_leads_to_is_left_alone
 }
 
 #[tokio::test]
-async fn among_files_of_others_a_directory_that_became_something_else_is_drift_and_is_put_right() {
+async fn files_layout_repairs_a_directory_that_changed_its_type() {
     let mut world = World::new();
     world.keep("app", |spec| (spec.layout, spec.scan_each_ms) = (Layout::Files, 100));
     world.want("app", world.voter.publish(1, &[("a", "1"), ("d/e/b", "1"), ("f/c", "1")]));
@@ -159,7 +159,7 @@ async fn among_files_of_others_a_directory_that_became_something_else_is_drift_a
 }
 
 #[tokio::test]
-async fn what_was_changed_by_hand_is_drift_also_after_the_set_is_kept_in_another_way() {
+async fn drift_stays_drift_after_a_layout_change() {
     let mut world = World::new();
     let files: &[(&str, &str)] = &[("a", "1"), ("d/b", "1")];
     world.want("app", world.voter.publish(1, files));
@@ -198,7 +198,7 @@ async fn what_was_changed_by_hand_is_drift_also_after_the_set_is_kept_in_another
 }
 
 #[tokio::test]
-async fn what_was_changed_while_nobody_looked_is_seen_at_the_next_start() {
+async fn drift_while_stopped_is_found_at_the_next_start() {
     let mut world = World::new();
     world.want("app", world.voter.publish(1, &[("a", "1")]));
     world.applied("app", 1).await;
@@ -211,7 +211,7 @@ async fn what_was_changed_while_nobody_looked_is_seen_at_the_next_start() {
 }
 
 #[tokio::test]
-async fn a_check_of_single_files_sees_the_whole_new_version_before_any_is_replaced() {
+async fn files_layout_check_sees_the_whole_version_before_any_replacement() {
     for told in [true, false] {
         let mut world = World::new();
         let path = if told { "{tree}" } else { "$LEASEWARD_TARGET" };
@@ -239,7 +239,7 @@ async fn a_check_of_single_files_sees_the_whole_new_version_before_any_is_replac
 }
 
 #[tokio::test]
-async fn a_reload_that_a_death_interrupted_is_done_by_the_next_start() {
+async fn reload_interrupted_by_a_crash_runs_at_the_next_start() {
     let mut world = World::new();
     let reload =
         format!("cat $LEASEWARD_TARGET/a >> {0}; ! grep -q bad $LEASEWARD_TARGET/a", world.path("loaded").display());
@@ -277,7 +277,7 @@ async fn a_reload_that_a_death_interrupted_is_done_by_the_next_start() {
 }
 
 #[tokio::test]
-async fn who_owns_the_files_is_as_true_as_what_they_say() {
+async fn owner_policy_is_enforced_like_content() {
     if !rustix::process::geteuid().is_root() {
         left_out!("only root gives files away");
         return;
@@ -315,7 +315,7 @@ async fn who_owns_the_files_is_as_true_as_what_they_say() {
 }
 
 #[tokio::test]
-async fn a_set_that_names_no_owner_leaves_that_to_others() {
+async fn set_without_an_owner_policy_ignores_owners() {
     if !rustix::process::geteuid().is_root() {
         left_out!("only root gives files away");
         return;
@@ -336,7 +336,7 @@ async fn a_set_that_names_no_owner_leaves_that_to_others() {
 }
 
 #[tokio::test]
-async fn a_set_that_was_forgotten_and_made_anew_is_spoken_of_again() {
+async fn recreated_set_is_reported_again() {
     let mut world = World::new();
     let one = world.voter.publish(1, &[("a", "1")]);
     world.want("app", one);
@@ -375,7 +375,7 @@ async fn a_set_that_was_forgotten_and_made_anew_is_spoken_of_again() {
 }
 
 #[tokio::test]
-async fn what_was_put_right_stays_though_its_reload_fails_and_is_loaded_once_that_works() {
+async fn repair_stays_if_its_reload_fails_and_the_reload_is_retried() {
     for layout in [Layout::Tree, Layout::Files] {
         let mut world = World::new();
         let broken = world.temp.path().join("broken");
@@ -409,7 +409,7 @@ async fn what_was_put_right_stays_though_its_reload_fails_and_is_loaded_once_tha
 }
 
 #[tokio::test]
-async fn what_is_no_longer_a_programs_own_is_looked_at_at_once() {
+async fn path_that_is_no_longer_ignored_is_scanned_at_once() {
     let mut world = World::new();
     world.keep("app", |spec| spec.ignore = vec!["*.conf".into()]);
     world.want("app", world.voter.publish(1, &[("a", "1")]));
@@ -423,7 +423,7 @@ async fn what_is_no_longer_a_programs_own_is_looked_at_at_once() {
 }
 
 #[tokio::test]
-async fn what_is_changed_again_each_time_is_put_right_ever_more_seldom() {
+async fn recurring_drift_is_repaired_with_backoff() {
     let mut world = World::new();
     let log = world.temp.path().join("reloads");
     let reload = format!("echo >> {}; date +%N > $LEASEWARD_TARGET/a", log.display());
@@ -442,7 +442,7 @@ async fn what_is_changed_again_each_time_is_put_right_ever_more_seldom() {
 }
 
 #[tokio::test]
-async fn the_version_that_stays_is_looked_after_while_another_one_is_refused() {
+async fn live_version_is_repaired_while_another_is_rejected() {
     let refusals: [fn(&mut leaseward_state::config::spec::SetSpec); 2] = [
         |spec| spec.check = script("! grep -q bad {tree}/a"),
         |spec| spec.reload = script("! grep -q bad $LEASEWARD_TARGET/a"),
@@ -480,7 +480,7 @@ async fn the_version_that_stays_is_looked_after_while_another_one_is_refused() {
 }
 
 #[tokio::test]
-async fn a_program_hears_of_the_version_that_stays_again_once_its_reload_works() {
+async fn live_version_is_reloaded_once_its_reload_works_again() {
     let mut world = World::new();
     let (log, broken) = (world.temp.path().join("loaded"), world.temp.path().join("broken"));
     let reload = format!("! test -e {} && cat $LEASEWARD_TARGET/a >> {}", broken.display(), log.display());
@@ -508,7 +508,7 @@ async fn a_program_hears_of_the_version_that_stays_again_once_its_reload_works()
 }
 
 #[tokio::test]
-async fn a_first_version_that_no_program_ever_loaded_is_not_loaded_for_an_edit() {
+async fn first_version_that_never_loaded_is_not_reloaded_for_drift() {
     let mut world = World::new();
     let log = world.temp.path().join("tried");
     let reload = script(&format!("echo >> {}; exit 1", log.display()));
@@ -526,7 +526,7 @@ async fn a_first_version_that_no_program_ever_loaded_is_not_loaded_for_an_edit()
 }
 
 #[tokio::test]
-async fn what_was_changed_while_a_machine_was_left_as_it_is_is_seen_at_once_afterwards() {
+async fn drift_while_disabled_is_found_at_once_afterwards() {
     let mut world = World::new();
     let version = world.voter.publish(1, &[("a", "1")]);
     world.want("app", version);

@@ -16,7 +16,7 @@ use crate::small_disk::SmallDisk;
 use crate::world::*;
 
 #[tokio::test]
-async fn what_came_for_a_version_that_nobody_wants_any_more_takes_no_memory() {
+async fn blobs_of_an_unwanted_version_use_no_memory() {
     let mut world = World::new();
     let one = world.voter.publish(1, &[("a", "1")]);
     world.want("app", one);
@@ -46,7 +46,7 @@ async fn what_came_for_a_version_that_nobody_wants_any_more_takes_no_memory() {
 }
 
 #[tokio::test]
-async fn of_what_came_for_a_version_that_was_superseded_only_what_the_newer_one_needs_is_held() {
+async fn superseded_fetch_keeps_only_blobs_that_the_newer_version_needs() {
     let mut world = World::new();
     world.want("app", world.voter.publish(1, &[("a", "1")]));
     world.applied("app", 1).await;
@@ -79,7 +79,7 @@ async fn of_what_came_for_a_version_that_was_superseded_only_what_the_newer_one_
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_came_for_a_version_whose_rest_does_not_come_takes_no_memory_for_long_and_is_not_fetched_again() {
+async fn stalled_fetch_spills_to_disk_and_is_not_repeated() {
     let mut world = World::new();
     let (came, failing) = ("c".repeat(50_000), digest_of(b"fails"));
     world.voter.failing.lock().unwrap().insert(failing, usize::MAX);
@@ -127,7 +127,7 @@ async fn a_source_that_fails_and_then_works_is_asked_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_is_not_given_a_version_for_long_says_so_and_takes_it_when_it_comes() {
+async fn unavailable_content_is_reported_and_applied_when_it_arrives() {
     let mut world = World::new();
     let one = world.voter.publish(1, &[("a", "x")]);
     // At first no voter responds, and then none has the blob.
@@ -148,7 +148,7 @@ async fn who_is_not_given_a_version_for_long_says_so_and_takes_it_when_it_comes(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_voter_that_gives_what_nobody_asked_for_is_refused_by_name_and_holds_nobody_up() {
+async fn voter_that_sends_unrequested_blobs_is_refused_and_blocks_nothing() {
     let mut world = World::new();
     // Three attempts of three requests each fail. Without a limit, the first attempt would never end.
     world.voter.lies.store(9, Ordering::Relaxed);
@@ -165,7 +165,7 @@ async fn a_voter_that_gives_what_nobody_asked_for_is_refused_by_name_and_holds_n
 }
 
 #[tokio::test]
-async fn what_is_no_delta_is_refused_by_name_and_blobs_are_fetched() {
+async fn invalid_delta_is_blamed_on_its_voter_and_blobs_are_fetched() {
     let mut world = World::new();
     *world.voter.delta.lock().unwrap() = Some(b"no delta".to_vec());
     world.want("app", world.voter.publish(1, &[("a", "x")]));
@@ -183,7 +183,7 @@ fn give_delta(world: &World, versions: [WantedVersion; 2]) {
 }
 
 #[tokio::test]
-async fn a_delta_upon_a_file_that_was_edited_by_hand_is_nobodys_fault() {
+async fn delta_against_a_drifted_file_is_not_blamed_on_the_voter() {
     let mut world = World::new();
     let text: String = (0..200).map(|i| format!("line {i}\n")).collect();
     let (edited, changed) = (text.replace("line 7", "LINE 7"), text.replace("line 9", "line nine"));
@@ -211,7 +211,7 @@ async fn a_corrupt_chunk_is_refused_and_fetched_again() {
 }
 
 #[tokio::test]
-async fn what_the_voter_on_this_machine_holds_is_not_fetched() {
+async fn blobs_of_the_local_voter_are_not_fetched() {
     let mut world = World::new();
     let one = world.voter.publish(1, &[("a", "x"), ("b", "y"), ("c", "z")]);
     let frame = Blob::Frame(frame::pack(b"x").unwrap().into());
@@ -227,7 +227,7 @@ async fn what_the_voter_on_this_machine_holds_is_not_fetched() {
 }
 
 #[tokio::test]
-async fn a_member_that_takes_long_to_write_a_version_says_how_far_it_is() {
+async fn slow_staging_reports_progress() {
     let mut world = World::new();
     world.want("app", world.voter.publish(1, &[("a", "abc")]));
     world.applied("app", 1).await;
@@ -243,7 +243,7 @@ async fn a_member_that_takes_long_to_write_a_version_says_how_far_it_is() {
 }
 
 #[tokio::test]
-async fn what_is_said_to_be_on_this_machine_and_is_not_or_not_so_is_fetched_and_nothing_is_refused() {
+async fn missing_or_corrupt_local_blob_is_fetched_without_a_rejection() {
     let mut world = World::new();
     let wrong = Blob::Plain(b"wrong".to_vec());
     let damaged = Blob::Frame(frame::pack(b"other").unwrap().into());
@@ -261,7 +261,7 @@ async fn what_is_said_to_be_on_this_machine_and_is_not_or_not_so_is_fetched_and_
 }
 
 #[tokio::test]
-async fn what_was_changed_by_hand_is_put_right_though_the_copy_on_this_machine_is_gone() {
+async fn drift_is_repaired_although_the_local_copy_is_gone() {
     let mut world = World::new();
     let one = world.voter.publish(1, &[("a", "x"), ("b", "y")]);
     world.want("app", one);
@@ -312,7 +312,7 @@ fn noise(seed: usize, bytes: usize) -> String {
 }
 
 #[tokio::test]
-async fn a_version_that_fits_the_disk_is_applied_though_what_waits_for_it_would_not() {
+async fn version_that_fits_is_applied_although_its_cache_would_not() {
     const FILES: usize = 72;
     let Some(disk) = SmallDisk::new("size=74m") else { return };
     let mut world = World::at(tempfile::tempdir_in(disk.path()).unwrap());
@@ -328,7 +328,7 @@ async fn a_version_that_fits_the_disk_is_applied_though_what_waits_for_it_would_
 }
 
 #[tokio::test]
-async fn a_delta_of_more_than_memory_holds_is_taken_only_where_the_rest_has_room_to_wait() {
+async fn delta_larger_than_memory_is_used_only_with_enough_cache_space() {
     // 72 MiB in each version.
     let same = "x".repeat((256 << 10) - 8);
     for (size, has_room) in [("size=200m", true), ("size=150m", false)] {
@@ -351,7 +351,7 @@ async fn a_delta_of_more_than_memory_holds_is_taken_only_where_the_rest_has_room
 }
 
 #[tokio::test]
-async fn of_a_large_file_that_is_replaced_where_it_stands_only_what_changed_is_fetched() {
+async fn files_layout_fetches_only_changed_chunks_of_a_large_file() {
     let mut world = World::new();
     world.keep("app", |spec| spec.layout = Layout::Files);
     let old = noise(0, 3 << 20);
@@ -367,7 +367,7 @@ async fn of_a_large_file_that_is_replaced_where_it_stands_only_what_changed_is_f
 }
 
 #[tokio::test]
-async fn single_files_are_replaced_on_a_disk_that_is_smaller_than_the_reserve() {
+async fn files_layout_works_on_a_disk_smaller_than_the_reserve() {
     let Some(disk) = SmallDisk::new("size=20m") else { return };
     let mut world = World::at(tempfile::tempdir_in(disk.path()).unwrap());
     world.stop().await;

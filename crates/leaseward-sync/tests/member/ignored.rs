@@ -41,7 +41,7 @@ async fn a_version_that_leaves_no_place_for_a_programs_files_waits_until_they_ar
 }
 
 #[tokio::test]
-async fn what_a_failed_reload_wrote_is_not_in_the_way_back() {
+async fn files_written_by_a_failed_reload_do_not_block_the_rollback() {
     let mut world = World::new();
     let reload = "test -f $LEASEWARD_TARGET/b || { touch $LEASEWARD_TARGET/b/s.db; false; }";
     world.keep("app", |spec| (spec.reload, spec.ignore) = (script(reload), vec!["**/*.db".to_owned()]));
@@ -61,7 +61,7 @@ async fn what_a_failed_reload_wrote_is_not_in_the_way_back() {
 }
 
 #[tokio::test]
-async fn what_a_version_has_where_programs_write_stands_in_until_one_does() {
+async fn placeholder_is_installed_until_a_program_writes_the_file() {
     use std::io::Write as _;
     for layout in [Layout::Tree, Layout::Files] {
         let mut world = World::new();
@@ -83,7 +83,7 @@ async fn what_a_version_has_where_programs_write_stands_in_until_one_does() {
 }
 
 #[tokio::test]
-async fn a_programs_own_directory_is_not_buried_either() {
+async fn version_does_not_replace_a_programs_directory() {
     for layout in [Layout::Tree, Layout::Files] {
         let mut world = World::new();
         world.keep("app", |spec| (spec.layout, spec.ignore) = (layout, vec!["**/*.db".to_owned()]));
@@ -98,7 +98,7 @@ async fn a_programs_own_directory_is_not_buried_either() {
 }
 
 #[tokio::test]
-async fn a_check_sees_what_will_be_live_of_programs_files_and_of_those_that_stand_in() {
+async fn check_sees_the_ignored_files_and_placeholders_that_will_be_live() {
     for layout in [Layout::Tree, Layout::Files] {
         let mut world = World::new();
         world.keep("app", |spec| (spec.layout, spec.ignore) = (layout, vec!["**/*.pem".to_owned()]));
@@ -131,7 +131,7 @@ async fn a_check_sees_what_will_be_live_of_programs_files_and_of_those_that_stan
 }
 
 #[tokio::test]
-async fn copies_for_a_check_leave_room_on_the_disk_however_small_they_are() {
+async fn small_copies_for_a_check_do_not_fill_the_disk() {
     let Some(disk) = crate::small_disk::SmallDisk::new("size=4m") else { return };
     let mut world = World::at(tempfile::tempdir_in(disk.path()).unwrap());
     world.keep("app", |spec| spec.ignore = vec!["*.sess".to_owned()]);
@@ -147,7 +147,7 @@ async fn copies_for_a_check_leave_room_on_the_disk_however_small_they_are() {
 }
 
 #[tokio::test]
-async fn a_version_with_the_name_under_which_single_files_wait_is_refused() {
+async fn version_that_uses_the_staging_directory_name_is_refused() {
     let mut world = World::new();
     world.keep("app", |spec| spec.layout = Layout::Files);
     world.want("app", world.voter.publish(1, &[(".leaseward-stage/x", "1")]));
@@ -189,7 +189,7 @@ fn forget(world: &World, is_restored: bool, number: u64, files: &[(&str, &str)])
 }
 
 #[tokio::test]
-async fn a_policy_that_a_restore_forgot_while_the_agent_was_away_costs_no_program_its_file() {
+async fn policy_lost_in_a_restore_removes_no_programs_file() {
     for layout in [Layout::Tree, Layout::Files] {
         let mut world = with_a_programs_file(layout).await;
         world.stop().await;
@@ -210,7 +210,7 @@ async fn a_policy_that_a_restore_forgot_while_the_agent_was_away_costs_no_progra
 }
 
 #[tokio::test]
-async fn a_programs_file_of_a_forgotten_set_is_given_up_only_by_who_takes_its_pattern_away() {
+async fn ignored_file_of_a_deleted_set_stays_until_its_pattern_is_removed() {
     for layout in [Layout::Tree, Layout::Files] {
         let mut world = with_a_programs_file(layout).await;
         for number in [2, 3] {
@@ -233,7 +233,7 @@ async fn a_programs_file_of_a_forgotten_set_is_given_up_only_by_who_takes_its_pa
 }
 
 #[tokio::test]
-async fn a_forgotten_pattern_spares_nothing_once_a_version_has_what_the_program_wrote() {
+async fn lost_pattern_is_dropped_once_a_version_has_the_programs_file() {
     for layout in [Layout::Tree, Layout::Files] {
         let mut world = with_a_programs_file(layout).await;
         forget(&world, true, 2, &[("d/own.db", "its own")]);
@@ -248,7 +248,7 @@ async fn a_forgotten_pattern_spares_nothing_once_a_version_has_what_the_program_
 }
 
 #[tokio::test]
-async fn what_a_program_writes_while_a_version_is_checked_is_spared_too() {
+async fn file_written_during_a_check_is_protected_by_a_lost_pattern() {
     let mut world = World::new();
     world.want("app", world.voter.publish(1, &[("a", "1")]));
     world.applied("app", 1).await;

@@ -45,7 +45,7 @@ async fn versions_arrive_one_after_the_other_and_each_step_is_reported_once() {
 }
 
 #[tokio::test]
-async fn a_file_that_was_changed_by_hand_right_before_a_version_is_put_right_and_refuses_nothing() {
+async fn drift_just_before_a_version_is_repaired_without_a_rejection() {
     let mut world = World::new();
     let names: Vec<String> = (0..70).map(|i| format!("f{i:02}")).collect();
     let files = |first| -> Vec<(&str, &str)> {
@@ -63,7 +63,7 @@ async fn a_file_that_was_changed_by_hand_right_before_a_version_is_put_right_and
 }
 
 #[tokio::test]
-async fn the_only_copy_of_a_file_that_was_edited_in_place_right_before_a_version_is_fetched_and_refuses_nothing() {
+async fn only_copy_edited_just_before_a_version_is_fetched_without_a_rejection() {
     let mut world = World::new();
     let names: Vec<String> = (0..70).map(|i| format!("f{i:02}")).collect();
     let files = |first| -> Vec<(&str, &str)> {
@@ -80,7 +80,7 @@ async fn the_only_copy_of_a_file_that_was_edited_in_place_right_before_a_version
 }
 
 #[tokio::test]
-async fn a_change_by_hand_is_not_forgotten_over_another_policy_that_comes_right_after_it() {
+async fn drift_is_not_missed_when_a_policy_change_follows() {
     let mut world = World::new();
     world.keep("app", |spec| spec.scan_each_ms = 3_600_000);
     world.want("app", world.voter.publish(1, &[("a", "1")]));
@@ -99,7 +99,7 @@ async fn a_change_by_hand_is_not_forgotten_over_another_policy_that_comes_right_
 }
 
 #[tokio::test]
-async fn a_target_that_is_somebody_elses_is_reported_until_it_is_moved_away() {
+async fn unmanaged_target_is_reported_until_it_is_moved_away() {
     let mut world = World::new();
     write(&world.temp.path().join("config/app"), &[("a", "mine")]);
     world.want("app", world.voter.publish(1, &[("a", "theirs")]));
@@ -164,7 +164,7 @@ fn script(text: &str) -> Option<SetHook> {
 }
 
 #[tokio::test]
-async fn what_somebody_changed_by_hand_is_said_and_put_right_if_the_rule_says_so() {
+async fn drift_is_reported_and_repaired_if_the_rule_says_so() {
     let mut world = World::new();
     let files: &[(&str, &str)] = &[("a", "1"), ("d/b", "2"), ("gone", "3")];
     world.keep("app", |spec| spec.ignore = vec!["*.pid".into(), "run".into()]);
@@ -205,7 +205,7 @@ async fn what_somebody_changed_by_hand_is_said_and_put_right_if_the_rule_says_so
 }
 
 #[tokio::test]
-async fn a_change_that_no_watch_sees_is_found_by_looking() {
+async fn drift_that_the_watch_misses_is_found_by_a_scan() {
     let mut world = World::new();
     world.keep("app", |spec| spec.scan_each_ms = 100);
     world.want("app", world.voter.publish(1, &[("a", "1234")]));
@@ -225,7 +225,7 @@ async fn a_change_that_no_watch_sees_is_found_by_looking() {
 }
 
 #[tokio::test]
-async fn an_operator_who_asks_has_everything_put_right() {
+async fn operator_request_repairs_all_drift() {
     let mut world = World::new();
     world.want("app", world.voter.publish(1, &[("a", "1")]));
     world.applied("app", 1).await;
@@ -262,7 +262,7 @@ async fn a_staged_version_waits_beside_the_live_one_until_it_is_its_turn() {
 }
 
 #[tokio::test]
-async fn a_live_version_is_made_anew_when_the_policy_says_that_its_files_are_templates() {
+async fn live_version_is_rendered_again_when_templates_are_enabled() {
     let mut world = World::new();
     world.want("app", world.voter.publish(1, &[("a.tmpl", "{{ 1 + 1 }}")]));
     world.applied("app", 1).await;
@@ -275,7 +275,7 @@ async fn a_live_version_is_made_anew_when_the_policy_says_that_its_files_are_tem
 }
 
 #[tokio::test]
-async fn what_cannot_be_put_right_keeps_nobody_from_having_the_next_version_ready() {
+async fn failed_repair_does_not_block_staging_the_next_version() {
     let mut world = World::new();
     let (one, two) = (world.voter.publish(1, &[("a", "1")]), world.voter.publish(2, &[("a", "2")]));
     world.want("app", one);
@@ -293,7 +293,7 @@ async fn what_cannot_be_put_right_keeps_nobody_from_having_the_next_version_read
 }
 
 #[tokio::test]
-async fn a_member_that_is_taken_out_is_left_as_it_is() {
+async fn disabled_member_is_left_unchanged() {
     let mut world = World::new();
     world.want("app", world.voter.publish(1, &[("a", "1")]));
     world.applied("app", 1).await;
@@ -306,7 +306,7 @@ async fn a_member_that_is_taken_out_is_left_as_it_is() {
 }
 
 #[tokio::test]
-async fn a_set_may_live_among_files_of_others_and_goes_back_from_there() {
+async fn files_layout_installs_and_rolls_back_among_unmanaged_files() {
     let mut world = World::new();
     fs::create_dir_all(world.path("app")).unwrap();
     fs::write(world.path("app/hosts"), "not ours").unwrap();
@@ -336,7 +336,7 @@ async fn a_set_may_live_among_files_of_others_and_goes_back_from_there() {
 }
 
 #[tokio::test]
-async fn a_version_among_files_of_others_wins_over_a_change_by_hand_while_it_waited_and_the_change_is_kept() {
+async fn files_layout_overrides_and_backs_up_drift_after_staging() {
     // As with the tree layout, the drift rule applies between versions, and a newer version wins under any rule.
     for rule in [DriftRule::Report, DriftRule::Repair, DriftRule::Adopt] {
         let mut world = World::new();
@@ -366,7 +366,7 @@ async fn a_version_among_files_of_others_wins_over_a_change_by_hand_while_it_wai
 }
 
 #[tokio::test]
-async fn what_became_of_a_path_while_a_version_among_files_of_others_waited_is_not_overwritten() {
+async fn files_layout_does_not_overwrite_a_path_that_changed_after_staging() {
     let mut world = World::new();
     world.keep("app", |spec| spec.layout = Layout::Files);
     world.want("app", world.voter.publish(1, &[("a", "1")]));
@@ -433,7 +433,7 @@ async fn layers_templates_and_secrets_are_made_for_this_member_alone() {
 }
 
 #[tokio::test]
-async fn a_secret_among_files_of_others_goes_back_and_stands_nowhere_else() {
+async fn files_layout_rolls_back_a_secret_without_copying_it() {
     let mut world = World::new();
     world.stop().await;
     let key = Key::create(&world.temp.path().join("key")).unwrap();
@@ -463,7 +463,7 @@ async fn a_secret_among_files_of_others_goes_back_and_stands_nowhere_else() {
 }
 
 #[tokio::test]
-async fn who_refused_what_is_to_be_ready_says_nothing_else_until_that_is_over() {
+async fn rejection_of_a_staged_version_stays_the_status_until_it_ends() {
     let mut world = World::new();
     let tries = world.path("tries");
     let check =
@@ -495,7 +495,7 @@ async fn who_refused_what_is_to_be_ready_says_nothing_else_until_that_is_over() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_switch_left_to_be_done_is_not_waited_for_when_a_newer_version_comes() {
+async fn deferred_cleanup_does_not_delay_a_newer_version() {
     let mut world = World::new();
     let versions: Vec<_> = (1..=5).map(|number| world.voter.publish(number, &[("a", &number.to_string())])).collect();
     world.want("app", versions[0]);
@@ -512,7 +512,7 @@ async fn what_a_switch_left_to_be_done_is_not_waited_for_when_a_newer_version_co
 }
 
 #[tokio::test]
-async fn of_two_sets_with_one_directory_the_one_whose_files_stand_there_has_it() {
+async fn shared_directory_goes_to_the_set_whose_files_are_there() {
     let mut world = World::new();
     world.stop().await;
     let alias = world.temp.path().join("alias");
@@ -538,7 +538,7 @@ async fn of_two_sets_with_one_directory_the_one_whose_files_stand_there_has_it()
 }
 
 #[tokio::test]
-async fn what_is_kept_as_it_is_is_known_after_a_restart() {
+async fn disabled_set_reports_its_version_after_a_restart() {
     let mut world = World::new();
     world.want("app", world.voter.publish(3, &[("a", "1")]));
     world.applied("app", 3).await;

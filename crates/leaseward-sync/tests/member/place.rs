@@ -29,14 +29,14 @@ async fn repairing(layout: Layout) -> World {
     world
 }
 
-async fn says_that_it_moved(world: &mut World) {
+async fn reports_that_it_moved(world: &mut World) {
     world
         .until(|report| matches!(&report.state, SyncState::Rejected { why, .. } if why.contains("no longer leads")))
         .await;
 }
 
 #[tokio::test]
-async fn a_set_whose_directory_is_removed_is_made_anew() {
+async fn removed_set_directory_is_recreated() {
     for (layout, removed) in [(Layout::Tree, "config"), (Layout::Files, "config/app")] {
         let mut world = repairing(layout).await;
         sh(&world, &format!("mv {removed} gone; until rm -rf gone; do :; done"));
@@ -48,13 +48,13 @@ async fn a_set_whose_directory_is_removed_is_made_anew() {
 }
 
 #[tokio::test]
-async fn a_set_whose_path_leads_elsewhere_says_so_until_that_is_undone_or_an_operator_takes_the_new_place() {
+async fn moved_target_is_reported_until_undone_or_accepted_by_an_operator() {
     for (layout, is_undone) in
         [Layout::Tree, Layout::Files].into_iter().flat_map(|layout| [(layout, true), (layout, false)])
     {
         let mut world = repairing(layout).await;
         sh(&world, "mv config old; mkdir config; echo by hand > old/app/a");
-        says_that_it_moved(&mut world).await;
+        reports_that_it_moved(&mut world).await;
         world.want("app", world.voter.publish(2, &[("a", "2")]));
         assert!(world.rejected(2).await.contains("no longer leads"));
         assert_eq!(fs::read_to_string(world.temp.path().join("old/app/a")).unwrap(), "by hand\n");
@@ -68,19 +68,19 @@ async fn a_set_whose_path_leads_elsewhere_says_so_until_that_is_undone_or_an_ope
 }
 
 #[tokio::test]
-async fn no_version_is_called_live_where_the_path_led_before_its_check() {
+async fn version_is_not_live_if_its_path_moves_during_the_check() {
     let mut world = repairing(Layout::Tree).await;
     let temp = world.temp.path().display().to_string();
     let check = script(&format!(": {{tree}}; cd {temp}; mv config old; mkdir config"));
     let two = world.voter.publish(2, &[("a", "2")]);
     world.keep("app", |spec| (spec.check, spec.scan_each_ms) = (check, 600_000));
     world.want("app", two);
-    says_that_it_moved(&mut world).await;
+    reports_that_it_moved(&mut world).await;
     assert!(world.seen.iter().all(|report| report.applied < 2), "{:?}", world.story());
 }
 
 #[tokio::test]
-async fn an_owner_that_cannot_be_had_is_said() {
+async fn owner_that_cannot_be_set_is_reported() {
     let mut world = repairing(Layout::Tree).await;
     // An ordinary user fails at the owner, and root at the check.
     world.keep("app", |spec| (spec.owner, spec.check) = (Some("12345".into()), script(": {tree}; false")));
@@ -107,7 +107,7 @@ async fn the_owner_of_the_directory_itself_is_watched() {
 }
 
 #[tokio::test]
-async fn a_set_that_takes_a_new_place_has_it_for_itself() {
+async fn set_claims_its_new_location() {
     let mut world = World::new();
     world.stop().await;
     sh(&world, "mkdir a b; ln -s a link");

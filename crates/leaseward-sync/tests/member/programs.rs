@@ -14,7 +14,7 @@ use super::world::*;
 use super::{hook, script};
 
 #[tokio::test]
-async fn a_check_that_says_no_keeps_the_old_version_and_is_asked_again() {
+async fn failed_check_keeps_the_old_version_and_is_retried() {
     let mut world = World::new();
     // As root the check sees the new version at the set's path; any user sees it at `{tree}`.
     world.keep("app", |spec| spec.check = script("! grep -q bad {tree}/a"));
@@ -42,7 +42,7 @@ fn hanging(world: &World) -> Option<SetHook> {
 }
 
 #[tokio::test]
-async fn a_check_that_hangs_is_called_off_once_nobody_waits_for_its_word() {
+async fn hung_check_is_cancelled_once_its_result_is_not_needed() {
     let mut world = World::new();
     let begin = |world: &World, number| {
         world.keep("app", |spec| (spec.drain, spec.check) = (DrainRule::First, hanging(world)));
@@ -73,7 +73,7 @@ async fn a_check_that_hangs_is_called_off_once_nobody_waits_for_its_word() {
 }
 
 #[tokio::test]
-async fn a_check_goes_on_when_the_turn_of_its_version_comes() {
+async fn check_continues_when_its_version_is_released() {
     let mut world = World::new();
     world.keep("app", |spec| spec.check = hanging(&world));
     let one = world.voter.publish(1, &[("a", "bad")]);
@@ -88,7 +88,7 @@ async fn a_check_goes_on_when_the_turn_of_its_version_comes() {
 }
 
 #[tokio::test]
-async fn a_reload_that_fails_takes_the_version_back_and_is_not_tried_in_circles() {
+async fn failed_reload_rolls_back_and_is_not_retried() {
     let mut world = World::new();
     let log = world.temp.path().join("reloads");
     let reload =
@@ -115,7 +115,7 @@ async fn a_reload_that_fails_takes_the_version_back_and_is_not_tried_in_circles(
 }
 
 #[tokio::test]
-async fn what_is_taken_back_leads_to_what_was_published_though_somebody_had_changed_that_by_hand() {
+async fn rollback_restores_published_content_despite_drift() {
     let mut world = World::new();
     world.keep("app", |spec| spec.reload = script("! grep -q bad $LEASEWARD_TARGET/a"));
     world.want("app", world.voter.publish(1, &[("a", "good"), ("b", "1")]));
@@ -130,7 +130,7 @@ async fn what_is_taken_back_leads_to_what_was_published_though_somebody_had_chan
 
 /// This happens after a rollout that was rolled back before it reached this member.
 #[tokio::test]
-async fn a_version_with_the_files_of_the_live_one_disturbs_nobody() {
+async fn version_with_unchanged_files_causes_no_reload_or_drain() {
     let mut world = World::new();
     let log = world.temp.path().join("reloads");
     let reload = script(&format!("cat $LEASEWARD_TARGET/a >> {}", log.display()));
@@ -168,7 +168,7 @@ async fn a_machine_leaves_its_load_balancer_when_the_set_asks_for_it() {
 }
 
 #[tokio::test]
-async fn a_machine_waits_for_no_version_of_a_set_that_it_is_not_to_have_any_more() {
+async fn machine_does_not_wait_for_a_set_that_is_no_longer_wanted() {
     let mut world = World::new();
     let refused = |world: &World| {
         world.keep("app", |spec| (spec.drain, spec.check) = (DrainRule::First, hook(&["false"])));
@@ -192,7 +192,7 @@ async fn a_machine_waits_for_no_version_of_a_set_that_it_is_not_to_have_any_more
 }
 
 #[tokio::test]
-async fn a_check_finds_what_programs_write_themselves_and_leaves_nothing_behind() {
+async fn check_sees_ignored_files_and_leaves_nothing_behind() {
     let mut world = World::new();
     world.keep("app", |spec| spec.ignore = vec!["certs/*.pem".into(), "*.log".into()]);
     world.want("app", world.voter.publish(1, &[("a", "1")]));
@@ -219,7 +219,7 @@ async fn a_check_finds_what_programs_write_themselves_and_leaves_nothing_behind(
 }
 
 #[tokio::test]
-async fn a_version_that_was_taken_back_while_sessions_ended_never_becomes_live() {
+async fn version_rolled_back_during_a_drain_never_becomes_live() {
     let mut world = World::new();
     world.keep("app", |spec| (spec.drain, spec.drain_ms) = (DrainRule::Always, 3_600_000));
     world.want("app", world.voter.publish(1, &[("a", "1")]));
@@ -249,7 +249,7 @@ async fn a_version_that_was_taken_back_while_sessions_ended_never_becomes_live()
 }
 
 #[tokio::test]
-async fn who_is_told_of_newer_versions_all_the_time_stays_out_until_its_sessions_had_their_time_once() {
+async fn frequent_versions_share_one_drain_timeout() {
     let mut world = World::new();
     world.keep("app", |spec| (spec.drain, spec.drain_ms) = (DrainRule::Always, 600));
     world.want("app", world.voter.publish(1, &[("a", "1")]));
@@ -277,7 +277,7 @@ async fn who_is_told_of_newer_versions_all_the_time_stays_out_until_its_sessions
 
 /// The machine keeps the old version, and must free the drain slot for the others.
 #[tokio::test]
-async fn a_machine_whose_disk_refuses_a_version_halfway_comes_back_into_its_load_balancer() {
+async fn machine_returns_to_its_load_balancer_after_a_failed_switch() {
     use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
     let mut world = World::new();
     world.keep("app", |spec| (spec.drain, spec.layout) = (DrainRule::Always, Layout::Files));
@@ -300,7 +300,7 @@ async fn a_machine_whose_disk_refuses_a_version_halfway_comes_back_into_its_load
 }
 
 #[tokio::test]
-async fn a_reload_that_was_cut_short_is_done_again_though_nobody_gives_the_next_version() {
+async fn interrupted_reload_runs_again_while_the_next_version_is_unavailable() {
     let mut world = World::new();
     let reload = script(&format!("cat $LEASEWARD_TARGET/a >> {}", world.path("loaded").display()));
     world.keep("app", |spec| (spec.reload, spec.drain) = (reload, DrainRule::Always));
@@ -321,7 +321,7 @@ async fn a_reload_that_was_cut_short_is_done_again_though_nobody_gives_the_next_
 }
 
 #[tokio::test]
-async fn a_machine_whose_reload_fails_each_time_leaves_ever_more_seldom_and_not_twice_for_each_try() {
+async fn failing_reload_drains_with_backoff_and_once_per_retry() {
     let mut world = World::new();
     let (runs, fails) = (world.path("runs"), world.path("fails"));
     let reload = script(&format!("printf x >> {}; ! test -e {}", runs.display(), fails.display()));

@@ -5,7 +5,7 @@ use super::*;
 use crate::small_disk::SmallDisk;
 
 #[test]
-fn wherever_the_room_ends_the_old_files_or_the_new_ones_are_there() {
+fn full_disk_at_any_point_leaves_the_old_or_the_new_files() {
     let old = [("a", "1"), ("gone/b", "1"), ("stays", "1")];
     let large: String = (0..5_000).map(|i| format!("{i:08x}")).collect();
     let new = [("a", large.as_str()), ("new/c", "2"), ("stays", "1")];
@@ -39,7 +39,7 @@ fn wherever_the_room_ends_the_old_files_or_the_new_ones_are_there() {
 }
 
 #[test]
-fn what_is_kept_for_the_way_back_counts_before_anything_is_written_with_the_room_that_it_really_takes() {
+fn space_check_counts_the_compressed_rollback_data() {
     let random: String = (0..3_000_u32).map(|i| digest_of(&i.to_le_bytes()).to_string()).collect();
     let (text, two) = ("a line\n".repeat(random.len() / 7), published(&[("stays", &random[1..])]));
     for (goes, is_edited, fits) in [(&random, false, false), (&text, false, true), (&random, true, true)] {

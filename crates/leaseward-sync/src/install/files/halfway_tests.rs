@@ -53,7 +53,7 @@ fn failed_switch_is_undone() {
 }
 
 #[test]
-fn a_switch_that_failed_halfway_is_played_when_the_set_is_opened_and_nothing_else_was_staged() {
+fn failed_switch_is_replayed_on_open_if_nothing_else_was_staged() {
     let place = Place::new();
     let mut open = place.open();
     place.apply(&mut open, 1, &published(&[("a", "1"), ("z", "1")])).unwrap();
@@ -71,7 +71,7 @@ fn a_switch_that_failed_halfway_is_played_when_the_set_is_opened_and_nothing_els
 }
 
 #[test]
-fn what_a_program_wrote_since_is_not_replaced_by_a_switch_that_is_played_later() {
+fn replayed_switch_keeps_a_programs_newer_file() {
     let (place, ignore) = (Place::new(), Patterns::new(&["z".to_owned()]).unwrap());
     let open = || InPlace::open_with_ignored(&place.dirs, &ignore).unwrap().with_reserve(0);
     let (mut first, two) = (open(), published(&[(SHUT, "2"), ("z", "2")]));
@@ -85,7 +85,7 @@ fn what_a_program_wrote_since_is_not_replaced_by_a_switch_that_is_played_later()
 }
 
 #[test]
-fn what_is_staged_for_one_version_is_never_put_for_another_whoever_dies_in_between() {
+fn staged_files_are_never_installed_for_another_version_after_a_crash() {
     for is_unstaged in [false, true] {
         let place = Place::new();
         let mut open = place.open();
@@ -122,7 +122,7 @@ fn what_is_staged_for_one_version_is_never_put_for_another_whoever_dies_in_betwe
 }
 
 #[test]
-fn what_somebody_put_where_a_failed_version_wanted_a_file_is_his() {
+fn unmanaged_file_at_a_failed_versions_path_stays_unmanaged() {
     let place = Place::new();
     let mut open = place.open();
     place.apply(&mut open, 1, &published(&[("a", "1")])).unwrap();
@@ -136,7 +136,7 @@ fn what_somebody_put_where_a_failed_version_wanted_a_file_is_his() {
 }
 
 #[test]
-fn of_several_edits_before_a_switch_has_ended_the_first_ones_and_the_last_one_are_kept() {
+fn first_and_last_edits_during_an_interrupted_switch_are_backed_up() {
     let place = Place::new();
     let mut open = place.open();
     place.apply(&mut open, 1, &published(&[("a", "1")])).unwrap();
@@ -150,7 +150,7 @@ fn of_several_edits_before_a_switch_has_ended_the_first_ones_and_the_last_one_ar
 }
 
 #[test]
-fn halves_are_bounded_however_often_it_is_tried() {
+fn records_of_interrupted_switches_are_bounded() {
     use crate::limits::HALVES_MAX;
     let place = Place::new();
     let mut open = place.open();
@@ -175,7 +175,7 @@ fn halves_are_bounded_however_often_it_is_tried() {
 }
 
 #[test]
-fn a_staged_file_that_a_power_cut_took_is_missed() {
+fn staged_file_lost_in_a_power_cut_is_detected() {
     let place = Place::new();
     let mut open = place.open();
     place.apply(&mut open, 1, &published(&[("a", "1"), ("b", "1")])).unwrap();
@@ -193,7 +193,7 @@ fn a_staged_file_that_a_power_cut_took_is_missed() {
 }
 
 #[test]
-fn a_journal_that_stands_by_a_name_that_was_not_made_durable_is_not_played_with_another_versions_files() {
+fn journal_restored_by_a_power_cut_is_not_replayed_with_other_files() {
     let place = Place::new();
     let mut open = place.open();
     place.apply(&mut open, 1, &published(&[("a", "1"), ("b", "1")])).unwrap();

@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_of_the_file_in_a_child_that_is_starting_does_not_keep_the_lock() {
+    fn duplicated_descriptor_does_not_keep_the_lock() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("lock");
         let lock = Lock::take(&path).unwrap();

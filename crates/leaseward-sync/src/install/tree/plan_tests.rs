@@ -99,7 +99,7 @@ fn a_file_stays_only_with_its_path_content_mode_and_attributes() {
 }
 
 #[test]
-fn what_stays_is_linked_where_it_is_and_what_moved_from_where_it_was() {
+fn unchanged_and_moved_files_are_linked() {
     check(
         "a=1, b=2, d, d/e=3",
         &[source_tree("a=1, c=2, d, d/e=3", &[10, 11, 0, 12])],
@@ -136,7 +136,7 @@ fn what_stays_is_linked_where_it_is_and_what_moved_from_where_it_was() {
 }
 
 #[test]
-fn no_inode_is_linked_twice_whoever_has_it() {
+fn no_inode_is_linked_twice() {
     // A user has hard-linked two paths.
     check(
         "a=1, b=1",
@@ -173,7 +173,7 @@ fn no_inode_is_linked_twice_whoever_has_it() {
 }
 
 #[test]
-fn only_proven_files_lend_and_the_live_tree_does_first() {
+fn only_verified_files_are_reused_and_the_live_tree_is_preferred() {
     check(
         "a=1, b=2",
         &[source_tree("a=1, b=2", &[0, 11])],
@@ -212,7 +212,7 @@ fn only_proven_files_lend_and_the_live_tree_does_first() {
 }
 
 #[test]
-fn chunks_of_what_is_written_come_from_proven_files_and_those_of_the_rest_are_not_looked_for() {
+fn only_chunks_of_written_files_are_taken_from_verified_files() {
     check(
         "a=one+four+three, b=same+text",
         &[source_tree("a=one+two+three, b=same+text, c=four+five", &[10, 11, 0]), source_tree("z=zzz+four", &[20])],

@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_valid_slot_counts_whatever_a_torn_write_left() {
+    fn torn_write_leaves_the_newest_valid_slot() {
         let temp = tempfile::tempdir().unwrap();
         let dir = Dir::open(temp.path()).unwrap();
         let mut slots = Slots::open(&dir).unwrap();
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_put_and_never_synced_is_not_taken_for_what_the_file_says() {
+    fn unsynced_state_is_not_trusted() {
         let temp = tempfile::tempdir().unwrap();
         let dir = Dir::open(temp.path()).unwrap();
         let mut slots = Slots::open(&dir).unwrap();
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn the_stored_form_stays() {
+    fn stored_format_is_stable() {
         let hex: String = encode(3, &state(1)).iter().map(|byte| format!("{byte:02x}")).collect();
         expect_test::expect!["4c5753546648800803000000000000000102010100000000000000010101010101010101010101010101010101010101010101010101010101010101000000000000000700000000000000010000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000102000000000000000202020202020202020202020202020202020202020202020202020202020202020000000000000007000000000000000200000000000000"].assert_eq(&hex);
     }

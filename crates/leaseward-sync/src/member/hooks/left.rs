@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_left_running_is_ended_with_its_children_and_nobody_else_is() {
+    fn only_the_orphaned_hook_and_its_children_are_killed() {
         let temp = tempfile::tempdir().unwrap();
         let noted = || fs::read_to_string(temp.path().join(NAME)).unwrap();
         let (mut leader, pid, note) = family(temp.path());

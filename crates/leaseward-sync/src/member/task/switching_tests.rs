@@ -61,7 +61,7 @@ impl Place {
 }
 
 #[test]
-fn the_way_back_from_a_switch_that_could_not_be_ended_leads_to_what_was_live() {
+fn rollback_after_an_incomplete_switch_targets_the_last_live_version() {
     for is_noted in [true, false] {
         let place = Place::new();
         let (mut disk, due) = (place.open(), ReloadMarker::of(&place.dirs));
@@ -78,7 +78,7 @@ fn the_way_back_from_a_switch_that_could_not_be_ended_leads_to_what_was_live() {
 }
 
 #[test]
-fn the_way_back_does_not_lead_to_a_version_that_could_only_halfway_be_taken_back() {
+fn rollback_does_not_target_a_partly_rolled_back_version() {
     let place = Place::new();
     let (mut disk, due) = (place.open(), ReloadMarker::of(&place.dirs));
     let two = place.apply(&mut disk, 2);
@@ -90,7 +90,7 @@ fn the_way_back_does_not_lead_to_a_version_that_could_only_halfway_be_taken_back
 }
 
 #[test]
-fn a_note_is_never_half_of_one() {
+fn reload_marker_is_replaced_atomically() {
     let place = Place::new();
     let (disk, due) = (place.open(), ReloadMarker::of(&place.dirs));
     let live = |version| Live { version, manifest: crate::digest_of(b"any") };

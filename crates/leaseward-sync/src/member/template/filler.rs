@@ -369,7 +369,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_death_that_no_template_caused_is_tried_again() {
+    fn renderer_exit_that_no_template_caused_is_retryable() {
         let facts = Facts::default();
         for (exe, script) in [("/bin/sh", "kill -KILL $$"), ("/bin/sh", "exit 1"), ("/no/such/program", "")] {
             let filler = Filler { exe: exe.into(), arguments: vec!["-c".into(), script.into()] };

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn every_damage_of_a_blob_is_detected_named_and_mended_by_another_put() {
+fn corrupt_blob_is_detected_reported_and_repaired_by_a_put() {
     let temp = tempfile::tempdir().unwrap();
     let kept = store(&temp);
     let (digest, bytes) = blob(1);
@@ -78,7 +78,7 @@ fn every_damage_of_a_table_sets_the_pack_aside_and_the_store_opens() {
 }
 
 #[test]
-fn a_pack_that_is_gone_is_missed_once_somebody_asks_for_what_it_held() {
+fn missing_pack_is_detected_on_read() {
     let temp = tempfile::tempdir().unwrap();
     let store = store(&temp);
     let blobs: Vec<_> = (0..4).map(blob).collect();
@@ -92,7 +92,7 @@ fn a_pack_that_is_gone_is_missed_once_somebody_asks_for_what_it_held() {
 }
 
 #[test]
-fn what_does_not_match_its_name_is_not_stored() {
+fn blob_with_a_wrong_digest_is_not_stored() {
     let temp = tempfile::tempdir().unwrap();
     let store = store(&temp);
     let ((digest, bytes), (other, _)) = (blob(1), blob(2));
@@ -109,7 +109,7 @@ fn what_does_not_match_its_name_is_not_stored() {
 }
 
 #[test]
-fn what_another_voter_has_verified_is_looked_at_by_its_checksum() {
+fn frame_verified_by_another_voter_is_checked_by_checksum() {
     let temp = tempfile::tempdir().unwrap();
     let store = store(&temp);
     let ((digest, bytes), (other, _)) = (blob(1), blob(2));
@@ -128,7 +128,7 @@ fn what_another_voter_has_verified_is_looked_at_by_its_checksum() {
 }
 
 #[test]
-fn what_cannot_be_looked_at_now_stays_as_it_is() {
+fn temporarily_unreadable_blob_is_not_replaced() {
     let temp = tempfile::tempdir().unwrap();
     let first = store(&temp);
     let (digest, bytes) = blob(1);

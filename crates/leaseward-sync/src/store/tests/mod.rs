@@ -76,7 +76,7 @@ fn the_wire_form_goes_from_store_to_store() {
 }
 
 #[test]
-fn a_repeated_put_writes_nothing_and_a_death_leaves_no_litter() {
+fn repeated_put_writes_nothing_and_a_crash_leaves_no_files() {
     let temp = tempfile::tempdir().unwrap();
     let first = store(&temp);
     let (digest, bytes) = blob(1);
@@ -106,7 +106,7 @@ fn threads_may_put_the_same_blobs() {
 }
 
 #[test]
-fn what_nobody_took_leaves_nothing_behind() {
+fn abandoned_batch_leaves_no_files() {
     let temp = tempfile::tempdir().unwrap();
     let (digest, bytes) = blob(1);
     let frame = frame::pack(&bytes).unwrap();
@@ -131,7 +131,7 @@ fn what_nobody_took_leaves_nothing_behind() {
 }
 
 #[test]
-fn the_newest_copy_stands_after_a_start() {
+fn newest_copy_wins_after_a_restart() {
     let temp = tempfile::tempdir().unwrap();
     let first = store(&temp);
     let blobs: Vec<_> = (0..3).map(blob).collect();
@@ -160,7 +160,7 @@ fn a_pack_that_was_read_last_is_closed_when_it_is_removed() {
 }
 
 #[test]
-fn a_store_of_single_files_is_taken_over() {
+fn legacy_store_is_migrated() {
     let temp = tempfile::tempdir().unwrap();
     let blobs: Vec<_> = (0..50).map(blob).collect();
     let path = |digest: Digest| {
@@ -183,7 +183,7 @@ fn a_store_of_single_files_is_taken_over() {
 }
 
 #[test]
-fn the_stored_form_stays() {
+fn stored_format_is_stable() {
     let temp = tempfile::tempdir().unwrap();
     let store = store(&temp);
     store.put(digest_of(b"leaseward"), b"leaseward").unwrap();

@@ -5,7 +5,7 @@ use crate::limits::{MOVED_BYTES_MAX, PACKS_SMALL_MAX};
 use crate::store::compact::round_length;
 
 #[test]
-fn compacting_gives_room_back_and_loses_nothing() {
+fn compaction_frees_space_and_loses_nothing() {
     let temp = tempfile::tempdir().unwrap();
     let first = store(&temp);
     let blobs: Vec<_> = (0..100).map(blob).collect();
@@ -54,7 +54,7 @@ fn a_damaged_blob_keeps_its_pack_when_the_rest_moves() {
 }
 
 #[test]
-fn compacting_takes_little_room_at_a_time_also_from_the_floor() {
+fn compaction_uses_little_space_at_a_time_and_may_use_the_reserve() {
     let place = |pack, length| (Place { pack, offset: 0, length }, Digest([0; 32]));
     let half = MOVED_BYTES_MAX as u32 / 2;
     let moving = [place(1, half), place(1, half), place(2, 1), place(2, half), place(3, half - 1), place(4, 1)];
@@ -108,7 +108,7 @@ fn many_small_packs_become_few() {
 }
 
 #[test]
-fn whoever_reads_while_it_settles_and_is_compacted_finds_everything() {
+fn reads_succeed_during_settling_and_compaction() {
     let temp = tempfile::tempdir().unwrap();
     let store = store(&temp);
     for round in 0..20 {

@@ -38,7 +38,7 @@ fn loose_blobs_are_read_and_not_counted_on_until_they_settle() {
 }
 
 #[test]
-fn what_came_uncompressed_is_compressed_before_it_is_kept_and_given_away_so_already() {
+fn uncompressed_blob_is_compressed_before_it_is_stored_or_sent() {
     let temp = tempfile::tempdir().unwrap();
     let store = store(&temp);
     let text = b"timeout = 30\n".repeat(10_000);
@@ -59,7 +59,7 @@ fn what_came_uncompressed_is_compressed_before_it_is_kept_and_given_away_so_alre
 }
 
 #[test]
-fn what_came_uncompressed_is_kept_as_it_is_where_there_is_no_room_for_another_copy() {
+fn uncompressed_blob_stays_so_without_space_for_a_copy() {
     let temp = tempfile::tempdir().unwrap();
     let text = b"timeout = 30\n".repeat(10_000);
     let (digest, mut full) = (digest_of(&text), store(&temp));
@@ -89,7 +89,7 @@ fn a_name_that_is_not_yet_durable_does_not_count() {
 }
 
 #[test]
-fn whoever_settles_finds_everything_durable_though_another_one_began_with_it() {
+fn settle_covers_packs_that_another_thread_began_to_settle() {
     let temp = tempfile::tempdir().unwrap();
     let store = store(&temp);
     for round in 0..100 {
@@ -107,7 +107,7 @@ fn whoever_settles_finds_everything_durable_though_another_one_began_with_it() {
 }
 
 #[test]
-fn whoever_brought_and_settled_finds_it_durable_though_others_bring_it_too() {
+fn settled_blob_is_durable_despite_concurrent_puts() {
     let temp = tempfile::tempdir().unwrap();
     let store = store(&temp);
     let start = std::sync::Barrier::new(3);
@@ -129,7 +129,7 @@ fn whoever_brought_and_settled_finds_it_durable_though_others_bring_it_too() {
 }
 
 #[test]
-fn what_could_not_be_settled_is_settled_by_the_next_one() {
+fn next_settle_completes_a_failed_one() {
     let temp = tempfile::tempdir().unwrap();
     let store = store(&temp);
     let (one, other) = ([blob(1), blob(2)], [blob(3)]);
@@ -154,7 +154,7 @@ fn what_could_not_be_settled_is_settled_by_the_next_one() {
 }
 
 #[test]
-fn after_a_sync_that_failed_another_file_is_synced_and_not_that_one() {
+fn failed_sync_is_retried_on_a_new_file() {
     let temp = tempfile::tempdir().unwrap();
     let store = store(&temp);
     let blobs: Vec<_> = (0..3).map(blob).collect();
@@ -181,7 +181,7 @@ fn unsyncable() -> Arc<File> {
 }
 
 #[test]
-fn so_many_loose_packs_that_not_all_are_open_are_synced_with_their_file_system() {
+fn too_many_loose_packs_are_synced_with_syncfs() {
     let temp = tempfile::tempdir().unwrap();
     let store = store(&temp);
     let blobs: Vec<_> = (0..=PACKS_OPEN_MAX as u32).map(blob).collect();
@@ -201,7 +201,7 @@ fn so_many_loose_packs_that_not_all_are_open_are_synced_with_their_file_system()
 }
 
 #[test]
-fn what_a_failed_sync_took_is_missed_and_said() {
+fn blob_lost_in_a_failed_sync_is_reported_missing() {
     let temp = tempfile::tempdir().unwrap();
     let store = store(&temp);
     let blobs: Vec<_> = (0..2).map(blob).collect();
@@ -220,7 +220,7 @@ fn what_a_failed_sync_took_is_missed_and_said() {
 }
 
 #[test]
-fn names_whose_sync_failed_do_not_count_and_what_they_name_is_written_again() {
+fn packs_are_rewritten_after_a_failed_directory_sync() {
     // Each pack is synced, or the whole file system if there are many; then the directory.
     for (packs, fails) in [(1, 0), (PACKS_OPEN_MAX + 1, 0), (PACKS_OPEN_MAX + 1, 1)] {
         let temp = tempfile::tempdir().unwrap();
@@ -255,7 +255,7 @@ fn names_whose_sync_failed_do_not_count_and_what_they_name_is_written_again() {
 
 /// The kernel reports a failed sync once, to the first caller.
 #[test]
-fn a_sync_that_failed_for_a_compaction_failed_for_whoever_settles_too() {
+fn failed_sync_in_a_compaction_also_fails_for_settle() {
     let temp = tempfile::tempdir().unwrap();
     let store = store(&temp);
     let worn: Vec<_> = (0..10).map(blob).collect();

@@ -28,7 +28,7 @@ fn numbered(files: usize, changed: usize) -> Published {
 }
 
 #[test]
-fn an_apply_touches_what_changes_and_nothing_else() {
+fn apply_touches_only_changed_entries() {
     let (one, two, three) = (numbered(100, 1), numbered(100, 2), numbered(100, 3));
     let machine = Machine::new();
     let mut applier = machine.open();
@@ -73,7 +73,7 @@ fn files_that_move_are_neither_written_nor_read() {
 }
 
 #[test]
-fn a_small_set_is_built_when_it_is_wanted() {
+fn small_set_is_not_prelinked() {
     let machine = Machine::new();
     let mut applier = machine.open();
     applier.prelink_min_files = 3;
@@ -87,7 +87,7 @@ fn a_small_set_is_built_when_it_is_wanted() {
 }
 
 #[test]
-fn paths_may_become_anything_else() {
+fn paths_may_change_their_type() {
     let trees: [&[(&str, &str)]; 6] = [
         &[("a", "1"), ("b/c/d", "1"), ("b/e", "1"), ("l", "-> a"), ("same", "s")],
         &[("a/b", "1"), ("b/c", "1"), ("b/e", "1"), ("l", "-> same"), ("same", "s")],
@@ -112,7 +112,7 @@ fn paths_may_become_anything_else() {
 }
 
 #[test]
-fn a_directory_may_get_another_mode_and_what_is_in_it_stays() {
+fn directory_mode_change_keeps_its_entries() {
     let source = tempfile::tempdir().unwrap();
     write(source.path(), &[("d/a", "1"), ("d/b", "1"), ("d/sub/c", "1")]);
     let mode = |path: &str, mode| fs::set_permissions(source.path().join(path), fs::Permissions::from_mode(mode));
@@ -135,7 +135,7 @@ fn a_directory_may_get_another_mode_and_what_is_in_it_stays() {
 }
 
 #[test]
-fn a_tree_that_somebody_changed_meanwhile_is_not_made_live() {
+fn tampered_prelinked_tree_does_not_become_live() {
     let machine = Machine::new();
     let mut applier = machine.open();
     put(&mut applier, 1, &numbered(10, 1)).unwrap();
@@ -154,7 +154,7 @@ fn a_tree_that_somebody_changed_meanwhile_is_not_made_live() {
 type ByHand = fn(&Path);
 
 #[test]
-fn what_somebody_did_to_a_file_that_stays_is_found_before_the_switch_and_put_right_at_once() {
+fn edit_to_a_reused_file_is_found_before_the_switch_and_repaired() {
     fn hidden(path: &Path) {
         let times = fs::metadata(path).unwrap();
         fs::write(path, "6").unwrap();
@@ -221,7 +221,7 @@ fn wait(applier: &mut Applier) {
 }
 
 #[test]
-fn what_somebody_touches_at_the_very_switch_is_found_after_it() {
+fn edit_during_the_switch_is_found_afterwards() {
     let machine = Machine::new();
     let mut applier = machine.open();
     put(&mut applier, 1, &numbered(10, 1)).unwrap();
@@ -240,7 +240,7 @@ fn what_somebody_touches_at_the_very_switch_is_found_after_it() {
 }
 
 #[test]
-fn a_tree_is_looked_at_again_after_a_program_that_checks_it() {
+fn tree_is_checked_again_after_a_check_hook() {
     let machine = Machine::new();
     let mut applier = machine.open();
     put(&mut applier, 1, &numbered(10, 1)).unwrap();
@@ -253,7 +253,7 @@ fn a_tree_is_looked_at_again_after_a_program_that_checks_it() {
 }
 
 #[test]
-fn what_is_staged_is_looked_at_however_long_it_waited() {
+fn staged_tree_is_checked_however_long_it_waited() {
     let files = |number| [("d/f", number), ("d/stays", "s"), ("e/stays", "e"), ("link", "-> d/f")];
     let cases: [(&str, ByHand, &str); 7] = [
         ("edited", hidden, "app/d/stays"),
@@ -288,7 +288,7 @@ fn what_is_staged_is_looked_at_however_long_it_waited() {
 }
 
 #[test]
-fn a_plan_may_be_old_when_it_is_carried_out() {
+fn outdated_plan_is_safe_to_apply() {
     let files = |number| [("f", number), ("stays", "s")];
     for (what, by_hand) in [("edited", hidden as ByHand), ("chmod", opened_to_all)] {
         for begun_ahead in [true, false] {
@@ -307,7 +307,7 @@ fn a_plan_may_be_old_when_it_is_carried_out() {
 }
 
 #[test]
-fn a_plan_from_before_the_next_tree_was_begun_is_not_trusted_either() {
+fn plan_from_before_prelinking_is_not_trusted() {
     for by_hand in [hidden as ByHand, opened_to_all] {
         let machine = Machine::new();
         let mut applier = machine.open();
@@ -331,7 +331,7 @@ fn a_plan_from_before_the_next_tree_was_begun_is_not_trusted_either() {
 }
 
 #[test]
-fn another_tree_of_the_same_number_is_staged_anew() {
+fn different_tree_with_the_same_number_is_staged_again() {
     let machine = Machine::new();
     let mut applier = machine.open();
     let (one, two) = (numbered(10, 1), numbered(10, 2));
@@ -342,7 +342,7 @@ fn another_tree_of_the_same_number_is_staged_anew() {
 }
 
 #[test]
-fn what_is_staged_for_another_owner_is_forgotten() {
+fn owner_change_discards_the_staged_version() {
     let machine = Machine::new();
     let mut applier = machine.open();
     let (one, two) = (numbered(10, 1), numbered(10, 2));
@@ -359,7 +359,7 @@ fn what_is_staged_for_another_owner_is_forgotten() {
 }
 
 #[test]
-fn when_the_tree_that_was_begun_is_gone_every_file_is_looked_at() {
+fn every_file_is_checked_if_the_prelinked_tree_is_gone() {
     let machine = Machine::new();
     let mut applier = machine.open();
     put(&mut applier, 1, &numbered(10, 1)).unwrap();
@@ -386,7 +386,7 @@ fn an_edit_in_place_is_in_both_trees_and_in_no_new_version() {
 }
 
 #[test]
-fn an_edit_while_the_next_tree_is_begun_is_found_however_well_hidden() {
+fn disguised_edit_during_prelinking_is_found() {
     let machine = Machine::new();
     let mut applier = machine.open();
     put(&mut applier, 1, &Published::new(&[("a", "1"), ("keep", "good")])).unwrap();

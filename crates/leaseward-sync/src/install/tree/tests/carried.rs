@@ -51,7 +51,7 @@ fn work(target: &Path) {
 }
 
 #[test]
-fn what_programs_do_to_their_files_during_a_switch_is_not_undone() {
+fn programs_changes_during_a_switch_are_preserved() {
     let (machine, two) = machine();
     let (target, kept) = (machine.dirs.target.clone(), inode(&machine.path("left.db")));
     let done = AtomicBool::new(false);
@@ -81,7 +81,7 @@ fn what_programs_do_to_their_files_during_a_switch_is_not_undone() {
 }
 
 #[test]
-fn a_program_that_comes_in_between_has_the_last_word() {
+fn programs_concurrent_write_wins() {
     // The program replaces its file before the nth step.
     for nth in 0.. {
         let (machine, two) = machine();
@@ -112,7 +112,7 @@ fn a_program_that_comes_in_between_has_the_last_word() {
 }
 
 #[test]
-fn a_death_during_it_leaves_whole_files_and_nothing_beside_the_trees() {
+fn crash_during_preservation_leaves_complete_files_and_no_leftovers() {
     for nth in 0.. {
         let (machine, two) = machine();
         let (target, mut count) = (machine.dirs.target.clone(), 0);
@@ -175,7 +175,7 @@ impl Drop for NoLinks {
 }
 
 #[test]
-fn what_cannot_be_linked_is_moved_once_the_switch_is_durable() {
+fn unlinkable_file_is_moved_once_the_switch_is_durable() {
     let (machine, two) = machine();
     let (target, kept) = (machine.dirs.target.clone(), inode(&machine.path("left.db")));
     let _no_links = NoLinks::now();
@@ -205,7 +205,7 @@ fn what_cannot_be_linked_is_moved_once_the_switch_is_durable() {
 }
 
 #[test]
-fn a_newer_file_that_cannot_be_linked_takes_the_place_of_the_one_that_was() {
+fn newer_unlinkable_file_replaces_the_preserved_one() {
     let (machine, two) = machine();
     let target = machine.dirs.target.clone();
     let mut applier = machine.open();
@@ -225,7 +225,7 @@ fn a_newer_file_that_cannot_be_linked_takes_the_place_of_the_one_that_was() {
 
 /// `cp -al` makes a backup that shares its files with the set.
 #[test]
-fn a_backup_of_links_to_the_sets_own_files_holds_up_no_version() {
+fn hard_linked_backup_of_managed_files_blocks_no_version() {
     let (machine, two) = machine();
     let mut applier = machine.open();
     ignoring(&mut applier);
@@ -242,7 +242,7 @@ fn a_backup_of_links_to_the_sets_own_files_holds_up_no_version() {
 
 /// The restored tree has another root inode.
 #[test]
-fn a_restored_tree_with_what_programs_wrote_in_it_is_the_sets_if_that_is_known() {
+fn restored_tree_with_ignored_files_is_recognized() {
     let (machine, two) = machine();
     let copied = machine.temp.path().join("copied");
     let copy = |from: &Path, to: &Path| {
@@ -269,7 +269,7 @@ fn a_restored_tree_with_what_programs_wrote_in_it_is_the_sets_if_that_is_known()
 }
 
 #[test]
-fn what_a_program_removes_frees_its_room_though_the_old_tree_is_kept() {
+fn removed_ignored_file_frees_its_space_in_the_retained_tree() {
     let (machine, two) = machine();
     let mut applier = machine.open();
     ignoring(&mut applier);
@@ -288,7 +288,7 @@ fn what_a_program_removes_frees_its_room_though_the_old_tree_is_kept() {
 
 /// The path is ignored, but the first version has it too.
 #[test]
-fn what_the_old_version_names_stays_in_its_tree() {
+fn ignored_file_of_the_old_version_stays_in_its_tree() {
     let machine = Machine::new();
     let mut applier = machine.open();
     ignoring(&mut applier);
@@ -301,7 +301,7 @@ fn what_the_old_version_names_stays_in_its_tree() {
 }
 
 /// Runs `work` with file permissions enforced, even for root.
-fn by_the_modes(work: impl FnOnce() + Send) {
+fn with_permissions_enforced(work: impl FnOnce() + Send) {
     use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
     std::thread::scope(|scope| {
         let worker = scope.spawn(move || {
@@ -315,7 +315,7 @@ fn by_the_modes(work: impl FnOnce() + Send) {
 }
 
 #[test]
-fn directories_that_their_owner_may_not_change_go_along_with_what_is_in_them() {
+fn read_only_directories_are_preserved_with_their_entries() {
     let machine = Machine::new();
     let mode = |path: &str| fs::metadata(machine.path(path)).unwrap().mode() & 0o777;
     let shut = |path: &str| fs::set_permissions(machine.path(path), fs::Permissions::from_mode(0o555)).unwrap();
@@ -326,7 +326,7 @@ fn directories_that_their_owner_may_not_change_go_along_with_what_is_in_them() {
     fs::write(source.path().join("a"), "2").unwrap();
     fs::set_permissions(source.path().join("ours"), fs::Permissions::from_mode(0o555)).unwrap();
     let two = Published::of(source.path());
-    by_the_modes(|| {
+    with_permissions_enforced(|| {
         let mut applier = machine.open();
         ignoring(&mut applier);
         put(&mut applier, 1, &one).unwrap();
@@ -376,7 +376,7 @@ fn a_version_that_would_leave_a_programs_files_behind_is_refused() {
             fs::set_permissions(&deep, fs::Permissions::from_mode(mode)).unwrap();
         };
         give(12345, mode);
-        by_the_modes(|| {
+        with_permissions_enforced(|| {
             let (mut applier, _no_links) = (machine.open(), NoLinks::now());
             ignoring(&mut applier);
             let stage = |applier: &mut Applier| applier.stage(2, &two.manifest, &mut |digest| two.give(digest));

@@ -45,7 +45,7 @@ fn recover_dying(machine: &Machine, whole: impl Fn()) -> Applier {
 }
 
 #[test]
-fn the_live_tree_is_the_old_or_the_new_one_after_death_at_every_step() {
+fn live_tree_is_old_or_new_after_a_crash_at_any_step() {
     let versions = versions();
     let (mut olds, mut news) = (0, 0);
     for n in 0.. {

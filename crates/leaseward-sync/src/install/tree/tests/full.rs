@@ -31,7 +31,7 @@ fn a_version_that_does_not_fit_is_refused_with_the_numbers() {
 }
 
 #[test]
-fn the_tree_that_was_live_before_makes_room_for_the_next_one_if_that_is_enough() {
+fn previous_tree_is_deleted_if_that_frees_enough_space() {
     let Some(disk) = SmallDisk::new("size=3m") else { return };
     let machine = machine_on(&disk);
     let mut applier = machine.open();
@@ -58,7 +58,7 @@ fn the_tree_that_was_live_before_makes_room_for_the_next_one_if_that_is_enough()
 }
 
 #[test]
-fn too_few_inodes_are_noticed_before() {
+fn inode_shortage_is_detected_before_writing() {
     let Some(disk) = SmallDisk::new("size=8m,nr_inodes=40") else { return };
     let machine = machine_on(&disk);
     let names: Vec<String> = (0..60).map(|i| format!("f{i}")).collect();
@@ -96,7 +96,7 @@ fn a_disk_that_fills_up_meanwhile_leaves_the_old_version_and_no_litter() {
 }
 
 #[test]
-fn wherever_the_room_ends_the_old_version_or_the_new_one_is_live() {
+fn full_disk_at_any_point_leaves_the_old_or_the_new_version_live() {
     let (one, two) = (
         Published::new(&[("a", "1"), ("gone/b", "1")]),
         Published::new(&[("a", &noise(40_000)), ("new/c", "2"), ("d", "-> a")]),
@@ -135,7 +135,7 @@ fn name(version: &Published) -> Digest {
 }
 
 #[test]
-fn a_full_store_says_so_and_leaves_nothing_half_written() {
+fn full_store_reports_it_and_leaves_no_partial_data() {
     let Some(disk) = SmallDisk::new("size=1m") else { return };
     let store = BlobStore::open(&disk.path().join("blobs")).unwrap().with_floor(0);
     let small = b"small".to_vec();
@@ -156,7 +156,7 @@ fn a_full_store_says_so_and_leaves_nothing_half_written() {
 }
 
 #[test]
-fn a_store_in_the_old_form_is_opened_on_a_full_disk_and_taken_over_where_there_is_room() {
+fn legacy_store_opens_on_a_full_disk_and_migrates_later() {
     // Smaller than half of the store's reserve.
     let Some(disk) = SmallDisk::new("size=1m") else { return };
     let bytes = b"small".to_vec();

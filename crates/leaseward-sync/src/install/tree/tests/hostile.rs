@@ -57,7 +57,7 @@ fn a_directory_that_is_swapped_for_a_link_while_we_build_is_not_followed() {
 }
 
 #[test]
-fn a_live_directory_that_was_replaced_by_a_link_lends_nothing() {
+fn live_directory_replaced_by_a_link_is_not_reused() {
     let outside = tempfile::tempdir().unwrap();
     write(outside.path(), &[("deep/a", "same"), ("secret", "s")]);
     let machine = Machine::new();
@@ -74,7 +74,7 @@ fn a_live_directory_that_was_replaced_by_a_link_lends_nothing() {
 }
 
 #[test]
-fn a_target_that_is_not_ours_is_refused_unless_it_is_empty_or_equal() {
+fn unmanaged_target_is_refused_unless_empty_or_equal() {
     let one = Published::new(&[("a", "1")]);
     let machine = Machine::new();
     write(&machine.dirs.target, &[("a", "somebody's")]);
@@ -114,7 +114,7 @@ fn wrong_bytes_from_the_source_never_reach_the_live_tree() {
 }
 
 #[test]
-fn chunks_that_are_not_the_file_are_refused() {
+fn chunks_that_do_not_match_the_file_digest_are_refused() {
     let text: String = (0..100_000).map(|i| format!("{i} ")).collect();
     let mut version = Published::new(&[("big", &text)]);
     if let ManifestNode::File { digest, .. } = &mut version.manifest.entries[0].node {
@@ -126,7 +126,7 @@ fn chunks_that_are_not_the_file_are_refused() {
 }
 
 #[test]
-fn an_old_tree_that_cannot_be_removed_keeps_no_version_away() {
+fn undeletable_old_tree_blocks_no_version() {
     let machine = Machine::new();
     let mut applier = machine.open();
     let version = |n: u64| Published::new(&[("a", n.to_string().as_str())]);

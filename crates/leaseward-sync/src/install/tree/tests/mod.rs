@@ -118,7 +118,7 @@ pub(super) fn inode(path: &Path) -> u64 {
 }
 
 #[test]
-fn what_is_published_is_what_is_applied_with_modes_links_and_empty_directories() {
+fn apply_reproduces_modes_links_and_empty_directories() {
     let source = tempfile::tempdir().unwrap();
     let large: String = (0..80_000).map(|i| format!("line {i}\n")).collect();
     write(
@@ -184,7 +184,7 @@ fn verification_names_every_difference() {
 }
 
 #[test]
-fn a_directory_that_somebody_put_in_its_place_before_the_switch_is_not_displaced() {
+fn directory_swapped_in_before_the_switch_is_not_replaced() {
     let machine = Machine::new();
     let mut applier = machine.open();
     let (one, two) = (Published::new(&[("a", "1")]), Published::new(&[("a", "2")]));
@@ -198,7 +198,7 @@ fn a_directory_that_somebody_put_in_its_place_before_the_switch_is_not_displaced
 }
 
 #[test]
-fn a_file_that_is_damaged_though_it_looks_as_it_did_is_made_anew_after_every_file_was_read() {
+fn silently_corrupt_file_is_rewritten_after_full_verification() {
     let machine = Machine::new();
     let mut applier = machine.open();
     let one = Published::new(&[("a", "1"), ("b", "1")]);

@@ -17,7 +17,7 @@ fn mounted(machine: &Machine, relative: &str) -> Option<(Mount, PathBuf)> {
 }
 
 #[test]
-fn a_directory_in_which_something_is_mounted_is_not_switched() {
+fn tree_with_a_mount_is_not_switched() {
     let machine = Machine::new();
     let mut applier = machine.open();
     ignoring(&mut applier);
@@ -48,7 +48,7 @@ fn a_directory_in_which_something_is_mounted_is_not_switched() {
 }
 
 #[test]
-fn what_is_mounted_in_a_tree_that_is_to_go_outlives_it() {
+fn mount_in_an_old_tree_survives_its_removal() {
     for name in ["prev", "gone", "next"] {
         let machine = Machine::new();
         let mut applier = machine.open();
@@ -70,7 +70,7 @@ fn what_is_mounted_in_a_tree_that_is_to_go_outlives_it() {
 }
 
 #[test]
-fn what_was_mounted_over_the_whole_tree_for_a_while_leaves_it_ours() {
+fn temporary_mount_over_the_tree_leaves_it_managed() {
     for is_opened_anew in [false, true] {
         let (machine, two) = (Machine::new(), Published::new(&[("a", "2")]));
         let mut applier = machine.open();

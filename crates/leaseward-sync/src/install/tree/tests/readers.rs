@@ -64,7 +64,7 @@ fn a_reader_that_opens_the_directory_once_sees_one_version() {
 }
 
 #[test]
-fn the_look_has_teeth_it_catches_a_writer_that_renames_file_by_file() {
+fn reader_check_catches_a_writer_that_renames_file_by_file() {
     let temp = tempfile::tempdir().unwrap();
     let target = temp.path().join("app");
     fs::create_dir(&target).unwrap();

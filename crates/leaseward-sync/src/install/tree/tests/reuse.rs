@@ -8,7 +8,7 @@ fn offline(applier: &mut Applier, number: u64, version: &Published) -> Result<Ap
 }
 
 #[test]
-fn unchanged_files_keep_their_inode_and_a_way_back_needs_no_source() {
+fn unchanged_files_keep_their_inode_and_rollback_needs_no_source() {
     let machine = Machine::new();
     let mut applier = machine.open();
     let (one, two) = (Published::new(&[("a", "1"), ("keep", "k")]), Published::new(&[("a", "2"), ("keep", "k")]));
@@ -24,7 +24,7 @@ fn unchanged_files_keep_their_inode_and_a_way_back_needs_no_source() {
 }
 
 #[test]
-fn a_stamp_that_still_fits_spares_the_reading() {
+fn file_with_a_matching_stamp_is_not_read() {
     let machine = Machine::new();
     put(&mut machine.open(), 1, &Published::new(&[("a", "1")])).unwrap();
     let applier = machine.open();
@@ -54,7 +54,7 @@ fn stamps_still_fit_after_an_older_tree_with_the_same_inodes_was_removed() {
 }
 
 #[test]
-fn an_edit_between_the_switch_and_what_is_left_to_do_is_found_however_well_hidden() {
+fn disguised_edit_between_the_switch_and_its_cleanup_is_found() {
     let machine = Machine::new();
     let mut applier = machine.open();
     put(&mut applier, 1, &Published::new(&[("a", "1"), ("keep", "good")])).unwrap();
@@ -72,7 +72,7 @@ fn an_edit_between_the_switch_and_what_is_left_to_do_is_found_however_well_hidde
 }
 
 #[test]
-fn a_file_that_somebody_edited_in_place_is_not_reused() {
+fn file_edited_in_place_is_not_reused() {
     let machine = Machine::new();
     let mut applier = machine.open();
     let one = Published::new(&[("a", "good"), ("b", "1")]);
@@ -165,7 +165,7 @@ fn open_without_links(machine: &Machine) -> Applier {
 }
 
 #[test]
-fn what_cannot_be_linked_is_written_from_its_twin_and_needs_no_source() {
+fn unlinkable_file_is_copied_locally_without_a_source() {
     let large: String = (0..80_000).map(|i| format!("line {i}\n")).collect();
     let files = |a| [("a", a), ("d/keep", "k"), ("large", large.as_str())];
     let (one, mut two) = (Published::new(&files("1")), Published::new(&files("2")));
@@ -230,7 +230,7 @@ fn a_file_that_is_edited_between_the_plan_and_its_link_is_written_anew() {
 }
 
 #[test]
-fn the_kept_tree_is_consulted_for_what_nobody_holds_and_for_that_alone() {
+fn previous_tree_is_searched_only_for_missing_chunks() {
     let machine = Machine::new();
     let mut applier = machine.open();
     let files = |a| [("a", a), ("keep", "k"), ("same", "s")];
@@ -255,7 +255,7 @@ fn the_kept_tree_is_consulted_for_what_nobody_holds_and_for_that_alone() {
 }
 
 #[test]
-fn what_was_edited_is_put_right_from_an_equal_file_of_the_live_tree() {
+fn edited_file_is_repaired_from_an_equal_live_file() {
     let machine = Machine::new();
     let mut applier = machine.open();
     let one = Published::new(&[("a", "text"), ("b", "text"), ("c", "c")]);

@@ -47,7 +47,7 @@ fn each_fails(before: Option<&Published>, wanted: &Published, alone: bool) -> us
 }
 
 #[test]
-fn a_version_whose_names_cannot_be_made_durable_is_not_live_and_the_old_one_is() {
+fn failed_sync_keeps_the_old_version_live() {
     let few = |n: &str| Published::new(&[("a", n), ("sub/b", n), ("same", "same")]);
     let many = |n: &str| {
         let files: Vec<(String, String)> = (0..200).map(|i| (format!("d{}/f{i}", i % 7), format!("{n} {i}"))).collect();
@@ -67,7 +67,7 @@ fn a_version_whose_names_cannot_be_made_durable_is_not_live_and_the_old_one_is()
 }
 
 #[test]
-fn a_state_file_whose_name_is_not_durable_is_made_again() {
+fn state_file_is_recreated_after_a_failed_directory_sync() {
     let machine = Machine::new();
     failing::after(0);
     Applier::open(&machine.dirs).unwrap_err();
