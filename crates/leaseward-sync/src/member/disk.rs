@@ -56,7 +56,7 @@ impl Disk {
         }
     }
 
-    /// See [`Applier::set_rolling_back`]. The files layout retains no replaced tree, so it makes no exception for a rollback.
+    /// See [`Applier::set_rolling_back`]. The files layout retains no replaced tree, so a rollback is not special.
     pub(crate) fn set_rolling_back(&mut self, is: bool) {
         if let Self::Tree(disk) = self {
             disk.set_rolling_back(is);

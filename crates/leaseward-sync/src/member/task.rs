@@ -107,8 +107,7 @@ pub(crate) struct TaskState {
     /// The version that reads the cluster and fails to render or pass its check, and since when.
     failing: Option<(WantedVersion, Instant)>,
     last: Option<Report>,
-    /// Whether the last attempt failed. The local voter's blobs may have been the cause, so the next does not rely on
-    /// them.
+    /// Whether the last attempt failed. The next one then avoids the local voter's blobs, a possible cause.
     has_failed: bool,
     /// The version that the voters cannot supply although they respond, and since when.
     content_missing: Option<(u64, Instant)>,
@@ -141,8 +140,7 @@ pub(crate) struct TaskState {
     noted: IgnoreRecord,
     /// Whether the last attempt used overlays and templates, and with which facts.
     made_from: Option<(bool, bool, Arc<Facts>)>,
-    /// Whether the `owner` policy has changed. Files that still have the old owner are then repaired, whatever the
-    /// drift rule.
+    /// Whether the `owner` policy has changed. Files with the old owner are then repaired under any drift rule.
     has_owner_changed: bool,
     /// Whether this set keeps the machine out of its load balancer.
     is_out: bool,
