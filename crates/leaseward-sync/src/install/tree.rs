@@ -499,6 +499,9 @@ impl Applier {
 
     /// Builds and syncs the new tree at the staging path, and records it as staged.
     fn build(&mut self, wanted: Live, manifest: &Arc<EncodedManifest>, source: &mut Source<'_>) -> Result<()> {
+        debug_assert!(self.ready.is_none(), "a build would overwrite the staged tree");
+        debug_assert!(self.unfinished.is_none(), "the deferred cleanup would remove the new tree");
+
         let (mut plan, mut source_trees, mut exists) = self.plan_of(wanted.manifest, manifest)?;
         let prelinked = self.take_prelinked()?;
         if prelinked.is_none() && source_trees.iter().any(SourceTree::assumes) {

@@ -66,6 +66,8 @@ impl InPlace {
             self.interrupted.drain(..self.interrupted.len().saturating_sub(HALVES_MAX));
             self.is_journaled = false;
         }
+
+        debug_assert!(!self.is_journaled, "a journal still refers to the staged files");
         self.root()?.remove_tree(STAGE)
     }
 

@@ -64,6 +64,7 @@ impl Undo {
 
     /// Durably restores the paths, however many of the steps were taken.
     pub(super) fn run(&self, ops: &[Op]) -> Result<()> {
+        debug_assert_eq!(ops.len(), self.files.len(), "the undo was prepared for other steps");
         #[cfg(test)]
         if crate::fs::dir::failing::UNDO.get() {
             return Err(Error::io("restore", self.root.path(), rustix::io::Errno::IO));

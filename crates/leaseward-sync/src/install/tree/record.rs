@@ -201,6 +201,7 @@ impl TreeCheck {
 /// target, and every reused entry has its mode and owner.
 pub(crate) fn check_tree(root: &Dir, tree: &Manifest, expected: &ExpectedTree, owners: &Owners) -> Result<Vec<Stamp>> {
     let mut parents = Parents::new(root);
+    debug_assert_eq!(expected.stamps.len(), tree.entries.len(), "the stamps belong to another manifest");
     let mut stamps = Vec::with_capacity(tree.entries.len());
     for (i, entry) in tree.entries.iter().enumerate() {
         let mut stamp = Stamp::default();

@@ -150,6 +150,10 @@ impl Slots {
 
     /// Changes the state in memory only. A later [`Slots::write`] makes it durable.
     pub(crate) fn note(&mut self, state: State) {
+        debug_assert!(
+            self.written.is_some_and(|written| written.phase == Phase::Staged && written.next == state.live),
+            "recovery can derive the live tree only if the file names it as staged"
+        );
         self.state = state;
     }
 }
