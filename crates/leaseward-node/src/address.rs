@@ -55,7 +55,7 @@ use tokio::time::sleep;
 use crate::limits::{ADDRESS_CONFLICT_PAUSE, ADDRESS_FREE_FOR, TICKLES_MAX};
 use crate::os::clock::BootInstant;
 
-/// The floating addresses of this machine. Cheap to clone; clones share everything.
+/// The floating addresses of this machine. Cheap to clone; clones share their state.
 #[derive(Debug, Clone)]
 pub struct Addresses {
     inner: Arc<Inner>,
@@ -75,12 +75,12 @@ struct Inner {
 #[derive(Debug, Default)]
 struct State {
     holdings: BTreeMap<IpAddr, HeldAddress>,
-    /// One operation at a time for each address.
+    /// A lock for each address, which serialises the operations on it.
     turns: BTreeMap<IpAddr, Arc<tokio::sync::Mutex<()>>>,
-    /// How often a server's addresses were released: a claim that began before goes no further.
+    /// How often each server's addresses were released. A claim that began before a release is aborted.
     releases: BTreeMap<ServerName, u64>,
     connections: BTreeMap<ServerName, Vec<Connection>>,
-    /// When nobody answered to an address last, of those that are kept an eye on.
+    /// For each watched address, when a probe last found it free.
     free: BTreeMap<IpAddr, BootInstant>,
     /// The addresses that are claimed without a probe.
     unprobed: BTreeSet<IpAddr>,
@@ -97,17 +97,18 @@ struct HeldAddress {
     herald: Option<AbortHandle>,
 }
 
-/// Finds out whether this machine has a network fence, by setting it up with nothing to guard. Cancel safe.
+/// Checks that the network fence works on this machine, by setting it up without addresses. Cancel safe.
 ///
 /// # Errors
-/// [`AddressError::NoNft`]; [`AddressError::Nft`] with what it said.
+/// [`AddressError::NoNft`]; [`AddressError::Nft`] with the output of `nft`.
 pub async fn check_network_fence() -> Result<(), AddressError> {
     nft::check().await
 }
 
 impl Addresses {
-    /// Returns the addresses recorded under `record_dir`, a directory that a boot empties, made if missing.
-    /// `interfaces` maps subnets (`10.0.0.0/24`) to interfaces; what is no subnet is named in the log and not used.
+    /// Returns the addresses recorded under `record_dir`. That directory is created if it is missing, and should be one
+    /// that a reboot empties. `interfaces` maps subnets (`10.0.0.0/24`) to interfaces; an invalid subnet is logged and
+    /// ignored.
     #[must_use]
     pub fn new(record_dir: PathBuf, interfaces: BTreeMap<String, String>) -> Self {
         let subnet = |(text, interface): (&String, &String)| {
@@ -128,11 +129,11 @@ impl Addresses {
         Self { inner: Arc::new(inner) }
     }
 
-    /// Asks whether anybody has the address: three probes in 90 ms. Changes nothing. Cancel safe.
+    /// Checks whether any host has the address, with three probes in 90 ms. Changes nothing. Cancel safe.
     ///
     /// # Errors
-    /// [`AddressError::Conflict`] with the holder, which is this machine where the address is on it; otherwise why
-    /// it could not be asked.
+    /// [`AddressError::Conflict`] with the holder, which may be this machine. Any other error means that the probe
+    /// failed.
     pub async fn probe(&self, address: &FloatingAddress) -> Result<(), AddressError> {
         self.look(address, parse(address)?).await.map(drop)
     }
@@ -148,7 +149,7 @@ impl Addresses {
         state.unprobed = addresses;
     }
 
-    /// Returns the name of the interface that an address would go to here. Changes nothing.
+    /// Returns the name of the interface that an address would be assigned to. Changes nothing.
     ///
     /// # Errors
     /// [`AddressError::NoInterface`], or why this machine's interfaces cannot be read.
@@ -158,8 +159,8 @@ impl Addresses {
         links.choose(ip, address.interface.as_deref(), &self.inner.subnets).map(|link| link.name.clone())
     }
 
-    /// Asks again and again whether anybody has an address, until it is dropped: a claim that follows soon after need
-    /// not ask. For addresses of a server that may be lost elsewhere.
+    /// Probes an address repeatedly until it is cancelled, so that a claim soon afterwards can skip its own probe. Use
+    /// it for the addresses of a server that may fail over to this machine.
     pub async fn keep_an_eye_on(&self, address: &FloatingAddress) {
         let Ok(ip) = parse(address) else { return };
         loop {
@@ -175,34 +176,37 @@ impl Addresses {
         }
     }
 
-    /// Returns whether nobody answered to an address a moment ago, and forgets it.
+    /// Returns whether a recent probe found the address free. Each result is used only once.
     fn was_free(&self, ip: IpAddr) -> bool {
         let asked = self.state().free.remove(&ip);
         asked.is_some_and(|at| BootInstant::now().saturating_since(at) <= ADDRESS_FREE_FOR)
     }
 
-    /// Starts to tell the neighbours that a server's addresses are here, at 0, 100, 300, 700 and 1500 ms and then
-    /// every minute while they are ours, and wakes the connections of the former owner where that is asked for.
-    /// Returns at once; must be called within a runtime. What the network does not take is logged.
+    /// Starts to announce a server's addresses: at 0, 100, 300, 700 and 1500 ms, and then every minute while they are
+    /// held. Addresses with `tickle` also send tickle ACKs to the former owner's clients.
+    ///
+    /// Returns at once, and logs failures to send. Must be called within a runtime.
     pub fn announce(&self, server: &ServerName) {
         for holding in self.holdings_of(server) {
             self.announce_one(holding.record.ip);
         }
     }
 
-    /// Tells which connections the former owner of a server's addresses had. The next announcement wakes them, at
-    /// most [`TICKLES_MAX`].
+    /// Sets the connections that the former owner of a server's addresses had. The next announcement sends tickle ACKs
+    /// to at most [`TICKLES_MAX`] of them.
     pub fn set_connections(&self, server: &ServerName, mut connections: Vec<Connection>) {
         connections.truncate(TICKLES_MAX);
         self.state().connections.insert(server.clone(), connections);
     }
 
-    /// Removes all addresses of a server, proves that they are gone, and forgets them. Idempotent; a claim of this
-    /// server that is under way ends with [`AddressError::Late`] or is undone here. Tries all before it reports the
-    /// first failure. When dropped midway, some are gone; ask again.
+    /// Removes all addresses of a server, confirms that they are gone, and deletes their records. Idempotent. A
+    /// concurrent claim for this server either fails with [`AddressError::Late`] or is undone here.
+    ///
+    /// Tries every address before it returns the first failure. If it is cancelled, some addresses may remain; call it
+    /// again.
     ///
     /// # Errors
-    /// When an address may still be here: what the kernel said.
+    /// The kernel's error, if an address may still be assigned.
     pub async fn release(&self, server: &ServerName) -> Result<(), AddressError> {
         *self.state().releases.entry(server.clone()).or_default() += 1;
         let mut result = Ok(());
@@ -227,11 +231,12 @@ impl Addresses {
             .try_for_each(|ip| self.inner.records.check_absent(ip, server))
     }
 
-    /// Removes every recorded address whose server is not in `keep`, and takes over the others, whose
-    /// lifetimes run on: extend and announce them. Returns the addresses that were removed. For the start of an agent.
+    /// Removes every recorded address whose server is not in `keep`, and adopts the others. Returns the removed
+    /// addresses. Call it when an agent starts, and then extend and announce the adopted ones, whose lifetimes are
+    /// running out.
     ///
     /// # Errors
-    /// When one could not be removed, after all were tried.
+    /// The first failure to remove an address, after all were tried.
     pub async fn sweep(&self, keep: &BTreeSet<ServerName>) -> Result<Vec<String>, AddressError> {
         let (mut removed, mut result) = (Vec::new(), Ok(()));
         for record in self.inner.records.all()? {
@@ -248,7 +253,7 @@ impl Addresses {
         result.map(|()| removed)
     }
 
-    /// Returns where an address belongs, which must not be here yet.
+    /// Chooses the interface for an address. Fails with a conflict if this machine already has the address.
     async fn place(&self, address: &FloatingAddress, ip: IpAddr) -> Result<Link, AddressError> {
         let links = read_links().await?;
         if let Some(link) = links.with(ip).first() {
@@ -257,7 +262,7 @@ impl Addresses {
         links.choose(ip, address.interface.as_deref(), &self.inner.subnets).cloned()
     }
 
-    /// Looks for a conflict. Returns where the address belongs if there is none.
+    /// Probes for a conflict. Returns the address's interface if there is none.
     async fn look(&self, address: &FloatingAddress, ip: IpAddr) -> Result<Link, AddressError> {
         let link = self.place(address, ip).await?;
         if self.state().unprobed.contains(&ip) {
@@ -269,7 +274,7 @@ impl Addresses {
         }
     }
 
-    /// Removes an address that is recorded for `server`. Returns whether it was here.
+    /// Removes an address that is recorded for `server`. Returns whether it was assigned.
     async fn take_off(&self, ip: IpAddr, server: &ServerName) -> Result<bool, AddressError> {
         let turn = self.turn(ip);
         let _turn = turn.lock().await;
@@ -304,7 +309,7 @@ impl Addresses {
         }
     }
 
-    /// Counts an address as ours. Its gate stays as it was, closed at first.
+    /// Registers an address as held, and returns its gate. A new gate is closed; an existing one is unchanged.
     fn hold(&self, record: Record) -> Arc<AnnounceGate> {
         let mut state = self.state();
         let new = HeldAddress { record: record.clone(), gate: Arc::new(AnnounceGate::closed()), herald: None };
@@ -325,7 +330,7 @@ impl Addresses {
         }
     }
 
-    /// Returns what a server holds, by address.
+    /// Returns the addresses that a server holds, in ascending order.
     fn holdings_of(&self, server: &ServerName) -> Vec<HeldAddress> {
         let state = self.state();
         state.holdings.values().filter(|holding| holding.record.server == *server).cloned().collect()
@@ -345,7 +350,7 @@ impl Inner {
         self.state.lock().expect("lock is not poisoned")
     }
 
-    /// Returns the connections to be woken when `ip` has moved here.
+    /// Returns the connections that get a tickle ACK when `ip` has moved here.
     fn to_wake(&self, ip: IpAddr) -> Vec<Connection> {
         let state = self.state();
         let Some(holding) = state.holdings.get(&ip).filter(|holding| holding.record.tickle) else {
@@ -361,7 +366,7 @@ fn parse(address: &FloatingAddress) -> Result<IpAddr, AddressError> {
     ip.ok_or_else(|| AddressError::NotAnAddress { ip: address.ip.clone() })
 }
 
-/// Runs what may block for a moment.
+/// Runs work that may block briefly on a blocking thread.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     spawn_blocking(work).await.map_err(io::Error::other)?
 }
@@ -370,7 +375,7 @@ async fn read_links() -> Result<Links, AddressError> {
     blocking(Links::read).await.map_err(failed("list the machine's addresses"))
 }
 
-/// Removes `ip` wherever we could have added it. Returns whether it was here.
+/// Removes `ip` from every interface that has it as /32 or /128, and confirms that. Returns whether it was assigned.
 async fn remove_and_prove(ip: IpAddr) -> Result<bool, AddressError> {
     let remove = move || {
         let before = Links::read()?;

@@ -45,15 +45,15 @@ pub use entry::main;
 
 pub(crate) use exec::{DEFAULT_PATH, environment, marks};
 
-/// The connection to whoever started us, and its standard input, if it lent it.
+/// The connection to the process that started the shim, with the standard input that it passed, if any.
 pub(super) struct Channel {
-    /// None in init, whose copy would keep the connection open after the shim's death.
+    /// `None` in init, whose copy would keep the connection open after the shim's death.
     stream: Option<UnixStream>,
     stdin: Option<OwnedFd>,
 }
 
 impl Channel {
-    /// Takes the socket off standard input and puts what the starter sent, or nothing, in its place.
+    /// Moves the socket off standard input, and replaces it with the passed descriptor or `/dev/null`.
     fn open() -> Result<Self, String> {
         let by_hand = |e| format!("must be started by an agent: standard input is not a socket ({e})");
         let socket = io::stdin().as_fd().try_clone_to_owned().map_err(|e| e.to_string())?;
@@ -79,7 +79,7 @@ impl Channel {
         Ok(Self { stream: Some(UnixStream::from(socket)), stdin })
     }
 
-    /// Reads the order: one line. Blocks until it is whole; nothing runs yet.
+    /// Reads the order, which is one line. It may block, because no server runs yet.
     fn order(&mut self) -> Result<Order, String> {
         let stream = self.stream.as_mut().ok_or("not connected to an agent")?;
         let mut line = Vec::new();
@@ -98,7 +98,7 @@ impl Channel {
         serde_json::from_slice(&line).map_err(|e| format!("parse the start request: {e}"))
     }
 
-    /// Returns whether whoever started us is gone.
+    /// Returns whether the process that started the shim has closed the connection.
     fn is_left(&self) -> bool {
         self.stream.as_ref().is_some_and(|stream| {
             let mut look = [PollFd::new(stream.as_fd(), PollFlags::empty())];
@@ -106,7 +106,7 @@ impl Channel {
         })
     }
 
-    /// Says one line; a listener that is gone or deaf does not matter.
+    /// Sends one reply without blocking. A peer that is gone or does not read is ignored.
     fn tell(&self, reply: &Reply) {
         if let Some(stream) = &self.stream {
             serve::say(stream, reply);
@@ -114,8 +114,8 @@ impl Channel {
     }
 }
 
-/// Keeps this process's memory in memory, as far as is permitted: what it has used, once it has. All of the binary would
-/// cost milliseconds before the start, and again before the kernel tells init of the shim's death.
+/// Locks this process's pages in memory as they are used, as far as that is permitted. Locking the whole binary would
+/// cost milliseconds before the start, and again before the kernel signals the shim's death to init.
 fn lock_memory(future: bool) -> bool {
     let all = if future { MlockAllFlags::MCL_CURRENT | MlockAllFlags::MCL_FUTURE } else { MlockAllFlags::MCL_CURRENT };
     let used = all | MlockAllFlags::from_bits_retain(libc::MCL_ONFAULT);

@@ -48,20 +48,22 @@ use owner::{Command, ExtendTarget, Owner};
 /// Where and how this machine runs servers.
 #[derive(Debug, Clone)]
 pub struct NodeConfig {
-    /// Sockets and records of the shims. Made with mode 0700 if missing; emptied by a boot (`/run/leaseward`). Its
-    /// path must be at most 78 bytes.
+    /// The directory for the shims' sockets and records, preferably one that a reboot empties (`/run/leaseward`). It is
+    /// created with mode 0700 if it is missing, and its path must be at most 78 bytes long.
     pub run_dir: PathBuf,
-    /// What servers and shims print. Made if missing.
+    /// The directory for the logs of servers and shims. Created if it is missing.
     pub log_dir: PathBuf,
-    /// The program whose `shim_arguments` lead to [`crate::shim::main`].
+    /// The executable that runs [`crate::shim::main`] when it is given `shim_arguments`.
     pub shim_exe: PathBuf,
-    /// Such as `["shim"]`.
+    /// The arguments that select the shim, such as `["shim"]`.
     pub shim_arguments: Vec<OsString>,
-    /// This machine, as servers are told in `LEASEWARD_MACHINE`.
+    /// This machine's name, which servers get as `LEASEWARD_MACHINE`.
     pub machine: MachineName,
-    /// Whether shims ask for real-time scheduling and locked memory. Without it a starved machine ends servers late.
+    /// Whether shims request real-time scheduling and locked memory. Without it, an overloaded machine may kill servers
+    /// late.
     pub real_time: bool,
-    /// Interfaces of floating addresses by subnet (`10.0.0.0/24`); others are found by the interfaces' own subnets.
+    /// Maps subnets (`10.0.0.0/24`) to the interfaces for floating addresses. Other addresses are matched against the
+    /// interfaces' own subnets.
     pub interfaces: BTreeMap<String, String>,
 }
 
@@ -70,69 +72,69 @@ pub struct NodeConfig {
 pub struct StartOrder {
     /// The server.
     pub server: ServerName,
-    /// What the operator asked for.
+    /// The server's spec.
     pub spec: ServerSpec,
-    /// The token of the machine's right to run it.
+    /// The fencing token of the server's lease.
     pub token: FencingToken,
-    /// Until when it may run, from a confirmed renewal.
+    /// When the server must be dead, derived from a confirmed renewal.
     pub deadline: BootInstant,
-    /// Clients of the copy before: they are woken when its addresses are announced here.
+    /// The connections of the previous instance. They get tickle ACKs when the addresses are announced here.
     pub clients: Vec<Connection>,
 }
 
 /// How to stop a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StopMode {
-    /// The specification's stop command or signal; after the grace it is killed.
+    /// Use the spec's stop command or signal, and kill the server after the grace period.
     Graceful {
-        /// How long it may take.
+        /// The grace period.
         grace: Duration,
     },
-    /// As [`StopMode::Graceful`], without the hook `pre_stop`: there is no time for it.
+    /// As [`StopMode::Graceful`], but skip the `pre_stop` hook, for which there is no time.
     InTime {
-        /// How long it may take.
+        /// The grace period.
         grace: Duration,
     },
-    /// It is killed at once.
+    /// Kill the server at once.
     Force,
 }
 
-/// A server that executes.
+/// A server that has started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Started {
-    /// Its main process.
+    /// The ID of the server's main process.
     pub pid: u32,
     /// The start attempt under this token, counted from 0.
     pub attempt: u32,
-    /// Whether it executed already: the order was a repeated one.
+    /// Whether the server was already running, because the order was a repeat.
     pub already: bool,
 }
 
-/// A server that an earlier agent started and that lives on.
+/// A running server that an earlier agent started.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Adopted {
     /// The server.
     pub server: ServerName,
     /// The token it runs under.
     pub token: FencingToken,
-    /// Its main process.
+    /// The ID of the server's main process.
     pub pid: u32,
-    /// When the kernel ends it, as its shim has just said.
+    /// When the kernel kills the server, as its shim has just reported.
     pub deadline: BootInstant,
     /// The start attempt under this token, counted from 0.
     pub attempt: u32,
-    /// What it was started from.
+    /// The spec with which the server was started.
     pub spec: ServerSpec,
 }
 
-/// Something happened to a server.
+/// An event in a server's lifecycle.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeEvent {
     /// The server.
     pub server: ServerName,
     /// The token it ran under.
     pub token: FencingToken,
-    /// Which start under that token, from 0.
+    /// The start attempt under that token, counted from 0.
     pub attempt: u32,
     /// What happened.
     pub what: NodeEventKind,
@@ -142,26 +144,26 @@ pub struct NodeEvent {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NodeEventKind {
-    /// It executes.
+    /// The server's program was executed.
     Started {
-        /// Its main process.
+        /// The ID of the main process.
         pid: u32,
     },
-    /// It passed its check: the first time, or again after bad ones.
+    /// The server passed its health check, for the first time or after failures.
     Ready {
-        /// Its main process.
+        /// The ID of the main process.
         pid: u32,
     },
-    /// A check failed after good ones; or it is hung and will be stopped.
+    /// A health check failed after a success, or the server is hung and will be stopped.
     Unhealthy {
-        /// What was seen.
+        /// Why the check failed.
         why: String,
     },
     /// A start step failed while no caller was waiting: in a restart in place, or in `post_start`.
     HookFailed {
         /// The step.
         step: HookStep,
-        /// What it means for this machine and for others.
+        /// Whether a retry can succeed, on this machine or on another.
         outcome: HookOutcome,
         /// What failed.
         why: String,
@@ -176,33 +178,33 @@ pub enum NodeEventKind {
     Stuck {
         /// The step.
         step: HookStep,
-        /// What is in the way.
+        /// Why the step fails.
         why: String,
     },
     /// Every process has exited. Unless the server restarts in place, its resources are released too.
     Exited {
-        /// How its main process ended.
+        /// The exit status of the main process.
         exit: Exit,
-        /// The proof.
+        /// The proof of death.
         certificate: Certificate,
-        /// When it is started again here; `None` if it is not, or if it was stopped.
+        /// The delay before the restart in place, or `None` if no restart follows.
         restarts_in: Option<Duration>,
     },
     /// A previous agent died during setup. The server never ran, and the setup has been rolled back.
     NeverBegan {
-        /// The proof that nothing of it is here.
+        /// The proof that no process or resource of the server remains.
         certificate: Certificate,
     },
     /// The server failed and is not restarted on this machine.
     GaveUp {
-        /// What happened last.
+        /// The last failure.
         why: String,
-        /// The proof that it is gone.
+        /// The proof of death.
         certificate: Certificate,
     },
-    /// Its deadline passed, and the kernel ended it; or it passed while it waited for its restart.
+    /// The deadline passed: the kernel killed the server, or the server was waiting for its restart.
     DeadlinePassed {
-        /// The proof that it is gone.
+        /// The proof of death.
         certificate: Certificate,
     },
 }
@@ -210,20 +212,20 @@ pub enum NodeEventKind {
 #[doc(hidden)]
 pub use NodeEventKind as Happened;
 
-/// Where a server is in its life on this machine.
+/// A server's lifecycle phase on this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
-    /// Its shim is being started.
+    /// The server's resources are being set up, or its shim is being started.
     Launching,
-    /// It executes and has not passed its first check.
+    /// The server runs, and has not passed its first health check.
     Starting,
-    /// It passed its check.
+    /// The server has passed its health check.
     Ready,
     /// The server is being stopped, or its resources are being released.
     Stopping,
-    /// It is gone and waits for its restart in place.
+    /// The server has exited, and waits for its restart in place.
     Waiting,
-    /// It is gone.
+    /// The server has exited, and its resources are released.
     Over,
 }
 
@@ -234,22 +236,22 @@ pub struct ServerReport {
     pub server: ServerName,
     /// The token it runs or ran under.
     pub token: FencingToken,
-    /// Where it is in its life.
+    /// The server's lifecycle phase.
     pub phase: Phase,
-    /// Its main process, while it executes.
+    /// The ID of the main process, while the server runs.
     pub pid: Option<u32>,
     /// The start attempt under this token, counted from 0.
     pub attempt: u32,
-    /// The greatest deadline that was asked for.
+    /// The latest deadline that was requested.
     pub deadline: BootInstant,
-    /// What the last check saw; `None` before it.
+    /// The result of the last health check, or `None` before the first.
     pub last_check: Option<Result<(), String>>,
-    /// The proof of its last end, if it does not execute and nothing that surrounded it may still stand.
+    /// The proof of the last exit. Present only if the server does not run and none of its resources may remain.
     pub certificate: Option<Certificate>,
 }
 
-/// A handle of the machine's supervisor. Cheap to clone; the supervisor ends with its last handle, the servers do
-/// not.
+/// A handle of the machine's supervisor. Cheap to clone. Dropping the last handle ends the supervisor, but not its
+/// servers.
 #[derive(Debug, Clone)]
 pub struct Supervisor {
     commands: mpsc::Sender<Command>,
@@ -260,13 +262,12 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    /// Takes over this machine's run directory: adopts the servers that live, and proves the end of those that do
-    /// not. Ends of this boot that an earlier agent may not have reported come as [`NodeEventKind::Exited`], in no
-    /// particular order; they may be repeated by the next agent.
+    /// Takes over this machine's run directory: adopts the running servers, and proves that the others have exited.
+    /// Exits of this boot that an earlier agent may not have reported arrive as [`NodeEventKind::Exited`], in no
+    /// particular order. The next agent may repeat them.
     ///
-    /// Nothing is started. The caller decides which of the adopted ones it extends and which it stops. The receiver
-    /// holds a bounded number of events; a caller that lets it fill up loses the newest, and must look at
-    /// [`Self::status`].
+    /// No server is started. The caller decides which adopted servers to extend and which to stop. The event queue is
+    /// bounded: a caller that lets it fill up loses the newest events, and must read [`Self::status`].
     ///
     /// # Errors
     /// [`Error::Busy`] if another agent has the directory; [`Error::BadOrder`] if its path is too long;
@@ -276,7 +277,7 @@ impl Supervisor {
         let (commands, ordered) = mpsc::channel(COMMANDS_WAITING_MAX);
         let kept = Arc::new(config.clone());
         let (owner, adopted) = {
-            // In a task, where a wait for the disk can leave its thread to the other tasks.
+            // This runs in its own task, so that a wait for the disk does not block the runtime's other tasks.
             let mut opening = tokio::task::JoinSet::new();
             opening.spawn(Owner::open(config, events));
             opening.join_all().await.pop().ok_or(Error::Closed)??
@@ -314,8 +315,8 @@ impl Supervisor {
         self.addresses.set_unprobed(unprobed.flatten().copied().collect());
     }
 
-    /// Returns a server whose time is over, if the server itself, or what stood around it, is still there. While there is one, nobody may
-    /// open the machine's watchdog: that pets it.
+    /// Returns a server that is past its deadline, but whose processes or resources may remain. While there is one, the
+    /// caller must not open the machine's watchdog, because opening it counts as a keepalive.
     ///
     /// # Errors
     /// [`Error::Closed`].
@@ -323,7 +324,7 @@ impl Supervisor {
         self.ask(Command::Overdue).await
     }
 
-    /// Gives it a watchdog, to be petted while every server whose time is over is dead and given up.
+    /// Gives the supervisor a watchdog. It sends keepalives only while no server is [overdue](Self::overdue).
     ///
     /// # Errors
     /// [`Error::Closed`].
@@ -339,14 +340,14 @@ impl Supervisor {
         self.commands.send(Command::StopLead(lead)).await.map_err(|_| Error::Closed)
     }
 
-    /// Starts a server and returns once it executes, its deadline armed before. Repeating an order is no error and
-    /// starts nothing; a server that is over starts again under the same token, as its next attempt. Dropped half
-    /// way, the order is still carried out.
+    /// Starts a server, and returns once it runs. Its deadline is armed first. Repeating the order for a running server
+    /// succeeds and starts nothing. A server that has exited starts again under the same token, as its next attempt. If
+    /// the call is cancelled, the server may still start.
     ///
     /// # Errors
-    /// [`Error::StaleToken`], [`Error::Retired`], [`Error::OtherTokenLives`], [`Error::Stopping`], [`Error::DeadlinePassed`],
-    /// [`Error::BadOrder`]; [`Error::Launch`] when it could not be executed and [`Error::Hook`] when a step before that
-    /// failed, and then no process of it lives and nothing around it stands.
+    /// [`Error::StaleToken`], [`Error::Retired`], [`Error::OtherTokenLives`], [`Error::Stopping`],
+    /// [`Error::DeadlinePassed`], [`Error::BadOrder`]. [`Error::Launch`] if the program could not be executed, and
+    /// [`Error::Hook`] if an earlier step failed; after these two, no process or resource of the server remains.
     pub async fn start(&self, order: StartOrder) -> Result<Started> {
         self.start_as(order, None).await
     }
@@ -358,13 +359,13 @@ impl Supervisor {
         self.ask(|answer| Command::Start(order, unit, answer)).await?
     }
 
-    /// Moves a server's deadline forward and returns once its shim has acknowledged it. An earlier deadline changes
-    /// nothing. While the server waits for its restart, or starts, the deadline is only noted. Cancel safe.
+    /// Moves a server's deadline forward, and returns once its shim has acknowledged it. An earlier deadline changes
+    /// nothing. While the server is launching or waits for its restart, the deadline is only recorded. Cancel safe.
     ///
     /// # Errors
-    /// [`Error::NotHere`]; [`Error::Refused`]; [`Error::Unacked`] after at most [`crate::limits::ACK_WAIT`]: count
-    /// the deadline as possibly moved where you wait for the server's end, and as not moved where you count on its
-    /// life.
+    /// [`Error::NotHere`]; [`Error::Refused`]; [`Error::Unacked`] after at most [`crate::limits::ACK_WAIT`]. The
+    /// deadline is then uncertain: assume the new one when waiting for the server's death, and the old one when relying
+    /// on the server to run.
     pub async fn extend(&self, server: &ServerName, token: FencingToken, deadline: BootInstant) -> Result<()> {
         let server = server.clone();
         let asked =
@@ -375,8 +376,8 @@ impl Supervisor {
         }
     }
 
-    /// Moves the deadline of every server that is not over and whose token is `held`, all at a time; returns each with its
-    /// result, by name. What runs under a token that nobody holds any more ends at the deadline that it has.
+    /// Concurrently extends every live server whose token is in `held`. Returns their results, sorted by name. A server
+    /// under any other token keeps its deadline, and is killed then.
     ///
     /// # Errors
     /// [`Error::Closed`]. The results are as those of [`Self::extend`].
@@ -389,18 +390,20 @@ impl Supervisor {
         asked.await.map_err(|_| Error::Closed)
     }
 
-    /// Has nothing started under this token, or a smaller one, any more: by nobody who asks later, and by no later supervisor of
-    /// this directory. Whoever tells others that nothing of a copy runs here calls this first, or a start that was ordered before
-    /// could come after. What runs is left as it is.
+    /// Forbids further starts under this token or a lower one, also for later supervisors of this run directory. A
+    /// running server is not affected.
+    ///
+    /// Call it before reporting that an instance does not run here. Otherwise a start that was ordered earlier could
+    /// follow the report.
     ///
     /// # Errors
-    /// [`Error::Closed`]; [`Error::Io`] if it could not be noted for later supervisors: it holds for this one.
+    /// [`Error::Closed`]; [`Error::Io`] if the token could not be persisted. It is still retired for this supervisor.
     pub async fn retire(&self, server: &ServerName, token: FencingToken) -> Result<()> {
         self.retire_token(server, token, false).await.map(drop)
     }
 
-    /// As [`Supervisor::retire`], for whoever heard that a run of the server is over: does nothing if another run under the same
-    /// token is under way. Returns whether there is none.
+    /// As [`Supervisor::retire`], for a caller that has received a run's exit. Does nothing if another run under the
+    /// same token is in progress. Returns whether the token was retired.
     ///
     /// # Errors
     /// As [`Supervisor::retire`].
@@ -416,25 +419,27 @@ impl Supervisor {
         written.map_err(|late| crate::error::io_error("write to", &self.config.run_dir)(late.into()))?.map(|()| true)
     }
 
-    /// Stops a server and returns the kernel's proof that every process of it is gone; at once if it is over
-    /// already. Needs neither the server's nor the shim's help, but waits as long as the kernel needs: a process in
-    /// uninterruptible sleep may take forever, and so may a mount that somebody else keeps busy
-    /// ([`NodeEventKind::Stuck`]). Dropped half way, the stop goes on.
+    /// Stops a server, and returns the kernel's proof that all its processes have exited. Returns at once if the run
+    /// has already ended. If the call is cancelled, the stop continues.
+    ///
+    /// The stop needs no cooperation from the server or the shim, but it has no time limit. A process in
+    /// uninterruptible sleep can block it indefinitely, and so can a mount that another process keeps busy
+    /// ([`NodeEventKind::Stuck`]).
     ///
     /// # Errors
-    /// [`Error::NotHere`] if it is not known here under this token.
+    /// [`Error::NotHere`] if the server is not known here under this token.
     pub async fn stop(&self, server: &ServerName, token: FencingToken, mode: StopMode) -> Result<Certificate> {
         let server = server.clone();
         let stopped = self.ask(|answer| Command::Stop { server, token, mode, answer }).await??;
         stopped.await.map_err(|_| Error::Closed)
     }
 
-    /// Kills a server, and returns as [`Supervisor::stop`] does; but does not wait for ever for what cannot be taken down. Dropped
-    /// half way, the stop goes on.
+    /// Kills a server, and returns as [`Supervisor::stop`] does, but does not wait indefinitely for a stuck teardown.
+    /// If the call is cancelled, the stop continues.
     ///
     /// # Errors
-    /// [`Error::Remains`] if it is dead, and what surrounded it could not be taken down for a while: that is tried again all the
-    /// same. [`Error::NotHere`].
+    /// [`Error::Remains`] if the server is dead, but releasing its resources has kept failing; the supervisor continues
+    /// to retry. [`Error::NotHere`].
     pub async fn end(&self, server: &ServerName, token: FencingToken) -> Result<Certificate> {
         let mut stop = pin!(self.stop(server, token, StopMode::Force));
         let mut stuck_since = None;
@@ -452,9 +457,9 @@ impl Supervisor {
         }
     }
 
-    /// Has a server kept by another specification from now on, of which the same process is the right one: its hooks, its check,
-    /// how often it is restarted. Anything else is left as it is: a server that is over, under another token, or would have to be
-    /// started again ([`ServerSpec::runs_alike`]).
+    /// Applies a new spec that needs no restart, such as one with other hooks, health check or restart policy. Does
+    /// nothing if the server has exited, runs under another token, or would need a restart
+    /// ([`ServerSpec::runs_alike`]).
     ///
     /// # Errors
     /// [`Error::Closed`].
@@ -475,7 +480,8 @@ impl Supervisor {
         let _ = self.commands.send(Command::Correct(server, token, Box::new(spec))).await;
     }
 
-    /// Has these servers left as they are when they end or hang, and no others from now on. Unknown servers are nobody's.
+    /// Replaces the set of paused servers, which are neither restarted when they exit nor stopped when they hang. The
+    /// name of an unknown server has no effect.
     ///
     /// # Errors
     /// [`Error::Closed`].
@@ -483,7 +489,7 @@ impl Supervisor {
         self.ask(|answer| Command::Hold { servers, answer }).await
     }
 
-    /// Returns every server known here, by name, also those that are over.
+    /// Returns every known server, sorted by name, including those that have exited.
     ///
     /// # Errors
     /// [`Error::Closed`].
@@ -495,7 +501,7 @@ impl Supervisor {
     /// Reads a file without waiting for the supervisor.
     ///
     /// # Errors
-    /// [`Error::NotHere`] if it never printed here; [`Error::Io`].
+    /// [`Error::NotHere`] if the server has no log on this machine; [`Error::Io`].
     pub fn logs(&self, server: &ServerName, last_lines: usize) -> Result<Vec<String>> {
         logs(&self.config.log_dir, server, last_lines)
     }
@@ -507,7 +513,7 @@ impl Supervisor {
     }
 }
 
-/// As [`Supervisor::logs`], of the servers that print to this directory, with or without a supervisor.
+/// As [`Supervisor::logs`], for the logs in this directory. Needs no supervisor.
 ///
 /// # Errors
 /// As those of [`Supervisor::logs`].
@@ -520,7 +526,7 @@ pub fn logs(log_dir: &Path, server: &ServerName, last_lines: usize) -> Result<Ve
         read => read.map_err(io_error("read", &path))?,
     };
     if lines.len() < last_lines {
-        // It may have been set aside a moment ago. Unreadable or not there, it has nothing to add.
+        // The log may just have been rotated. A rotated file that is missing or unreadable adds no lines.
         let mut earlier = tail(&files::set_aside(&path), last_lines - lines.len()).unwrap_or_default();
         earlier.append(&mut lines);
         lines = earlier;
@@ -543,7 +549,7 @@ fn tail(path: &Path, last_lines: usize) -> std::io::Result<Vec<String>> {
     };
 
     let text = String::from_utf8_lossy(&tail);
-    // The first line of a cut log is a part of one.
+    // If the read began in the middle of the file, its first line is incomplete.
     let mut lines: Vec<String> = text.lines().skip(usize::from(from > 0)).map(str::to_owned).collect();
     let surplus = lines.len().saturating_sub(last_lines);
     lines.drain(..surplus);

@@ -28,20 +28,19 @@ impl AnnounceGate {
         *self.0.lock().expect("lock is not poisoned") = until;
     }
 
-    /// Closes it. What was being sent has been sent when this returns.
+    /// Closes the gate. Blocks until a send in progress has finished.
     pub(super) fn close(&self) {
         self.open_until(BootInstant(0));
     }
 
-    /// Runs `send` if the time is not over; nobody closes the gate meanwhile.
+    /// Runs `send` unless the deadline has passed. The lock keeps the gate from closing meanwhile.
     fn pass(&self, send: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let until = self.0.lock().expect("lock is not poisoned");
         if BootInstant::now() < *until { send() } else { Ok(()) }
     }
 }
 
-/// Starts to tell the neighbours of `ip` in the background, until it is aborted or its owner is dropped. Must be
-/// called within the runtime.
+/// Starts a task that announces `ip` until it is aborted or `owner` is dropped. Must be called within the runtime.
 pub(super) fn start(owner: &Arc<Inner>, ip: IpAddr, gate: Arc<AnnounceGate>) -> AbortHandle {
     let owner = Arc::downgrade(owner);
     tokio::spawn(async move {

@@ -22,17 +22,19 @@ use crate::limits::{ADDRESS_CONFLICT_PAUSE, ADDRESS_HANDOVER_MAX, ADDRESSES_PROB
 use crate::os::clock::BootInstant;
 
 impl Addresses {
-    /// Claims an address for a server until `until`: probes, records, sets the network fence if asked, adds, and
-    /// announces unless that waits for the server to be ready. Takes 90 ms where nobody has it. A conflict that goes
-    /// away within `patience` is none: a former owner's address may outlive its time by a second. Idempotent for
-    /// the server that has it: then it is extended and announced.
+    /// Claims an address for a server until `until`. Probes and records it, sets the network fence if requested, and
+    /// adds it. Then announces it, unless the announcement waits for the server to be ready. Takes 90 ms if the address
+    /// is free.
     ///
-    /// When dropped midway the address may be here, recorded and with its lifetime; [`Addresses::release`] removes
-    /// it.
+    /// After a conflict the probe is repeated for up to `patience`, because a former owner's address may outlive its
+    /// deadline by a second. If the server already holds the address, it is extended and announced again.
+    ///
+    /// If the call is cancelled, the address may remain assigned, with its record and its lifetime.
+    /// [`Addresses::release`] removes it.
     ///
     /// # Errors
-    /// [`AddressError::Conflict`] and [`AddressError::Late`]: it is not here. Otherwise what failed; what was done is
-    /// undone as far as the machine lets us.
+    /// [`AddressError::Conflict`] and [`AddressError::Late`] mean that the address was not assigned. After any other
+    /// error, the completed steps are rolled back as far as possible.
     pub async fn claim(
         &self,
         server: &ServerName,
@@ -61,7 +63,7 @@ impl Addresses {
             server: server.clone(),
             token,
             tickle: address.tickle,
-            // Once guarded it stays so until it is released.
+            // A fenced address stays fenced until it is released.
             network_fence: address.network_fence || former.is_some_and(|record| record.network_fence),
         };
         let _fencing = if record.network_fence { Some(self.inner.fencing.lock().await) } else { None };
@@ -86,20 +88,21 @@ impl Addresses {
         Ok(())
     }
 
-    /// Moves the lifetime of all addresses of a server to `until`, and that of their network fences. One that has
-    /// gone (IPv6 addresses go with their link) is probed and added again. Tries all before it reports the first
-    /// failure. When dropped midway, some are extended.
+    /// Extends all addresses of a server, and their network fences, to `until`. An address that has vanished is probed
+    /// and added again; IPv6 addresses vanish when their link goes down.
+    ///
+    /// Tries every address before it returns the first failure. If it is cancelled, only some may be extended.
     ///
     /// # Errors
-    /// What failed; the address then ends at its former time, or has ended.
+    /// The first failure. That address expires at its previous deadline, or has expired already.
     pub async fn extend(&self, server: &ServerName, until: BootInstant) -> Result<(), AddressError> {
         let mut result = Ok(());
-        // Ascending, so that two callers wait for one another in the same order.
+        // The locks are taken in ascending order, so that two callers cannot deadlock.
         let mut turns = BTreeMap::new();
         for HeldAddress { record, .. } in self.holdings_of(server) {
             turns.insert(record.ip, self.turn(record.ip).lock_owned().await);
         }
-        // Some may have been released meanwhile; what was claimed meanwhile is fresh.
+        // Some addresses may have been released meanwhile. One that was claimed meanwhile has a fresh lifetime.
         let mut held = self.holdings_of(server);
         held.retain(|holding| turns.contains_key(&holding.record.ip));
         if held.is_empty() {
@@ -130,7 +133,7 @@ impl Addresses {
         result
     }
 
-    /// Returns where a held address is. Probes it if it has gone.
+    /// Returns the interface of a held address. Probes the address again if it has vanished.
     async fn assignment(&self, record: &Record, links: &Links) -> Result<AddressAssignment, AddressError> {
         let ip = record.ip;
         if let Some(link) = links.with_alone(ip).first() {
@@ -164,7 +167,8 @@ impl Addresses {
         self.state().releases.get(server).copied().unwrap_or_default()
     }
 
-    /// Writes a record, unless its server was released since. A release that begins later finds it.
+    /// Writes a record, unless the server's addresses were released since the claim began. The state lock is held
+    /// meanwhile, so a release that begins later finds the record.
     fn record(&self, record: &Record, releases: u64) -> Result<(), AddressError> {
         let state = self.state();
         if state.releases.get(&record.server).copied().unwrap_or_default() != releases {
@@ -173,7 +177,7 @@ impl Addresses {
         self.inner.records.write(record)
     }
 
-    /// Takes back what a failed claim has done. Where that fails too, the record stays for the release.
+    /// Rolls back a failed claim. If that fails too, the record stays, so that a release can clean up.
     async fn undo(&self, record: &Record, is_foreign: bool) {
         let ip = record.ip;
         let undone = async {
@@ -181,7 +185,7 @@ impl Addresses {
                 remove_and_prove(ip).await?;
             }
             if record.network_fence {
-                // What refused to guard it has nothing to forget.
+                // The claim may have failed because `nft` does not work, and then there is nothing to remove.
                 let _ = nft::forget(ip).await;
             }
             self.inner.records.remove(ip)
@@ -201,8 +205,10 @@ struct AddressAssignment {
     is_new: bool,
 }
 
-/// Gives addresses their lifetimes, the fence first. The kernel counts from their arrival, so they are shorter by what
-/// the way may take, and what took longer is handed over again, shorter still.
+/// Sets the lifetimes of addresses, first in the network fence and then on the interfaces.
+///
+/// The kernel counts a lifetime from the arrival of the request, so an allowance for the delay is subtracted. If the
+/// requests take longer than that, they are repeated with a larger allowance.
 async fn lend(
     owner: &Addresses,
     loans: &[AddressAssignment],
@@ -232,7 +238,7 @@ async fn lend(
     Ok(())
 }
 
-/// Tries all. Returns the first failure.
+/// Sets the lifetime of every address, and returns the first failure.
 fn hand_over_all(loans: &[AddressAssignment], left: Duration) -> io::Result<()> {
     let mut result = Ok(());
     for loan in loans {

@@ -11,7 +11,7 @@ pub type Connection = (SocketAddr, SocketAddr);
 /// Returns the established connections of `ip`, at most [`TICKLES_MAX`]. Blocks while the kernel lists them.
 ///
 /// # Errors
-/// Where `/proc` is not mounted.
+/// `/proc` is not mounted.
 pub fn connections(ip: IpAddr) -> io::Result<Vec<Connection>> {
     // A server that listens for both families has its IPv4 connections in the second list.
     let mut found = Vec::new();
@@ -33,7 +33,7 @@ pub(crate) fn parse(line: &str) -> Option<Connection> {
     (fields.next()? == ESTABLISHED).then_some((socket_address(local)?, socket_address(peer)?))
 }
 
-/// Words in the machine's own order, as hexadecimal digits.
+/// Parses `address:port` from `/proc/net/tcp`. The address consists of hexadecimal 32-bit words in native byte order.
 fn socket_address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
     let word = |at: usize| Some(u32::from_str_radix(ip.get(at..at + 8)?, 16).ok()?.to_ne_bytes());

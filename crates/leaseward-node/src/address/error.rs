@@ -26,24 +26,24 @@ pub enum AddressError {
     NoInterface {
         /// The address.
         ip: IpAddr,
-        /// What was looked for.
+        /// Why none matches.
         why: String,
     },
-    /// The kernel wants `CAP_NET_ADMIN` and `CAP_NET_RAW`.
+    /// The agent lacks `CAP_NET_ADMIN` or `CAP_NET_RAW`.
     #[error("not allowed to {doing}: the agent needs CAP_NET_ADMIN and CAP_NET_RAW")]
     NotAllowed {
-        /// What was refused, as a verb.
+        /// The refused operation, as a verb phrase.
         doing: String,
     },
     /// A system call failed.
     #[error("cannot {doing}: {source}")]
     Io {
-        /// What was being done, as a verb.
+        /// The failed operation, as a verb phrase.
         doing: String,
         /// The underlying error.
         source: io::Error,
     },
-    /// A network fence was asked for, and there is no `nft`.
+    /// A network fence is required, but `nft` is not installed.
     #[error("cannot set the network fence: nft not found in /usr/sbin, /sbin or /usr/bin; install nftables")]
     NoNft,
     /// `nft` rejected the rules or timed out.
@@ -92,12 +92,12 @@ impl AddressError {
     }
 }
 
-/// Returns a function that gives the kernel's error its verb.
+/// Returns a function that converts an I/O error of the operation `doing`.
 pub(super) fn failed<E: Into<io::Error>>(doing: impl Into<String>) -> impl FnOnce(E) -> AddressError {
     let doing = doing.into();
     move |source| {
         let source = source.into();
-        // Not EACCES: that is also the kernel's word for an interface without IPv6.
+        // EACCES does not count, because the kernel also returns it for an interface without IPv6.
         if source.raw_os_error() == Some(libc::EPERM) {
             AddressError::NotAllowed { doing }
         } else {

@@ -34,7 +34,7 @@ impl fmt::Display for Mac {
     }
 }
 
-/// Returns the question whether anybody has `ip`.
+/// Returns a probe that asks whether any host has `ip`.
 pub(super) fn probe(own: Mac, ip: IpAddr) -> Vec<u8> {
     match ip {
         IpAddr::V4(ip) => arp(own, 1, Ipv4Addr::UNSPECIFIED, NOBODY, ip),
@@ -64,16 +64,17 @@ pub(crate) fn advertised_claim(message: &[u8]) -> Option<(IpAddr, Mac)> {
     is_one.then_some((ip.into(), mac_at(message, NEIGHBOUR + 2)?))
 }
 
-/// Returns the frames that tell everybody that `own` has `ip` now.
+/// Returns the frames that announce that `own` now has `ip`.
 pub(crate) fn announcements(own: Mac, ip: IpAddr) -> Vec<Vec<u8>> {
     match ip {
-        // Both forms, since some only heed one. Linux takes a reply as gratuitous only if its target is its sender.
+        // Send a request and a reply, because some hosts accept only one form. Linux treats a reply as gratuitous only
+        // if its target is its sender.
         IpAddr::V4(ip) => vec![arp(own, 1, ip, NOBODY, ip), arp(own, 2, ip, own, ip)],
         IpAddr::V6(ip) => vec![advertisement(own, ip)],
     }
 }
 
-/// Returns who says in this frame that it has `ip`, if anybody.
+/// Returns the hardware address that claims `ip` in this frame, if any.
 pub(crate) fn holder(frame: &[u8], ip: IpAddr) -> Option<Mac> {
     match ip {
         IpAddr::V4(ip) => arp_sender(frame, ip),
@@ -125,7 +126,7 @@ fn advertisement(own: Mac, ip: Ipv6Addr) -> Vec<u8> {
 }
 
 fn neighbour(own: Mac, to: Mac, source: Ipv6Addr, destination: Ipv6Addr, mut message: Vec<u8>) -> Vec<u8> {
-    // Neighbours refuse what a router may have passed on: the hop limit must be whole.
+    // Neighbours drop a message that a router may have forwarded, so the hop limit must be 255.
     const HOPS: u8 = 255;
     let length = u16::try_from(message.len()).expect("a neighbour discovery message is shorter than 64 KiB");
     let sum = checksum(&[&pseudo_header(source, destination, ICMPV6, length), &message]);
@@ -151,13 +152,13 @@ fn mac_at(frame: &[u8], at: usize) -> Option<Mac> {
     Some(Mac(frame.get(at..at + 6)?.try_into().ok()?))
 }
 
-/// Returns an IPv6 header in front of `length` bytes.
+/// Returns the IPv6 header for a payload of `length` bytes.
 pub(super) fn ipv6_header(source: Ipv6Addr, destination: Ipv6Addr, next: u8, hops: u8, length: u16) -> Vec<u8> {
     let [high, low] = length.to_be_bytes();
     [&[0x60, 0, 0, 0, high, low, next, hops][..], &source.octets(), &destination.octets()].concat()
 }
 
-/// Returns what stands for the IPv6 header in the checksum of what it carries.
+/// Returns the IPv6 pseudo-header, which is part of the payload's checksum.
 pub(super) fn pseudo_header(source: Ipv6Addr, destination: Ipv6Addr, next: u8, length: u16) -> Vec<u8> {
     [&source.octets()[..], &destination.octets(), &u32::from(length).to_be_bytes(), &[0, 0, 0, next]].concat()
 }
@@ -201,7 +202,7 @@ mod tests {
         let group = "ff0200000000000000000001ff010100";
         let address = "fd090000000000000000000000010100";
         let (nobody, all) = ("0".repeat(32), "ff020000000000000000000000000001");
-        // The sums are another program's.
+        // The expected checksums were computed by an independent program.
         assert_eq!(
             hex(&probe(OWN, ip("fd09::1:100"))),
             format!("3333ff01010002000000000a86dd6000000000183aff{nobody}{group}87007b9c00000000{address}")
@@ -231,12 +232,12 @@ mod tests {
                 assert_eq!(holder(&told, address), Some(OWN));
                 assert_eq!(holder(&told, if address == four { ip("10.9.0.101") } else { ip("fd09::101") }), None);
                 for length in 0..told.len() - 14 {
-                    // Cut short it may say less, and must not make us fall over.
+                    // A truncated frame may name no holder, but must not cause a panic.
                     let _ = holder(&told[..length], address);
                 }
             }
         }
-        // Without its option, an advertisement speaks for whoever sent it.
+        // Without the link-layer option, the holder is the frame's sender.
         assert_eq!(holder(&announcements(OWN, six)[0][..78], six), Some(OWN));
     }
 }

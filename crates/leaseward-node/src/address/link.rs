@@ -21,16 +21,16 @@ use super::link_health::Observation;
 pub(super) struct Link {
     pub(super) name: String,
     pub(super) index: u32,
-    /// What sockets are bound to.
+    /// The link-layer address that packet sockets bind to.
     pub(super) place: LinkAddr,
-    /// None where there are no neighbours to ask or tell: the loopback, and what has no ARP.
+    /// `None` for an interface without neighbours: the loopback, and any without ARP.
     pub(super) mac: Option<Mac>,
-    /// None if it is up and has a carrier.
+    /// `None` if the interface is up and has a carrier.
     pub(super) fault: Option<LinkFault>,
 }
 
 impl Link {
-    /// Returns its hardware address, all zero where there is none.
+    /// Returns the hardware address, or all zeros if there is none.
     pub(super) fn mac_or_zero(&self) -> Mac {
         self.mac.unwrap_or(Mac([0; 6]))
     }
@@ -44,7 +44,7 @@ struct Assigned {
     interface: String,
 }
 
-/// What this machine has at one moment.
+/// A snapshot of this machine's interfaces and addresses.
 #[derive(Debug, Default)]
 pub(super) struct Links {
     links: BTreeMap<String, Link>,
@@ -52,11 +52,11 @@ pub(super) struct Links {
 }
 
 impl Links {
-    /// Reads them from the kernel.
+    /// Reads the snapshot from the kernel.
     pub(super) fn read() -> io::Result<Self> {
         let mut read = Self::default();
         for entry in getifaddrs()? {
-            // A label stands behind a colon.
+            // Strip an address label, as in `eth0:1`.
             let interface = entry.interface_name.split(':').next().unwrap_or_default().to_owned();
             if let Some(place) = entry.address.as_ref().and_then(SockaddrStorage::as_link_addr) {
                 let quiet = entry.flags.intersects(InterfaceFlags::IFF_LOOPBACK | InterfaceFlags::IFF_NOARP);
@@ -110,7 +110,7 @@ impl Links {
         self.found(|assigned| assigned.ip == ip)
     }
 
-    /// Returns the interfaces that have `ip` in the way we add it.
+    /// Returns the interfaces that have `ip` as /32 or /128, which is how Leaseward adds it.
     pub(super) fn with_alone(&self, ip: IpAddr) -> Vec<&Link> {
         self.found(|assigned| assigned.ip == ip && assigned.prefix == bits(ip))
     }
@@ -127,7 +127,7 @@ impl Links {
         containing.iter().any(|link| link.name == interface)
     }
 
-    /// Returns where `ip` belongs.
+    /// Chooses the interface for `ip`.
     pub(super) fn choose(&self, ip: IpAddr, named: Option<&str>, settings: &[Subnet]) -> Result<&Link, AddressError> {
         let name = named.map(str::to_owned).or_else(|| longest(settings, ip)).or_else(|| {
             let neighbours = self.assigned.iter().filter(|assigned| assigned.prefix < bits(assigned.ip));
@@ -153,7 +153,7 @@ pub(crate) struct Subnet {
 }
 
 impl Subnet {
-    /// Reads `10.0.0.0/24`.
+    /// Parses a subnet such as `10.0.0.0/24`.
     pub(crate) fn parse(text: &str, interface: &str) -> Option<Self> {
         let (network, prefix) = text.split_once('/')?;
         let (network, prefix): (IpAddr, u8) = (network.parse().ok()?, prefix.parse().ok()?);
@@ -174,7 +174,7 @@ impl Subnet {
     }
 }
 
-/// Of equal prefixes the first: the order of the settings, then that of the kernel.
+/// Returns the interface of the longest prefix that contains `ip`. Among equal prefixes the first in `subnets` wins.
 fn longest(subnets: &[Subnet], ip: IpAddr) -> Option<String> {
     let containing = subnets.iter().filter(|subnet| subnet.contains(ip));
     Some(containing.rev().max_by_key(|subnet| subnet.prefix)?.interface.clone())
@@ -206,7 +206,7 @@ mod tests {
 
     use super::*;
 
-    /// The loopback's own place stands in for everybody's.
+    /// Builds a snapshot in which every interface has the loopback's link-layer address.
     fn machine(addresses: &[(&str, &str)]) -> Links {
         let lo = Links::read().unwrap().links.remove("lo").unwrap();
         assert!(lo.place.len() > 0 && lo.mac.is_none());

@@ -57,7 +57,7 @@ pub(super) fn add(ip: IpAddr, interface: u32, seconds: u32) -> io::Result<()> {
     ask(&request(libc::RTM_NEWADDR, libc::NLM_F_CREATE | libc::NLM_F_EXCL, ip, interface, seconds))
 }
 
-/// Gives an address that is there `seconds` from now.
+/// Sets the lifetime of an assigned address to `seconds` from now.
 pub(super) fn extend(ip: IpAddr, interface: u32, seconds: u32) -> io::Result<()> {
     ask(&request(libc::RTM_NEWADDR, libc::NLM_F_REPLACE, ip, interface, seconds))
 }
@@ -75,14 +75,14 @@ fn request(kind: u16, flags: i32, ip: IpAddr, interface: u32, seconds: u32) -> V
         IpAddr::V4(ip) => (libc::AF_INET, ip.octets().to_vec()),
         IpAddr::V6(ip) => (libc::AF_INET6, ip.octets().to_vec()),
     };
-    // The kernel's own search for duplicates takes two seconds, and we have looked ourselves.
+    // The kernel's duplicate address detection takes two seconds, and the claim has already probed.
     let address_flags = if ip.is_ipv6() { libc::IFA_F_NODAD } else { 0 };
     let mut body = vec![family as u8, octets.len() as u8 * 8, address_flags as u8, libc::RT_SCOPE_UNIVERSE];
     body.extend(interface.to_ne_bytes());
     body.extend(attribute(libc::IFA_LOCAL, &octets));
     body.extend(attribute(libc::IFA_ADDRESS, &octets));
     if kind == libc::RTM_NEWADDR {
-        // Preferred for no time: nothing on this machine takes it as its own source by accident.
+        // A preferred lifetime of 0 keeps local programs from choosing it as their source address by accident.
         let lifetime = [0, seconds, 0, 0].map(u32::to_ne_bytes).concat();
         body.extend(attribute(libc::IFA_CACHEINFO, &lifetime));
     }
@@ -96,7 +96,7 @@ fn request(kind: u16, flags: i32, ip: IpAddr, interface: u32, seconds: u32) -> V
     message
 }
 
-/// The values are whole words, so nothing needs padding.
+/// Encodes an attribute. Every value is a multiple of four bytes long, so none needs padding.
 fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     let length = (4 + value.len()) as u16;
     [&length.to_ne_bytes(), &kind.to_ne_bytes(), value].concat()
@@ -107,7 +107,7 @@ fn ask(request: &[u8]) -> io::Result<()> {
     let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkRoute)?;
     sendto(socket.as_raw_fd(), request, &NetlinkAddr::new(0, 0), MsgFlags::empty())?;
     let mut answer = [0; 512];
-    // The kernel has answered before the sending returns.
+    // The kernel queues its response before `sendto` returns.
     let length = recv(socket.as_raw_fd(), &mut answer, MsgFlags::MSG_DONTWAIT)?;
     verdict(&answer[..length])
 }

@@ -24,7 +24,7 @@ use crate::limits::NFT_WAIT;
 
 pub(super) const PROGRAMS: [&str; 3] = ["/usr/sbin/nft", "/sbin/nft", "/usr/bin/nft"];
 
-/// Changes nothing where it is in place.
+/// Creates the fence's tables, sets and rules. Idempotent.
 const SETUP: &str = "\
 add table inet leaseward
 add set inet leaseward guarded4 { type ipv4_addr; }
@@ -47,7 +47,7 @@ flush chain arp leaseward out
 add rule arp leaseward out arp saddr ip @guarded4 arp saddr ip != @allowed4 drop
 ";
 
-/// Sets the fence up, guarding nothing: where this works, the rest does.
+/// Sets up the fence without guarding an address. If this works, the other operations are supported too.
 pub(super) async fn check() -> Result<(), AddressError> {
     run(SETUP).await.map(drop)
 }
@@ -69,14 +69,14 @@ pub(super) async fn close(ip: IpAddr) -> Result<bool, AddressError> {
     apply(&closed(ip)).await
 }
 
-/// Guards an address no longer. Only for one that is not on this machine.
+/// Stops guarding an address. Call it only when the address is not assigned on this machine.
 pub(super) async fn forget(ip: IpAddr) -> Result<(), AddressError> {
     apply(&forgotten(ip)).await.map(drop)
 }
 
 fn allowed(ip: IpAddr, lifetime: Duration) -> String {
-    // Older kernels do not move the lifetime of an element that is there, so it is removed in the same batch. What
-    // may be missing is added first, since removing what is not there would refuse the batch.
+    // Older kernels do not update the timeout of an existing element, so the batch deletes it and adds it again.
+    // Deleting a missing element would fail the batch, so the element is added first.
     let element = format!("{{ {ip} timeout {}ms }}", lifetime.as_millis().max(1));
     on_each(ip, |family, version| {
         format!(
@@ -113,7 +113,8 @@ fn on_each(ip: IpAddr, lines: impl Fn(&str, u8) -> String) -> String {
     }
 }
 
-/// Sets the fence up only where a change fails without it: the first one does, and one after somebody's flush.
+/// Applies a batch, and sets up the fence only if the batch fails: on first use, or after another program has flushed
+/// the ruleset. Returns whether the setup was needed.
 async fn apply(batch: &str) -> Result<bool, AddressError> {
     match run(batch).await {
         Err(AddressError::Nft { .. }) => run(&format!("{SETUP}{batch}")).await.map(|_| true),
@@ -129,7 +130,7 @@ async fn run(batch: &str) -> Result<String, AddressError> {
         let mut child = command.kill_on_drop(true).spawn()?;
         let mut input = child.stdin.take();
         if let Some(input) = &mut input {
-            // One that ends before it has read all says why below.
+            // If `nft` exits before it has read the batch, its stderr gives the cause below.
             let _ = input.write_all(batch.as_bytes()).await;
         }
         drop(input);

@@ -50,7 +50,7 @@ impl Records {
         files::read(&self.path(ip)).ok()
     }
 
-    /// Returns all of them, by address. What is unreadable is named in the log and left alone.
+    /// Returns all records, sorted by address. An unreadable record is logged and skipped.
     pub(super) fn all(&self) -> Result<Vec<Record>, AddressError> {
         let entries = match fs::read_dir(&self.dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

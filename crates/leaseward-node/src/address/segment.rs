@@ -17,7 +17,7 @@ const HOPS: u8 = 64;
 /// Length of a TCP header without options.
 const TCP_HEADER: u16 = 20;
 
-/// Returns a whole IP packet from `local` to `peer`; none if they are of different families.
+/// Returns a complete IP packet from `local` to `peer`, or `None` if their address families differ.
 pub(super) fn tickle(local: SocketAddr, peer: SocketAddr) -> Option<Vec<u8>> {
     let mut segment = Vec::with_capacity(usize::from(TCP_HEADER));
     segment.extend(local.port().to_be_bytes());

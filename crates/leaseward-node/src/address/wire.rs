@@ -20,8 +20,8 @@ use super::segment;
 use crate::limits::{ADDRESS_PROBE_WAIT, ADDRESS_PROBES, PROBE_FRAME_BYTES_MAX};
 use crate::os::kernel;
 
-/// Returns who answers for `ip` on this link, after the first answer or after 90 ms of silence. Nobody does where
-/// there are no neighbours.
+/// Probes for `ip` on this link. Returns the first host that responds, or `None` after 90 ms. A link without neighbours
+/// returns `None` at once.
 pub(super) async fn holder(link: &Link, ip: IpAddr) -> io::Result<Option<Mac>> {
     let Some(own) = link.mac else { return Ok(None) };
     let protocol = if ip.is_ipv4() { eth::ARP } else { eth::IPV6 };
@@ -36,7 +36,7 @@ pub(super) async fn holder(link: &Link, ip: IpAddr) -> io::Result<Option<Mac>> {
 
 async fn probe(socket: &AsyncFd<OwnedFd>, own: Mac, ip: IpAddr) -> io::Result<Option<Mac>> {
     let mut frame = [0; PROBE_FRAME_BYTES_MAX];
-    // Between opening and binding it may have heard other interfaces.
+    // Discard the frames that the socket received from other interfaces before it was bound.
     while recv(socket.get_ref(), &mut frame[..], RecvFlags::DONTWAIT).is_ok() {}
     for _ in 0..ADDRESS_PROBES {
         send(socket.get_ref(), &frame::probe(own, ip), SendFlags::DONTWAIT)?;
@@ -56,7 +56,7 @@ async fn probe(socket: &AsyncFd<OwnedFd>, own: Mac, ip: IpAddr) -> io::Result<Op
     Ok(None)
 }
 
-/// Tells the neighbours once that this link has `ip` now.
+/// Announces once that this link now has `ip`.
 pub(super) fn announce(link: &Link, ip: IpAddr) -> io::Result<()> {
     let Some(own) = link.mac else { return Ok(()) };
     let socket = open(link, None)?;
@@ -66,7 +66,7 @@ pub(super) fn announce(link: &Link, ip: IpAddr) -> io::Result<()> {
     Ok(())
 }
 
-/// Wakes the clients of a former owner. A connection that cannot be reached is passed over.
+/// Sends a tickle ACK to each client of a former owner. An unreachable client is skipped.
 pub(super) fn tickle(connections: &[Connection]) -> io::Result<()> {
     for is_ipv4 in [true, false] {
         let mut of_family = connections.iter().filter(|(local, _)| local.is_ipv4() == is_ipv4).peekable();
@@ -77,7 +77,7 @@ pub(super) fn tickle(connections: &[Connection]) -> io::Result<()> {
         let socket = socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, Some(ipproto::RAW))?;
         for (local, peer) in of_family {
             let Some(packet) = segment::tickle(*local, *peer) else { continue };
-            // A raw socket wants no port.
+            // A raw socket needs the port to be 0.
             let _ = match peer.ip() {
                 IpAddr::V4(ip) => send_to(&socket, &packet, &SockaddrIn::from(std::net::SocketAddrV4::new(ip, 0))),
                 IpAddr::V6(ip) => {
@@ -93,7 +93,7 @@ fn send_to(socket: &OwnedFd, packet: &[u8], to: &dyn nix::sys::socket::SockaddrL
     nix::sys::socket::sendto(socket.as_raw_fd(), packet, to, nix::sys::socket::MsgFlags::MSG_DONTWAIT)
 }
 
-/// Without a protocol it hears nothing.
+/// Opens a packet socket on a link. Without a protocol, the socket only sends.
 pub(super) fn open(link: &Link, protocol: Option<Protocol>) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::PACKET, SocketType::RAW, flags, protocol)?;

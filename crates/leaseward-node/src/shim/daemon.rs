@@ -1,6 +1,7 @@
 //! How init follows a server's main process, in the foreground or as a daemon.
 //!
-//! Invariant: a PID file counts only if it names a child of init. A stale or forged one cannot direct a signal elsewhere.
+//! Invariant: a PID file counts only if it names a child of init. A stale or forged one cannot direct a signal
+//! elsewhere.
 
 use leaseward_state::server::Exit;
 use nix::sys::signal::{Signal, kill};
@@ -29,7 +30,7 @@ pub(super) fn forking(reaper: &mut Reaper<'_>, launcher: Pid, pid_file: Option<S
     let mut exit = wait_for(reaper, launcher)?;
     reaper.main = None;
     if reaper.is_stopping {
-        // The daemon may already run, and has not been asked.
+        // The daemon may already be running, and only its launcher has received the stop request.
         ask_to_stop(reaper);
     } else if exit != Exit::Code(0) {
         reaper.explain(format!("the command that starts the daemon failed with {exit}"), false);
@@ -71,7 +72,8 @@ fn has_children(reaper: &Reaper<'_>) -> bool {
     (0..3).any(|_| !reaper.children().is_empty())
 }
 
-/// The old daemon can exit while its successor is still a descendant of the reload command, and not yet a child of init.
+/// Waits briefly for the daemon's successor. The old daemon can exit while its successor is still a descendant of the
+/// reload command, and not yet a child of init.
 fn successor_appears(reaper: &mut Reaper<'_>) -> Result<bool, Killed> {
     let until = BootInstant::now() + PID_FILE_HANDOVER;
     while reaper.has_runners() && !reaper.is_stopping && BootInstant::now() < until && !has_children(reaper) {

@@ -11,15 +11,16 @@ use crate::os::{kernel, log_pipe};
 use crate::shim::protocol::{COMMAND_FOLLOWS, KEEP_DESCRIPTORS, Reply, Work};
 use crate::shim::{Channel, label, ocf, serve, unfenced, unit};
 
-/// A shim without its kernel timer, guarded by its own loop only. Exists to show that the attack tests notice.
+/// Runs a shim without its kernel timer, so that only its own loop enforces the deadline. It exists to show that the
+/// attack tests detect a missing timer.
 #[cfg(debug_assertions)]
 const MUTANT: &str = "--mutant-without-kernel-timer";
 
-/// Runs a shim until its server is over; the code of the process `leaseward shim`.
+/// Runs a shim until its server has exited. This is the main function of `leaseward shim`.
 ///
-/// Call it first thing in `main`, in a process that has one thread and has opened nothing: a server's shim closes every
-/// other descriptor. `arguments` are those after the word `shim`. The order comes on standard input, which
-/// must be a UNIX socket; a shim started by hand says so and ends.
+/// Call it first in `main`, in a process that has one thread and has opened nothing: a server's shim closes every other
+/// descriptor. `arguments` are those after the word `shim`. The order arrives on standard input, which must be a UNIX
+/// socket. A shim that is started by hand prints an error and exits.
 #[must_use]
 pub fn main(arguments: Vec<OsString>) -> ExitCode {
     match run(arguments) {
@@ -40,7 +41,8 @@ fn run(arguments: Vec<OsString>) -> Result<(), String> {
         kernel::close_inherited();
     }
     kernel::default_signals();
-    // All of them: what concerns us is read from a descriptor. SIGKILL cannot be blocked, which is the point.
+    // Block every signal; the shim reads those it needs from a signalfd. SIGKILL, which the timer sends, cannot be
+    // blocked.
     SigSet::all().thread_set_mask().map_err(|e| format!("block signals: {e}"))?;
     if arguments.first().is_some_and(|first| first == hook::GUARDS_A_HOOK) {
         return hook::guard();

@@ -26,23 +26,23 @@ use crate::os::file_limit;
 use crate::os::kernel;
 use crate::shim::protocol::{Order, StartFailure, Work};
 
-/// Where programs are looked for when the specification does not say.
+/// The `PATH` of a server whose spec sets none.
 pub(crate) const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// A program and all that it starts with, prepared before the fork.
+/// A program with its environment, user and limits, prepared before the fork.
 #[derive(Clone, Default)]
 pub(super) struct Job {
     pub(super) argv: Vec<CString>,
     environment: BTreeMap<OsString, OsString>,
     directory: Option<CString>,
     pub(super) user: Option<Credentials>,
-    /// Its standard output and error; the shim's own if none.
+    /// The program's standard output and error. `None` inherits the shim's.
     pub(super) output: Option<[Rc<File>; 2]>,
-    /// Whether it leads a session of its own.
+    /// Whether the program leads a new session.
     own_session: bool,
-    /// Where it enters the cgroup of its limits.
+    /// The `cgroup.procs` file of the cgroup that enforces the server's limits.
     pub(super) entrance: Option<CString>,
-    /// How many files it may have open; as many as the shim if none.
+    /// The limit on open files. `None` inherits the shim's.
     files_open: Option<u64>,
 }
 
@@ -90,7 +90,7 @@ impl Job {
         Self { environment: BTreeMap::new(), ..self.clone() }
     }
 
-    /// Starts it. `announce` runs in the child first.
+    /// Forks and executes the program. `announce` runs in the child first.
     pub(super) fn start(&self, announce: impl FnOnce()) -> Result<Pid, StartFailure> {
         let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC).map_err(|e| format!("pipe: {e}"))?;
         let child = kernel::fork(|| {
@@ -102,7 +102,7 @@ impl Job {
         });
         let child = child.map_err(|e| format!("fork: {e}"))?;
         drop(write);
-        // The pipe closes at exec: silence is success.
+        // The pipe closes at exec, so an empty read means success.
         let mut text = String::new();
         let _ = File::from(read).read_to_string(&mut text);
         if text.is_empty() {
@@ -111,7 +111,7 @@ impl Job {
         Err(serde_json::from_str(&text).unwrap_or_else(|_| text.into()))
     }
 
-    /// Returns only if it failed, with the reason.
+    /// Executes the program. Returns only on failure.
     fn exec(&self) -> Result<Infallible, StartFailure> {
         let program = self.argv.first().ok_or_else(|| "the command is empty".to_owned())?;
         let assignment = |(name, value): (&OsString, &OsString)| {
@@ -132,7 +132,7 @@ impl Job {
         let step = |what: &'static str| move |e: nix::errno::Errno| format!("{what}: {}", e.desc());
         if self.own_session {
             nix::unistd::setsid().map_err(step("start a session"))?;
-            // Not what the agent happened to be started with.
+            // The server must not inherit the agent's umask.
             nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
         }
         if let Some(files) = self.files_open {
@@ -168,7 +168,7 @@ impl Job {
     }
 }
 
-/// Moves this process into a cgroup: `0` is whoever writes it.
+/// Moves this process into a cgroup. Writing `0` names the writer itself.
 fn enter(entrance: &CString) -> io::Result<()> {
     let file = rustix::fs::open(entrance.as_c_str(), OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?;
     rustix::io::write(&file, b"0")?;
@@ -213,7 +213,7 @@ pub(super) fn main_variables(main: &[Pid]) -> Vec<(String, String)> {
     ["LEASEWARD_PID", "MAINPID"].map(|name| (name.to_owned(), pid.to_string())).into()
 }
 
-/// Returns what every process under a lease is told.
+/// Returns the variables that every process under a lease gets.
 pub(crate) fn marks(order: &Order) -> [(&'static str, String); 4] {
     [
         ("LEASEWARD_TOKEN", order.token.to_string()),

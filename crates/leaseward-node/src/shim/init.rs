@@ -25,25 +25,26 @@ use super::reaper::{Killed, Reaper, Workload};
 use super::{daemon, isolate, job, ocf, unfenced, unit};
 use crate::os::family;
 
-/// What init says to its shim, one a packet.
+/// A message from init to its shim. Each is one packet.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Report {
-    /// From the server's process itself: the kernel stamps its number on the packet.
+    /// Sent by the server's own process, so that the kernel attaches its PID to the packet.
     Here,
-    /// It executes.
+    /// The server's program was executed.
     Started,
-    /// It does not.
+    /// The server's program could not be executed.
     Failed(StartFailure),
-    /// Its main process ended.
+    /// The server's main process has exited.
     Exited(Exit),
-    /// Init ends these processes, which a timer's command left behind.
+    /// Describes the processes that a timer's command left behind, which init now terminates.
     Leftovers(String),
 }
 
 /// Runs init; returns its exit code.
 pub(super) fn run(link: &OwnedFd, server: &Workload<'_>, lock_memory: bool) -> i32 {
     let _ = prctl::set_name(c"leaseward-init");
-    // After every change of credentials, which would clear it; and checked below, since the shim may be gone already.
+    // A change of credentials would clear the parent-death signal, so it is set after the last one. The shim may have
+    // died before this call; the wait for its permission detects that.
     if prctl::set_pdeathsig(Some(Signal::SIGKILL)).is_err() || !told_to_go(link) {
         return 1;
     }
@@ -134,7 +135,7 @@ fn follow_job(link: &OwnedFd, reaper: &mut Reaper<'_>, main: Pid, grace: Duratio
     Ok(exit)
 }
 
-/// Waits for the shim's word; false if there is no shim any more.
+/// Waits for the shim's permission to start the server. Returns false if the shim has died.
 fn told_to_go(link: &OwnedFd) -> bool {
     let mut word = [0];
     loop {
@@ -144,7 +145,7 @@ fn told_to_go(link: &OwnedFd) -> bool {
             _ => return false,
         }
     }
-    // The word may be older than the death of who said it.
+    // The shim may have died after it sent the byte, and before the parent-death signal was set.
     let mut look = [PollFd::new(link.as_fd(), PollFlags::empty())];
     poll(&mut look, PollTimeout::ZERO) == Ok(0)
 }

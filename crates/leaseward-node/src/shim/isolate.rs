@@ -14,23 +14,23 @@ use rustix::fs::{Mode, OFlags, open};
 use crate::limits::PIDS_SKIPPED_MAX;
 use crate::os::kernel;
 
-/// How the namespace was had.
+/// How the PID namespace was created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Isolation {
-    /// By privilege.
+    /// Directly, with `CAP_SYS_ADMIN`.
     Privileged,
-    /// By a user namespace.
+    /// Inside a new user namespace.
     User,
 }
 
-/// What [`enter`] writes, made beforehand.
+/// The UID and GID maps that [`enter`] writes. They are formatted in advance, because it must not allocate.
 pub(crate) struct Maps {
     uid: String,
     gid: String,
 }
 
 impl Maps {
-    /// Returns maps in which the caller keeps its own ids and nobody else has one.
+    /// Returns maps that contain only the caller's own IDs, unchanged.
     pub(crate) fn of_this_process() -> Self {
         let (uid, gid) = (nix::unistd::geteuid(), nix::unistd::getegid());
         Self { uid: format!("{uid} {uid} 1\n"), gid: format!("{gid} {gid} 1\n") }
@@ -59,8 +59,10 @@ fn put(path: &CStr, text: &[u8]) -> Result<(), Errno> {
     Ok(())
 }
 
-/// Gives the namespace's init, which calls this, a `/proc` that shows its own processes. Mounts that appear on the
-/// machine later still arrive; ours never leave. Best effort: a container may forbid it, and no proof rests on it.
+/// Mounts a `/proc` that shows only the namespace's processes. Called by init. Later mounts of the host still propagate
+/// into the namespace, but none propagates out.
+///
+/// Best effort: a container may forbid it, and no proof of death depends on it.
 pub(super) fn mount_proc() -> Result<(), Errno> {
     let none = None::<&str>;
     // Unless this succeeds, mounting would change the machine's own /proc.

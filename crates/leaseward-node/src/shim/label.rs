@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{Error, ErrorKind, Result};
 use std::os::unix::fs::FileExt;
 
-/// Shows a name as the last argument of this process, as far as there is room.
+/// Overwrites the last argument of this process with `name`, truncated or padded to the same length.
 pub(super) fn show(name: &str) -> Result<()> {
     let odd = || Error::from(ErrorKind::InvalidData);
     let line = std::fs::read("/proc/self/cmdline")?;
@@ -16,7 +16,8 @@ pub(super) fn show(name: &str) -> Result<()> {
     File::options().write(true).open("/proc/self/mem")?.write_all_at(&shown, begin)
 }
 
-/// Returns the 49th field of `/proc/<pid>/stat`: where the arguments end. The second one may hold anything.
+/// Returns field 49 of `/proc/<pid>/stat`, the address at which the arguments end. Field 2, the command name, may
+/// contain spaces and parentheses.
 pub(crate) fn end_of_arguments(stat: &str) -> Option<u64> {
     let (_, rest) = stat.rsplit_once(')')?;
     rest.split_ascii_whitespace().nth(46)?.parse().ok()

@@ -40,13 +40,13 @@ pub(crate) struct Program {
     pub(crate) unfenced: bool,
 }
 
-/// A shim whose server executes, or did a moment ago.
+/// A shim whose server has started. The server may have exited since.
 #[derive(Debug)]
 pub(crate) struct Running {
     pub(crate) status: Status,
     pub(crate) link: Link,
     pub(crate) over: oneshot::Receiver<Exit>,
-    /// None if it is gone already.
+    /// `None` if the process has already exited.
     pub(crate) init: Option<Arc<Pidfd>>,
     pub(crate) shim: Option<Arc<Pidfd>>,
 }
@@ -81,7 +81,7 @@ pub(crate) struct IdleShim {
 }
 
 impl IdleShim {
-    /// Starts one for a server, whichever it will be.
+    /// Starts a shim that can run any server.
     pub(crate) fn for_a_server(program: &Program) -> Result<Self, String> {
         let label = format!("{:<width$}", "(waits for an order)", width = NAME_BYTES_MAX);
         Self::start(program, |command| {
@@ -112,12 +112,13 @@ impl IdleShim {
         Ok(Self { child, socket: ours, unfenced: program.unfenced })
     }
 
-    /// Returns whether it is still there.
+    /// Returns whether the shim is still alive.
     pub(crate) fn lives(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// Gives it its order and waits until what it guards executes. What it is lent becomes the descriptor of that name.
+    /// Sends the shim its order, and waits until the program has started. `lent` is passed as the descriptor that
+    /// `lends` names.
     async fn obey(self, order: &Order, lends: PassedFd, lent: &OwnedFd) -> Result<Running, LaunchFailure> {
         let Self { child, socket, unfenced } = self;
         let rights = [lent.as_raw_fd()];
@@ -147,9 +148,9 @@ impl IdleShim {
 /// The reason why a shim did not start its server. No process of the run is alive.
 #[derive(Debug)]
 pub(crate) enum LaunchFailure {
-    /// The shim ended without a word: another one may do better.
+    /// The shim exited without a response. Another shim may succeed.
     Gone(String),
-    /// It said why, or it hung.
+    /// The shim reported a failure, or timed out.
     Failed(StartFailure),
 }
 
@@ -168,23 +169,23 @@ impl From<LaunchFailure> for String {
     }
 }
 
-/// Has a shim start its server, and waits until that executes. The shim's own words go to the end of `log`.
+/// Starts a server under a shim, and waits until it runs. The shim's own errors are appended to `log`.
 ///
 /// # Errors
-/// Why it does not. No process of it lives then.
+/// Why the server did not start. None of its processes is alive then.
 pub(crate) async fn server(spares: &Spares, order: &Order, log: std::fs::File) -> Result<Running, String> {
     let log = log.into();
     match spares.take()?.obey(order, PassedFd::Log, &log).await {
-        // It may have ended while it waited, or the moment after we looked.
+        // A spare shim may have died after it was last checked, so retry once with a new one.
         Err(LaunchFailure::Gone(_)) => Ok(spares.fresh()?.obey(order, PassedFd::Log, &log).await?),
         done => Ok(done?),
     }
 }
 
-/// Starts a shim for a command of the caller's, and waits until that executes.
+/// Starts the caller's command under a shim, and waits until it runs.
 ///
 /// # Errors
-/// Why it does not. No process of it lives then.
+/// Why the command did not start. None of its processes is alive then.
 pub(crate) async fn command(program: &Program, order: &Order, lent: &CommandInputs) -> Result<Running, StartFailure> {
     Ok(IdleShim::for_a_command(program, order, lent)?.obey(order, PassedFd::Stdin, &lent.stdin).await?)
 }
@@ -212,17 +213,17 @@ async fn begin(ours: std::os::unix::net::UnixStream, order: &Order, unfenced: bo
     }
 }
 
-/// Lets a child be reaped whenever it ends.
+/// Reaps a child in the background when it exits.
 fn reap(mut child: Child) {
     tokio::spawn(async move {
         let _ = child.wait().await;
     });
 }
 
-/// Ends a shim that did not start its server, and whatever it did start.
+/// Kills a shim that failed to start its server, and waits until no process of the run is alive.
 async fn prove_unlaunched(mut child: Child, order: &Order) {
     let pid = child.id();
-    // A shim that said why it failed is writing its record. One that hangs does not get further than this.
+    // A shim that reported a failure needs a moment to write its record. One that hangs is killed.
     if timeout(SHIM_LINGER, child.wait()).await.is_err() {
         let _ = child.kill().await;
     }
@@ -239,7 +240,7 @@ async fn prove_unlaunched(mut child: Child, order: &Order) {
 async fn end_init(files: &Files, shim: Option<u32>, order: &Order) -> std::io::Result<()> {
     let live = match files::read::<LiveRecord>(&files.live()) {
         Ok(live) => live,
-        // Without a record of this very shim, init was never let go.
+        // The shim writes this record before it releases init, so without it no server was started.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         Err(_) if unfenced::may_run(files) => return Err(std::io::Error::other(unfenced::advice(files))),
         Err(_) => return files.prove_unlocked(),
@@ -257,10 +258,10 @@ async fn end_init(files: &Files, shim: Option<u32>, order: &Order) -> std::io::R
     Ok(())
 }
 
-/// Connects to a server's shim, if one lives and answers.
+/// Connects to a server's running shim.
 ///
 /// # Errors
-/// Why there is none, or why it is of no use.
+/// The shim is missing, does not respond, or belongs to another boot.
 pub(crate) async fn find(files: &Files, boot_id: &str) -> Result<Running, String> {
     let look = async {
         let stream = UnixStream::connect(files.socket()).await.map_err(|e| format!("connect: {e}"))?;
@@ -277,10 +278,10 @@ pub(crate) async fn find(files: &Files, boot_id: &str) -> Result<Running, String
     timeout(ADOPT_WAIT, look).await.unwrap_or_else(|_| Err("timed out waiting for the shim's status".to_owned()))
 }
 
-/// Waits until init is over, then for the shim's last word, or its end: afterwards it touches nothing of the server's.
-/// Returns how the server ended, as far as anybody saw it.
+/// Waits for the proof that a run has ended, and then for the shim's exit report or its death. Afterwards the shim no
+/// longer touches the server's files.
 ///
-/// The first element is when the proof was read.
+/// Returns the time of the proof, and the server's exit status as far as it is known.
 pub(crate) async fn see_off(
     files: Option<&Files>,
     status: &Status,
@@ -301,7 +302,7 @@ pub(crate) async fn see_off(
         && timeout(SHIM_LINGER, shim.ended()).await.is_err()
     {
         shim.kill();
-        // It holds the server's lock. SIGKILL ends a shim even where it is stopped.
+        // The shim holds the server's lock. SIGKILL ends it even if it is stopped.
         let _ = timeout(ADOPT_WAIT, shim.ended()).await;
     }
     let recorded = || files.and_then(|files| files.exit_of(status.init, &status.boot_id)).map(|record| record.exit);
@@ -312,10 +313,10 @@ pub(crate) async fn see_off(
     (proven, exit)
 }
 
-/// Waits until a process is over.
+/// Waits until a process has exited.
 pub(crate) async fn proven_end(process: &Pidfd) {
     while let Err(error) = process.ended().await {
-        // Without the runtime's help we look ourselves; there is no other proof.
+        // If the runtime cannot watch the pidfd, poll it directly. Nothing else proves the exit.
         tracing::error!(%error, "cannot watch a process descriptor");
         if process.is_over() {
             break;

@@ -24,7 +24,7 @@ struct PendingRequest {
     answer: oneshot::Sender<Reply>,
 }
 
-/// A handle of the connection; the connection closes with the last one.
+/// A handle of the connection. Dropping the last handle closes it.
 #[derive(Debug, Clone)]
 pub(crate) struct Link {
     server: String,
@@ -32,8 +32,8 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Takes over a connection, with what was read of it already: the end of a short command may have come together
-    /// with the word that it began. The receiver hears how the server ended, if the shim lives to say it.
+    /// Takes over a connection with its buffered input, because the exit of a short command may arrive together with
+    /// the response to its start. The receiver gets the server's exit status, unless the shim dies first.
     pub(crate) fn over(server: &str, lines: Lines) -> (Self, oneshot::Receiver<Exit>) {
         let (asks, asked) = mpsc::channel(REQUESTS_WAITING_MAX);
         let (over, when_over) = oneshot::channel();
@@ -41,10 +41,11 @@ impl Link {
         (Self { server: server.to_owned(), asks }, when_over)
     }
 
-    /// Asks, and waits a bounded time for the answer. Cancel safe in that the request may or may not be carried out.
+    /// Sends a request, and waits a bounded time for the response. If the call is cancelled, the request may still be
+    /// carried out.
     ///
     /// # Errors
-    /// [`Error::Unacked`] without an answer in time: it may have been carried out all the same. [`Error::Refused`].
+    /// [`Error::Unacked`] after a timeout; the request may have been carried out nevertheless. [`Error::Refused`].
     pub(crate) async fn ask(&self, request: Request) -> Result<Reply> {
         let unacked = || Error::Unacked { server: self.server.clone() };
         let (answer, answered) = oneshot::channel();
@@ -65,8 +66,8 @@ async fn carry(mut lines: Lines, mut asked: mpsc::Receiver<PendingRequest>, over
             ask = asked.recv() => {
                 let Some(PendingRequest { request, answer }) = ask else { return };
                 if waiting.len() >= REQUESTS_WAITING_MAX || lines.write(&request).await.is_err() {
-                    // Dropping `answer` tells the caller; a shim that reads nothing any more is no use. But one that
-                    // ended while we wrote has said before how its server ended.
+                    // The shim no longer reads, so the connection is given up. Dropping `answer` notifies the caller. A
+                    // shim that exited during the write has already sent its server's exit status, so read that first.
                     drop(answer);
                     while let Ok(Ok(reply)) = timeout(ACK_WAIT, lines.read()).await {
                         let Reply::Over { exit } = reply else { continue };
@@ -105,7 +106,7 @@ impl Lines {
         Self { stream, pending: Vec::new() }
     }
 
-    /// Writes one value. Gives up on a socket that stays full. Not cancel safe.
+    /// Writes one value. Times out if the socket stays full. Not cancel safe.
     pub(crate) async fn write<T: serde::Serialize>(&mut self, value: &T) -> io::Result<()> {
         let mut line = serde_json::to_vec(value)?;
         line.push(b'\n');

@@ -28,10 +28,10 @@ pub(crate) struct Order {
     pub(crate) machine: String,
     pub(crate) lease: String,
     pub(crate) token: FencingToken,
-    /// The boot in which the deadline means something.
+    /// The boot whose clock `deadline` refers to.
     pub(crate) boot_id: String,
     pub(crate) deadline: BootInstant,
-    /// Which start under this token, from 0.
+    /// The start attempt under this token, counted from 0.
     pub(crate) attempt: u32,
     /// Whether to ask for real-time scheduling and locked memory.
     pub(crate) real_time: bool,
@@ -65,10 +65,10 @@ pub(crate) enum Work {
         run_dir: PathBuf,
         log: PathBuf,
         spec: Box<ServerSpec>,
-        /// The cgroup that its limits are in force in.
+        /// The cgroup that enforces the server's limits.
         #[serde(default)]
         cgroup: Option<PathBuf>,
-        /// How many files it may have open, if that is not what the shim may.
+        /// The server's limit on open files, if it differs from the shim's.
         #[serde(default)]
         files_open: Option<u64>,
         /// How long before its deadline the shim asks the server to stop, in milliseconds; 0 for never.
@@ -81,11 +81,11 @@ pub(crate) enum Work {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         unit_run: Option<Box<UnitRun>>,
     },
-    /// The command on the shim's own command line, with the caller's terminal and environment. It is stopped when
-    /// the caller goes.
+    /// The command on the shim's own command line, with the caller's terminal and environment. It is stopped when the
+    /// caller disconnects.
     Command,
     /// A command with the clean environment of a server. Its output goes to the shim's standard error, and it is
-    /// stopped when the caller goes.
+    /// stopped when the caller disconnects.
     Captured { spec: Box<ServerSpec>, files_open: Option<u64> },
 }
 
@@ -95,9 +95,9 @@ pub(crate) enum Work {
 pub(crate) enum Request {
     /// Move the deadline forward.
     Extend { token: FencingToken, deadline: BootInstant, boot_id: String },
-    /// Ask the server to stop; kill it after the grace.
+    /// Ask the server to stop, and kill it after the grace period.
     Stop { token: FencingToken, grace_ms: u64 },
-    /// Kill it now.
+    /// Kill the server now.
     Kill { token: FencingToken },
     /// Report the current [`Status`].
     Status,
@@ -111,7 +111,7 @@ pub(crate) enum Reply {
     Started(Status),
     /// Response to the [`Order`]: the server did not start and never will.
     Failed(StartFailure),
-    /// The deadline that is armed now: at least the one asked for.
+    /// The deadline that is now armed. It is at least the requested one.
     Extended { deadline: BootInstant },
     /// The request is being carried out.
     Done,
@@ -169,11 +169,11 @@ pub(crate) struct Status {
 pub(crate) enum PassedFd {
     /// The standard input of a command.
     Stdin = b'i',
-    /// Where the shim of a server says what goes wrong.
+    /// The log for the errors of a server's shim.
     Log = b'e',
 }
 
-/// Ends the shim's own options; what follows is a command, or room for a server's name, for `ps`.
+/// Ends the shim's own options. A command follows, or a placeholder for the server's name in `ps`.
 pub(crate) const COMMAND_FOLLOWS: &str = "--";
 
 /// The shim's option that passes its inherited descriptors on to a command.

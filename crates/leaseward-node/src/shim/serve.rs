@@ -32,14 +32,14 @@ use crate::os::kernel;
 use crate::os::process::Pidfd;
 use crate::shim::protocol::{Order, Reply, Request, STOP, StartFailure, Status, Work};
 
-/// One connection; the first one is the starter's.
+/// A client's connection. The first client is the process that started the shim.
 struct Client {
     stream: UnixStream,
     pending: Vec<u8>,
     starter: bool,
 }
 
-/// A shim whose init waits for, or has been given, the word to go.
+/// The state of a shim that has released its init.
 pub(super) struct Shim {
     pub(super) order: Order,
     pub(super) status: Status,
@@ -49,24 +49,24 @@ pub(super) struct Shim {
     pub(super) signals: SignalFd,
     pub(super) listener: Option<UnixListener>,
     pub(super) init_link: OwnedFd,
-    /// Whether init may still say something. Its end of the link closes before the last process is gone.
+    /// Whether init's end of the link is open. It closes before the server's last process has exited.
     pub(super) init_speaks: bool,
     pub(super) init_fd: Pidfd,
     /// Whether the server runs without a PID namespace.
     pub(super) unfenced: bool,
-    /// Set once the server executes.
+    /// Whether the server's program was executed.
     pub(super) started: bool,
-    /// Why it does not.
+    /// Why the server's program could not be executed.
     pub(super) failed: Option<StartFailure>,
-    /// How its main process ended, by init's word.
+    /// The exit status of the server's main process, as init reported it.
     pub(super) exit: Option<Exit>,
     /// Describes the background processes that init ended after a timer's command.
     pub(super) leftovers: Option<String>,
-    /// When a stop's grace is over.
+    /// When the grace period of a stop ends.
     pub(super) kill_at: Option<BootInstant>,
     /// When to ask the server to stop, unless its deadline is extended first.
     pub(super) stop_at: Option<BootInstant>,
-    /// The server's, given back before the end is told: the next shim need not wait for this one to be gone.
+    /// The server's lock. It is released before the exit is reported, so the next shim need not wait for this one.
     pub(super) lock: Option<OwnedFd>,
     pub(super) log_writer: Option<LogWriter>,
     pub(super) unit_fence: Option<UnitFence>,
@@ -95,7 +95,7 @@ impl Shim {
             if signalled && matches!(self.signals.read_signal(), Ok(Some(_))) && self.files.is_some() {
                 self.stop(self.stop_grace);
             }
-            // In the order of `clients`, as `wait` looked.
+            // The remaining flags are in the order of `clients`.
             let heard: Vec<bool> = clients.iter().map(|_| next()).collect();
             let mut heard = heard.into_iter();
             clients.retain_mut(|client| !heard.next().unwrap_or(false) || self.hear(client));
@@ -117,10 +117,12 @@ impl Shim {
         }
     }
 
-    /// Waits for something; returns what is ready: signals, init's words, init's end, the listener, each client.
+    /// Waits for input or the next timeout. Returns what is ready, in this order: the signals, init's link, init's
+    /// pidfd, the listener, and each client.
     fn wait(&self, clients: &[Client]) -> Vec<bool> {
         let read = |fd| PollFd::new(fd, PollFlags::POLLIN);
-        // A closed link would be ready for ever, at real-time priority: the signals stand in for what is not there.
+        // A closed link would always be ready, and the loop would spin at real-time priority. So the signalfd takes the
+        // place of a missing descriptor.
         let nothing = self.signals.as_fd();
         let listener = self.listener.as_ref().map_or(nothing, AsFd::as_fd);
         let init_link = if self.init_speaks { self.init_link.as_fd() } else { nothing };
@@ -140,7 +142,7 @@ impl Shim {
         ready
     }
 
-    /// Reads what init has said.
+    /// Reads all pending reports from init.
     fn hear_init(&mut self, clients: &[Client]) {
         let mut packet = [0; LINE_BYTES_MAX];
         loop {
@@ -183,7 +185,7 @@ impl Shim {
         Ok(())
     }
 
-    /// Reads and answers; returns whether the connection goes on.
+    /// Reads a client's requests and responds to them. Returns whether to keep the connection.
     fn hear(&mut self, client: &mut Client) -> bool {
         let mut some = [0; LINE_BYTES_MAX];
         let on = match client.stream.read(&mut some) {
@@ -205,7 +207,7 @@ impl Shim {
             }
         }
         if !on && client.starter && self.files.is_none() {
-            // Nobody is left to extend the lease or to see the end.
+            // Only its starter can extend a command's deadline or receive its exit status.
             self.stop(self.stop_grace);
         }
         on && client.pending.len() <= LINE_BYTES_MAX
@@ -269,14 +271,15 @@ impl Shim {
         Status { deadline: self.timer.deadline(), has_exited: self.exit.is_some(), ..self.status.clone() }
     }
 
-    /// Asks the server to stop. A second stop asks again and may only shorten the grace.
+    /// Asks the server to stop. A second call repeats the request, and can only shorten the grace period.
     fn stop(&mut self, grace: Duration) {
         let at = BootInstant::now() + grace;
         self.kill_at = Some(self.kill_at.map_or(at, |earlier| earlier.min(at)));
         let _ = send(self.init_link.as_raw_fd(), &[STOP], MsgFlags::MSG_NOSIGNAL | MsgFlags::MSG_DONTWAIT);
     }
 
-    /// Records the end and tells it to everybody. Init is gone, and the kernel ends a namespace's init last.
+    /// Records the exit and reports it to every client. Call it after init has exited: the kernel lets a namespace's
+    /// init exit only after all its other processes.
     fn finish(self, clients: &[Client], is_unrenewed: bool) -> Result<(), String> {
         drop(self.unit_fence);
         let status = self.status;
@@ -316,7 +319,7 @@ impl Shim {
             tell_starter(clients, &Reply::Failed(why));
         }
         drop(self.lock);
-        // Taking down a locked memory takes a while, and nobody's deadline depends on it any more.
+        // Releasing locked memory takes a while, and no deadline depends on this process any more.
         let _ = kernel::schedule_ordinary();
         for client in clients {
             say(&client.stream, &Reply::Over { exit });
@@ -329,7 +332,7 @@ fn set_nonblocking(stream: &UnixStream) -> Result<(), String> {
     stream.set_nonblocking(true).map_err(|e| format!("use a connection: {e}"))
 }
 
-/// Sends one line without waiting; false if it could not be sent whole.
+/// Sends one line without blocking. Returns false unless all of it was sent.
 pub(super) fn say(stream: &UnixStream, reply: &Reply) -> bool {
     let Ok(mut line) = serde_json::to_vec(reply) else {
         return false;
@@ -345,7 +348,7 @@ fn tell_starter(clients: &[Client], reply: &Reply) {
     }
 }
 
-/// Receives one packet and the number of the process that sent it, in our PID namespace.
+/// Receives one packet. Returns its length and the sender's PID in the shim's namespace.
 fn receive(link: &OwnedFd, packet: &mut [u8]) -> Option<(usize, u32)> {
     let mut space = nix::cmsg_space!(UnixCredentials);
     let mut parts = [IoSliceMut::new(packet)];

@@ -38,7 +38,7 @@ use crate::os::process::ProcessId;
 use crate::shim::protocol::{GO, Order, Status, Work};
 
 impl Shim {
-    /// Arms the timer, then makes the namespace and its init, then lets init go.
+    /// Arms the timer, creates the namespace and its init, records the run, and releases init.
     pub(super) fn start(
         order: Order,
         channel: &mut Channel,
@@ -79,7 +79,7 @@ impl Shim {
             isolation == Isolation::Privileged
         };
         let real_time = order.real_time && kernel::schedule_real_time().is_ok();
-        // Without privilege a lock on future pages makes later allocations fail at the limit.
+        // Without privileges, locking future pages would make allocations fail at `RLIMIT_MEMLOCK`.
         let locked = order.real_time && super::lock_memory(privileged);
         let mut listener = files.as_ref().map(|files| listen(files.socket())).transpose()?;
         let calls = files.as_ref().map(|files| listen(files.context())).transpose()?;
@@ -96,7 +96,7 @@ impl Shim {
         let mut ours = Some(ours);
         let mut signals = Some(signals);
         let pid = kernel::fork(|| {
-            // Init's copies: with these open, the shim's death would go unseen by its clients and by init.
+            // Init closes its copies. While they are open, neither init nor the clients would notice the shim's death.
             drop((ours.take(), listener.take(), signals.take()));
             (channel.stream, channel.stdin) = (None, None);
             let log_start = log_writer.as_ref().map_or(0, |writer| writer.log_start);
@@ -140,12 +140,13 @@ impl Shim {
             let live = LiveRecord { order: order.clone(), shim: status.shim, init };
             files::write(&files.live(), &live).map_err(|e| format!("write {}: {e}", files.live().display()))?;
         }
-        // Its successor may have looked before there was anything to find, and have said that nothing runs here. From here on it
-        // finds the socket and the record.
+        // If the agent has died, its successor may have scanned the run directory before the record existed, and
+        // reported that nothing runs here. A successor that starts after this check finds the socket and the record.
         if channel.is_left() {
             return Err("the agent disconnected before the server started".to_owned());
         }
-        // After the fork, so that init has no copy of it, and last, so that a refused start kills no running unit.
+        // The fence is armed after the fork, so that init has no copy of it. It comes last, so that a refused start
+        // kills no running unit.
         let unit_fence = order.unit_run().map(|run| UnitFence::arm(run, real_time)).transpose()?;
         send(init_link.as_raw_fd(), &[GO], MsgFlags::MSG_NOSIGNAL).map_err(|e| format!("let init go: {e}"))?;
         held_back.has_gone_ahead();
@@ -186,7 +187,7 @@ impl PendingInit {
 
 impl Drop for PendingInit {
     fn drop(&mut self) {
-        // Our child, and not reaped: the number is nobody else's.
+        // Init is an unreaped child, so its PID cannot have been reused.
         if let Some(init) = self.0 {
             let _ = kill(init, Signal::SIGKILL);
             let _ = waitpid(init, None);
@@ -195,7 +196,7 @@ impl Drop for PendingInit {
     }
 }
 
-/// Returns why an order must not be carried out.
+/// Rejects an order from another boot, or one whose deadline has passed or is too far ahead.
 fn check(order: &Order, boot_id: &str, now: BootInstant) -> Result<(), String> {
     if order.boot_id != boot_id {
         return Err(format!("the order is of another boot, {}", order.boot_id));
@@ -215,7 +216,7 @@ fn lock(files: &Files) -> Result<OwnedFd, String> {
     files::lock(&path).map_err(|e| format!("another shim of this server lives: lock {}: {e}", path.display()))
 }
 
-/// Listens on one of the server's sockets; under the lock, so an old one is a dead shim's.
+/// Listens on one of the server's sockets. The caller holds the lock, so an existing socket is a dead shim's.
 fn listen(path: PathBuf) -> Result<UnixListener, String> {
     let step = |doing: &'static str| {
         let path = path.display().to_string();

@@ -13,13 +13,13 @@ use crate::os::clock::BootInstant;
 
 /// Kills this process at the deadline.
 pub(super) struct KillTimer {
-    /// None in the mutant only.
+    /// `None` only in the test mutant.
     timer: Option<Timer>,
     deadline: BootInstant,
 }
 
 impl KillTimer {
-    /// Arms it. A deadline that has passed kills at once.
+    /// Arms the timer. A deadline that has passed kills the process at once.
     pub(super) fn arm(deadline: BootInstant, kernel_timer: bool) -> Result<Self, Errno> {
         let event = SigEvent::new(SigevNotify::SigevSignal { signal: Signal::SIGKILL, si_value: 0 });
         let timer = kernel_timer.then(|| Timer::new(ClockId::CLOCK_BOOTTIME, event)).transpose()?;
@@ -28,7 +28,7 @@ impl KillTimer {
         Ok(armed)
     }
 
-    /// Moves the deadline forward; an earlier one changes nothing. Returns what is armed now.
+    /// Moves the deadline forward, and ignores an earlier one. Returns the armed deadline.
     pub(super) fn extend(&mut self, deadline: BootInstant) -> Result<BootInstant, Errno> {
         if deadline > self.deadline {
             self.set(deadline)?;
@@ -50,7 +50,7 @@ impl KillTimer {
         self.deadline
     }
 
-    /// Returns when the shim's own loop must look: only where the kernel does not.
+    /// Returns the deadline if the shim's own loop must enforce it, because there is no kernel timer.
     pub(super) fn own_watch(&self) -> Option<BootInstant> {
         self.timer.is_none().then_some(self.deadline)
     }

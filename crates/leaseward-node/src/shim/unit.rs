@@ -1,4 +1,5 @@
-//! How init runs a systemd unit: it starts the lease unit and then the unit, follows the unit's main process, and stops it.
+//! How init runs a systemd unit: it starts the lease unit and then the unit, follows the unit's main process, and stops
+//! it.
 //!
 //! Init has no PID namespace here, because systemd's tools and the unit's PID file work only in the host's. It moves
 //! into a cgroup of the lease unit instead, so that the fence also kills the commands in the server's context.
@@ -25,10 +26,10 @@ use crate::os::process::{Pidfd, ProcessId};
 use crate::unit::run::UnitRun;
 use crate::unit::systemd::{self, Properties, RESPONDS_WITHIN};
 
-/// How often a unit is looked at while it changes its state, and how long its last output may take to reach the log.
+/// How often a unit is polled while it changes its state, and how long its last output may take to reach the log.
 const CHANGE_POLL: Duration = Duration::from_millis(100);
 
-/// How often init looks at a unit that has no main process, and at the copy of the journal.
+/// How often init checks a unit that has no main process, and the process that copies the journal.
 const IDLE_POLL: Duration = Duration::from_secs(2);
 
 /// Why init stops following the unit.
@@ -292,7 +293,8 @@ impl Unit<'_, '_> {
     }
 }
 
-/// Quotes variables for `EnvironmentFile=`. A name that systemd would reject is left out, because it could hide another.
+/// Quotes variables for `EnvironmentFile=`. A name that systemd would reject is left out, because it could hide
+/// another.
 fn environment_file(variables: impl Iterator<Item = (String, String)>) -> String {
     let mut text = String::new();
     for (name, value) in variables.filter(|(name, _)| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')) {

@@ -39,14 +39,14 @@ pub(crate) enum Verdict {
     Unfit(String),
 }
 
-/// What a task of ours says about one run.
+/// A background task's message to the event loop, about one run.
 pub(super) enum Notice {
     Launched(Result<Running, Failure>),
-    /// It passed its first check, and `post_start` was run.
+    /// The result of `post_start`, which runs after the first successful health check.
     Greeted(Result<(), Failure>),
     /// `pre_stop` failed.
     LeftRudely(Failure),
-    /// What surrounded it was taken down, or not.
+    /// The result of an attempt to tear down the server's resources.
     Down(Result<(), Failure>),
     DownDue,
     Checked(Result<(), String>, Verdict),
@@ -72,31 +72,31 @@ pub(super) struct Entry {
     pub(super) deadline: BootInstant,
     pub(super) attempt: u32,
     pub(super) restarts: Vec<BootInstant>,
-    /// The run that notices belong to.
+    /// The number of the current run. Notices with another number are ignored.
     pub(super) run: u64,
     pub(super) state: State,
     pub(super) last_check: Option<Result<(), String>>,
-    /// Of the last end.
+    /// The proof of the last exit.
     pub(super) certificate: Option<Certificate>,
-    /// Set once a caller wants it gone; it is not restarted.
+    /// Set once a caller has requested a stop. The server is not restarted then.
     pub(super) stop: Option<StopMode>,
-    /// Why we killed it ourselves, or why it could not be started again.
+    /// Why the supervisor stopped this run, or why the run failed.
     pub(super) hung: Option<String>,
-    /// Whether it hangs and is held, which was said.
+    /// Whether the server is hung but paused, and that has been reported.
     pub(super) spared: bool,
-    /// What a failed step around its start means for what follows.
+    /// Whether a retry can succeed, after a start step or a health check has failed.
     pub(super) outcome: Option<HookOutcome>,
-    /// Until when what is done around this run may go on; zero once it is called off.
+    /// The deadline for this run's setup and hooks. Zero cancels them.
     pub(super) until: watch::Sender<BootInstant>,
-    /// One program at a time.
+    /// Makes the server's hooks run one at a time.
     pub(super) turn: Arc<Mutex<()>>,
     /// Makes a stuck teardown start again at once.
     pub(super) corrected: Arc<Notify>,
     /// Whether `pre_stop` was run, or is running.
     pub(super) took_leave: bool,
-    /// Whether its first good check was followed up.
+    /// Whether `post_start` was begun for this run.
     pub(super) greeting: bool,
-    /// Whether it has been ready since it was started.
+    /// Whether the server has been ready during this run.
     pub(super) came_up: bool,
     /// The ID of the current run's init.
     pub(super) init_pid: u32,
@@ -117,7 +117,7 @@ pub(super) struct Entry {
     pub(super) starters: Vec<oneshot::Sender<Result<Started>>>,
 }
 
-/// Where it is in its life.
+/// The lifecycle state of an entry.
 pub(super) enum State {
     Launching,
     Running {
@@ -128,24 +128,24 @@ pub(super) enum State {
         checks: Option<AbortHandle>,
     },
     Waiting,
-    /// Killed, and not over: an earlier agent's, with which nobody speaks any more.
+    /// Killed, but not proven dead. The supervisor has no connection to the run's shim.
     Dying,
-    /// Dead; what surrounded it is being taken down.
+    /// Proven dead. The server's resources are being torn down.
     Ending {
         conclusion: Conclusion,
-        /// What was in the way last.
+        /// The last failure of the teardown.
         stuck: Option<Failure>,
         pause: Duration,
     },
-    /// How it stands, if we know.
+    /// Dead and torn down, with the state for the state file, if that is known.
     Over(Option<NodeManagerState>),
 }
 
-/// What is told once a server's end is complete.
+/// What to report once a server's teardown is complete.
 pub(super) struct Conclusion {
-    /// In this order.
+    /// The events to emit, in this order.
     pub(super) tell: Vec<NodeEventKind>,
-    /// What callers hear who wait for its start.
+    /// Creates the error for the callers that wait for the server's start.
     pub(super) refuse: Box<dyn Fn() -> Error + Send + Sync>,
     pub(super) word: Option<NodeManagerState>,
 }
@@ -186,11 +186,11 @@ impl Entry {
         }
     }
 
-    /// Returns whether its time has been over for a while, and something of it may still be here.
+    /// Returns whether the deadline passed a while ago, and a process or resource of the server may remain.
     pub(super) fn is_overdue(&self, now: BootInstant) -> bool {
         let gone = match &self.state {
             State::Over(_) => true,
-            // Between two runs nothing executes; what surrounds it may stand.
+            // No process runs between two attempts, but the resources stay set up.
             State::Waiting => !resources::is_surrounded(&self.spec, self.unit.as_deref()),
             State::Launching | State::Running { .. } | State::Dying | State::Ending { .. } => false,
         };
@@ -213,12 +213,12 @@ impl Entry {
         }
     }
 
-    /// Ends what is being done around this run.
+    /// Cancels this run's setup and hooks.
     pub(super) fn call_off(&self) {
         self.until.send_replace(BootInstant(0));
     }
 
-    /// Returns how it stands, in the words of its state file; `None` if we do not know.
+    /// Returns the line for the server's state file, or `None` if the state is unknown.
     pub(super) fn line(&self) -> Option<Line> {
         let died = || Line { word: NodeManagerState::Failed, started: self.came_up, failed: !self.came_up };
         let asked = match self.stop {
@@ -240,7 +240,7 @@ impl Entry {
         })
     }
 
-    /// Returns why what surrounds it still stands, though it is dead and that was to be taken down.
+    /// Returns why the teardown of a dead server is failing, if it is.
     pub(super) fn stuck(&self) -> Option<String> {
         match &self.state {
             State::Ending { stuck, .. } => stuck.as_ref().map(Failure::told),
@@ -258,7 +258,7 @@ impl Entry {
             State::Dying | State::Ending { .. } => (Phase::Stopping, None),
             State::Over(_) => (Phase::Over, None),
         };
-        // While anything around it may stand its end is not complete, and nobody may act on it.
+        // The certificate is withheld while a resource may remain, so that no caller acts on an incomplete stop.
         let complete = match &self.state {
             State::Over(_) => true,
             State::Waiting => !resources::is_surrounded(&self.spec, self.unit.as_deref()),
@@ -277,7 +277,7 @@ impl Entry {
     }
 }
 
-/// Returns what a shim is told.
+/// Returns the start request for an entry's shim.
 pub(super) fn order(config: &NodeConfig, boot_id: &str, server: &ServerName, entry: &Entry) -> Order {
     Order {
         server: server.to_string(),
@@ -301,7 +301,7 @@ pub(super) fn order(config: &NodeConfig, boot_id: &str, server: &ServerName, ent
     }
 }
 
-/// Returns why a specification cannot be run.
+/// Rejects a spec that cannot be run.
 pub(super) fn check(spec: &ServerSpec) -> Result<(), String> {
     if ServerOptions::read(&spec.environment)?.kind.has_command() && spec.command.first().is_none_or(String::is_empty) {
         return Err("the command is empty".to_owned());

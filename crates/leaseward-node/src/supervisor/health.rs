@@ -29,7 +29,7 @@ impl HealthTracker {
         Self { misses_max: check.misses.max(1), start_timeout, ready: false, misses: 0 }
     }
 
-    /// Takes in one look, at `age` since its start.
+    /// Records the result of one check, made at `age` after the server's start.
     pub(crate) fn saw(&mut self, look: Result<(), String>, age: Duration) -> Verdict {
         match look {
             Ok(()) => {

@@ -14,10 +14,10 @@ use tracing::warn;
 
 use crate::limits::{LOG_BYTES_MAX, LOG_LOOK_EACH};
 
-/// Blocks are given back in multiples of this.
+/// Disk space is freed in multiples of this size.
 const BLOCK: u64 = 4096;
 
-/// Looks at every log of a directory again and again, until it is dropped.
+/// Trims every log in a directory periodically, until it is cancelled.
 pub(crate) async fn keep(dir: PathBuf) {
     loop {
         sleep(LOG_LOOK_EACH).await;
@@ -42,7 +42,7 @@ fn trim(path: &Path) -> io::Result<()> {
     let meta = match fs::symlink_metadata(path) {
         Ok(meta) if meta.is_file() => meta,
         Ok(_) => return Ok(()),
-        // Set aside just now.
+        // The log has just been rotated.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
@@ -55,7 +55,7 @@ fn trim(path: &Path) -> io::Result<()> {
     let cut = fallocate(&log, FallocateFlags::COLLAPSE_RANGE, 0, keep_from);
     match cut.or_else(|_| fallocate(&log, punch, 0, keep_from)) {
         Ok(()) => Ok(()),
-        // No such thing on this file system: all of it goes. Whoever writes appends.
+        // The file system supports neither, so the whole log is dropped. That is safe because writers append.
         Err(rustix::io::Errno::OPNOTSUPP) => log.set_len(0),
         Err(error) => Err(error.into()),
     }

@@ -1,8 +1,8 @@
 //! The supervisor's event loop, which owns the state of every server on this machine.
 //!
-//! Invariant: the loop extends the deadlines, so it never waits for a shim or a server, and writes no file. It reads only
-//! its own small records. Slow work runs in a task that sends a [`Notice`] tagged with a run number. Notices from older
-//! runs are ignored.
+//! Invariant: the loop extends the deadlines, so it never waits for a shim or a server, and writes no file. It reads
+//! only its own small records. Slow work runs in a task that sends a [`Notice`] tagged with a run number. Notices from
+//! older runs are ignored.
 
 mod actions;
 mod adopt;
@@ -44,12 +44,12 @@ use crate::shim::launch::spares::Spares;
 use crate::shim::protocol::Request;
 use crate::supervisor::state_file::{NodeManagerState, StateFile};
 
-/// Where records of addresses are, under the run directory.
+/// The subdirectory of the run directory that holds the address records.
 pub(super) const ADDRESSES: &str = "addresses";
 
 type Extended = Vec<(ServerName, Result<()>)>;
 
-/// What a handle asks.
+/// A request from a handle to the event loop.
 pub(super) enum Command {
     /// Checks an order, and records its token. [`Command::Start`] may follow once that is written.
     Admit(Box<StartOrder>, oneshot::Sender<Result<(Box<StartOrder>, Writing)>>),
@@ -69,7 +69,7 @@ pub(super) enum Command {
     Retire {
         server: ServerName,
         token: FencingToken,
-        /// Whether nothing is done about a token under which something lives.
+        /// Whether to skip the retirement while a run under this token is in progress.
         if_over: bool,
         answer: oneshot::Sender<Result<Option<Writing>>>,
     },
@@ -95,7 +95,7 @@ pub(super) enum Command {
 /// The servers whose deadline is extended.
 pub(super) enum ExtendTarget {
     One(ServerName, FencingToken),
-    /// Of every server that runs under the token that is named here.
+    /// Every listed server that runs under the listed token.
     All(BTreeMap<ServerName, FencingToken>),
 }
 
@@ -120,11 +120,11 @@ pub(super) struct Owner {
     pub(super) boot_id: String,
     pub(super) entries: BTreeMap<ServerName, Entry>,
     tokens: Tokens,
-    /// Left as they are when they end or hang.
+    /// The paused servers, which are neither restarted when they exit nor stopped when they hang.
     pub(super) held: BTreeSet<ServerName>,
     pub(super) addresses: Addresses,
     pub(super) spares: Arc<Spares>,
-    /// For whose sake the watchdog is not petted.
+    /// The overdue server for which watchdog keepalives are withheld.
     overdue: Option<ServerName>,
     pub(super) runs: u64,
     /// How long before its deadline a shim asks its server to stop.
@@ -137,7 +137,7 @@ pub(super) struct Owner {
     pub(super) leftovers: Leftovers,
     /// The servers whose latest [`NodeEventKind::Unhealthy`] was for a miss that their spec allows.
     pub(super) tolerated: watch::Sender<BTreeSet<ServerName>>,
-    /// Held as long as we own the run directory.
+    /// The lock on the run directory.
     _lock: File,
 }
 
@@ -174,7 +174,7 @@ impl Owner {
         }
     }
 
-    /// Runs until the last handle is gone. Servers live on.
+    /// Runs until the last handle is dropped. The servers keep running.
     pub(super) async fn run(mut self, mut ordered: mpsc::Receiver<Command>) {
         let (mut watchdog, mut pets) = (None, ticks(WATCHDOG_NONE));
         let (mut scans, mut scanning) = (ticks(FORMER_SERVER_KEPT_MIN), JoinSet::new());
@@ -210,13 +210,13 @@ impl Owner {
         }
     }
 
-    /// Returns a server whose time is over, if the server, or what stood around it, is not.
+    /// Returns a server that is past its deadline, but whose processes or resources may remain.
     fn late(&self) -> Option<ServerName> {
         let late = self.entries.iter().find(|(_, entry)| entry.is_overdue(BootInstant::now()));
         late.map(|(server, _)| server.clone())
     }
 
-    /// Pets the watchdog, unless a server's time is over and the server, or what stood around it, is not.
+    /// Sends a watchdog keepalive, unless a server is overdue.
     fn pet(&mut self, watchdog: Option<&mut Watchdog>) {
         let Some(watchdog) = watchdog else { return };
         let overdue = self.late();
@@ -318,7 +318,7 @@ impl Owner {
         self.launch(&server);
     }
 
-    /// Returns why an order must not be carried out.
+    /// Rejects an order that must not be carried out.
     fn may_start(&mut self, order: &StartOrder) -> Result<()> {
         let StartOrder { server, spec, token, deadline, .. } = order;
         let name = || server.to_string();
@@ -398,7 +398,7 @@ impl Owner {
         let mut any = false;
         for (server, entry) in found {
             any = true;
-            // Noted before it is sent: an extension that is not acknowledged may be in force.
+            // The deadline is recorded before it is sent, because an unacknowledged extension may be in force.
             entry.deadline = entry.deadline.max(deadline);
             entry.until.send_if_modified(|at| {
                 let moves = *at > BootInstant(0) && *at < deadline;
@@ -457,14 +457,14 @@ impl Owner {
                 self.settle(server, Conclusion { tell: Vec::new(), refuse, word: Some(NodeManagerState::Shutdown) });
             }
             (State::Running { .. }, _) => self.end(server, mode),
-            // A launch that is under way is ended when it has come to its end, which is now, if it can be.
+            // Cancel the launch. If the server starts nevertheless, `launched` stops it.
             (State::Launching, _) => entry.call_off(),
             _ => {}
         }
         Ok(answered)
     }
 
-    /// Asks a running server to stop, and sees to it that it does.
+    /// Asks a running server to stop, and kills it if it does not.
     pub(super) fn end(&mut self, server: &ServerName, mode: StopMode) {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
@@ -493,7 +493,7 @@ impl Owner {
                     leave.await;
                 }
                 let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
-                // A shim that does not answer cannot ask the server, either.
+                // An unresponsive shim cannot pass the request on, so the server is then killed at once.
                 if link.ask(Request::Stop { token, grace_ms }).await.is_ok() {
                     tokio::time::sleep(grace + STOP_MARGIN).await;
                 }

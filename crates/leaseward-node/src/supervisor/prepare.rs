@@ -19,12 +19,12 @@ use crate::hook::{StandaloneHook, end_left_over};
 use crate::shim::{DEFAULT_PATH, ocf};
 
 impl Supervisor {
-    /// Makes ready for a server that runs elsewhere under `token`, and may be lost there: looks for its program and
-    /// for the interfaces of its addresses, and runs its hook `prepare`. Dropped half way, the hook runs on;
-    /// [`Self::end_preparation`] ends it.
+    /// Prepares for the failover of a server that runs elsewhere under `token`. Checks its program and the interfaces
+    /// of its addresses, and runs its `prepare` hook. If the call is cancelled, the hook keeps running until
+    /// [`Self::end_preparation`] kills it.
     ///
     /// # Errors
-    /// What is missing here.
+    /// What this machine lacks, or why the hook failed.
     pub async fn prepare(&self, server: &ServerName, spec: &ServerSpec, token: FencingToken) -> Result<(), String> {
         let config: &Arc<NodeConfig> = &self.config;
         if let Some(program) = program(spec)
@@ -53,8 +53,8 @@ impl Supervisor {
         StandaloneHook { step: HookStep::Prepare, hook, environment, log, record }.run().await
     }
 
-    /// Keeps asking whether anybody has the addresses of a server that may be lost elsewhere, until it is dropped: once
-    /// its owner is silent, they can be claimed here without asking.
+    /// Probes the addresses of a server that may fail over to this machine, until it is cancelled. Once their owner has
+    /// stopped responding, they can be claimed without another probe.
     pub async fn keep_an_eye_on(&self, spec: &ServerSpec) {
         let mut eyes = JoinSet::new();
         for address in spec.addresses.clone() {
@@ -64,10 +64,10 @@ impl Supervisor {
         while eyes.join_next().await.is_some() {}
     }
 
-    /// Ends a preparation that may be under way, with everything that it started.
+    /// Kills a preparation that may be in progress, with every process that it started.
     ///
     /// # Errors
-    /// Why something of it may live on.
+    /// Why some of those processes may still be alive.
     pub async fn end_preparation(&self, server: &ServerName) -> Result<(), String> {
         end_left_over(Files::of(&self.config.run_dir, server.as_str()).preparation()).await
     }
@@ -88,7 +88,7 @@ fn is_executable(program: &str, spec: &ServerSpec) -> bool {
     let directory = Path::new(spec.directory.as_deref().unwrap_or("/"));
     if program.contains('/') {
         let path = directory.join(program);
-        // What is on its own file systems is there once they are mounted.
+        // A program on one of the server's own mounts cannot be checked before the start, so it is assumed to exist.
         return spec.mounts.iter().any(|mount| path.starts_with(&mount.at)) || runs(&path);
     }
     let path = spec.environment.get("PATH").map_or(DEFAULT_PATH, String::as_str);

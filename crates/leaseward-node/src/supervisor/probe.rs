@@ -107,7 +107,7 @@ impl Prober {
         };
         let init = self.init_pid;
         if self.host.order.unit().is_some() {
-            // It has no PID namespace.
+            // A unit has no PID namespace, so the ID needs no translation.
             self.pid = main.first().map_or(init, |pid| pid.cast_unsigned());
             return self.pid;
         }
@@ -266,7 +266,7 @@ pub(crate) fn status(line: &str) -> Option<u16> {
     line.strip_prefix("HTTP/1.")?.split(' ').nth(1)?.trim().parse().ok()
 }
 
-/// Kills a check's process group when the look is over or given up.
+/// Kills a check's process group when the check ends or is cancelled.
 struct Group(Option<Pid>);
 
 impl Drop for Group {

@@ -13,11 +13,11 @@ use crate::os::clock::BootInstant;
 pub(crate) enum Next {
     /// Restart after this wait.
     Restart(Duration),
-    /// Let somebody else decide.
+    /// Stop restarting, and leave the decision to the leader.
     GiveUp,
 }
 
-/// Decides from the restarts so far, oldest first; forgets those that left the window.
+/// Decides from the earlier restarts, oldest first. Drops those outside the window, and records the new one.
 pub(crate) fn next(policy: &RestartPolicy, restarts: &mut Vec<BootInstant>, now: BootInstant) -> Next {
     let window = Duration::from_millis(policy.per_ms);
     restarts.retain(|at| now.saturating_since(*at) < window);

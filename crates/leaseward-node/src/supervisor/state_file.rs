@@ -36,9 +36,9 @@ pub(crate) enum NodeManagerState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Line {
     pub(crate) word: NodeManagerState,
-    /// Whether it has come up since it was started.
+    /// Whether the server has been ready since it was started.
     pub(crate) started: bool,
-    /// Whether it failed before it came up.
+    /// Whether the server failed before it became ready.
     pub(crate) failed: bool,
 }
 
@@ -60,7 +60,7 @@ impl fmt::Display for Line {
     }
 }
 
-/// Keeps one server's file. The task behind it ends, its last word written, when this is dropped.
+/// Maintains one server's state file. When this is dropped, its task writes the latest state and ends.
 #[derive(Debug)]
 pub(crate) struct StateFile(watch::Sender<Option<StateUpdate>>);
 
@@ -84,7 +84,7 @@ impl StateFile {
         Self(told)
     }
 
-    /// Has a line written, unless it was the last one.
+    /// Queues a line for writing, unless it equals the previous one.
     pub(crate) fn tell(&self, spec: &ServerSpec, line: Line) {
         let Some(path) = &spec.state_file else { return };
         let path = PathBuf::from(path);

@@ -4,8 +4,8 @@
 //!
 //! - The *killer*, a real-time child of the shim, is continued if it was stopped. It kills the unit's cgroup itself, so
 //!   it works while systemd is stuck.
-//! - The *holder*, the main process of the lease unit, gets SIGKILL. From then on the guard refuses every start, and the
-//!   lease unit's cleanup has systemd kill the unit. That works if the killer is dead.
+//! - The *holder*, the main process of the lease unit, gets SIGKILL. From then on the guard refuses every start, and
+//!   the lease unit's cleanup has systemd kill the unit. That works if the killer is dead.
 //!
 //! Invariants:
 //! - Both are armed before the unit starts.

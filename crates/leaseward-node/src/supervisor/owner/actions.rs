@@ -139,8 +139,8 @@ impl Supervisor {
         reload.await.map_err(failed("reload", server))
     }
 
-    /// Restarts a server gracefully under the same token, and waits until it is ready. This does not count as a failure.
-    /// If cancelled, the restart continues.
+    /// Restarts a server gracefully under the same token, and waits until it is ready. This does not count as a
+    /// failure. If cancelled, the restart continues.
     ///
     /// # Errors
     /// [`Error::NotHere`], also if the server is stopped meanwhile; [`Error::Action`] if the new process fails.
