@@ -212,7 +212,8 @@ impl Agent {
         })
     }
 
-    /// Sets the gateway to probe on each interface. Floating addresses leave an interface whose gateway does not answer.
+    /// Sets the gateway to probe on each interface. Floating addresses leave an interface whose gateway does not
+    /// answer.
     #[must_use]
     pub fn with_gateways(self, gateways: BTreeMap<String, IpAddr>) -> Self {
         Self { gateways, ..self }
@@ -251,7 +252,7 @@ impl Agent {
             let own_blobs = move || given.clone().or_else(|| own_node.blobs());
             let (member, wanted, mut synced) =
                 config::agent::start(&self.config, &self.client, &self.supervisor, own_blobs, &stop);
-            // A reload or a timer's command may take longer to end than the session lives, so renewals continue meanwhile.
+            // A reload or a timer's command may outlast the session's TTL, so renewals continue while they end.
             let (stop_requested, stop, renewed) = (stop, CancellationToken::new(), self.config.renewed_while_stopping);
             let member_stopped = tokio::spawn({
                 let (stop_requested, stop, tasks) = (stop_requested.clone(), stop.clone(), self.tasks.clone());
@@ -282,7 +283,7 @@ impl Agent {
             reporter.abort();
             drained.abort();
         });
-        // In a task, where a wait for the disk leaves the thread to the other tasks.
+        // The agent runs in its own task, so that a wait for the disk does not block the runtime's other tasks.
         Box::pin(async move {
             if let Err(Ok(panic)) =
                 AbortOnDropHandle::new(tokio::spawn(run)).await.map_err(tokio::task::JoinError::try_into_panic)
@@ -292,8 +293,8 @@ impl Agent {
         })
     }
 
-    /// Serves one session after another, until `stop` is cancelled. After a hand-over it only waits for that.
-    /// The tasks that must clean up begin to do so at `stop_requested`.
+    /// Serves one session after another, until `stop` is cancelled. After a hand-over it only waits for `stop`. The
+    /// tasks that must clean up begin to do so at `stop_requested`.
     async fn serve(
         &mut self,
         mut adopted: Vec<Adopted>,
@@ -366,7 +367,8 @@ impl Agent {
         stop.cancelled().await;
     }
 
-    /// Returns the record of this boot, unless it is another machine's. Only this host can have adopted its servers.
+    /// Returns the session record of this boot, unless it belongs to another machine. With `has_servers` the host ID is
+    /// not compared, because only the host that wrote the record can have adopted its servers.
     fn saved_session(&self, has_servers: bool) -> Option<SavedSession> {
         let saved = self.file.load(&self.boot_id).filter(|saved| saved.is_of(&self.config.run_dir, &self.run_mark))?;
         if let Some(former) = saved.machine.as_ref().filter(|name| **name != self.config.machine) {
@@ -441,7 +443,7 @@ impl Agent {
         let saved = SavedSession { session: memory.map_or(0, |memory| memory.session), ..self.record(&incarnation) };
         if let Err(error) = self.file.save(saved).await {
             warn!(%error, "failed to persist the agent's incarnation; waiting for the previous session to end");
-            // The next run would give itself the same name.
+            // The next run would derive the same instance from the old record, so this run takes a random one.
             incarnation.instance = SavedSession::next_instance(None);
         }
         incarnation
@@ -462,7 +464,8 @@ impl Agent {
         }
     }
 
-    /// Ends every server of an earlier run. Returns the proofs that came in time, and whether these are all.
+    /// Kills every server of an earlier run. Returns the death certificates that arrived in time, and whether every
+    /// server has one.
     async fn sweep(&self, adopted: &mut Vec<Adopted>) -> (Vec<(ServerName, Certificate)>, bool) {
         adopted.clear();
         let mut ends = JoinSet::new();
@@ -504,8 +507,8 @@ struct Session {
 }
 
 impl Session {
-    /// Gives the cluster the machine's host, and the new profile and TTL of a resumed session. Returns only if the
-    /// session is another machine's, which a record without a name can hide.
+    /// Sends the cluster the machine's host ID, and the new profile and TTL of a resumed session. Returns only if the
+    /// session turns out to be another machine's, which is possible if the record has no machine name.
     async fn until_foreign(&self, config: &AgentConfig, client: &Client, file: &SessionFile, host: &str) {
         let (keeper, machine) = (&self.keeper, &config.machine);
         if self.resumed.is_some() {

@@ -11,7 +11,7 @@ use super::own_node::OwnNode;
 use crate::client::Client;
 use crate::client::balance::{Balancer, rank};
 
-/// A file in the agent's directory: `cluster.join` in its first line, then an address in each.
+/// A file in the agent's directory. Its first line is `cluster.join`, and each further line is an address.
 pub struct AddressBook {
     path: PathBuf,
     join: Vec<String>,
@@ -19,12 +19,12 @@ pub struct AddressBook {
 }
 
 impl AddressBook {
-    /// Returns what is known under this `cluster.join`.
+    /// Loads the addresses that were saved under this `cluster.join`.
     #[must_use]
     pub fn open(data: &Path, join: &[String]) -> Self {
         let (path, join) = (data.join("nodes"), join.to_vec());
         let text = std::fs::read_to_string(&path).unwrap_or_default();
-        // Whoever has a machine forget its cluster means another one.
+        // An operator deletes the cluster ID to join another cluster, so the saved addresses no longer apply.
         let has_cluster = data.join("cluster").exists();
         let nodes = text
             .split_once('\n')
@@ -49,7 +49,7 @@ impl AddressBook {
         loop {
             let learned = balancer.learn().await;
             match &learned {
-                // One that has yet to join knows none.
+                // A node that has not joined yet returns an empty list.
                 Ok(nodes) if !nodes.is_empty() && *nodes != self.nodes => self.write(nodes).await,
                 Err(error) if was_heard => {
                     warn!(tried = ?client.addresses(), %error, "cannot reach any cluster node; retrying");

@@ -30,10 +30,10 @@ use tracing::debug;
 use crate::client::Client;
 use crate::server::agent::actions::Actions;
 
-/// A node that has not answered for so much longer than it may take is lost.
+/// A node counts as unreachable once its response is this much overdue.
 const LATE: Duration = Duration::from_millis(500);
 
-/// After a node that could not be asked, the next one is asked after this: nobody's life hangs on it.
+/// The base delay before the next node is tried. Queries are not urgent, because no lease depends on them.
 const AGAIN: Duration = Duration::from_millis(250);
 
 /// Polls until there is a query. Returns it with the connection that delivered it.
@@ -53,7 +53,7 @@ pub(super) async fn next(client: &Client, machine: &MachineName) -> (AgentQuery,
     }
 }
 
-/// Answers questions to a machine, one after the other, until it is dropped.
+/// Answers a machine's agent queries one at a time, until it is cancelled.
 pub(crate) async fn answer(
     client: Client,
     machine: MachineName,
@@ -84,10 +84,10 @@ pub(crate) async fn answer(
             let told = here.look(question.about);
             (here, told)
         });
-        // Only a panic loses what was looked at.
+        // The task fails only if it panics, which loses the handler's state.
         let Ok((back, told)) = look.await else { return };
         here = back;
-        // A node that did not hear the answer asks again.
+        // A node that did not receive the result repeats the query.
         if let Err(error) = client.answered(&from, question.id, told).await {
             debug!(%error, "failed to send an agent query result");
             sleep(AGAIN).await;
@@ -101,7 +101,7 @@ struct QueryHandler {
     agent: String,
     log_dir: PathBuf,
     sets: MemberConfig,
-    /// What was asked for last of each set: its pieces are asked for next.
+    /// The latest scan of each set, kept because its chunks are requested next.
     scanned: BTreeMap<SetName, Scanned>,
 }
 
@@ -192,7 +192,7 @@ fn printed(log_dir: &Path, server: &ServerName, lines: u32) -> AgentQueryResult 
     }
 }
 
-/// Returns the last lines that have at most so many bytes together; of one that is longer, its end.
+/// Returns the last lines that fit in `most` bytes. A single line that is too long loses its beginning.
 fn tail(mut lines: Vec<String>, most: usize) -> Vec<String> {
     let mut room = most;
     let mut kept = 0;

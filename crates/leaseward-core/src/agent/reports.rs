@@ -17,8 +17,9 @@ use crate::client::connect::is_about_tls;
 use crate::error::{Error, Result};
 use crate::limits::{REPORTED_AGAIN_AFTER, REPORTS_WAITING_MAX};
 
-/// Sends reports, each until it has an answer: those of servers in order, and the others in theirs. What became of a server frees its
-/// place, comes first at a leader with too much to do, and waits behind nothing that does not.
+/// Sends each report until it gets a response. Server reports and other reports use separate queues, each in order. A
+/// server report can free a lease, so it must not wait behind a config report, and an overloaded leader gives it
+/// priority.
 pub(crate) async fn send(client: Client, mut queue: mpsc::Receiver<Command>) {
     let (others, mut waiting) = mpsc::channel(REPORTS_WAITING_MAX);
     let mut beside = ReportSender::new(client.sharing());
@@ -34,7 +35,7 @@ pub(crate) async fn send(client: Client, mut queue: mpsc::Receiver<Command>) {
                 Command::ReportServer { .. } => first.deliver(&command).await,
                 // It must precede the status that it qualifies.
                 _ if ServerCommand::of(&command).is_some() => first.deliver(&command).await,
-                // Whoever sends waits for room, too.
+                // A full queue blocks this loop, and so in turn the senders.
                 other => {
                     others.send(other).await.ok();
                 }
@@ -55,7 +56,7 @@ fn retry_delay(error: &Error) -> std::time::Duration {
 
 struct ReportSender {
     client: Client,
-    /// The last report that named its terms was taken so.
+    /// Whether the cluster accepted the last report that included its render inputs.
     takes_terms: bool,
 }
 
@@ -72,7 +73,8 @@ impl ReportSender {
                     debug!(command = command.name(), %refusal, "the cluster refused an outdated report");
                     return;
                 }
-                // Nobody rescues a server whose end was never told: its machine lives. LW0603: until somebody replaces that node.
+                // A lost exit report would block the failover, because the machine's session stays alive. So the report
+                // is also retried after LW0603, which lasts until an operator replaces that node.
                 Err(error)
                     if error.is_retryable() || error.code() == Code::Quarantined || is_about_tls(error.code()) =>
                 {
@@ -87,7 +89,7 @@ impl ReportSender {
         }
     }
 
-    /// Writes a report, without its terms where the cluster is below their feature level.
+    /// Writes a report. Omits its render inputs if the cluster's feature level is too low for them.
     async fn write(&mut self, command: &Command) -> Result<()> {
         if ServerCommand::of(command).is_some() {
             let is_too_old =
@@ -101,7 +103,7 @@ impl ReportSender {
         let Command::ReportSyncUnder { machine, set, applied, state, .. } = command else {
             return self.client.write(command.clone()).await.map(drop);
         };
-        // An earlier release does not refuse what it cannot read: it hangs up.
+        // An earlier release closes the connection on a command that it cannot decode, so check the level first.
         if self.takes_terms || self.client.status().await?.feature_level >= REPORTS_NAME_TERMS {
             let written = self.client.write(command.clone()).await;
             self.takes_terms = written.is_ok();
@@ -132,11 +134,11 @@ mod tests {
 
     use super::*;
 
-    /// A node that reads one feature level, in a cluster at another one.
+    /// A node that supports one feature level, in a cluster at another one.
     struct Node {
         reads: u32,
         level: u32,
-        /// The levels of what was proposed.
+        /// The feature levels of the proposed commands.
         proposed: Mutex<Vec<u32>>,
     }
 

@@ -33,9 +33,9 @@ pub(crate) struct SavedSession {
     /// The ID of the host that wrote the record.
     #[serde(default)]
     pub(crate) host: Option<String>,
-    /// Where the sockets and proofs of running servers are: nothing is known of servers elsewhere.
+    /// The directory with the sockets and records of running servers. Servers of another directory are unknown.
     pub(crate) run_dir: PathBuf,
-    /// Which of the directories that stood there; releases before this one did not remember it.
+    /// Identifies that directory, so that a wiped or replaced one is noticed. Earlier releases omit it.
     #[serde(default)]
     pub(crate) run_mark: Option<String>,
     /// Whether the run directory was wiped or replaced in this boot, so that servers may be unaccounted for.
@@ -44,24 +44,24 @@ pub(crate) struct SavedSession {
 }
 
 impl SavedSession {
-    /// Returns how the next run calls itself ([`leaseward_state::session::Incarnation::follows`]).
+    /// Returns the instance number of the agent's next run ([`leaseward_state::session::Incarnation::follows`]).
     pub(crate) fn next_instance(memory: Option<&Self>) -> u128 {
         let last = memory.and_then(|memory| u128::from_str_radix(&memory.instance, 16).ok());
         last.and_then(|last| last.checked_add(1)).unwrap_or_else(|| random::unique() & !u128::from(u64::MAX))
     }
 
-    /// Returns how the run calls itself that opened the remembered session.
+    /// Returns the incarnation of the run that opened the saved session.
     pub(crate) fn incarnation(&self) -> Option<Incarnation> {
         let instance = u128::from_str_radix(&self.instance, 16).ok()?;
         Some(Incarnation { boot_id: self.boot_id.clone(), instance })
     }
 
-    /// Returns whether a session is remembered, and not only that one was to be opened.
+    /// Returns whether the record names a session. The first record is written before a session is opened.
     pub(crate) fn had_session(&self) -> bool {
         self.session != 0
     }
 
-    /// Returns whether it is of what ran in this directory.
+    /// Returns whether the record describes the run directory with this path and mark.
     pub(crate) fn is_of(&self, run_dir: &Path, mark: &str) -> bool {
         self.run_dir == run_dir && self.run_mark.as_ref().is_none_or(|known| known == mark)
     }
@@ -148,10 +148,11 @@ impl SessionFile {
     }
 }
 
-/// Returns the mark of a run directory; one without gets one. Whoever wipes the directory wipes the mark with what it stands for.
+/// Returns the mark of a run directory, and creates one if there is none. Wiping the directory deletes the mark
+/// together with the records of servers, so a new mark shows that those were lost.
 ///
 /// # Errors
-/// It can be neither read nor written.
+/// The mark cannot be read or written.
 pub(crate) fn mark(run_dir: &Path) -> io::Result<String> {
     let path = run_dir.join("mark");
     match fs::read_to_string(&path) {

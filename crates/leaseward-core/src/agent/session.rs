@@ -18,12 +18,12 @@ use crate::client::keepalive::Keeper;
 use crate::error::Error;
 use crate::limits::resume_timeout;
 
-/// From one question to the next, at first and at most. Each is an entry of the log, and a machine whose name another one has asks for
-/// ever.
+/// The first and the longest pause between attempts. The pause grows because each attempt is a log entry, and a machine
+/// whose name is taken retries indefinitely.
 const AGAIN: Duration = Duration::from_millis(100);
 const AGAIN_MAX: Duration = Duration::from_secs(1);
 
-/// A refused agent repeats its identification so often, which keeps the warning in the cluster's status.
+/// How often a refused agent repeats its identification, which keeps the warning in the cluster's status.
 const IDENTIFY_EACH: Duration = Duration::from_secs(5);
 
 /// Renews a saved session, relying on `ttl`. Returns `None` if it has ended, and retries while there is no answer.
@@ -40,10 +40,11 @@ pub(crate) async fn resume(client: &Client, session: SessionId, ttl: Duration) -
     }
 }
 
-/// Returns the session of this run of a machine's agent, and from when on it may be believed. `refused` hears after each
-/// question whether the cluster said no, which an outage does not.
+/// Opens the session of this run of the agent. Returns it with the moment from which its validity counts. After each
+/// attempt, `refused` is called with whether the cluster refused it; an outage is not a refusal.
 ///
-/// The cluster gets the `identification` of the host first. Otherwise it could take a copy's boot ID for a reboot.
+/// The host's `identification` is sent first. Otherwise the cluster could mistake the boot ID of a cloned machine for a
+/// reboot.
 pub(crate) async fn open(
     client: &Client,
     open: OpenMachine,
@@ -95,7 +96,7 @@ mod tests {
 
     const TTL: Duration = Duration::from_secs(10);
 
-    /// A node that opens a session at the first question, and says so at the second one only.
+    /// A node that opens a session at the first request, but responds with it only at the second.
     #[derive(Default)]
     struct Forgetful {
         opened: Mutex<Vec<(Incarnation, Moment)>>,
@@ -128,7 +129,7 @@ mod tests {
         fn gone(&self, _: &Hello) {}
     }
 
-    /// Rule R1, where it is easily broken: the leader counts from the first question, which it answered in vain.
+    /// Rule R1, where it is easily broken: the leader counts the TTL from the first request, whose response was lost.
     #[tokio::test]
     async fn a_session_that_is_asked_for_twice_is_believed_from_the_first_question_on() {
         let node = Arc::new(Forgetful::default());
@@ -149,7 +150,7 @@ mod tests {
         serving.abort();
         let [(first, heard_first), (second, heard_again)] = questions.as_slice() else { panic!("{questions:?}") };
         assert_eq!(first, second, "only the same run is answered with the same session");
-        // The leader may give its leases away when this much is over, counted from when it heard the first question.
+        // The leader may reassign the leases one TTL after it received the first request.
         let least = heard_first.until(heard_again);
         assert!(least >= AGAIN, "the second question came after {least:?}");
         let now = Moment::now();

@@ -26,7 +26,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(2);
 pub(crate) struct TtlChange<'a> {
     pub(crate) client: &'a Client,
     pub(crate) machine: &'a MachineName,
-    /// It was started with [`SavedSession::safe_ttl`], after the previous agent had exited.
+    /// Started with [`SavedSession::safe_ttl`], after the previous agent had exited.
     pub(crate) keeper: &'a Keeper,
     pub(crate) file: &'a SessionFile,
     pub(crate) wanted: Duration,
@@ -86,7 +86,7 @@ impl TtlChange<'_> {
     }
 }
 
-/// Returns the least time that has passed, by any clock.
+/// Returns a lower bound for the time that has passed on any machine's clock.
 fn waited(since: BootInstant) -> Duration {
     BootInstant::now().saturating_since(since).div_f64(1.0 + 2.0 * CLOCK_RATE_ERROR)
 }

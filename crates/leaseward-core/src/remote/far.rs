@@ -1,8 +1,8 @@
 //! The remote end of an SSH tunnel: connects an agent to the voters over standard input and output.
 //!
 //! Invariants:
-//! - The agent connects to loopback listeners in this process, which accept only root and the same user. Each connection is
-//!   tunnelled to a voter.
+//! - The agent connects to loopback listeners in this process, which accept only root and the same user. Each
+//!   connection is tunnelled to a voter.
 //! - When the stream closes or times out, the remote agent's process exits. The shims stop the servers exactly at their
 //!   deadlines, unless another agent adopts them first.
 
@@ -27,7 +27,7 @@ use crate::remote::mux::{Accepted, Dial, Stream, carry};
 use crate::remote::near::{FarHello, NearHello};
 use crate::remote::sentinel::STREAM;
 
-/// Listeners: as many as there may be voters. The near side knows them by number, however many there are.
+/// The number of listeners: one for each possible voter. The local end maps each index to one of the actual voters.
 const VOTERS: u8 = 9;
 
 /// The remote end of an SSH tunnel, after the handshake.

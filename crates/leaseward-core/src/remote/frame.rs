@@ -6,25 +6,25 @@
 
 use crate::limits::PIECE_BYTES_MAX;
 
-/// Kind and channel.
+/// The size of a frame's kind and channel, in bytes.
 const HEAD: usize = 5;
 
 /// One frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Frame {
-    /// Who is there, as JSON. The first one in each direction.
+    /// Identifies the sender, as JSON. The first frame in each direction.
     Hello(Vec<u8>),
-    /// The far side wants a connection to the voter of this number.
+    /// The remote end requests a connection to the voter with this index.
     Open { channel: u32, voter: u8 },
     /// Bytes of a connection.
     Data { channel: u32, bytes: Vec<u8> },
-    /// The sender has no more bytes; it still listens.
+    /// Half-close: the sender has no more bytes, but still receives.
     End { channel: u32 },
-    /// The connection broke: what is under way is lost. After two ends there is none.
+    /// The connection failed, and bytes in flight are lost. Never sent after both ends have half-closed.
     Close { channel: u32 },
-    /// So many bytes were passed on: as many more may be sent.
+    /// The receiver has forwarded this many bytes, so the peer may send as many more.
     Credit { channel: u32, bytes: u32 },
-    /// The sender lives.
+    /// A keepalive.
     Ping,
 }
 
@@ -68,7 +68,7 @@ impl Frame {
     }
 }
 
-/// Puts frames together from pieces of a stream.
+/// Reassembles frames from the chunks of a stream.
 #[derive(Debug, Default)]
 pub(crate) struct Decoder {
     waiting: Vec<u8>,
@@ -79,10 +79,10 @@ impl Decoder {
         self.waiting.extend_from_slice(piece);
     }
 
-    /// Returns the next whole frame.
+    /// Returns the next complete frame.
     ///
     /// # Errors
-    /// [`Broken`]; nothing after it can be understood.
+    /// [`Broken`]. The rest of the stream cannot be decoded.
     pub(crate) fn next(&mut self) -> Result<Option<Frame>, Broken> {
         let Some((length, rest)) = self.waiting.split_first_chunk::<4>() else { return Ok(None) };
         let length = u32::from_le_bytes(*length);

@@ -48,19 +48,19 @@ impl CloseReason {
     }
 }
 
-/// A stream whose first words are behind it.
+/// A tunnel's stream, after its start marker.
 pub(crate) struct Stream<R, W> {
     pub(crate) read: R,
     pub(crate) write: W,
-    /// What was read already.
+    /// Holds the bytes that were read but not yet decoded.
     pub(crate) decoder: Decoder,
 }
 
 impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Stream<R, W> {
-    /// Tells who we are and returns who is there, as JSON.
+    /// Exchanges the `Hello` frames. Returns the peer's, as JSON.
     ///
     /// # Errors
-    /// [`CloseReason`], if something else comes, or nothing.
+    /// [`CloseReason`], if another frame arrives first, or none arrives in time.
     pub(crate) async fn greet(&mut self, hello: Vec<u8>, within: Duration) -> Result<Vec<u8>, CloseReason> {
         let exchange = async {
             self.write.write_all(&Frame::Hello(hello).encode()).await.map_err(lost)?;
@@ -87,36 +87,36 @@ fn lost(error: io::Error) -> CloseReason {
     CloseReason::Lost(error.to_string())
 }
 
-/// What becomes of a wish for a connection to the voter of a number.
+/// Connects to voters by index, on behalf of the peer.
 pub(crate) trait Dial: Clone + Send + Sync + 'static {
-    /// A connection.
+    /// A connection to a voter.
     type Connection: AsyncRead + AsyncWrite + Send + Unpin + 'static;
 
-    /// Connects.
+    /// Connects to the voter with this index.
     ///
     /// # Errors
-    /// If there is no such voter, or it does not answer.
+    /// There is no such voter, or it is unreachable.
     fn dial(&self, voter: u8) -> impl Future<Output = io::Result<Self::Connection>> + Send;
 }
 
-/// A connection of this side that the other side should have.
+/// A local connection that is to be tunnelled to a voter.
 pub(crate) struct Accepted<C> {
     pub(crate) voter: u8,
     pub(crate) connection: C,
 }
 
-/// What this side knows of a carried connection.
+/// This end's state of one tunnelled connection.
 struct Channel {
-    /// To its socket. Bounded by the window. `None` once the peer has ended its half.
+    /// The queue to the local socket, bounded by the window. `None` once the peer has half-closed.
     inward: Option<mpsc::UnboundedSender<Vec<u8>>>,
-    /// Bytes received and not passed on yet.
+    /// The number of bytes that were received but not yet written to the socket.
     unpaid: Arc<AtomicUsize>,
-    /// What may still be sent.
+    /// The number of bytes that this end may still send.
     window: Arc<Semaphore>,
     task: AbortHandle,
 }
 
-/// Carries connections until the stream is over. Everything that it carries is closed then.
+/// Tunnels connections until the stream ends, and then closes them all.
 pub(crate) async fn carry<R, W, C, D>(
     stream: Stream<R, W>,
     mut accepted: mpsc::Receiver<Accepted<C>>,
@@ -133,7 +133,7 @@ where
     let (outward, queue) = mpsc::channel(FRAMES_TO_SSH_MAX);
     let mut writer = tokio::spawn(write_frames(write, queue));
     let _writer_ends_with_us = AbortOnDrop(writer.abort_handle());
-    // Dropped with this function, and with it everything that is carried.
+    // Returning drops this set, which closes every tunnelled connection.
     let mut tasks: JoinSet<u32> = JoinSet::new();
     let mut channels: BTreeMap<u32, Channel> = BTreeMap::new();
     let mut next = 0_u32;
@@ -170,7 +170,7 @@ where
             Some(done) = tasks.join_next() => if let Ok(channel) = done {
                 channels.remove(&channel);
             },
-            // A full queue is a sign of life too, if it gets through.
+            // A ping is dropped if the queue is full, because the queued frames serve as keepalives too.
             _ = pings.tick() => drop(outward.try_send(Frame::Ping)),
             written = &mut writer => {
                 return CloseReason::Lost(written.map_or_else(|error| error.to_string(), |error| error.to_string()));
@@ -188,7 +188,7 @@ impl Drop for AbortOnDrop {
     }
 }
 
-/// Writes until it fails. Returns why.
+/// Writes frames until a write fails, and returns the error.
 async fn write_frames(mut write: impl AsyncWrite + Unpin, mut queue: mpsc::Receiver<Frame>) -> io::Error {
     while let Some(frame) = queue.recv().await {
         let written = async {
@@ -202,7 +202,7 @@ async fn write_frames(mut write: impl AsyncWrite + Unpin, mut queue: mpsc::Recei
     io::ErrorKind::BrokenPipe.into()
 }
 
-/// Never waits: whatever takes time is a task's.
+/// Handles one frame from the peer. Never waits: slow work runs in the connection's task.
 fn take<D: Dial>(
     frame: Frame,
     channels: &mut BTreeMap<u32, Channel>,
@@ -279,7 +279,7 @@ fn start<C: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
         };
         if let Err(error) = outcome.await {
             debug!(channel, %error, "tunnelled connection failed");
-            // Never after two ends: the other side may have bytes to pass on, which this would cut off.
+            // Not sent after a clean end, because it would cut off bytes that the peer has yet to forward.
             outward.send(Frame::Close { channel }).await.ok();
         }
         channel
@@ -287,7 +287,7 @@ fn start<C: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     Channel { inward: Some(inward), unpaid, window, task }
 }
 
-/// From the socket to the stream, until the socket has no more.
+/// Copies from the socket to the stream, until the socket reaches its end.
 async fn send_bytes(
     mut read: impl AsyncRead + Unpin,
     channel: u32,
@@ -297,7 +297,7 @@ async fn send_bytes(
     let closed = |_| io::Error::from(io::ErrorKind::BrokenPipe);
     let mut piece = vec![0; PIECE_BYTES_MAX];
     loop {
-        // One byte is enough to read; how many more there may be is seen then.
+        // Wait for one byte of the window, then read as much as the window allows.
         let first = window.acquire().await.map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
         let more = window.available_permits().min(PIECE_BYTES_MAX - 1);
         let count = read.read(&mut piece[..=more]).await?;
@@ -305,13 +305,13 @@ async fn send_bytes(
             return outward.send(Frame::End { channel }).await.map_err(closed);
         }
         first.forget();
-        // We alone take from this window, so they are still there.
+        // Only this task takes from the window, so the permits counted above are still there.
         window.forget_permits(count - 1);
         outward.send(Frame::Data { channel, bytes: piece[..count].to_vec() }).await.map_err(closed)?;
     }
 }
 
-/// From the stream to the socket, until the other side has no more.
+/// Copies from the stream to the socket, until the peer half-closes.
 async fn receive_bytes(
     mut write: impl AsyncWrite + Unpin,
     mut queue: mpsc::UnboundedReceiver<Vec<u8>>,

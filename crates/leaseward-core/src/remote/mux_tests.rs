@@ -5,7 +5,7 @@ use tokio::time::timeout;
 
 use super::*;
 
-/// The near side's voters: each answers with what it hears; number 9 is not there.
+/// The local end's voters. Each echoes its input, except voter 9, which refuses connections.
 #[derive(Clone)]
 struct Echo;
 
@@ -20,7 +20,7 @@ impl Dial for Echo {
         tokio::spawn(async move {
             let (mut read, mut write) = split(theirs);
             tokio::io::copy(&mut read, &mut write).await.ok();
-            // What it says after it has heard the end shows that half an end is not the whole.
+            // Writing after the end of the input shows that a half-close leaves the other direction open.
             write.write_all(b"over").await.ok();
             write.shutdown().await.ok();
         });
@@ -41,7 +41,7 @@ fn nobody() -> mpsc::Receiver<Accepted<DuplexStream>> {
     mpsc::channel(1).1
 }
 
-/// Starts both sides. Returns where the far side accepts.
+/// Starts both ends. Returns the sender for the remote end's new connections.
 fn both() -> mpsc::Sender<Accepted<DuplexStream>> {
     let (near, far) = duplex(100_000);
     let (accept, accepted) = mpsc::channel(4);
@@ -56,7 +56,7 @@ async fn connect(accept: &mpsc::Sender<Accepted<DuplexStream>>, voter: u8) -> Du
     ours
 }
 
-/// Plays the other side of a near side.
+/// Sends raw frames to a local end. Returns why it closed, and the frames that it sent, without pings.
 async fn told(frames: &[u8]) -> (CloseReason, Vec<Frame>) {
     let (near, far) = duplex(1_000_000);
     let near = tokio::spawn(carry(stream(near), nobody(), Some(Echo), SILENCE));
@@ -88,7 +88,7 @@ async fn many_connections_carry_more_than_their_window_and_end_half_by_half() {
             });
             let mut heard = Vec::new();
             if voter == 3 {
-                // What is read late is there all the same, though all has ended meanwhile.
+                // A slow reader still gets every byte, even if both directions have ended meanwhile.
                 let mut first = [0; 1];
                 read.read_exact(&mut first).await.expect("read");
                 heard.push(first[0]);
@@ -106,7 +106,7 @@ async fn many_connections_carry_more_than_their_window_and_end_half_by_half() {
 async fn a_connection_that_nobody_reads_does_not_hold_the_others_up() {
     let accept = both();
     let mut slow = connect(&accept, 0).await;
-    // Its echo fills every buffer on the way back, and then its own way there.
+    // The unread echo fills every buffer on the return path, and then those on the forward path.
     let stuck = timeout(Duration::from_millis(500), slow.write_all(&vec![1; 8 * WINDOW_BYTES])).await;
     assert!(stuck.is_err(), "it should be stuck");
     let mut quick = connect(&accept, 1).await;
@@ -162,7 +162,7 @@ async fn what_breaks_the_rules_ends_the_stream() {
         .collect::<Vec<_>>();
     assert_eq!(told(&many).await.0, CloseReason::Broken(Broken::Rules(64)));
 
-    // A near side opens nothing on a far one.
+    // The remote end refuses to open connections.
     let (near, far) = duplex(1_000);
     let far = carry(stream(far), nobody(), None::<Echo>, SILENCE);
     let (_read, mut write) = split(near);

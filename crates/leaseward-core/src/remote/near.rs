@@ -27,15 +27,15 @@ use crate::remote::mux::{Accepted, CloseReason, Dial, Stream, carry};
 use crate::remote::sentinel::{STREAM, Scanner};
 use crate::remote::ssh::Ssh;
 
-/// What the near side says first.
+/// The local end's handshake message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NearHello {
-    /// The machine that the far side is.
+    /// The name of the remote machine.
     pub(crate) machine: String,
     pub(crate) version: String,
 }
 
-/// What the far side says first.
+/// The remote end's handshake message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FarHello {
     pub(crate) version: String,
@@ -52,7 +52,7 @@ pub struct SshTunnel {
     pub command: String,
 }
 
-/// The voters, by number: whatever number the far side names, it gets one of them.
+/// Dials voters by index. The index wraps around, so the remote end can reach only voters.
 #[derive(Clone)]
 struct Voters {
     client: Client,
@@ -80,7 +80,8 @@ impl SshTunnel {
         self.run_with(client, transport.into(), stop).await;
     }
 
-    /// As [`SshTunnel::run`], with the remote machine's credentials. TLS ends here, and ssh protects the rest of the way.
+    /// As [`SshTunnel::run`], with the remote machine's credentials. TLS ends here, and ssh protects the rest of the
+    /// way.
     pub async fn run_with(self, client: Client, connector: Connector, stop: CancellationToken) {
         let mut pause = SSH_AGAIN.0;
         let mut last = String::new();
@@ -93,7 +94,7 @@ impl SshTunnel {
             if began.elapsed() > SSH_AGAIN.1 * 2 {
                 pause = SSH_AGAIN.0;
             }
-            // A machine that is in use by another one of us says so again and again.
+            // While another process manages the machine, every attempt fails alike, so a repeat is no warning.
             if why == last {
                 debug!(machine = %self.machine, "{why}");
             } else {
@@ -108,7 +109,7 @@ impl SshTunnel {
         }
     }
 
-    /// Runs ssh once. Returns why it is over, with a code.
+    /// Runs ssh once. Returns why the tunnel closed, with an error code.
     async fn once(&self, client: &Client, connector: &Connector) -> String {
         let mut child = match self.ssh.command(&self.command).spawn() {
             Ok(child) => child,
@@ -150,13 +151,13 @@ impl SshTunnel {
     }
 }
 
-/// Returns the delay before the next attempt. The backoff counts from the start of the last one: a standby's remote agent
-/// spends that time waiting for the machine's lock, and servers expire if it is away when the lock becomes free.
+/// Returns the delay before the next attempt. The backoff counts from the start of the last one: a standby's remote
+/// agent spends that time waiting for the machine's lock, and servers expire if it is away when the lock becomes free.
 fn rest_of(backoff: Duration, attempt: Duration) -> Duration {
     backoff.saturating_sub(attempt).max(SSH_AGAIN.0)
 }
 
-/// Reads until the sentinel. Returns what followed it.
+/// Reads up to the start marker. Returns a decoder with the bytes that followed it.
 async fn skip_noise(read: &mut (impl AsyncRead + Unpin)) -> Result<Decoder, String> {
     let mut scanner = Scanner::new(STREAM);
     let mut piece = vec![0; 4_096];
@@ -185,7 +186,7 @@ async fn skip_noise(read: &mut (impl AsyncRead + Unpin)) -> Result<Decoder, Stri
     }
 }
 
-/// Ends ssh. Returns what is known of its end.
+/// Kills ssh. Returns an error message with its exit status and the last line of its stderr.
 async fn failed(code: Code, why: &str, mut child: Child, words: tokio::task::JoinHandle<String>) -> String {
     let ended = timeout(Duration::from_millis(500), child.wait()).await;
     child.start_kill().ok();
@@ -198,7 +199,7 @@ async fn failed(code: Code, why: &str, mut child: Child, words: tokio::task::Joi
     code.message(format!("{why}{exit}{said}"))
 }
 
-/// ssh itself failed with 255; any other code is the far program's.
+/// Describes the exit of ssh. Code 255 is its own failure; any other code is the remote command's.
 pub(crate) fn exit_words(status: ExitStatus) -> String {
     match status.code() {
         Some(255) => "; ssh failed (255)".to_owned(),
@@ -207,7 +208,7 @@ pub(crate) fn exit_words(status: ExitStatus) -> String {
     }
 }
 
-/// Passes on what the far side says on its standard error. Returns the last line.
+/// Logs each line of ssh's standard error. Returns the last one.
 async fn follow_errors(read: impl AsyncRead + Unpin, machine: MachineName) -> String {
     let mut lines = Lines::new(read);
     let mut last = String::new();
@@ -220,7 +221,7 @@ async fn follow_errors(read: impl AsyncRead + Unpin, machine: MachineName) -> St
     last
 }
 
-/// Lines of bounded length.
+/// Reads lines of bounded length.
 struct Lines<R> {
     read: R,
     waiting: Vec<u8>,

@@ -5,10 +5,10 @@
 
 use crate::limits::NOISE_BYTES_MAX;
 
-/// What the far side prints first, once it is ours to speak.
+/// The marker that the remote agent prints before its first frame.
 pub(crate) const STREAM: &[u8] = b"-----LEASEWARD STREAM 1-----\n";
 
-/// Looks for a sentinel in what is read, piece by piece.
+/// Searches a stream for a marker, chunk by chunk.
 #[derive(Debug)]
 pub(crate) struct Scanner {
     sentinel: Vec<u8>,
@@ -20,12 +20,12 @@ impl Scanner {
         Self { sentinel: sentinel.into(), seen: Vec::new() }
     }
 
-    /// Takes the next piece. Returns what follows the sentinel, once it is found.
+    /// Consumes the next chunk. Returns the bytes after the marker, once it is found.
     ///
     /// # Errors
-    /// [`NoSentinel`] if there was more noise than [`NOISE_BYTES_MAX`].
+    /// [`NoSentinel`] if more than [`NOISE_BYTES_MAX`] bytes came without the marker.
     pub(crate) fn feed(&mut self, piece: &[u8]) -> Result<Option<Vec<u8>>, NoSentinel> {
-        // The sentinel may lie across two pieces.
+        // The marker may span two chunks.
         let from = self.seen.len().saturating_sub(self.sentinel.len());
         self.seen.extend_from_slice(piece);
         if let Some(at) = find(&self.seen[from..], &self.sentinel) {
@@ -34,13 +34,13 @@ impl Scanner {
         if self.seen.len() > NOISE_BYTES_MAX { Err(NoSentinel) } else { Ok(None) }
     }
 
-    /// Returns the last words of the noise, for people.
+    /// Returns the end of the skipped output, for an error message.
     pub(crate) fn noise(&self) -> String {
         last_words(&self.seen)
     }
 }
 
-/// There was too much noise.
+/// The marker did not appear within the size limit.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct NoSentinel;
 
@@ -49,7 +49,7 @@ pub(crate) fn find(text: &[u8], word: &[u8]) -> Option<usize> {
     text.windows(word.len()).position(|window| window == word)
 }
 
-/// Returns the end of a text, in one line that a log can bear.
+/// Returns the end of a text as one short line, for a log.
 pub(crate) fn last_words(text: &[u8]) -> String {
     let tail = &text[text.len().saturating_sub(300)..];
     let words = String::from_utf8_lossy(tail);

@@ -19,7 +19,7 @@ pub struct Ssh {
     pub options: Vec<String>,
 }
 
-/// What is always asked of ssh.
+/// The options of every ssh invocation.
 const OPTIONS: [&str; 10] = [
     "BatchMode=yes",
     "ConnectTimeout=5",
@@ -51,10 +51,10 @@ impl Ssh {
         self.command("true").stdin(Stdio::null()).output().await
     }
 
-    /// Returns ssh, not started, with pipes. Killed when it is dropped.
+    /// Returns an ssh command with piped standard streams. Dropping its child kills ssh.
     pub(crate) fn command(&self, remote: &str) -> Command {
         let mut command = Command::new(&self.program);
-        // ssh takes the first value that it meets, so the operator's come first.
+        // ssh uses the first value of each option, so the operator's options come first.
         command.arg("-T").args(&self.options);
         for option in OPTIONS {
             command.args(["-o", option]);

@@ -26,17 +26,17 @@ pub(crate) struct ScriptClient {
     ssh: Ssh,
     control: String,
     turns: Arc<Semaphore>,
-    /// When the newest answered question was asked.
+    /// The send time of the newest request that got a response.
     answered: Arc<Mutex<Option<Instant>>>,
 }
 
 /// Why the outcome of a call is unknown. The message starts with an error code.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ScriptError {
-    /// Nobody answered.
+    /// No response arrived.
     #[error("{0}")]
     Unreachable(String),
-    /// The script cannot be asked so, or says nothing that is understood.
+    /// The request cannot be encoded, or the script's output is not understood.
     #[error("{0}")]
     Script(String),
 }
@@ -46,27 +46,27 @@ impl ScriptClient {
         Self { ssh, control, turns: Arc::new(Semaphore::new(CONTROL_QUESTIONS_MAX)), answered: Arc::default() }
     }
 
-    /// Returns when the newest answered question was asked.
+    /// Returns the send time of the newest request that got a response.
     pub(crate) fn answered(&self) -> Option<Instant> {
         *self.answered.lock().expect("the lock is not poisoned")
     }
 
-    /// Returns the far machine's boot, if it answers.
+    /// Returns the remote machine's boot ID.
     ///
     /// # Errors
     /// [`ScriptError::Unreachable`].
     pub(crate) async fn boot_id(&self, within: Duration) -> Result<String, ScriptError> {
         let environment = BTreeMap::new();
-        // Takes no turn: a long start must not make the machine look dead.
+        // This call bypasses the concurrency limit: a slow start must not make the machine look dead.
         self.ask(&ScriptRequest { words: Vec::new(), environment: &environment }, within)
             .await
             .map(|answer| answer.boot_id)
     }
 
-    /// Asks the script about a server.
+    /// Calls the control script for a server.
     ///
     /// # Errors
-    /// [`ScriptError`]. Whether it was heard is unknown too.
+    /// [`ScriptError`]. The script may have run nevertheless.
     pub(crate) async fn control(
         &self,
         verb: Verb,
@@ -79,7 +79,7 @@ impl ScriptClient {
         self.ask(&ScriptRequest { words, environment }, within).await
     }
 
-    /// Returns how a server is.
+    /// Returns a server's state, as the script reports it.
     ///
     /// # Errors
     /// [`ScriptError`].
@@ -123,7 +123,8 @@ impl ScriptClient {
         let mut complaints = Vec::new();
         let mut reading = ResponseParser::new(nonce);
         let answer = async {
-            // A login that fails never reads it: what follows says why.
+            // A failed login never reads the script. The exit code and stderr, which are collected below, give the
+            // cause.
             write.write_all(script.as_bytes()).await.ok();
             write.flush().await.ok();
             let mut piece = vec![0; 4_096];

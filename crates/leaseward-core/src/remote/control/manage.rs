@@ -37,7 +37,7 @@ use crate::remote::control::invoke::ScriptClient;
 use crate::remote::control::memory::StartedServers;
 use crate::remote::control::supervise::{DesiredState, ServerController};
 
-/// What differs from the orders is looked at again after this.
+/// The pause before a retry, and the longest time between two reconciliations.
 const AGAIN: Duration = Duration::from_millis(250);
 
 /// Manages the machine until `stop` is cancelled, and leaves its servers running. Waits while another process manages
@@ -74,8 +74,8 @@ struct Manager {
     file: SessionFile,
     reports: mpsc::Sender<Command>,
     tended: BTreeMap<ServerName, ControllerHandle>,
-    /// The last token of each server whose end was reported: nothing is done under it again, whatever a view says that
-    /// does not know of the report yet.
+    /// The last token of each server whose exit was reported. Orders for it are ignored, because a view may be older
+    /// than the report.
     ended: BTreeMap<ServerName, FencingToken>,
 }
 
@@ -83,13 +83,13 @@ struct Manager {
 struct ControllerHandle {
     token: FencingToken,
     wish: watch::Sender<DesiredState>,
-    /// Returns whether its end was reported.
+    /// The task returns whether it reported the server's exit.
     task: JoinHandle<bool>,
 }
 
 impl Manager {
     async fn serve_while_alone(&mut self, stop: &CancellationToken) {
-        // Shorter than the session's, so that whoever takes over after a crash can still go on with that.
+        // The manager lease expires before the session, so that a successor can still resume the session after a crash.
         let ttl = self.config.ttl / 2;
         while !stop.is_cancelled() {
             let name = format!("remote/{}", self.config.machine);
@@ -138,7 +138,7 @@ impl Manager {
         }
     }
 
-    /// One session after the other.
+    /// Serves one session after another, until it is cancelled.
     async fn serve(&mut self) {
         loop {
             let boot_id = match self.asker.boot_id(self.patience()).await {
@@ -166,26 +166,26 @@ impl Manager {
         }
     }
 
-    /// How long one look at the machine may take.
+    /// Returns the timeout of one liveness probe of the machine.
     fn patience(&self) -> Duration {
         self.config.ttl.max(Duration::from_secs(1))
     }
 
     /// Returns the machine's session, with its record if it was resumed.
     async fn session(&self, boot_id: String) -> (Keeper, Option<SavedSession>) {
-        // Without a boot to tell apart, nothing may be concluded from another one.
+        // A machine without a boot ID gets a constant one, so that the cluster never concludes that it has rebooted.
         let boot_id = if boot_id == "-" { Incarnation::unknown_boot(&self.config.machine) } else { boot_id };
         let ttl_ms = u64::try_from(self.config.ttl.as_millis()).unwrap_or(u64::MAX);
         let memory = self.file.load(&boot_id);
         if let Some(saved) = &memory {
             let resume = session::resume(&self.client, saved.session(), saved.safe_ttl(self.config.ttl));
-            // Without an answer in time, the servers must be told to stop.
+            // The wait is bounded, because the servers must be stopped if the cluster does not respond in time.
             if let Ok(Some(keeper)) = timeout(crate::limits::resume_timeout(self.config.ttl), resume).await {
                 info!(machine = %self.config.machine, session = %keeper.session(), "session resumed");
                 return (keeper, memory);
             }
         }
-        // Every right of the session before is over; the next one's orders ask for the proofs.
+        // The previous session's leases no longer count. The new session's orders will ask for the exit reports.
         self.wish_all(&DesiredState::Kill);
         let incarnation = Incarnation { boot_id, instance: SavedSession::next_instance(memory.as_ref()) };
         let mut labels = self.config.labels.clone();
@@ -199,11 +199,11 @@ impl Manager {
             start_slots: self.config.start_slots,
             watchdog_ms: None,
         };
-        // R1: the session may be the one that the first question opened.
+        // Rule R1: validity counts from the first attempt, which may have opened the session.
         let sent = Moment::now();
         loop {
             let (machine, incarnation, profile) = (self.config.machine.clone(), incarnation.clone(), profile.clone());
-            // What lives there is found by orders to kill it, one by one.
+            // The machine is not swept: each remaining server is found through its own kill order.
             let open = OpenMachine { machine, incarnation: incarnation.clone(), profile, swept: false, ttl_ms };
             match self.client.write(Command::OpenMachine(open)).await {
                 Ok(Reply::Session(session)) => {
@@ -228,7 +228,7 @@ impl Manager {
         }
     }
 
-    /// Does what is ordered, until the session is over or ssh has not answered for too long.
+    /// Carries out the orders, until the session ends or SSH has not responded for a TTL.
     async fn follow(&mut self, keeper: &Keeper) {
         let mut helpers = JoinSet::new();
         let (publish, mut views) = watch::channel(MachineView::default());
@@ -266,7 +266,7 @@ impl Manager {
         }
     }
 
-    /// Compares what is ordered with what is tended.
+    /// Starts or updates a controller for each order, and kills the servers that have none.
     async fn reconcile(&mut self, view: &MachineView, keeper: &Keeper) {
         if view.revision == Revision(0) {
             return;
@@ -285,12 +285,12 @@ impl Manager {
                 Action::Run { spec, .. } => DesiredState::Run(spec.clone()),
                 Action::Stop { grace_ms } => DesiredState::Stop(Duration::from_millis(*grace_ms)),
                 Action::Kill => DesiredState::Kill,
-                // A control script knows nothing of that.
+                // A control script does not support preparation.
                 Action::Prepare { .. } => continue,
             };
             match self.tended.get(&order.server) {
                 Some(tending) if tending.token == order.token => {
-                    // What was given up is not wanted again under the same token.
+                    // A kill is final: the server does not run again under the same token.
                     tending.wish.send_if_modified(|known| {
                         let changes = *known != wish && *known != DesiredState::Kill;
                         if changes {
@@ -306,7 +306,7 @@ impl Manager {
         self.end_surplus(view, keeper);
     }
 
-    /// What may live here and is ordered by nobody: its server was moved or forgotten while we did not look.
+    /// Kills the recorded servers that have no order, because they were moved or deleted in the meantime.
     fn end_surplus(&mut self, view: &MachineView, keeper: &Keeper) {
         let ordered: BTreeSet<_> = view.orders.iter().map(|order| &order.server).collect();
         for (server, token) in self.memory.all() {
@@ -346,7 +346,7 @@ impl Manager {
     }
 }
 
-/// Asks the machine for a sign of life, again and again.
+/// Probes the machine over SSH, until it is cancelled. [`ScriptClient::answered`] shows the last success.
 async fn look(asker: ScriptClient, poll: Duration, patience: Duration) {
     loop {
         if let Err(why) = asker.boot_id(patience).await {
@@ -356,12 +356,12 @@ async fn look(asker: ScriptClient, poll: Duration, patience: Duration) {
     }
 }
 
-/// Asks for the machine's view again and again; each question waits at the voter until something changes.
+/// Long-polls the machine's view, and publishes each newer one.
 async fn follow_views(client: Client, machine: leaseward_state::MachineName, publish: watch::Sender<MachineView>) {
     loop {
         let known = publish.borrow().revision;
         match client.view(&machine, known).await {
-            // A voter that is behind must not take us back.
+            // A lagging voter must not replace the view with an older one.
             Ok(view) if view.revision > known => drop(publish.send_replace(view)),
             Ok(_) => {}
             Err(error) => {

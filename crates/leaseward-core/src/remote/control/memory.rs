@@ -32,10 +32,10 @@ pub(crate) struct StartedServers {
 }
 
 impl StartedServers {
-    /// Reads what was remembered.
+    /// Locks the directory and loads the record.
     ///
     /// # Errors
-    /// What the disk says, that it cannot be understood, or that another process has it.
+    /// An I/O error, a corrupt record, or a lock that another process holds.
     pub(crate) fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         let lock = leaseward_raft::runtime::private::open_lock(&dir.join("lock"))?;
@@ -54,23 +54,23 @@ impl StartedServers {
         self.known.lock().expect("the lock is not poisoned").get(server).copied()
     }
 
-    /// Remembers a server, durably, before it is started.
+    /// Durably records a server before it is started.
     ///
     /// # Errors
-    /// What the disk says: then it must not be started.
+    /// An I/O error. The server must not be started then.
     pub(crate) fn add(&self, server: &ServerName, token: FencingToken) -> io::Result<()> {
         let mut known = self.known.lock().expect("the lock is not poisoned");
         known.insert(server.clone(), token);
         save(&self.path, &*known)
     }
 
-    /// Forgets a server of which nothing runs.
+    /// Removes the record of a server that the script has reported as stopped.
     pub(crate) fn remove(&self, server: &ServerName) {
         let mut known = self.known.lock().expect("the lock is not poisoned");
         if known.remove(server).is_some()
             && let Err(error) = save(&self.path, &*known)
         {
-            // A name too many costs a question after the next start.
+            // A stale record is harmless: it costs an extra call of the script after the next restart.
             tracing::warn!(%server, %error, "failed to remove the record of a stopped server");
         }
     }
@@ -118,7 +118,7 @@ fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Other tests start programs: for a moment these have our lock too.
+    /// Retries the lock, because a child that another test has forked shares it until its `exec`.
     fn reopened(dir: &Path) -> StartedServers {
         let mut tries = (0..1_000).map(|_| std::thread::sleep(std::time::Duration::from_millis(5)));
         tries.find_map(|()| StartedServers::open(dir).ok()).expect("opened again")

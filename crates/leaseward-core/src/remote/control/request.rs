@@ -14,19 +14,19 @@ use leaseward_state::Code;
 use crate::limits::{CONTROL_ANSWER_BYTES_MAX, NOISE_BYTES_MAX};
 use crate::remote::sentinel::find;
 
-/// What is run on the far machine.
+/// The command that runs on the remote machine.
 pub(crate) const SHELL: &str = "sh -s";
 
 /// What a control script is asked to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verb {
-    /// Start it, in the background. Exit 0 says that it was started.
+    /// Start the server in the background. Exit code 0 means that it was started.
     Start,
-    /// Ask it to end.
+    /// Ask the server to stop.
     Stop,
-    /// End every process of it.
+    /// Kill every process of the server.
     Kill,
-    /// Print its state as the first line.
+    /// Print the server's state as the first line.
     Status,
 }
 
@@ -44,22 +44,22 @@ impl Verb {
 /// A command to run on the remote machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ScriptRequest<'a> {
-    /// The program and its arguments; none: only whether anybody answers.
+    /// The program and its arguments. Empty for a request that only checks whether the machine responds.
     pub(crate) words: Vec<&'a str>,
-    /// Its environment.
+    /// The program's environment.
     pub(crate) environment: &'a BTreeMap<String, String>,
 }
 
-/// Where an environment variable cannot be passed on.
+/// The name of an environment variable that a shell cannot export.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{code}: environment variable name {0:?} is not valid in a shell; rename it", code = Code::BadVariableName)]
 pub(crate) struct BadVariable(String);
 
 impl ScriptRequest<'_> {
-    /// Returns the script that asks it. `nonce` is random.
+    /// Returns the shell script for this request. `nonce` must be random.
     ///
     /// # Errors
-    /// [`BadVariable`] for a name that no shell takes.
+    /// [`BadVariable`] for a name that is not valid in a shell.
     pub(crate) fn script(&self, nonce: &str) -> Result<String, BadVariable> {
         let mut exports = String::new();
         for (name, value) in self.environment {
@@ -70,7 +70,7 @@ impl ScriptRequest<'_> {
         }
         let words: Vec<String> = self.words.iter().map(|word| quoted(word)).collect();
         let run = if words.is_empty() { ":".to_owned() } else { format!("exec {}", words.join(" ")) };
-        // In braces, so that the shell reads all of it before it does any of it.
+        // The braces make the shell read the whole script before it runs any of it.
         Ok(format!(
             "{{\n\
              printf '\\n%s\\n' '{begin}'\n\
@@ -99,7 +99,7 @@ pub(super) fn is_variable(name: &str) -> bool {
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
-/// Returns a word as a shell takes it literally.
+/// Quotes a word, so that a shell takes it literally.
 fn quoted(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
@@ -107,11 +107,11 @@ fn quoted(word: &str) -> String {
 /// The result of a remote command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ScriptResponse {
-    /// The far machine's boot; `-` where nobody knows.
+    /// The remote machine's boot ID, or `-` if it has none.
     pub(crate) boot_id: String,
     /// What the script printed.
     pub(crate) text: String,
-    /// Its exit code.
+    /// The script's exit code.
     pub(crate) exit: i32,
 }
 
@@ -129,10 +129,10 @@ impl ResponseParser {
         Self { begin: begin(nonce).into_bytes(), end: end.into_bytes(), seen: Vec::new() }
     }
 
-    /// Takes the next piece. Returns the answer once it is whole.
+    /// Consumes the next chunk of output. Returns the response once it is complete.
     ///
     /// # Errors
-    /// A reason with a code, if there is too much of it.
+    /// A message with an error code, if the output exceeds its size limit.
     pub(crate) fn feed(&mut self, piece: &[u8]) -> Result<Option<ScriptResponse>, String> {
         self.seen.extend_from_slice(piece);
         let begin = find(&self.seen, &self.begin);
@@ -164,31 +164,31 @@ impl ResponseParser {
         Some(ScriptResponse { boot_id: boot_id.trim().to_owned(), text: text.to_owned(), exit })
     }
 
-    /// Returns what was read, for people.
+    /// Returns the end of the output so far, for an error message.
     pub(crate) fn noise(&self) -> String {
         crate::remote::sentinel::last_words(&self.seen)
     }
 }
 
-/// What a control script says of a server.
+/// A server's state, as its control script reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum State {
-    /// It is on its way up.
+    /// The server is starting.
     Starting,
-    /// It works.
+    /// The server is running.
     Running,
-    /// It is on its way down.
+    /// The server is stopping.
     Stopping,
-    /// No process of it lives.
+    /// No process of the server is alive.
     Stopped,
-    /// Something of it may live, and it does not work.
+    /// The server has failed, and some of its processes may be alive.
     Unwell(String),
 }
 
-/// Reads the first line of a `status`, as WebLogic's scripts write it too (`RUNNING:Y:N`).
+/// Parses the first line of a `status` response. WebLogic's format (`RUNNING:Y:N`) is accepted too.
 ///
 /// # Errors
-/// A reason with a code, if it says nothing that is known: then nothing is known.
+/// A message with an error code, if the script failed or printed an unknown state. The server's state is then unknown.
 pub(crate) fn state(answer: &ScriptResponse) -> Result<State, String> {
     let first = answer.text.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default();
     let word = first.split(':').next().unwrap_or_default().trim().to_ascii_uppercase();
@@ -203,7 +203,7 @@ pub(crate) fn state(answer: &ScriptResponse) -> Result<State, String> {
         "STARTING" | "STANDBY" | "ADMIN" | "RESUMING" => Ok(State::Starting),
         "RUNNING" => Ok(State::Running),
         "STOPPING" | "SHUTTING_DOWN" | "FORCE_SHUTTING_DOWN" | "SUSPENDING" => Ok(State::Stopping),
-        // WebLogic's word for a server that ended and is not to be started again.
+        // `FAILED_NOT_RESTARTABLE` is WebLogic's state for a server that has exited and will not be restarted.
         "STOPPED" | "SHUTDOWN" | "FAILED_NOT_RESTARTABLE" => Ok(State::Stopped),
         "FAILED" | "UNHEALTHY" => Ok(State::Unwell(first.to_owned())),
         _ => Err(format!("{}: control script `status` printed the unknown state {first:?}", Code::ControlScriptOutput)),

@@ -21,20 +21,20 @@ use crate::remote::control::invoke::{ScriptClient, ScriptError};
 use crate::remote::control::memory::StartedServers;
 use crate::remote::control::request::{State, Verb};
 
-/// A grant that an order names must show up in an answer within this; else the order is stale.
+/// A renewal must list an order's token within this time. Otherwise the order is stale.
 const GRANT_WITHIN: Duration = Duration::from_secs(2);
 
-/// A question that should be answered at once is given up after this.
+/// The timeout of a request that should return at once.
 const QUICKLY: Duration = Duration::from_secs(5);
 
 /// The state that the server should reach.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum DesiredState {
-    /// It runs like this.
+    /// Run the server with this spec.
     Run(Box<ServerSpec>),
-    /// It is asked to end, and killed after this.
+    /// Ask the server to stop, and kill it after this grace period.
     Stop(Duration),
-    /// It is killed.
+    /// Kill the server.
     Kill,
 }
 
@@ -58,15 +58,17 @@ struct RunHistory {
     restarts: Vec<BootInstant>,
     count: u32,
     up_since: Option<Instant>,
-    /// What it was started with, if we know.
+    /// The spec with which this controller started the server, if it did.
     spec: Option<ServerSpec>,
-    /// Why its start failed, if it did.
+    /// Why the last start failed, if it did.
     why: Option<String>,
 }
 
 impl ServerController {
-    /// Runs until nothing of the server lives here. Returns whether that is reported; if not, somebody has to tend it
-    /// again. Not cancel safe: nobody may drop it while the process goes on.
+    /// Runs until no process of the server is left on the machine. Returns whether the exit was reported; if not, the
+    /// manager must start another controller.
+    ///
+    /// Not cancel safe: the future must not be dropped while this process continues.
     pub(crate) async fn run(mut self) -> bool {
         let mut told = RunHistory::default();
         if self.memory.token(&self.server) != Some(self.token)
@@ -91,7 +93,7 @@ impl ServerController {
         }
     }
 
-    /// Ends it, and reports that.
+    /// Stops the server and reports its exit. Returns `None` if the server may still be running.
     async fn finish(&mut self, verb: Verb, grace: Duration) -> Option<bool> {
         if !self.end(verb, grace).await {
             return None;
@@ -99,7 +101,7 @@ impl ServerController {
         Some(self.gone(ServerReport::Absent).await)
     }
 
-    /// Waits, unless the wish changes. Cancel safe.
+    /// Sleeps, and wakes early if the desired state changes. Cancel safe.
     async fn pause(&mut self, how_long: Duration) {
         tokio::select! {
             () = sleep(how_long) => {}
@@ -114,11 +116,11 @@ impl ServerController {
         }
     }
 
-    /// Starts it for the first time. What it returns ends [`ServerController::run`].
+    /// Starts the server for the first time. `Some` ends [`ServerController::run`] with that result.
     async fn begin(&mut self, told: &mut RunHistory) -> Option<bool> {
         loop {
             let Some(spec) = self.wants_to_run() else {
-                // Nothing was started under this token here, as far as we know: its script has the last word.
+                // No start is recorded under this token, but only the script can confirm that the server is stopped.
                 return None;
             };
             match self.status().await {
@@ -128,8 +130,8 @@ impl ServerController {
                     self.end(Verb::Kill, Duration::ZERO).await;
                 }
                 Err(ScriptError::Script(why)) => {
-                    // Nothing was started under this token, so nothing under it lives. What may live under an older one
-                    // stays remembered, and is ended as what nobody orders.
+                    // Nothing was started under this token, so nothing runs under it. An instance under an older token
+                    // stays recorded, and is killed later because it has no order.
                     self.report(ServerReport::NotStarted { why }).await;
                     return Some(true);
                 }
@@ -139,7 +141,8 @@ impl ServerController {
         }
     }
 
-    /// Asks for a start, once a renewal has named the token. What it returns ends [`ServerController::run`]: nothing was asked.
+    /// Requests a start, once a renewal has listed the token. `Some` means that no start was requested, and ends
+    /// [`ServerController::run`] with that result.
     async fn launch(&mut self, spec: &ServerSpec, told: &mut RunHistory) -> Option<bool> {
         let lease = self.server.lease();
         let named = |standing: &SessionStatus| {
@@ -178,7 +181,7 @@ impl ServerController {
         None
     }
 
-    /// One look at a server that should run. What it returns ends [`ServerController::run`].
+    /// Checks a server that should be running, once. `Some` ends [`ServerController::run`] with that result.
     async fn keep(&mut self, spec: &ServerSpec, told: &mut RunHistory) -> Option<bool> {
         // Release 6acb461 recorded no environments.
         if self.memory.environment(&self.server).is_none()
@@ -211,13 +214,14 @@ impl ServerController {
                 warn!(server = %self.server, %why, "control script failed to report server status");
                 self.tell(ServerStatus::Unhealthy { pid: 0, why: why.to_string() }, told).await;
             }
-            // The machine is looked at elsewhere.
+            // The manager probes the machine itself, and lets the session expire if it stays unreachable.
             Err(ScriptError::Unreachable(_)) => {}
         }
         None
     }
 
-    /// It ended by itself: again in place within its budget, then somebody else decides.
+    /// Handles an unexpected exit. Restarts the server in place within its restart limit, and then leaves the decision
+    /// to the leader.
     async fn ended(&mut self, spec: &ServerSpec, told: &mut RunHistory) -> Option<bool> {
         let why = told.why.take().unwrap_or_else(|| "the control script reports that the server stopped".to_owned());
         let Some(wait) = next_restart(&spec.restart, &mut told.restarts, BootInstant::now()) else {
@@ -230,13 +234,13 @@ impl ServerController {
         self.report(ServerReport::Crashed { restarts: told.count, why }).await;
         self.pause(wait).await;
         match self.wants_to_run() {
-            // Without a grant this is over; whoever tends it next finds it stopped.
+            // Without a valid lease this controller ends, and the next one finds the server stopped.
             Some(spec) => self.launch(&spec, told).await,
             None => None,
         }
     }
 
-    /// Asks it to end, and waits. Returns whether nothing of it runs.
+    /// Stops or kills the server, and waits. Returns whether the script then reports it as stopped.
     async fn end(&mut self, verb: Verb, grace: Duration) -> bool {
         let words = [self.server.as_str()];
         let environment = self.instance_environment();
@@ -285,7 +289,8 @@ impl ServerController {
         }
     }
 
-    /// Nothing of it runs: that is reported, and said with the answer.
+    /// Deletes the record of a stopped server, and sends the report. Always returns true, the result for
+    /// [`ServerController::run`].
     async fn gone(&self, report: ServerReport) -> bool {
         self.memory.remove(&self.server);
         self.report(report).await;
@@ -302,7 +307,7 @@ fn last_line(text: &str) -> String {
     text.lines().rfind(|line| !line.trim().is_empty()).unwrap_or_default().chars().take(200).collect()
 }
 
-/// Returns how long to wait before the next restart in place; `None` if there were enough within the window.
+/// Returns the delay before the next restart in place, or `None` if the window's restart limit is reached.
 fn next_restart(policy: &RestartPolicy, restarts: &mut Vec<BootInstant>, now: BootInstant) -> Option<Duration> {
     let window = Duration::from_millis(policy.per_ms);
     restarts.retain(|at| now.saturating_since(*at) < window);
