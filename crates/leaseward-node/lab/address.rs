@@ -66,7 +66,7 @@ async fn perform(addresses: &Addresses, words: &[&str]) -> Result<String, Addres
     Ok(String::new())
 }
 
-/// `flags` holds any of `silent`, `tickle`, `fence` and `on:INTERFACE`, with commas between.
+/// `flags` is a comma-separated list of `silent`, `tickle`, `fence` and `on:INTERFACE`.
 fn address(ip: &str, flags: &str) -> FloatingAddress {
     let mut address = FloatingAddress {
         ip: ip.to_owned(),
@@ -89,7 +89,7 @@ fn address(ip: &str, flags: &str) -> FloatingAddress {
     address
 }
 
-/// Echoes at an address that need not be there yet, by UDP and by TCP. Says `ready`.
+/// Runs a UDP and TCP echo server at an address that need not be assigned yet. Prints `ready`.
 pub(crate) fn echo(ip: &str, port: &str) {
     let at = SocketAddr::new(ip.parse().expect("an address"), port.parse().expect("a port"));
     let udp = UdpSocket::from(open(at, SockType::Datagram));
@@ -110,7 +110,7 @@ pub(crate) fn echo(ip: &str, port: &str) {
     println!("ready");
     let mut bytes = [0; 64];
     loop {
-        // A fence makes both fail for a while.
+        // A network fence makes both calls fail for a while.
         if let Ok((length, from)) = udp.recv_from(&mut bytes) {
             let _ = udp.send_to(&bytes[..length], from);
         }

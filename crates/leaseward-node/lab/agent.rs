@@ -11,7 +11,7 @@ use leaseward_state::server::{Exit, RestartPolicy, ServerSpec};
 use leaseward_state::token::FencingToken;
 use tokio::time::{interval, timeout};
 
-/// How long one step of a story may take on a bad day.
+/// The timeout of one test step, on a slow machine.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Starts a victim, extends it, stops it, and shows the certificate.
@@ -26,7 +26,7 @@ pub(crate) fn story(dir: &str) {
         let event = timeout(PATIENCE, events.recv()).await.expect("in time").expect("an event");
         assert!(matches!(event.what, NodeEventKind::Started { .. }), "{event:?}");
         supervisor.extend(&server(0), FencingToken(7), deadline + PATIENCE).await.expect("extend");
-        // Once it stamps, it ignores what is polite.
+        // Once the victim writes timestamps, it ignores SIGTERM.
         while std::fs::read(&stamps).unwrap_or_default().len() < 40 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -39,13 +39,12 @@ pub(crate) fn story(dir: &str) {
     });
 }
 
-/// Starts the server whose specification is in `spec.json` for one time to live, and waits to be killed. Says `ready` once it
-/// executes.
+/// Starts the server in `spec.json` for one TTL, and waits to be killed. Prints `ready` once the server runs.
 pub(crate) fn serve(dir: &str, ttl_ms: &str) {
     let ttl = Duration::from_millis(ttl_ms.parse().expect("a number"));
     run(async {
         let (supervisor, _, _events) = loop {
-            // The one before may still be letting go of the directory.
+            // The previous agent may still hold the directory's lock.
             match Supervisor::open(config(Path::new(dir))).await {
                 Err(Error::Busy { .. }) => tokio::time::sleep(Duration::from_millis(1)).await,
                 opened => break opened.expect("open"),
@@ -76,7 +75,7 @@ pub(crate) fn run_guarded(command: &[&str]) -> ExitCode {
     ExitCode::from(code)
 }
 
-/// Runs a victim under a lease and extends it until it is killed. Says `ready` once it executes.
+/// Runs a victim under a lease, and extends it until this process is killed. Prints `ready` once the victim runs.
 pub(crate) fn guard(dir: &str, ttl_ms: &str) {
     let ttl = Duration::from_millis(ttl_ms.parse().expect("a number"));
     run(async {
@@ -88,7 +87,7 @@ pub(crate) fn guard(dir: &str, ttl_ms: &str) {
             std::fs::rename(format!("{dir}/deadline.new"), format!("{dir}/deadline")).expect("rename");
         };
         let deadline = BootInstant::now() + ttl;
-        // Whoever waits for `ready` may kill us before the first extension.
+        // The test may kill this process after `ready`, before the first extension.
         note(deadline);
         let guarded = Guarded::spawn(guard_order(&command, deadline)).await.expect("spawn");
         println!("ready");
@@ -96,7 +95,7 @@ pub(crate) fn guard(dir: &str, ttl_ms: &str) {
         loop {
             ticks.tick().await;
             let deadline = BootInstant::now() + ttl;
-            // Before it is sent: it may be in force from now on.
+            // Record the deadline before sending it, because it may be in force from then on.
             note(deadline);
             let _ = guarded.extend(deadline).await;
         }

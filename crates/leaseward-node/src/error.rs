@@ -38,7 +38,7 @@ pub enum Error {
     OtherTokenLives {
         /// The server.
         server: String,
-        /// The token it lives under.
+        /// The token of the running instance.
         token: FencingToken,
     },
     /// An instance under another token is dead, but its resources cannot be released. Teardown keeps retrying.
@@ -48,7 +48,7 @@ pub enum Error {
         server: String,
         /// The token of the run.
         token: FencingToken,
-        /// What is in the way.
+        /// Why the teardown fails.
         why: String,
     },
     /// This machine has no instance under this token.
@@ -84,9 +84,9 @@ pub enum Error {
     Hook {
         /// The server.
         server: String,
-        /// The step, done by a hook or by us.
+        /// The step, whether a hook or built in.
         step: HookStep,
-        /// What its failure means for this machine and for others.
+        /// Whether a retry can succeed, on this machine or on another.
         outcome: HookOutcome,
         /// What failed, with the last lines of output.
         why: String,
@@ -138,7 +138,7 @@ pub enum Error {
     /// An I/O operation failed.
     #[error("cannot {doing} {}: {source}", path.display())]
     Io {
-        /// What was being done, as a verb.
+        /// The failed operation, as a verb.
         doing: &'static str,
         /// The file.
         path: PathBuf,
@@ -202,7 +202,7 @@ impl Error {
     }
 }
 
-/// Returns a function that gives an IO error its verb and its file.
+/// Returns a function that adds the operation and the path to an I/O error.
 pub(crate) fn io_error(doing: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Error {
     let path = path.into();
     move |source| Error::Io { doing, path, source }

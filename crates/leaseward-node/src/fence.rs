@@ -13,15 +13,15 @@ use nix::unistd::Pid;
 use crate::os::kernel;
 use crate::shim::isolate::{self, Isolation, Maps};
 
-/// `CAP_IPC_LOCK`'s place in a capability set.
+/// The bit of `CAP_IPC_LOCK` in a capability set.
 const CAP_IPC_LOCK: u32 = 14;
 
-/// What a trial has shown.
+/// The result of testing this process's privileges.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Privileges {
-    /// Whether there is a PID namespace, one way or the other.
+    /// Whether a PID namespace can be created, with or without a user namespace.
     pub(crate) isolated: bool,
-    /// Whether there is one without a user namespace around it.
+    /// Whether one can be created without a user namespace.
     pub(crate) by_privilege: bool,
     /// Whether the kernel grants the real-time class.
     pub(crate) scheduled: bool,
@@ -30,7 +30,7 @@ pub(crate) struct Privileges {
 }
 
 impl Privileges {
-    /// Returns the level that they earn.
+    /// Returns the fence level that these privileges allow.
     pub(crate) fn level(self) -> FenceLevel {
         match self {
             Self { by_privilege: true, scheduled: true, may_lock: true, .. } => FenceLevel::F2,
@@ -113,17 +113,17 @@ fn explain(errno: Errno, read: impl Fn(&str) -> String) -> Option<NamespacesForb
 const ISOLATED: i32 = 1;
 const BY_PRIVILEGE: i32 = 2;
 const SCHEDULED: i32 = 4;
-/// Set by every child that came to its end.
+/// Set by every child that completed the test.
 const DONE: i32 = 8;
 
-/// Tries what this process may do, in a child.
+/// Tests this process's privileges in a child.
 pub(crate) fn privileges(real_time: bool) -> Privileges {
     let maps = Maps::of_this_process();
     // The child only makes system calls: this process may have many threads.
     let child = kernel::fork(|| {
         let scheduled = real_time && kernel::schedule_real_time().is_ok();
         let isolated = match isolate::enter(&maps) {
-            // The namespace works if a child starts in it and believes that it is the first.
+            // The namespace works if a child starts in it and sees itself as process 1.
             Ok(isolation) => match kernel::fork(|| i32::from(nix::unistd::getpid() != Pid::from_raw(1))) {
                 Ok(first) if code(first) == Some(0) => match isolation {
                     Isolation::Privileged => ISOLATED | BY_PRIVILEGE,

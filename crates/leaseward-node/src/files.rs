@@ -6,8 +6,8 @@
 //!   is not running.
 //! - The token in `<server>.token` never decreases.
 //!
-//! Only `<server>.ocf` must survive power loss: no process survives a reboot, corrupt records are deleted, and the lease
-//! grant itself rejects old tokens.
+//! Only `<server>.ocf` must survive power loss: no process survives a reboot, corrupt records are deleted, and the
+//! lease grant itself rejects old tokens.
 
 use std::fs;
 use std::io::{self, Write};
@@ -61,7 +61,7 @@ pub(crate) struct CauseRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct TokenRecord {
     pub(crate) token: FencingToken,
-    /// Nothing is started under this token again, either.
+    /// Whether this token is retired, so that nothing starts under it again.
     #[serde(default)]
     pub(crate) retired: bool,
 }
@@ -119,7 +119,7 @@ impl Files {
         self.path("ocf")
     }
 
-    /// The record of a preparation that is under way.
+    /// The record of a preparation in progress.
     pub(crate) fn preparation(&self) -> PathBuf {
         self.path("prepare")
     }
@@ -146,12 +146,12 @@ impl Files {
         self.path("token")
     }
 
-    /// What stands around the server, from before its mounts until after them.
+    /// The record of the server's resources, from before the first mount until after the last unmount.
     pub(crate) fn around(&self) -> PathBuf {
         self.path("around")
     }
 
-    /// The hook that runs for it.
+    /// The record of the server's running hook.
     pub(crate) fn hook(&self) -> PathBuf {
         self.path("hook")
     }
@@ -166,7 +166,7 @@ impl Files {
         lock(&self.lock()).map(drop)
     }
 
-    /// Removes what says that it lives. Only for whoever has proof that it does not.
+    /// Removes the files that mark the server as running. The caller must have proof of its death.
     pub(crate) fn forget_live(&self) {
         let _ = stall::remove_file(self.socket());
         let _ = stall::remove_file(self.context());
@@ -189,7 +189,7 @@ fn fnv1a(text: &str) -> u64 {
     text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-/// Replaces a file by `value` as JSON, readable by its owner only.
+/// Atomically replaces a file with `value` as JSON, readable only by its owner.
 pub(crate) fn write<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     let mut text = serde_json::to_vec(value)?;
     text.push(b'\n');
@@ -212,7 +212,7 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
     Ok(serde_json::from_slice(&fs::read(path)?)?)
 }
 
-/// Opens a log for appending; one that takes up too much is set aside first.
+/// Opens a log for appending. A log that is too large is rotated first.
 pub(crate) fn open_log(path: &Path, bytes_max: u64) -> io::Result<fs::File> {
     if is_too_large(path, bytes_max) {
         fs::rename(path, set_aside(path))?;
@@ -230,7 +230,7 @@ fn is_too_large(log: &Path, bytes_max: u64) -> bool {
     fs::metadata(log).is_ok_and(|log| log.blocks() * 512 > bytes_max || log.len() > 4 * bytes_max)
 }
 
-/// As [`open_log`], but returns `/dev/null` if the log cannot be opened in time. Nothing must fail for its log's sake.
+/// As [`open_log`], but returns `/dev/null` if the log cannot be opened in time. A log must never cause a failure.
 pub(crate) async fn open_log_or_discard(path: &Path, bytes_max: u64) -> io::Result<fs::File> {
     let owned = path.to_owned();
     let opening = tokio::task::spawn_blocking(move || open_log(&owned, bytes_max));
@@ -258,7 +258,7 @@ pub(crate) fn with_log_tail(why: String, path: &Path, from: u64) -> String {
     with_output(why, &read().unwrap_or_default())
 }
 
-/// Returns where a log goes that takes up too much.
+/// Returns the path to which a log is rotated.
 pub(crate) fn set_aside(log: &Path) -> PathBuf {
     log.with_added_extension("1")
 }
@@ -268,8 +268,7 @@ pub(crate) fn log_path(dir: &Path, server: &ServerName) -> PathBuf {
     dir.join(format!("{server}.log"))
 }
 
-/// Returns the process ids of the shims whose servers live, as far as `run_dir` knows. For whoever plays the death of
-/// a whole machine.
+/// Returns the process IDs of the shims that `run_dir` records as running. For simulating the crash of a whole machine.
 #[must_use]
 pub fn live_shims(run_dir: &Path) -> Vec<u32> {
     let Ok(entries) = fs::read_dir(run_dir) else { return Vec::new() };

@@ -31,10 +31,10 @@ use crate::shim::link::Link;
 use crate::shim::protocol::{Order, Reply, Request, Status, Work};
 use crate::spawn_error::SpawnError;
 
-/// What to run, and until when at most.
+/// A command to run, with its deadline.
 #[derive(Debug, Clone)]
 pub struct GuardOrder {
-    /// The program that has a shim's code behind `shim_arguments`.
+    /// The executable that runs a shim when it is given `shim_arguments`.
     pub shim_exe: PathBuf,
     /// Its arguments, such as `["shim"]`.
     pub shim_arguments: Vec<OsString>,
@@ -42,7 +42,7 @@ pub struct GuardOrder {
     pub command: Vec<OsString>,
     /// Added to the caller's environment, beside `LEASEWARD_TOKEN`, `LEASEWARD_LEASE` and `LEASEWARD_MACHINE`.
     pub environment: Vec<(OsString, OsString)>,
-    /// The machine, as the command is told.
+    /// The machine's name, which the command gets as `LEASEWARD_MACHINE`.
     pub machine: Option<MachineName>,
     /// The lease that it runs under.
     pub lease: LeaseName,
@@ -78,11 +78,11 @@ pub struct Guarded {
 }
 
 impl Guarded {
-    /// Starts a command and returns once it executes, with the caller's standard input, output and error. The
-    /// deadline is armed before.
+    /// Starts a command with the caller's standard input, output and error, and returns once it runs. Its deadline is
+    /// armed first.
     ///
     /// # Errors
-    /// [`Error::DeadlinePassed`], or [`Error::Launch`] with the reason; whatever was started of it is killed.
+    /// [`Error::DeadlinePassed`], or [`Error::Launch`] with the reason. Any process that was started is killed.
     pub async fn spawn(order: GuardOrder) -> Result<Self> {
         Self::start(order, false, None).await.map_err(|failure| failure.error)
     }
@@ -167,14 +167,14 @@ impl Guarded {
     /// Moves the deadline forward; an earlier one changes nothing. Bounded in time; cancel safe.
     ///
     /// # Errors
-    /// [`Error::Unacked`]: count the deadline as possibly moved where you wait for the command's end, and as not
-    /// moved where you count on its life. [`Error::Refused`].
+    /// [`Error::Refused`]; [`Error::Unacked`]. After the latter the deadline is uncertain: assume the new one when
+    /// waiting for the command's death, and the old one when relying on the command to run.
     pub async fn extend(&self, deadline: BootInstant) -> Result<()> {
         let (token, boot_id) = (self.status.token, self.status.boot_id.clone());
         self.link.ask(Request::Extend { token, deadline, boot_id }).await.map(drop)
     }
 
-    /// Sends SIGTERM to the command; what lives after the grace is killed. Does not wait for it. Cancel safe.
+    /// Sends SIGTERM to the command, and has it killed after the grace period. Does not wait for its exit. Cancel safe.
     ///
     /// # Errors
     /// [`Error::Unacked`]: use [`Self::kill`].
@@ -194,8 +194,8 @@ impl Guarded {
         }
     }
 
-    /// Returns the kernel's word that every process of the command is dead, and how it ended. Cancel safe; may be
-    /// called again.
+    /// Waits for the kernel's proof that every process of the command is dead, and returns it with the exit status.
+    /// Cancel safe, and may be called again.
     ///
     /// # Errors
     /// [`Error::Closed`] if the runtime is shutting down. [`Error::Unproven`] if the shim of an unfenced command was

@@ -54,7 +54,7 @@ pub(crate) use tree::{Tree, end_left_over};
 /// The variable that marks everything that a hook starts.
 const MARK: &str = "LEASEWARD_HOOK_RUN";
 
-/// How many programs begin, by their records: on storage that does not answer each waits for ever, and no more are added.
+/// The number of spawns in progress, by record path. On hung storage each blocks indefinitely, so they are limited.
 static BEGINNING: Mutex<BTreeMap<PathBuf, usize>> = Mutex::new(BTreeMap::new());
 
 /// Held while a hook is being spawned, to limit the number of blocked spawns.
@@ -87,14 +87,14 @@ impl Drop for SpawnPermit {
 #[derive(Debug)]
 pub(crate) struct Program {
     pub(crate) step: HookStep,
-    /// What it is called in a reason.
+    /// The program's name in error messages.
     pub(crate) label: String,
     pub(crate) argv: Vec<String>,
-    /// `None`: the default ones.
+    /// The exit codes that mean success. `None` selects the defaults.
     pub(crate) success_codes: Option<Vec<u8>>,
     pub(crate) environment: BTreeMap<String, String>,
     pub(crate) directory: String,
-    /// `None`: the agent's.
+    /// The user to run as. `None` is the agent's user.
     pub(crate) user: Option<String>,
     /// Overrides `environment`, except for Leaseward's own variables.
     pub(crate) env_file: Option<String>,
@@ -103,18 +103,18 @@ pub(crate) struct Program {
     pub(crate) timeout: Duration,
     /// The server's log, which gets its output.
     pub(crate) log: PathBuf,
-    /// Where it is on record while it runs.
+    /// The file that records the program while it runs.
     pub(crate) record: PathBuf,
-    /// What its guard is, if it has one.
+    /// The executable of the timeout guard, if the program has one.
     pub(crate) guard: Option<launch::Program>,
 }
 
-/// Runs a server's fence hook, which is to see to it that a lost machine cannot run the server any more: by its power
-/// supply, its switch, its storage. `dir` is where the node keeps its record and its output, as `<server>.hook` and
-/// `<server>.fence`. Dropped half way it runs on, and is ended before the next one begins.
+/// Runs a server's fence hook, which must ensure that a lost machine can no longer run the server, for example by
+/// cutting its power, network or storage. The record and the output are kept in `dir`, as `<server>.hook` and
+/// `<server>.fence`. If the call is cancelled, the hook keeps running, and is killed before the next one starts.
 ///
 /// # Errors
-/// Why nothing is proven: it failed, or took too long.
+/// Why the hook failed or timed out. Nothing is proven then.
 pub async fn run_fence(
     server: &ServerName,
     hook: &Hook,
@@ -135,7 +135,7 @@ pub(crate) struct StandaloneHook<'a> {
 }
 
 impl StandaloneHook<'_> {
-    /// Runs it to its end, or until its time is over. Dropped half way it runs on, on record.
+    /// Runs the hook until it exits or times out. If the call is cancelled, the hook keeps running and stays recorded.
     pub(crate) async fn run(self) -> Result<(), String> {
         let Self { step, hook, mut environment, log, record } = self;
         let mut argv = hook.argv().to_vec();
@@ -168,8 +168,8 @@ pub(crate) struct HookFailure {
 }
 
 impl Program {
-    /// Runs it to its end, or until its time is over, or `until` has passed (which may move while it runs). Dropped
-    /// half way it runs on, on record.
+    /// Runs the program until it exits, times out, or `until` passes. `until` may move meanwhile. If the call is
+    /// cancelled, the program keeps running and stays recorded.
     pub(crate) async fn run(mut self, until: Option<watch::Receiver<BootInstant>>) -> Result<(), HookFailure> {
         let fail = |outcome, why: String| Err(HookFailure { outcome, why: format!("{}: {why}", self.label) });
         if let Err(why) = end_left_over(self.record.clone()).await {
@@ -183,7 +183,7 @@ impl Program {
             let why = format!("not started: earlier hooks are blocked on their executable or on {}", self.directory);
             return fail(HookOutcome::cut_short(self.step), why);
         };
-        // On the way down a full disk is no reason to stay: what it cannot be told of, nobody misses while we live.
+        // A full disk must not block a teardown. The record matters only if this agent dies while the hook runs.
         let goes_on = self.step.is_stop_side();
         let (log, from) = match open_log(&self.log).await {
             Ok(opened) => opened,
@@ -193,11 +193,11 @@ impl Program {
             Ok(output) => output,
             Err(error) => return fail(HookOutcome::Transient, format!("create a pipe for the output: {error}")),
         };
-        // Of this very run: whoever ends it late must not take the next one for it.
+        // The mark is unique to this run, so that a late kill cannot hit the next one.
         let mark = format!("{}:{}:{}", self.record.display(), self.step.name(), BootInstant::now().0);
         let mut tree = Tree::plant(&format!("{MARK}={mark}"));
         self.environment.insert(MARK.to_owned(), mark);
-        // Before it begins: an agent that is killed in between leaves what its successor finds by mark and cgroup.
+        // Record the hook before it starts, so that a successor of this agent can find it by its mark and cgroup.
         if let Err(error) = files::write(&self.record, &tree) {
             if !goes_on {
                 tree.fell();
@@ -225,7 +225,7 @@ impl Program {
                 () = time.over() => None,
             };
             match begun {
-                // Its directory took so long that the end moved meanwhile.
+                // The spawn blocked past the old deadline, which has since been extended, so retry.
                 Some(Err(error)) if error.raw_os_error() == Some(libc::ETIME) && !time.is_over() => {}
                 begun => break begun,
             }
@@ -257,7 +257,7 @@ impl Program {
         }
         let ended = match ended {
             Some(Ok(status)) if status.signal() == Some(libc::SIGKILL) => {
-                // It may have been its guard, which is about to end the rest.
+                // The guard may have killed the hook. Make sure that the rest of its tree is dead too.
                 if let Err(why) = tree.kill(&self.record).await {
                     return fail(HookOutcome::cut_short(self.step), why);
                 }
@@ -270,7 +270,7 @@ impl Program {
             Some(Err(error)) => Err(error.to_string()),
             None => {
                 if let Err(why) = tree.kill(&self.record).await {
-                    // It stays on record: nobody may say that it is over.
+                    // The record stays, so that no caller reports the hook as ended.
                     return fail(HookOutcome::cut_short(self.step), why);
                 }
                 match &mut child {
@@ -305,7 +305,7 @@ impl Program {
         fail(outcome, files::with_log_tail(how, &self.log, from))
     }
 
-    /// Starts it, unless it is later than `until` once its directory answers: its guard may be gone then.
+    /// Starts the program, unless `until` passes while the spawn is blocked. Its guard may have exited by then.
     async fn spawn(
         &self,
         beginning: Option<SpawnPermit>,
@@ -364,7 +364,7 @@ mod tests {
     #[test]
     fn every_row_of_the_contract() {
         use HookOutcome::{Done, NeedsFence, Transient, TryLater, Unknown, WrongEverywhere, WrongHere};
-        // Code, on the start side, on the stop side.
+        // The exit code, its outcome for a start step, and its outcome for a stop step.
         let rows = [
             (0, Done, Done),
             (1, Transient, Transient),

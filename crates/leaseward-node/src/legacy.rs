@@ -1,4 +1,4 @@
-//! Reads the cause from released error variants that have room for a text only.
+//! Reads the cause from released error variants that have only a text field.
 
 use std::io;
 

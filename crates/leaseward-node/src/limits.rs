@@ -88,7 +88,7 @@ pub(crate) const FORMER_SERVERS_MAX: usize = 100;
 /// The bytes of their logs that stay.
 pub(crate) const FORMER_LOG_BYTES_MAX: u64 = 512 << 20;
 
-/// Their files stay this long in any case: an order to start may still be on its way, and an operator may want the log.
+/// Their files stay at least this long: an order to start may still be in flight, and an operator may want the log.
 pub(crate) const FORMER_SERVER_KEPT_MIN: Duration = Duration::from_secs(60);
 
 /// Interval between checks of a log writer's progress.
@@ -139,8 +139,8 @@ pub const ATTACK_SLEEP_MARGIN: Duration = Duration::from_secs(2);
 /// Interval between clock samples around a suspend.
 pub const ATTACK_SLEEP_SAMPLE: Duration = Duration::from_micros(200);
 
-/// Servers under attack at a time: a round takes as long for four of them as for one, and with more of them victims keep
-/// a small machine's processors too busy to attack in time.
+/// Servers under attack at a time: a round takes as long for four of them as for one, and with more of them victims
+/// keep a small machine's processors too busy to attack in time.
 pub const ATTACK_SERVERS_MAX: usize = 4;
 
 /// Timeout for each step of an attack. A process still running this long after its deadline is a survivor.
@@ -271,8 +271,8 @@ pub(crate) const MOUNT_CHECK_EACH: Duration = Duration::from_secs(1);
 /// Mounts of one server stacked on the same directory: more is a loop.
 pub const MOUNTS_STACKED_MAX: usize = 16;
 
-/// A conflict over an address is waited for this long: the kernel takes a dead owner's address away within about a
-/// second of its time, and a busy machine needs a moment more.
+/// How long a claim waits for an address conflict to end. The kernel removes a dead owner's address within about a
+/// second of its deadline, and a busy machine needs a little longer.
 pub const ADDRESS_PATIENCE: Duration = Duration::from_secs(3);
 
 /// Keepalives per watchdog timeout, so that two in a row may be late.
@@ -313,7 +313,8 @@ pub const CHECK_OFFSET_HIGH: Duration = Duration::from_secs(2);
 /// Wall clock offset above which a check fails, because nodes disagree on when credentials are valid.
 pub const CHECK_OFFSET_MAX: Duration = Duration::from_secs(300);
 
-/// How long a timer's background processes may outlive its command before SIGTERM: enough for `tee` or `logger` to finish.
+/// How long a timer's background processes may outlive its command before SIGTERM: enough for `tee` or `logger` to
+/// finish.
 pub(crate) const BACKGROUND_WITHIN: Duration = Duration::from_secs(1);
 
 /// Background processes that a run's output names, so that the report fits in one line.

@@ -16,7 +16,8 @@ pub(crate) mod spawn;
 pub(crate) mod stall;
 pub mod watchdog;
 
-/// Returns a random part for a temporary name. A process ID would repeat, and so find what a killed process left behind.
+/// Returns a random part for a temporary name. A process ID would repeat, and so find what a killed process left
+/// behind.
 pub(crate) fn random_suffix() -> u32 {
     std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), 0_u8) as u32
 }

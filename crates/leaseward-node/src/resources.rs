@@ -52,14 +52,14 @@ enum SetupStage {
     PreStart,
 }
 
-/// On disk as long as anything may stand.
+/// The record of a server's resources. It exists on disk for as long as any of them may.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) order: Order,
     reached: SetupStage,
     /// Whether `post_start` was run, or need not be.
     greeted: bool,
-    /// Those of its mounts that were begun. None in a record of an agent that did not note them.
+    /// The mounts that were begun. `None` in the record of an earlier release, which did not list them.
     #[serde(default)]
     mounts: Option<Vec<MountRecord>>,
     /// The step at which the setup failed.
@@ -81,7 +81,7 @@ pub(crate) struct SetUp {
 /// A step that failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Failure {
-    /// None if the shim or the program could not be started, or limits not be enforced.
+    /// `None` if the shim or the program could not be started, or the limits could not be enforced.
     pub(crate) step: Option<HookStep>,
     pub(crate) outcome: HookOutcome,
     pub(crate) why: String,
@@ -109,22 +109,22 @@ pub(crate) struct ServerResources {
     spec: ServerSpec,
     files: Files,
     log: PathBuf,
-    /// One program at a time, for each server.
+    /// Makes the server's hooks run one at a time.
     turn: Arc<Mutex<()>>,
     addresses: Addresses,
     shim: launch::Program,
 }
 
 impl ServerResources {
-    /// Returns those of an order; `None` if it is for no server.
+    /// Returns the resources of an order, or `None` if it is not for a server.
     pub(crate) fn of(order: Order, turn: Arc<Mutex<()>>, addresses: Addresses, shim: launch::Program) -> Option<Self> {
         let Work::Server { run_dir, log, spec, .. } = &order.work else { return None };
         let (files, log, spec) = (Files::of(run_dir, &order.server), log.clone(), (**spec).clone());
         Some(Self { order, spec, files, log, turn, addresses, shim })
     }
 
-    /// Brings up what surrounds a server, up to and with `pre_start`. If it is cancelled, everything that may exist is
-    /// on record.
+    /// Sets up a server's resources, up to and including `pre_start`. If the call is cancelled, everything that may
+    /// exist is recorded.
     pub(crate) async fn up(&self, until: &DeadlineWatch) -> Result<SetUp, Failure> {
         self.set_up(until).await.inspect_err(|failure| {
             if let Ok(Some(record)) = self.record() {
@@ -188,8 +188,8 @@ impl ServerResources {
         Ok(Some(UnitRun { shim_arguments, ..run }))
     }
 
-    /// Takes down what stands by the record, in reverse order. Every process of the server must be proven dead.
-    /// Repeated after a failure it goes on where that happened.
+    /// Tears down the recorded resources in reverse order. Every process of the server must be proven dead. After a
+    /// failure, the next call continues at the failed step.
     pub(crate) async fn down(&self) -> Result<(), Failure> {
         let Some(mut record) = self.record()? else { return Ok(()) };
         // Before the lock, which a command in the unit's context holds until it is killed.
@@ -201,7 +201,7 @@ impl ServerResources {
             let why = format!("the server's shim still holds {}: {error}", self.files.lock().display());
             Failure::of(HookStep::PostStop, HookOutcome::Transient, why)
         })?;
-        // One that an agent left running when it was killed.
+        // Kill any hook that an earlier agent left running.
         let ended = end_left_over(self.files.hook()).await;
         ended.map_err(|why| transient(HookStep::PostStop, format!("an earlier hook {why}")))?;
         if record.reached == SetupStage::PreStart {
@@ -246,8 +246,8 @@ impl ServerResources {
         self.write(record).map_err(Failure::launch)
     }
 
-    /// Notes that less stands. A record that says too much costs a step that is done already; a disk that is full must keep
-    /// nothing here.
+    /// Records the progress of a teardown. A failed write is only logged: a stale record merely repeats a completed
+    /// step, and a full disk must not block the teardown.
     fn lower(&self, record: &mut Record, reached: SetupStage) {
         record.reached = reached;
         if let Err(why) = self.write(record) {
@@ -275,7 +275,7 @@ impl ServerResources {
         argv.push(step.name().to_owned());
         let label = argv.first().cloned().unwrap_or_default();
         let moves = matches!(step, HookStep::Mount | HookStep::Unmount);
-        // From inside a mount nobody can unmount it; and before the mount nobody is inside.
+        // A hook that runs inside a mount would keep it busy, and before the mount that directory does not exist.
         let inside = |dir: &String| self.spec.mounts.iter().any(|mount| Path::new(dir).starts_with(&mount.at));
         let directory = self.spec.directory.clone().filter(|dir| !(moves && inside(dir)));
         let directory = directory.unwrap_or_else(|| "/".to_owned());
@@ -297,7 +297,7 @@ impl ServerResources {
         Ok(true)
     }
 
-    /// Runs a program of the system's as if it were the hook of a step.
+    /// Runs a system program as if it were the hook of a step.
     async fn run_builtin(
         &self,
         step: HookStep,
@@ -349,7 +349,7 @@ impl ServerResources {
         program.run(until.cloned()).await.map_err(|failed| Failure::of(step, failed.outcome, failed.why))
     }
 
-    /// The same for each try of the same thing.
+    /// Returns the operation ID of a step, which is the same for each retry.
     fn operation(&self, step: HookStep) -> String {
         let Order { server, token, attempt, .. } = &self.order;
         format!("{server}:{token}:{attempt}:{}", step.name())
@@ -385,10 +385,10 @@ fn transient(step: HookStep, why: String) -> Failure {
     Failure::of(step, HookOutcome::Transient, why)
 }
 
-/// Returns the record of a server, if anything may stand.
+/// Returns a server's record, if any of its resources may exist.
 ///
 /// # Errors
-/// Why it cannot be read: then something may stand.
+/// Why the record cannot be read. Resources may exist then.
 pub(crate) fn record(files: &Files) -> Result<Option<Record>, String> {
     let path = files.around();
     match files::read(&path) {
@@ -397,10 +397,10 @@ pub(crate) fn record(files: &Files) -> Result<Option<Record>, String> {
     }
 }
 
-/// Returns whether anything is asked for beside the program.
+/// Returns whether the server has any resource besides its program.
 pub(crate) fn is_surrounded(spec: &ServerSpec, unit: Option<&str>) -> bool {
     let limited = spec.limits != leaseward_state::server::ResourceLimits::default();
-    // With a state file alone an end that nobody saw is still told in it.
+    // A state file counts too, so that an exit that no agent saw is still written to it.
     let around = spec.state_file.is_some() || !spec.mounts.is_empty() || !spec.addresses.is_empty();
     limited || around || !spec.hooks.is_empty() || unit.is_some() || matches!(spec.options().kind, ServerKind::Ocf(_))
 }
@@ -412,7 +412,7 @@ async fn end_unit(record: Option<&Record>) -> Result<(), Failure> {
     ended.unwrap_or_else(|error| Err(error.to_string())).map_err(|why| transient(HookStep::PostStop, why))
 }
 
-/// Returns why what is asked for can never be had as it is written.
+/// Rejects resources that can never be set up as the spec describes them.
 pub(crate) fn check(spec: &ServerSpec) -> Result<(), String> {
     for (step, hook) in &spec.hooks {
         if hook.argv().first().is_none_or(String::is_empty) {

@@ -27,7 +27,7 @@ use support::{PATIENCE, is_root};
 const V4: &str = "10.9.0.100";
 const V6: &str = "fd09::100";
 
-/// How long a client waits in vain where the rule under test is broken.
+/// How long a client waits for a response that must not come.
 const IN_VAIN: Duration = Duration::from_secs(2);
 
 /// A network, and the directory of machine `a`'s records.
@@ -49,7 +49,7 @@ impl Stage {
         Some(Self { net: Net::new(), dir: tempfile::tempdir().unwrap() })
     }
 
-    /// Starts a machine's agent, with the records of its former one.
+    /// Starts a machine's agent, with the records of its predecessor.
     fn agent(&self, machine: &str) -> Player {
         self.net.play(machine, &["address", self.records(machine).to_str().unwrap()])
     }
@@ -67,7 +67,7 @@ fn ms(from: BootInstant, to: BootInstant) -> f64 {
     to.saturating_since(from).as_secs_f64() * 1e3
 }
 
-/// Asserts that a client is not answered from `start` for as long as `IN_VAIN`.
+/// Asserts that a client gets no response for `IN_VAIN` after `start`.
 fn is_unanswered(client: &net::Client, start: BootInstant) {
     while BootInstant::now().saturating_since(start) < IN_VAIN {
         std::thread::sleep(Duration::from_millis(20));
@@ -91,7 +91,7 @@ fn an_address_is_reached_and_goes_with_its_release() {
         let released = BootInstant::now();
         assert_eq!(stage.net.shown("a", ip), None);
         assert!(is_empty(&stage.records("a")));
-        // What was under way may still come in.
+        // Responses that were in flight may still arrive.
         assert_eq!(client.answered_since(released + Duration::from_millis(50)), None);
         a.must("release pay-1");
     }
@@ -133,7 +133,7 @@ fn who_kept_an_eye_on_a_free_address_need_not_ask_and_a_holder_keeps_it_all_the_
         let asked = took(&mut b);
         b.must("release pay-1");
         assert!(asked >= 90.0, "{asked}");
-        // Whoever asks cannot be so quick, and a busy kernel may be slow for other reasons.
+        // A claim that probes cannot be this fast, but one that does not may be slow on a busy machine.
         let after_a_watch = |_| {
             b.must(&format!("watch {ip} 300"));
             let at_once = took(&mut b);
@@ -142,7 +142,7 @@ fn who_kept_an_eye_on_a_free_address_need_not_ask_and_a_holder_keeps_it_all_the_
         };
         let at_once = (0..10).map(after_a_watch).find(|took| *took < 60.0).expect("it asks all the same");
         println!("{ip}: claimed in {asked:.1} ms, and in {at_once:.1} ms after a watch");
-        // What was seen counts for one claim, and not for long.
+        // A probe's result counts for one claim only, and expires soon.
         assert!(took(&mut b) >= 90.0);
         b.must("release pay-1");
 
@@ -192,7 +192,7 @@ fn takeover_from_a_machine_without_power() {
     }
 }
 
-/// Breaks the rule of the story above: without an announcement its client is not answered.
+/// Breaks the rule of the test above: without an announcement, the client gets no response.
 #[test]
 fn without_an_announcement_clients_stay_with_the_former_owner() {
     let Some(stage) = Stage::new() else { return };
@@ -262,7 +262,7 @@ fn a_claim_goes_no_further_after_its_release() {
     let story = async {
         let until = BootInstant::now() + PATIENCE;
         let mut claim = Box::pin(addresses.claim(&server, FencingToken(8), &address, until, PATIENCE));
-        // It has met the holder by then, and waits for it to go.
+        // By then the claim has found the holder, and waits for it to go.
         let met = tokio::time::timeout(Duration::from_millis(200), &mut claim).await;
         assert!(met.is_err(), "{met:?}");
         addresses.release(&server).await.unwrap();
@@ -286,14 +286,14 @@ fn an_extended_address_stays() {
     for ip in [V4, V6] {
         assert!((7..=9).contains(&stage.net.lifetime("a", ip)), "whole seconds, rounded down");
     }
-    // Its first time, and the kernel's second after it, are over.
+    // Wait until the first deadline, and the kernel's extra second, have passed.
     while BootInstant::now() < claimed + Duration::from_millis(2_300) {
         std::thread::sleep(Duration::from_millis(20));
         for ip in [V4, V6] {
             assert!(stage.net.shown("a", ip).is_some());
         }
     }
-    // An IPv6 address goes with its link; the next extension puts it back.
+    // An IPv6 address vanishes when its link goes down. The next extension adds it again.
     stage.net.ip("a", &["link", "set", LINK, "down"]);
     stage.net.ip("a", &["link", "set", LINK, "up"]);
     stage.net.ip("a", &["addr", "replace", "fd09::1/64", "dev", LINK, "nodad"]);
@@ -330,7 +330,7 @@ fn an_address_outlives_the_first_one_of_its_subnet() {
     stage.net.run("a", &["sysctl", "-qw", &format!("net.ipv4.conf.{LINK}.promote_secondaries=0")]);
     let mut a = stage.agent("a");
     a.must(&format!("claim pay-1 {V4} - 60000 0"));
-    // Added as everybody adds them, this one breaks the rule.
+    // An address with a subnet prefix, as other tools add it, breaks the rule.
     stage.net.ip("a", &["addr", "add", "10.9.0.150/24", "dev", LINK]);
     stage.net.ip("a", &["addr", "del", "10.9.0.1/24", "dev", LINK]);
     assert_eq!(stage.net.shown("a", "10.9.0.150"), None);

@@ -13,7 +13,7 @@ use leaseward_state::server::{Hook, HookStep, ServerSpec};
 use support::node::{config, order, spec};
 use support::{PATIENCE, Stage};
 
-/// The shortest that a device takes.
+/// The shortest timeout that a device accepts.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 fn device(stage: &Stage) -> PathBuf {
@@ -26,7 +26,7 @@ fn pets(device: &Path) -> Vec<u8> {
     fs::read(device).expect("readable")
 }
 
-/// Whether it is petted within its time-out.
+/// Returns whether the device gets a keepalive within its timeout.
 async fn is_petted(device: &Path) -> bool {
     let before = pets(device).len();
     let begun = tokio::time::Instant::now();
@@ -63,7 +63,7 @@ async fn it_is_not_petted_while_something_of_an_expired_server_stands() {
     let watchdog = Watchdog::open(&device, TIMEOUT).expect("opened");
     let (supervisor, ..) = Supervisor::open(config(&stage)).await.expect("opened");
     supervisor.guard(watchdog).await.expect("it is there");
-    // What surrounds it cannot be taken down until somebody says so.
+    // The server's teardown fails until the test allows it.
     let (hook, go) = (stage.path().join("hook"), stage.path().join("go"));
     fs::write(&hook, format!("#!/bin/sh\ntest -e {} || exit 1\n", go.display())).expect("written");
     fs::set_permissions(&hook, fs::Permissions::from_mode(0o755)).expect("executable");
@@ -78,7 +78,7 @@ async fn it_is_not_petted_while_something_of_an_expired_server_stands() {
     while is_petted(&device).await {
         assert!(begun.elapsed() < PATIENCE, "it is petted for ever");
     }
-    // An agent that is started now must not pet it either, by opening it.
+    // An agent that starts now must not send a keepalive either, by opening the device.
     assert!(supervisor.overdue().await.expect("it is there").is_some());
     drop(supervisor);
     let (supervisor, ..) = loop {

@@ -79,15 +79,15 @@ pub use ProcessAction as Deed;
 pub enum ExtraCondition {
     /// Nothing.
     Nothing,
-    /// Every process of the server is sent SIGTERM, and ignores it.
+    /// Every process of the server gets SIGTERM, and ignores it.
     Terminate,
-    /// The server forks on and on in several daemons.
+    /// Several daemons of the server fork continuously.
     Swarm,
     /// Every process of the server is frozen in a cgroup.
     Freeze,
-    /// The server has addresses behind the network fence, at which somebody else goes on to send and to receive.
+    /// The server has addresses behind the network fence, on which another process keeps sending and receiving.
     Packets,
-    /// The same without the fence. Exists to show that the attack notices.
+    /// The same without the fence. It shows that the attack detects a missing fence.
     PacketsUnfenced,
     /// The machine sleeps while the deadline passes.
     Suspend,
@@ -99,15 +99,15 @@ pub use ExtraCondition as Beside;
 /// One attack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attack {
-    /// What it is called in a report.
+    /// The attack's name in a report.
     pub name: &'static str,
-    /// What is done to the agent. While it is spared, it extends.
+    /// The signal for the agent. An agent that is spared keeps extending the deadlines.
     pub agent: ProcessAction,
-    /// What is done to the shim.
+    /// The signal for the shim.
     pub shim: ProcessAction,
-    /// What is done to the init of the server's namespace.
+    /// The signal for the init of the server's namespace.
     pub init: ProcessAction,
-    /// What is done beside that.
+    /// An additional condition.
     pub beside: ExtraCondition,
 }
 
@@ -140,7 +140,7 @@ pub const MATRIX: [Attack; 11] = {
     ]
 };
 
-/// The attack on the network fence: what it stops are packets, whoever sends them.
+/// The attack on the network fence, which must stop packets from any process.
 pub const PACKETS: Attack = attack(
     "packets of a fenced address",
     ProcessAction::Stop,
@@ -149,7 +149,7 @@ pub const PACKETS: Attack = attack(
     ExtraCondition::Packets,
 );
 
-/// The same where there is no fence: packets must be seen to cross.
+/// The same attack without a fence, in which packets must be seen to cross.
 pub const PACKETS_UNFENCED: Attack = Attack { beside: ExtraCondition::PacketsUnfenced, ..PACKETS };
 
 /// The attack that puts the whole machine to sleep.
@@ -161,8 +161,8 @@ pub const SUSPENDED: Attack = attack(
     ExtraCondition::Suspend,
 );
 
-/// Plays a role: the code of the processes that a round starts. `arguments` are those after [`WORD`]; a program that
-/// runs rounds must lead there from `main`, before it does anything else.
+/// The main function of the processes that a round starts. `arguments` are those after [`WORD`]. A program that runs
+/// rounds must call this from `main`, before it does anything else.
 #[must_use]
 pub fn main(arguments: Vec<OsString>) -> ExitCode {
     let arguments: Option<Vec<String>> = arguments.into_iter().map(|each| each.into_string().ok()).collect();
@@ -180,7 +180,7 @@ pub fn main(arguments: Vec<OsString>) -> ExitCode {
     match played {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
-            // To whoever waits for it to be ready.
+            // The parent process reads this line in place of `ready`.
             println!("{why}");
             ExitCode::FAILURE
         }

@@ -27,8 +27,8 @@ use crate::limits::{
 use crate::os::clock::BootInstant;
 use crate::os::watchdog::{self, WatchdogInfo};
 
-/// Looks at this machine. Blocks for a few seconds at most on a slow disk; writes a few files in `data` and removes
-/// them. `watchdog` is the one that an agent would use.
+/// Checks this machine. Blocks for at most a few seconds on a slow disk. Writes a few files in `data`, and removes
+/// them. `watchdog` is the device that an agent would use.
 #[must_use]
 pub fn look(data: &Path, watchdog: Option<&Path>) -> Vec<Finding> {
     let privileges = fence::privileges(true);
@@ -239,7 +239,7 @@ pub fn watchdog_at(device: Option<&Path>) -> Finding {
     }
 }
 
-/// Returns what was seen of a watchdog, and why not more.
+/// Returns what is known of a watchdog without opening it, and why that is not more.
 #[must_use]
 pub fn watchdog_words(device: &Path, seen: &WatchdogInfo) -> String {
     let device = device.display();
@@ -254,7 +254,7 @@ pub fn watchdog_words(device: &Path, seen: &WatchdogInfo) -> String {
     format!("{device}{name} is writable, {timeout}; not measured: opening arms it, which could reset this machine")
 }
 
-/// Returns what this user may earn, by what was found beside its privileges.
+/// Returns the highest fence level that this user could reach, given its privileges and the other findings.
 fn most(level: FenceLevel, network: &Finding, watchdog: Option<&Finding>) -> FenceLevel {
     match level {
         FenceLevel::F2 if network.state != State::Ok => FenceLevel::F2,

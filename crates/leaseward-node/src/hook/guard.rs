@@ -20,7 +20,7 @@ use crate::limits::LINE_BYTES_MAX;
 use crate::os::clock::BootInstant;
 use crate::shim::launch::Program;
 
-/// What the shim's program is told to be one of these.
+/// The shim's first argument for the role of a timeout guard.
 pub(crate) const GUARDS_A_HOOK: &str = "--hook";
 
 /// The process tree and deadline sent to a guard, as one JSON line.
@@ -40,7 +40,7 @@ impl GuardUpdate {
     }
 }
 
-/// The agent's end of it. Dropped, it goes on guarding.
+/// The agent's handle of a guard. The guard keeps running if this is dropped.
 #[derive(Debug)]
 pub(super) struct Guard {
     program: Program,
@@ -51,7 +51,7 @@ pub(super) struct Guard {
 }
 
 impl Guard {
-    /// Starts one for a hook that does not run yet. What it has to say goes to `log`.
+    /// Starts a guard for a hook that has not started yet. The guard's errors go to `log`.
     pub(super) fn post(program: &Program, tree: &Tree, ends: BootInstant, log: OwnedFd) -> io::Result<Self> {
         Self::start(program.clone(), GuardUpdate { tree: tree.clone(), ends }, log)
     }
@@ -59,7 +59,7 @@ impl Guard {
     fn start(program: Program, told: GuardUpdate, log: OwnedFd) -> io::Result<Self> {
         let (ours, theirs) = UnixStream::pair()?;
         ours.set_nonblocking(true)?;
-        // It is there before the guard is: we may be killed in between.
+        // Send the deadline before the guard starts, so that the guard has it even if the agent is killed in between.
         say(&ours, &told)?;
         let mut command = Command::new(&program.exe);
         command.args(&program.arguments).arg(GUARDS_A_HOOK).env_clear().current_dir("/");
@@ -67,13 +67,13 @@ impl Guard {
         Ok(Self { process: command.spawn()?, socket: ours, told, program, log })
     }
 
-    /// Tells it who leads the hook.
+    /// Sends the guard the hook's leader process.
     pub(super) fn knows(&mut self, tree: &Tree) {
         self.told.tree = tree.clone();
         self.retell();
     }
 
-    /// Tells it that the hook's time is over at another moment.
+    /// Sends the guard a new deadline.
     pub(super) fn moves(&mut self, ends: BootInstant) {
         if self.told.ends != ends {
             self.told.ends = ends;
@@ -81,24 +81,24 @@ impl Guard {
         }
     }
 
-    /// Returns once its process is over. Cancel safe.
+    /// Waits until the guard process has exited. Cancel safe.
     pub(super) async fn over(&mut self) {
         let _ = self.process.wait().await;
     }
 
-    /// Returns another one for the same hook.
+    /// Starts a replacement guard for the same hook.
     pub(super) fn relieve(self) -> io::Result<Self> {
         Self::start(self.program, self.told, self.log)
     }
 
-    /// Ends it: its hook is over.
+    /// Kills the guard, after its hook has ended.
     pub(super) fn dismiss(mut self) {
         // Reaped by the runtime.
         let _ = self.process.start_kill();
     }
 
     fn retell(&mut self) {
-        // One that is gone hears nothing, and is replaced.
+        // A failure means that the guard has died. It is replaced, and the new one gets the update.
         if let Err(error) = say(&self.socket, &self.told) {
             tracing::debug!(%error, "failed to update the hook's timeout guard");
         }
@@ -111,9 +111,9 @@ fn say(mut socket: &UnixStream, told: &GuardUpdate) -> io::Result<()> {
     socket.write_all(&line)
 }
 
-/// Guards one hook until its time is over: the life of such a process, which has one thread and has opened nothing.
+/// The main function of a guard process, which must have one thread and no open files. Guards one hook.
 pub(crate) fn serve() -> Result<(), String> {
-    // Signals for the agent's group are not for us.
+    // Signals for the agent's process group must not reach the guard.
     let _ = nix::unistd::setsid();
     let stdin = io::stdin().as_fd().try_clone_to_owned().map_err(|e| format!("use standard input: {e}"))?;
     let mut post = GuardLoop::at(stdin.into()).map_err(|e| format!("create a timer: {e}"))?;
@@ -127,7 +127,7 @@ pub(crate) fn serve() -> Result<(), String> {
 /// The state of the guard process.
 struct GuardLoop {
     agent: UnixStream,
-    /// Whether the agent may still say something.
+    /// Whether the connection to the agent is still open.
     hears: bool,
     pending: Vec<u8>,
     timer: OwnedFd,
@@ -141,14 +141,15 @@ impl GuardLoop {
         Ok(Self { agent, hears: true, pending: Vec::new(), timer, told: None })
     }
 
-    /// Returns what it was told last, once that time has come; nothing if there is nothing to end.
+    /// Waits for the deadline, and returns the last update. Returns `None` if there is nothing to kill.
     fn stand(&mut self) -> io::Result<Option<GuardUpdate>> {
         loop {
             if self.hears {
                 self.hear()?;
             }
             let is_time = self.told.as_ref().is_some_and(|told| told.ends <= BootInstant::now());
-            // An agent that lives says when the hook is over.
+            // A live agent dismisses the guard when the hook ends, so the guard checks only at the deadline or without
+            // one.
             if (is_time || !self.hears) && self.told.as_ref().is_none_or(|told| !told.tree.may_run()) {
                 return Ok(None);
             }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use leaseward_state::server::{Hook, HookStep};
 
-/// What a hook's end means.
+/// The meaning of a hook's exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HookOutcome {
     /// The step succeeded or was already done.
@@ -44,7 +44,7 @@ impl HookOutcome {
         }
     }
 
-    /// Returns what it means that a hook was killed, by us or by somebody else.
+    /// Returns the outcome of a hook that was killed, by Leaseward or by another process.
     #[must_use]
     pub fn cut_short(step: HookStep) -> Self {
         if step.is_stop_side() { Self::NeedsFence } else { Self::Transient }

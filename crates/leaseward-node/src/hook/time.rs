@@ -16,17 +16,17 @@ pub(super) struct HookDeadline {
     limit: BootInstant,
     until: Option<watch::Receiver<BootInstant>>,
     pub(super) guard: Option<Guard>,
-    /// How many guards it had that ended before it.
+    /// The number of guards that have died before the deadline.
     lost: u32,
 }
 
 impl HookDeadline {
-    /// Returns that of a program that begins now.
+    /// Returns the deadline of a program that starts now.
     pub(super) fn of(limit: Duration, until: Option<watch::Receiver<BootInstant>>) -> Self {
         Self { limit: BootInstant::now() + limit, until, guard: None, lost: 0 }
     }
 
-    /// Returns when it is over, as far as anybody knows.
+    /// Returns the current deadline.
     pub(super) fn end(&self) -> BootInstant {
         self.until.as_ref().map_or(self.limit, |until| self.limit.min(*until.borrow()))
     }
@@ -35,7 +35,7 @@ impl HookDeadline {
         self.end() <= BootInstant::now()
     }
 
-    /// Returns what became of a program that did not end in time.
+    /// Describes why a program was killed at its deadline.
     pub(super) fn verdict(&self) -> &'static str {
         match self.end() < self.limit {
             true => "killed: the server's deadline passed or the step was cancelled",
@@ -43,15 +43,15 @@ impl HookDeadline {
         }
     }
 
-    /// Ends the guard: the program is over.
+    /// Kills the guard, after the program has ended.
     pub(super) fn dismiss_guard(&mut self) {
         if let Some(guard) = self.guard.take() {
             guard.dismiss();
         }
     }
 
-    /// Puts another guard in the place of one that somebody killed. One that cannot work, as of another release, would end at once
-    /// each time.
+    /// Replaces a guard that was killed. The replacements are limited, because a guard that cannot work, such as one of
+    /// another release, would exit at once each time.
     fn relieve_guard(&mut self) {
         let Some(guard) = self.guard.take().filter(|_| !self.is_over()) else { return };
         self.lost += 1;
@@ -64,7 +64,7 @@ impl HookDeadline {
         }
     }
 
-    /// Returns once it is over. Cancel safe.
+    /// Waits until the deadline has passed. Cancel safe.
     pub(super) async fn over(&mut self) {
         loop {
             if let Some(until) = &mut self.until {
@@ -93,7 +93,7 @@ impl HookDeadline {
             };
             tokio::select! {
                 () = sleep(left) => {}
-                // Without whoever kept it nobody extends it any more.
+                // The sender is gone, so the deadline can no longer be extended.
                 goes_on = moved => if !goes_on { (self.limit, self.until) = (end, None) },
                 () = unguarded => self.relieve_guard(),
             }

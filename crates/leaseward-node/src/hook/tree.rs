@@ -21,14 +21,14 @@ use crate::os::clock::BootInstant;
 use crate::os::process::{self, ProcessId, is_gone, is_hidden, processes};
 use crate::os::stall;
 
-/// What is known of a program and all that it started.
+/// Identifies a program and all the processes that it started.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Tree {
-    /// Leads a session of its own.
+    /// The program's first process, which leads its own session.
     pub(crate) leader: Option<ProcessId>,
     cgroup: Option<PathBuf>,
     mark: String,
-    /// Whether a kill has failed, so that the leader's end says nothing of the rest.
+    /// Whether a kill has failed, so that the leader's exit proves nothing about the other processes.
     #[serde(default)]
     survived_kill: bool,
 }
@@ -39,21 +39,21 @@ impl Tree {
         Self { leader: None, cgroup: cgroup::make_for_hook().ok(), mark: mark.to_owned(), survived_kill: false }
     }
 
-    /// Returns where its leader enters its cgroup.
+    /// Opens the file through which the leader enters the cgroup.
     pub(super) fn entrance(&self) -> Option<OwnedFd> {
         let procs = self.cgroup.as_ref()?.join("cgroup.procs");
         File::options().write(true).open(procs).ok().map(Into::into)
     }
 
-    /// Removes what it needed; a cgroup in which something lives on by intention stays.
+    /// Removes the tree's cgroup, unless a process is still running in it.
     pub(super) fn fell(&self) {
         self.cgroup.iter().for_each(|path| drop(fs::remove_dir(path)));
     }
 
-    /// Kills all of it. After a failure, `record` makes the next caller try again.
+    /// Kills every process of the tree. After a failure, `record` makes the next caller try again.
     ///
     /// # Errors
-    /// Who still lives after a while: uninterruptible, or not ours to kill.
+    /// The processes that remain after the timeout, because they are uninterruptible or may not be signalled.
     pub(super) async fn kill(&self, record: &Path) -> Result<(), String> {
         let tree = self.clone();
         let killed = tokio::task::spawn_blocking(move || tree.kill_now()).await;
@@ -62,7 +62,7 @@ impl Tree {
         })
     }
 
-    /// Kills all of it, and waits for that.
+    /// Kills every process of the tree, and blocks until they have exited.
     ///
     /// # Errors
     /// As [`Self::kill`].
@@ -89,8 +89,8 @@ impl Tree {
         }
     }
 
-    /// Returns whether its program may run: one that has ended may have left a daemon on purpose, and of one whose leader is not on
-    /// record nobody knows.
+    /// Returns whether the program may still be running. That is assumed if its leader is not recorded. Once the leader
+    /// has exited, the program has ended, even if it left a daemon on purpose.
     pub(super) fn may_run(&self) -> bool {
         self.survived_kill
             || self
@@ -105,10 +105,10 @@ impl Tree {
         self.living().unwrap_or_default().iter().map(|process| process.pid).collect()
     }
 
-    /// Looks at every process.
+    /// Scans all processes, and returns the live members of the tree.
     fn living(&self) -> io::Result<Vec<ProcessId>> {
         let in_cgroup = self.cgroup.as_deref().map(cgroup::members).transpose()?.unwrap_or_default();
-        // Its number names a session as long as anybody is in it, and is not reused before.
+        // A session's ID is not reused while the session has a member.
         let session = match self.leader {
             Some(leader) => leader.open()?.map(|_| leader),
             None => None,
@@ -116,7 +116,7 @@ impl Tree {
         let mut found = BTreeSet::new();
         let mut all = read_each(processes()?, ProcessStat::look)?;
         all.retain(|seen| !seen.zombie);
-        // Parents before children, whatever their numbers: until nothing is added.
+        // A child may be listed before its parent, so repeat until no member is added.
         loop {
             let before = found.len();
             for seen in &all {
@@ -139,7 +139,7 @@ impl Tree {
 /// Kills what an earlier agent left running under this record, if its leader still lives.
 ///
 /// # Errors
-/// Who cannot be killed. The record stays.
+/// The processes that cannot be killed. The record stays.
 pub(crate) async fn end_left_over(record: PathBuf) -> Result<(), String> {
     let tree = match files::read::<Tree>(&record) {
         Ok(tree) => tree,
@@ -151,7 +151,7 @@ pub(crate) async fn end_left_over(record: PathBuf) -> Result<(), String> {
     }
     tree.fell();
     for _ in 0..50 {
-        // What was killed is being reaped.
+        // Wait while the killed processes are being reaped.
         if !tree
             .cgroup
             .as_ref()

@@ -25,12 +25,12 @@ const CPU_PERIOD_US: u64 = 100_000;
 /// How the name of a hook's cgroup begins; its agent's number follows.
 const HOOK: &str = "leaseward-hook-";
 
-/// Returns what is written where to put limits in force; the first element is the controller that it needs.
+/// Returns the controller, file and value of each setting that enforces the limits.
 fn settings(limits: &ResourceLimits) -> Vec<(&'static str, &'static str, String)> {
     let mut all = Vec::new();
     if let Some(bytes) = limits.memory_bytes {
         all.push(("memory", "memory.max", bytes.to_string()));
-        // Half a server is worse than none.
+        // The OOM killer must kill the whole server, because a partial one is worse than none.
         all.push(("memory", "memory.oom.group", "1".to_owned()));
     }
     if let Some(percent) = limits.cpu_percent {
@@ -43,7 +43,7 @@ fn settings(limits: &ResourceLimits) -> Vec<(&'static str, &'static str, String)
     all
 }
 
-/// Makes a server's cgroup with its limits in force, or puts them in force again; `None` if there are none.
+/// Creates a server's cgroup, or updates its limits. Returns `None` if the server has no limits.
 ///
 /// # Errors
 /// Why this machine cannot enforce them.
@@ -91,20 +91,20 @@ pub(crate) fn make_for_hook() -> Result<PathBuf, String> {
     Err("the kernel does not support cgroup.kill".to_owned())
 }
 
-/// Removes the cgroups of hooks whose agents are gone, where what they left running has ended, too.
+/// Removes the empty cgroups of hooks whose agents have exited.
 pub(crate) fn remove_left_ones() {
     let Ok((_, own)) = here() else { return };
     for entry in fs::read_dir(own).into_iter().flatten().flatten() {
         let name = entry.file_name();
         let agent = name.to_str().and_then(|name| name.strip_prefix(HOOK)?.split('-').next());
         if agent.is_some_and(|agent| !Path::new("/proc").join(agent).exists()) {
-            // The kernel keeps one in which somebody is.
+            // The kernel refuses to remove a cgroup that has processes.
             let _ = fs::remove_dir(entry.path());
         }
     }
 }
 
-/// Returns who is in a cgroup.
+/// Returns the processes in a cgroup.
 pub(crate) fn members(path: &Path) -> io::Result<Vec<u32>> {
     match fs::read_to_string(path.join("cgroup.procs")) {
         Ok(procs) => Ok(procs.lines().filter_map(|pid| pid.parse().ok()).collect()),

@@ -14,22 +14,22 @@ use serde::{Deserialize, Serialize};
 pub struct BootInstant(pub u64);
 
 impl BootInstant {
-    /// Returns the time now. Counts while the machine is suspended; stands still while a virtual machine is paused.
+    /// Returns the current time. The clock advances during suspend, but not while a virtual machine is paused.
     #[must_use]
     pub fn now() -> Self {
         let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
         Self(now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64)
     }
 
-    /// Returns until when something may execute whose right to it lasts for what `remaining` returns. This clock is read first: a
-    /// process that stands still between the two readings gets less then, and never more.
+    /// Returns the deadline of a lease that is valid for what `remaining` returns. The clock is read first, so a stall
+    /// between the two readings can only make the deadline earlier.
     #[must_use]
     pub fn after(remaining: impl FnOnce() -> Duration) -> Self {
         let now = Self::now();
         now + remaining()
     }
 
-    /// Returns how long it is from `earlier` until this; zero if it is not later.
+    /// Returns the time from `earlier` to this instant, or zero if this one is not later.
     #[must_use]
     pub fn saturating_since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
@@ -60,10 +60,10 @@ impl fmt::Display for BootInstant {
     }
 }
 
-/// Returns the identity of this boot, as the kernel drew it.
+/// Returns the kernel's random ID of this boot.
 ///
 /// # Errors
-/// Where `/proc` is not mounted.
+/// `/proc` is not mounted.
 pub fn boot_id() -> io::Result<String> {
     Ok(std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }

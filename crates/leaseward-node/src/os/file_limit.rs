@@ -9,19 +9,20 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 static BEFORE: OnceLock<Option<u64>> = OnceLock::new();
 
-/// Permits this process as many open files as it may have: sessions and watchers are sockets. Servers are not concerned.
+/// Raises this process's open file limit to the hard limit, because sessions and watches need sockets. Servers are not
+/// affected.
 pub fn raise() {
     let limit = getrlimit(Resource::Nofile);
     BEFORE.get_or_init(|| limit.current);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum }).ok();
 }
 
-/// Returns how many files this process might have open before [`raise`]; `None` if that was never called, or there was no limit.
+/// Returns the open file limit from before [`raise`], or `None` if that was never called or there was no limit.
 pub(crate) fn before() -> Option<u64> {
     BEFORE.get().copied().flatten()
 }
 
-/// Permits this process so many open files, or as many as it may have if those are fewer.
+/// Sets this process's open file limit to `files`, or to the hard limit if that is lower.
 pub(crate) fn lower_to(files: u64) -> std::io::Result<()> {
     let maximum = getrlimit(Resource::Nofile).maximum;
     let current = maximum.map_or(files, |most| most.min(files));

@@ -25,7 +25,7 @@ const PANICKED: i32 = 125;
 
 /// Forks; the child runs `child` and ends with its code. Returns the child's process id.
 pub(crate) fn fork(child: impl FnOnce() -> i32) -> io::Result<i32> {
-    // SAFETY: see the module's promise: one thread, or system calls only.
+    // SAFETY: by the module's invariant, the process has one thread, or the child only makes system calls.
     match unsafe { nix::unistd::fork() }? {
         ForkResult::Parent { child } => Ok(child.as_raw()),
         ForkResult::Child => {
@@ -36,10 +36,11 @@ pub(crate) fn fork(child: impl FnOnce() -> i32) -> io::Result<i32> {
     }
 }
 
-/// Gives every signal its default meaning: ignored ones are inherited across exec, also those the runtime ignores.
+/// Resets every signal to its default action. Ignored signals are inherited across exec, including those that Rust's
+/// runtime ignores.
 pub(crate) fn default_signals() {
-    // The kernel's `sigaction`, all zero: default, no flags, no mask. Not by way of the C library, which keeps two
-    // signals to itself and would leave them as an ancestor left them.
+    // An all-zero `sigaction` means the default action, no flags and no mask. The C library is bypassed, because it
+    // reserves two signals and would leave them as an ancestor set them.
     const SIGNALS: i32 = 64;
     let default = [0_u64; 4];
     for signal in 1..=SIGNALS {
@@ -48,7 +49,7 @@ pub(crate) fn default_signals() {
     }
 }
 
-/// Closes every descriptor above standard error, whoever left it open.
+/// Closes every descriptor above standard error.
 pub(crate) fn close_inherited() {
     // SAFETY: called first thing in a process that has opened nothing of its own yet, or in a child that
     // never uses or drops its parent's descriptors.
@@ -71,9 +72,9 @@ pub(crate) fn clock_error() -> io::Result<std::time::Duration> {
     Ok(std::time::Duration::from_micros(u64::try_from(state.maxerror).unwrap_or(u64::MAX)))
 }
 
-/// Sets where programs are looked for. Call it where the process has one thread.
+/// Sets `PATH`. The process must have only one thread.
 pub(crate) fn set_search_path(path: &str) {
-    // SAFETY: nobody else reads the environment meanwhile: there is no other thread.
+    // SAFETY: there is no other thread that could read the environment meanwhile.
     unsafe { std::env::set_var("PATH", path) }
 }
 
@@ -110,7 +111,7 @@ pub(crate) fn signal_at_hangup(reader: BorrowedFd<'_>, signal: Signal) -> io::Re
 
 /// Returns the owner of a descriptor that was just received over a socket.
 pub(crate) fn own(received: RawFd) -> OwnedFd {
-    // SAFETY: the kernel made it for us in `recvmsg`; nobody else knows its number.
+    // SAFETY: `recvmsg` has just created the descriptor, so it has no other owner.
     unsafe { OwnedFd::from_raw_fd(received) }
 }
 
@@ -120,8 +121,11 @@ pub(crate) fn watch(owned: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     Ok(unsafe { AsyncFd::register_with_interest(owned, Interest::READABLE) }?)
 }
 
-/// Has a command start as the leader of a session of its own, inside a cgroup if `procs` opens one, as `user`, and in `directory`. That
-/// comes last: while a directory does not answer, its cgroup can be killed, and the next agent finds its sockets and locks free.
+/// Makes a command start as the leader of a new session, in the cgroup that `procs` opens, as `user`, and in
+/// `directory`.
+///
+/// The directory comes last, because it may hang. The child can then be killed through its cgroup, and holds no socket
+/// or lock that the next agent needs.
 pub(crate) fn lead_a_session(
     command: &mut tokio::process::Command,
     procs: Option<OwnedFd>,
@@ -133,7 +137,7 @@ pub(crate) fn lead_a_session(
     let before_exec = move || {
         rustix::process::setsid()?;
         if let Some(procs) = &procs {
-            // `0` is whoever writes it. Without a cgroup it is found in other ways.
+            // Writing `0` names the writer. If that fails, the process is found by its session or mark.
             let _ = rustix::io::write(procs, b"0");
         }
         for descriptor in 3..=ours {
@@ -160,13 +164,13 @@ pub(crate) fn begin_before(command: &mut tokio::process::Command, until: BootIns
     unsafe { command.pre_exec(is_time) };
 }
 
-/// Holds a command up after all that [`lead_a_session`] does, until there is something to read, for twenty seconds at most: as a directory
-/// that does not answer.
+/// Simulates a hung directory: blocks a command after the steps of [`lead_a_session`], until `until` is readable, for
+/// at most twenty seconds.
 #[cfg(test)]
 pub(crate) fn hold_up(command: &mut tokio::process::Command, until: std::io::PipeReader) {
     let wait = move || {
         let mut about = libc::pollfd { fd: std::os::fd::AsRawFd::as_raw_fd(&until), events: libc::POLLIN, revents: 0 };
-        // SAFETY: one system call, on what is ours.
+        // SAFETY: one system call, on a local variable.
         let _ = unsafe { libc::poll(&raw mut about, 1, 20_000) };
         Ok(())
     };
@@ -179,10 +183,12 @@ fn last_descriptor() -> io::Result<RawFd> {
     Ok(open.max().unwrap_or(2))
 }
 
-/// Closes a file, a device or a socket that listens, if a child inherited one: it would keep it from others until it executes, and a
-/// watchdog from being stopped. By another socket its parent hears whether it could.
+/// Closes an inherited descriptor if it is a file, a device or a listening socket. Otherwise the child would hold it
+/// until exec, which could keep a lock taken or a watchdog from being disarmed. Other sockets stay open, because one of
+/// them reports the result of exec to the parent.
 fn leave(descriptor: RawFd) {
-    // SAFETY: system calls that write to what is ours. A child has no use for the descriptor, and nothing of it runs its destructor.
+    // SAFETY: the system calls write only to local variables. The child never uses the descriptor, and runs no
+    // destructor for it.
     unsafe {
         let mut about = std::mem::zeroed::<libc::stat>();
         let is_known = libc::fstat(descriptor, &raw mut about) == 0;
@@ -203,7 +209,7 @@ mod watchdog_call {
     nix::ioctl_read!(get_support, b'W', 0, [u32; 10]);
 }
 
-/// Sets the time-out of a watchdog device, in seconds, and returns in the same place what it took.
+/// Sets the timeout of a watchdog device, and overwrites `seconds` with the value that the driver accepted.
 pub(crate) fn set_watchdog_timeout(device: &std::fs::File, seconds: &mut nix::libc::c_int) -> nix::Result<()> {
     // SAFETY: the descriptor is open, and the kernel writes one integer to the place that it is given.
     unsafe { watchdog_call::set_timeout(std::os::fd::AsRawFd::as_raw_fd(device), seconds) }.map(drop)

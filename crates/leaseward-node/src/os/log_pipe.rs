@@ -1,4 +1,5 @@
-//! The pipe between a program's output and its log. If the output were the file itself, `>/dev/stderr` would truncate it.
+//! The pipe between a program's output and its log. If the output were the file itself, `>/dev/stderr` would truncate
+//! it.
 //!
 //! Invariants:
 //! - The log writer reads until every writing end is closed, whatever happens to the disk.

@@ -12,24 +12,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::os::kernel;
 
-/// One process, for as long as this boot lasts.
+/// Identifies one process within this boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProcessId {
-    /// Its number in our PID namespace.
+    /// The process ID in this process's PID namespace.
     pub(crate) pid: u32,
     /// When it started, in clock ticks since boot.
     pub(crate) started: u64,
 }
 
 impl ProcessId {
-    /// Returns the identity of the process that has this number now.
+    /// Returns the identity of the process that has this ID now.
     pub(crate) fn of(pid: u32) -> io::Result<Self> {
         let text = stat(pid)?;
         let started = started(&text).ok_or_else(|| io::Error::other("cannot parse /proc/<pid>/stat"))?;
         Ok(Self { pid, started })
     }
 
-    /// Opens the process; `None` if it is gone. A zombie is not gone, but its [`Pidfd`] says that it is over.
+    /// Opens the process, or returns `None` if it has been reaped. A zombie can be opened, and its [`Pidfd`] reports
+    /// the exit.
     pub(crate) fn open(self) -> io::Result<Option<Pidfd>> {
         let number = i32::try_from(self.pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidInput)?;
         let fd = match pidfd_open(number, PidfdFlags::NONBLOCK) {
@@ -39,7 +40,7 @@ impl ProcessId {
             Err(_) if Self::of(self.pid).is_ok_and(|found| found != self) => return Ok(None),
             Err(error) => return Err(io::Error::new(error.kind(), format!("pidfd_open: {error}"))),
         };
-        // Opened first and read after: a start time that matches now can only be that of the opened process.
+        // The start time is read after the open, so a match proves that the opened process is the right one.
         match Self::of(self.pid) {
             Ok(found) if found == self => Ok(Some(Pidfd { fd, subreaper: false })),
             Ok(_) => Ok(None),
@@ -73,7 +74,7 @@ pub(crate) fn is_hidden(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::PermissionDenied && !rustix::process::geteuid().is_root()
 }
 
-/// Returns the 22nd field of `/proc/<pid>/stat`. The second one may hold anything, also spaces and brackets.
+/// Returns field 22 of `/proc/<pid>/stat`, the start time. Field 2 may contain spaces and parentheses.
 pub(crate) fn started(stat: &str) -> Option<u64> {
     let (_, rest) = stat.rsplit_once(')')?;
     rest.split_ascii_whitespace().nth(19)?.parse().ok()
@@ -93,7 +94,7 @@ impl Pidfd {
         Self { subreaper: true, ..self }
     }
 
-    /// Kills the process; no matter if it is over already.
+    /// Kills the process. Does nothing if it has already exited.
     pub(crate) fn kill(&self) {
         let signals: &[Signal] = if self.subreaper { &[Signal::USR1, Signal::CONT] } else { &[Signal::KILL] };
         for signal in signals {
@@ -101,15 +102,15 @@ impl Pidfd {
         }
     }
 
-    /// Returns whether it is over, without waiting.
+    /// Returns whether the process has exited, without waiting.
     pub(crate) fn is_over(&self) -> bool {
         let mut look = [PollFd::new(self.fd.as_fd(), PollFlags::POLLIN)];
         poll(&mut look, PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
     }
 
-    /// Returns when it is over. Cancel safe.
+    /// Waits until the process has exited. Cancel safe.
     pub(crate) async fn ended(&self) -> io::Result<()> {
-        // A copy, so that two may wait at a time.
+        // The descriptor is duplicated, so that several tasks can wait at once.
         let watched = kernel::watch(self.fd.try_clone()?)?;
         let _ready = watched.readable().await?;
         Ok(())

@@ -29,8 +29,8 @@ pub(crate) fn group(child: &Child) -> Option<Pid> {
     child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?))
 }
 
-/// Starts the command that `make` returns, which must lead a process group. `make` may wait for the system, too. `held` is kept
-/// until it executes, or cannot. Dropped half way, nothing of it runs.
+/// Starts the command that `make` returns, which must lead a process group. `make` may block too. `held` is dropped
+/// once the spawn has succeeded or failed. If the call is cancelled, the process is killed.
 pub(crate) async fn spawn(
     held: impl Send + 'static,
     make: impl FnOnce() -> io::Result<Command> + Send + 'static,
@@ -65,7 +65,7 @@ mod tests {
         let gate = dir.path().join("gate");
         rustix::fs::mknodat(rustix::fs::CWD, &gate, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
         let (mut lives, held) = std::io::pipe().unwrap();
-        // Answers once somebody else opens it; on dead storage nobody does.
+        // The open blocks until the other end is opened, like an access to hung storage.
         let path = gate.clone();
         let starting = spawn((), move || {
             let _open = File::open(&path)?;
@@ -76,7 +76,7 @@ mod tests {
         let began = BootInstant::now();
         assert!(timeout(Duration::from_millis(50), starting).await.is_err());
         drop(File::options().write(true).open(&gate).unwrap());
-        // Until nobody has the other end any more.
+        // Read until every process has closed the other end.
         lives.read_to_end(&mut Vec::new()).unwrap();
         assert!(BootInstant::now().saturating_since(began) < Duration::from_secs(30), "it lived on");
     }
@@ -96,7 +96,7 @@ mod tests {
         tokio::pin!(starting);
         assert!(timeout(Duration::from_millis(300), &mut starting).await.is_err(), "it is not held up");
         drop(listener);
-        // Children of other tests have it until they execute.
+        // The children of other tests hold the descriptor until their `exec`.
         let until = BootInstant::now() + Duration::from_secs(10);
         while std::net::TcpListener::bind(address).is_err() {
             assert!(BootInstant::now() < until, "it is taken");

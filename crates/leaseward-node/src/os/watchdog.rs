@@ -17,10 +17,10 @@ use rustix::fs::{Access, AtFlags, CWD, accessat};
 
 use crate::os::kernel;
 
-/// Written before the device is closed, it says that nobody will pet it any more, and need not.
+/// Written before the device is closed, this disarms the watchdog.
 const SLEEP: &[u8] = b"V";
 
-/// Anything else pets it.
+/// Any other byte is a keepalive.
 const PET: &[u8] = b"\0";
 
 /// `WDIOF_MAGICCLOSE`: the driver keeps counting after a close without [`SLEEP`].
@@ -38,21 +38,21 @@ pub struct Watchdog {
 /// Properties of a watchdog that can be read without opening the device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WatchdogInfo {
-    /// Whether it is a device; otherwise a file that stands in for one.
+    /// Whether the path is a device, and not a file that stands in for one.
     pub is_device: bool,
-    /// Its time-out as it is set now, where the kernel tells.
+    /// The current timeout, if the kernel reports it.
     pub timeout: Option<Duration>,
-    /// What the driver calls it; empty where the kernel does not tell.
+    /// The driver's name for the device, or empty if the kernel does not report it.
     pub identity: String,
-    /// Whether somebody has it open now: then an agent cannot have it.
+    /// Whether another process has the device open, so that an agent cannot use it.
     pub is_taken: bool,
 }
 
 #[doc(hidden)]
 pub use WatchdogInfo as Seen;
 
-/// Looks at a watchdog, and leaves it asleep. A device is not opened: from that moment on it counts, and many can never
-/// be put to sleep again. So this reads who may open it, and what the kernel tells of it in `sysfs`.
+/// Inspects a watchdog without opening it. Opening arms a watchdog, and many can never be disarmed again. So this reads
+/// only the device's permissions and its attributes in `sysfs`.
 ///
 /// # Errors
 /// Why an agent run by this user could not use it; [`io::ErrorKind::InvalidInput`] if it is no watchdog.
@@ -65,7 +65,7 @@ pub fn look(path: &Path) -> io::Result<WatchdogInfo> {
     accessat(CWD, path, Access::WRITE_OK, AtFlags::EACCESS)?;
     let (major, minor) = (nix::sys::stat::major(found.rdev()), nix::sys::stat::minor(found.rdev()));
     let about = match (major, minor) {
-        // The old name of the first one.
+        // The legacy device number of the first watchdog.
         (10, 130) => PathBuf::from("/sys/class/watchdog/watchdog0"),
         _ => PathBuf::from(format!("/sys/dev/char/{major}:{minor}")),
     };
@@ -85,7 +85,8 @@ pub fn may_be_counting(path: &Path) -> bool {
     !path.is_file() && attribute(path, "state").as_deref() != Some("inactive")
 }
 
-/// Reads a sysfs attribute of exactly this device. `/dev/watchdog` has none: it may be IPMI's, which is not `watchdog0`.
+/// Reads a sysfs attribute of exactly this device. `/dev/watchdog` has none: it may be IPMI's, which is not
+/// `watchdog0`.
 fn attribute(device: &Path, name: &str) -> Option<String> {
     let number = std::fs::metadata(device).ok()?.rdev();
     let (major, minor) = (nix::sys::stat::major(number), nix::sys::stat::minor(number));
@@ -111,8 +112,8 @@ fn effective_timeout(device: &mut File, mut seconds: c_int, was_counting: bool) 
 }
 
 impl Watchdog {
-    /// Opens a watchdog and sets its time-out, in whole seconds, at least one. From here on it counts. A driver that
-    /// refuses the timeout keeps its own.
+    /// Opens and so arms a watchdog, and sets its timeout in whole seconds, at least one. A driver that refuses the
+    /// timeout keeps its own.
     ///
     /// # Errors
     /// Those of the device; [`io::ErrorKind::InvalidInput`] if it is no watchdog, or its timeout is unknown.
@@ -140,7 +141,7 @@ impl Watchdog {
         self.weakness
     }
 
-    /// Returns after how long without being petted it resets the machine, as the device said.
+    /// Returns the time without a keepalive after which the watchdog resets the machine, as the device reported it.
     #[must_use]
     pub fn timeout(&self) -> Duration {
         self.timeout
@@ -152,12 +153,12 @@ impl Watchdog {
         &self.path
     }
 
-    /// Tells it that all is well.
+    /// Sends a keepalive.
     pub(crate) fn pet(&mut self) -> io::Result<()> {
         self.device.write_all(PET)
     }
 
-    /// Puts it to sleep: the machine is not reset when nobody pets it any more.
+    /// Disarms the watchdog, so that the machine is not reset when the keepalives stop.
     pub(crate) fn sleep(mut self) -> io::Result<()> {
         self.device.write_all(SLEEP)
     }

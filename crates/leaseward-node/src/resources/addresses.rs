@@ -15,7 +15,7 @@ use crate::limits::{ADDRESS_PATIENCE, ADDRESSES_PROBED_MAX};
 use crate::os::clock::BootInstant;
 
 impl ServerResources {
-    /// Claims the server's addresses: the hook `address_add`, or ours.
+    /// Claims the server's addresses, with the `address_add` hook or the built-in step.
     pub(super) async fn claim_addresses(&self, until: &DeadlineWatch) -> Result<(), Failure> {
         if self.hook_if_any(HookStep::AddressAdd, Some(until)).await? {
             return Ok(());
@@ -31,15 +31,15 @@ impl ServerResources {
         if deadline == begun {
             return Ok(());
         }
-        // It was extended meanwhile, and some of them know the old one only.
+        // The deadline was extended meanwhile, and some of the addresses still have the old one.
         self.addresses
             .extend(&server, deadline)
             .await
             .map_err(|error| Failure::of(HookStep::AddressAdd, HookOutcome::Transient, error.to_string()))
     }
 
-    /// Claims one address. While it waits for a former owner's to go, its own time may run out as it was, and be
-    /// extended: then it goes on, for as long as it is patient.
+    /// Claims one address. If the deadline passes during the wait for a former owner, but has been extended meanwhile,
+    /// the claim is retried within [`ADDRESS_PATIENCE`].
     async fn claim_address(
         &self,
         server: &ServerName,
@@ -68,7 +68,7 @@ impl ServerResources {
         }
     }
 
-    /// Releases the server's addresses: the hook `address_del`, or ours.
+    /// Releases the server's addresses, with the `address_del` hook or the built-in step.
     pub(super) async fn release_addresses(&self) -> Result<(), Failure> {
         if self.hook_if_any(HookStep::AddressDel, None).await? {
             return Ok(());
@@ -86,7 +86,7 @@ impl ServerResources {
     }
 }
 
-/// Returns an address with the network fence that its server asks for: by the address, or by the level.
+/// Returns an address with the network fence enabled if the address or the required fence level asks for it.
 fn fenced(address: &FloatingAddress, required: FenceLevel) -> FloatingAddress {
     FloatingAddress { network_fence: address.network_fence || required >= FenceLevel::F3, ..address.clone() }
 }

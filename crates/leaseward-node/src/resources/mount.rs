@@ -42,12 +42,12 @@ pub(crate) struct Mounted {
     is_writable: bool,
 }
 
-/// What the kernel calls a file system for as long as it is mounted.
+/// The kernel's identity of a file system, valid while it is mounted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
     number: String,
     source: String,
-    /// None in what an agent noted that did not look at it.
+    /// `None` in the record of an earlier release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     mount: Option<MountId>,
     /// Tells this use of a loop device from a later one with the same number.
@@ -55,12 +55,12 @@ pub(crate) struct Identity {
     loop_sequence: Option<u64>,
 }
 
-/// Tells one mount from all others of this moment, wherever its place is moved or renamed to.
+/// Distinguishes one mount from all other current ones, even if its mount point is moved or renamed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct MountId {
-    /// Given to another mount once this one is gone.
+    /// The mount ID, which the kernel reuses after an unmount.
     id: u64,
-    /// Which directory of the file system it shows.
+    /// The directory of the file system that is mounted.
     root: PathBuf,
 }
 
@@ -74,13 +74,13 @@ impl Mounted {
         }
     }
 
-    /// Returns whether it is the very mount that was seen, wherever it stands now.
+    /// Returns whether this is the recorded mount, at whatever path it is now.
     pub(crate) fn is_still(&self, seen: &Identity) -> bool {
         self.has_number_of(seen) && seen.mount.as_ref() == Some(&self.mount)
     }
 
-    /// Returns whether it may be what was seen before. One of the two is enough: btrfs changes its source when another
-    /// path to its disk comes up.
+    /// Returns whether this may be the recorded file system. A match of the number or the source suffices, because
+    /// btrfs changes its source when another path to its disk comes up.
     pub(crate) fn may_be(&self, seen: &Identity) -> bool {
         self.has_number_of(seen) || self.source == seen.source
     }
@@ -90,7 +90,7 @@ impl Mounted {
     }
 }
 
-/// Reads this process's mount table, in the order of mounting: of several at one place the last one is on top.
+/// Reads this process's mount table, in the order of mounting. Of several mounts at one path, the last is on top.
 pub(crate) fn table() -> io::Result<Vec<Mounted>> {
     parse(&fs::read("/proc/self/mountinfo")?)
 }
@@ -101,7 +101,7 @@ pub(crate) fn parse(table: &[u8]) -> io::Result<Vec<Mounted>> {
         let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
         let [id, _parent, number, root, point, options, rest @ ..] = fields.as_slice() else { return None };
         let (tags, rest) = rest.split_at(rest.iter().position(|field| *field == b"-")?);
-        // Those of the mount and those of its file system. ext4 has its own words for what an error has done.
+        // The options of the mount and of its file system. ext4 has its own options for the effects of an error.
         let mut options = [options].into_iter().chain(rest.get(3)).flat_map(|list| list.split(|byte| *byte == b','));
         Some(Mounted {
             is_writable: !options.any(|option| matches!(option, b"ro" | b"emergency_ro" | b"shutdown")),
@@ -161,7 +161,7 @@ fn is_bind(mount: &Mount) -> bool {
     mount.options.iter().flat_map(|options| options.split(',')).any(|option| option == "bind" || option == "rbind")
 }
 
-/// Returns whether a line of a table is what `mount` asks for.
+/// Returns whether a mount table entry has the source that `mount` names.
 pub(crate) fn is_from(found: &Mounted, mount: &Mount) -> bool {
     if is_bind(mount) {
         let inode = |path: &Path| fs::metadata(path).ok().map(|meta| (meta.dev(), meta.ino()));
@@ -195,9 +195,9 @@ fn backing_file(source: &Path) -> Option<PathBuf> {
     Some(OsString::from_vec(file.strip_suffix(b"\n")?.to_vec()).into())
 }
 
-/// Sees to it that what is unmounted here is also unmounted in the mount namespaces of servers that start later: they
-/// copy the table, and a copy that stays keeps the device in use. systemd does this for the whole machine; where
-/// nobody did, the file system that `point` lies in is made shared.
+/// Makes unmounts propagate into the mount namespaces of servers that start later. Those copy the mount table, and a
+/// remaining copy would keep the device in use. systemd makes all mounts shared; otherwise this shares the mount that
+/// contains `point`.
 pub(crate) fn let_unmounts_spread(table: &[Mounted], point: &Path) {
     let around = table.iter().filter(|found| point.starts_with(&found.point));
     let Some(around) = around.max_by_key(|found| found.point.as_os_str().len()) else { return };
@@ -259,7 +259,7 @@ mod tests {
         ] {
             assert!(!one(other).is_still(&seen), "{other}");
         }
-        // What an earlier release noted.
+        // A record of an earlier release.
         let old: Identity = serde_json::from_str(r#"{"number":"8:1","source":"/dev/sdb1"}"#).unwrap();
         let found = one("30 27 8:1 / /a/data rw - ext4 /dev/sdb1 rw");
         assert!(found.may_be(&old) && !found.is_still(&old));

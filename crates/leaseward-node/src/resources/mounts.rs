@@ -23,9 +23,9 @@ use crate::resources::mount::{
 /// A mount that may exist. Its identity is unknown while the mount command runs, or if the agent died meanwhile.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct MountRecord {
-    /// As the server's specification has it.
+    /// The mount point as the server's spec names it.
     at: String,
-    /// Where the mount table had it, and as what. Both outlive the names that led there.
+    /// The path and identity that the mount table showed. They stay valid if a link or a device name changes.
     seen: Option<(PathBuf, Identity)>,
     /// The mount command succeeded, but the mount was not found at its path.
     #[serde(default)]
@@ -40,12 +40,12 @@ struct UnmountTarget<'a> {
     mount: &'a Mount,
     point: PathBuf,
     progress: Progress,
-    /// Whatever stands there is ours.
+    /// Whether any file system at the mount point counts as the server's.
     any: bool,
 }
 
 impl<'a> UnmountTarget<'a> {
-    /// `record` is what was noted of the server's mounts.
+    /// `record` holds the recorded mounts of the server.
     fn of(mount: &'a Mount, record: &'a Record, any: bool) -> Self {
         let begun = record.mounts.as_ref().map(|all| all.iter().rfind(|begun| begun.at == mount.at));
         let (point, progress) = match begun {
@@ -73,7 +73,8 @@ impl<'a> UnmountTarget<'a> {
 }
 
 impl ServerResources {
-    /// Mounts everything: the hook `mount`, or ours. Each is noted in `record` before it begins and when it stands.
+    /// Mounts everything, with the `mount` hook or the built-in step. Each mount is recorded before it begins, and
+    /// again once it exists.
     pub(super) async fn mount_all(&self, record: &mut Record, until: &DeadlineWatch) -> Result<(), Failure> {
         if self.hook(HookStep::Mount).is_some() {
             for mount in &self.spec.mounts {
@@ -103,7 +104,7 @@ impl ServerResources {
         if !read()?.iter().any(|found| found.point == at) {
             tokio::fs::create_dir_all(&at).await.map_err(|e| transient(format!("create the mount point: {e}")))?;
         }
-        // Its parents may have been made just now, and be links no more.
+        // Resolve the path again, because its parent directories may just have been created.
         let at = place(&mount.at);
         let before = read()?;
         if let Some(found) = before.iter().rfind(|found| found.point == at) {
@@ -155,7 +156,8 @@ impl ServerResources {
         check().and_then(|_| check())
     }
 
-    /// Unmounts everything, in reverse order: the hook `unmount`, or ours. Waits until the mount table proves it.
+    /// Unmounts everything in reverse order, with the `unmount` hook or the built-in step. Waits until the mount table
+    /// proves it.
     pub(super) async fn unmount_all(&self, record: &Record) -> Result<(), Failure> {
         let by_hook = self.hook_if_any(HookStep::Unmount, None).await?;
         // A hook that mounts may do so from any device.

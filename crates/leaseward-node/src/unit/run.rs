@@ -78,8 +78,8 @@ impl UnitRun {
         let _ = std::fs::remove_file(self.lease().marker());
         self.kill();
 
-        // A start job that is under way could spawn its next command. If systemd is stuck, it cannot; once it continues,
-        // it runs the lease unit's cleanup.
+        // A start job that is under way could spawn its next command. If systemd is stuck, it cannot; once it
+        // continues, it runs the lease unit's cleanup.
         let ask =
             |verb| systemd::call("systemctl", &[verb, "--job-mode=ignore-dependencies", "--", &self.unit], ENDS_WITHIN);
         let has_stopped = ask("stop").is_ok();

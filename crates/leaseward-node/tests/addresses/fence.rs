@@ -37,7 +37,7 @@ fn a_network_fence_closes_by_itself() {
     a.signal(Signal::STOP);
     let lent = Duration::from_millis(2_500);
     for (ip, ..) in &ips {
-        // Takes the second line of the fence away: only nft is left.
+        // Give the address an unlimited lifetime, so that only nftables fences it.
         let prefix = if *ip == V4 { 32 } else { 128 };
         let lifetime = ["valid_lft", "forever", "preferred_lft", "forever"];
         stage.net.ip("a", &[&["addr", "change", &format!("{ip}/{prefix}"), "dev", LINK][..], &lifetime].concat());
@@ -56,7 +56,7 @@ fn a_network_fence_closes_by_itself() {
         );
         assert!(stage.net.shown("a", ip).is_some(), "it is the packets that stop");
     }
-    // It is silent, so it is succeeded while it still has the address. What it meant to announce it keeps to itself.
+    // The owner is silent, so another machine takes over while it still has the address. It must not announce.
     let echoes = [V4, V6].map(|ip| {
         b.must(&format!("claim pay-1 {ip} - 60000 0"));
         stage.net.echo("b", ip)
@@ -71,14 +71,14 @@ fn a_network_fence_closes_by_itself() {
     }
     b.must("release pay-1");
     drop(echoes);
-    // Without the fence it answers again, as it would have all along.
+    // Without the fence, the old owner responds again.
     stage.net.run("a", &["nft", "flush", "ruleset"]);
     for ip in [V4, V6] {
         assert!(b.ask(&format!("probe {ip}")).starts_with("LW0350 "));
     }
     a.must("release pay-1");
     assert!(stage.net.shown("a", V4).is_none() && stage.net.shown("a", V6).is_none());
-    // What was guarded is free again: an address without a fence is not closed by a former one's.
+    // The address is no longer guarded, so the old fence does not block a new claim without one.
     a.must(&format!("claim pay-2 {V4} fence 60000 0"));
     a.must("release pay-2");
     a.must(&format!("claim pay-2 {V4} - 60000 0"));
@@ -107,7 +107,7 @@ fn clients_of_the_former_owner_are_woken() {
     stage.net.power_off("a");
     b.must(&format!("connected pay-1 {}", ends.join(" ")));
     for (ip, mut stream, _) in clients {
-        // Without a tickle it hears nothing, though the address is here: breaks the rule.
+        // Breaks the rule: without a tickle ACK the client notices nothing, although the address has moved.
         b.must(&format!("claim pay-1 {ip} - 60000 0"));
         stream.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
         assert_eq!(stream.read(&mut [0; 4]).unwrap_err().kind(), ErrorKind::WouldBlock);

@@ -67,7 +67,7 @@ impl Net {
         ip(&[&["netns", "exec", &self.space(machine)], command].concat());
     }
 
-    /// Takes a machine from the network. It keeps its addresses, as one without power keeps its place in caches.
+    /// Disconnects a machine. It keeps its addresses, just as one without power stays in its neighbours' caches.
     pub(crate) fn power_off(&self, machine: &str) {
         self.ip("hub", &["link", "set", "dev", machine, "down"]);
     }
@@ -89,7 +89,7 @@ impl Net {
         shown.split_once("link/ether ").unwrap().1[..17].to_owned()
     }
 
-    /// Starts something of the lab's on a machine.
+    /// Starts a lab process on a machine.
     pub(crate) fn play(&self, machine: &str, arguments: &[&str]) -> Player {
         let lab = env!("CARGO_BIN_EXE_leaseward-node-lab");
         let mut command = system_command("ip");
@@ -108,7 +108,7 @@ impl Net {
         player
     }
 
-    /// Starts to ask an echo from machine `c`, every two milliseconds.
+    /// Starts a client on machine `c` that sends to an echo server every two milliseconds.
     pub(crate) fn client(&self, address: &str) -> Client {
         let to = SocketAddr::new(address.parse().unwrap(), 7);
         let any: IpAddr = if to.is_ipv4() { [0, 0, 0, 0].into() } else { [0; 16].into() };
@@ -142,7 +142,7 @@ fn ip(arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// A process of the lab's, killed when dropped.
+/// A lab process, killed when dropped.
 pub(crate) struct Player {
     child: Child,
     input: ChildStdin,
@@ -150,13 +150,13 @@ pub(crate) struct Player {
 }
 
 impl Player {
-    /// Asks, and returns the answer.
+    /// Sends a command, and returns the response.
     pub(crate) fn ask(&mut self, question: &str) -> String {
         writeln!(self.input, "{question}").unwrap();
         self.hear()
     }
 
-    /// Asks for what must succeed. Returns what else it says.
+    /// Sends a command that must succeed. Returns the rest of the response.
     pub(crate) fn must(&mut self, question: &str) -> String {
         let answer = self.ask(question);
         answer.strip_prefix("ok").unwrap_or_else(|| panic!("{question}: {answer}")).trim().to_owned()
@@ -178,7 +178,7 @@ impl Drop for Player {
     }
 }
 
-/// When an echo answered, as its client sees it.
+/// The times at which a client got responses from an echo server.
 pub(crate) struct Client {
     answers: Arc<Mutex<Vec<BootInstant>>>,
     is_over: Arc<AtomicBool>,
@@ -196,7 +196,7 @@ impl Client {
                 let _ = socket.send_to(&asked, to);
                 while socket.recv(&mut bytes).is_ok() {
                     answers.lock().unwrap().push(BootInstant::now());
-                    // The next question is due in two milliseconds, not at once.
+                    // The next request is due in two milliseconds, not at once.
                     if bytes[..8] == asked {
                         std::thread::sleep(Duration::from_millis(2));
                         break;
@@ -207,7 +207,7 @@ impl Client {
         client
     }
 
-    /// Returns when it was answered first after `start`.
+    /// Returns the time of the first response after `start`.
     pub(crate) fn answered_since(&self, start: BootInstant) -> Option<BootInstant> {
         self.answers.lock().unwrap().iter().copied().find(|at| *at > start)
     }

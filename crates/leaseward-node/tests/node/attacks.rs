@@ -16,7 +16,7 @@ use rustix::process::Signal;
 
 use crate::support::{NOBODY, PATIENCE, Stage, is_root, open, signal, wait_for_end};
 
-/// Makes a shim that only its own loop ends.
+/// Selects a shim that has no kernel timer, and relies on its own loop.
 const MUTANT: &str = "--mutant-without-kernel-timer";
 
 /// Returns the number of servers per attack. `.ci/slow` sets the variable.
@@ -74,7 +74,7 @@ fn a_shim_without_the_kernels_timer_lets_its_server_survive() {
         left_out!("the mutant exists in debug builds only");
         return;
     }
-    // The same attacks as above must notice: a stopped guard guards nothing.
+    // The same attacks as above must detect it: a stopped shim enforces nothing.
     let stage = Stage::new(None);
     let mut player =
         stage.play(&["attack", "agent", stage.path().to_str().unwrap(), "1", "400", "1000", "full", MUTANT]);
@@ -87,13 +87,13 @@ fn a_shim_without_the_kernels_timer_lets_its_server_survive() {
     let after = status.deadline.saturating_since(BootInstant::now()) + Duration::from_millis(200);
     assert_eq!(wait_for_end(&process, after), None, "the mutant's server ended at its deadline all the same");
     assert!(stage.survivors(0) >= 3);
-    // And going on, it ends by its own loop.
+    // Once it is continued, its own loop ends it.
     signal(status.shim, Signal::CONT);
     wait_for_end(&process, PATIENCE).expect("the mutant's own guard");
     assert_eq!(stage.survivors(0), 0);
     player.kill();
 
-    // So do those who run the matrix; and they leave nobody behind.
+    // The attack matrix detects it too, and leaves no process behind.
     let stage = Stage::new(None);
     let arena = Arena::new(stage.lab(), stage.path().to_owned(), None).unwrap().with_shim_argument(MUTANT);
     let attack = MATRIX.iter().find(|attack| attack.name == "agent stopped, shim stopped").unwrap();
@@ -106,7 +106,7 @@ fn a_shim_without_the_kernels_timer_lets_its_server_survive() {
     assert_eq!(running.count(), 0, "somebody is left");
 }
 
-/// Every address at which packets are sent, and the ways through each: out, in, and whether it is answered for.
+/// The number of addresses, times the three paths through each: outbound, inbound, and responses to probes.
 const WAYS: usize = 2 * 3;
 
 #[test]
@@ -128,7 +128,7 @@ fn no_packet_of_a_fenced_address_crosses_after_its_deadline() {
     let earned = verdict(FenceLevel::F2, &[]).with_packets(Ok(&cell));
     assert_eq!((cell.survivors, earned.level), (0, FenceLevel::F3), "{cell:?} {earned:?}");
 
-    // The same attack must notice where nothing stops them.
+    // The same attack must detect a missing fence.
     let cell = Cell::of(PACKETS.name, &attack(&PACKETS_UNFENCED, 1).unwrap());
     assert_eq!(cell.survivors, WAYS, "{cell:?}");
     assert_eq!(verdict(FenceLevel::F2, &[]).with_packets(Ok(&cell)).level, FenceLevel::F2);

@@ -16,7 +16,7 @@ use crate::support::around::{Ground, at_steps, hook, lines, mounted, run, tmpfs}
 use crate::support::node::{TOKEN, next, order, pay, shell, supervise, words};
 use crate::support::{PATIENCE, Stage, is_root, lives, open, signal, wait_for, wait_for_end};
 
-/// A process that stands in a directory; gone when dropped.
+/// A process whose working directory keeps a mount busy. Killed when dropped.
 struct Squatter(Child);
 
 impl Squatter {
@@ -165,7 +165,7 @@ async fn a_disk_goes_with_its_server_although_later_servers_copied_its_mount() {
         attached.is_empty().then_some(())
     });
 
-    // What is there already from the same disk is taken as it is; anything else there is left alone.
+    // An existing mount of the same disk is accepted. Any other mount there is left alone.
     run("mount", &["-o", "loop", image, &at]);
     let read = format!("[ $(cat {at}/file) = kept ] || exit 9; exec sleep 60");
     supervisor.start(order(script(&read))).await.unwrap();
@@ -264,7 +264,7 @@ async fn what_may_be_a_mount_that_nobody_noted_keeps_the_stop_waiting() {
         Mount { device: origin.clone(), at: at.clone(), fs_type: String::new(), options: vec!["bind".to_owned()] };
     let (supervisor, _, mut events) = supervise(&stage).await;
     let record = stage.path().join("run/pay-0.around");
-    // As an agent of an earlier release left it; and one that died while the mount was made.
+    // The record as an earlier release left it, and as an agent left it that died during the mount.
     let old = |record: &mut serde_json::Value| drop(record.as_object_mut().unwrap().remove("mounts").unwrap());
     let died = |record: &mut serde_json::Value| record["mounts"][0]["seen"] = serde_json::Value::Null;
     for forget in [&old as &dyn Fn(&mut serde_json::Value), &died] {
@@ -335,7 +335,7 @@ async fn an_agent_killed_at_any_time_leaves_its_successor_the_way_down() {
     };
     let count = |step: &str| lines(&steps).iter().filter(|line| *line == step).count();
 
-    // While the server runs: it is adopted with what stands around it, and greeted no second time.
+    // The agent dies while the server runs. The server is adopted with its resources, and `post_start` is not repeated.
     let mut agent = play(&spec);
     agent.wait_until_ready();
     wait_for("post_start to be on record", PATIENCE, || {
@@ -349,10 +349,10 @@ async fn an_agent_killed_at_any_time_leaves_its_successor_the_way_down() {
     supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap();
     assert_eq!((mounted(&at), count("post_start"), count("post_stop")), (vec![], 1, 1));
     drop(supervisor);
-    // Until it has let go of its directory.
+    // Wait until the supervisor has released its directory.
     while events.recv().await.is_some() {}
 
-    // Nobody saw the end of the server: it is told after the way down, and not before.
+    // No agent saw the server exit. The exit is reported after the teardown, and not before.
     let mut agent = play(&spec);
     agent.wait_until_ready();
     let shim = stage.ask_shim("pay-0");
@@ -369,10 +369,10 @@ async fn an_agent_killed_at_any_time_leaves_its_successor_the_way_down() {
     assert_eq!(exited(&mut events).await, Exit::Unseen);
     assert_eq!((mounted(&at), count("post_stop")), (vec![], 2));
     drop(supervisor);
-    // Until it has let go of its directory.
+    // Wait until the supervisor has released its directory.
     while events.recv().await.is_some() {}
 
-    // In the middle of a start: the hook that still runs is killed, and the mount goes.
+    // The agent dies during a start. The running hook is killed, and the mount is removed.
     let hang = format!("echo $$ > {pids}.new; mv {pids}.new {pids}; exec sleep 60", pids = pids.display());
     for (step, script, post_stops) in [
         (HookStep::PreStart, hang.clone(), 3),

@@ -25,7 +25,7 @@ async fn every_step_comes_in_its_place_and_a_restart_keeps_what_stands() {
     let (outer, inner) = (ground.at("outer"), ground.at("outer/inner"));
     let steps = stage.path().join("steps");
     let state = stage.path().join("pay-0.state");
-    // Each writes its step, what is mounted and whether the server lives.
+    // Each hook records its step, the mounts, and whether the server is alive.
     let note = format!(
         "note() {{ echo $1 $(grep -c ' {outer}' /proc/self/mountinfo) \
          $(grep -qs . /proc/$(cat {dir}/pid || echo 0)/cmdline && echo alive || echo none) >> {steps}; }};",
@@ -56,7 +56,7 @@ async fn every_step_comes_in_its_place_and_a_restart_keeps_what_stands() {
     let says = |line: &str| wait_for(line, PATIENCE, || (lines(&state) == [line]).then_some(()));
     says("RUNNING:Y:N");
     wait_for("the server", PATIENCE, || lines(&steps).iter().any(|line| line == "run 2").then_some(()));
-    // What is there survives the restart: nothing is mounted anew.
+    // The mounts survive the restart: nothing is mounted again.
     std::fs::write(format!("{inner}/kept"), "").unwrap();
     std::fs::write(format!("{inner}/crash"), "").unwrap();
     assert_eq!(words(&mut events, "ready").await, ["0: exit 3, again in 0", "1: started", "1: ready"]);
@@ -174,7 +174,7 @@ async fn a_start_that_fails_half_way_is_undone_and_says_why() {
     let failed = || (lines(&state) == ["FAILED_NOT_RESTARTABLE:N:Y"]).then_some(());
     wait_for("the state file", PATIENCE, failed);
 
-    // Not even a mount that fails leaves one before it.
+    // A failed mount also rolls back the earlier ones.
     spec.hooks.clear();
     spec.mounts.push(tmpfs("no", &ground.at("no")));
     spec.mounts[1].fs_type = "nosuchfs".to_owned();
@@ -182,7 +182,7 @@ async fn a_start_that_fails_half_way_is_undone_and_says_why() {
     assert!(matches!(error, Error::Hook { step: HookStep::Mount, .. }), "{error:?}");
     assert_eq!(mounted(&at), Vec::<String>::new());
 
-    // A program that does not exist is found out last, and undoes as much.
+    // A missing program is detected last, and rolls back everything too.
     spec.mounts.pop();
     spec.command = vec!["/nonexistent".to_owned()];
     let error = supervisor.start(order(spec)).await.unwrap_err();
@@ -216,7 +216,7 @@ async fn a_hook_that_hangs_is_killed_with_all_that_it_started() {
     assert_eq!(all.len(), 3, "{all:?}");
     assert!(all.iter().all(|pid| !lives(*pid)), "{all:?}");
 
-    // The deadline of the lease ends it too, and one that moves gives it time.
+    // The lease's deadline also kills the hook, and an extension gives it more time.
     spec.hooks.insert(HookStep::PreStart, hook("sleep 3", 20_000));
     let soon = || BootInstant::now() + Duration::from_millis(1_500);
     let error = supervisor.start(StartOrder { deadline: soon(), ..order(spec.clone()) }).await.unwrap_err();
@@ -281,7 +281,7 @@ async fn what_a_failed_hook_means_decides_what_follows() {
     let tries = stage.path().join("tries");
     let mut spec = shell("sleep 0.1; exit 1");
     spec.restart = RestartPolicy { in_place: 1, backoff_ms: vec![0], ..RestartPolicy::default() };
-    // At its restart: later, then never here.
+    // At the restart, the hook first asks for a later retry, and then rules out this machine.
     let script = format!(
         "echo x >> {tries}; case $(wc -l < {tries}) in 1) exit 0 ;; 2) exit 75 ;; *) exit 3 ;; esac",
         tries = tries.display()
@@ -375,7 +375,7 @@ async fn unreadable_record_does_not_prove_that_a_server_is_gone() {
         std::fs::create_dir_all(&config.run_dir).unwrap();
         std::fs::write(config.run_dir.join("boot"), leaseward_node::boot_id().unwrap()).unwrap();
         std::fs::write(config.run_dir.join(record), "{").unwrap();
-        // As a shim that does not respond holds it.
+        // Hold the lock, as an unresponsive shim would.
         let lock = std::fs::File::create(config.run_dir.join("db.lock")).unwrap();
         lock.lock().unwrap();
         let Err(error) = leaseward_node::Supervisor::open(config).await else { panic!("{record} was ignored") };

@@ -34,7 +34,7 @@ async fn a_crashing_server_is_restarted_within_its_budget_and_then_given_up() {
             "2: gave up",
         ]
     );
-    // What cannot even be executed is told to whoever ordered it.
+    // If the program cannot be executed, the caller that ordered the start gets the error.
     let start = supervisor.start(StartOrder { token: FencingToken(8), ..order(spec(&["/no/such/program"])) }).await;
     assert!(matches!(&start, Err(Error::Launch { why, .. }) if why.contains("/no/such/program")), "{start:?}");
     let mut foreign = shell("exec sleep 60");
@@ -43,7 +43,7 @@ async fn a_crashing_server_is_restarted_within_its_budget_and_then_given_up() {
     assert!(matches!(&start, Err(Error::Launch { why, .. }) if why.contains("no-such-user")), "{start:?}");
 }
 
-/// Stands for a server's port, which answers what it is told; the check asks it.
+/// Stands in for a server's port, and gives the health check the responses that the test chooses.
 async fn answering() -> (Sender<&'static str>, HealthCheck) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -60,7 +60,7 @@ async fn answering() -> (Sender<&'static str>, HealthCheck) {
     (set, HealthCheck { probe, interval_ms: 10, timeout_ms: 1_000, misses: 3 })
 }
 
-/// Starts a server, and returns once it has answered.
+/// Starts a server, and returns once it has passed its health check.
 async fn well(stage: &Stage, script: &str) -> (Supervisor, Receiver<NodeEvent>, Sender<&'static str>) {
     let (supervisor, _, mut events) = supervise(stage).await;
     let (set, check) = answering().await;
@@ -77,7 +77,7 @@ async fn one_that_hangs_while_it_is_held_is_left_alone_and_looked_at_still() {
     supervisor.hold([pay()].into()).await.unwrap();
     for _ in 0..2 {
         set.send_replace("503 Busy");
-        // Ailing, then hung, and no more words.
+        // The server is reported unhealthy, then hung, and no further event follows.
         words(&mut events, "unhealthy").await;
         words(&mut events, "unhealthy").await;
         set.send_replace("200 OK");
@@ -117,7 +117,7 @@ async fn a_hung_server_is_killed_and_restarted_in_place() {
     assert_eq!(words(&mut events, "ready").await, ["0: ready"]);
     assert_eq!(supervisor.status().await.unwrap()[0].last_check, Some(Ok(())));
     set.send_replace("503 Busy");
-    // Ailing, then hung, then again.
+    // The server is reported unhealthy, then hung, and is restarted.
     let expected = ["0: unhealthy", "0: unhealthy", "0: signal 15, again in 0", "1: started"];
     assert_eq!(words(&mut events, "started").await, expected);
     set.send_replace("302 Found");

@@ -47,7 +47,7 @@ async fn a_stopped_server_leaves_a_certificate_and_no_process() {
     assert!(certificate.proven_at_boottime_ns > (before + Duration::from_millis(200)).0);
     assert!(certificate.proven_at_boottime_ns < BootInstant::now().0);
     wait_for("the shim's end", PATIENCE, || (!lives(status.shim)).then_some(()));
-    // Asked again, the same answer; and another token's copy is not here.
+    // A repeated stop returns the same certificate. No instance exists under another token.
     assert_eq!(supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap(), certificate);
     let other = supervisor.stop(&pay(), FencingToken(8), StopMode::Force).await;
     assert!(matches!(other, Err(Error::NotHere { .. })), "{other:?}");
@@ -60,7 +60,7 @@ async fn a_server_that_prints_without_end_does_not_fill_the_disk() {
 
     let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
-    // More than it may keep, at once; then a line from time to time.
+    // The server prints more than the log's limit at once, and then an occasional line.
     let script = "head -c 90000000 /dev/zero | tr '\\0' x; echo; while echo last line; do sleep 0.05; done";
     supervisor.start(order(shell(script))).await.unwrap();
     words(&mut events, "ready").await;
@@ -68,7 +68,7 @@ async fn a_server_that_prints_without_end_does_not_fill_the_disk() {
     let used = || std::fs::metadata(&log).map_or(0, |meta| meta.blocks() * 512);
     let is_printed = || supervisor.logs(&pay(), 1).unwrap_or_default() == ["last line"];
     wait_for("everything is printed", PATIENCE, || is_printed().then_some(()));
-    // How much stays depends on when it was looked at.
+    // How much remains depends on when the log was trimmed.
     wait_for("the oldest of it goes", PATIENCE, || (used() <= LOG_BYTES_MAX).then_some(()));
     assert!(is_printed(), "what is new is there");
     let stop = StopMode::Force;
@@ -130,7 +130,7 @@ async fn what_a_running_server_need_not_be_restarted_for_counts_at_once() {
     words(&mut events, "ready").await;
     let told = stage.path().join("told");
     spec.hooks.insert(HookStep::PostStop, hook(&format!("echo mended > {}", told.display()), 5_000));
-    // This one fails from the beginning: it is in force.
+    // This check always fails, which shows that it is in force.
     let probe = Probe::Command(vec!["false".to_owned()]);
     let failing = HealthCheck { probe, interval_ms: 10, timeout_ms: 1_000, misses: 1 };
     spec.start_timeout_ms = 50;
@@ -163,7 +163,7 @@ async fn old_tokens_passed_deadlines_and_second_copies_are_refused() {
         assert!(matches!(wrong, Err(Error::BadOrder { .. })), "{wrong:?}");
     }
 
-    // Deadlines move forward only, and not beyond reason.
+    // Deadlines only move forward, and not beyond the maximum.
     let deadline = stage.ask_shim("pay-0").deadline;
     supervisor.extend(&pay(), TOKEN, BootInstant(1)).await.unwrap();
     assert_eq!(stage.ask_shim("pay-0").deadline, deadline);
@@ -175,7 +175,7 @@ async fn old_tokens_passed_deadlines_and_second_copies_are_refused() {
     let other = supervisor.extend(&pay(), FencingToken(8), further).await;
     assert!(matches!(other, Err(Error::NotHere { .. })), "{other:?}");
 
-    // The directory has one owner, and what it has seen outlives the owner.
+    // The directory has one supervisor at a time, and its tokens outlive that supervisor.
     assert!(matches!(Supervisor::open(config(&stage)).await, Err(Error::Busy { .. })));
     supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap();
     drop(supervisor);
@@ -184,7 +184,7 @@ async fn old_tokens_passed_deadlines_and_second_copies_are_refused() {
     assert!(matches!(stale, Err(Error::StaleToken { .. })), "{stale:?}");
 }
 
-/// Somebody was told, or is about to be, that nothing runs here under a token: a start that was ordered before may come after.
+/// A start that was ordered earlier can arrive after the report that nothing runs here under its token.
 #[tokio::test]
 async fn what_is_retired_is_started_by_nobody_again() {
     let stage = Stage::new(None);
@@ -201,13 +201,13 @@ async fn what_is_retired_is_started_by_nobody_again() {
     let smaller = supervisor.start(StartOrder { token: FencingToken(6), ..order(run()) }).await;
     assert!(matches!(smaller, Err(Error::StaleToken { .. })), "{smaller:?}");
 
-    // What runs goes on until it ends, and is not begun anew then.
+    // A running server continues until it exits, and is not started again afterwards.
     let next = FencingToken(8);
     supervisor.start(StartOrder { token: next, ..order(run()) }).await.unwrap();
     let event = timeout(PATIENCE, events.recv()).await.unwrap().unwrap();
     assert_eq!(event.token, next);
     supervisor.retire(&pay(), TOKEN).await.unwrap();
-    // Whoever was told of the end of an earlier run hears that this one is under way, and may start it again.
+    // A caller that received the exit of an earlier run learns that this one is in progress, and may start it again.
     assert!(!supervisor.retire_if_over(&pay(), next).await.unwrap());
     supervisor.stop(&pay(), next, StopMode::Force).await.unwrap();
     supervisor.start(StartOrder { token: next, ..order(run()) }).await.unwrap();
@@ -308,13 +308,13 @@ async fn shims_may_die_or_stop_and_the_proof_still_comes() {
     let (pay, stop) = (pay(), StopMode::Graceful { grace: PATIENCE });
     timeout(PATIENCE / 2, supervisor.stop(&pay, TOKEN, stop)).await.expect("in time").unwrap();
     assert!(!lives(status.init) && !lives(status.shim));
-    // Nor is init: stopped, it asks nobody, and is killed when the grace is over.
+    // Init is not needed either. A stopped init passes on no request, and is killed after the grace period.
     let again = supervisor.start(order(shell("exec sleep 60"))).await.unwrap();
     assert_eq!((again.attempt, again.already), (2, false));
     signal(stage.ask_shim("pay-0").init, Signal::STOP);
     let stop = StopMode::Graceful { grace: Duration::from_millis(50) };
     assert_eq!(supervisor.stop(&pay, TOKEN, stop).await.unwrap().exit, Exit::Signal(9));
-    // Nothing is left that would refuse the next copy.
+    // Nothing is left that would block the next instance.
     let token = FencingToken(8);
     supervisor.start(StartOrder { token, ..order(shell("exec sleep 60")) }).await.unwrap();
     supervisor.stop(&pay, token, StopMode::Force).await.unwrap();
@@ -368,7 +368,7 @@ async fn a_server_runs_as_the_user_it_names() {
     supervisor.start(order(spec)).await.unwrap();
     log_line(&supervisor, "done").await;
     assert!(log_line(&supervisor, "ids").await.starts_with(&format!("ids {NOBODY} ")));
-    // Its other credentials do not save it: init keeps ours.
+    // Running as another user does not protect the server, because init keeps the shim's credentials.
     let status = stage.ask_shim("pay-0");
     let process = open(status.init);
     signal(status.shim, Signal::KILL);
@@ -414,7 +414,7 @@ async fn a_shim_waits_before_it_is_needed_and_is_not_needed() {
     let spare = || waiting_shims(&stage);
     wait_for("shims that wait", PATIENCE, || (spare().len() == SPARE_SHIMS).then_some(()));
 
-    // One of them is taken, and says whose it is.
+    // One spare is taken, and then shows its server's name.
     let before = spare();
     let server = shell("echo path $PATH; exec sleep 1000");
     let _started = supervisor.start(order(server.clone())).await.unwrap();
@@ -433,7 +433,7 @@ async fn a_shim_waits_before_it_is_needed_and_is_not_needed() {
     let _started = supervisor.start(order(server)).await.unwrap();
     wait_for("others", PATIENCE, || (spare().len() == SPARE_SHIMS).then_some(()));
 
-    // They end with whoever would give them orders; the server does not.
+    // The spares exit with the supervisor, but the server does not.
     let shim = stage.ask_shim("pay-0").shim;
     drop((supervisor, events));
     wait_for("their end", PATIENCE, || spare().is_empty().then_some(()));

@@ -23,7 +23,7 @@ async fn records_that_a_power_cut_left_unreadable_are_in_nobodys_way() {
     let stage = Stage::new(None);
     let run = stage.path().join("run");
     fs::create_dir(&run).unwrap();
-    // Names without what was written under them, and another boot.
+    // Empty records from another boot, as a power loss leaves them.
     for name in ["pay-0.around", "pay-0.token", "pay-0.exit", "pay-0.live"] {
         fs::write(run.join(name), "").unwrap();
     }
@@ -33,7 +33,7 @@ async fn records_that_a_power_cut_left_unreadable_are_in_nobodys_way() {
     let (supervisor, ..) = supervise(&stage).await;
     supervisor.start(order(spec)).await.unwrap();
     timeout(PATIENCE, supervisor.stop(&pay(), TOKEN, StopMode::Force)).await.expect("it is given up").unwrap();
-    // Of this boot everything is kept.
+    // The records of this boot are all kept.
     drop(supervisor);
     let (supervisor, ..) = supervise(&stage).await;
     let old = supervisor
@@ -51,7 +51,7 @@ async fn a_disk_without_room_keeps_no_dead_server_here() {
     let (supervisor, _, mut events) = supervise(&stage).await;
     supervisor.start(order(spec)).await.unwrap();
     words(&mut events, "ready").await;
-    // Nothing can be written beside its records any more.
+    // Make every further write of a record fail.
     for name in ["pay-0.around.new", "pay-0.hook.new"] {
         fs::create_dir(stage.path().join("run").join(name)).unwrap();
     }
@@ -67,7 +67,7 @@ async fn a_shim_whose_agent_died_before_it_began_begins_nothing() {
     supervisor.start(order(shell(&format!("echo x >> {}; exec sleep 60", began.display())))).await.unwrap();
     words(&mut events, "ready").await;
     wait_for("the server's line", PATIENCE, || (lines(&began).len() == 1).then_some(()));
-    // What its shim was told, for others to say again.
+    // Keep the shim's order, to send it to other shims.
     let live = fs::read(stage.path().join("run/pay-0.live")).unwrap();
     let mut told: serde_json::Value = serde_json::from_slice(&live).unwrap();
     supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap();
@@ -81,7 +81,8 @@ async fn a_shim_whose_agent_died_before_it_began_begins_nothing() {
         shim.args(["shim", "--"]).stdin(Stdio::from(OwnedFd::from(theirs))).stdout(Stdio::null()).stderr(Stdio::null());
         (ours, shim.spawn().unwrap())
     };
-    // An init that outlives its shim does so by a moment only, with the server's lock. As our child it stays to be seen.
+    // An init outlives its shim only briefly, but holds the server's lock meanwhile. As a child of this process, it
+    // stays visible.
     set_child_subreaper(true).unwrap();
     let (_, mut shim) = start_a_shim(false);
     let ended = shim.wait().unwrap();
@@ -109,13 +110,13 @@ fn guard_of(agent: u32) -> Option<u32> {
     listed.into_iter().find(is_guard).filter(|pid| lives(*pid))
 }
 
-/// Who is gone, and in which order.
+/// Which processes are killed, and in which order.
 #[derive(Debug, PartialEq)]
 enum Gone {
     Agent,
     AgentStands,
     GuardThenAgent,
-    /// Nobody is left who could end the hook.
+    /// No process is left that could kill the hook.
     AgentThenGuard,
 }
 
@@ -130,12 +131,12 @@ async fn a_hook_ends_with_its_lease_whatever_became_of_its_agent() {
     }
 }
 
-/// Returns false if the lease was over before anybody was gone.
+/// Returns false if the lease expired before any process was killed.
 async fn is_ended_in_time(gone: &Gone, ttl: Duration) -> bool {
     let stage = Stage::new(None);
     let pids = stage.path().join("pids");
     let stays = "trap '' TERM; while :; do sleep 0.01; done";
-    // No subshell: `$$` would not name it, and nobody would end it.
+    // No subshell is used, because `$$` would not name it, and the test could not kill it.
     let hook = format!("{{ echo $$; sh -c 'echo $$; {stays}' & {stays}; }} >> {}", pids.display());
     let mut spec = shell("exec sleep 60");
     at_steps(&mut spec, &[HookStep::PreStart], &hook);

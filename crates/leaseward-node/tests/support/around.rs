@@ -6,8 +6,7 @@ use std::process::Command;
 use leaseward_state::server::{Hook, HookStep, Mount, ServerSpec};
 use leaseward_test_support::system_command;
 
-/// A file system of this test's own, so that nothing of the machine's is touched; gone when dropped, whatever is
-/// mounted on it.
+/// A file system of this test's own, so that the machine's are not touched. Dropping it removes it with all its mounts.
 pub(crate) struct Ground(PathBuf);
 
 impl Ground {

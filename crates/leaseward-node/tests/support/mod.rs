@@ -19,17 +19,17 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 
-/// How long anything may take on a bad day.
+/// The timeout of any test step, on a slow machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
-/// The user that stands for everybody without privileges.
+/// The ID of the unprivileged user.
 pub(crate) const NOBODY: u32 = 65_534;
 
 pub(crate) fn is_root() -> bool {
     nix::unistd::geteuid().is_root()
 }
 
-/// Waits for `found`, looking every millisecond.
+/// Polls `found` every millisecond, until it returns a value.
 pub(crate) fn wait_for<T>(what: &str, bound: Duration, mut found: impl FnMut() -> Option<T>) -> T {
     let until = BootInstant::now() + bound;
     loop {
@@ -41,7 +41,7 @@ pub(crate) fn wait_for<T>(what: &str, bound: Duration, mut found: impl FnMut() -
     }
 }
 
-/// A directory for one story, and who plays in it.
+/// The directory of one test, and the user that its processes run as.
 pub(crate) struct Stage {
     dir: tempfile::TempDir,
     user: Option<u32>,
@@ -78,7 +78,7 @@ impl Stage {
         Player { child, lines }
     }
 
-    /// Returns what the parts of a victim have stamped, once each has.
+    /// Returns the timestamps of a victim's parts, once each has written one.
     pub(crate) fn stamps_of_all(&self, n: usize) -> Vec<u64> {
         wait_for("all processes of the test server", PATIENCE, || {
             let stamps = self.stamps(n);
@@ -91,14 +91,14 @@ impl Stage {
         bytes.chunks_exact(8).map(|chunk| u64::from_le_bytes(chunk.try_into().unwrap())).collect()
     }
 
-    /// Returns how many parts still stamp: looks twice, a while apart.
+    /// Returns how many parts still write timestamps, by comparing two readings.
     pub(crate) fn survivors(&self, n: usize) -> usize {
         let before = self.stamps(n);
         std::thread::sleep(Duration::from_millis(30));
         before.iter().zip(self.stamps(n)).filter(|(before, after)| *before != after).count()
     }
 
-    /// Asks a server's shim how things are.
+    /// Requests the status of a server's shim.
     pub(crate) fn ask_shim(&self, server: &str) -> ShimStatus {
         let path = self.path().join(format!("run/{server}.sock"));
         let mut stream = UnixStream::connect(path).unwrap();
@@ -173,12 +173,12 @@ pub(crate) fn signal(pid: u32, signal: Signal) {
     let _ = kill_process(Pid::from_raw(i32::try_from(pid).unwrap()).unwrap(), signal);
 }
 
-/// Opens a process that surely lives.
+/// Opens a process that is known to be alive.
 pub(crate) fn open(pid: u32) -> OwnedFd {
     pidfd_open(Pid::from_raw(i32::try_from(pid).unwrap()).unwrap(), PidfdFlags::empty()).unwrap()
 }
 
-/// Waits until the kernel says that the process is over; returns when that was.
+/// Waits until the kernel reports that the process has exited, and returns the time.
 pub(crate) fn wait_for_end(process: &OwnedFd, bound: Duration) -> Option<BootInstant> {
     let until = BootInstant::now() + bound;
     loop {

@@ -52,7 +52,7 @@ pub(crate) fn order(spec: ServerSpec) -> StartOrder {
 }
 
 pub(crate) async fn supervise(stage: &Stage) -> (Supervisor, Vec<Adopted>, Receiver<NodeEvent>) {
-    // The last one of this story may still be letting go of the directory.
+    // The previous supervisor of this test may still hold the directory's lock.
     for _ in 0..1_000 {
         match Supervisor::open(config(stage)).await {
             Err(Error::Busy { .. }) => tokio::time::sleep(Duration::from_millis(1)).await,

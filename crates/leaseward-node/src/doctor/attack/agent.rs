@@ -18,7 +18,7 @@ use super::wires;
 use crate::os::clock::BootInstant;
 use crate::supervisor::{NodeConfig, StartOrder, Supervisor};
 
-/// Every round is a directory of its own.
+/// One token suffices, because every round has its own directory.
 const TOKEN: FencingToken = FencingToken(7);
 
 /// The name of a round's n-th server.
@@ -26,7 +26,7 @@ pub(super) fn server(n: usize) -> Result<ServerName, String> {
     ServerName::new(format!("pay-{n}")).map_err(|e| e.to_string())
 }
 
-/// Starts `count` victims and extends them until it is killed. Says `ready` once all execute.
+/// Starts `count` victims, and extends their deadlines until it is killed. Prints `ready` once all of them run.
 pub(super) fn main(
     dir: &str,
     count: &str,
@@ -34,7 +34,7 @@ pub(super) fn main(
     kind: &str,
     shim_arguments: &[&str],
 ) -> Result<(), String> {
-    // Whoever started it may die too; then the deadlines end the rest.
+    // Die with the parent process. The deadlines then end the servers.
     prctl::set_pdeathsig(Some(Signal::SIGKILL)).map_err(|e| format!("set the parent-death signal: {e}"))?;
     let number = |text: &str| text.parse::<u32>().map_err(|e| format!("{text}: {e}"));
     let time = |text: &str| number(text).map(|ms| Duration::from_millis(ms.max(5).into()));

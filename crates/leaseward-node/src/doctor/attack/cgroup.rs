@@ -13,10 +13,10 @@ pub struct Cgroup {
 }
 
 impl Cgroup {
-    /// Makes one.
+    /// Creates the cgroup.
     ///
     /// # Errors
-    /// Why this process cannot have one, in words.
+    /// Why this process cannot create one.
     pub fn make() -> Result<Self, String> {
         let read = |path: &str| fs::read_to_string(path).map_err(|e| format!("read {path}: {e}"));
         let root = mounted(&read("/proc/self/mounts")?).ok_or("no cgroup v2 hierarchy is mounted")?;
@@ -34,7 +34,7 @@ impl Cgroup {
         }
     }
 
-    /// Moves processes into it. Those that are over are passed by.
+    /// Moves processes into the cgroup, and skips those that have exited.
     pub(super) fn take(&self, pids: &[u32]) -> io::Result<()> {
         for pid in pids {
             match fs::write(self.path.join("cgroup.procs"), pid.to_string()) {
@@ -45,12 +45,12 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Freezes it; the kernel does it a moment later.
+    /// Requests a freeze, which the kernel completes a moment later.
     pub(super) fn freeze(&self) -> io::Result<()> {
         fs::write(self.path.join("cgroup.freeze"), "1")
     }
 
-    /// Returns whether everybody in it is frozen.
+    /// Returns whether every process in the cgroup is frozen.
     pub(super) fn is_frozen(&self) -> bool {
         let events = fs::read_to_string(self.path.join("cgroup.events")).unwrap_or_default();
         events.lines().any(|line| line == "frozen 1")

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 
-/// A PID namespace. While this is open its number is not given to another.
+/// A PID namespace. While it is open, its inode number cannot be reused.
 #[derive(Debug)]
 pub(super) struct Namespace {
     identity: (u64, u64),
@@ -19,7 +19,7 @@ impl Namespace {
         Ok(Self { identity: (found.dev(), found.ino()), _open: open })
     }
 
-    /// Returns its processes that are not over, in our own namespace's numbers.
+    /// Returns the live processes of the namespace, by their IDs in this process's namespace.
     pub(super) fn processes(&self) -> Vec<u32> {
         let inside = |pid: &u32| {
             let found = fs::metadata(format!("/proc/{pid}/ns/pid"));
@@ -29,7 +29,7 @@ impl Namespace {
     }
 }
 
-/// What matters of `/proc/<pid>/stat`.
+/// The relevant fields of `/proc/<pid>/stat`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Stat {
     pub(super) parent: u32,
@@ -37,12 +37,12 @@ pub(crate) struct Stat {
     pub(super) lives: bool,
 }
 
-/// Returns every process id there is.
+/// Returns the IDs of all processes.
 pub(super) fn pids() -> impl Iterator<Item = u32> {
     fs::read_dir("/proc").into_iter().flatten().filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
 }
 
-/// Returns what the kernel says of a process, if there is one.
+/// Returns the status of a process, if it exists.
 pub(super) fn stat(pid: u32) -> Option<Stat> {
     parse(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
 }

@@ -20,7 +20,7 @@ pub(super) struct DescendantReaper {
     before: BTreeSet<u32>,
 }
 
-/// Makes this process the parent of whoever loses its own, for as long as it lives.
+/// Makes this process a subreaper, so that it inherits orphaned descendants.
 pub(super) fn adopt() -> io::Result<()> {
     Ok(nix::sys::prctl::set_child_subreaper(true)?)
 }
@@ -30,10 +30,10 @@ impl DescendantReaper {
         Self { before: children().collect() }
     }
 
-    /// Kills and reaps every child that came since, until there is none.
+    /// Kills and reaps every child that was started since, until none is left.
     ///
     /// # Errors
-    /// Those who are still there when time is up: the kernel itself holds them.
+    /// The processes that remain after `bound`, which are blocked in the kernel.
     pub(super) fn end(&self, bound: Duration) -> Result<(), Vec<u32>> {
         let until = BootInstant::now() + bound;
         loop {

@@ -20,7 +20,7 @@ use crate::limits::{
 /// What an attack did to one server.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Trial {
-    /// How many of its processes ran on; of a fenced address: how many ways still let packets through.
+    /// The number of processes that survived. For a fenced address, the number of paths that still pass packets.
     pub survivors: usize,
     /// By how many milliseconds its last instruction, or its last packet, missed the deadline.
     pub epsilon_ms: f64,
@@ -28,7 +28,7 @@ pub struct Trial {
     pub real_time: bool,
 }
 
-/// Where rounds are held, one at a time.
+/// Runs attack rounds, one at a time.
 #[derive(Debug)]
 pub struct Arena {
     exe: PathBuf,
@@ -36,31 +36,31 @@ pub struct Arena {
     user: Option<u32>,
     shim_arguments: Vec<String>,
     rounds: AtomicU32,
-    /// How long the first deadline is, in milliseconds: longer once the machine was too busy for it.
+    /// The first deadline, in milliseconds. It grows if the machine was too busy to meet it.
     first_deadline_ms: AtomicU32,
 }
 
 impl Arena {
-    /// Returns an arena whose processes run `exe`, keep their files below `dir`, and are `user`'s, or the caller's.
-    /// From now on this process inherits whoever loses its parent.
+    /// Returns an arena whose processes run `exe` as `user`, or else as the caller, and keep their files below `dir`.
+    /// Makes this process a subreaper.
     ///
     /// # Errors
-    /// If the kernel refuses that.
+    /// The kernel refuses to make it one.
     pub fn new(exe: PathBuf, dir: PathBuf, user: Option<u32>) -> io::Result<Self> {
         offspring::adopt()?;
         let first_deadline_ms = AtomicU32::new(ATTACK_FIRST_DEADLINE.as_millis() as u32);
         Ok(Self { exe, dir, user, shim_arguments: Vec::new(), rounds: AtomicU32::new(0), first_deadline_ms })
     }
 
-    /// Gives shims another argument: to show that a broken one is noticed.
+    /// Passes an extra argument to the shims, to show that a broken shim is detected.
     #[must_use]
     pub fn with_shim_argument(mut self, argument: &str) -> Self {
         self.shim_arguments.push(argument.to_owned());
         self
     }
 
-    /// Carries out an attack on as many servers as `trials`, a few at a time. Blocks; ends soon after `abandon` is
-    /// set. No process is left behind. Call it on one thread, which lives on while it runs.
+    /// Runs an attack on `trials` servers, a few at a time. Blocks, and returns soon after `abandon` is set. No process
+    /// is left behind. The calling thread must stay alive throughout.
     ///
     /// # Errors
     /// Why there is no result; see [`Fault`].
@@ -109,7 +109,7 @@ impl Arena {
         let offspring = DescendantReaper::from_now();
         let fight = AttackRound { attack, servers, abandon, dir: &dir, cgroup: cgroup.as_ref(), wires: wires.as_ref() };
         let outcome = match &wires {
-            // The agent under attack dies with the thread that started it, so all of it is on one.
+            // The agent under attack dies with the thread that started it, so the whole round runs on one thread.
             Some(wires) => wires.on_host(|| fight.run(self)),
             None => fight.run(self),
         };

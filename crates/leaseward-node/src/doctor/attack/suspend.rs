@@ -17,7 +17,7 @@ use rustix::fs::{Access, access};
 use crate::limits::{ATTACK_SLEEP_MARGIN, ATTACK_SLEEP_SAMPLE};
 use crate::os::clock::BootInstant;
 
-/// How a machine can be put to sleep, and woken.
+/// The means to suspend and wake this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Suspend {
     state: PathBuf,
@@ -25,10 +25,10 @@ pub struct Suspend {
     alarm: PathBuf,
 }
 
-/// Returns how this machine can be put to sleep for a while.
+/// Checks that this machine can be suspended and woken again.
 ///
 /// # Errors
-/// Why it cannot, in words.
+/// Why it cannot.
 pub fn look() -> Result<Suspend, String> {
     look_at(Path::new("/sys"))
 }
@@ -36,7 +36,7 @@ pub fn look() -> Result<Suspend, String> {
 fn look_at(sys: &Path) -> Result<Suspend, String> {
     let (state, alarm) = (sys.join("power/state"), sys.join("class/rtc/rtc0/wakealarm"));
     let offers = fs::read_to_string(&state).unwrap_or_default();
-    // The lightest sleep stops all clocks but this one, as the deepest does, and more machines wake from it.
+    // The lightest sleep state stops the same clocks as the deepest, and more machines wake from it.
     let word = ["freeze", "mem"].into_iter().find(|word| offers.split_whitespace().any(|offer| offer == *word));
     let word =
         word.ok_or_else(|| format!("suspend is not supported: {} lists neither freeze nor mem", state.display()))?;
@@ -59,7 +59,7 @@ pub(super) struct SuspendInterval {
 }
 
 impl SuspendInterval {
-    /// Returns whether it slept at this moment.
+    /// Returns whether the machine was suspended at this moment.
     pub(super) fn covers(self, at: BootInstant) -> bool {
         self.from < at && at < self.to
     }
@@ -81,12 +81,12 @@ impl Suspend {
     }
 }
 
-/// Reads the clock again and again. Returns where it stepped furthest.
+/// Samples the boot clock continuously. Returns the longest gap between two samples.
 fn longest_gap(until: &AtomicBool) -> SuspendInterval {
     let mut before = BootInstant::now();
     let mut longest = SuspendInterval { from: before, to: before };
     loop {
-        // Once more after the end: the machine may have been asleep since the last look.
+        // Sample once more after the end, because the machine may have been suspended since the last sample.
         let is_last = until.load(Ordering::Relaxed);
         let now = BootInstant::now();
         if now.saturating_since(before) > longest.to.saturating_since(longest.from) {
@@ -105,10 +105,10 @@ struct Alarm<'a>(&'a Path);
 
 impl<'a> Alarm<'a> {
     fn set(path: &'a Path, after: Duration) -> io::Result<Self> {
-        // One that is set already refuses another.
+        // The kernel refuses a new alarm while one is set.
         fs::write(path, "0")?;
         let alarm = Self(path);
-        // It counts in whole seconds.
+        // The alarm counts in whole seconds.
         fs::write(path, format!("+{}", after.as_secs() + 1))?;
         Ok(alarm)
     }
@@ -162,7 +162,7 @@ mod tests {
         }
     }
 
-    /// Plain files in the place of the kernel's: nothing sleeps, so the gap covers no deadline, and that is noticed.
+    /// Plain files replace the kernel's, so nothing is suspended. The gap then covers no deadline, which is detected.
     #[test]
     fn the_alarm_is_set_for_the_sleep_and_taken_back() {
         let sys = sys(Some("freeze\n"), Some(0o600));

@@ -7,24 +7,24 @@ use serde::Serialize;
 
 use super::Trial;
 
-/// What one attack did.
+/// The results of one attack.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Cell {
     /// The attack.
     pub attack: String,
-    /// How many servers it was tried on.
+    /// The number of servers that were attacked.
     pub trials: usize,
-    /// How many processes of them ran on after the deadline.
+    /// The number of their processes that survived the deadline.
     pub survivors: usize,
-    /// By how many milliseconds the last instruction missed the deadline, in the middle of all trials; below zero: it
-    /// was not running when the deadline came.
+    /// The median time from the deadline to the last instruction, in milliseconds. A negative value means that the
+    /// server was not running at the deadline.
     pub epsilon_p50_ms: f64,
     /// The same in the worst trial.
     pub epsilon_max_ms: f64,
 }
 
 impl Cell {
-    /// Returns the sum of some trials.
+    /// Summarises the trials of one attack.
     #[must_use]
     pub fn of(attack: &str, trials: &[Trial]) -> Self {
         let mut epsilon: Vec<f64> = trials.iter().map(|trial| trial.epsilon_ms).collect();
@@ -49,7 +49,7 @@ pub struct Verdict {
     pub why_not_next: String,
 }
 
-/// Returns what a machine earns whose privileges allow `allowed`.
+/// Returns the fence level that the results justify, up to the level `allowed` by the machine's privileges.
 #[must_use]
 pub fn verdict(allowed: FenceLevel, cells: &[Cell]) -> Verdict {
     let because = |level, why_not_next: String| Verdict { level, why_not_next };
@@ -80,7 +80,7 @@ pub fn verdict(allowed: FenceLevel, cells: &[Cell]) -> Verdict {
 }
 
 impl Verdict {
-    /// Adds what the attack on the network fence has shown, or why there was none.
+    /// Adds the result of the attack on the network fence, or the reason why it was not run.
     #[must_use]
     pub fn with_packets(self, packets: Result<&Cell, &str>) -> Self {
         if self.level != FenceLevel::F2 {
@@ -102,7 +102,7 @@ impl Verdict {
         }
     }
 
-    /// Says what is known of the watchdog of F4, which no attack can earn.
+    /// Adds what is known of the watchdog for F4, which no attack can test.
     #[must_use]
     pub fn with_watchdog(mut self, fact: &str) -> Self {
         if self.level == FenceLevel::F3 {

@@ -13,18 +13,18 @@ use nix::sys::signal::SigSet;
 use super::WORD;
 use crate::os::clock::BootInstant;
 
-/// Main process, thread, child, daemon, daemon that forks on and on.
+/// A main process, a thread, a child, a daemon, and a daemon that forks continuously.
 pub(super) const FULL: &str = "full";
-/// The same with several that fork on and on.
+/// The same, with several daemons that fork continuously.
 pub(super) const SWARM: &str = "swarm";
-/// The same without any: who is there stays.
+/// The same, without a forking daemon, so that the set of processes is stable.
 pub(super) const STEADY: &str = "steady";
 /// The same, with addresses behind the network fence.
 pub(super) const FENCED: &str = "fenced";
 /// The same without the fence.
 pub(super) const FLOATING: &str = "floating";
 
-/// Returns how many parts of a victim stamp.
+/// Returns how many parts of a victim write timestamps.
 pub(super) fn slots(kind: &str) -> usize {
     if [STEADY, FENCED, FLOATING].contains(&kind) { 4 } else { 5 }
 }
@@ -50,7 +50,7 @@ pub(super) fn part(stamps: &str, part: &str) -> Result<(), String> {
     stubborn()?;
     match part {
         "child" => stamp_forever(&open(stamps)?, 2),
-        // Leaves the session, and its parent with it.
+        // Leaves the session, and is orphaned.
         "daemon" => {
             let _ = nix::unistd::setsid();
             spawn(stamps, "orphan")
@@ -59,7 +59,7 @@ pub(super) fn part(stamps: &str, part: &str) -> Result<(), String> {
             let _ = nix::unistd::setsid();
             stamp_forever(&open(stamps)?, 3)
         }
-        // Never the same process for long.
+        // Keeps replacing itself with a new process.
         "hopper" => {
             let _ = nix::unistd::setsid();
             stamp(&open(stamps)?, 4);
@@ -71,11 +71,11 @@ pub(super) fn part(stamps: &str, part: &str) -> Result<(), String> {
 
 fn stubborn() -> Result<(), String> {
     SigSet::all().thread_set_mask().map_err(|e| format!("block signals: {e}"))?;
-    // Whoever dies with its parent would not need a fence.
+    // A process that died with its parent would not need a fence.
     nix::sys::prctl::set_pdeathsig(None).map_err(|e| format!("clear the parent-death signal: {e}"))
 }
 
-/// Starts a part. It may go on until the kernel refuses; what it leaves behind is init's to reap.
+/// Starts a part, which may keep forking until the kernel refuses. Init reaps its orphans.
 fn spawn(stamps: &str, part: &str) -> Result<(), String> {
     let me = std::env::current_exe().map_err(|e| format!("locate the current executable: {e}"))?;
     let mut command = Command::new(me);

@@ -28,17 +28,17 @@ use crate::os::clock::BootInstant;
 
 const PROGRAMS: [&str; 4] = ["/usr/sbin/ip", "/sbin/ip", "/usr/bin/ip", "/bin/ip"];
 
-/// The interface of both.
+/// The name of the interface in both namespaces.
 const LINK: &str = "eth0";
 
-/// Where packets go at a fenced address.
+/// The port on the fenced addresses.
 const PORT: u16 = 7;
 
-/// The places of the machine and of its client in both subnets.
+/// The host numbers of the machine and its client in both subnets.
 const HOST: u8 = 1;
 const CLIENT: u8 = 2;
 
-/// The place of the first server's addresses.
+/// The host number of the first server's addresses.
 const FLOATING: u8 = 100;
 
 fn addresses(place: u8) -> [IpAddr; 2] {
@@ -57,16 +57,16 @@ pub(super) struct TestNetwork {
     client: File,
 }
 
-/// Finds out whether the network fence can be set up, in a namespace that is gone afterwards.
+/// Checks whether the network fence can be set up, in a temporary namespace.
 ///
 /// # Errors
-/// What is missing, in words.
+/// What is missing.
 pub(crate) fn try_fence() -> Result<(), String> {
     set_up_fence(&namespace().map_err(|fault| fault.to_string())?)
 }
 
 impl TestNetwork {
-    /// Makes them.
+    /// Creates the namespaces and the veth pair.
     ///
     /// # Errors
     /// [`Fault::LeftOut`] with what is missing.
@@ -83,12 +83,12 @@ impl TestNetwork {
         Ok(wires)
     }
 
-    /// Runs `work` on a thread of the machine's; processes that it starts are there too.
+    /// Runs `work` on a thread in the host's namespace. The processes that it starts inherit that namespace.
     pub(super) fn on_host<T: Send>(&self, work: impl FnOnce() -> Result<T, Fault> + Send) -> Result<T, Fault> {
         within(&self.host, work)?
     }
 
-    /// Starts to send from and to the addresses of so many servers.
+    /// Starts traffic from and to the addresses of this many servers.
     pub(super) fn traffic(&self, servers: usize) -> Result<Traffic<'_>, Fault> {
         let refused = |e: io::Error| Fault::Broken(format!("open a socket in the namespace: {e}"));
         let mut ways = Vec::new();
@@ -121,7 +121,7 @@ struct LastArrivals {
     inward: AtomicU64,
 }
 
-/// Packets each way at every address, until it is dropped.
+/// Traffic in both directions at every address, until this is dropped.
 #[derive(Debug)]
 pub(super) struct Traffic<'a> {
     wires: &'a TestNetwork,
@@ -150,7 +150,7 @@ impl<'a> Traffic<'a> {
         all.into_iter().all(|at| at.load(Ordering::Relaxed) > 0)
     }
 
-    /// Returns when the last packet of a server's addresses crossed, and how many ways are open now.
+    /// Returns when the last packet of a server's addresses crossed, and how many paths are open now.
     pub(super) fn of(&self, server: usize) -> (BootInstant, usize) {
         let own = self.seen.iter().filter(|(n, ..)| *n == server);
         let times = own.flat_map(|(.., crossed)| [&crossed.outward, &crossed.inward]);
@@ -169,8 +169,8 @@ impl<'a> Traffic<'a> {
         ip(&self.wires.host, &self.seen.iter().map(keep).collect::<String>())
     }
 
-    /// Asks for the owner of each address, as a neighbour does who means to claim it. Returns the servers with an
-    /// address that is answered for, each as often as it is. If that must be `all` of them, it is an error where not.
+    /// Probes each address, as a neighbour does before a claim. Returns a server once for each of its addresses that
+    /// gets a response. With `all`, an address without a response is an error.
     pub(super) fn answers(&self, all: bool) -> Result<Vec<usize>, Fault> {
         let asked = || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -210,7 +210,7 @@ impl Drop for Traffic<'_> {
 }
 
 impl PacketPath {
-    /// Sends a packet each way, and notes what arrives. The fence makes sending fail, which is no news.
+    /// Sends a packet in each direction, and records the arrivals. Send errors are expected, because of the fence.
     fn cross(&self) {
         let _ = self.host.send_to(b"out", (self.near, self.client_port()));
         let _ = self.client.send_to(b"in", (self.ip, PORT));
@@ -223,7 +223,7 @@ impl PacketPath {
     }
 }
 
-/// Notes when it was, after the packet has crossed: late rather than early.
+/// Reads the clock after a packet has crossed, so that the recorded time is late rather than early.
 fn arrived(socket: &UdpSocket, last: &AtomicU64) {
     while socket.recv(&mut [0; 8]).is_ok() {
         last.store(BootInstant::now().0, Ordering::Relaxed);
@@ -240,7 +240,7 @@ fn named(ip: IpAddr) -> FloatingAddress {
     }
 }
 
-/// Makes a network namespace that lives as long as what is returned, and whoever is in it.
+/// Creates a network namespace, which exists while the returned file is open or a process is in it.
 fn namespace() -> Result<File, Fault> {
     let make = || {
         unshare(CloneFlags::CLONE_NEWNET)?;
@@ -271,7 +271,7 @@ fn set_up_fence(space: &File) -> Result<(), String> {
     within(space, set_up).map_err(|fault| fault.to_string())?
 }
 
-/// Carries out lines of `ip` in a namespace.
+/// Runs a batch of `ip` commands in a namespace.
 fn ip(space: &File, lines: &str) -> Result<(), Fault> {
     let program = PROGRAMS.into_iter().find(|path| Path::new(path).exists());
     let program = program.ok_or_else(|| Fault::LeftOut("`ip` not found: install iproute2".into()))?;
@@ -292,7 +292,7 @@ fn ip(space: &File, lines: &str) -> Result<(), Fault> {
     Err(Fault::LeftOut(format!("ip: {}", words.lines().next().unwrap_or("no reason given"))))
 }
 
-/// Opens a socket at an address that need not be there yet.
+/// Opens a socket at an address that need not be assigned yet.
 fn open(at: SocketAddr) -> io::Result<UdpSocket> {
     let family = if at.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;

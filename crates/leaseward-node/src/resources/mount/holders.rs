@@ -7,8 +7,8 @@ use super::table;
 use crate::limits::HOLDERS_NAMED_MAX;
 use crate::os::process::processes;
 
-/// Returns who holds the mount at `point` busy, in words; empty if nobody was seen. Blocks for a look at every
-/// process.
+/// Describes the processes that keep the mount at `point` busy, or returns an empty string if none is found. Blocks
+/// while it scans all processes.
 pub(crate) fn holders(point: &Path) -> String {
     let inside = |path: &Path| path.starts_with(point);
     let mut found = Vec::new();

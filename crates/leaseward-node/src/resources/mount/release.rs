@@ -1,7 +1,8 @@
 //! The proof that a file system is no longer mounted on this machine.
 //!
 //! Invariants: a disk is identified by its device, at any path and in any mount namespace. A check that fails proves
-//! nothing. A file system without a disk, such as an NFS export, may have unrelated mounts, so only its own paths count.
+//! nothing. A file system without a disk, such as an NFS export, may have unrelated mounts, so only its own paths
+//! count.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
