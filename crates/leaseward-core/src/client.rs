@@ -58,7 +58,7 @@ pub struct Client {
 
 struct Shared {
     connector: Connector,
-    /// Clients made from one another share them: whatever one of them learns, all know.
+    /// Shared with the clients made from this one, so that all of them learn of a new node.
     addresses: Arc<Mutex<Vec<String>>>,
     next: AtomicUsize,
     connection: AsyncMutex<Option<Connection>>,
@@ -71,7 +71,7 @@ struct Shared {
     known: ClusterPin,
     lifecycle: Arc<Lifecycle>,
     renewers: lease::renewer::Renewers,
-    /// The voter inside this program that it asks, if there is one: it lives as long as somebody asks.
+    /// The embedded voter that this client uses, if any. It runs for as long as a client holds it.
     keeps: OnceLock<Arc<dyn Any + Send + Sync>>,
 }
 
@@ -124,7 +124,7 @@ impl Client {
         another
     }
 
-    /// Has something live for as long as this client, its clones, or those made from it.
+    /// Keeps `what` alive for as long as this client, its clones, or the clients made from it exist.
     pub(crate) fn keep(&self, what: Option<Arc<dyn Any + Send + Sync>>) {
         if let Some(what) = what {
             self.shared.keeps.set(what).ok();
@@ -141,7 +141,7 @@ impl Client {
         )
     }
 
-    /// Returns what it knows of its cluster's life. Clients made from one another share it.
+    /// Returns the client's pin of the cluster ID and generation. Clients made from one another share it.
     pub(crate) fn known(&self) -> &ClusterPin {
         &self.shared.known
     }
@@ -253,7 +253,7 @@ impl Client {
         self.ask_in_turn(ask, within).await.map(|(answer, _)| answer)
     }
 
-    /// As [`Client::ask_once`], and says whose turn it was.
+    /// As [`Client::ask_once`], and also returns the turn in which the request was sent.
     async fn ask_in_turn(&self, ask: &RpcRequest, within: Duration) -> Result<(RpcResponse, usize), CallError> {
         let connection = self.connection().await?;
         self.ask_on(&connection, ask, within).await
@@ -280,8 +280,8 @@ impl Client {
         answer.map(|answer| (answer, turn))
     }
 
-    /// As [`Client::ask_in_turn`], and a node that is silent costs about a second, however much patience there is for one that
-    /// answers slowly. Not for questions that wait at a node. Cancel safe.
+    /// As [`Client::ask_in_turn`], but gives up on an unresponsive node after about a second, however long the timeout
+    /// for a slow response is. Not for long polls. Cancel safe.
     pub(crate) async fn ask_heard(
         &self,
         ask: &RpcRequest,
@@ -295,7 +295,8 @@ impl Client {
         self.ask_heard_while(ask, within, within, |_| true).await
     }
 
-    /// As [`Client::ask_heard`], and only as long as `goes_on`, which is told `each` so often how many bytes came since.
+    /// As [`Client::ask_heard`], but gives up when `goes_on` returns false. It is called at intervals of `each`, with
+    /// the number of bytes received since the last call.
     pub(crate) async fn ask_heard_while(
         &self,
         ask: &RpcRequest,
@@ -349,7 +350,7 @@ impl Client {
             };
             let error = match answer {
                 Ok((RpcResponse::Failed { code, why }, turn)) if is_of_one_node(&code) => {
-                    // This node may be cut off, or kept out; another one may not be.
+                    // This node may be partitioned, quarantined or removed, so try another one.
                     self.rotate(turn).await;
                     no_use(code, why)
                 }
@@ -403,7 +404,7 @@ impl Client {
                 Ok((RpcResponse::Proposed(outcome), turn)) => match Outcome::into(outcome) {
                     Ok(committed) => return refused_or(committed),
                     Err(NotCommitted::Unknown) => {
-                        // This node cannot find out; another one may.
+                        // This node cannot determine the outcome, but another one may.
                         maybe_applied = true;
                         self.rotate(turn).await;
                     }
@@ -446,7 +447,7 @@ impl Client {
                 Ok(renewed)
             }
             (other, turn) => {
-                // It is not started yet, or kept out: it may be so for longer than any session lives.
+                // The node is still starting, or is quarantined or removed. That can last longer than any TTL.
                 self.rotate(turn).await;
                 Err(CallError::Broken(format!("unexpected response to a session renewal: {other:?}")))
             }
@@ -490,13 +491,13 @@ fn retire(slot: &mut Option<Connection>) {
     }
 }
 
-/// Returns whether this says something of the node that was asked, and nothing of the others: it knows no leader, or its data
-/// directory went back in time and it takes no part until somebody replaces it.
+/// Returns whether an error code concerns only the node that returned it: the node knows no leader, or its data
+/// directory was rolled back and it is quarantined until an operator replaces it.
 fn is_of_one_node(code: &str) -> bool {
     matches!(Code::parse(code), Some(Code::Unavailable | Code::Quarantined))
 }
 
-/// Returns what it means if no node is of more use.
+/// Returns the error to report if no other node does better.
 fn no_use(code: String, why: String) -> Error {
     if code == Code::Unavailable { Error::Unavailable("no leader".into()) } else { Error::Failed { code, why } }
 }
@@ -521,11 +522,11 @@ mod tests {
 
     use super::*;
 
-    /// A node that takes part, or is kept out.
+    /// A node that either serves requests or is quarantined.
     #[derive(Default)]
     struct Node {
         is_kept_out: bool,
-        /// What was proposed. Where there is too much at once the first is refused, and whatever is not about a server.
+        /// The proposed commands. When overloaded, the node refuses the first one, and any that is not about a server.
         proposed: Mutex<Vec<Command>>,
         is_busy: bool,
     }
@@ -575,7 +576,7 @@ mod tests {
         address
     }
 
-    /// The cluster would wait for the end of that server for ever.
+    /// If the report were dropped, the cluster would wait for that server's exit indefinitely.
     #[tokio::test]
     async fn a_report_that_a_busy_leader_refuses_is_sent_again() {
         let busy = Arc::new(Node { is_busy: true, ..Node::default() });
@@ -613,7 +614,7 @@ mod tests {
         reporter.abort();
     }
 
-    /// It is connected, answers quickly, and is of no use until an operator comes.
+    /// A quarantined node accepts connections and responds quickly, but serves nothing until an operator acts.
     #[tokio::test]
     async fn a_node_that_is_kept_out_keeps_nobody_from_the_others() {
         let (kept_out, well) = (node(true).await, node(false).await);
@@ -626,7 +627,7 @@ mod tests {
         let renews = client();
         renews.renew(Vec::new(), Duration::from_secs(5)).await.expect_err("of the first one");
         assert_eq!(renews.renew(Vec::new(), Duration::from_secs(5)).await.expect("of the next one"), Some(Vec::new()));
-        // Where there is no other one, it is said why.
+        // Without another node, the error gives the cause.
         let alone = Client::new(vec![kept_out.clone()], Transport::PlainLoopback);
         let error = alone.write_within(command(), Duration::from_millis(300)).await.expect_err("nobody takes it");
         assert_eq!(error.code(), "LW0603");

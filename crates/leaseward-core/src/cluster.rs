@@ -220,7 +220,7 @@ fn program() -> String {
     path.and_then(|path| Some(path.file_name()?.to_string_lossy().into_owned())).unwrap_or_else(|| "program".into())
 }
 
-/// What this program calls itself in `lease ls`.
+/// Returns this program's default owner name, as `lease ls` shows it.
 fn program_name() -> String {
     format!("{} (pid {})", program(), std::process::id())
 }

@@ -59,10 +59,10 @@ pub use self::in_flight::Arrivals;
 pub use self::ready::PreparedVersion;
 pub(crate) use self::ready::make as apply_delta;
 
-/// One question to a peer about blobs; a slow disk has to sync many of them.
+/// The timeout of a blob request to a peer. A slow disk may have to sync many blobs.
 const PEER_WITHIN: Duration = Duration::from_secs(30);
 
-/// A node's own content store, as the wire asks for it.
+/// Serves the blob requests of peers and clients from this node's store.
 pub(crate) struct LocalBlobs {
     store: Arc<BlobStore>,
     promises: Arc<GcPins>,
@@ -75,11 +75,11 @@ pub(crate) struct LocalBlobs {
 impl Blobs for LocalBlobs {
     fn missing<'a>(&'a self, from: Option<BlobSender>, digests: &'a [Digest]) -> BoxedFuture<'a, Vec<Digest>> {
         let (store, digests) = (Arc::clone(&self.store), digests.to_vec());
-        // Before they are looked for: what is said to be here stays.
+        // Pin before the lookup, so that a blob that is reported present cannot be collected.
         self.promises.keep(&digests);
         Box::pin(async move {
             let (all, giving) = (digests.clone(), self.arrivals.giving(from));
-            // Before they are looked for, too: none of them is asked for from then on.
+            // Register the push before the lookup too, so that this voter no longer fetches these blobs itself.
             giving.expect(&all).await;
             let look = move || store.settle().map(|()| store.missing(&digests));
             let Ok(Ok(missing)) = spawn_blocking(look).await else { return all };
@@ -139,7 +139,7 @@ impl Blobs for LocalBlobs {
             let _giving = self.arrivals.giving(from);
             let (turn, deltas) = (self.deltas.turn().await, Arc::clone(&self.deltas));
             let make = move || {
-                // It goes on if whoever gave it has gone.
+                // The permit moves into the task, which continues even if the request is cancelled.
                 let _turn = turn;
                 let opened = Delta::open(delta.as_slice())?;
                 ready::make(&store, delta.as_slice(), opened.next())?;
@@ -161,7 +161,7 @@ impl Blobs for LocalBlobs {
     }
 }
 
-/// Returns the first ones that fit one answer, and those that are not here.
+/// Returns the first blobs that fit in one response, and the digests of those that are missing.
 fn read_frames(store: &BlobStore, digests: &[Digest]) -> (Frames, Vec<Digest>) {
     let (mut frames, mut lacking, mut bytes) = (Vec::new(), Vec::new(), 0);
     for digest in digests {
@@ -198,7 +198,7 @@ fn answered(
 #[derive(Clone, Copy)]
 enum FetchScope {
     All,
-    /// A giver may take some over at any time.
+    /// Skips the blobs that another voter is pushing. A push can begin at any time.
     NotGiven,
 }
 
@@ -211,10 +211,10 @@ pub struct QuorumContent {
     home: Home,
     store: Arc<BlobStore>,
     promises: Arc<GcPins>,
-    /// For how long content that no version names stays.
+    /// How long content that no version references is kept.
     kept_for: Duration,
     deltas: Arc<Deltas>,
-    /// Told when somebody asks for what is not here yet.
+    /// Notified when a request needs content that is not here yet.
     asked: Arc<Notify>,
     recent: Arc<ManifestCache>,
     held: Arc<DurableRevision>,
@@ -224,11 +224,11 @@ pub struct QuorumContent {
     backlogs: Arc<Backlogs>,
     givings: Arc<OutgoingTransfers>,
     arrivals: Arrivals,
-    /// The revision up to which all was made here that can be, or was waited for in vain.
+    /// The revision up to which all deltas were applied here, as far as possible, or awaited until a timeout.
     made_up_to: Arc<AtomicU64>,
-    /// The states of which backups are being made.
+    /// The states that are being backed up.
     backups: Arc<Mutex<Vec<Weak<State>>>>,
-    /// The manifests of which the log says that they are not complete here, each with the code of the reason.
+    /// The manifests that were logged as incomplete on this node, each with the error code.
     said_to_lack: Arc<Mutex<BTreeSet<(Digest, String)>>>,
     lost: Arc<lost::LostVersions>,
 }
@@ -266,7 +266,7 @@ impl QuorumContent {
         Self { kept_for, ..self }
     }
 
-    /// Returns what answers peers and clients.
+    /// Returns the handler for the blob requests of peers and clients.
     pub(crate) fn local(&self) -> LocalBlobs {
         LocalBlobs {
             store: Arc::clone(&self.store),
@@ -295,7 +295,7 @@ impl QuorumContent {
         &self.arrivals
     }
 
-    /// Does something with the store, where it may block.
+    /// Runs `work` on the store, on a blocking thread.
     async fn with<T: Send + 'static>(
         &self,
         work: impl FnOnce(&BlobStore) -> leaseward_sync::Result<T> + Send + 'static,
@@ -341,19 +341,19 @@ impl QuorumContent {
         }
     }
 
-    /// As [`QuorumContent::get`], and waits for nothing to be made.
+    /// As [`QuorumContent::get`], but does not wait for a delta to be applied.
     async fn get_now(&self, digest: Digest) -> Result<Vec<u8>> {
         if let Ok(here) = self.with(move |store| store.get(digest)).await {
             return Ok(here);
         }
-        // Whatever the disk says: what is found damaged is here no more.
+        // Check after any read error, because the store drops a blob that it finds corrupt.
         let lacking = self.lacking(&[digest]).await;
         self.fetch(lacking).await?;
         self.with(move |store| store.get(digest)).await
     }
 
-    /// Waits until this voter has made these blobs, or all that was committed with its delta by now. Returns at once if nothing is left to
-    /// be made, and after a while whatever is.
+    /// Waits until this voter has these blobs, or has applied every delta that is committed so far. Gives up after
+    /// [`MADE_WITHIN`].
     async fn made(&self, wanted: &[Digest]) {
         let until = tokio::time::Instant::now() + MADE_WITHIN;
         let state = Arc::clone(&self.replica.published().borrow().state);
@@ -363,14 +363,14 @@ impl QuorumContent {
             versions.map(|version| (version.manifest, version.revision.0)).unzip();
         let newest = revisions.into_iter().max().unwrap_or(0);
         loop {
-            // A manifest alone does not say so: it may have been fetched without its chunks.
+            // A manifest alone proves nothing, because it may have been fetched without its chunks.
             let is_all_made =
                 newest <= self.made_up_to.load(Ordering::Acquire) && self.lacking(&manifests).await.is_empty();
             if is_all_made || self.lacking(wanted).await.is_empty() {
                 return;
             }
             if until <= tokio::time::Instant::now() {
-                // It may be fetching something large: not every blob that nobody has waits for that.
+                // The voter may be busy with a large fetch. Later requests for missing blobs must not all wait for it.
                 self.made_up_to.fetch_max(newest, Ordering::Release);
                 return;
             }
@@ -387,7 +387,7 @@ impl QuorumContent {
         self.manifest_beside(digest, None).await
     }
 
-    /// As [`QuorumContent::manifest`], and quicker if most of it is as in `other`.
+    /// As [`QuorumContent::manifest`], but faster if most entries equal those of `other`.
     async fn manifest_beside(
         &self,
         digest: Digest,
@@ -402,18 +402,18 @@ impl QuorumContent {
         }
     }
 
-    /// As [`QuorumContent::manifest_beside`], and waits for nothing to be made.
+    /// As [`QuorumContent::manifest_beside`], but does not wait for a delta to be applied.
     async fn manifest_now(&self, digest: Digest, other: Option<&Arc<EncodedManifest>>) -> Result<Arc<EncodedManifest>> {
         if let Some(tree) = self.recent.get(digest) {
             return Ok(tree);
         }
         let (text, recent, other) = (self.get_now(digest).await?, Arc::clone(&self.recent), other.cloned());
-        // A large one takes long, and renewals would wait for this thread.
+        // Parsing a large manifest is slow, and would delay the renewals on this thread.
         self.with(move |_| recent.read(text, digest, other.as_deref())).await
     }
 
-    /// Fetches blobs from the other voters, many at a time and from each of them. They are kept, and not durable yet.
-    /// Returns those that nobody gave.
+    /// Fetches blobs in concurrent batches, spread over the other voters. The blobs are stored, but not durable yet.
+    /// Returns those that no node supplied.
     async fn fetch(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
         self.fetch_those(digests, FetchScope::All).await
     }
@@ -442,7 +442,7 @@ impl QuorumContent {
                 running.spawn(async move { content.fetch_some(&order, some, asked).await });
             }
             match running.join_next().await {
-                // A disk that could not give something may give it now.
+                // A local read that failed earlier may succeed now.
                 None => return self.with(move |store| Ok(unreadable(store, lacking))).await,
                 Some(Ok(left)) => lacking.extend(left?),
                 Some(Err(error)) => {
@@ -463,14 +463,14 @@ impl QuorumContent {
         Ok(digests)
     }
 
-    /// As [`QuorumContent::fetch`]; what another voter is giving this one is waited for instead.
+    /// As [`QuorumContent::fetch`], but waits for the blobs that another voter is already pushing.
     async fn fetch_unless_given(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
         let _wanted = self.arrivals.want(&digests);
         let left = self.fetch_those(digests, FetchScope::NotGiven).await?;
         self.fetch(self.arrivals.after_givers(left).await).await
     }
 
-    /// As [`QuorumContent::fetch`]; what nobody gives may have to be made here first.
+    /// As [`QuorumContent::fetch`], and waits for deltas to supply the blobs that no other node has.
     async fn fetch_or_make(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
         let missing = self.fetch(digests).await?;
         if missing.is_empty() {
@@ -521,7 +521,7 @@ impl QuorumContent {
         Ok(left)
     }
 
-    /// Those who voted once may be the only ones that have something.
+    /// Returns the other nodes that do not vote. A former voter may be the only node that has a blob.
     fn others_who_do_not_vote(&self) -> Vec<NodeId> {
         let membership = self.replica.status().membership;
         let voters: BTreeSet<NodeId> = membership.voters.iter().flatten().copied().collect();
@@ -551,7 +551,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> leaseward_sync::Resu
     }
 }
 
-/// Returns those that cannot be read here.
+/// Returns the blobs that cannot be read from the store.
 fn unreadable(store: &BlobStore, mut digests: Vec<Digest>) -> Vec<Digest> {
     digests.retain(|digest| store.get(*digest).is_err());
     digests

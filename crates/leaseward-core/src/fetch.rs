@@ -30,10 +30,10 @@ use crate::limits::{
     ATTEMPT, DELTA_WITHIN, FLOWING_BYTES_MIN, FLOWING_WITHIN, REFUSED_FOR, SILENT_LOOK_EACH, SLOW_FOR,
 };
 
-/// One question for blobs, before another voter is asked.
+/// The timeout of a blob request, after which another voter is tried.
 const BLOBS_WITHIN: Duration = Duration::from_secs(20);
 
-/// A process that is dead has its machine refuse connections within this.
+/// If a voter's process is dead, its machine refuses a connection within this time.
 const DEAD_WITHIN: Duration = Duration::from_millis(250);
 
 /// The content of a voter in this process, which needs no transfer.
@@ -57,33 +57,34 @@ pub(crate) struct FromVoters {
     /// Returns the voter of this process, while one runs.
     here: Box<dyn Fn() -> Option<Box<dyn LocalVoter>> + Send + Sync>,
     voters: Mutex<BTreeMap<String, Arc<Voter>>>,
-    /// [`BLOBS_WITHIN`], but in tests.
+    /// [`BLOBS_WITHIN`], except in tests.
     blobs_within: Duration,
-    /// Added to every turn.
+    /// Shifts the start of the round-robin.
     offset: usize,
 }
 
-/// One of them.
+/// One voter, with what is known of its health.
 struct Voter {
     address: String,
     client: Client,
-    /// Whether it is on this machine.
+    /// Whether the voter is on this machine.
     is_here: bool,
-    /// Since it was found silent: when it is listened for again.
+    /// Set while the voter is unresponsive: when to probe it next.
     silent: Mutex<Option<Instant>>,
-    /// Until then it is asked last: what it gave was refused.
+    /// The voter returned wrong content, and is tried last until this time.
     refused: Mutex<Option<Instant>>,
-    /// Until then it counts as slow.
+    /// The voter counts as slow until this time.
     slow: Mutex<Option<Instant>>,
-    /// Whether its connection broke when it was asked last.
+    /// Whether the connection broke during the last request.
     is_gone: AtomicBool,
 }
 
 impl Voter {
-    /// Asks it. After `within` it is left, unless bytes come and none of those who would be asked `next` may be quicker. Whether it is silent
-    /// or slow is remembered.
+    /// Sends a request, and records whether the voter is unresponsive or slow. Gives up after `within`, unless bytes
+    /// are arriving and none of the voters in `next` may be faster.
     async fn ask(&self, ask: &RpcRequest, within: Duration, next: &[Arc<Self>]) -> Result<RpcResponse, CallError> {
-        // Twice, so that all who share a slow link are known for slow before the first is left.
+        // Progress is checked twice, so that all voters behind a slow link are marked slow before the first is
+        // abandoned.
         let (began, each, mut is_first) = (Instant::now(), within / 2, true);
         let goes_on = |bytes: u64| {
             let flows = bytes as f64 >= FLOWING_BYTES_MIN as f64 * each.as_secs_f64();
@@ -97,9 +98,9 @@ impl Voter {
         match &answer {
             Ok(_) => *self.silence() = None,
             Err(CallError::Silent) => self.fell_silent(),
-            // Where its packets are lost, no connection comes about.
+            // A connection that takes this long to fail means that packets are being lost.
             Err(CallError::Broken(_)) if began.elapsed() > DEAD_WITHIN => self.fell_silent(),
-            // Whoever is dead costs no time, and whoever is slow is heard.
+            // A dead voter fails at once, and a slow one does respond, so neither counts as unresponsive.
             Err(_) => {}
         }
         answer
@@ -111,7 +112,7 @@ impl Voter {
         }
     }
 
-    /// Returns whether it was silent when it was asked last. It is listened for now and then, beside what others are asked.
+    /// Returns whether the voter failed to respond to its last request. Such a voter is probed in the background.
     fn is_silent(self: &Arc<Self>) -> bool {
         let mut silent = self.silence();
         let Some(look_at) = silent.as_mut() else { return false };
@@ -134,7 +135,7 @@ impl Voter {
         }
     }
 
-    /// Returns whether something that it gave was refused lately.
+    /// Returns whether the voter has recently returned wrong content.
     fn is_refused(&self) -> bool {
         self.refusal().take_if(|until| *until <= Instant::now());
         self.refusal().is_some()
@@ -178,13 +179,13 @@ impl FromVoters {
         Self { offset: leaseward_raft_proto::runtime::random::unique() as usize, ..self }
     }
 
-    /// Returns them, with what a voter of this process holds.
+    /// Adds a voter in this process as a source.
     pub(crate) fn beside<V: LocalVoter>(self, here: impl Fn() -> Option<V> + Send + Sync + 'static) -> Self {
         Self { here: Box::new(move || here().map(|here| Box::new(here) as _)), ..self }
     }
 
-    /// Returns the voters: first those on this machine, from the one whose turn it is; then those that are slow, or
-    /// silent; last those that gave what was refused.
+    /// Returns the voters in order of preference: those on this machine, the other healthy ones, slow ones,
+    /// unresponsive ones, and those that returned wrong content. `turn` rotates each group.
     fn voters(&self, turn: usize) -> Vec<Arc<Voter>> {
         let mut voters = self.voters.lock().unwrap_or_else(PoisonError::into_inner);
         for address in self.client.addresses() {
@@ -219,9 +220,9 @@ impl FromVoters {
 /// The requested blobs in a voter's response, or why there are none.
 enum FetchOutcome {
     Blobs(Vec<(Digest, Blob)>),
-    /// Nothing, as may be.
+    /// The voter lacks the blobs, which is legitimate.
     Lacks(String),
-    /// Nothing, and something else.
+    /// The voter returned something other than what was requested.
     Wrong(&'static str),
 }
 
@@ -299,7 +300,7 @@ impl Source for FromVoters {
 
     fn read_here(&self, digest: Digest) -> Option<Blob> {
         let read = (self.here)()?.store().get_stored(digest);
-        // It was collected since, or is damaged: others are asked.
+        // The blob may have been collected since, or be corrupt. Other voters are tried then.
         let frame =
             read.inspect_err(|error| debug!(%digest, %error, "failed to read a blob from the local voter")).ok()?;
         Some(Blob::Frame(frame.into()))
@@ -324,7 +325,7 @@ impl Source for FromVoters {
             let (voters, ask) = (self.voters(0), RpcRequest::Delta { set: set.clone(), base, next });
             for (at, voter) in voters.iter().enumerate() {
                 match voter.ask(&ask, DELTA_WITHIN, &voters[at + 1..]).await {
-                    // The voter here was away when this member was: it may lack the version, too.
+                    // The local voter was offline together with this member, so it may lack the version too.
                     Ok(RpcResponse::Delta(None)) if voter.is_here && may_lag => may_lag = false,
                     Ok(RpcResponse::Delta(delta)) => {
                         return delta.map(|given| GivenBy { who: voter.address.clone(), given });
@@ -380,7 +381,7 @@ mod tests {
         let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
         let source = FromVoters::of(&Client::new(vec![gone, living], Transport::PlainLoopback));
         let began = Instant::now();
-        // With either of them asked first.
+        // Each of the voters is tried first once.
         for turn in [0, 1] {
             assert_eq!(source.fetch_many(&[Digest([7; 32])], turn).await.unwrap().given.len(), 1);
         }
@@ -389,7 +390,7 @@ mod tests {
         assert!(after < BLOBS_WITHIN / 4, "it took {after:?}");
     }
 
-    /// A voter that takes questions and says nothing, until it is told to.
+    /// A voter that accepts requests, but responds only once the test allows it.
     struct Mute(tokio::sync::watch::Receiver<bool>);
 
     impl Serve for Mute {
@@ -428,7 +429,7 @@ mod tests {
         let source = FromVoters::of(&Client::new(addresses.to_vec(), Transport::PlainLoopback));
         let silent = |source: &FromVoters| source.voters(0).last().map(|voter| voter.silence().is_some());
         let mut took = Vec::new();
-        // Each of them is asked first, several times.
+        // Each voter is tried first several times.
         for turn in 0..6 {
             let began = Instant::now();
             assert_eq!(source.fetch_many(&[Digest([7; 32])], turn).await.unwrap().given.len(), 1);
@@ -439,7 +440,7 @@ mod tests {
         assert_eq!(silent(&source), Some(true));
         speak.send_replace(true);
         let heard = async {
-            // Nobody but the fetches of a member looks after it.
+            // Only a member's fetches trigger the probes of an unresponsive voter.
             while silent(&source) == Some(true) {
                 source.fetch_many(&[Digest([7; 32])], 0).await.unwrap();
                 tokio::task::yield_now().await;
@@ -452,7 +453,7 @@ mod tests {
     /// Bytes of each blob of a [`Large`] voter.
     const LARGE_BYTES: usize = 64 << 10;
 
-    /// A voter that has every blob, and counts how many it gave.
+    /// A voter that has every blob, and counts those that it has served.
     #[derive(Default)]
     struct Large(AtomicUsize);
 
@@ -474,7 +475,7 @@ mod tests {
         fn gone(&self, _: &Hello) {}
     }
 
-    /// Returns a source of voters behind links that take so long for a blob, with a second for each question.
+    /// Returns a source whose voters are behind links with these delays per blob. Each request has a 1 s timeout.
     async fn behind_links(voter: &Arc<Large>, links: &[Duration]) -> FromVoters {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, mut addresses) = (listener.local_addr().unwrap(), Vec::new());
@@ -492,7 +493,7 @@ mod tests {
                         while let Ok(count @ 1..) = says.read(&mut some).await
                             && told.write_all(&some[..count]).await.is_ok()
                         {
-                            // Even no time would be a tick of the timer.
+                            // Even a zero sleep would take a timer tick.
                             if !takes.is_zero() {
                                 tokio::time::sleep(takes / 64).await;
                             }
@@ -527,7 +528,7 @@ mod tests {
         assert_eq!(voter.0.load(Ordering::Relaxed), 4, "one in vain");
     }
 
-    /// A voter that gives what nobody asked for.
+    /// A voter that returns unrequested blobs.
     struct Liar;
 
     impl Serve for Liar {
@@ -573,7 +574,7 @@ mod tests {
         let error = alone.fetch_many(&wanted, 0).await.unwrap_err();
         assert!(error.why.contains(&lying) && error.why.contains("none of the requested blobs"), "{error}");
         serving.iter().for_each(tokio::task::JoinHandle::abort);
-        // Wrong bytes are seen by whoever verifies them; and nothing is refused for ever.
+        // The caller detects wrong bytes when it verifies them. No voter stays at the end of the list for ever.
         both.refuse(&honest, "its content has another name");
         assert!(both.voters(0).iter().all(|voter| voter.is_refused()));
         tokio::time::pause();

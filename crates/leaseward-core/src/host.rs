@@ -114,8 +114,8 @@ impl Cluster {
         Ok(Self::with_client(client))
     }
 
-    /// Runs an agent on threads of its own: this machine then runs servers and syncs config sets, and its certificate is
-    /// renewed. Get `config` from [`agent_config`].
+    /// Runs an agent on threads of its own: this machine then runs servers and syncs config sets, and its certificate
+    /// is renewed. Get `config` from [`agent_config`].
     ///
     /// # Errors
     /// As [`Agent::open`]. `LW0403` if the handle uses an access token or another member's certificate, and `LW0104` if

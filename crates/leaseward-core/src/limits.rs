@@ -351,11 +351,11 @@ pub(crate) const ALERT_RESEND_EACH: Duration = Duration::from_secs(30);
 #[cfg(feature = "server")]
 pub(crate) const PINNED_CERTIFICATES_MAX: usize = 8;
 
-/// The pause between two looks of the leader for problems.
+/// The pause between two of the leader's checks for problems.
 #[cfg(feature = "server")]
 pub(crate) const PROBLEM_ROUND: Duration = Duration::from_secs(1);
 
-/// The longest such pause, in a cluster where a look takes long.
+/// The longest such pause, in a cluster where a check takes long.
 #[cfg(feature = "server")]
 pub(crate) const PROBLEM_ROUND_MAX: Duration = Duration::from_secs(10);
 
@@ -367,11 +367,11 @@ pub(crate) const PROBLEM_GONE_AFTER: Duration = Duration::from_secs(5);
 #[cfg(feature = "server")]
 pub(crate) const PROBLEM_GONE_AFTER_MAX: Duration = Duration::from_secs(900);
 
-/// How often a critical problem is recalled. Alertmanager has the same default.
+/// How often the reminder of a critical problem is sent. Alertmanager has the same default.
 #[cfg(feature = "server")]
 pub(crate) const REMIND_CRITICAL_EACH: Duration = Duration::from_secs(4 * 3_600);
 
-/// How often any other problem is recalled.
+/// How often the reminder of any other problem is sent.
 #[cfg(feature = "server")]
 pub(crate) const REMIND_EACH: Duration = Duration::from_secs(86_400);
 
@@ -387,7 +387,7 @@ pub(crate) const SURVEY_WITHIN: Duration = Duration::from_millis(500);
 #[cfg(feature = "server")]
 pub(crate) const LOCAL_CHECK_EACH: Duration = Duration::from_secs(5);
 
-/// The shortest time between two such checks, and between two looks for a changed receiver.
+/// The shortest time between two such checks, and between two checks for a changed receiver.
 #[cfg(feature = "server")]
 pub(crate) const LOCAL_CHECK_PAUSE: Duration = Duration::from_millis(50);
 

@@ -33,11 +33,11 @@ use self::survey::Survey;
 /// What the problems are derived from.
 #[derive(Clone, Copy)]
 pub struct Sources<'a> {
-    /// The node that looks.
+    /// The node that checks.
     pub replica: &'a Replica,
     /// The state.
     pub state: &'a State,
-    /// What the nodes have just said.
+    /// The latest responses of the nodes.
     pub survey: &'a Survey,
     /// The config versions whose content is lost.
     pub lost_versions: &'a [(SetName, u64)],

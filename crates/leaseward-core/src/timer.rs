@@ -173,7 +173,8 @@ impl TimerRequest {
     /// The handler's future is dropped at the timeout, and before its lease can expire.
     ///
     /// # Errors
-    /// [`Error::Refused`] if an option is invalid, the timer has a command, or this handle already has a handler for it.
+    /// [`Error::Refused`] if an option is invalid, the timer has a command, or this handle already has a handler for
+    /// it.
     pub async fn spawn<F>(self, handler: impl Fn(TimerRun) -> F + Send + Sync + 'static) -> Result<TimerHandle>
     where
         F: Future<Output = Result<(), BoxError>> + Send + 'static,

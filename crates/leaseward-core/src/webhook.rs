@@ -101,7 +101,8 @@ pub(crate) fn read_files(spec: &ReceiverSpec) -> Result<ReceiverSpec, String> {
     Ok(filled)
 }
 
-/// Runs work that may block on files or DNS. A hung one neither fills the runtime's blocking pool nor delays its shutdown.
+/// Runs work that may block on files or DNS. A hung one neither fills the runtime's blocking pool nor delays its
+/// shutdown.
 pub(crate) async fn on_own_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
     static THREADS: Semaphore = Semaphore::const_new(WEBHOOK_THREADS_MAX);
     let permit = THREADS.try_acquire().map_err(|_| "earlier attempts are still blocked on a file or on DNS")?;

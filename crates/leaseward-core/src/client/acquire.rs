@@ -20,7 +20,8 @@ use crate::client::lease::{Lease, Timing};
 use crate::error::{Error, Result};
 use crate::limits::{ATTEMPT, QUEUE_RETRY, RENEWAL_HEADROOM, RENEWALS_PER_TTL, TIMEOUT_MAX, TTL, WRITE_WITHIN};
 
-/// The options for acquiring a lease, from [`Cluster::lease`](crate::Cluster::lease). Each acquisition opens its own session.
+/// The options for acquiring a lease, from [`Cluster::lease`](crate::Cluster::lease). Each acquisition opens its own
+/// session.
 #[derive(Clone)]
 pub struct LeaseRequest {
     pub(crate) client: Client,

@@ -57,7 +57,8 @@ impl Client {
         }
     }
 
-    /// Reads a machine's duties in replicas. Returns `None` if the node is too old, so that the cluster has no replicas.
+    /// Reads a machine's duties in replicas. Returns `None` if the node is too old, so that the cluster has no
+    /// replicas.
     pub(crate) async fn replica_view(
         &self,
         negotiator: &mut Negotiator,
@@ -118,10 +119,10 @@ impl Client {
         Ok(response)
     }
 
-    /// Returns whether a machine is drained, once that is not what it knows, or after ten seconds.
+    /// Long-polls whether a machine is drained. Returns when that differs from `known`, or after ten seconds.
     ///
     /// # Errors
-    /// [`CallError`], also of a node of an earlier release.
+    /// [`CallError`], also if the node runs an earlier release.
     pub(crate) async fn is_drained(&self, machine: &MachineName, known: bool) -> Result<bool, CallError> {
         let ask = RpcRequest::Drained { machine: machine.clone(), known };
         match self.ask_in_turn(&ask, Duration::from_secs(12)).await? {
@@ -172,7 +173,7 @@ impl Client {
         own.call(&request, ATTEMPT).await.map(drop)
     }
 
-    /// Returns whether the connected node answers within this. If not, the next question goes to another one.
+    /// Returns whether the connected node responds in time. If not, the next request goes to another node.
     pub(crate) async fn is_heard(&self, within: Duration) -> bool {
         self.ask_once(&RpcRequest::Ping, within).await.is_ok()
     }

@@ -4,8 +4,8 @@
 //! Invariant: elapsed time includes suspend (boot clock), is not slowed by slewing (raw clock), and includes forward
 //! steps (wall clock). The leader needs the opposite: a clock that never runs fast.
 //!
-//! A forward step is either a correction, or the only sign that a virtual machine was paused. So the keepalive defers it
-//! for a short time, in which a renewal tells the two apart. Without a running keepalive, the step counts.
+//! A forward step is either a correction, or the only sign that a virtual machine was paused. So the keepalive defers
+//! it for a short time, in which a renewal tells the two apart. Without a running keepalive, the step counts.
 //!
 //! Pausing a virtual machine stops all three clocks. Only fencing tokens protect against that.
 
@@ -169,11 +169,11 @@ mod tests {
         }
     }
 
-    /// The rule, broken: a holder that counted from the answer would believe in what somebody else has.
+    /// Breaks the rule: a holder that counted from the response would rely on a lease that another client holds.
     #[test]
     fn counted_from_the_answer_two_would_believe() {
         let ttl = Duration::from_millis(1_000);
-        // Sent at 0, with the leader at 10, answered at 900: the leader may grant it again 1000 ms after 10.
+        // Sent at 0, received by the leader at 10, answered at 900. The leader may grant the lease again at 1010.
         let (sent, answered) = (moment(0, 0, 0), moment(900, 900, 900));
         let regranted = moment(1_010, 1_010, 1_010);
         assert!(Validity::from_send(sent, ttl).remaining_at(&regranted).is_zero());
@@ -181,7 +181,7 @@ mod tests {
         assert!(!mutant.remaining_at(&regranted).is_zero(), "the mutant believes 888 ms too long");
     }
 
-    /// And without the margin for the clocks' rates: a holder's clock that is slow by r, a leader's that is fast by r.
+    /// Breaks the rule by omitting the rate margin: the holder's clock is slow by r, and the leader's is fast by r.
     #[test]
     fn without_the_margin_a_slow_clock_believes_too_long() {
         let ttl = Duration::from_secs(1_000);

@@ -16,7 +16,7 @@ use leaseward_state::Code;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-/// That somebody else answers is told so often, however often it is met.
+/// The shortest interval between two warnings that another cluster responds.
 const TOLD_EACH: Duration = Duration::from_secs(60);
 
 /// The cluster and generation that a client is bound to. Clones share it.
@@ -26,11 +26,11 @@ pub(crate) struct ClusterPin(Arc<Mutex<Inner>>);
 #[derive(Debug, Default)]
 struct Inner {
     cluster: Option<u128>,
-    /// Where it is remembered, if anywhere.
+    /// The file in which the pin is persisted, if any.
     file: Option<PathBuf>,
     /// The ID was read from the file, so the client connects without comparing its addresses.
     is_remembered: bool,
-    /// When it was told that somebody else answers.
+    /// When the last warning about another cluster was logged.
     told: Option<Instant>,
 }
 
@@ -40,7 +40,7 @@ impl ClusterPin {
     /// the directory before it opens a session.
     ///
     /// # Errors
-    /// What the operating system says; a file that does not hold what it should.
+    /// An I/O error, or a malformed file.
     pub(crate) fn remember_in(&self, file: PathBuf) -> io::Result<()> {
         let mut inner = self.lock();
         match fs::read_to_string(&file) {
@@ -69,15 +69,15 @@ impl ClusterPin {
         std::mem::take(&mut self.lock().is_remembered)
     }
 
-    /// Returns whether this is the cluster that it knows.
+    /// Returns whether the client is pinned to this cluster.
     pub(crate) fn is_of(&self, cluster: u128) -> bool {
         self.lock().cluster == Some(cluster)
     }
 
-    /// Meets a cluster, and says whether it may be spoken with.
+    /// Checks a node's cluster ID against the pin, and advances the pin to a later generation.
     ///
     /// # Errors
-    /// [`CallError::Broken`] if not: another address may lead to the right one.
+    /// [`CallError::Broken`] if the client must not use that node. Another address may lead to the right cluster.
     pub(crate) fn meet(&self, cluster: u128) -> Result<(), CallError> {
         let mut inner = self.lock();
         let meeting = inner.cluster.map(|known| ClusterId::of(known).meets(ClusterId::of(cluster)));
@@ -90,7 +90,8 @@ impl ClusterPin {
                         "the cluster was restored from a backup; switching to the new generation"
                     );
                 }
-                // Before anything is asked of it: an agent that is started again must not go back.
+                // Persisted before the first request, so that a restarted agent does not return to the earlier
+                // generation.
                 if let Some(file) = &inner.file
                     && let Err(error) = write(file, cluster)
                 {
@@ -112,12 +113,12 @@ impl ClusterPin {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // A panic while it was held cannot leave it half-changed.
+        // A panic under the lock cannot leave the pin inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Writes the file, whole or not at all.
+/// Replaces the file atomically.
 fn write(file: &Path, cluster: u128) -> io::Result<()> {
     let temporary = file.with_extension("tmp");
     let mut out = File::create(&temporary)?;
@@ -127,7 +128,7 @@ fn write(file: &Path, cluster: u128) -> io::Result<()> {
     sync_names(file)
 }
 
-/// Makes the names durable that are beside a file, and its own.
+/// Syncs a file's directory, which makes all names in it durable.
 fn sync_names(file: &Path) -> io::Result<()> {
     file.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }
@@ -153,7 +154,7 @@ mod tests {
         assert!(known.meet(stranger.id()).is_err());
         assert!(known.meet(second.id()).is_ok(), "the restored cluster takes it over");
         for _ in 0..3 {
-            // Both answer, in turn.
+            // The two generations respond alternately.
             assert!(known.meet(first.id()).is_err(), "back to the life before");
             assert!(known.meet(second.id()).is_ok());
             assert!(known.meet(twin.id()).is_err(), "the same backup, restored elsewhere");

@@ -170,7 +170,7 @@ impl Keeper {
         let mut standing = self.standing.clone();
         let before = standing.borrow_and_update().renewals;
         self.now.notify_one();
-        // Two: an answer may be under way whose renewal was sent before this call.
+        // Wait for two responses, because the first may belong to a renewal that was sent before this call.
         let answered = standing.wait_for(|standing| standing.over || standing.renewals >= before + 2);
         tokio::pin!(answered);
         let half = tokio::time::sleep(within);
@@ -199,7 +199,7 @@ async fn watch_clock(publish: &watch::Sender<SessionStatus>, renew: &Notify, int
     }
 }
 
-/// The shortest time that an answer to a renewal gets, however short the time to live is.
+/// The minimum timeout of a renewal, however short the TTL is.
 pub(super) const ANSWERED_WITHIN_MIN: Duration = Duration::from_millis(100);
 
 /// Returns the delay after a failed renewal.
@@ -220,8 +220,8 @@ async fn keep(
         let period = ttl / RENEWALS_PER_TTL;
         let next = Instant::now() + period;
         let renewal = Renewal { session, known: publish.borrow().held_revision };
-        // Slower than this is as good as lost, and another node may be quicker: whoever is tied to a node that lost its
-        // power must be heard elsewhere before it is suspected.
+        // A slower response counts as lost. If the node has lost power, the renewal must reach another one before the
+        // leader suspects this session.
         match client.renew(vec![renewal], period.max(ANSWERED_WITHIN_MIN)).await {
             Ok(Some(answers)) => match answers.into_iter().next() {
                 Some(alive @ Renewed::Alive { .. }) => publish.send_modify(|standing| {

@@ -33,7 +33,7 @@ use crate::limits::{COLLECT_EACH, DELTA_WITHIN, MAKE_AFTER, MAKE_AFTER_MEMBERS, 
 type VersionKeys = BTreeSet<VersionKey>;
 
 impl QuorumContent {
-    /// Makes and fetches what committed versions name, and removes what none does, until it is dropped.
+    /// Builds or fetches the content of committed versions, and collects unreferenced blobs, until cancelled.
     pub(crate) async fn catch_up(self) {
         let mut objects = self.replica.objects();
         let mut seen = VersionKeys::new();
@@ -43,7 +43,7 @@ impl QuorumContent {
         loop {
             match self.with(|store| Ok(store.losses())).await {
                 Ok(now) if now != losses => {
-                    // Whatever was here may be gone.
+                    // The store has lost blobs, so every version must be checked again.
                     seen.clear();
                     losses = now;
                 }
@@ -55,17 +55,18 @@ impl QuorumContent {
             let state = objects.state();
             let before = seen.clone();
             if !self.complete(&state, &mut seen).await {
-                // Not at every change of the state: on a full disk nothing comes of it but load and words.
+                // Do not retry at every state change: on a full disk that would only add load and log lines.
                 sleep(Duration::from_secs(1)).await;
                 self.promises.grow(self.kept_for, Instant::now());
                 if collect_at <= Instant::now() {
                     collect_at = Instant::now() + COLLECT_EACH.min(self.kept_for / 2);
-                    // On a full disk what no version names may be all that is in the way.
+                    // On a full disk, collecting unreferenced blobs may free enough space.
                     self.collect_and_say().await;
                 }
                 continue;
             }
-            // Members on this disk sync their trees in this very moment, and one sync is enough for several versions.
+            // The sync is delayed: members on this disk are syncing their trees now, and one sync covers several
+            // versions.
             if !seen.is_subset(&before) || unsettled.is_some() {
                 unsettled.get_or_insert_with(|| Instant::now() + SETTLE_AFTER);
             } else {
@@ -97,7 +98,7 @@ impl QuorumContent {
         }
     }
 
-    /// Returns whether this node votes. One that does not may have to soon: it lags behind as little as it can.
+    /// Returns whether this node votes. A non-voter may be promoted soon, so it catches up without delay.
     fn votes(&self) -> bool {
         let status = self.replica.status();
         status.membership.voters.iter().any(|voters| voters.contains(&status.node))
@@ -111,7 +112,7 @@ impl QuorumContent {
         }
     }
 
-    /// Waits while all that is new can be made of what is here, for a moment, and until somebody asks for it.
+    /// Waits briefly while every new version can be built from local content. A request for a blob ends the wait.
     async fn let_members_go_first(&self, objects: &mut Subscription, seen: &VersionKeys) {
         let mut until = Instant::now() + MAKE_AFTER;
         let latest = until + MAKE_AFTER_MEMBERS;
@@ -129,14 +130,14 @@ impl QuorumContent {
         }
     }
 
-    /// Makes or fetches what kept versions name. Returns whether everything that is not lost is here; it may not be
-    /// durable yet.
+    /// Builds or fetches the content of the retained versions. Returns whether all of it is here, except for lost
+    /// versions. It may not be durable yet.
     async fn complete(&self, state: &State, seen: &mut VersionKeys) -> bool {
         let mut complete = true;
         let (mut kept, mut givers) = (VersionKeys::new(), self.durable_peers());
         let mut lost = VersionKeys::new();
         for (name, set) in state.sets() {
-            // Ascending, so that what a delta builds on is here before it.
+            // Ascending, so that a delta's base is complete before the delta is applied.
             for version in set.versions.values() {
                 let key = (name.clone(), version.number, version.manifest);
                 if !seen.contains(&key) {
@@ -197,18 +198,19 @@ impl QuorumContent {
         self.said_to_lack.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns whether the disk had no room for a version lately, and has no more now.
+    /// Returns whether a version recently did not fit on the disk, and the free space has not grown since.
     async fn waits_for_room(&self, manifest: Digest) -> bool {
         let Some(bytes) = self.room.waited_for(manifest) else { return false };
         self.with(BlobStore::spare).await.is_ok_and(|spare| spare < bytes)
     }
 
-    /// Makes a version that was committed without this voter out of `base`, which is complete here, if another one gives the delta. What
-    /// is not made is left to be fetched. Who does not answer is taken from `givers`: many versions may have been missed.
+    /// Requests the delta from `base`, which is complete here, to a version that was committed without this voter, and
+    /// applies it. If that fails, the caller fetches the blobs. An unresponsive voter is removed from `givers`, so that
+    /// it costs one timeout even if many versions were missed.
     async fn ask_for_delta(&self, givers: &mut Vec<NodeId>, set: &SetName, base: Digest, next: Digest) {
         let _wanted = self.arrivals.want(&[next]);
         let _asked = self.arrivals.ask(&self.arrivals.after_givers(vec![next]).await);
-        // It may have been given one.
+        // Wait for a pushed delta that may be being applied.
         drop(self.deltas.turn().await);
         if self.lacking(&[next]).await.is_empty() {
             return;
@@ -224,13 +226,13 @@ impl QuorumContent {
             {
                 info!(%set, node = id, code, why, "failed to apply a delta; fetching blobs instead");
             }
-            // Where one voter finds no delta, the next one would work in vain, too.
+            // If one voter has no delta, the next one would fail to compute it too.
             return;
         }
     }
 
-    /// Makes one version complete here; `base` is the manifest of the one that its delta builds on, if that is complete.
-    /// Returns how many blobs came.
+    /// Completes one version in the local store, and returns the number of blobs added. `base` is the manifest of the
+    /// delta's base, if that version is complete.
     pub(crate) async fn version(&self, version: &Version, base: Option<Digest>) -> Result<usize> {
         let mut came = 0;
         if let Some(delta) = &version.delta
@@ -240,7 +242,7 @@ impl QuorumContent {
             let _turn = self.deltas.turn().await;
             match self.with(move |store| make(store, bytes.as_slice(), next)).await {
                 Ok(made) if base.is_some() => return Ok(made),
-                // It made what is new, and the base may lack what is not.
+                // The delta supplied the new blobs, but the base may lack some of the others.
                 Ok(made) => came = made,
                 Err(error) => {
                     info!(version = version.number, %error, "failed to apply a delta; fetching blobs instead");
@@ -248,19 +250,20 @@ impl QuorumContent {
             }
         }
         if version.delta.is_none() {
-            // A quorum may have been faster with a delta that is being made here: all of it would be fetched meanwhile.
+            // The commit may have overtaken a pushed delta that is still being applied. Wait, or all of its blobs would
+            // be fetched too.
             drop(self.deltas.turn().await);
         }
         let had_manifest = self.lacking(&[version.manifest]).await.is_empty();
         if !had_manifest {
             self.fetch_unless_given(vec![version.manifest]).await?;
-            // Kept here, and not only known.
+            // The manifest must be in the store, and not only in the cache.
             self.get_now(version.manifest).await?;
             came += 1;
         }
         let tree = self.manifest_now(version.manifest, None).await?;
         let named: Vec<Digest> = match base {
-            // Thousands of files that are known to be here need not be looked at for the few that came.
+            // The base is complete, so only the chunks that differ from it need a check.
             Some(base) => {
                 let base = self.manifest_now(base, Some(&tree)).await?;
                 delta::only_in(&tree, &base).iter().map(|chunk| chunk.digest).collect()
@@ -270,13 +273,13 @@ impl QuorumContent {
         let lacking = self.lacking(&named).await;
         let fetched = lacking.len();
         came += fetched;
-        // What nobody gives may still be made from the delta, though the manifest was here.
+        // Blobs that no node supplies may still be built from the delta, even if the manifest was already here.
         let missing = self.fetch_unless_given(lacking).await?;
         if let Some(first) = missing.first() {
             let Some(delta) = &version.delta else { return Err(super::nobody_has(&missing, fetched, *first)) };
             let (bytes, next) = (delta.bytes.clone(), version.manifest);
             self.with(move |store| make(store, bytes.as_slice(), next)).await?;
-            // It has what is new in this version, and what it builds on may lack something.
+            // The delta has supplied this version's new blobs, but those of its base may still be missing.
             let missing = self.lacking(&missing).await;
             if let Some(first) = missing.first() {
                 return Err(super::nobody_has(&missing, fetched, *first));
@@ -285,7 +288,7 @@ impl QuorumContent {
         Ok(came)
     }
 
-    /// Removes what no kept version names. Returns how many blobs.
+    /// Removes the blobs that no retained version references. Returns their number.
     async fn collect(&self) -> Result<usize> {
         let read = self.replica.read().await;
         let state = read.map_err(crate::error::Error::from)?.state;
@@ -293,14 +296,14 @@ impl QuorumContent {
         let all: Vec<Digest> = named.iter().copied().collect();
         let mut needed = HashSet::new();
         for digest in self.lacking(&all).await {
-            // What it names may be here all the same.
+            // The manifest is missing here, but its chunks may be present and must be kept.
             if !self.lost.has_manifest(digest) {
                 needed.extend(self.manifest_elsewhere(digest).await?.chunk_names());
             }
             named.remove(&digest);
         }
         for state in self.states_of_backups() {
-            // What is not here is read elsewhere.
+            // A backup reads missing content from other nodes.
             let of_backup: Vec<Digest> = manifests(&state).into_iter().collect();
             let lacking = self.lacking(&of_backup).await;
             named.extend(of_backup.into_iter().filter(|digest| !lacking.contains(digest)));
@@ -309,7 +312,7 @@ impl QuorumContent {
         self.with(move |store| sweep(store, &named, needed, &promises)).await
     }
 
-    /// Has nothing collected here that this state names, for as long as somebody has it.
+    /// Protects the blobs that this state references from garbage collection, until the state is dropped.
     pub(crate) fn keep_for_backup(&self, state: &Arc<State>) {
         self.backups.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(state));
     }
@@ -325,8 +328,8 @@ pub(super) fn manifests(state: &State) -> BTreeSet<Digest> {
     state.sets().flat_map(|(_, set)| set.versions.values().map(|version| version.manifest)).collect()
 }
 
-/// Returns whether a member that kept pace until now is yet to apply something that is new here. Whoever is off, or has another
-/// version for other reasons, is not waited for each time.
+/// Returns whether a member that was up to date has yet to apply a version that is new here. Members on any other
+/// version, such as those that are offline, cause no wait.
 fn members_are_busy(state: &State, seen: &VersionKeys) -> bool {
     let news = |(name, set): (&SetName, &ConfigSet)| {
         let is_seen = |version: &&Arc<Version>| seen.contains(&(name.clone(), version.number, version.manifest));
@@ -337,9 +340,8 @@ fn members_are_busy(state: &State, seen: &VersionKeys) -> bool {
     state.syncs().any(|((name, _), member)| news.get(name).is_some_and(|complete| member.applied == *complete))
 }
 
-/// Returns whether there is news, and all of it can be made later of what is complete here: its deltas are in the log, and
-/// so are those that they build on. The state forgets old versions with their deltas, so at most half of those that a set
-/// keeps may wait.
+/// Returns whether there are new versions, and all of them can be built later from local content and the deltas in the
+/// log. The state drops old versions with their deltas, so at most half of a set's retained versions may wait.
 fn can_wait(state: &State, seen: &VersionKeys) -> bool {
     let mut is_news = false;
     for (name, set) in state.sets() {
@@ -362,9 +364,10 @@ fn can_wait(state: &State, seen: &VersionKeys) -> bool {
     is_news
 }
 
-/// Removes every blob that none of these manifests names, nor anything that they name, unless it is `needed` besides or was promised. Returns how
-/// many. A manifest that is not here, or not readable, stops everything. What is left is put together. What was set aside because
-/// it was damaged goes, too, once everything is here that they name.
+/// Removes every blob that is not one of the `named` manifests, one of their chunks, `needed` or pinned. Returns the
+/// number removed. Fails before any removal if a manifest is missing or unreadable.
+///
+/// Then compacts the store. Corrupt data that was set aside is deleted once every needed blob is present.
 fn sweep(
     store: &BlobStore,
     named: &BTreeSet<Digest>,
@@ -404,7 +407,7 @@ mod tests {
     use super::*;
     use crate::limits::PROMISED_FOR;
 
-    /// Publishes one file into a store. Returns the names of the manifest and of its only chunk.
+    /// Publishes one file into a store. Returns the digests of the manifest and of its only chunk.
     pub(super) fn put(store: &BlobStore, text: &str) -> [Digest; 2] {
         let temp = tempfile::tempdir().unwrap();
         std::fs::write(temp.path().join("a"), text).unwrap();
@@ -429,7 +432,7 @@ mod tests {
         promises.keep(&asked);
         assert_eq!(sweep(&store, &named, HashSet::new(), &promises).unwrap(), 2);
         assert_eq!([kept, dropped, asked].map(|names| has(&store, names)), [[true; 2], [false; 2], [true; 2]]);
-        // Asked for again just before the first promise has grown old: it stays for an hour from then.
+        // A request just before the first pin expires keeps the blob for another hour.
         tokio::time::advance(hour * 9 / 10).await;
         promises.grow(hour, Instant::now());
         promises.keep(&asked[1..]);
@@ -445,7 +448,7 @@ mod tests {
         }
         sweep(&store, &named, HashSet::new(), &promises).unwrap();
         assert_eq!([kept, asked].map(|names| has(&store, names)), [[true; 2], [false; 2]]);
-        // And it is the same for whoever opens the store again.
+        // The result is the same after the store is reopened.
         drop(store);
         let store = BlobStore::open(temp.path()).unwrap();
         assert_eq!(store.digests().len(), 2);
@@ -459,7 +462,7 @@ mod tests {
         let store = BlobStore::open(temp.path()).unwrap();
         let (kept, needed) = (put(&store, "kept"), put(&store, "needed, too"));
         let named = BTreeSet::from([kept[0], needed[0]]);
-        // The manifests stand whole in packs of their own.
+        // Each manifest is stored complete in a pack of its own.
         let manifests = named.iter().map(|digest| (*digest, store.get(*digest).unwrap())).collect::<Vec<_>>();
         drop(store);
         let pack = leaseward_sync::stored(temp.path()).unwrap()[&needed[1]].clone();

@@ -18,12 +18,12 @@ use super::*;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Three voters that do nothing with their content by themselves.
+/// Three voters that run no background work on their content.
 pub(super) struct Voters {
     pub(super) replicas: Vec<Replica>,
     pub(super) contents: Vec<QuorumContent>,
     pub(super) dir: TempDir,
-    /// Where others join.
+    /// The address through which other nodes join.
     first: String,
 }
 
@@ -36,7 +36,7 @@ impl Voters {
         Self::serving(count, |_, content| Arc::new(content.local())).await
     }
 
-    /// Starts some voters that answer questions for blobs each in its own way.
+    /// Starts `count` voters, each with the blob handler that `blobs` returns.
     async fn serving(count: usize, blobs: impl Fn(usize, &QuorumContent) -> Arc<dyn Blobs>) -> Self {
         let (dir, replicas, contents) = (tempfile::tempdir().unwrap(), Vec::new(), Vec::new());
         let mut voters = Self { replicas, contents, dir, first: String::new() };
@@ -47,7 +47,7 @@ impl Voters {
         voters
     }
 
-    /// Starts one more.
+    /// Starts one more voter.
     async fn join(&mut self, blobs: impl Fn(usize, &QuorumContent) -> Arc<dyn Blobs>) {
         let (i, peer) = (self.replicas.len(), free_address());
         let data = self.dir.path().join(format!("n{i}"));
@@ -112,7 +112,7 @@ async fn what_a_version_names_that_is_committed_meanwhile_stays_on_a_quorum() {
     let voters = Voters::three().await;
     let all = |text: &str| voters.contents.iter().fold([Digest([0; 32]); 2], |_, content| put(&content.store, text));
     let (published, left) = (all("left over, and named again"), all("left over"));
-    // Each of them has read the state, and sweeps only after the version was committed.
+    // Each voter has read the state, and sweeps only after the version is committed.
     let before = BTreeSet::new();
     let ready = voters.contents[0].ready(None, published[0]).await.unwrap();
     let set = SetName::new("app").unwrap();
@@ -141,7 +141,7 @@ async fn a_voter_whose_disk_is_full_does_not_ask_again_until_it_has_more_room() 
     let full = QuorumContent { store, ..roomy.clone() };
     let was_asked = async || timeout(Duration::ZERO, giver.asked.notified()).await.is_ok();
     assert!(!full.complete(&state, &mut VersionKeys::new()).await);
-    // It notes who asks for what it lacks.
+    // The voter notices a request for a blob that it lacks.
     giver.store.remove(names[0]).unwrap();
     was_asked().await;
     assert!(!full.complete(&state, &mut VersionKeys::new()).await);
@@ -151,14 +151,14 @@ async fn a_voter_whose_disk_is_full_does_not_ask_again_until_it_has_more_room() 
     voters.stop().await;
 }
 
-/// Commits a version whose content one voter was given.
+/// Commits a version whose content was uploaded to one voter.
 async fn commit(voters: &Voters, set: &str, manifest: Digest) {
     let set = PublishSet { set: SetName::new(set).unwrap(), parent: None, manifest, files: 1, bytes: 15, delta: None };
     let command = Command::Publish { sets: vec![set], author: "ann".into(), message: String::new() };
     voters.replicas[0].propose(command.into()).await.unwrap();
 }
 
-/// Returns how many blobs a backup has, which must be whole.
+/// Takes and verifies a backup, and returns its number of blobs.
 async fn blobs_of_backup(voters: &Voters, content: &QuorumContent) -> u64 {
     let (mut backup, mut bytes) = (content.backup().await.unwrap(), Vec::new());
     while let Some(piece) = backup.pieces.recv().await {
@@ -193,7 +193,7 @@ async fn a_backup_has_the_files_of_a_version_whose_manifest_is_a_file_of_another
     voters.stop().await;
 }
 
-/// A voter that gives what nobody asked for, and keeps nothing of what it takes. It says that it has these blobs.
+/// A voter that returns unrequested blobs and stores nothing. It claims to have these blobs.
 struct Liar(Vec<Digest>);
 
 impl Blobs for Liar {
@@ -236,7 +236,7 @@ async fn a_voter_that_gives_what_nobody_asked_for_holds_up_no_voter() {
     let voters = Voters::serving(3, serving).await;
     let wanted = put(&voters.contents[2].store, "only the third one has it");
     let content = &voters.contents[0];
-    // Either of the others is asked first, in turn.
+    // Each of the other voters is tried first once.
     let left = timeout(PATIENCE, content.fetch(wanted.to_vec())).await.expect("it asks for ever").unwrap();
     assert_eq!(left, []);
     let nowhere = Digest([9; 32]);
@@ -251,14 +251,15 @@ fn noise(seed: u32, bytes: usize) -> Vec<u8> {
     (0..bytes / 32).flat_map(|i| leaseward_sync::digest_of(format!("{seed} {i}").as_bytes()).0).collect()
 }
 
-/// Puts a tree of noise into a store, of which a delta is too large for an entry. Returns the names of its manifest and its chunks.
+/// Stores a tree of random data whose delta is too large for a log entry. Returns the digests of its manifest and
+/// chunks.
 fn put_noise(store: &BlobStore, seed: u32) -> Vec<Digest> {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("noise"), noise(seed, 640_000)).unwrap();
     put_tree(store, dir.path())
 }
 
-/// As [`put_noise`], of any directory.
+/// As [`put_noise`], for any directory.
 fn put_tree(store: &BlobStore, dir: &Path) -> Vec<Digest> {
     let scanned = leaseward_sync::scan(dir).unwrap();
     let mut blobs = vec![(scanned.spelled().name(), scanned.spelled().text().to_vec())];
@@ -304,8 +305,8 @@ async fn a_short_delta_that_leaves_something_out_is_in_no_entry() {
 
 const FILE_BYTES: usize = 250_000;
 
-/// Finds the second of two versions of so many files on a quorum once it is ready. Each file is edited, and compresses to nothing;
-/// so many bytes of noise come beside them.
+/// Checks that the second of two versions is on a quorum once it is prepared. Each of the `files` is edited and
+/// compresses very well, and `new_bytes` of random data are added.
 async fn goes_beside_the_log(files: usize, new_bytes: usize) {
     let (voters, dir) = (Voters::three().await, tempfile::tempdir().unwrap());
     let (content, same) = (&voters.contents[0], "x".repeat(FILE_BYTES));
@@ -361,17 +362,17 @@ async fn a_set_that_keeps_few_versions_never_builds_on_what_a_quorum_could_not_m
     let set = SetName::new("app").unwrap();
     let spec = Box::new(SetSpec { keep_versions: 2, ..SetSpec::default() });
     voters.replicas[0].propose(Command::PutSet { set: set.clone(), spec, if_version: None }.into()).await.unwrap();
-    // Nobody makes anything of what is committed: the first is in the log, and the second on top of it.
+    // No voter applies the deltas. The first version is complete in the log, and the second builds on it.
     let mut deltas = Vec::new();
     for text in ["1", "2", "3", "4"] {
         deltas.push(publish(&voters, text).await);
     }
-    // The third one makes the log forget the first: so it goes to a quorum, and the fourth can build on it.
+    // The third version drops the first from the state, so it goes to a quorum. The fourth can build on it.
     assert_eq!(deltas, [true, true, false, true]);
     let third = put(&voters.contents[0].store, "3");
     let holders = voters.contents.iter().filter(|content| has(&content.store, third) == [true; 2]).count();
     assert!(holders >= 2, "{holders} of three voters hold what the newest version is made of");
-    // Once a quorum says that it has made and synced everything, deltas go on, one upon another.
+    // Once a quorum reports that it has built and synced everything, deltas can follow one another again.
     let catching: Vec<_> =
         voters.contents[..2].iter().map(|content| tokio::spawn(content.clone().catch_up())).collect();
     for text in ["5", "6"] {
@@ -399,7 +400,7 @@ async fn a_set_that_is_to_keep_fewer_versions_has_a_quorum_hold_what_stays_first
         let newest = put(&content.store, "4");
         voters.contents.iter().filter(|content| has(&content.store, newest) == [true; 2]).count()
     };
-    // Nobody makes anything of what is committed, and all of it follows from the first one, which the log has whole.
+    // No voter applies the deltas. Every version follows from the first, which is complete in the log.
     assert_eq!(content.may_keep(&set, 5).await.unwrap(), 4);
     assert_eq!(holders(), 1, "with so many versions that one stays");
     assert_eq!(content.may_keep(&set, 2).await.unwrap(), 4);
@@ -407,7 +408,7 @@ async fn a_set_that_is_to_keep_fewer_versions_has_a_quorum_hold_what_stays_first
     voters.stop().await;
 }
 
-/// Whoever learns always lacks what came a moment ago.
+/// Under constant publishing, a learner always lacks the newest content.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_get_their_votes_while_versions_come_all_the_time() {
     let mut voters = Voters::some(1).await;
@@ -415,7 +416,7 @@ async fn nodes_get_their_votes_while_versions_come_all_the_time() {
     let (set, keep) = (SetName::new("app").unwrap(), 20);
     let spec = Box::new(SetSpec { keep_versions: keep, ..SetSpec::default() });
     voters.replicas[0].propose(Command::PutSet { set, spec, if_version: None }.into()).await.unwrap();
-    // The log has the first one whole, and forgets it.
+    // The first version is complete in the log, and is later dropped from it.
     let mut number = 0;
     while number <= keep {
         number += 1;
@@ -433,7 +434,7 @@ async fn nodes_get_their_votes_while_versions_come_all_the_time() {
     };
     tokio::select! {
         () = publishing => {}
-        // Who was silent for a moment waits for ten seconds.
+        // A node that was briefly unresponsive must wait ten seconds for its promotion.
         voted = timeout(PATIENCE * 2, voters.all_vote()) => voted.expect("all of them vote"),
     }
     println!("they vote after {number} versions");

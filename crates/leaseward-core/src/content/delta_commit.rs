@@ -29,7 +29,7 @@ use crate::limits::{ATTEMPT, HELD_LOOK_EACH, HELD_WITHIN};
 pub(super) struct DurableRevision(Mutex<(Vec<BTreeSet<NodeId>>, Revision)>);
 
 impl DurableRevision {
-    /// Returns it, if the same nodes vote now: another quorum may lack what that one held.
+    /// Returns the revision if the voters are unchanged. Another quorum may lack what the recorded one held.
     fn by(&self, membership: &Membership) -> Revision {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if known.0 == membership.voters { known.1 } else { Revision(0) }
@@ -42,13 +42,13 @@ impl DurableRevision {
 }
 
 impl QuorumContent {
-    /// Returns whether the next version may be made of `base`, the newest one of its set, by a delta.
+    /// Returns whether the next version may be committed as a delta from `base`, the newest version of its set.
     pub(super) async fn can_be_built_upon(&self, base: Option<(u64, Digest)>) -> bool {
-        // The log holds a first version whole.
+        // The delta of a first version contains all of its content.
         let Some(base) = base else { return true };
         let state = Arc::clone(&self.replica.published().borrow().state);
         let of_base = |newest: &Version| (newest.number, newest.manifest) == base;
-        // Two sets may be alike in that: the stricter one counts.
+        // Several sets may have this base, so the strictest requirement applies.
         let sets = state.sets().filter(|(_, set)| set.newest().is_some_and(of_base));
         let needed =
             sets.map(|(_, set)| anchor(set.versions.values().map(|version| &**version), set.spec.keep_versions));
@@ -83,13 +83,13 @@ impl QuorumContent {
                 self.make_quorum(&named).await?;
                 return Ok(found.head);
             }
-            // Whoever has yet to make it need not wait any longer.
+            // Make this voter apply its pending deltas without further delay.
             self.asked.notify_one();
             sleep(HELD_LOOK_EACH).await;
         }
     }
 
-    /// Asks voters up to which revision they hold all content, until a quorum holds it up to this one. What is known is not asked.
+    /// Returns whether a quorum holds all content up to `needed`. Asks the voters, unless that is already known.
     pub(super) async fn quorum_holds(&self, needed: Revision) -> bool {
         let own = self.replica.status();
         if needed <= self.held.by(&own.membership) {
@@ -116,14 +116,14 @@ impl QuorumContent {
     }
 }
 
-/// Returns up to which revision a quorum must hold all content before another version is built upon the newest one of
-/// these, ascending. Those that are forgotten with it, and those that nothing is made of, do not count.
+/// Returns the revision up to which a quorum must hold all content before a delta may build on the newest of
+/// `versions`, which ascend. Only the chain of deltas among the versions that survive the next publish counts.
 fn anchor<'a>(versions: impl DoubleEndedIterator<Item = &'a Version>, keep: u32) -> Revision {
     let mut oldest = Revision(0);
     for version in versions.rev().take((keep as usize).saturating_sub(1)) {
         match &version.delta {
             Some(delta) if delta.base > 0 => oldest = version.revision,
-            // Made of nothing, or on a quorum from the beginning.
+            // This version is complete in the log, or was on a quorum before its commit.
             _ => return Revision(0),
         }
     }
@@ -146,7 +146,7 @@ mod tests {
 
     use super::*;
 
-    /// A version at the revision of its number times ten, made of `base`; `None`: whole.
+    /// A version at the revision of ten times its number, with a delta from `base`, or else without one.
     fn version(number: u64, base: Option<u64>) -> Version {
         Version {
             number,

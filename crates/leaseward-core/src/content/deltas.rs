@@ -18,15 +18,15 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::debug;
 
-/// A member may know of a version a moment before this voter does.
+/// A member may learn of a version a moment before this voter does.
 const KNOWN_WITHIN: Duration = Duration::from_secs(1);
 
-/// Deltas that were made and are kept: members that were away ask for the same ones, one after another.
+/// The number of computed deltas to cache. Members that were offline request the same ones in turn.
 const MADE_KEPT: usize = 4;
 
 type CachedDelta = ((Digest, Digest), Option<SharedBytes>);
 
-/// Makes deltas.
+/// Computes and caches deltas.
 pub(super) struct Deltas {
     turns: Arc<Semaphore>,
     made: Mutex<VecDeque<CachedDelta>>,
@@ -39,7 +39,7 @@ impl Default for Deltas {
 }
 
 impl Deltas {
-    /// Waits until nobody else holds the memory that a delta takes.
+    /// Waits for the permit to hold a delta in memory. Only one task has it at a time.
     pub(super) async fn turn(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.turns).acquire_owned().await.ok()
     }
@@ -60,7 +60,7 @@ impl Deltas {
         if let Some(delta) = committed(&state, set, base, next) {
             return Some(delta);
         }
-        // Out of nothing only blobs can be made.
+        // A delta from the empty tree is no better than the blobs themselves.
         if base == leaseward_sync::empty_tree() {
             return None;
         }
@@ -73,17 +73,17 @@ impl Deltas {
             return made;
         }
         let (deltas, store, form) = (Arc::clone(self), Arc::clone(store), Form::beside_log_at(state.feature_level()));
-        // It goes on if whoever asked has gone: the next one finds it.
+        // The task continues if the request is cancelled, so the next request finds the result.
         let made = spawn_blocking(move || {
             let _turn = turn;
-            // A failure is not remembered: the blobs may still be on their way here.
+            // A failure is not cached, because the blobs may still be in transit.
             let made = make(&store, form, base, next).map(|made| made.map(SharedBytes::from));
             made.inspect(|made| deltas.remember((base, next), made.clone()))
         });
         made.await.ok()?.inspect_err(|error| debug!(%set, %error, "failed to compute a delta for a member")).ok()?
     }
 
-    /// Keeps the delta between two manifests for members that ask, or that there is none.
+    /// Caches the delta between two manifests, or the fact that there is none.
     pub(super) fn remember(&self, names: (Digest, Digest), delta: Option<SharedBytes>) {
         let mut kept = self.made();
         kept.push_back((names, delta));
@@ -97,7 +97,7 @@ impl Deltas {
     }
 }
 
-/// Returns the delta between two manifests of a set, if an entry had it.
+/// Returns the delta between two manifests of a set, if a log entry carried it.
 pub(crate) fn committed(state: &State, set: &SetName, base: Digest, next: Digest) -> Option<SharedBytes> {
     let versions = state.set(set)?.versions.values().filter(|version| version.manifest == next);
     let mut inline = versions.filter_map(|version| Some(&version.delta.as_ref()?.bytes));

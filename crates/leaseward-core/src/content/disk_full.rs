@@ -16,12 +16,12 @@ use crate::limits::{FULL_FOR, ROOM_MORE_BYTES};
 pub(super) struct DiskFullBackoff(Mutex<BTreeMap<Digest, (Instant, u64)>>);
 
 impl DiskFullBackoff {
-    /// Notes that a version does not fit where so many bytes are spare.
+    /// Records that a version did not fit with `spare` bytes free.
     pub(super) fn lacks(&self, manifest: Digest, spare: u64) {
         self.lately().insert(manifest, (Instant::now(), spare));
     }
 
-    /// Returns how many bytes must be spare for another try to be worth it, if there was one in vain lately.
+    /// Returns the free bytes at which a retry is worthwhile, if an attempt has recently failed.
     pub(super) fn waited_for(&self, manifest: Digest) -> Option<u64> {
         self.lately().get(&manifest).map(|(_, spare)| spare + ROOM_MORE_BYTES)
     }

@@ -17,21 +17,21 @@ use super::QuorumContent;
 use crate::error::Result;
 use crate::limits::{FORWARDED_AT_ONCE, FORWARDED_WAITING_MAX};
 
-/// What waits for each voter. One task works on each backlog, and takes it away when it ends.
+/// The blobs queued for each voter. One task works on each backlog, and removes it when it ends.
 #[derive(Default)]
 pub(super) struct Backlogs(Mutex<BTreeMap<NodeId, Backlog>>);
 
 #[derive(Default)]
 struct Backlog {
     waiting: VecDeque<Digest>,
-    /// What was taken from there last.
+    /// The batch that was last taken from the queue.
     under_way: Vec<Digest>,
-    /// Held while those are on their way.
+    /// Held while that batch is in transit.
     sending: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Backlogs {
-    /// Has none of these blobs forwarded to a voter any more, and waits for those of them that are on their way. Cancel safe.
+    /// Stops forwarding these blobs to a voter, and waits for any of them that are in transit. Cancel safe.
     pub(super) async fn take_over(&self, id: NodeId, digests: &[Digest]) {
         let sending = self.all().get_mut(&id).and_then(|backlog| {
             let taken: DigestSet = digests.iter().copied().collect();
@@ -43,7 +43,7 @@ impl Backlogs {
         }
     }
 
-    /// Takes what a voter is sent next, or else its backlog.
+    /// Takes the next batch for a voter. Removes the backlog if it is empty.
     fn next(&self, id: NodeId) -> Option<Vec<Digest>> {
         let mut all = self.all();
         let Backlog { waiting, under_way, .. } = all.get_mut(&id)?;
@@ -88,7 +88,7 @@ impl QuorumContent {
     }
 
     async fn forward_now(&self, id: NodeId, digests: &[Digest]) -> Result<()> {
-        // It syncs what it was given before it answers: little is left to wait for in the end.
+        // The voter syncs the earlier batches before it responds, so little is left to sync at the commit.
         let missing = self.missing_at(id, digests).await?;
         self.send(id, &mut missing.as_slice()).await.map(drop)
     }

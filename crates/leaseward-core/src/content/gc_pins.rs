@@ -18,20 +18,20 @@ pub(super) struct GcPins(Mutex<PinGenerations>);
 
 #[derive(Default)]
 struct PinGenerations {
-    /// Since then `young` is gathered; nothing before the first promise.
+    /// When `young` was started. `None` until the first call of [`GcPins::grow`].
     since: Option<Instant>,
     young: HashSet<Digest>,
     old: HashSet<Digest>,
 }
 
 impl GcPins {
-    /// Promises that these stay for a while, if they are here.
+    /// Pins these blobs, whether or not they are present.
     pub(super) fn keep<'a>(&self, digests: impl IntoIterator<Item = &'a Digest>) {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         kept.young.extend(digests);
     }
 
-    /// Forgets promises that are older than `age`; younger ones stay for less than twice as long.
+    /// Expires old pins. A pin lasts for at least `age`, and for less than twice that.
     pub(super) fn grow(&self, age: Duration, now: Instant) {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let since = *kept.since.get_or_insert(now);
@@ -41,7 +41,7 @@ impl GcPins {
         }
     }
 
-    /// Removes one blob with `remove`, unless it was promised. Nobody is promised anything meanwhile.
+    /// Calls `remove` unless the blob is pinned. The lock keeps it from being pinned meanwhile.
     pub(super) fn unless_kept<T>(&self, digest: Digest, remove: impl FnOnce() -> T) -> Option<T> {
         let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let promised = kept.young.contains(&digest) || kept.old.contains(&digest);

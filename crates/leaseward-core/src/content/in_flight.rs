@@ -36,32 +36,32 @@ use crate::limits::{
 pub struct Arrivals {
     store: Arc<BlobStore>,
     coming: Arc<Mutex<IncomingTransfers>>,
-    /// What came through the log.
+    /// The replicated state, which holds the deltas that came through the log.
     published: Option<watch::Receiver<Published>>,
 }
 
 #[derive(Default)]
 struct IncomingTransfers {
     given: BTreeMap<NodeId, IncomingPush>,
-    /// What this voter is going to have in one way or another.
+    /// The blobs that this voter is about to obtain, from any source.
     wanted: Claims,
-    /// What it has asked for in questions that are not answered yet.
+    /// The blobs that this voter has requested, and is still waiting for.
     asked: Claims,
 }
 
-/// Each counts until it is kept here alone.
+/// A claim counts for as long as it has a reference outside this list.
 type Claims = Vec<Claim>;
 
-/// Blobs that this voter sees to, until it is dropped.
+/// A set of blobs that this voter is obtaining. Dropping it ends the claim.
 pub(super) type Claim = Arc<DigestSet>;
 
 /// The blobs that another voter is pushing because this one reported them missing.
 struct IncomingPush {
     digests: DigestSet,
     heard: BytesReceived,
-    /// Its questions that wait for this voter.
+    /// The number of the sender's requests that this voter is handling.
     at_work: usize,
-    /// When it was last known to be at it, and how many bytes were heard by then.
+    /// When the sender was last active, and how many bytes it had sent by then.
     stirred: (Instant, u64),
 }
 
@@ -92,7 +92,7 @@ impl PushGuard<'_> {
         self.node.and_then(|node| coming.given.get_mut(&node)).map(change);
     }
 
-    /// Leaves these to the giver, and waits a moment for those that others were asked for.
+    /// Records that the sender will push these blobs. Waits briefly for any that were already requested elsewhere.
     pub(super) async fn expect(&self, digests: &[Digest]) {
         self.with(|given| given.digests.extend(digests));
         let until = Instant::now() + GIVER_WAITS_MAX;
@@ -102,12 +102,12 @@ impl PushGuard<'_> {
         }
     }
 
-    /// Notes that he is not going to give these.
+    /// Records that the sender will not push these blobs.
     pub(super) fn expect_no_more<'a>(&self, digests: impl Iterator<Item = &'a Digest>) {
         self.with(|given| digests.for_each(|digest| _ = given.digests.remove(digest)));
     }
 
-    /// Notes that he gives up.
+    /// Records that the push has failed.
     pub(super) fn ends(&self) {
         self.with(|given| given.digests.clear());
     }
@@ -134,7 +134,7 @@ impl Arrivals {
         Self { published: Some(published), ..self }
     }
 
-    /// Returns what is coming; of a giver that is quiet, nothing.
+    /// Locks the transfers, and drops idle pushes and ended claims.
     fn coming(&self) -> MutexGuard<'_, IncomingTransfers> {
         let mut coming = self.coming.lock().unwrap_or_else(PoisonError::into_inner);
         coming.given.retain(|_, given| given.goes_on());
@@ -143,7 +143,7 @@ impl Arrivals {
         coming
     }
 
-    /// Notes that somebody waits for this voter.
+    /// Records that a request from `from` is being handled.
     pub(super) fn giving(&self, from: Option<BlobSender>) -> PushGuard<'_> {
         let node = from.map(|BlobSender { node, heard }| {
             let stirred = (Instant::now(), heard.bytes());
@@ -154,17 +154,17 @@ impl Arrivals {
         PushGuard { of: self, node }
     }
 
-    /// Notes that this voter is going to have these: its member waits for them.
+    /// Records that this voter is about to obtain these blobs, so that its member waits for them.
     pub(super) fn want(&self, digests: &[Digest]) -> Claim {
         claim(&mut self.coming().wanted, digests)
     }
 
-    /// Notes that others are asked for these: a giver waits for the answer.
+    /// Records that these blobs were requested from other nodes, so that a push waits for the response.
     pub(super) fn ask(&self, digests: &[Digest]) -> Claim {
         claim(&mut self.coming().asked, digests)
     }
 
-    /// As [`Arrivals::ask`], after taking from them what somebody gives, or has given.
+    /// As [`Arrivals::ask`], after removing the blobs that are present or being pushed from `digests`.
     pub(super) async fn ask_unless_given(&self, digests: &mut Vec<Digest>) -> Claim {
         *digests = self.lacking(std::mem::take(digests)).await;
         let mut coming = self.coming();
@@ -172,10 +172,10 @@ impl Arrivals {
         claim(&mut coming.asked, digests)
     }
 
-    /// Waits for those of these blobs that are being given, and returns those that are not here then. Cancel safe.
+    /// Waits for those of these blobs that are being pushed. Returns the ones that are still missing. Cancel safe.
     pub(super) async fn after_givers(&self, digests: Vec<Digest>) -> Vec<Digest> {
         let left = self.wait(digests, |left| self.coming().gives_any(left), Duration::ZERO, |_| ()).await;
-        // He is at something else: nobody waits for him again.
+        // The sender is busy with something else, so no later call waits for this push.
         self.coming()
             .given
             .values_mut()
@@ -184,7 +184,8 @@ impl Arrivals {
         left
     }
 
-    /// Returns those that are not here when none of them was on its way for `grace`, or nothing comes of it.
+    /// Waits for blobs, and returns the missing ones once none has been in transit for `grace`, or the transfer has
+    /// stalled.
     async fn wait(
         &self,
         digests: Vec<Digest>,
@@ -198,7 +199,7 @@ impl Arrivals {
             if is_coming(&left) {
                 was_coming = Instant::now();
             } else if was_coming.elapsed() >= grace {
-                // They may have come just now.
+                // Some may have arrived since the last check.
                 return self.lacking(left).await;
             }
             sleep(ARRIVAL_LOOK_EACH).await;
@@ -271,7 +272,7 @@ mod tests {
         arrivals.giving(Some(BlobSender { node, heard: BytesReceived::default() }))
     }
 
-    /// Returns after how many whole seconds it ended.
+    /// Returns how many whole seconds the wait took.
     async fn seconds(wait: impl Future) -> u64 {
         let began = Instant::now();
         wait.await;

@@ -28,14 +28,15 @@ impl World {
         Arc::clone(&self.content().replica.published().borrow().state)
     }
 
-    /// Returns what `seen` says of the versions up to this number.
+    /// Returns the keys of the versions up to this number, as a value for `seen`.
     fn seen(&self, most: u64) -> VersionKeys {
         let state = self.state();
         let versions = state.set(&set()).unwrap().versions.values();
         versions.filter(|v| v.number <= most).map(|v| (set(), v.number, v.manifest)).collect()
     }
 
-    /// Publishes two files, as a delta upon the newest version or whole. Returns the names of the manifest and of both.
+    /// Publishes two files, as a delta from the newest version or without one. Returns the digests of the manifest and
+    /// of both files.
     async fn publish(&mut self, files: [&str; 2], is_whole: bool) -> [Digest; 3] {
         let temp = tempfile::tempdir().unwrap();
         for (name, text) in ["a", "b"].iter().zip(files) {
@@ -58,7 +59,7 @@ impl World {
         let here = published.wait_for(|published| published.state.set(&set()).is_some_and(|set| set.head == number));
         timeout(Duration::from_secs(30), here).await.expect("it is applied").unwrap();
         self.head = Some((number, tree));
-        // It was put there above: a set that keeps few versions is built upon.
+        // The content was stored above. Reporting it lets a set with a short history take a delta.
         self.content().replica.has_content_of(self.state().revision());
         [tree, a, b]
     }
@@ -90,7 +91,7 @@ async fn a_delta_upon_what_is_not_complete_here_makes_nothing_complete() {
     let three = world.publish(["shared", "third"], false).await;
     let state = world.state();
     let (content, all) = (world.content(), world.seen(3));
-    // This voter was away: it has the first version but for one blob, and of the others what the log says.
+    // This voter was offline. It lacks one blob of the first version, and has only the log entries of the others.
     world.forget(&[two[0], two[2], three[0], three[2], shared]);
     let mut seen = VersionKeys::new();
     assert!(content.complete(&state, &mut seen).await, "no voter has the blob, so it blocks none");
@@ -103,7 +104,7 @@ async fn a_delta_upon_what_is_not_complete_here_makes_nothing_complete() {
     assert!(content.complete(&state, &mut seen).await);
     assert_eq!((&seen, content.lost_versions()), (&all, Vec::new()));
 
-    // What is known but was lost is made again: to have read a manifest is not to have it.
+    // Lost content is rebuilt: a cached manifest does not mean that it is in the store.
     world.forget(&[three[0], three[2]]);
     seen.retain(|(_, number, _)| *number < 3);
     assert!(content.complete(&state, &mut seen).await);
@@ -130,7 +131,7 @@ async fn what_the_store_lost_is_made_again_though_it_was_complete() {
     timeout(until, complete(world.state().revision())).await.expect("it is complete");
     let blobs = world.voters.dir.path().join("n0/blobs");
     std::fs::read_dir(&blobs).unwrap().for_each(|pack| std::fs::remove_file(pack.unwrap().path()).unwrap());
-    // One that was read last may still be open; then nothing is lost yet.
+    // The pack that was read last may still be open, and then nothing is lost yet.
     let is_lost = || first.iter().any(|digest| content.store.get(*digest).is_err());
     content.store.put_many(&[(leaseward_sync::digest_of(b"other"), b"other")]).unwrap();
     content.store.get(leaseward_sync::digest_of(b"other")).unwrap();
@@ -158,7 +159,7 @@ async fn only_what_can_be_made_of_what_is_here_waits_and_never_so_much_that_it_i
         assert_eq!(world.waits(1).await, number - 1 <= most, "v{number}");
         assert!(!world.waits(0).await && !world.waits(number).await);
     }
-    // A version whose base was forgotten before it was made is not one that can wait.
+    // A version whose base was dropped before it was built cannot wait.
     let far = most * 2 + 4;
     for number in most + 3..=far {
         world.publish([&number.to_string(), "shared"], false).await;
@@ -188,7 +189,7 @@ async fn whoever_asks_for_what_is_yet_to_be_made_ends_the_wait() {
     assert!(!world.waits(1).await, "a delta upon something else");
     assert_eq!(content.get(two[1]).await.unwrap_err().code(), "LW0801");
     assert!(!world.waits(1).await, "this voter itself");
-    // What is here ends nothing.
+    // A request for content that is present does not end the delay.
     assert!(local.get(one[1]).await.is_some() && local.frames(&one).await.1.is_empty());
     assert!(content.get(one[1]).await.is_ok() && world.waits(1).await);
 
@@ -207,7 +208,7 @@ async fn what_was_committed_and_is_yet_to_be_made_is_not_said_to_be_missing() {
     let mut world = World::new().await;
     world.publish(["1", "shared"], true).await;
     for (number, read) in [(2, "a blob"), (3, "a manifest"), (4, "all of it"), (5, "a blob of a manifest that came")] {
-        // The voter that had all of it is gone: what is left is the entry.
+        // The voter that had all the content is gone, so only the log entry remains.
         let names = world.publish([&number.to_string(), "shared"], false).await;
         world.forget(&names[usize::from(number == 5)..2]);
         let content = world.content();
@@ -220,7 +221,7 @@ async fn what_was_committed_and_is_yet_to_be_made_is_not_said_to_be_missing() {
         let done = match read {
             "a blob" | "a blob of a manifest that came" => content.get(names[1]).await.map(drop),
             "a manifest" => content.manifest(names[0]).await.map(drop),
-            // Its publisher asks again, and is answered by another voter.
+            // The publisher retries through another voter.
             _ => content.ready(Some(world.head), names[0]).await.map(drop),
         };
         assert!(done.is_ok(), "{read}: {done:?}");

@@ -30,27 +30,28 @@ use super::{PEER_WITHIN, QuorumContent, nobody_has, read_frames};
 use crate::error::{Error, Result};
 use crate::limits::{MADE_LATER_BYTES_MAX, PROVEN_BYTES, QUORUM_WITHOUT_SLOW_WITHIN};
 
-/// A version as what changed since the one before.
+/// A version, expressed as the changes since the previous one.
 #[derive(Debug)]
 pub(super) struct Change {
     /// The manifest that it builds on.
     pub(super) base: Digest,
-    /// The chunks that only the new version names.
+    /// The chunks that only the new version references.
     pub(super) fresh: Vec<Chunk>,
-    /// Bytes of these, and of those that go.
+    /// The uncompressed size of the added and the removed chunks.
     pub(super) plain_bytes: u64,
     pub(super) delta: SharedBytes,
 }
 
 impl Change {
-    /// Returns whether an entry can carry it, with nothing beside it.
+    /// Returns whether the delta is self-contained and fits in a log entry.
     pub(super) fn fits_entry(&self) -> bool {
         let bytes = self.delta.as_slice();
         let is_small = bytes.len() <= DELTA_BYTES_MAX && self.plain_bytes <= MADE_LATER_BYTES_MAX;
         is_small && Delta::open(bytes).is_ok_and(|delta| delta.is_complete())
     }
 
-    /// Returns whether half as much as it makes is new and among these. Of a version that comes back voters have everything.
+    /// Returns whether at least half of the delta's output is new and `missing`. It is not after a rollback, because
+    /// the voters still have all the blobs.
     fn pays(&self, missing: &[Digest]) -> bool {
         let missing: DigestSet = missing.iter().copied().collect();
         let needed = self.fresh.iter().filter(|chunk| missing.contains(&chunk.digest));
@@ -64,8 +65,10 @@ impl Change {
 pub(super) struct OutgoingTransfers(Mutex<BTreeMap<NodeId, Vec<watch::Receiver<DigestSet>>>>);
 
 impl OutgoingTransfers {
-    /// Waits until none of these is being given to a voter for an earlier commit, as long as for one of its answers if a quorum
-    /// does without it. Later ones wait for what is in the set that is returned, until that is dropped.
+    /// Waits until no transfer for an earlier commit is sending any of these blobs to a voter. The wait is short, and
+    /// is extended by one peer timeout if the commit already has its quorum.
+    ///
+    /// Later transfers wait in turn for the blobs in the returned set, until it is dropped.
     async fn after_others(&self, id: NodeId, digests: &[Digest], has_quorum: &AtomicBool) -> watch::Sender<DigestSet> {
         let own = watch::Sender::new(digests.iter().copied().collect());
         let earlier = {
@@ -155,7 +158,7 @@ impl QuorumContent {
         missing.first().map_or(Ok(()), |first| Err(nobody_has(&missing, missing.len(), *first)))
     }
 
-    /// Gives a voter what it lacks, and returns when it says that all of it is durable.
+    /// Sends a voter the blobs that it lacks. Returns once it confirms that all of them are durable.
     async fn give(
         &self,
         id: NodeId,
@@ -193,7 +196,7 @@ impl QuorumContent {
         Ok(())
     }
 
-    /// Sends a voter the first of these blobs, as many as it makes durable in one go, and returns them; `left` is what comes after.
+    /// Sends a voter the first blobs of `left`, as many as it can sync at once. Returns them, and advances `left`.
     pub(super) async fn send<'a>(&self, id: NodeId, left: &mut &'a [Digest]) -> Result<&'a [Digest]> {
         let (all_left, mut bytes) = (*left, 0);
         let mut sending = JoinSet::new();
@@ -212,7 +215,7 @@ impl QuorumContent {
                     other => Err(refused(other)),
                 }
             });
-            // One is read while another is on its way.
+            // One batch is read while the previous one is in transit.
             while sending.len() >= 2 {
                 joined(sending.join_next().await)?;
             }

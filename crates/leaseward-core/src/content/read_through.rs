@@ -16,10 +16,10 @@ use super::{QuorumContent, failed, nobody_has};
 use crate::error::Result;
 
 impl QuorumContent {
-    /// Returns some of the first of these blobs in their stored form, each once: what fits the answer of one node.
+    /// Returns some of the first of these blobs in their stored form, each once: as many as fit in one response.
     ///
     /// # Errors
-    /// [`crate::Error::Failed`] with `LW0801` if nobody gives any.
+    /// [`crate::Error::Failed`] with `LW0801` if no node supplies any.
     pub(crate) async fn frames_elsewhere(&self, digests: &[Digest]) -> Result<Frames> {
         let Some(first) = digests.first() else { return Ok(Frames::new()) };
         let asked = &digests[..digests.len().min(FRAMES_ASKED_MAX)];
@@ -46,10 +46,10 @@ impl QuorumContent {
         Err(nobody_has(asked, digests.len(), *first))
     }
 
-    /// Returns a manifest as another node has it.
+    /// Reads a manifest from another node.
     ///
     /// # Errors
-    /// As [`Self::frames_elsewhere`], and [`crate::Error::Failed`] for what is no manifest.
+    /// As [`Self::frames_elsewhere`], and [`crate::Error::Failed`] if the blob is not a valid manifest.
     pub(super) async fn manifest_elsewhere(&self, name: Digest) -> Result<Manifest> {
         let frames = self.frames_elsewhere(&[name]).await?;
         let (_, bytes) = frames.first().ok_or_else(|| nobody_has(&[name], 1, name))?;

@@ -56,7 +56,7 @@ impl QuorumContent {
         manifest: Digest,
     ) -> Result<PreparedVersion> {
         let old = base.flatten().map(|(_, old)| old);
-        // Most of the new one is as it is there. If it is not here, nobody waits for it.
+        // The old manifest speeds up parsing the new one, which mostly equals it. It is not worth fetching for that.
         let beside = match old {
             Some(old) if self.lacking(&[old]).await.is_empty() => self.manifest_now(old, None).await.ok(),
             _ => None,
@@ -85,7 +85,8 @@ impl QuorumContent {
         if let Some(old) = old
             && let Ok(old) = self.manifest(old).await
         {
-            // Voters are asked for so many at a time: what is new goes in the first question, and all others are in vain.
+            // Voters are queried in batches. With the new chunks first, the later batches normally find nothing
+            // missing.
             named.extend(delta::only_in(&next, &old).iter().map(|chunk| chunk.digest));
         }
         let first: DigestSet = named.iter().copied().collect();
@@ -95,16 +96,16 @@ impl QuorumContent {
         Ok(PreparedVersion { files, bytes, delta: None })
     }
 
-    /// Refuses a manifest that says something wrong of its blobs, once they are here.
+    /// Refuses a manifest that does not match its blobs. The blobs must be present.
     async fn fits(&self, next: Arc<EncodedManifest>, old: Option<Arc<EncodedManifest>>) -> Result<()> {
         self.with(move |store| store.check_manifest(&next, &old.unwrap_or_default())).await
     }
 
-    /// Returns the delta of a version, if it fits its entry or is worth being sent beside it.
+    /// Returns a version's delta, if it fits in the log entry or is worth sending out of band.
     async fn change(&self, base: Option<(u64, Digest)>, next: &Arc<EncodedManifest>) -> Result<Option<Change>> {
         let (number, old) = match base {
             None => (0, Arc::default()),
-            // Whatever is wrong with the old version here, the new one can go without it.
+            // If the old version is unreadable here, the new one is published without a delta.
             Some((number, digest)) => match self.manifest(digest).await {
                 Ok(old) => (number, old),
                 Err(error) => {
@@ -127,7 +128,7 @@ impl QuorumContent {
         }
         let (gone_bytes, fresh_bytes) = (delta::plain_bytes(&gone), delta::plain_bytes(&fresh));
         let plain_bytes = gone_bytes + fresh_bytes;
-        // Megabytes of edits are worth a delta, however much is new beside them.
+        // Megabytes of edits justify a delta, however much new content comes with them.
         let has_edits = delta::is_edit(gone_bytes, fresh_bytes.min(4 * DELTA_SENT_BYTES_MAX as u64));
         let level = self.replica.published().borrow().state.feature_level();
         let (form, most) = match has_edits && level >= DELTAS_BETWEEN_VOTERS {
@@ -135,7 +136,7 @@ impl QuorumContent {
             false => (Form::at(level), DELTA_BYTES_MAX),
         };
         if is_much_new(&old, next, &fresh) {
-            // It is going to be durable here before its commit, and compressed for that: meanwhile, then.
+            // The content must be compressed to become durable before the commit, so start that now.
             let store = Arc::clone(&self.store);
             drop(spawn_blocking(move || store.compress()));
         }
@@ -154,7 +155,8 @@ impl QuorumContent {
     }
 }
 
-/// Returns whether so much of what is `fresh` stands at new paths that an entry is unlikely to hold it: a text shrinks to a third.
+/// Returns whether `fresh` has so much content at new paths that it is unlikely to fit in a log entry. Text compresses
+/// to about a third.
 fn is_much_new(old: &EncodedManifest, next: &EncodedManifest, fresh: &[Chunk]) -> bool {
     let much = 4 * DELTA_BYTES_MAX as u64;
     if delta::plain_bytes(fresh) <= much {
@@ -166,7 +168,7 @@ fn is_much_new(old: &EncodedManifest, next: &EncodedManifest, fresh: &[Chunk]) -
     new.filter(|chunk| fresh.contains(&chunk.digest)).map(|chunk| u64::from(chunk.size)).sum::<u64>() > much
 }
 
-/// Keeps what a delta makes in a store that has what it builds on. Returns how many blobs that are.
+/// Applies a delta to a store that has its base. Returns the number of blobs stored.
 pub(crate) fn make(store: &BlobStore, bytes: &[u8], next: Digest) -> leaseward_sync::Result<usize> {
     let delta = delta::Delta::open(bytes)?;
     let base = if delta.base() == leaseward_sync::empty_tree() {
@@ -190,7 +192,7 @@ pub(crate) fn make(store: &BlobStore, bytes: &[u8], next: Digest) -> leaseward_s
         Ok(())
     })?;
     put(waiting)?;
-    // The manifest last: whoever finds it asks for no delta.
+    // The manifest is stored last, because its presence stops other tasks from requesting the delta.
     store.put_plain(std::iter::once((next, made.text())))?;
     Ok(blobs)
 }

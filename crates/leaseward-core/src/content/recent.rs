@@ -13,14 +13,14 @@ use crate::limits::{RECENT_ENTRIES_MAX, RECENT_KEPT};
 
 #[derive(Default)]
 pub(super) struct ManifestCache {
-    /// The one that was used last stands first.
+    /// The most recently used manifest comes first.
     kept: Mutex<VecDeque<Arc<EncodedManifest>>>,
-    /// Held by whoever takes one apart: many ask for the same one at once.
+    /// Held while a manifest is parsed, because many callers request the same one at once.
     reading: Mutex<()>,
 }
 
 impl ManifestCache {
-    /// Returns a manifest, if it is kept. Waits for nobody who reads one.
+    /// Returns a cached manifest. Does not wait for one that is being parsed.
     pub(super) fn get(&self, name: Digest) -> Option<Arc<EncodedManifest>> {
         let mut kept = self.kept();
         let at = kept.iter().position(|tree| tree.name() == name)?;
@@ -29,7 +29,7 @@ impl ManifestCache {
         Some(tree)
     }
 
-    /// As [`EncodedManifest::read_named`], and keeps it. Blocks.
+    /// As [`EncodedManifest::read_named`], and caches the result. Blocks.
     pub(super) fn read(
         &self,
         text: Vec<u8>,
@@ -48,7 +48,7 @@ impl ManifestCache {
         {
             gone.push(kept.pop_back());
         }
-        // Before those are freed, which takes milliseconds.
+        // Release the lock before the evicted manifests are freed, which takes milliseconds.
         drop(kept);
         Ok(tree)
     }
@@ -64,7 +64,7 @@ mod tests {
 
     use super::*;
 
-    /// Has a manifest of so many paths read, and returns its name.
+    /// Parses a manifest with this many paths through the cache, and returns its digest.
     fn read(recent: &ManifestCache, paths: usize) -> Digest {
         let entry = |i| ManifestEntry { path: format!("{i:06}"), node: ManifestNode::Directory { mode: 0o755 } };
         let tree = EncodedManifest::new(Manifest { entries: (0..paths).map(entry).collect(), xattrs: None });

@@ -21,7 +21,7 @@ use crate::limits::FLOWING_WITHIN;
 pub(super) struct FetchTimeout(AtomicU32);
 
 impl FetchTimeout {
-    /// Returns what `ask` is answered; it is told how long to wait.
+    /// Calls `ask` with the current timeout, and returns its response.
     async fn with<F: Future<Output = Result<RpcResponse, CallError>>>(
         &self,
         ask: impl FnOnce(Duration) -> F,

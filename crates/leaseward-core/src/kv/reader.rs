@@ -29,7 +29,8 @@ impl Reader {
         &self.client
     }
 
-    /// Fails with `LW0107` if every node is too old. Such a node could close the connection instead of refusing a write.
+    /// Fails with `LW0107` if every node is too old. Such a node could close the connection instead of refusing a
+    /// write.
     pub(super) async fn check_support(&self) -> Result<()> {
         if self.negotiated().is_none() {
             self.send(&RpcRequest::Ping, WRITE_WITHIN).await?;

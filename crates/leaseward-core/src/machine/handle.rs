@@ -42,8 +42,9 @@ impl AgentHandle {
         responded.await;
     }
 
-    /// Leaves the load balancers, moves primaries to their replicas, stops every server gracefully, releases it to the cluster and ends the machine's
-    /// session. The agent then runs no servers until it is restarted. A repeated call returns the first call's result.
+    /// Leaves the load balancers, moves primaries to their replicas, stops every server gracefully, releases it to the
+    /// cluster and ends the machine's session. The agent then runs no servers until it is restarted. A repeated call
+    /// returns the first call's result.
     ///
     /// # Errors
     /// `LW0323` if a server did not stop in time, the cluster could not be informed, or the agent stopped first.

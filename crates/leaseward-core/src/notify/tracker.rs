@@ -1,9 +1,11 @@
-//! Decides when a problem is recorded, announced, recalled and ended. Pure.
+//! Decides when a problem is recorded, announced, repeated and ended. Pure.
 //!
 //! Invariants:
-//! - The state records what was announced, so a new leader neither repeats a problem nor ends one that it has not checked.
+//! - The state records what was announced, so a new leader neither repeats a problem nor ends one that it has not
+//!   checked.
 //! - Rounds are counted and not timed, so a leader that has stalled announces nothing for it.
-//! - A problem ends only after it has stayed away, and each return makes that wait longer. Flapping is thus one problem.
+//! - A problem ends only after it has stayed away, and each return makes that wait longer. Flapping is thus one
+//!   problem.
 
 #[cfg(test)]
 mod tests;
@@ -23,7 +25,7 @@ use crate::problems::kinds::SERVER_FLAPPING;
 use crate::problems::services::is_turned_off;
 use crate::problems::survey::Survey;
 
-/// One look at the cluster.
+/// One check of the cluster.
 pub(super) struct Round<'a> {
     pub(super) state: &'a State,
     pub(super) survey: &'a Survey,

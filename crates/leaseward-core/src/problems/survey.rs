@@ -38,11 +38,11 @@ pub struct SurveyedNode {
     pub votes: bool,
     /// How many entries it is behind the leader, if both responded.
     pub lag: Option<u64>,
-    /// What it said.
+    /// Its response.
     pub response: NodeResponse,
 }
 
-/// What a node said. A node that is unreachable has the default.
+/// A node's response. An unreachable node has the default.
 #[derive(Debug, Clone, Default)]
 pub struct NodeResponse {
     /// Its status, and the time that the request took.

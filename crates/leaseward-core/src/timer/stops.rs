@@ -47,7 +47,7 @@ impl StopRequests {
                 tokio::select! {
                     biased;
                     response = client.poll_negotiated(&mut negotiator, TimerStopsPoll(session, known)) => response,
-                    // The node that the worker has left may never hear of a stop.
+                    // The node that the worker has left may never learn of a stop.
                     () = connection.retired() => Err(Error::Unavailable("the worker switched to another node".into())),
                 }
             };

@@ -79,8 +79,8 @@ async fn open(client: &Client, command: Command, ttl: Duration) -> Keeper {
     }
 }
 
-/// Repeats a command until it is applied. Returns when the last try was sent, and the reply unless the command's session
-/// has ended.
+/// Repeats a command until it is applied. Returns when the last try was sent, and the reply unless the command's
+/// session has ended.
 pub(super) async fn deliver(client: &Client, command: Command) -> (Moment, Option<Reply>) {
     let (mut pause, mut has_warned) = (RETRY_AFTER.0, false);
     loop {

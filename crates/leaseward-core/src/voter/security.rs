@@ -1,7 +1,7 @@
 //! Secures a cluster from inside one of its nodes: the CA, access tokens and join tokens. `leaseward init` and the
 //! builder share it.
 //!
-//! Invariant: the admin token is saved before it is committed, so a cluster never requires a token that nobody has.
+//! Invariant: the admin token is saved before it is committed, so a cluster never requires a token that was lost.
 
 use std::fs::{self, File, Permissions};
 use std::io::Write;

@@ -32,7 +32,7 @@ const OUTAGE_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// How many reads of about 1 MiB an audit spends on finding damaged rows.
 const SCRUB_READS: usize = 16;
 
-/// One node's care for the table.
+/// One node's maintenance of the table.
 pub(in crate::content) struct Upkeep {
     content: QuorumContent,
     table: Arc<BlobTable>,

@@ -40,7 +40,8 @@ const REQUEST_WITHIN: Duration = Duration::from_secs(5);
 
 type Instance = (ServerName, FencingToken);
 
-/// Waits for a request to hand over, and then moves this machine's primaries to their replicas, so that no write is lost.
+/// Waits for a request to hand over, and then moves this machine's primaries to their replicas, so that no write is
+/// lost.
 pub(super) async fn prepare_hand_over(requests: &Requests, client: Client, machine: &MachineName, keeper: &Keeper) {
     requests.hand_over_requested().await;
     let hosts_service = keeper.standing().borrow().held.keys().any(|lease| lease.service().is_some());

@@ -103,7 +103,7 @@ fn unpack(digest: Digest, stored: &[u8], origin: &Path) -> Result<Vec<u8>, Backu
     frame::unpack(digest, stored, origin).map_err(|error| BackupError::NotWhole(format!("blob {digest}: {error}")))
 }
 
-/// Reads and checks all of it, and shows some blobs at a time in their stored form.
+/// Reads and verifies a whole backup, and passes on its blobs in batches, in their stored form.
 pub(super) fn read(
     from: impl Read,
     origin: &Path,
@@ -165,7 +165,7 @@ pub(super) fn read(
     Ok(Checked { contents, state, sealed_ca: reader.sealed_ca })
 }
 
-/// Blobs that are shown at a time: as many as one wait for the disk is good for.
+/// The number of blobs in a batch, which share one wait for the disk.
 const KEPT_MAX: usize = 512;
 const KEPT_BYTES_MAX: usize = 8 << 20;
 

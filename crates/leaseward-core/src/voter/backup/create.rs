@@ -24,10 +24,10 @@ use crate::content::QuorumContent;
 use crate::error::{Error, Result};
 use crate::limits::{BACKUP_LEADER_WITHIN, MADE_LOOK_EACH, MADE_WITHIN};
 
-/// Bytes of a piece.
+/// The size of one chunk of the stream, in bytes.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// Pieces that wait for who reads them.
+/// The number of chunks that are buffered for the reader.
 const PIECES_WAITING: usize = 4;
 
 /// A backup being streamed. Dropping it cancels the backup.
@@ -81,7 +81,7 @@ impl QuorumContent {
     }
 }
 
-/// The content of this node, and of the others for what is damaged here or did not fit the disk.
+/// Reads content from this node, and from other nodes if it is corrupt here or did not fit on the disk.
 struct Nodes {
     content: QuorumContent,
     runtime: Handle,
@@ -138,7 +138,7 @@ impl Nodes {
     }
 }
 
-/// Gathers bytes into pieces, and waits while nobody takes them.
+/// Collects bytes into chunks, and blocks while the reader's queue is full.
 struct Pieces {
     send: mpsc::Sender<io::Result<Vec<u8>>>,
     piece: Vec<u8>,

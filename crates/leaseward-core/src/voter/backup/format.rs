@@ -1,6 +1,6 @@
 //! The backup file format: a zstd stream of envelopes, followed by the BLAKE3 hash of all preceding bytes. The
-//! envelopes are the header, the state records, the blobs in stored form, and a trailer with the counts. One more envelope
-//! may follow, with the encrypted CA.
+//! envelopes are the header, the state records, the blobs in stored form, and a trailer with the counts. One more
+//! envelope may follow, with the encrypted CA.
 //!
 //! Invariants:
 //! - An envelope is used only after its checksum is verified. Nothing is restored until the trailer and hash are
@@ -48,7 +48,7 @@ pub struct Head {
     pub at: UnixMillis,
 }
 
-/// What stands at the end.
+/// The trailer of a backup file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct End {
     records: u64,
@@ -127,7 +127,7 @@ impl<W: Write> Writer<W> {
         self.put(BLOB, &[&digest.0, frame].concat())
     }
 
-    /// Writes the end. Returns what was written to.
+    /// Writes the trailer and the hash. Returns the underlying writer.
     pub(super) fn finish(mut self) -> io::Result<W> {
         let end = End { records: self.records, blobs: self.blobs };
         self.put(END, &codec::encode(&end))?;
@@ -158,7 +158,7 @@ pub fn append_ca(mut file: &File, sealed: &[u8]) -> io::Result<()> {
     file.write_all(old.hasher.update(&frame).finalize().as_bytes())
 }
 
-/// Hashes what goes through it.
+/// Hashes the bytes that pass through it.
 struct Hashing<W> {
     out: W,
     hasher: Hasher,
@@ -176,7 +176,7 @@ impl<W: Write> Write for Hashing<W> {
     }
 }
 
-/// Holds the last bytes back, which are the hash of the others, and looks at the end whether they are.
+/// Withholds the last bytes of the input, which are the hash of the rest, and verifies them at the end.
 struct Hashed<R> {
     from: R,
     hasher: Hasher,
@@ -201,7 +201,7 @@ impl<R: Read> Read for Hashed<R> {
                 };
             }
             self.held.extend_from_slice(&more[..came]);
-            // Never more than came now, so it fits.
+            // This never exceeds the number of bytes just read, so it fits in the buffer.
             let free = self.held.len().saturating_sub(DIGEST_BYTES);
             if free > 0 {
                 let taken = free.min(into.len());
@@ -235,7 +235,7 @@ pub(super) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Reads the head.
+    /// Reads the header.
     pub(super) fn open(from: impl Read + 'a) -> Result<(Self, Head), BackupError> {
         let hashed = Hashed { from, hasher: Hasher::new(), held: Vec::new() };
         let decoder = zstd::stream::read::Decoder::new(hashed)?;
@@ -245,7 +245,7 @@ impl<'a> Reader<'a> {
         Ok((reader, codec::decode(HEAD.name, &payload).map_err(not_whole)?))
     }
 
-    /// Returns the next part; `None` after the end, whose counts and hash are right.
+    /// Returns the next part, or `None` after the trailer, once its counts and the hash are verified.
     pub(super) fn next(&mut self) -> Result<Option<Part>, BackupError> {
         let (head, payload) = self.envelope()?;
         match head[1] {
@@ -294,7 +294,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// A stream that ends early, or does not decompress, is damage; the rest is the operating system's.
+/// Classifies an error: a truncated stream or failed decompression is corruption, and anything else is an I/O error.
 fn cut(error: io::Error) -> BackupError {
     if error.raw_os_error().is_some() {
         return BackupError::Io(error);

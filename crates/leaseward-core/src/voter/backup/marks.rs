@@ -12,27 +12,27 @@ use std::path::{Path, PathBuf};
 use leaseward_raft::storage::cluster_id::ClusterId;
 use leaseward_state::Generation;
 
-/// The marks of one cluster, in all its lives, in the directory of one backup.
+/// The restore markers of all generations of one cluster, in the directory of one backup.
 #[derive(Debug)]
 pub(super) struct Marks {
     dir: PathBuf,
-    /// What their names begin with.
+    /// The prefix of their file names.
     stem: String,
 }
 
 impl Marks {
-    /// Returns those beside a backup of this life; beside what it leads to, if it is a link.
+    /// Returns the markers next to a backup of this cluster. A symbolic link to the backup is resolved first.
     pub(super) fn beside(backup: &Path, life: ClusterId) -> Self {
         let backup = backup.canonicalize().unwrap_or_else(|_| backup.to_owned());
         Self { dir: backup.with_file_name(""), stem: format!("leaseward-{:016x}.restored-", life.lineage()) }
     }
 
-    /// Returns where the mark of a generation stands.
+    /// Returns the path of a generation's marker.
     pub(super) fn of(&self, generation: Generation) -> PathBuf {
         self.dir.join(format!("{}{}", self.stem, generation.0))
     }
 
-    /// Returns the greatest generation that has one.
+    /// Returns the highest generation that has a marker.
     pub(super) fn last(&self) -> io::Result<Option<Generation>> {
         let mut last = None;
         for entry in fs::read_dir(&self.dir)? {
@@ -42,10 +42,10 @@ impl Marks {
         Ok(last.map(Generation))
     }
 
-    /// Leaves one, durably, and returns where.
+    /// Durably creates a generation's marker, and returns its path.
     pub(super) fn leave(&self, generation: Generation) -> io::Result<PathBuf> {
         let path = self.of(generation);
-        // Others may write there: no link is followed.
+        // Other users may write to this directory, so no symbolic link is followed.
         File::create_new(&path)?.sync_all()?;
         File::open(&self.dir)?.sync_all()?;
         Ok(path)

@@ -1,7 +1,7 @@
 //! Recovery from a lost majority: a backup of one stopped node, restored as the next generation.
 //!
-//! Invariants: the rules of a restore apply unchanged. The survivor's data is kept, and its directory stays locked until
-//! the new generation is ready.
+//! Invariants: the rules of a restore apply unchanged. The survivor's data is kept, and its directory stays locked
+//! until the new generation is ready.
 
 use std::fs::File;
 use std::io::{self, BufWriter};
@@ -74,8 +74,8 @@ pub async fn recover(
     Ok(Recovered { restored, last_write: state.now(), omitted, others, divergence })
 }
 
-/// As [`recover`], but `dir` itself becomes the new directory, so it may be a mount point. The old log and state move to
-/// a subdirectory. Everything else stays, such as the certificate and the machine's config sets.
+/// As [`recover`], but `dir` itself becomes the new directory, so it may be a mount point. The old log and state move
+/// to a subdirectory. Everything else stays, such as the certificate and the machine's config sets.
 ///
 /// # Errors
 /// As [`recover`]. The call can be repeated, and then continues with the backup that it has made.
@@ -187,7 +187,7 @@ impl Source for BlobStore {
         for digest in digests {
             match self.get_frame(digest) {
                 Ok(stored) => sink(digest, &stored)?,
-                // The store forgets a blob that it finds damaged.
+                // The store drops a blob that it finds corrupt.
                 Err(error) if !self.lacking(&[digest]).is_empty() => return Err(ReadError::Lost(error.to_string())),
                 Err(error) => return Err(io::Error::other(error).into()),
             }

@@ -31,7 +31,7 @@ use super::marks::Marks;
 use super::rehearse::disarm;
 use crate::limits::TTL;
 
-/// The longest grace that a master adds without a certificate, where the operator says nothing (fence level F1).
+/// The longest default grace period that the leader adds without a death certificate (fence level F1).
 const GRACE: Duration = Duration::from_secs(2);
 
 /// The result of a restore: a cluster that is ready to start.
@@ -59,7 +59,8 @@ pub struct Restored {
 /// A server that no grace period fences is paused, because it may have moved after the backup.
 ///
 /// The restored cluster grants clients no lease for the backup's `max_ttl`, which is a day by default, because the old
-/// one may have granted some after the backup. Once their holders have stopped, `leaseward lease resume` ends that wait.
+/// one may have granted some after the backup. Once their holders have stopped, `leaseward lease resume` ends that
+/// wait.
 ///
 /// `generation` must be higher than the cluster's latest one. `None` picks the next one after the backup's and after
 /// every restore marker in the backup's directory.
@@ -148,7 +149,7 @@ impl Restore {
         let (cluster, revision, old) =
             (lineage.restored(generation, random::unique()), next_state.revision(), state.generation());
         let mark = spawn(move || {
-            // Backups are often kept where nobody may write, and that is no reason to leave a cluster down.
+            // Backups are often in a read-only directory, which is no reason to leave a cluster down.
             let mark = match is_rehearsal {
                 true => Err("a rehearsal needs none".to_owned()),
                 false => {
@@ -211,7 +212,7 @@ fn unpack(file: &Path, target: &Unfinished, generation: Option<Generation>) -> R
             file.display()
         )));
     }
-    // Once without touching the disk: a backup that is not whole leaves nothing behind.
+    // Verify before writing, so that a truncated or corrupt backup leaves nothing behind.
     let Checked { contents, state, .. } = examine(file)?;
     if contents.head.feature_level > FEATURE_LEVEL {
         let why =
@@ -253,7 +254,7 @@ pub(super) fn longest_grace(state: &State) -> Duration {
     state.servers().map(|(name, server)| grace(state, name, server)).chain(of_timers).max().unwrap_or(GRACE).max(GRACE)
 }
 
-/// The longest grace that the master would wait for this server, whichever machine has it.
+/// Returns the longest grace period that the leader would wait for this server, on any machine.
 fn grace(state: &State, name: &ServerName, server: &Server) -> Duration {
     let of_machine = |(_, machine): (_, &Machine)| {
         let earned = FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
@@ -330,7 +331,7 @@ mod tests {
         let profile = MachineProfile { fence: FenceLevel::F2, ..MachineProfile::default() };
         open(&mut state, 1, 60_000, profile.clone());
         assert_eq!(copies_end_within(&state), seconds(60) + GRACE);
-        // Its session is over, and a copy of that time may live.
+        // The session has ended, and an instance that ran under it may still be alive.
         let pay = server(&mut state, "pay", |_| {});
         let session = *state.sessions().next().unwrap().0;
         let machine = MachineName::new("m1").unwrap();
@@ -339,7 +340,7 @@ mod tests {
         apply(&mut state, Command::Assign(assign));
         open(&mut state, 2, 1_000, profile.clone());
         assert_eq!(copies_end_within(&state), seconds(60) + GRACE);
-        // What an operator says of a server, and what a watchdog may take.
+        // A server's own grace period counts, and so does a watchdog's timeout.
         server(&mut state, "mount", |spec| spec.grace_ms = Some(30_000));
         assert_eq!(copies_end_within(&state), seconds(60 + 30));
         let watchdog = MachineProfile { fence: FenceLevel::F4, watchdog_ms: Some(44_000), ..profile };

@@ -128,7 +128,7 @@ fn what_lacks_something_is_refused_though_its_hash_is_right() {
     refused(b"something else", "");
 }
 
-/// A stored form: the head of a backup, byte for byte, behind its envelope.
+/// Pins the stored format of a backup's header, byte for byte, inside its envelope.
 #[test]
 fn the_head_is_stored_as_it_was() {
     let bytes = sample().written(|_| {});
