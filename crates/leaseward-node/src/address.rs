@@ -208,6 +208,8 @@ impl Addresses {
     /// # Errors
     /// The kernel's error, if an address may still be assigned.
     pub async fn release(&self, server: &ServerName) -> Result<(), AddressError> {
+        // Count the release before listing the records: a concurrent claim has then either written its record, or will
+        // fail.
         *self.state().releases.entry(server.clone()).or_default() += 1;
         let mut result = Ok(());
         for record in self.inner.records.all()? {
@@ -281,6 +283,8 @@ impl Addresses {
         let Some(record) = self.inner.records.of(ip).filter(|record| record.server == *server) else {
             return Ok(false);
         };
+
+        // Stop the announcements and block the packets first, so that the address is silent even if its removal fails.
         self.let_go(ip);
         if record.network_fence {
             match nft::close(ip).await {
@@ -288,7 +292,10 @@ impl Addresses {
                 Err(error) => tracing::warn!(%ip, %error, "failed to block the address in the network fence"),
             }
         }
+
         let was_here = remove_and_prove(ip).await?;
+
+        // The guard and the record go only after the removal is confirmed. Until then, a retry must find them.
         if record.network_fence
             && let Err(error) = nft::forget(ip).await
         {

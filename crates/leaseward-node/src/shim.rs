@@ -62,12 +62,14 @@ impl Channel {
         let mut parts = [IoSliceMut::new(&mut first)];
         let message = recvmsg::<()>(socket.as_raw_fd(), &mut parts, Some(&mut space), MsgFlags::MSG_CMSG_CLOEXEC)
             .map_err(by_hand)?;
+
         let mut stdin = None;
         for part in message.cmsgs().map_err(|e| e.to_string())? {
             if let ControlMessageOwned::ScmRights(received) = part {
                 stdin = received.into_iter().map(kernel::own).next_back();
             }
         }
+
         if first[0] == PassedFd::Log as u8 {
             let log = stdin.take().ok_or("the agent sent no log file descriptor")?;
             nix::unistd::dup2_stderr(log).map_err(|e| e.to_string())?;

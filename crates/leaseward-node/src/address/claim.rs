@@ -47,6 +47,8 @@ impl Addresses {
         let releases = self.releases(server);
         let turn = self.turn(ip);
         let _turn = turn.lock().await;
+
+        // Probe, unless this server already has the address. An address that another host holds is never added.
         let former = self.inner.records.of(ip);
         let here = match &former {
             Some(record) if record.server == *server => read_links().await?.with_alone(ip).first().copied().cloned(),
@@ -57,6 +59,8 @@ impl Addresses {
             Some(link) => link,
             None => self.look_patiently(address, ip, until, patience).await?,
         };
+
+        // Record the address before adding it, so that the next agent finds it if this one dies.
         let record = Record {
             ip,
             interface: link.name.clone(),
@@ -68,6 +72,9 @@ impl Addresses {
         };
         let _fencing = if record.network_fence { Some(self.inner.fencing.lock().await) } else { None };
         self.record(&record, releases)?;
+
+        // Fence and add the address. `EEXIST` means that another program added it after the probe, so the rollback must
+        // not remove it.
         let fenced: Vec<IpAddr> = record.network_fence.then_some(ip).into_iter().collect();
         if let Err(error) = lend(self, &[AddressAssignment { ip, interface: link.index, is_new }], &fenced, until).await
         {
@@ -78,6 +85,8 @@ impl Addresses {
             let conflict = AddressError::Conflict { ip, mac: link.mac_or_zero(), interface: link.name };
             return Err(if is_foreign { conflict } else { error });
         }
+
+        // Announce last: neighbours must not be redirected to an address that is not assigned.
         self.hold(record).open_until(until);
         if is_new {
             tracing::info!(%ip, %server, %token, interface = link.name, "address claimed");
@@ -108,6 +117,7 @@ impl Addresses {
         if held.is_empty() {
             return Ok(());
         }
+
         let links = read_links().await?;
         let (mut loans, mut fenced) = (Vec::new(), Vec::new());
         for batch in held.chunks(ADDRESSES_PROBED_MAX) {
@@ -122,7 +132,10 @@ impl Addresses {
                 }
             }
         }
+
+        // Extend the addresses before their gates, so that no announcement is sent for an expired address.
         lend(self, &loans, &fenced, until).await?;
+
         for loan in &loans {
             let Some(holding) = held.iter().find(|holding| holding.record.ip == loan.ip) else { continue };
             holding.gate.open_until(until);
@@ -222,6 +235,8 @@ async fn lend(
         if left.is_zero() {
             return Err(AddressError::Late { ip: first.ip });
         }
+
+        // The fence comes first, so that a new address is never assigned without its guard.
         if !fenced.is_empty() {
             owner.note_fence(nft::allow(fenced, left).await?);
         }

@@ -122,6 +122,7 @@ impl Monitor<'_> {
             (held.collect(), state.silent_gateways.clone(), alerts.collect())
         };
         self.reconcile_jobs(links, &held);
+
         let mut fixed: Vec<_> =
             held.into_iter().chain(self.addresses.inner.subnets.iter().map(Subnet::route)).collect();
         fixed.sort_by_key(|route| Reverse(route.prefix));
@@ -133,6 +134,7 @@ impl Monitor<'_> {
             link.fault = link.fault.or(silent.contains(name).then_some(LinkFault::NoGateway));
             self.note_change(name, link.fault);
         }
+
         self.health.update(seen, now);
         NetworkReport { alerts, ..self.health.report(fixed) }
     }

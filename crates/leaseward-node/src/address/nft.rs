@@ -136,6 +136,7 @@ async fn run(batch: &str) -> Result<String, AddressError> {
         drop(input);
         child.wait_with_output().await
     };
+
     let Ok(output) = timeout(NFT_WAIT, talk).await else {
         return Err(AddressError::Nft { why: format!("timed out after {NFT_WAIT:?}") });
     };

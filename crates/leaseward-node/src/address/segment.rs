@@ -24,6 +24,7 @@ pub(super) fn tickle(local: SocketAddr, peer: SocketAddr) -> Option<Vec<u8>> {
     segment.extend(peer.port().to_be_bytes());
     // Sequence and acknowledgement 0, five words of header, no window.
     segment.extend([0, 0, 0, 0, 0, 0, 0, 0, 0x50, ACK, 0, 0, 0, 0, 0, 0]);
+
     let (mut packet, pseudo) = match (local.ip(), peer.ip()) {
         (IpAddr::V4(local), IpAddr::V4(peer)) => {
             let total = 20 + TCP_HEADER;
@@ -41,6 +42,7 @@ pub(super) fn tickle(local: SocketAddr, peer: SocketAddr) -> Option<Vec<u8>> {
         }
         _ => return None,
     };
+
     let sum = checksum(&[&pseudo, &segment]);
     segment[16..18].copy_from_slice(&sum.to_be_bytes());
     packet.extend(segment);

@@ -36,6 +36,7 @@ pub(super) fn forking(reaper: &mut Reaper<'_>, launcher: Pid, pid_file: Option<S
         reaper.explain(format!("the command that starts the daemon failed with {exit}"), false);
         return Ok(exit);
     }
+
     let mut handover_until = None;
     while has_children(reaper) || exit == Exit::Code(0) && successor_appears(reaper)? {
         match pid_file.as_deref().map(|path| read_pid_file(reaper, path)) {
@@ -60,6 +61,7 @@ pub(super) fn forking(reaper: &mut Reaper<'_>, launcher: Pid, pid_file: Option<S
             Event::Exited(..) | Event::Idle => {}
         }
     }
+
     if !reaper.is_started {
         let why = "the command left no daemon running; the daemon failed, or runs outside the fence";
         reaper.explain(why.to_owned(), false);

@@ -41,9 +41,12 @@ fn run(arguments: Vec<OsString>) -> Result<(), String> {
         kernel::close_inherited();
     }
     kernel::default_signals();
+
     // Block every signal; the shim reads those it needs from a signalfd. SIGKILL, which the timer sends, cannot be
     // blocked.
     SigSet::all().thread_set_mask().map_err(|e| format!("block signals: {e}"))?;
+
+    // The same executable serves several helper roles. None of them reads an order.
     if arguments.first().is_some_and(|first| first == hook::GUARDS_A_HOOK) {
         return hook::guard();
     }
@@ -60,6 +63,7 @@ fn run(arguments: Vec<OsString>) -> Result<(), String> {
     {
         return unit::fence::hold(&lease.to_string_lossy());
     }
+
     let (options, command_line) = parse(arguments)?;
     let mut channel = Channel::open()?;
     let order = channel.order()?;

@@ -135,9 +135,11 @@ impl Job {
             // The server must not inherit the agent's umask.
             nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
         }
+
         if let Some(files) = self.files_open {
             file_limit::lower_to(files).map_err(|e| format!("limit its open files: {e}"))?;
         }
+
         if let Some([stdout, stderr]) = &self.output {
             if let Some(user) = &self.user {
                 // Opening `/dev/stdout` opens the pipe again, with the user's permissions.
@@ -147,6 +149,8 @@ impl Job {
             nix::unistd::dup2_stdout(stdout).map_err(step("redirect output"))?;
             nix::unistd::dup2_stderr(stderr).map_err(step("redirect output"))?;
         }
+
+        // Enter the cgroup and reset the shim's protections before dropping the privileges that these steps may need.
         if let Some(entrance) = &self.entrance {
             enter(entrance).map_err(|e| format!("enter {}: {e}", entrance.to_string_lossy()))?;
         }
@@ -158,10 +162,12 @@ impl Job {
         // Without a namespace, this is all that stops the main process if init and the shim are killed together. A
         // change of user clears the setting.
         let _ = nix::sys::prctl::set_pdeathsig(Some(nix::sys::signal::Signal::SIGKILL));
+
         if let Some(directory) = &self.directory {
             nix::unistd::chdir(directory.as_c_str())
                 .map_err(|e| format!("change to its directory {}: {}", directory.to_string_lossy(), e.desc()))?;
         }
+
         kernel::default_signals();
         nix::sys::signal::pthread_sigmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None)
             .map_err(step("unblock signals"))

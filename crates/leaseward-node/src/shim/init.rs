@@ -48,6 +48,8 @@ pub(super) fn run(link: &OwnedFd, server: &Workload<'_>, lock_memory: bool) -> i
     if prctl::set_pdeathsig(Some(Signal::SIGKILL)).is_err() || !told_to_go(link) {
         return 1;
     }
+
+    // From here on init dies with the shim, so the server cannot outlive the shim's timer.
     if lock_memory {
         super::lock_memory(true);
     }
@@ -101,8 +103,11 @@ fn supervise(link: &OwnedFd, server: &Workload<'_>, signals: &SigSet) -> i32 {
             return 127;
         }
     };
+
     report(link, &Report::Started);
     let _ = (silence_stdin(), silence_stdout());
+
+    // Follow the server until it exits. Returning ends init, and with it every remaining process.
     let ended = match kind {
         ServerKind::Simple => match &server.order.work {
             Work::Captured { spec, .. } => {
@@ -117,6 +122,7 @@ fn supervise(link: &OwnedFd, server: &Workload<'_>, signals: &SigSet) -> i32 {
             None => reaper.serve_until_stopped().map(|()| Exit::Code(0)),
         },
     };
+
     let exit = ended.unwrap_or(Exit::Signal(libc::SIGKILL));
     report(link, &Report::Exited(exit));
     match exit {

@@ -125,6 +125,7 @@ impl IdleShim {
         let word = [lends as u8];
         let lend = [ControlMessage::ScmRights(&rights)];
         let greeted = sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(&word)], &lend, MsgFlags::MSG_NOSIGNAL, None);
+
         let begun = match greeted {
             Ok(_) => {
                 let late = || Err(LaunchFailure::Failed("timed out waiting for the shim".to_owned().into()));
@@ -132,6 +133,7 @@ impl IdleShim {
             }
             Err(error) => Err(LaunchFailure::Gone(format!("send the handshake to the shim: {error}"))),
         };
+
         match begun {
             Ok(running) => {
                 reap(child);
@@ -296,6 +298,8 @@ pub(crate) async fn see_off(
         unfenced::proven_dead(files).await;
     }
     let proven = crate::BootInstant::now();
+
+    // The proof is complete. The shim is awaited only for the exit status, and to free the server's lock.
     let told = timeout(SHIM_LINGER, over).await.ok().and_then(Result::ok);
     if told.is_none()
         && let Some(shim) = shim
@@ -305,6 +309,7 @@ pub(crate) async fn see_off(
         // The shim holds the server's lock. SIGKILL ends it even if it is stopped.
         let _ = timeout(ADOPT_WAIT, shim.ended()).await;
     }
+
     let recorded = || files.and_then(|files| files.exit_of(status.init, &status.boot_id)).map(|record| record.exit);
     let exit = told.or_else(recorded).unwrap_or(Exit::Unseen);
     if let Some(files) = files {

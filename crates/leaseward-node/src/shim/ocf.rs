@@ -132,9 +132,11 @@ pub(super) fn supervise(reaper: &mut Reaper<'_>) -> Result<Exit, Killed> {
         forget();
         return Ok(NOT_INSTALLED);
     };
+
     if is_running(started) {
         reaper.serve_until_stopped()?;
     }
+
     // A failed start may have done part of its work.
     let stopped = run(reaper, "stop")?;
     // An agent that rejects its parameters in every action has done nothing, and could never succeed in stopping.
@@ -191,6 +193,7 @@ pub(super) fn clean_up(record: &Path, options: &[OsString]) -> Result<(), String
     if !unfenced {
         isolate::enter(&Maps::of_this_process()).map_err(|e| format!("make a PID namespace: {e}"))?;
     }
+
     let init = kernel::fork(|| {
         let _ = nix::sys::prctl::set_pdeathsig(Some(Signal::SIGKILL));
         if !unfenced {
@@ -208,6 +211,7 @@ pub(super) fn clean_up(record: &Path, options: &[OsString]) -> Result<(), String
         }
         1
     });
+
     match reap_until(Pid::from_raw(init.map_err(|e| format!("fork: {e}"))?)) {
         Exit::Code(0) => std::fs::remove_file(record).map_err(|e| format!("remove {}: {e}", record.display())),
         _ => Err("the resource may still be active".to_owned()),

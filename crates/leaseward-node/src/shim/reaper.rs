@@ -103,6 +103,7 @@ impl<'a> Reaper<'a> {
                 return Ok(Event::Exited(pid, exit));
             }
         }
+
         let calls = self.server.calls.as_ref().filter(|_| self.is_started);
         let sources = [self.link.as_fd(), self.signals.as_fd()].into_iter().chain(calls.map(AsFd::as_fd));
         let sources = sources.chain(self.watched.as_ref().map(AsFd::as_fd));
@@ -116,6 +117,7 @@ impl<'a> Reaper<'a> {
         if let Some(calls) = calls.filter(|_| called) {
             self.accept(calls);
         }
+
         let mut request = [0];
         match asked.then(|| recv(self.link.as_raw_fd(), &mut request, MsgFlags::MSG_DONTWAIT)) {
             Some(Ok(0) | Err(Errno::ECONNRESET)) => Err(Killed),

@@ -86,6 +86,9 @@ impl Shim {
             let mut ready = ready.into_iter();
             let mut next = || ready.next().unwrap_or(false);
             let (signalled, reported, ended, knocked) = (next(), next(), next(), next());
+
+            // Read init's reports before handling its exit, because the last ones carry the exit status or the start
+            // failure.
             if reported || ended {
                 self.hear_init(&clients);
             }
@@ -95,6 +98,7 @@ impl Shim {
             if signalled && matches!(self.signals.read_signal(), Ok(Some(_))) && self.files.is_some() {
                 self.stop(self.stop_grace);
             }
+
             // The remaining flags are in the order of `clients`.
             let heard: Vec<bool> = clients.iter().map(|_| next()).collect();
             let mut heard = heard.into_iter();
@@ -102,6 +106,8 @@ impl Shim {
             if knocked {
                 self.accept(&mut clients)?;
             }
+
+            // Check the times after the requests, so that an extension that has just arrived cancels the planned stop.
             let now = BootInstant::now();
             if self.stop_at.take_if(|at| *at <= now).is_some() && self.kill_at.is_none() {
                 self.stop(self.stop_grace);
@@ -133,6 +139,7 @@ impl Shim {
             let millis = at.saturating_since(BootInstant::now()).as_millis() + 1;
             PollTimeout::try_from(millis).unwrap_or(PollTimeout::MAX)
         });
+
         if poll(&mut look, timeout).is_err() {
             return Vec::new();
         }
@@ -229,6 +236,7 @@ impl Shim {
                 if deadline > BootInstant::now() + DEADLINE_AHEAD_MAX {
                     return refuse(format!("the deadline {deadline} is more than a day ahead"));
                 }
+
                 let extended = self.timer.extend(deadline);
                 self.plan_stop();
                 self.unit_fence.iter_mut().for_each(UnitFence::repair);
@@ -281,6 +289,7 @@ impl Shim {
     /// Records the exit and reports it to every client. Call it after init has exited: the kernel lets a namespace's
     /// init exit only after all its other processes.
     fn finish(self, clients: &[Client], is_unrenewed: bool) -> Result<(), String> {
+        // First make sure that no process is left. The time of death is taken only after that.
         drop(self.unit_fence);
         let status = self.status;
         let init = waitpid(Pid::from_raw(i32::try_from(status.init.pid).unwrap_or(0)), None);
@@ -293,6 +302,7 @@ impl Shim {
             // If init was killed, its descendants are now ours.
             unfenced::kill_descendants(self.files.as_ref());
         }
+
         let at = BootInstant::now();
         let exit = match (self.exit, init) {
             (Some(exit), _) => exit,
@@ -300,6 +310,8 @@ impl Shim {
             (None, Ok(WaitStatus::Exited(_, code))) => Exit::Code(code),
             (None, _) => Exit::Unseen,
         };
+
+        // Write the records while the lock is held, so that they cannot overwrite those of the next run.
         if let Some(files) = &self.files {
             if is_unrenewed {
                 let why = "stopped because the agent did not renew the lease in time".to_owned();
@@ -311,6 +323,7 @@ impl Shim {
                 Err(error) => eprintln!("write {}: {error}", files.exit().display()),
             }
         }
+
         if let Some(which) = &self.leftovers {
             // Only now, so that this is the last line, and a full pipe delays no kill.
             let _ = writeln!(std::io::stderr(), "\nleaseward: killed {which}; make the command wait for its work");
@@ -318,6 +331,8 @@ impl Shim {
         if let (false, Some(why)) = (self.started, self.failed) {
             tell_starter(clients, &Reply::Failed(why));
         }
+
+        // Release the lock before the report, because the agent may respond to it with the next start.
         drop(self.lock);
         // Releasing locked memory takes a while, and no deadline depends on this process any more.
         let _ = kernel::schedule_ordinary();

@@ -47,9 +47,13 @@ impl Shim {
     ) -> Result<Self, String> {
         let is_unit = order.unit_run().is_some();
         let options = Options { unfenced: options.unfenced && !is_unit, ..options };
+
+        // Arm the timer first. From here on the kernel kills the shim at the deadline, even if a later step hangs.
         let boot = boot_id().map_err(|e| format!("read the boot id: {e}"))?;
         check(&order, &boot, BootInstant::now())?;
         let timer = KillTimer::arm(order.deadline, options.kernel_timer).map_err(|e| format!("arm the timer: {e}"))?;
+
+        // Fork the log writer before the namespace is created, so that it stays outside and survives the server.
         let mut job = Job::of(&order, command_line)?;
         let mut log_writer = None;
         let (files, stop_grace) = match &order.work {
@@ -66,8 +70,12 @@ impl Shim {
                 (None, DEADLINE_AHEAD_MAX)
             }
         };
+
+        // The lock excludes another shim of this server. It must be held before the sockets and records are touched.
         let lock = files.as_ref().map(lock).transpose()?;
         let _ = std::fs::write("/proc/self/oom_score_adj", "-1000");
+
+        // Create the namespace. The shim stays outside, and its next child becomes the namespace's init.
         let privileged = if is_unit {
             false
         } else if options.unfenced {
@@ -81,6 +89,7 @@ impl Shim {
         let real_time = order.real_time && kernel::schedule_real_time().is_ok();
         // Without privileges, locking future pages would make allocations fail at `RLIMIT_MEMLOCK`.
         let locked = order.real_time && super::lock_memory(privileged);
+
         let mut listener = files.as_ref().map(|files| listen(files.socket())).transpose()?;
         let calls = files.as_ref().map(|files| listen(files.context())).transpose()?;
         for stale in files.iter().flat_map(|files| [files.cause(), files.suspended()]) {
@@ -90,6 +99,7 @@ impl Shim {
             SignalFd::with_flags(&SigSet::from(Signal::SIGTERM), SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)
                 .map_err(|e| format!("watch signals: {e}"))?;
 
+        // Fork init. It starts nothing until it receives `GO`, and `PendingInit` kills it if a later step fails.
         let (ours, theirs) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)
             .map_err(|e| format!("make a socket: {e}"))?;
         setsockopt(&ours, sockopt::PassCred, &true).map_err(|e| format!("make a socket: {e}"))?;
@@ -116,11 +126,13 @@ impl Shim {
         let _ = (silence_stdin(), silence_stdout());
         channel.stdin = None;
 
+        // Record the run before releasing init, so that any later agent can find the server and prove its death.
         let identify = |pid: u32| ProcessId::of(pid).map_err(|e| format!("read /proc/{pid}/stat: {e}"));
         let init = identify(u32::try_from(pid).unwrap_or(0))?;
         let init_fd = unfenced::open_init(init, options.unfenced)
             .map_err(|e| format!("open init: {e}"))?
             .ok_or("init is gone")?;
+
         let status = Status {
             server: order.server.clone(),
             token: order.token,
@@ -140,16 +152,19 @@ impl Shim {
             let live = LiveRecord { order: order.clone(), shim: status.shim, init };
             files::write(&files.live(), &live).map_err(|e| format!("write {}: {e}", files.live().display()))?;
         }
+
         // If the agent has died, its successor may have scanned the run directory before the record existed, and
         // reported that nothing runs here. A successor that starts after this check finds the socket and the record.
         if channel.is_left() {
             return Err("the agent disconnected before the server started".to_owned());
         }
+
         // The fence is armed after the fork, so that init has no copy of it. It comes last, so that a refused start
         // kills no running unit.
         let unit_fence = order.unit_run().map(|run| UnitFence::arm(run, real_time)).transpose()?;
         send(init_link.as_raw_fd(), &[GO], MsgFlags::MSG_NOSIGNAL).map_err(|e| format!("let init go: {e}"))?;
         held_back.has_gone_ahead();
+
         Ok(Self {
             order,
             status,

@@ -113,6 +113,7 @@ impl Unit<'_, '_> {
                 Event::Exited(..) | Event::Idle => {}
             }
         };
+
         let (unit, shown) = (&self.run.unit, systemd::show(&self.run.unit)?);
         if exit != Exit::Code(0) || shown.is_down() {
             let why = match shown.get("Result") {

@@ -204,6 +204,8 @@ impl Owner {
                 },
             }
         }
+
+        // Disarm the watchdog only if no server remains. Otherwise it must still reset the machine if no agent returns.
         let armed = self.entries.values().any(|entry| !matches!(entry.state, State::Over(_)));
         if let Some(Err(error)) = watchdog.take().filter(|_| !armed).map(Watchdog::sleep) {
             error!(%error, "failed to disarm the watchdog; the machine will be reset");
@@ -285,15 +287,18 @@ impl Owner {
     }
 
     fn start(&mut self, order: StartOrder, unit: Option<String>, answer: oneshot::Sender<Result<Started>>) {
+        // The order was checked at its admission, but the token or the deadline may have become stale since.
         if let Err(error) = self.may_start(&order) {
             let _ = answer.send(Err(error));
             return;
         }
+
         let StartOrder { server, spec, token, deadline, clients } = order;
         if !clients.is_empty() {
             let known = clients.iter().map(|client| (client.local, client.peer)).collect();
             self.addresses.set_connections(&server, known);
         }
+
         let attempt = match self.entries.get_mut(&server) {
             Some(entry) if entry.token == token => match &entry.state {
                 State::Running { pid, .. } => {
@@ -312,6 +317,7 @@ impl Owner {
             },
             _ => 0,
         };
+
         let mut entry = Entry { unit, ..Entry::new(token, spec, deadline, attempt) };
         entry.starters.push(answer);
         self.entries.insert(server.clone(), entry);
@@ -323,6 +329,8 @@ impl Owner {
         let StartOrder { server, spec, token, deadline, .. } = order;
         let name = || server.to_string();
         check(spec).map_err(|why| Error::BadOrder { server: name(), why })?;
+
+        // The token and the deadline show whether the lease behind the order can still be valid.
         let seen = self.tokens.seen(server)?;
         if let Some(TokenRecord { token: seen, .. }) = seen.filter(|seen| *token < seen.token) {
             return Err(Error::StaleToken { server: name(), token: *token, seen });
@@ -330,6 +338,8 @@ impl Owner {
         if *deadline <= BootInstant::now() {
             return Err(Error::DeadlinePassed { server: name(), deadline: *deadline });
         }
+
+        // At most one instance of a server exists on this machine, and that includes one whose resources remain.
         if let Some(entry) = self.entries.get(server).filter(|entry| !matches!(entry.state, State::Over(_))) {
             if entry.token != *token {
                 let (server, token) = (name(), entry.token);
@@ -344,6 +354,7 @@ impl Owner {
         } else if seen.is_some_and(|seen| seen.token == *token && seen.retired) {
             return Err(Error::Retired { server: name(), token: *token });
         }
+
         if let Some(why) = self.leftovers.borrow().get(&Files::of(&self.config.run_dir, server.as_str()).ocf()) {
             return Err(Error::Launch { server: name(), why: why.clone() });
         }
@@ -361,6 +372,7 @@ impl Owner {
         entry.stop_lead = self.stop_lead;
         (entry.last_check, entry.hung, entry.outcome) = (None, None, None);
         (entry.spared, entry.took_leave, entry.greeting, entry.came_up) = (false, false, false, false);
+
         entry.until = watch::channel(entry.deadline).0;
         let until = entry.until.subscribe();
         let spares = Arc::clone(&self.spares);
@@ -405,6 +417,7 @@ impl Owner {
                 *at = if moves { deadline } else { *at };
                 moves
             });
+
             let (token, boot_id, server) = (entry.token, self.boot_id.clone(), server.clone());
             if !entry.spec.addresses.is_empty() {
                 let (addresses, name) = (self.addresses.clone(), server.clone());
@@ -425,9 +438,11 @@ impl Owner {
                 _ => results.push((server, Ok(()))),
             }
         }
+
         if let (false, ExtendTarget::One(server, _)) = (any, which) {
             results.push((server.clone(), Err(Error::NotHere { server: server.to_string() })));
         }
+
         self.tasks.spawn(async move {
             while let Some(asked) = asks.join_next().await {
                 results.extend(asked);
@@ -475,6 +490,7 @@ impl Owner {
         // A server that is stopping need not pass its check, and an OCF agent runs one action at a time.
         checks.take().inspect(AbortHandle::abort);
         let (link, init, token) = (link.clone(), init.clone(), entry.token);
+
         // `pre_stop` may need the server to respond.
         let resume =
             (entry.suspended && matches!(mode, StopMode::Graceful { .. })).then(|| self.set_suspended(server, false));
@@ -483,6 +499,7 @@ impl Owner {
             StopMode::Graceful { grace } | StopMode::InTime { grace } => Some(grace),
             StopMode::Force => None,
         };
+
         self.tasks.spawn(async move {
             let kill = || init.iter().for_each(|init| init.kill());
             if let Some(grace) = grace {

@@ -121,6 +121,7 @@ fn collect(
         output.truncated |= kept.len() > EXEC_OUTPUT_BYTES_MAX;
         kept.drain(..kept.len().saturating_sub(EXEC_OUTPUT_BYTES_MAX));
     };
+
     let has_exited = loop {
         let left = until.saturating_since(BootInstant::now());
         let timeout = PollTimeout::try_from(left.as_millis() + 1).unwrap_or(PollTimeout::MAX);
@@ -129,6 +130,7 @@ fn collect(
             break ready == Some(0);
         }
     };
+
     // The leader is not reaped yet, so the group's ID is still its own.
     if is_check || !has_exited {
         let _ = killpg(group, Signal::SIGKILL);
@@ -137,6 +139,7 @@ fn collect(
     if is_check {
         *streams = Streams::default();
     }
+
     let status = waitpid(Some(pid), WaitOptions::empty()).map_err(|e| format!("wait for the command: {e}"))?;
     output.exit = status.and_then(|(_, status)| exit_of(status)).filter(|_| has_exited);
     Ok(output)

@@ -99,6 +99,7 @@ impl Supervisor {
         let stream = context.connect().await.map_err(|error| ExecFailure::NotStarted(error.to_string()))?;
         // The server may have restarted before the connection was made.
         inspect().await?;
+
         let program = command.argv.first().cloned().unwrap_or_default();
         let limit = command.timeout.saturating_add(CONTEXT_CALL_MARGIN);
         let response = timeout(limit, context.exchange::<ExecOutput>(stream, Call::Exec(command), cancel)).await;

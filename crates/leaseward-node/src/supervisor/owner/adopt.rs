@@ -53,21 +53,27 @@ impl Owner {
             };
             return Err(Error::BadOrder { server: "*".to_owned(), why: format!("{} {why}", dir.display()) });
         }
+
         let forbidden = tokio::task::spawn_blocking(fence::namespaces_forbidden).await.map_err(|_| Error::Closed)?;
         if let Some(fence::NamespacesForbidden { cause, fix }) = forbidden {
             warn!(cause, fix, "fence level F0: only servers with requires_fence = \"F0\" can run on this machine");
         }
+
+        // Everything below changes the run directory or acts on its servers, so it needs the lock.
         let lock = lock_soon(&run_dir).await?;
         cgroup::remove_left_ones();
         let boot_id = boot_id().map_err(io_error("read", "/proc/sys/kernel/random/boot_id"))?;
         if let Err(error) = stall::may_block(|| forget_torn_records(&run_dir, &boot_id)) {
             warn!(%error, "failed to clean up corrupt records from the previous boot");
         }
+
         let mut owner = Self::new(config, boot_id, events, lock, forbidden.is_some());
         let mut adopted = Vec::new();
         for server in servers(&run_dir)? {
             adopted.extend(owner.take_over(&Files::of(&run_dir, &server), &server).await?);
         }
+
+        // Sweep the addresses last, because only now is it known which servers are still here.
         owner.sweep_addresses().await;
         Ok((owner, adopted))
     }
@@ -116,6 +122,8 @@ impl Owner {
                 return Ok(None);
             }
         }
+
+        // Without a readable record, only a free lock proves that no shim is alive. Refuse to start rather than guess.
         if let (Err(_), Err(error)) = (&running, &read)
             && error.kind() != io::ErrorKind::NotFound
             && files.prove_unlocked().is_err()
@@ -128,6 +136,7 @@ impl Owner {
         if read.as_ref().is_err_and(|error| error.kind() != io::ErrorKind::NotFound) && unfenced::may_run(files) {
             return Err(unknown(files.live(), &unfenced::advice(files)));
         }
+
         // No process survives a reboot, and the recorded PIDs now belong to others.
         let live = read.ok().filter(|live| live.order.boot_id == self.boot_id);
         let Some(live) = live else {
@@ -140,11 +149,14 @@ impl Owner {
         let Ok(name) = ServerName::new(live.order.server.clone()) else {
             return Ok(None);
         };
+
         let is_invisible = [live.init, live.shim].iter().all(|process| matches!(process.open(), Ok(None)));
         if is_invisible && files.prove_unlocked().is_err() {
             let fix = "start the agent there, or after the server's deadline";
             return Err(unknown(files.live(), &format!("{server} runs in another PID namespace: {fix}")));
         }
+
+        // Adopt the server only if the responding shim is the recorded one.
         match running {
             Ok(running) if running.status.init == live.init && running.status.token == live.order.token => {
                 let status = &running.status;
@@ -165,6 +177,8 @@ impl Owner {
             }
             Err(why) => info!(%server, why, "shim unreachable; killing any remaining server processes"),
         }
+
+        // The deadline of this run cannot be extended, so kill it. Its record is deleted only after the proof of death.
         let init = unfenced::open_init(live.init, unfenced::may_run(files)).map_err(io_error("open", "/proc"))?;
         let shim = live.shim.open().map_err(io_error("open", "/proc"))?;
         let both = [init.map(Arc::new), shim.map(Arc::new)];
@@ -173,6 +187,7 @@ impl Owner {
             self.adopt_dying(&name, (live.order.token, live.order.attempt), spec, live.init, &both);
             return Ok(None);
         }
+
         let exit = files.exit_of(live.init, &self.boot_id).map_or(Exit::Unseen, |record| record.exit);
         files.forget_live();
         let certificate = Certificate {
@@ -205,6 +220,7 @@ impl Owner {
         let stands = resources::record(files).map_err(|why| {
             unknown(files.around(), &format!("{why}; release the server's mounts and addresses, then delete the file"))
         })?;
+
         if let Some(stands) = stands {
             if stands.order.boot_id != self.boot_id {
                 // A boot leaves no mount, no address and no process.
@@ -218,6 +234,7 @@ impl Owner {
                 return Ok(());
             }
         }
+
         let Some(ExitRecord { order, at, exit, .. }) = ended else {
             return Ok(());
         };
@@ -263,6 +280,7 @@ fn forget_torn_records(run_dir: &Path, boot_id: &str) -> io::Result<()> {
             stall::remove_file(&path)?;
         }
     }
+
     let new = path.with_extension("new");
     let mut file = File::create(&new)?;
     file.write_all(boot_id.as_bytes())?;

@@ -70,6 +70,8 @@ impl Owner {
         }
         entry.state = State::Running { pid, ready: false, link: link.clone(), init: init.clone(), checks: None };
         info!(%server, token = %entry.token, pid, attempt = entry.attempt, "server started");
+
+        // Extensions that arrived during the launch were only recorded, so the shim gets the latest one now.
         if entry.deadline > status.deadline {
             let (token, deadline, boot_id) = (entry.token, entry.deadline, self.boot_id.clone());
             let name = server.clone();
@@ -79,8 +81,11 @@ impl Owner {
                 }
             });
         }
+
         let (run, stop) = (entry.run, entry.stop);
         self.emit(server, NodeEventKind::Started { pid });
+
+        // Wait for the proof of death in the background.
         let (notices, name) = (self.notices.clone(), server.clone());
         self.send_later(server, run, async move {
             if let Some(init) = &init {
@@ -92,8 +97,11 @@ impl Owner {
             let (at, exit) = launch::see_off(Some(&files), &status, init.as_deref(), shim.as_deref(), over).await;
             Notice::Ended { at, exit }
         });
+
         self.start_checks(server);
         self.watch_mounts(server);
+
+        // A stop that arrived during the launch takes effect now.
         if let Some(mode) = stop {
             self.end(server, mode);
         }
@@ -167,6 +175,7 @@ impl Owner {
             return;
         }
         info!(%server, %token, "server spec updated without a restart");
+
         let mut spec = spec;
         for (begins, ends) in [(HookStep::Mount, HookStep::Unmount), (HookStep::AddressAdd, HookStep::AddressDel)] {
             if entry.spec.hooks.get(&begins) != spec.hooks.get(&begins) {
@@ -179,6 +188,7 @@ impl Owner {
                 }
             }
         }
+
         let before = std::mem::replace(&mut entry.spec, spec);
         if before.check != entry.spec.check || before.options().kind != entry.spec.options().kind {
             self.start_checks(server);
@@ -220,6 +230,7 @@ impl Owner {
         if verdict == Verdict::Good {
             entry.spared = false;
         }
+
         match verdict {
             Verdict::Same => {}
             Verdict::Good if ready => {
@@ -278,6 +289,7 @@ impl Owner {
         info!(%server, token = %entry.token, %exit, "server exited");
         entry.call_off();
         entry.certificate = Some(certificate.clone());
+
         let cause = Files::of(&self.config.run_dir, server.as_str()).cause();
         if !entry.is_stopping()
             && let Ok(CauseRecord { why, is_permanent }) = files::read(&cause)
@@ -299,6 +311,8 @@ impl Owner {
         let name = server.to_string();
         let refuse = Box::new(move || Error::Stopping { server: name.clone() });
         let conclude = |tell, word| Conclusion { tell, refuse, word: Some(word) };
+
+        // The order of these cases matters. A stop or a passed deadline rules out any restart, even a requested one.
         if entry.stop.is_some() {
             self.settle(server, conclude(vec![exited(None)], NodeManagerState::Shutdown));
             return;
@@ -309,11 +323,15 @@ impl Owner {
             self.settle(server, conclude(tell, NodeManagerState::FailedMigratable));
             return;
         }
+
+        // A requested restart does not count against the restart limit.
         if !entry.restarting.is_empty() {
             entry.restarted.append(&mut entry.restarting);
             entry.attempt += 1;
             return self.launch(server);
         }
+
+        // The server has failed, so its restart policy decides.
         let last = entry.hung.clone().unwrap_or_else(|| exit.to_string());
         entry.restarted.drain(..).for_each(|caller| drop(caller.send(Err(last.clone()))));
         let next = match entry.outcome {
@@ -322,6 +340,7 @@ impl Owner {
             Some(outcome) if is_hopeless_here(outcome) => Next::GiveUp,
             _ => restart::next(&entry.spec.restart, &mut entry.restarts, now),
         };
+
         match next {
             Next::Restart(wait) => {
                 entry.state = State::Waiting;
@@ -402,6 +421,7 @@ impl Owner {
             let why = "the server's processes have not exited after SIGKILL; check for hung storage".to_owned();
             self.emit(server, NodeEventKind::Stuck { step: HookStep::PostStop, why });
         }
+
         let (dying, boot_id) = (dying.clone(), self.boot_id.clone());
         self.send_later(server, run, async move {
             for process in dying.iter().flatten() {

@@ -109,12 +109,14 @@ impl Owner {
             }
             None => all.remove(&record).is_some(),
         });
+
         let Err(failure) = outcome else {
             if let State::Ending { conclusion, .. } = std::mem::replace(&mut entry.state, State::Over(None)) {
                 self.conclude(server, conclusion);
             }
             return;
         };
+
         let wait = *pause;
         *pause = (wait * 2).min(STUCK_PAUSE_MAX);
         let news = stuck.as_ref() != Some(&failure);
@@ -281,14 +283,18 @@ pub(super) async fn launch_in(
         let why = format!("the server requires fence level {required}, but this machine forbids namespaces ({code})");
         return Err(Failure { outcome: HookOutcome::WrongHere, ..Failure::launch(why) });
     }
+
+    // Set up the resources before the server starts. A failure leaves their teardown to the event loop.
     if let Some(around) = around {
         let made = around.up(until).await?;
         if let Work::Server { cgroup, unit_run, .. } = &mut order.work {
             (*cgroup, *unit_run) = (made.cgroup, made.unit_run.map(Box::new));
         }
     }
+
     let log = files::open_log_or_discard(shim_log, SHIM_LOG_BYTES_MAX).await;
     let log = log.map_err(|e| Failure::launch(format!("open /dev/null: {e}")))?;
+
     // The deadline may have been extended meanwhile.
     order.deadline = *until.borrow();
     if order.deadline == BootInstant(0) {
