@@ -97,12 +97,14 @@ async fn guard(supervisor: &Supervisor, path: &Path, timeout: Duration) -> Resul
         }
         sleep(OVERDUE_POLL).await;
     }
+
     let watchdog = Watchdog::open(path, timeout)
         .map_err(|error| failed(Code::WatchdogUnusable, format!("cannot use watchdog {}: {error}", path.display())))?;
     let weakness = watchdog.weakness();
     if let Some(why) = weakness {
         warn!(watchdog = %path.display(), why, "{}: this watchdog does not qualify for fence level F4", Code::WatchdogUnusable);
     }
+
     let resets_within = watchdog.timeout() * 2;
     supervisor.guard(watchdog).await.map_err(closed)?;
     Ok(weakness.is_none().then(|| u64::try_from(resets_within.as_millis()).unwrap_or(u64::MAX)))
@@ -152,6 +154,9 @@ impl Agent {
                 .remember_in(config.data.join("cluster"))
                 .map_err(|error| failed(Code::Io, error.to_string()))?;
             let boot_id = boot_id().map_err(|error| failed(Code::Io, error.to_string()))?;
+
+            // The supervisor locks the run directory and adopts its servers. That comes before the watchdog, which must
+            // not be opened while one of them is overdue.
             let node = NodeConfig {
                 run_dir: config.run_dir.clone(),
                 log_dir: config.log_dir.clone(),
@@ -167,9 +172,11 @@ impl Agent {
                 None => None,
                 Some((path, timeout)) => guard(&supervisor, path, *timeout).await?,
             };
+
             let run_dir = config.run_dir.clone();
             let run_mark = on_own_thread(move || resume::mark(&run_dir)).await;
             let run_mark = run_mark.map_err(|error| failed(Code::Io, error.to_string()))?;
+
             let (real_time, network_fence) = (config.real_time, config.network_fence);
             let level = tokio::task::spawn_blocking(move || fence::level(real_time)).await.unwrap_or_default();
             if network_fence {
@@ -178,6 +185,7 @@ impl Agent {
                     .map_err(|error| failed(error.code(), error.to_string()))?;
             }
             let level = raised_level(level, network_fence, watchdog_ms.is_some());
+
             let profile = MachineProfile {
                 labels: config.labels.clone(),
                 fence: level,
@@ -248,10 +256,12 @@ impl Agent {
             let actions = Actions::new(self.supervisor.clone(), self.kills.clone());
             let sets = config::agent::locations(&self.config);
             let answering = tokio::spawn(queries::answer(self.client.sharing(), machine, log_dir, sets, actions));
+
             let (given, own_node) = (self.config.blobs.clone(), self.own_node.clone());
             let own_blobs = move || given.clone().or_else(|| own_node.blobs());
             let (member, wanted, mut synced) =
                 config::agent::start(&self.config, &self.client, &self.supervisor, own_blobs, &stop);
+
             // A reload or a timer's command may outlast the session's TTL, so renewals continue while they end.
             let (stop_requested, stop, renewed) = (stop, CancellationToken::new(), self.config.renewed_while_stopping);
             let member_stopped = tokio::spawn({
@@ -267,12 +277,14 @@ impl Agent {
                     }
                 }
             });
+
             let requests = Arc::clone(&self.requests);
             let probes = requests.answer_probes(self.supervisor.clone(), &reports);
             tokio::select! {
                 () = self.serve(adopted, &reports, &wanted, &mut synced, &stop_requested, &stop) => {}
                 never = probes => match never {},
             }
+
             // The events end once the supervisor has stopped, and has disarmed a watchdog that is no longer needed.
             let Self { supervisor, mut events, tasks, .. } = self;
             drop(supervisor);
@@ -312,6 +324,7 @@ impl Agent {
         let (publish, disks) = watch::channel(None);
         let directories = vec![self.config.data.clone(), self.config.run_dir.clone(), self.config.log_dir.clone()];
         monitor.spawn(disks::monitor(directories, publish));
+
         let inherited = self.file.load(&self.boot_id).map(|saved| saved.session());
         let mut saved = self.saved_session(!adopted.is_empty());
         let (specs, session) = loop {
@@ -323,6 +336,7 @@ impl Agent {
                     break (adopted.into_iter().map(|server| (server.server, server.spec)).collect(), None);
                 }
             };
+
             let (mut reporters, keeper, id) = (JoinSet::new(), &session.keeper, session.keeper.session());
             let reporter =
                 || Reporter { client: self.client.clone(), machine: self.config.machine.clone(), session: id };
@@ -345,6 +359,7 @@ impl Agent {
                 set_reports: &mut set_reports,
                 keeper,
             };
+
             let (ended, is_ours) = tokio::select! {
                 ended = reconciler.run(&adopted, stop) => (ended, true),
                 () = session.until_foreign(config, client, &self.file, &self.host) => (Ended::SessionOver, false),
@@ -360,6 +375,7 @@ impl Agent {
                 }
             }
         };
+
         let hand_over = HandOver::new(&self.supervisor, &self.client, specs).run(session);
         if let Some(outcome) = stop.run_until_cancelled(hand_over).await {
             self.requests.finish_hand_over(outcome);
@@ -405,6 +421,7 @@ impl Agent {
             has_rebooted || memory.as_ref().is_some_and(|memory| memory.had_session() && !memory.lost_records);
         let swept = all && knows_all && self.supervisor.leftovers().borrow().is_empty();
 
+        // The new session comes after the sweep, because `swept` tells the cluster that no earlier server is alive.
         let open = self.opening(self.incarnation(memory.as_ref()).await, swept);
         let identification = identity::identification(&open.machine, &open.incarnation, &self.host);
         let refused = |is_refused| self.config.readiness.set_refused(is_refused);

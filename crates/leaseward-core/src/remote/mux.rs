@@ -140,6 +140,7 @@ where
     let mut pings = interval(PING_EVERY);
     let mut heard = Instant::now();
     let mut piece = vec![0; 4 * PIECE_BYTES_MAX];
+
     loop {
         loop {
             match decoder.next() {
@@ -152,6 +153,7 @@ where
                 Err(broken) => return broken.into(),
             }
         }
+
         tokio::select! {
             read = read.read(&mut piece) => match read {
                 Ok(0) => return CloseReason::Ended,

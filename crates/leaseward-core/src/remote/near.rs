@@ -121,6 +121,7 @@ impl SshTunnel {
             return Code::SshSpawn.message("cannot open pipes to ssh");
         };
         let words = tokio::spawn(follow_errors(errors, self.machine.clone()));
+
         let decoder = match timeout(SENTINEL_WITHIN, skip_noise(&mut read)).await {
             Ok(Ok(decoder)) => decoder,
             Ok(Err(why)) => return failed(Code::SshHandshake, &why, child, words).await,
@@ -130,6 +131,7 @@ impl SshTunnel {
                 return failed(Code::SshHandshake, &why, child, words).await;
             }
         };
+
         let mut stream = Stream { read, write, decoder };
         let hello = NearHello { machine: self.machine.to_string(), version: env!("CARGO_PKG_VERSION").to_owned() };
         let hello = serde_json::to_vec(&hello).unwrap_or_default();
@@ -144,6 +146,7 @@ impl SshTunnel {
             }
             Err(over) => over,
         };
+
         match over {
             CloseReason::Ended => failed(over.code(), "the remote agent closed the tunnel", child, words).await,
             over => over.code().message(over),

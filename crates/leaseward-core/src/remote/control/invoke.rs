@@ -120,6 +120,7 @@ impl ScriptClient {
         else {
             return Err(Code::SshSpawn.message("cannot open pipes to ssh"));
         };
+
         let mut complaints = Vec::new();
         let mut reading = ResponseParser::new(nonce);
         let answer = async {
@@ -149,6 +150,7 @@ impl ScriptClient {
             }
             std::future::pending::<()>().await;
         };
+
         let answer: Result<Option<ScriptResponse>, String> = tokio::select! {
             answer = answer => answer,
             () = complain => Ok(None),
@@ -156,6 +158,7 @@ impl ScriptClient {
         if let Some(answer) = answer? {
             return Ok(answer);
         }
+
         let exit = timeout(Duration::from_millis(200), child.wait()).await;
         let exit = exit.ok().and_then(Result::ok).map_or_else(String::new, exit_words);
         let (noise, said) = (reading.noise(), last_words(&complaints));

@@ -185,6 +185,7 @@ impl Manager {
                 return (keeper, memory);
             }
         }
+
         // The previous session's leases no longer count. The new session's orders will ask for the exit reports.
         self.wish_all(&DesiredState::Kill);
         let incarnation = Incarnation { boot_id, instance: SavedSession::next_instance(memory.as_ref()) };
@@ -199,6 +200,7 @@ impl Manager {
             start_slots: self.config.start_slots,
             watchdog_ms: None,
         };
+
         // Rule R1: validity counts from the first attempt, which may have opened the session.
         let sent = Moment::now();
         loop {
@@ -238,6 +240,7 @@ impl Manager {
         let began = Instant::now();
         let mut unwilling = false;
         loop {
+            // Check the session and SSH before acting on any order. Returning stops the renewals.
             let budget = crate::server::outage::stop_budget(standing.borrow().validity.ttl(), true);
             let left = standing.borrow_and_update().remaining();
             let heard = self.asker.answered().map_or(began, |answered| answered.max(began));
@@ -249,6 +252,7 @@ impl Manager {
                 warn!(machine = %self.config.machine, "ssh timed out; letting the session expire");
                 return;
             }
+
             if left > budget {
                 unwilling = false;
                 let view = views.borrow_and_update().clone();
@@ -258,6 +262,7 @@ impl Manager {
                 warn!(machine = %self.config.machine, "cannot renew the session; stopping all servers");
                 self.wish_all(&DesiredState::Stop(left.mul_f64(0.8)));
             }
+
             tokio::select! {
                 changed = standing.changed() => if changed.is_err() { return },
                 changed = views.changed() => if changed.is_err() { return },
@@ -271,12 +276,16 @@ impl Manager {
         if view.revision == Revision(0) {
             return;
         }
+
+        // Collect the finished controllers first, so that a stale order cannot restart a server whose exit was
+        // reported.
         let done: Vec<_> = self.tended.extract_if(.., |_, tending| tending.task.is_finished()).collect();
         for (server, tending) in done {
             if tending.task.await.unwrap_or(false) {
                 self.ended.insert(server, tending.token);
             }
         }
+
         for order in &view.orders {
             if self.ended.get(&order.server).is_some_and(|token| *token >= order.token) {
                 continue;
@@ -303,6 +312,7 @@ impl Manager {
                 None => self.tend(order.server.clone(), order.token, wish, keeper.standing()),
             }
         }
+
         self.end_surplus(view, keeper);
     }
 

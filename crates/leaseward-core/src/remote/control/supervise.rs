@@ -156,10 +156,13 @@ impl ServerController {
         if !granted {
             return Some(false);
         }
+
+        // Record the server before the request. If this process dies, its successor must know what may be running.
         let recorded = self.memory.add(&self.server, self.token);
         if let Err(error) = recorded.and_then(|()| self.memory.record_environment(&self.server, spec.variables())) {
             return Some(self.gone(ServerReport::NotStarted { why: format!("{}: {error}", Code::Io) }).await);
         }
+
         let words: Vec<&str> =
             std::iter::once(self.server.as_str()).chain(spec.command.iter().map(String::as_str)).collect();
         let within = Duration::from_millis(spec.start_timeout_ms);
@@ -189,12 +192,14 @@ impl ServerController {
         {
             warn!(server = %self.server, %error, "failed to record the server's environment");
         }
+
         let late = Duration::from_millis(spec.start_timeout_ms);
         if told.spec.as_ref().is_some_and(|started| !started.runs_alike(spec)) {
             info!(server = %self.server, "server spec changed; restarting in place");
             let stopped = self.end(Verb::Stop, Duration::from_millis(spec.stop_grace_ms)).await;
             return if stopped { self.launch(spec, told).await } else { None };
         }
+
         match self.status().await {
             Ok(State::Running) => {
                 told.up_since = None;
@@ -256,6 +261,8 @@ impl ServerController {
                 sleep(self.poll.min(deadline.saturating_duration_since(Instant::now()))).await;
             }
         }
+
+        // The kill also follows a stop that timed out. Only the status afterwards counts as proof.
         if let Err(why) = self.asker.control(Verb::Kill, &environment, &words, QUICKLY).await {
             warn!(server = %self.server, %why, "kill request failed; the server may still be running");
         }
