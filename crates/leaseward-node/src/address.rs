@@ -94,7 +94,7 @@ struct State {
 struct HeldAddress {
     record: Record,
     gate: Arc<AnnounceGate>,
-    herald: Option<AbortHandle>,
+    announcer_task: Option<AbortHandle>,
 }
 
 /// Checks that the network fence works on this machine, by setting it up without addresses. Cancel safe.
@@ -214,7 +214,7 @@ impl Addresses {
         let mut result = Ok(());
         for record in self.inner.records.all()? {
             if record.server == *server {
-                result = result.and(self.take_off(record.ip, server).await.map(drop));
+                result = result.and(self.remove_address(record.ip, server).await.map(drop));
             }
         }
         self.state().connections.remove(server);
@@ -246,7 +246,7 @@ impl Addresses {
                 self.hold(record);
                 continue;
             }
-            match self.take_off(record.ip, &record.server).await {
+            match self.remove_address(record.ip, &record.server).await {
                 Ok(true) => removed.push(record.ip.to_string()),
                 Ok(false) => {}
                 Err(error) => result = result.and(Err(error)),
@@ -277,7 +277,7 @@ impl Addresses {
     }
 
     /// Removes an address that is recorded for `server`. Returns whether it was assigned.
-    async fn take_off(&self, ip: IpAddr, server: &ServerName) -> Result<bool, AddressError> {
+    async fn remove_address(&self, ip: IpAddr, server: &ServerName) -> Result<bool, AddressError> {
         let turn = self.turn(ip);
         let _turn = turn.lock().await;
         let Some(record) = self.inner.records.of(ip).filter(|record| record.server == *server) else {
@@ -285,7 +285,7 @@ impl Addresses {
         };
 
         // Stop the announcements and block the packets first, so that the address is silent even if its removal fails.
-        self.let_go(ip);
+        self.stop_holding(ip);
         if record.network_fence {
             match nft::close(ip).await {
                 Ok(was_missing) => self.note_fence(was_missing),
@@ -309,8 +309,8 @@ impl Addresses {
     fn announce_one(&self, ip: IpAddr) {
         let mut state = self.state();
         if let Some(holding) = state.holdings.get_mut(&ip) {
-            let herald = announcer::start(&self.inner, ip, Arc::clone(&holding.gate));
-            if let Some(former) = holding.herald.replace(herald) {
+            let announcer_task = announcer::start(&self.inner, ip, Arc::clone(&holding.gate));
+            if let Some(former) = holding.announcer_task.replace(announcer_task) {
                 former.abort();
             }
         }
@@ -319,20 +319,20 @@ impl Addresses {
     /// Registers an address as held, and returns its gate. A new gate is closed; an existing one is unchanged.
     fn hold(&self, record: Record) -> Arc<AnnounceGate> {
         let mut state = self.state();
-        let new = HeldAddress { record: record.clone(), gate: Arc::new(AnnounceGate::closed()), herald: None };
+        let new = HeldAddress { record: record.clone(), gate: Arc::new(AnnounceGate::closed()), announcer_task: None };
         let holding = state.holdings.entry(record.ip).or_insert(new);
         holding.record = record;
         self.inner.changed.notify_one();
         Arc::clone(&holding.gate)
     }
 
-    fn let_go(&self, ip: IpAddr) {
+    fn stop_holding(&self, ip: IpAddr) {
         let holding = self.state().holdings.remove(&ip);
         self.inner.changed.notify_one();
         if let Some(holding) = holding {
             holding.gate.close();
-            if let Some(herald) = holding.herald {
-                herald.abort();
+            if let Some(announcer_task) = holding.announcer_task {
+                announcer_task.abort();
             }
         }
     }
@@ -358,7 +358,7 @@ impl Inner {
     }
 
     /// Returns the connections that get a tickle ACK when `ip` has moved here.
-    fn to_wake(&self, ip: IpAddr) -> Vec<Connection> {
+    fn connections_to_tickle(&self, ip: IpAddr) -> Vec<Connection> {
         let state = self.state();
         let Some(holding) = state.holdings.get(&ip).filter(|holding| holding.record.tickle) else {
             return Vec::new();
@@ -386,11 +386,11 @@ async fn read_links() -> Result<Links, AddressError> {
 async fn remove_and_prove(ip: IpAddr) -> Result<bool, AddressError> {
     let remove = move || {
         let before = Links::read()?;
-        let before = before.with_alone(ip);
+        let before = before.with_host_prefix(ip);
         for link in &before {
             netlink::remove(ip, link.index)?;
         }
-        if Links::read()?.with_alone(ip).is_empty() {
+        if Links::read()?.with_host_prefix(ip).is_empty() {
             return Ok(!before.is_empty());
         }
         Err(io::Error::other("the address is still assigned after its removal"))

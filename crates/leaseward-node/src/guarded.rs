@@ -150,7 +150,7 @@ impl Guarded {
         let (tell, ended) = watch::channel(None);
         let (seen, watched) = (status.clone(), init.clone());
         tokio::spawn(async move {
-            let (at, exit) = launch::see_off(None, &seen, watched.as_deref(), shim.as_deref(), over).await;
+            let (at, exit) = launch::wait_for_exit(None, &seen, watched.as_deref(), shim.as_deref(), over).await;
             let proven_at_boottime_ns = at.0;
             let _ =
                 tell.send(Some(Certificate { token: seen.token, boot_id: seen.boot_id, proven_at_boottime_ns, exit }));

@@ -195,22 +195,22 @@ impl Program {
         };
         // The mark is unique to this run, so that a late kill cannot hit the next one.
         let mark = format!("{}:{}:{}", self.record.display(), self.step.name(), BootInstant::now().0);
-        let mut tree = Tree::plant(&format!("{MARK}={mark}"));
+        let mut tree = Tree::create(&format!("{MARK}={mark}"));
         self.environment.insert(MARK.to_owned(), mark);
         // Record the hook before it starts, so that a successor of this agent can find it by its mark and cgroup.
         if let Err(error) = files::write(&self.record, &tree) {
             if !goes_on {
-                tree.fell();
+                tree.remove_cgroup();
                 return fail(HookOutcome::Transient, format!("write {}: {error}", self.record.display()));
             }
             warn!(record = %self.record.display(), %error, "cannot record the hook; a restarted agent may miss it");
         }
         if let Some(program) = &self.guard {
-            match log.try_clone().and_then(|log| Guard::post(program, &tree, time.end(), log.into())) {
+            match log.try_clone().and_then(|log| Guard::spawn_for(program, &tree, time.end(), log.into())) {
                 Ok(guard) => time.guard = Some(guard),
                 Err(error) if goes_on => warn!(step = self.step.name(), %error, "hook runs without a timeout guard"),
                 Err(error) => {
-                    tree.fell();
+                    tree.remove_cgroup();
                     let _ = stall::remove_file(&self.record);
                     return fail(HookOutcome::Transient, format!("start the hook's timeout guard: {error}"));
                 }
@@ -234,7 +234,7 @@ impl Program {
             Ok(child) => child,
             Err(error) => {
                 time.dismiss_guard();
-                tree.fell();
+                tree.remove_cgroup();
                 let _ = stall::remove_file(&self.record);
                 let wrong = matches!(error.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::PermissionDenied);
                 let outcome = if wrong { HookOutcome::WrongHere } else { HookOutcome::Transient };
@@ -248,7 +248,7 @@ impl Program {
                 warn!(record = %self.record.display(), %error, "cannot record the hook; a restarted agent may miss it");
             }
             if let Some(guard) = &mut time.guard {
-                guard.knows(&tree);
+                guard.set_tree(&tree);
             }
             ended = tokio::select! {
                 ended = child.wait() => Some(ended),
@@ -283,7 +283,7 @@ impl Program {
             }
         };
         time.dismiss_guard();
-        tree.fell();
+        tree.remove_cgroup();
         let _ = stall::remove_file(&self.record);
         let _ = tokio::task::spawn_blocking(move || log_pipe::flush(&output)).await;
         if ended.is_ok() && self.reports_leftovers {

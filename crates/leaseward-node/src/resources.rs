@@ -134,7 +134,7 @@ impl ServerResources {
     }
 
     async fn set_up(&self, until: &DeadlineWatch) -> Result<SetUp, Failure> {
-        if !is_surrounded(&self.spec, self.order.unit()) {
+        if !has_resources(&self.spec, self.order.unit()) {
             return Ok(SetUp::default());
         }
         let before = self.record()?;
@@ -233,7 +233,7 @@ impl ServerResources {
     }
 
     /// Runs `pre_stop` if this is the `first` time, and waits for whatever hook still runs.
-    pub(crate) async fn take_leave(&self, first: bool, until: &DeadlineWatch) -> Result<(), Failure> {
+    pub(crate) async fn run_pre_stop(&self, first: bool, until: &DeadlineWatch) -> Result<(), Failure> {
         if first {
             self.hook_if_any(HookStep::PreStop, Some(until)).await?;
         }
@@ -398,7 +398,7 @@ pub(crate) fn record(files: &Files) -> Result<Option<Record>, String> {
 }
 
 /// Returns whether the server has any resource besides its program.
-pub(crate) fn is_surrounded(spec: &ServerSpec, unit: Option<&str>) -> bool {
+pub(crate) fn has_resources(spec: &ServerSpec, unit: Option<&str>) -> bool {
     let limited = spec.limits != leaseward_state::server::ResourceLimits::default();
     // A state file counts too, so that an exit that no agent saw is still written to it.
     let around = spec.state_file.is_some() || !spec.mounts.is_empty() || !spec.addresses.is_empty();

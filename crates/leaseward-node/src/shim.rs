@@ -101,7 +101,7 @@ impl Channel {
     }
 
     /// Returns whether the process that started the shim has closed the connection.
-    fn is_left(&self) -> bool {
+    fn is_disconnected(&self) -> bool {
         self.stream.as_ref().is_some_and(|stream| {
             let mut look = [PollFd::new(stream.as_fd(), PollFlags::empty())];
             poll(&mut look, PollTimeout::ZERO) != Ok(0)
@@ -111,7 +111,7 @@ impl Channel {
     /// Sends one reply without blocking. A peer that is gone or does not read is ignored.
     fn tell(&self, reply: &Reply) {
         if let Some(stream) = &self.stream {
-            serve::say(stream, reply);
+            serve::send_reply(stream, reply);
         }
     }
 }

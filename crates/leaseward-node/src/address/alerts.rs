@@ -102,7 +102,7 @@ impl Addresses {
 
 async fn is_contested(ip: IpAddr) -> bool {
     let Ok(links) = read_links().await else { return false };
-    let Some(link) = links.with_alone(ip).pop() else { return false };
+    let Some(link) = links.with_host_prefix(ip).pop() else { return false };
     matches!(wire::holder(link, ip).await, Ok(Some(mac)) if !links.has_mac(mac))
 }
 

@@ -62,10 +62,10 @@ async fn tell(owner: &Weak<Inner>, ip: IpAddr, gate: &Arc<AnnounceGate>, wake: b
     let gate = Arc::clone(gate);
     let tell = move || {
         let links = Links::read()?;
-        for link in links.with_alone(ip) {
+        for link in links.with_host_prefix(ip) {
             wire::announce(link, ip)?;
             if wake {
-                wire::tickle(&owner.to_wake(ip))?;
+                wire::tickle(&owner.connections_to_tickle(ip))?;
             }
         }
         Ok(())

@@ -51,13 +51,15 @@ impl Addresses {
         // Probe, unless this server already has the address. An address that another host holds is never added.
         let former = self.inner.records.of(ip);
         let here = match &former {
-            Some(record) if record.server == *server => read_links().await?.with_alone(ip).first().copied().cloned(),
+            Some(record) if record.server == *server => {
+                read_links().await?.with_host_prefix(ip).first().copied().cloned()
+            }
             _ => None,
         };
         let is_new = here.is_none();
         let link = match here {
             Some(link) => link,
-            None => self.look_patiently(address, ip, until, patience).await?,
+            None => self.probe_until_free(address, ip, until, patience).await?,
         };
 
         // Record the address before adding it, so that the next agent finds it if this one dies.
@@ -76,7 +78,8 @@ impl Addresses {
         // Fence and add the address. `EEXIST` means that another program added it after the probe, so the rollback must
         // not remove it.
         let fenced: Vec<IpAddr> = record.network_fence.then_some(ip).into_iter().collect();
-        if let Err(error) = lend(self, &[AddressAssignment { ip, interface: link.index, is_new }], &fenced, until).await
+        if let Err(error) =
+            set_lifetimes(self, &[AddressAssignment { ip, interface: link.index, is_new }], &fenced, until).await
         {
             let is_foreign = is_new && errno(&error) == Some(libc::EEXIST);
             if is_new {
@@ -119,13 +122,13 @@ impl Addresses {
         }
 
         let links = read_links().await?;
-        let (mut loans, mut fenced) = (Vec::new(), Vec::new());
+        let (mut assignments, mut fenced) = (Vec::new(), Vec::new());
         for batch in held.chunks(ADDRESSES_PROBED_MAX) {
             let found = join_all(batch.iter().map(|holding| self.assignment(&holding.record, &links))).await;
-            for (HeldAddress { record, .. }, loan) in batch.iter().zip(found) {
-                match loan {
-                    Ok(loan) => {
-                        loans.push(loan);
+            for (HeldAddress { record, .. }, entry) in batch.iter().zip(found) {
+                match entry {
+                    Ok(entry) => {
+                        assignments.push(entry);
                         fenced.extend(record.network_fence.then_some(record.ip));
                     }
                     Err(error) => result = result.and(Err(error)),
@@ -134,13 +137,13 @@ impl Addresses {
         }
 
         // Extend the addresses before their gates, so that no announcement is sent for an expired address.
-        lend(self, &loans, &fenced, until).await?;
+        set_lifetimes(self, &assignments, &fenced, until).await?;
 
-        for loan in &loans {
-            let Some(holding) = held.iter().find(|holding| holding.record.ip == loan.ip) else { continue };
+        for entry in &assignments {
+            let Some(holding) = held.iter().find(|holding| holding.record.ip == entry.ip) else { continue };
             holding.gate.open_until(until);
-            if loan.is_new && holding.herald.is_some() {
-                self.announce_one(loan.ip);
+            if entry.is_new && holding.announcer_task.is_some() {
+                self.announce_one(entry.ip);
             }
         }
         result
@@ -149,26 +152,26 @@ impl Addresses {
     /// Returns the interface of a held address. Probes the address again if it has vanished.
     async fn assignment(&self, record: &Record, links: &Links) -> Result<AddressAssignment, AddressError> {
         let ip = record.ip;
-        if let Some(link) = links.with_alone(ip).first() {
+        if let Some(link) = links.with_host_prefix(ip).first() {
             return Ok(AddressAssignment { ip, interface: link.index, is_new: false });
         }
         Ok(AddressAssignment { ip, interface: self.look(&as_claimed(record), ip).await?.index, is_new: true })
     }
 
-    async fn look_patiently(
+    async fn probe_until_free(
         &self,
         address: &FloatingAddress,
         ip: IpAddr,
         until: BootInstant,
         patience: Duration,
     ) -> Result<Link, AddressError> {
-        let patient_until = until.min(BootInstant::now() + patience);
+        let retry_until = until.min(BootInstant::now() + patience);
         loop {
             if self.was_free(ip) {
                 return self.place(address, ip).await;
             }
             match self.look(address, ip).await {
-                Err(AddressError::Conflict { .. }) if BootInstant::now() < patient_until => {
+                Err(AddressError::Conflict { .. }) if BootInstant::now() < retry_until => {
                     sleep(ADDRESS_CONFLICT_PAUSE).await;
                 }
                 seen => return seen,
@@ -206,7 +209,7 @@ impl Addresses {
         if let Err(error) = undone.await {
             tracing::warn!(%ip, %error, "failed to roll back an address claim");
         }
-        self.let_go(ip);
+        self.stop_holding(ip);
     }
 }
 
@@ -222,14 +225,14 @@ struct AddressAssignment {
 ///
 /// The kernel counts a lifetime from the arrival of the request, so an allowance for the delay is subtracted. If the
 /// requests take longer than that, they are repeated with a larger allowance.
-async fn lend(
+async fn set_lifetimes(
     owner: &Addresses,
-    loans: &[AddressAssignment],
+    assignments: &[AddressAssignment],
     fenced: &[IpAddr],
     until: BootInstant,
 ) -> Result<(), AddressError> {
-    let (mut loans, mut allowance) = (loans.to_vec(), ADDRESS_HANDOVER_MAX);
-    while let Some(first) = loans.first() {
+    let (mut assignments, mut allowance) = (assignments.to_vec(), ADDRESS_HANDOVER_MAX);
+    while let Some(first) = assignments.first() {
         let asked = BootInstant::now();
         let left = until.saturating_since(asked).saturating_sub(allowance);
         if left.is_zero() {
@@ -240,36 +243,36 @@ async fn lend(
         if !fenced.is_empty() {
             owner.note_fence(nft::allow(fenced, left).await?);
         }
-        let round = loans.clone();
-        let lent = blocking(move || hand_over_all(&round, left)).await;
-        lent.map_err(failed(format!("set the lifetime of {}", names(&loans))))?;
+        let round = assignments.clone();
+        let assigned = blocking(move || assign_all(&round, left)).await;
+        assigned.map_err(failed(format!("set the lifetime of {}", names(&assignments))))?;
         let taken = BootInstant::now().saturating_since(asked);
         if taken <= allowance {
             break;
         }
         allowance = taken + ADDRESS_HANDOVER_MAX;
-        loans.iter_mut().for_each(|loan| loan.is_new = false);
+        assignments.iter_mut().for_each(|entry| entry.is_new = false);
     }
     Ok(())
 }
 
 /// Sets the lifetime of every address, and returns the first failure.
-fn hand_over_all(loans: &[AddressAssignment], left: Duration) -> io::Result<()> {
+fn assign_all(assignments: &[AddressAssignment], left: Duration) -> io::Result<()> {
     let mut result = Ok(());
-    for loan in loans {
-        result = result.and(hand_over(loan, left));
+    for entry in assignments {
+        result = result.and(assign(entry, left));
     }
     result
 }
 
-fn hand_over(loan: &AddressAssignment, left: Duration) -> io::Result<()> {
+fn assign(entry: &AddressAssignment, left: Duration) -> io::Result<()> {
     let seconds = u32::try_from(left.as_secs().max(1)).unwrap_or(u32::MAX - 1);
-    let hand_over = if loan.is_new { netlink::add } else { netlink::extend };
-    hand_over(loan.ip, loan.interface, seconds)
+    let assign = if entry.is_new { netlink::add } else { netlink::extend };
+    assign(entry.ip, entry.interface, seconds)
 }
 
-fn names(loans: &[AddressAssignment]) -> String {
-    loans.iter().map(|loan| loan.ip.to_string()).collect::<Vec<_>>().join(", ")
+fn names(assignments: &[AddressAssignment]) -> String {
+    assignments.iter().map(|entry| entry.ip.to_string()).collect::<Vec<_>>().join(", ")
 }
 
 fn errno(error: &AddressError) -> Option<i32> {

@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 const ARP: u16 = 0x0806;
 const IPV6: u16 = 0x86dd;
 const BROADCAST: Mac = Mac([0xff; 6]);
-const NOBODY: Mac = Mac([0; 6]);
+const ZERO_MAC: Mac = Mac([0; 6]);
 
 const ICMPV6: u8 = 58;
 const SOLICITATION: u8 = 135;
@@ -37,7 +37,7 @@ impl fmt::Display for Mac {
 /// Returns a probe that asks whether any host has `ip`.
 pub(super) fn probe(own: Mac, ip: IpAddr) -> Vec<u8> {
     match ip {
-        IpAddr::V4(ip) => arp(own, 1, Ipv4Addr::UNSPECIFIED, NOBODY, ip),
+        IpAddr::V4(ip) => arp(own, 1, Ipv4Addr::UNSPECIFIED, ZERO_MAC, ip),
         IpAddr::V6(ip) => solicitation(own, Ipv6Addr::UNSPECIFIED, ip),
     }
 }
@@ -45,7 +45,7 @@ pub(super) fn probe(own: Mac, ip: IpAddr) -> Vec<u8> {
 /// Returns an ordinary request for the hardware address of `ip`; none if the families differ.
 pub(super) fn query(own: Mac, source: IpAddr, ip: IpAddr) -> Option<Vec<u8>> {
     match (source, ip) {
-        (IpAddr::V4(source), IpAddr::V4(ip)) => Some(arp(own, 1, source, NOBODY, ip)),
+        (IpAddr::V4(source), IpAddr::V4(ip)) => Some(arp(own, 1, source, ZERO_MAC, ip)),
         (IpAddr::V6(source), IpAddr::V6(ip)) => Some(solicitation(own, source, ip)),
         _ => None,
     }
@@ -69,7 +69,7 @@ pub(crate) fn announcements(own: Mac, ip: IpAddr) -> Vec<Vec<u8>> {
     match ip {
         // Send a request and a reply, because some hosts accept only one form. Linux treats a reply as gratuitous only
         // if its target is its sender.
-        IpAddr::V4(ip) => vec![arp(own, 1, ip, NOBODY, ip), arp(own, 2, ip, own, ip)],
+        IpAddr::V4(ip) => vec![arp(own, 1, ip, ZERO_MAC, ip), arp(own, 2, ip, own, ip)],
         IpAddr::V6(ip) => vec![advertisement(own, ip)],
     }
 }

@@ -111,7 +111,7 @@ impl Links {
     }
 
     /// Returns the interfaces that have `ip` as /32 or /128, which is how Leaseward adds it.
-    pub(super) fn with_alone(&self, ip: IpAddr) -> Vec<&Link> {
+    pub(super) fn with_host_prefix(&self, ip: IpAddr) -> Vec<&Link> {
         self.found(|assigned| assigned.ip == ip && assigned.prefix == bits(ip))
     }
 

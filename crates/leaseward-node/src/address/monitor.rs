@@ -148,7 +148,7 @@ impl Monitor<'_> {
             info!(interface, "link recovered");
             // Neighbours may have given up on the addresses meanwhile.
             let held: Vec<_> = self.addresses.state().holdings.values().cloned().collect();
-            for held in held.iter().filter(|held| held.record.interface == interface && held.herald.is_some()) {
+            for held in held.iter().filter(|held| held.record.interface == interface && held.announcer_task.is_some()) {
                 self.addresses.announce_one(held.record.ip);
             }
         }

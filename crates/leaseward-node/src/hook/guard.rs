@@ -52,7 +52,7 @@ pub(super) struct Guard {
 
 impl Guard {
     /// Starts a guard for a hook that has not started yet. The guard's errors go to `log`.
-    pub(super) fn post(program: &Program, tree: &Tree, ends: BootInstant, log: OwnedFd) -> io::Result<Self> {
+    pub(super) fn spawn_for(program: &Program, tree: &Tree, ends: BootInstant, log: OwnedFd) -> io::Result<Self> {
         Self::start(program.clone(), GuardUpdate { tree: tree.clone(), ends }, log)
     }
 
@@ -60,7 +60,7 @@ impl Guard {
         let (ours, theirs) = UnixStream::pair()?;
         ours.set_nonblocking(true)?;
         // Send the deadline before the guard starts, so that the guard has it even if the agent is killed in between.
-        say(&ours, &told)?;
+        send_update(&ours, &told)?;
         let mut command = Command::new(&program.exe);
         command.args(&program.arguments).arg(GUARDS_A_HOOK).env_clear().current_dir("/");
         command.stdin(Stdio::from(OwnedFd::from(theirs))).stdout(Stdio::null()).stderr(Stdio::from(log.try_clone()?));
@@ -68,7 +68,7 @@ impl Guard {
     }
 
     /// Sends the guard the hook's leader process.
-    pub(super) fn knows(&mut self, tree: &Tree) {
+    pub(super) fn set_tree(&mut self, tree: &Tree) {
         self.told.tree = tree.clone();
         self.retell();
     }
@@ -87,7 +87,7 @@ impl Guard {
     }
 
     /// Starts a replacement guard for the same hook.
-    pub(super) fn relieve(self) -> io::Result<Self> {
+    pub(super) fn replace(self) -> io::Result<Self> {
         Self::start(self.program, self.told, self.log)
     }
 
@@ -99,13 +99,13 @@ impl Guard {
 
     fn retell(&mut self) {
         // A failure means that the guard has died. It is replaced, and the new one gets the update.
-        if let Err(error) = say(&self.socket, &self.told) {
+        if let Err(error) = send_update(&self.socket, &self.told) {
             tracing::debug!(%error, "failed to update the hook's timeout guard");
         }
     }
 }
 
-fn say(mut socket: &UnixStream, told: &GuardUpdate) -> io::Result<()> {
+fn send_update(mut socket: &UnixStream, told: &GuardUpdate) -> io::Result<()> {
     let mut line = serde_json::to_vec(told)?;
     line.push(b'\n');
     socket.write_all(&line)
@@ -116,9 +116,11 @@ pub(crate) fn serve() -> Result<(), String> {
     // Signals for the agent's process group must not reach the guard.
     let _ = nix::unistd::setsid();
     let stdin = io::stdin().as_fd().try_clone_to_owned().map_err(|e| format!("use standard input: {e}"))?;
-    let mut post = GuardLoop::at(stdin.into()).map_err(|e| format!("create a timer: {e}"))?;
-    let Some(told) = post.stand().map_err(|e| format!("wait for the hook's deadline: {e}"))? else { return Ok(()) };
-    if !post.hears {
+    let mut guard = GuardLoop::at(stdin.into()).map_err(|e| format!("create a timer: {e}"))?;
+    let Some(told) = guard.wait_for_deadline().map_err(|e| format!("wait for the hook's deadline: {e}"))? else {
+        return Ok(());
+    };
+    if !guard.is_connected {
         eprintln!("leaseward: hook timed out after the agent exited; killing the hook");
     }
     told.tree.kill_now()
@@ -128,7 +130,7 @@ pub(crate) fn serve() -> Result<(), String> {
 struct GuardLoop {
     agent: UnixStream,
     /// Whether the connection to the agent is still open.
-    hears: bool,
+    is_connected: bool,
     pending: Vec<u8>,
     timer: OwnedFd,
     told: Option<GuardUpdate>,
@@ -138,26 +140,27 @@ impl GuardLoop {
     fn at(agent: UnixStream) -> io::Result<Self> {
         agent.set_nonblocking(true)?;
         let timer = rustix::time::timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?;
-        Ok(Self { agent, hears: true, pending: Vec::new(), timer, told: None })
+        Ok(Self { agent, is_connected: true, pending: Vec::new(), timer, told: None })
     }
 
     /// Waits for the deadline, and returns the last update. Returns `None` if there is nothing to kill.
-    fn stand(&mut self) -> io::Result<Option<GuardUpdate>> {
+    fn wait_for_deadline(&mut self) -> io::Result<Option<GuardUpdate>> {
         loop {
-            if self.hears {
-                self.hear()?;
+            if self.is_connected {
+                self.read_updates()?;
             }
             let is_time = self.told.as_ref().is_some_and(|told| told.ends <= BootInstant::now());
             // A live agent dismisses the guard when the hook ends, so the guard checks only at the deadline or without
             // one.
-            if (is_time || !self.hears) && self.told.as_ref().is_none_or(|told| !told.tree.may_run()) {
+            if (is_time || !self.is_connected) && self.told.as_ref().is_none_or(|told| !told.tree.may_run()) {
                 return Ok(None);
             }
             if is_time {
                 return Ok(self.told.take());
             }
-            let hook = self.told.as_ref().and_then(|told| told.tree.leader?.open().ok()?).filter(|_| !self.hears);
-            let agent = self.hears.then(|| self.agent.as_fd());
+            let hook =
+                self.told.as_ref().and_then(|told| told.tree.leader?.open().ok()?).filter(|_| !self.is_connected);
+            let agent = self.is_connected.then(|| self.agent.as_fd());
             let all = [Some(self.timer.as_fd()), agent, hook.as_ref().map(AsFd::as_fd)];
             let mut look: Vec<_> = all.into_iter().flatten().map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
             match poll(&mut look, PollTimeout::NONE) {
@@ -167,18 +170,18 @@ impl GuardLoop {
         }
     }
 
-    fn hear(&mut self) -> io::Result<()> {
+    fn read_updates(&mut self) -> io::Result<()> {
         let mut some = [0; LINE_BYTES_MAX];
         loop {
             match self.agent.read(&mut some) {
-                Ok(0) => self.hears = false,
+                Ok(0) => self.is_connected = false,
                 Ok(n) => {
                     self.pending.extend_from_slice(&some[..n]);
                     continue;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                Err(_) => self.hears = false,
+                Err(_) => self.is_connected = false,
             }
             break;
         }

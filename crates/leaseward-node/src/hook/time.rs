@@ -52,13 +52,13 @@ impl HookDeadline {
 
     /// Replaces a guard that was killed. The replacements are limited, because a guard that cannot work, such as one of
     /// another release, would exit at once each time.
-    fn relieve_guard(&mut self) {
+    fn replace_guard(&mut self) {
         let Some(guard) = self.guard.take().filter(|_| !self.is_over()) else { return };
         self.lost += 1;
         if self.lost >= GUARDS_MAX {
             return warn!("the hook's timeout guard keeps exiting; continuing without a guard");
         }
-        match guard.relieve() {
+        match guard.replace() {
             Ok(guard) => self.guard = Some(guard),
             Err(error) => warn!(%error, "failed to restart the hook's timeout guard"),
         }
@@ -95,7 +95,7 @@ impl HookDeadline {
                 () = sleep(left) => {}
                 // The sender is gone, so the deadline can no longer be extended.
                 goes_on = moved => if !goes_on { (self.limit, self.until) = (end, None) },
-                () = unguarded => self.relieve_guard(),
+                () = unguarded => self.replace_guard(),
             }
         }
     }

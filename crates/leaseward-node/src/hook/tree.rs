@@ -35,7 +35,7 @@ pub(crate) struct Tree {
 
 impl Tree {
     /// Returns the tree of a program that does not run yet.
-    pub(crate) fn plant(mark: &str) -> Self {
+    pub(crate) fn create(mark: &str) -> Self {
         Self { leader: None, cgroup: cgroup::make_for_hook().ok(), mark: mark.to_owned(), survived_kill: false }
     }
 
@@ -46,7 +46,7 @@ impl Tree {
     }
 
     /// Removes the tree's cgroup, unless a process is still running in it.
-    pub(super) fn fell(&self) {
+    pub(super) fn remove_cgroup(&self) {
         self.cgroup.iter().for_each(|path| drop(fs::remove_dir(path)));
     }
 
@@ -100,7 +100,7 @@ impl Tree {
 
     /// Returns the processes that remain after the leader has exited, as far as they can be found.
     pub(super) fn leftovers(&self) -> Vec<u32> {
-        self.fell();
+        self.remove_cgroup();
 
         self.living().unwrap_or_default().iter().map(|process| process.pid).collect()
     }
@@ -149,7 +149,7 @@ pub(crate) async fn end_left_over(record: PathBuf) -> Result<(), String> {
     if tree.may_run() {
         tree.kill(&record).await?;
     }
-    tree.fell();
+    tree.remove_cgroup();
     for _ in 0..50 {
         // Wait while the killed processes are being reaped.
         if !tree
@@ -160,7 +160,7 @@ pub(crate) async fn end_left_over(record: PathBuf) -> Result<(), String> {
             break;
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
-        tree.fell();
+        tree.remove_cgroup();
     }
     let _ = stall::remove_file(&record);
     Ok(())

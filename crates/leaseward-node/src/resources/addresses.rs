@@ -53,10 +53,10 @@ impl ServerResources {
             let patience = patient_until.saturating_since(BootInstant::now());
             let claim = self.addresses.claim(server, self.order.token, &address, deadline, patience);
             let mut until = until.clone();
-            let called_off = until.wait_for(|at| *at == BootInstant(0));
+            let cancelled = until.wait_for(|at| *at == BootInstant(0));
             let claimed = tokio::select! {
                 claimed = claim => claimed,
-                _ = called_off => return Err(Failure::of(HookStep::AddressAdd, HookOutcome::TryLater, "cancelled")),
+                _ = cancelled => return Err(Failure::of(HookStep::AddressAdd, HookOutcome::TryLater, "cancelled")),
             };
             let Err(error) = claimed else { return Ok(()) };
             let is_patient = deadline < *until.borrow() && BootInstant::now() < patient_until;

@@ -198,7 +198,7 @@ fn backing_file(source: &Path) -> Option<PathBuf> {
 /// Makes unmounts propagate into the mount namespaces of servers that start later. Those copy the mount table, and a
 /// remaining copy would keep the device in use. systemd makes all mounts shared; otherwise this shares the mount that
 /// contains `point`.
-pub(crate) fn let_unmounts_spread(table: &[Mounted], point: &Path) {
+pub(crate) fn propagate_unmounts(table: &[Mounted], point: &Path) {
     let around = table.iter().filter(|found| point.starts_with(&found.point));
     let Some(around) = around.max_by_key(|found| found.point.as_os_str().len()) else { return };
     if around.shared {

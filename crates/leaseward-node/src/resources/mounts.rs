@@ -17,7 +17,7 @@ use super::{DeadlineWatch, Failure, Record, ServerResources, transient};
 use crate::hook::outcome::HookOutcome;
 use crate::limits::MOUNTS_STACKED_MAX;
 use crate::resources::mount::{
-    ExpectedMount, Identity, Mounted, Progress, holders, is_from, let_unmounts_spread, place, prove_released, table,
+    ExpectedMount, Identity, Mounted, Progress, holders, is_from, place, propagate_unmounts, prove_released, table,
 };
 
 /// A mount that may exist. Its identity is unknown while the mount command runs, or if the agent died meanwhile.
@@ -113,7 +113,7 @@ impl ServerResources {
             }
             return Err(failed(HookOutcome::WrongHere, format!("{} is mounted there", found.source)));
         }
-        let_unmounts_spread(&before, &at);
+        propagate_unmounts(&before, &at);
         self.note_mount(record, mount, None)?;
         self.run_builtin(HookStep::Mount, mount_command(mount), Some(until)).await?;
         if let Some(found) = read()?.iter().rfind(|found| found.point == at) {

@@ -45,7 +45,7 @@ pub(super) fn run(link: &OwnedFd, server: &Workload<'_>, lock_memory: bool) -> i
     let _ = prctl::set_name(c"leaseward-init");
     // A change of credentials would clear the parent-death signal, so it is set after the last one. The shim may have
     // died before this call; the wait for its permission detects that.
-    if prctl::set_pdeathsig(Some(Signal::SIGKILL)).is_err() || !told_to_go(link) {
+    if prctl::set_pdeathsig(Some(Signal::SIGKILL)).is_err() || !wait_for_go(link) {
         return 1;
     }
 
@@ -68,7 +68,7 @@ pub(super) fn run_unfenced(link: &OwnedFd, server: &Workload<'_>) -> i32 {
     let _ = prctl::set_name(c"leaseward-init");
     // The closed link reports the shim's death. SIGCONT lets a stopped init see it.
     let prepared = prctl::set_child_subreaper(true).and_then(|()| prctl::set_pdeathsig(Some(Signal::SIGCONT)));
-    let code = match prepared.is_ok() && told_to_go(link) {
+    let code = match prepared.is_ok() && wait_for_go(link) {
         true => supervise(link, server, &(Signal::SIGCHLD | Signal::SIGUSR1)),
         false => 1,
     };
@@ -81,7 +81,11 @@ pub(super) fn run_unit(link: &OwnedFd, server: &Workload<'_>) -> i32 {
     let _ = prctl::set_name(c"leaseward-init");
     let prepared = prctl::set_child_subreaper(true).and_then(|()| prctl::set_pdeathsig(Some(Signal::SIGKILL)));
     // On a machine of fence level F0, the agent kills init with SIGUSR1.
-    if prepared.is_ok() && told_to_go(link) { supervise(link, server, &(Signal::SIGCHLD | Signal::SIGUSR1)) } else { 1 }
+    if prepared.is_ok() && wait_for_go(link) {
+        supervise(link, server, &(Signal::SIGCHLD | Signal::SIGUSR1))
+    } else {
+        1
+    }
 }
 
 /// Starts the server. Returns when it exits, the shim dies, or SIGUSR1 is among `signals` and arrives.
@@ -142,7 +146,7 @@ fn follow_job(link: &OwnedFd, reaper: &mut Reaper<'_>, main: Pid, grace: Duratio
 }
 
 /// Waits for the shim's permission to start the server. Returns false if the shim has died.
-fn told_to_go(link: &OwnedFd) -> bool {
+fn wait_for_go(link: &OwnedFd) -> bool {
     let mut word = [0];
     loop {
         match recv(link.as_raw_fd(), &mut word, MsgFlags::empty()) {

@@ -119,14 +119,14 @@ impl IdleShim {
 
     /// Sends the shim its order, and waits until the program has started. `lent` is passed as the descriptor that
     /// `lends` names.
-    async fn obey(self, order: &Order, lends: PassedFd, lent: &OwnedFd) -> Result<Running, LaunchFailure> {
+    async fn send_order(self, order: &Order, lends: PassedFd, lent: &OwnedFd) -> Result<Running, LaunchFailure> {
         let Self { child, socket, unfenced } = self;
         let rights = [lent.as_raw_fd()];
         let word = [lends as u8];
         let lend = [ControlMessage::ScmRights(&rights)];
-        let greeted = sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(&word)], &lend, MsgFlags::MSG_NOSIGNAL, None);
+        let handshake = sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(&word)], &lend, MsgFlags::MSG_NOSIGNAL, None);
 
-        let begun = match greeted {
+        let begun = match handshake {
             Ok(_) => {
                 let late = || Err(LaunchFailure::Failed("timed out waiting for the shim".to_owned().into()));
                 timeout(LAUNCH_WAIT, begin(socket, order, unfenced)).await.unwrap_or_else(|_| late())
@@ -177,9 +177,9 @@ impl From<LaunchFailure> for String {
 /// Why the server did not start. None of its processes is alive then.
 pub(crate) async fn server(spares: &Spares, order: &Order, log: std::fs::File) -> Result<Running, String> {
     let log = log.into();
-    match spares.take()?.obey(order, PassedFd::Log, &log).await {
+    match spares.take()?.send_order(order, PassedFd::Log, &log).await {
         // A spare shim may have died after it was last checked, so retry once with a new one.
-        Err(LaunchFailure::Gone(_)) => Ok(spares.fresh()?.obey(order, PassedFd::Log, &log).await?),
+        Err(LaunchFailure::Gone(_)) => Ok(spares.fresh()?.send_order(order, PassedFd::Log, &log).await?),
         done => Ok(done?),
     }
 }
@@ -189,12 +189,12 @@ pub(crate) async fn server(spares: &Spares, order: &Order, log: std::fs::File) -
 /// # Errors
 /// Why the command did not start. None of its processes is alive then.
 pub(crate) async fn command(program: &Program, order: &Order, lent: &CommandInputs) -> Result<Running, StartFailure> {
-    Ok(IdleShim::for_a_command(program, order, lent)?.obey(order, PassedFd::Stdin, &lent.stdin).await?)
+    Ok(IdleShim::for_a_command(program, order, lent)?.send_order(order, PassedFd::Stdin, &lent.stdin).await?)
 }
 
 /// Starts a shim for a command whose output is captured, and waits until the command executes.
 pub(crate) async fn captured(program: &Program, order: &Order, output: OwnedFd) -> Result<Running, StartFailure> {
-    Ok(IdleShim::for_a_server(program)?.obey(order, PassedFd::Log, &output).await?)
+    Ok(IdleShim::for_a_server(program)?.send_order(order, PassedFd::Log, &output).await?)
 }
 
 async fn begin(ours: std::os::unix::net::UnixStream, order: &Order, unfenced: bool) -> Result<Running, LaunchFailure> {
@@ -284,7 +284,7 @@ pub(crate) async fn find(files: &Files, boot_id: &str) -> Result<Running, String
 /// longer touches the server's files.
 ///
 /// Returns the time of the proof, and the server's exit status as far as it is known.
-pub(crate) async fn see_off(
+pub(crate) async fn wait_for_exit(
     files: Option<&Files>,
     status: &Status,
     init: Option<&Pidfd>,

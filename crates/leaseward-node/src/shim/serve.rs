@@ -50,7 +50,7 @@ pub(super) struct Shim {
     pub(super) listener: Option<UnixListener>,
     pub(super) init_link: OwnedFd,
     /// Whether init's end of the link is open. It closes before the server's last process has exited.
-    pub(super) init_speaks: bool,
+    pub(super) init_link_is_open: bool,
     pub(super) init_fd: Pidfd,
     /// Whether the server runs without a PID namespace.
     pub(super) unfenced: bool,
@@ -85,12 +85,12 @@ impl Shim {
             let ready = self.wait(&clients);
             let mut ready = ready.into_iter();
             let mut next = || ready.next().unwrap_or(false);
-            let (signalled, reported, ended, knocked) = (next(), next(), next(), next());
+            let (signalled, reported, ended, has_connection) = (next(), next(), next(), next());
 
             // Read init's reports before handling its exit, because the last ones carry the exit status or the start
             // failure.
             if reported || ended {
-                self.hear_init(&clients);
+                self.read_init_reports(&clients);
             }
             if ended {
                 return self.finish(&clients, is_unrenewed);
@@ -102,8 +102,8 @@ impl Shim {
             // The remaining flags are in the order of `clients`.
             let heard: Vec<bool> = clients.iter().map(|_| next()).collect();
             let mut heard = heard.into_iter();
-            clients.retain_mut(|client| !heard.next().unwrap_or(false) || self.hear(client));
-            if knocked {
+            clients.retain_mut(|client| !heard.next().unwrap_or(false) || self.serve_client(client));
+            if has_connection {
                 self.accept(&mut clients)?;
             }
 
@@ -117,7 +117,7 @@ impl Shim {
                 self.init_fd.kill();
                 self.kill_at = None;
             }
-            if self.timer.own_watch().is_some_and(|at| at <= now) {
+            if self.timer.unarmed_deadline().is_some_and(|at| at <= now) {
                 return Err("the deadline has passed".to_owned());
             }
         }
@@ -131,10 +131,10 @@ impl Shim {
         // place of a missing descriptor.
         let nothing = self.signals.as_fd();
         let listener = self.listener.as_ref().map_or(nothing, AsFd::as_fd);
-        let init_link = if self.init_speaks { self.init_link.as_fd() } else { nothing };
+        let init_link = if self.init_link_is_open { self.init_link.as_fd() } else { nothing };
         let mut look = vec![read(self.signals.as_fd()), read(init_link), read(self.init_fd.as_fd()), read(listener)];
         look.extend(clients.iter().map(|client| read(client.stream.as_fd())));
-        let until = self.kill_at.into_iter().chain(self.stop_at).chain(self.timer.own_watch()).min();
+        let until = self.kill_at.into_iter().chain(self.stop_at).chain(self.timer.unarmed_deadline()).min();
         let timeout = until.map_or(PollTimeout::NONE, |at| {
             let millis = at.saturating_since(BootInstant::now()).as_millis() + 1;
             PollTimeout::try_from(millis).unwrap_or(PollTimeout::MAX)
@@ -144,18 +144,18 @@ impl Shim {
             return Vec::new();
         }
         let mut ready: Vec<bool> = look.iter().map(|each| each.any().unwrap_or(true)).collect();
-        ready[1] &= self.init_speaks;
+        ready[1] &= self.init_link_is_open;
         ready[3] &= self.listener.is_some();
         ready
     }
 
     /// Reads all pending reports from init.
-    fn hear_init(&mut self, clients: &[Client]) {
+    fn read_init_reports(&mut self, clients: &[Client]) {
         let mut packet = [0; LINE_BYTES_MAX];
         loop {
             let (length, sender) = match receive(&self.init_link, &mut packet) {
                 Some((0, _)) => {
-                    self.init_speaks = false;
+                    self.init_link_is_open = false;
                     return;
                 }
                 None => return,
@@ -165,7 +165,7 @@ impl Shim {
                 Ok(Report::Here) => self.status.server_pid = sender,
                 Ok(Report::Started) => {
                     self.started = true;
-                    tell_starter(clients, &Reply::Started(self.status()));
+                    reply_to_starter(clients, &Reply::Started(self.status()));
                 }
                 Ok(Report::Failed(why)) => self.failed = Some(why),
                 Ok(Report::Exited(exit)) => self.exit = Some(exit),
@@ -193,7 +193,7 @@ impl Shim {
     }
 
     /// Reads a client's requests and responds to them. Returns whether to keep the connection.
-    fn hear(&mut self, client: &mut Client) -> bool {
+    fn serve_client(&mut self, client: &mut Client) -> bool {
         let mut some = [0; LINE_BYTES_MAX];
         let on = match client.stream.read(&mut some) {
             Ok(0) => false,
@@ -209,7 +209,7 @@ impl Shim {
                 Ok(request) => self.answer(request),
                 Err(error) => Reply::Refused { why: format!("not understood: {error}") },
             };
-            if !say(&client.stream, &reply) {
+            if !send_reply(&client.stream, &reply) {
                 return false;
             }
         }
@@ -329,7 +329,7 @@ impl Shim {
             let _ = writeln!(std::io::stderr(), "\nleaseward: killed {which}; make the command wait for its work");
         }
         if let (false, Some(why)) = (self.started, self.failed) {
-            tell_starter(clients, &Reply::Failed(why));
+            reply_to_starter(clients, &Reply::Failed(why));
         }
 
         // Release the lock before the report, because the agent may respond to it with the next start.
@@ -337,7 +337,7 @@ impl Shim {
         // Releasing locked memory takes a while, and no deadline depends on this process any more.
         let _ = kernel::schedule_ordinary();
         for client in clients {
-            say(&client.stream, &Reply::Over { exit });
+            send_reply(&client.stream, &Reply::Over { exit });
         }
         Ok(())
     }
@@ -348,7 +348,7 @@ fn set_nonblocking(stream: &UnixStream) -> Result<(), String> {
 }
 
 /// Sends one line without blocking. Returns false unless all of it was sent.
-pub(super) fn say(stream: &UnixStream, reply: &Reply) -> bool {
+pub(super) fn send_reply(stream: &UnixStream, reply: &Reply) -> bool {
     let Ok(mut line) = serde_json::to_vec(reply) else {
         return false;
     };
@@ -357,9 +357,9 @@ pub(super) fn say(stream: &UnixStream, reply: &Reply) -> bool {
     send(stream.as_raw_fd(), &line, flags).is_ok_and(|sent| sent == line.len())
 }
 
-fn tell_starter(clients: &[Client], reply: &Reply) {
+fn reply_to_starter(clients: &[Client], reply: &Reply) {
     for client in clients.iter().filter(|client| client.starter) {
-        say(&client.stream, reply);
+        send_reply(&client.stream, reply);
     }
 }
 

@@ -118,7 +118,7 @@ impl Shim {
             }
         })
         .map_err(|e| format!("fork: {e}"))?;
-        let held_back = PendingInit(Some(Pid::from_raw(pid)), files.clone());
+        let pending_init = PendingInit(Some(Pid::from_raw(pid)), files.clone());
         drop(theirs);
         let (Some(init_link), Some(signals)) = (ours, signals) else {
             return Err("fork returned twice".to_owned());
@@ -155,7 +155,7 @@ impl Shim {
 
         // If the agent has died, its successor may have scanned the run directory before the record existed, and
         // reported that nothing runs here. A successor that starts after this check finds the socket and the record.
-        if channel.is_left() {
+        if channel.is_disconnected() {
             return Err("the agent disconnected before the server started".to_owned());
         }
 
@@ -163,7 +163,7 @@ impl Shim {
         // kills no running unit.
         let unit_fence = order.unit_run().map(|run| UnitFence::arm(run, real_time)).transpose()?;
         send(init_link.as_raw_fd(), &[GO], MsgFlags::MSG_NOSIGNAL).map_err(|e| format!("let init go: {e}"))?;
-        held_back.has_gone_ahead();
+        pending_init.mark_released();
 
         Ok(Self {
             order,
@@ -174,7 +174,7 @@ impl Shim {
             signals,
             listener,
             init_link,
-            init_speaks: true,
+            init_link_is_open: true,
             init_fd,
             unfenced: options.unfenced,
             started: false,
@@ -195,7 +195,7 @@ impl Shim {
 struct PendingInit(Option<Pid>, Option<Files>);
 
 impl PendingInit {
-    fn has_gone_ahead(mut self) {
+    fn mark_released(mut self) {
         self.0 = None;
     }
 }

@@ -51,7 +51,7 @@ impl KillTimer {
     }
 
     /// Returns the deadline if the shim's own loop must enforce it, because there is no kernel timer.
-    pub(super) fn own_watch(&self) -> Option<BootInstant> {
+    pub(super) fn unarmed_deadline(&self) -> Option<BootInstant> {
         self.timer.is_none().then_some(self.deadline)
     }
 }

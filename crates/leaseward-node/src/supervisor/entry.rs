@@ -32,7 +32,7 @@ pub(crate) enum Verdict {
     /// No change.
     Same,
     /// The first failure after a success.
-    Ailing(String),
+    FirstFailure(String),
     /// The server must be stopped. Repeated for each later failure.
     Hung(String),
     /// As [`Self::Hung`], and a restart on this machine would not help.
@@ -43,12 +43,12 @@ pub(crate) enum Verdict {
 pub(super) enum Notice {
     Launched(Result<Running, Failure>),
     /// The result of `post_start`, which runs after the first successful health check.
-    Greeted(Result<(), Failure>),
+    PostStartDone(Result<(), Failure>),
     /// `pre_stop` failed.
-    LeftRudely(Failure),
+    PreStopFailed(Failure),
     /// The result of an attempt to tear down the server's resources.
-    Down(Result<(), Failure>),
-    DownDue,
+    TeardownDone(Result<(), Failure>),
+    TeardownDue,
     Checked(Result<(), String>, Verdict),
     /// A mount that had a fault is intact again.
     MountsRestored,
@@ -83,7 +83,7 @@ pub(super) struct Entry {
     /// Why the supervisor stopped this run, or why the run failed.
     pub(super) hung: Option<String>,
     /// Whether the server is hung but paused, and that has been reported.
-    pub(super) spared: bool,
+    pub(super) hang_reported: bool,
     /// Whether a retry can succeed, after a start step or a health check has failed.
     pub(super) outcome: Option<HookOutcome>,
     /// The deadline for this run's setup and hooks. Zero cancels them.
@@ -93,11 +93,11 @@ pub(super) struct Entry {
     /// Makes a stuck teardown start again at once.
     pub(super) corrected: Arc<Notify>,
     /// Whether `pre_stop` was run, or is running.
-    pub(super) took_leave: bool,
+    pub(super) pre_stop_begun: bool,
     /// Whether `post_start` was begun for this run.
-    pub(super) greeting: bool,
+    pub(super) post_start_begun: bool,
     /// Whether the server has been ready during this run.
-    pub(super) came_up: bool,
+    pub(super) has_been_ready: bool,
     /// The ID of the current run's init.
     pub(super) init_pid: u32,
     /// How long before the deadline the shim asks the server to stop.
@@ -165,14 +165,14 @@ impl Entry {
             certificate: None,
             stop: None,
             hung: None,
-            spared: false,
+            hang_reported: false,
             outcome: None,
             until: watch::channel(deadline).0,
             turn: Arc::default(),
             corrected: Arc::default(),
-            took_leave: false,
-            greeting: false,
-            came_up: false,
+            pre_stop_begun: false,
+            post_start_begun: false,
+            has_been_ready: false,
             init_pid: 0,
             stop_lead: Duration::ZERO,
             suspended: false,
@@ -191,7 +191,7 @@ impl Entry {
         let gone = match &self.state {
             State::Over(_) => true,
             // No process runs between two attempts, but the resources stay set up.
-            State::Waiting => !resources::is_surrounded(&self.spec, self.unit.as_deref()),
+            State::Waiting => !resources::has_resources(&self.spec, self.unit.as_deref()),
             State::Launching | State::Running { .. } | State::Dying | State::Ending { .. } => false,
         };
         !gone && now.saturating_since(self.deadline) > WATCHDOG_PATIENCE
@@ -214,19 +214,20 @@ impl Entry {
     }
 
     /// Cancels this run's setup and hooks.
-    pub(super) fn call_off(&self) {
+    pub(super) fn cancel_work(&self) {
         self.until.send_replace(BootInstant(0));
     }
 
     /// Returns the line for the server's state file, or `None` if the state is unknown.
     pub(super) fn line(&self) -> Option<Line> {
-        let died = || Line { word: NodeManagerState::Failed, started: self.came_up, failed: !self.came_up };
+        let died =
+            || Line { word: NodeManagerState::Failed, started: self.has_been_ready, failed: !self.has_been_ready };
         let asked = match self.stop {
             None => None,
             Some(StopMode::Graceful { .. } | StopMode::InTime { .. }) => Some(NodeManagerState::ShuttingDown),
             Some(StopMode::Force) => Some(NodeManagerState::ForceShuttingDown),
         };
-        let plain = |word| Line { word, started: self.came_up, failed: false };
+        let plain = |word| Line { word, started: self.has_been_ready, failed: false };
         Some(match (&self.state, asked) {
             (State::Over(Some(NodeManagerState::Shutdown)), _) => plain(NodeManagerState::Shutdown),
             (State::Over(word), _) => Line { word: (*word)?, ..died() },
@@ -261,7 +262,7 @@ impl Entry {
         // The certificate is withheld while a resource may remain, so that no caller acts on an incomplete stop.
         let complete = match &self.state {
             State::Over(_) => true,
-            State::Waiting => !resources::is_surrounded(&self.spec, self.unit.as_deref()),
+            State::Waiting => !resources::has_resources(&self.spec, self.unit.as_deref()),
             _ => false,
         };
         ServerReport {

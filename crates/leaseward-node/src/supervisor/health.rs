@@ -30,7 +30,7 @@ impl HealthTracker {
     }
 
     /// Records the result of one check, made at `age` after the server's start.
-    pub(crate) fn saw(&mut self, look: Result<(), String>, age: Duration) -> Verdict {
+    pub(crate) fn record(&mut self, look: Result<(), String>, age: Duration) -> Verdict {
         match look {
             Ok(()) => {
                 let news = !self.ready || self.misses > 0;
@@ -52,7 +52,7 @@ impl HealthTracker {
                 match self.misses {
                     1 if self.misses_max == 1 => Verdict::Hung(format!("health check failed: {why}")),
                     n if n >= self.misses_max => Verdict::Hung(format!("{n} consecutive health checks failed: {why}")),
-                    1 => Verdict::Ailing(why),
+                    1 => Verdict::FirstFailure(why),
                     _ => Verdict::Same,
                 }
             }
@@ -117,7 +117,7 @@ pub(super) async fn watch(plan: Plan, mut prober: Prober, mut notify: impl Async
     let mut pause = STARTING_PAUSE.min(interval);
     loop {
         let result = prober.probe(&check).await;
-        let verdict = match tracker.saw(result.clone(), began.elapsed()) {
+        let verdict = match tracker.record(result.clone(), began.elapsed()) {
             Verdict::Hung(why) if prober.failed_permanently => Verdict::Unfit(why),
             verdict => verdict,
         };
@@ -155,16 +155,16 @@ mod tests {
         let mut patient = HealthTracker::new(&check, Some(Duration::from_secs(1)));
         let bad = || Err("no".to_owned());
         let early = Duration::ZERO;
-        assert_eq!(patient.saw(bad(), early), Verdict::Same);
-        assert_eq!(patient.saw(Ok(()), early), Verdict::Good);
-        assert_eq!(patient.saw(Ok(()), early), Verdict::Same);
-        assert_eq!(patient.saw(bad(), early), Verdict::Ailing("no".to_owned()));
-        assert_eq!(patient.saw(bad(), early), Verdict::Same);
-        assert_eq!(patient.saw(Ok(()), early), Verdict::Good);
-        assert_eq!(patient.saw(bad(), early), Verdict::Ailing("no".to_owned()));
-        assert_eq!(patient.saw(bad(), early), Verdict::Same);
-        assert!(matches!(patient.saw(bad(), early), Verdict::Hung(_)));
+        assert_eq!(patient.record(bad(), early), Verdict::Same);
+        assert_eq!(patient.record(Ok(()), early), Verdict::Good);
+        assert_eq!(patient.record(Ok(()), early), Verdict::Same);
+        assert_eq!(patient.record(bad(), early), Verdict::FirstFailure("no".to_owned()));
+        assert_eq!(patient.record(bad(), early), Verdict::Same);
+        assert_eq!(patient.record(Ok(()), early), Verdict::Good);
+        assert_eq!(patient.record(bad(), early), Verdict::FirstFailure("no".to_owned()));
+        assert_eq!(patient.record(bad(), early), Verdict::Same);
+        assert!(matches!(patient.record(bad(), early), Verdict::Hung(_)));
         let mut late = HealthTracker::new(&check, Some(Duration::from_secs(1)));
-        assert!(matches!(late.saw(bad(), Duration::from_secs(1)), Verdict::Hung(_)));
+        assert!(matches!(late.record(bad(), Duration::from_secs(1)), Verdict::Hung(_)));
     }
 }

@@ -188,7 +188,7 @@ impl Owner {
                         pets = ticks(dog.timeout() / WATCHDOG_PETS);
                         watchdog = Some(dog);
                     }
-                    Some(command) => self.obey(command),
+                    Some(command) => self.handle_command(command),
                     None => break,
                 },
                 _ = pets.tick(), if watchdog.is_some() => self.pet(watchdog.as_mut()),
@@ -239,7 +239,7 @@ impl Owner {
         }
     }
 
-    fn obey(&mut self, command: Command) {
+    fn handle_command(&mut self, command: Command) {
         match command {
             Command::Admit(order, answer) => {
                 let record = TokenRecord { token: order.token, retired: false };
@@ -371,7 +371,8 @@ impl Owner {
         entry.state = State::Launching;
         entry.stop_lead = self.stop_lead;
         (entry.last_check, entry.hung, entry.outcome) = (None, None, None);
-        (entry.spared, entry.took_leave, entry.greeting, entry.came_up) = (false, false, false, false);
+        (entry.hang_reported, entry.pre_stop_begun, entry.post_start_begun, entry.has_been_ready) =
+            (false, false, false, false);
 
         entry.until = watch::channel(entry.deadline).0;
         let until = entry.until.subscribe();
@@ -473,7 +474,7 @@ impl Owner {
             }
             (State::Running { .. }, _) => self.end(server, mode),
             // Cancel the launch. If the server starts nevertheless, `launched` stops it.
-            (State::Launching, _) => entry.call_off(),
+            (State::Launching, _) => entry.cancel_work(),
             _ => {}
         }
         Ok(answered)
@@ -494,7 +495,7 @@ impl Owner {
         // `pre_stop` may need the server to respond.
         let resume =
             (entry.suspended && matches!(mode, StopMode::Graceful { .. })).then(|| self.set_suspended(server, false));
-        let leave = matches!(mode, StopMode::Graceful { .. }).then(|| self.leave(server));
+        let pre_stop = matches!(mode, StopMode::Graceful { .. }).then(|| self.pre_stop(server));
         let grace = match mode {
             StopMode::Graceful { grace } | StopMode::InTime { grace } => Some(grace),
             StopMode::Force => None,
@@ -506,8 +507,8 @@ impl Owner {
                 if let Some(resume) = resume {
                     let _ = resume.await;
                 }
-                if let Some(leave) = leave {
-                    leave.await;
+                if let Some(pre_stop) = pre_stop {
+                    pre_stop.await;
                 }
                 let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
                 // An unresponsive shim cannot pass the request on, so the server is then killed at once.

@@ -56,12 +56,12 @@ impl Supervisor {
     /// Probes the addresses of a server that may fail over to this machine, until it is cancelled. Once their owner has
     /// stopped responding, they can be claimed without another probe.
     pub async fn keep_an_eye_on(&self, spec: &ServerSpec) {
-        let mut eyes = JoinSet::new();
+        let mut probes = JoinSet::new();
         for address in spec.addresses.clone() {
             let addresses = self.addresses.clone();
-            eyes.spawn(async move { addresses.keep_an_eye_on(&address).await });
+            probes.spawn(async move { addresses.keep_an_eye_on(&address).await });
         }
-        while eyes.join_next().await.is_some() {}
+        while probes.join_next().await.is_some() {}
     }
 
     /// Kills a preparation that may be in progress, with every process that it started.

@@ -14,7 +14,7 @@ use leaseward_state::token::FencingToken;
 use tracing::{error, info, warn};
 
 use super::Owner;
-use super::setup::{is_hopeless_here, refusal};
+use super::setup::{is_permanent_here, refusal};
 use crate::error::Error;
 use crate::files::{self, CauseRecord, Files};
 use crate::hook::outcome::HookOutcome;
@@ -42,10 +42,10 @@ impl Owner {
         match notice {
             Notice::Launched(Ok(running)) => self.launched(server, running),
             Notice::Launched(Err(failure)) => self.not_launched(server, failure),
-            Notice::Greeted(outcome) => self.post_start_done(server, outcome),
-            Notice::LeftRudely(failure) => self.emit_stuck(server, failure),
-            Notice::Down(outcome) => self.taken_down(server, outcome),
-            Notice::DownDue => self.take_down(server),
+            Notice::PostStartDone(outcome) => self.post_start_done(server, outcome),
+            Notice::PreStopFailed(failure) => self.emit_stuck(server, failure),
+            Notice::TeardownDone(outcome) => self.teardown_done(server, outcome),
+            Notice::TeardownDue => self.start_teardown(server),
             Notice::Checked(look, verdict) => self.checked(server, look, verdict),
             Notice::MountsRestored => self.start_checks(server),
             Notice::MainProcess(main) => self.note_main_process(server, main),
@@ -94,7 +94,7 @@ impl Owner {
             if tokio::time::timeout(SHIM_LINGER, unfenced::proven_dead(&files)).await.is_err() {
                 let _ = notices.send((name, run, Notice::Unproven)).await;
             }
-            let (at, exit) = launch::see_off(Some(&files), &status, init.as_deref(), shim.as_deref(), over).await;
+            let (at, exit) = launch::wait_for_exit(Some(&files), &status, init.as_deref(), shim.as_deref(), over).await;
             Notice::Ended { at, exit }
         });
 
@@ -144,7 +144,7 @@ impl Owner {
         if let Some(before) = checks.take() {
             before.abort();
         }
-        entry.spared = false;
+        entry.hang_reported = false;
         if entry.suspended {
             return self.emit_untolerated(server, ServerStatus::SUSPENDED.to_owned());
         }
@@ -228,7 +228,7 @@ impl Owner {
         }
         let is_permanent = matches!(verdict, Verdict::Unfit(_));
         if verdict == Verdict::Good {
-            entry.spared = false;
+            entry.hang_reported = false;
         }
 
         match verdict {
@@ -238,7 +238,7 @@ impl Owner {
                 self.emit(server, NodeEventKind::Ready { pid });
             }
             Verdict::Good => self.run_post_start(server),
-            Verdict::Ailing(why) => {
+            Verdict::FirstFailure(why) => {
                 warn!(%server, token = %entry.token, why, "server unhealthy");
                 self.tolerated.send_if_modified(|all| all.insert(server.clone()));
                 self.emit(server, NodeEventKind::Unhealthy { why });
@@ -247,7 +247,7 @@ impl Owner {
             Verdict::Hung(why) | Verdict::Unfit(why)
                 if self.held.contains(server) || BootInstant::now() < entry.pause_unknown_until =>
             {
-                if !std::mem::replace(&mut entry.spared, true) {
+                if !std::mem::replace(&mut entry.hang_reported, true) {
                     self.emit_untolerated(server, why);
                 }
             }
@@ -287,7 +287,7 @@ impl Owner {
             checks.abort();
         }
         info!(%server, token = %entry.token, %exit, "server exited");
-        entry.call_off();
+        entry.cancel_work();
         entry.certificate = Some(certificate.clone());
 
         let cause = Files::of(&self.config.run_dir, server.as_str()).cause();
@@ -337,7 +337,7 @@ impl Owner {
         let next = match entry.outcome {
             _ if self.held.contains(server) => Next::GiveUp,
             Some(HookOutcome::TryLater) => Next::Restart(TRY_LATER_PAUSE),
-            Some(outcome) if is_hopeless_here(outcome) => Next::GiveUp,
+            Some(outcome) if is_permanent_here(outcome) => Next::GiveUp,
             _ => restart::next(&entry.spec.restart, &mut entry.restarts, now),
         };
 

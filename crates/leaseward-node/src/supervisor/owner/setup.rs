@@ -50,15 +50,15 @@ impl Owner {
             return;
         }
         entry.state = State::Ending { conclusion, stuck: None, pause: STUCK_PAUSE };
-        self.take_down(server);
+        self.start_teardown(server);
     }
 
     /// Starts or retries the teardown.
-    pub(super) fn take_down(&mut self, server: &ServerName) {
+    pub(super) fn start_teardown(&mut self, server: &ServerName) {
         let Some(around) = self.resources_of(server) else {
             return;
         };
-        self.continue_teardown(server, async move { Notice::Down(around.down().await) });
+        self.continue_teardown(server, async move { Notice::TeardownDone(around.down().await) });
     }
 
     /// Runs an attempt or a pause, until a correction interrupts it. The next attempt kills an interrupted hook.
@@ -68,7 +68,7 @@ impl Owner {
         self.send_later(server, run, async move {
             tokio::select! {
                 biased;
-                () = corrected.notified() => Notice::DownDue,
+                () = corrected.notified() => Notice::TeardownDue,
                 notice = work => notice,
             }
         });
@@ -87,7 +87,7 @@ impl Owner {
         }
     }
 
-    pub(super) fn taken_down(&mut self, server: &ServerName, outcome: Result<(), Failure>) {
+    pub(super) fn teardown_done(&mut self, server: &ServerName, outcome: Result<(), Failure>) {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
@@ -126,7 +126,7 @@ impl Owner {
         }
         self.continue_teardown(server, async move {
             tokio::time::sleep(wait).await;
-            Notice::DownDue
+            Notice::TeardownDue
         });
     }
 
@@ -159,7 +159,7 @@ impl Owner {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
-        if std::mem::replace(&mut entry.greeting, true) {
+        if std::mem::replace(&mut entry.post_start_begun, true) {
             return;
         }
         if !entry.spec.hooks.contains_key(&HookStep::PostStart) {
@@ -170,7 +170,7 @@ impl Owner {
         let Some(around) = self.resources_of(server).filter(|_| !stopping) else {
             return;
         };
-        self.send_later(server, run, async move { Notice::Greeted(around.run_post_start(&until).await) });
+        self.send_later(server, run, async move { Notice::PostStartDone(around.run_post_start(&until).await) });
     }
 
     pub(super) fn post_start_done(&mut self, server: &ServerName, outcome: Result<(), Failure>) {
@@ -183,7 +183,7 @@ impl Owner {
         let pid = *pid;
         match outcome {
             Ok(()) => {
-                (*ready, entry.came_up) = (true, true);
+                (*ready, entry.has_been_ready) = (true, true);
                 entry.restarted.drain(..).for_each(|caller| drop(caller.send(Ok(()))));
                 if entry.spec.addresses.iter().any(|address| address.announce == Announce::AfterReady) {
                     self.addresses.announce(server);
@@ -217,23 +217,23 @@ impl Owner {
     }
 
     /// Runs `pre_stop` once, before a graceful stop. The future completes when none of the server's hooks is running.
-    pub(super) fn leave(&mut self, server: &ServerName) -> impl Future<Output = ()> + Send + 'static {
+    pub(super) fn pre_stop(&mut self, server: &ServerName) -> impl Future<Output = ()> + Send + 'static {
         let around = self.resources_of(server);
         let notices = self.notices.clone();
         let name = server.clone();
         let entry = self.entries.get_mut(server).map(|entry| {
-            let first = !std::mem::replace(&mut entry.took_leave, true);
+            let first = !std::mem::replace(&mut entry.pre_stop_begun, true);
             if first {
                 // A running `post_start` is no longer needed.
-                entry.call_off();
+                entry.cancel_work();
                 entry.until = watch::channel(entry.deadline).0;
             }
             (first, entry.run, entry.until.subscribe())
         });
         async move {
             let (Some(around), Some((first, run, until))) = (around, entry) else { return };
-            if let Err(failure) = around.take_leave(first, &until).await {
-                let _ = notices.send((name, run, Notice::LeftRudely(failure))).await;
+            if let Err(failure) = around.run_pre_stop(first, &until).await {
+                let _ = notices.send((name, run, Notice::PreStopFailed(failure))).await;
             }
         }
     }
@@ -263,7 +263,7 @@ pub(super) fn refusal(server: &ServerName, entry: &Entry, failure: Failure) -> B
 }
 
 /// Returns whether a retry on this machine cannot succeed.
-pub(super) fn is_hopeless_here(outcome: HookOutcome) -> bool {
+pub(super) fn is_permanent_here(outcome: HookOutcome) -> bool {
     matches!(outcome, HookOutcome::WrongHere | HookOutcome::WrongEverywhere | HookOutcome::NeedsFence)
 }
 
