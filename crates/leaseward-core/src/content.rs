@@ -65,7 +65,7 @@ const PEER_WITHIN: Duration = Duration::from_secs(30);
 /// Serves the blob requests of peers and clients from this node's store.
 pub(crate) struct LocalBlobs {
     store: Arc<BlobStore>,
-    promises: Arc<GcPins>,
+    pins: Arc<GcPins>,
     deltas: Arc<Deltas>,
     arrivals: Arrivals,
     published: watch::Receiver<Published>,
@@ -76,7 +76,7 @@ impl Blobs for LocalBlobs {
     fn missing<'a>(&'a self, from: Option<BlobSender>, digests: &'a [Digest]) -> BoxedFuture<'a, Vec<Digest>> {
         let (store, digests) = (Arc::clone(&self.store), digests.to_vec());
         // Pin before the lookup, so that a blob that is reported present cannot be collected.
-        self.promises.keep(&digests);
+        self.pins.keep(&digests);
         Box::pin(async move {
             let (all, giving) = (digests.clone(), self.arrivals.giving(from));
             // Register the push before the lookup too, so that this voter no longer fetches these blobs itself.
@@ -108,7 +108,7 @@ impl Blobs for LocalBlobs {
 
     fn put(&self, blobs: Vec<(Digest, Vec<u8>)>) -> BoxedFuture<'_, Result<(), (String, String)>> {
         let store = Arc::clone(&self.store);
-        self.promises.keep(blobs.iter().map(|(digest, _)| digest));
+        self.pins.keep(blobs.iter().map(|(digest, _)| digest));
         Box::pin(async move { answered(spawn_blocking(move || store.put_many(&blobs)).await) })
     }
 
@@ -126,7 +126,7 @@ impl Blobs for LocalBlobs {
 
     fn put_frames(&self, from: Option<BlobSender>, frames: Frames) -> BoxedFuture<'_, Result<(), (String, String)>> {
         let store = Arc::clone(&self.store);
-        self.promises.keep(frames.iter().map(|(digest, _)| digest));
+        self.pins.keep(frames.iter().map(|(digest, _)| digest));
         Box::pin(async move {
             let giving = self.arrivals.giving(from);
             answered(spawn_blocking(move || store.put_checked(&frames)).await).inspect_err(|_| giving.ends())
@@ -199,7 +199,7 @@ fn answered(
 enum FetchScope {
     All,
     /// Skips the blobs that another voter is pushing. A push can begin at any time.
-    NotGiven,
+    NotPushed,
 }
 
 /// One voter's access to the cluster's config content, from [`crate::voter::Voter::content`]. Clones share state.
@@ -210,7 +210,7 @@ pub struct QuorumContent {
     replica: Replica,
     home: Home,
     store: Arc<BlobStore>,
-    promises: Arc<GcPins>,
+    pins: Arc<GcPins>,
     /// How long content that no version references is kept.
     kept_for: Duration,
     deltas: Arc<Deltas>,
@@ -222,14 +222,14 @@ pub struct QuorumContent {
     room: Arc<DiskFullBackoff>,
     patience: Arc<FetchTimeout>,
     backlogs: Arc<Backlogs>,
-    givings: Arc<OutgoingTransfers>,
+    outgoing: Arc<OutgoingTransfers>,
     arrivals: Arrivals,
     /// The revision up to which all deltas were applied here, as far as possible, or awaited until a timeout.
     made_up_to: Arc<AtomicU64>,
     /// The states that are being backed up.
     backups: Arc<Mutex<Vec<Weak<State>>>>,
     /// The manifests that were logged as incomplete on this node, each with the error code.
-    said_to_lack: Arc<Mutex<BTreeSet<(Digest, String)>>>,
+    logged_missing: Arc<Mutex<BTreeSet<(Digest, String)>>>,
     lost: Arc<lost::LostVersions>,
 }
 
@@ -242,7 +242,7 @@ impl QuorumContent {
             home: Home::of(&replica),
             replica,
             store,
-            promises: Arc::default(),
+            pins: Arc::default(),
             kept_for: PROMISED_FOR,
             deltas: Arc::default(),
             asked: Arc::default(),
@@ -252,10 +252,10 @@ impl QuorumContent {
             room: Arc::default(),
             patience: Arc::default(),
             backlogs: Arc::default(),
-            givings: Arc::default(),
+            outgoing: Arc::default(),
             made_up_to: Arc::default(),
             backups: Arc::default(),
-            said_to_lack: Arc::default(),
+            logged_missing: Arc::default(),
             lost: Arc::default(),
         }
     }
@@ -270,7 +270,7 @@ impl QuorumContent {
     pub(crate) fn local(&self) -> LocalBlobs {
         LocalBlobs {
             store: Arc::clone(&self.store),
-            promises: Arc::clone(&self.promises),
+            pins: Arc::clone(&self.pins),
             deltas: Arc::clone(&self.deltas),
             arrivals: self.arrivals.clone(),
             published: self.replica.published(),
@@ -308,9 +308,9 @@ impl QuorumContent {
     ///
     /// Runs on a blocking thread, because a writer may hold the store's index while the disk stalls.
     pub async fn lacking(&self, digests: &[Digest]) -> Vec<Digest> {
-        let (promises, wanted) = (Arc::clone(&self.promises), digests.to_vec());
+        let (pins, wanted) = (Arc::clone(&self.pins), digests.to_vec());
         let look = move |store: &BlobStore| {
-            promises.keep(&wanted);
+            pins.keep(&wanted);
             Ok(store.lacking(&wanted))
         };
         self.with(look).await.unwrap_or_else(|_| digests.to_vec())
@@ -322,7 +322,7 @@ impl QuorumContent {
     /// # Errors
     /// [`Error::Failed`] with the store's code.
     pub async fn keep<B: AsRef<[u8]> + Send + 'static>(&self, frames: Vec<(Digest, B)>) -> Result<()> {
-        self.promises.keep(frames.iter().map(|(digest, _)| digest));
+        self.pins.keep(frames.iter().map(|(digest, _)| digest));
         self.with(move |store| store.put_loose(&frames)).await
     }
 
@@ -422,9 +422,9 @@ impl QuorumContent {
         if digests.is_empty() {
             return Ok(digests);
         }
-        self.promises.keep(&digests);
+        self.pins.keep(&digests);
         let digests = self.fetch_shared(digests).await?;
-        let (others, rest) = (self.others(), self.others_who_do_not_vote());
+        let (others, rest) = (self.others(), self.other_non_voters());
         let mut running = JoinSet::new();
         let mut waiting: Vec<Vec<Digest>> = digests.chunks(FRAMES_ASKED_MAX / 8).map(<[_]>::to_vec).collect();
         waiting.reverse();
@@ -464,10 +464,10 @@ impl QuorumContent {
     }
 
     /// As [`QuorumContent::fetch`], but waits for the blobs that another voter is already pushing.
-    async fn fetch_unless_given(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
+    async fn fetch_unless_pushed(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
         let _wanted = self.arrivals.want(&digests);
-        let left = self.fetch_those(digests, FetchScope::NotGiven).await?;
-        self.fetch(self.arrivals.after_givers(left).await).await
+        let left = self.fetch_those(digests, FetchScope::NotPushed).await?;
+        self.fetch(self.arrivals.wait_for_pushes(left).await).await
     }
 
     /// As [`QuorumContent::fetch`], and waits for deltas to supply the blobs that no other node has.
@@ -486,7 +486,7 @@ impl QuorumContent {
             while !here.is_empty() {
                 let _asked = match asked {
                     FetchScope::All => self.arrivals.ask(&here),
-                    FetchScope::NotGiven => self.arrivals.ask_unless_given(&mut here).await,
+                    FetchScope::NotPushed => self.arrivals.ask_unless_pushed(&mut here).await,
                 };
                 if here.is_empty() {
                     break;
@@ -522,7 +522,7 @@ impl QuorumContent {
     }
 
     /// Returns the other nodes that do not vote. A former voter may be the only node that has a blob.
-    fn others_who_do_not_vote(&self) -> Vec<NodeId> {
+    fn other_non_voters(&self) -> Vec<NodeId> {
         let membership = self.replica.status().membership;
         let voters: BTreeSet<NodeId> = membership.voters.iter().flatten().copied().collect();
         membership.nodes.keys().copied().filter(|id| *id != self.replica.node() && !voters.contains(id)).collect()
@@ -557,7 +557,7 @@ fn unreadable(store: &BlobStore, mut digests: Vec<Digest>) -> Vec<Digest> {
     digests
 }
 
-fn nobody_has(missing: &[Digest], all: usize, first: Digest) -> Error {
+fn missing_everywhere(missing: &[Digest], all: usize, first: Digest) -> Error {
     let why = format!("{} of {all} blobs were not found on any reachable voter, first: {first}", missing.len());
     Error::Failed { code: Code::ContentMissing.into(), why }
 }

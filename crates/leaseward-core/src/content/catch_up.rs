@@ -50,18 +50,18 @@ impl QuorumContent {
                 Ok(_) | Err(_) => {}
             }
             if self.votes() {
-                self.let_members_go_first(&mut objects, &seen).await;
+                self.wait_for_members(&mut objects, &seen).await;
             }
             let state = objects.state();
             let before = seen.clone();
             if !self.complete(&state, &mut seen).await {
                 // Do not retry at every state change: on a full disk that would only add load and log lines.
                 sleep(Duration::from_secs(1)).await;
-                self.promises.grow(self.kept_for, Instant::now());
+                self.pins.grow(self.kept_for, Instant::now());
                 if collect_at <= Instant::now() {
                     collect_at = Instant::now() + COLLECT_EACH.min(self.kept_for / 2);
                     // On a full disk, collecting unreferenced blobs may free enough space.
-                    self.collect_and_say().await;
+                    self.collect_and_log().await;
                 }
                 continue;
             }
@@ -90,10 +90,10 @@ impl QuorumContent {
                     }
                 }
             }
-            self.promises.grow(self.kept_for, Instant::now());
+            self.pins.grow(self.kept_for, Instant::now());
             if unsettled.is_none() && collect_at <= Instant::now() {
                 collect_at = Instant::now() + COLLECT_EACH.min(self.kept_for / 2);
-                self.collect_and_say().await;
+                self.collect_and_log().await;
             }
         }
     }
@@ -104,7 +104,7 @@ impl QuorumContent {
         status.membership.voters.iter().any(|voters| voters.contains(&status.node))
     }
 
-    async fn collect_and_say(&self) {
+    async fn collect_and_log(&self) {
         match self.collect().await {
             Ok(0) => {}
             Ok(removed) => info!(removed, "removed unreferenced blobs"),
@@ -113,7 +113,7 @@ impl QuorumContent {
     }
 
     /// Waits briefly while every new version can be built from local content. A request for a blob ends the wait.
-    async fn let_members_go_first(&self, objects: &mut Subscription, seen: &VersionKeys) {
+    async fn wait_for_members(&self, objects: &mut Subscription, seen: &VersionKeys) {
         let mut until = Instant::now() + MAKE_AFTER;
         let latest = until + MAKE_AFTER_MEMBERS;
         while can_wait(&objects.state(), seen) {
@@ -145,7 +145,7 @@ impl QuorumContent {
                         lost.insert(key);
                         continue;
                     }
-                    if self.waits_for_room(version.manifest).await {
+                    if self.waits_for_space(version.manifest).await {
                         complete = false;
                         continue;
                     }
@@ -172,7 +172,7 @@ impl QuorumContent {
                             {
                                 self.room.lacks(version.manifest, spare);
                             }
-                            if self.said_to_lack().insert((version.manifest, error.code().to_owned())) {
+                            if self.logged_missing().insert((version.manifest, error.code().to_owned())) {
                                 warn!(
                                     set = %name, version = version.number, %error,
                                     "config version content is missing; retrying"
@@ -187,19 +187,19 @@ impl QuorumContent {
         }
         *seen = kept;
         self.lost.retain(|key| lost.contains(key));
-        if complete && lost.is_empty() && !std::mem::take(&mut *self.said_to_lack()).is_empty() {
+        if complete && lost.is_empty() && !std::mem::take(&mut *self.logged_missing()).is_empty() {
             info!("all config content is present again");
         }
         self.made_up_to.fetch_max(state.revision().0, Ordering::Release);
         complete
     }
 
-    fn said_to_lack(&self) -> MutexGuard<'_, BTreeSet<(Digest, String)>> {
-        self.said_to_lack.lock().unwrap_or_else(PoisonError::into_inner)
+    fn logged_missing(&self) -> MutexGuard<'_, BTreeSet<(Digest, String)>> {
+        self.logged_missing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns whether a version recently did not fit on the disk, and the free space has not grown since.
-    async fn waits_for_room(&self, manifest: Digest) -> bool {
+    async fn waits_for_space(&self, manifest: Digest) -> bool {
         let Some(bytes) = self.room.waited_for(manifest) else { return false };
         self.with(BlobStore::spare).await.is_ok_and(|spare| spare < bytes)
     }
@@ -209,7 +209,7 @@ impl QuorumContent {
     /// it costs one timeout even if many versions were missed.
     async fn ask_for_delta(&self, givers: &mut Vec<NodeId>, set: &SetName, base: Digest, next: Digest) {
         let _wanted = self.arrivals.want(&[next]);
-        let _asked = self.arrivals.ask(&self.arrivals.after_givers(vec![next]).await);
+        let _asked = self.arrivals.ask(&self.arrivals.wait_for_pushes(vec![next]).await);
         // Wait for a pushed delta that may be being applied.
         drop(self.deltas.turn().await);
         if self.lacking(&[next]).await.is_empty() {
@@ -256,7 +256,7 @@ impl QuorumContent {
         }
         let had_manifest = self.lacking(&[version.manifest]).await.is_empty();
         if !had_manifest {
-            self.fetch_unless_given(vec![version.manifest]).await?;
+            self.fetch_unless_pushed(vec![version.manifest]).await?;
             // The manifest must be in the store, and not only in the cache.
             self.get_now(version.manifest).await?;
             came += 1;
@@ -274,15 +274,15 @@ impl QuorumContent {
         let fetched = lacking.len();
         came += fetched;
         // Blobs that no node supplies may still be built from the delta, even if the manifest was already here.
-        let missing = self.fetch_unless_given(lacking).await?;
+        let missing = self.fetch_unless_pushed(lacking).await?;
         if let Some(first) = missing.first() {
-            let Some(delta) = &version.delta else { return Err(super::nobody_has(&missing, fetched, *first)) };
+            let Some(delta) = &version.delta else { return Err(super::missing_everywhere(&missing, fetched, *first)) };
             let (bytes, next) = (delta.bytes.clone(), version.manifest);
             self.with(move |store| make(store, bytes.as_slice(), next)).await?;
             // The delta has supplied this version's new blobs, but those of its base may still be missing.
             let missing = self.lacking(&missing).await;
             if let Some(first) = missing.first() {
-                return Err(super::nobody_has(&missing, fetched, *first));
+                return Err(super::missing_everywhere(&missing, fetched, *first));
             }
         }
         Ok(came)
@@ -308,8 +308,8 @@ impl QuorumContent {
             let lacking = self.lacking(&of_backup).await;
             named.extend(of_backup.into_iter().filter(|digest| !lacking.contains(digest)));
         }
-        let promises = Arc::clone(&self.promises);
-        self.with(move |store| sweep(store, &named, needed, &promises)).await
+        let pins = Arc::clone(&self.pins);
+        self.with(move |store| sweep(store, &named, needed, &pins)).await
     }
 
     /// Protects the blobs that this state references from garbage collection, until the state is dropped.
@@ -372,7 +372,7 @@ fn sweep(
     store: &BlobStore,
     named: &BTreeSet<Digest>,
     mut needed: HashSet<Digest>,
-    promises: &GcPins,
+    pins: &GcPins,
 ) -> leaseward_sync::Result<usize> {
     needed.extend(named);
     for digest in named {
@@ -381,7 +381,7 @@ fn sweep(
     let mut removed = 0;
     for digest in store.digests() {
         if !needed.contains(&digest)
-            && let Some(done) = promises.unless_kept(digest, || store.remove(digest))
+            && let Some(done) = pins.unless_kept(digest, || store.remove(digest))
         {
             done?;
             removed += 1;
@@ -425,28 +425,28 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn what_a_kept_version_names_stays_and_the_rest_goes_when_nobody_was_promised_it() {
         let temp = tempfile::tempdir().unwrap();
-        let (store, promises, hour) = (BlobStore::open(temp.path()).unwrap(), GcPins::default(), PROMISED_FOR);
+        let (store, pins, hour) = (BlobStore::open(temp.path()).unwrap(), GcPins::default(), PROMISED_FOR);
         let (kept, dropped, asked) = (put(&store, "kept"), put(&store, "dropped"), put(&store, "asked for"));
         let named = BTreeSet::from([kept[0]]);
-        promises.grow(hour, Instant::now());
-        promises.keep(&asked);
-        assert_eq!(sweep(&store, &named, HashSet::new(), &promises).unwrap(), 2);
+        pins.grow(hour, Instant::now());
+        pins.keep(&asked);
+        assert_eq!(sweep(&store, &named, HashSet::new(), &pins).unwrap(), 2);
         assert_eq!([kept, dropped, asked].map(|names| has(&store, names)), [[true; 2], [false; 2], [true; 2]]);
         // A request just before the first pin expires keeps the blob for another hour.
         tokio::time::advance(hour * 9 / 10).await;
-        promises.grow(hour, Instant::now());
-        promises.keep(&asked[1..]);
+        pins.grow(hour, Instant::now());
+        pins.keep(&asked[1..]);
         for _ in 0..9 {
             tokio::time::advance(hour / 10).await;
-            promises.grow(hour, Instant::now());
-            sweep(&store, &named, HashSet::new(), &promises).unwrap();
+            pins.grow(hour, Instant::now());
+            sweep(&store, &named, HashSet::new(), &pins).unwrap();
             assert!(has(&store, asked)[1]);
         }
         for _ in 0..2 {
             tokio::time::advance(hour + Duration::from_secs(1)).await;
-            promises.grow(hour, Instant::now());
+            pins.grow(hour, Instant::now());
         }
-        sweep(&store, &named, HashSet::new(), &promises).unwrap();
+        sweep(&store, &named, HashSet::new(), &pins).unwrap();
         assert_eq!([kept, asked].map(|names| has(&store, names)), [[true; 2], [false; 2]]);
         // The result is the same after the store is reopened.
         drop(store);
@@ -458,7 +458,7 @@ mod tests {
     #[test]
     fn a_damaged_pack_stands_aside_until_all_that_is_needed_is_here_again() {
         let temp = tempfile::tempdir().unwrap();
-        let promises = GcPins::default();
+        let pins = GcPins::default();
         let store = BlobStore::open(temp.path()).unwrap();
         let (kept, needed) = (put(&store, "kept"), put(&store, "needed, too"));
         let named = BTreeSet::from([kept[0], needed[0]]);
@@ -471,13 +471,13 @@ mod tests {
         let aside = pack.with_extension("damaged");
         let store = BlobStore::open(temp.path()).unwrap();
         store.put_many(&manifests).unwrap();
-        sweep(&store, &named, HashSet::new(), &promises).unwrap();
+        sweep(&store, &named, HashSet::new(), &pins).unwrap();
         assert!(aside.exists(), "some of it is nowhere else yet");
         drop(store);
         let store = BlobStore::open(temp.path()).unwrap();
         assert!(aside.exists(), "nor does a start remove it");
         store.put(needed[1], b"needed, too").unwrap();
-        sweep(&store, &named, HashSet::new(), &promises).unwrap();
+        sweep(&store, &named, HashSet::new(), &pins).unwrap();
         assert!(!aside.exists(), "it would stand there for ever");
         assert_eq!(has(&store, needed), [true; 2]);
     }
@@ -485,15 +485,15 @@ mod tests {
     #[test]
     fn a_kept_version_that_is_not_here_or_damaged_stops_everything() {
         let temp = tempfile::tempdir().unwrap();
-        let (store, promises) = (BlobStore::open(temp.path()).unwrap(), GcPins::default());
+        let (store, pins) = (BlobStore::open(temp.path()).unwrap(), GcPins::default());
         let (kept, other) = (put(&store, "kept"), put(&store, "other"));
         let missing = Digest([9; 32]);
         assert_eq!(
-            sweep(&store, &BTreeSet::from([kept[0], missing]), HashSet::new(), &promises).unwrap_err().code(),
+            sweep(&store, &BTreeSet::from([kept[0], missing]), HashSet::new(), &pins).unwrap_err().code(),
             "LW0801"
         );
         std::fs::write(&leaseward_sync::stored(temp.path()).unwrap()[&kept[0]], "damaged").unwrap();
-        assert_eq!(sweep(&store, &BTreeSet::from([kept[0]]), HashSet::new(), &promises).unwrap_err().code(), "LW0802");
+        assert_eq!(sweep(&store, &BTreeSet::from([kept[0]]), HashSet::new(), &pins).unwrap_err().code(), "LW0802");
         assert_eq!(has(&store, other), [true; 2]);
     }
 }

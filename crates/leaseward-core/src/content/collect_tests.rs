@@ -122,7 +122,7 @@ async fn what_a_version_names_that_is_committed_meanwhile_stays_on_a_quorum() {
     voters.replicas[0].propose(command.into()).await.unwrap();
     let mut holders = 0;
     for content in &voters.contents {
-        sweep(&content.store, &before, HashSet::new(), &content.promises).unwrap();
+        sweep(&content.store, &before, HashSet::new(), &content.pins).unwrap();
         holders += usize::from(has(&content.store, published) == [true; 2]);
         assert_eq!(has(&content.store, left), [false; 2]);
     }

@@ -55,20 +55,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_promise_lasts_its_time_and_not_twice() {
-        let (promises, hour) = (GcPins::default(), Duration::from_secs(3600));
+        let (pins, hour) = (GcPins::default(), Duration::from_secs(3600));
         let digest = Digest([1; 32]);
-        promises.grow(hour, Instant::now());
+        pins.grow(hour, Instant::now());
         tokio::time::advance(hour * 9 / 10).await;
-        promises.keep([&digest]);
+        pins.keep([&digest]);
         for _ in 0..10 {
-            promises.grow(hour, Instant::now());
-            assert_eq!(promises.unless_kept(digest, || ()), None);
+            pins.grow(hour, Instant::now());
+            assert_eq!(pins.unless_kept(digest, || ()), None);
             tokio::time::advance(hour / 10).await;
         }
         tokio::time::advance(hour).await;
-        promises.grow(hour, Instant::now());
+        pins.grow(hour, Instant::now());
         tokio::time::advance(hour).await;
-        promises.grow(hour, Instant::now());
-        assert_eq!(promises.unless_kept(digest, || ()), Some(()));
+        pins.grow(hour, Instant::now());
+        assert_eq!(pins.unless_kept(digest, || ()), Some(()));
     }
 }

@@ -14,7 +14,7 @@ use tracing::debug;
 
 use super::quorum::Change;
 use super::shared::{BlobTable, Upkeep};
-use super::{QuorumContent, nobody_has};
+use super::{QuorumContent, missing_everywhere};
 use crate::error::{Error, Result};
 
 /// How often a publish stores what the table lacks before it gives up.
@@ -96,7 +96,7 @@ impl QuorumContent {
 
     async fn obtain(&self, digests: &[Digest]) -> Result<()> {
         let missing = self.fetch_or_make(self.lacking(digests).await).await?;
-        missing.first().map_or(Ok(()), |first| Err(nobody_has(&missing, digests.len(), *first)))
+        missing.first().map_or(Ok(()), |first| Err(missing_everywhere(&missing, digests.len(), *first)))
     }
 
     async fn store_in(&self, table: &BlobTable, digests: &[Digest]) -> Result<()> {

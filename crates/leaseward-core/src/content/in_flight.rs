@@ -60,22 +60,22 @@ struct IncomingPush {
     digests: DigestSet,
     heard: BytesReceived,
     /// The number of the sender's requests that this voter is handling.
-    at_work: usize,
+    active_requests: usize,
     /// When the sender was last active, and how many bytes it had sent by then.
-    stirred: (Instant, u64),
+    last_active: (Instant, u64),
 }
 
 impl IncomingPush {
     fn goes_on(&mut self) -> bool {
-        if self.at_work > 0 || self.heard.bytes() - self.stirred.1 >= GIVER_BYTES_MIN {
-            self.stirred = (Instant::now(), self.heard.bytes());
+        if self.active_requests > 0 || self.heard.bytes() - self.last_active.1 >= GIVER_BYTES_MIN {
+            self.last_active = (Instant::now(), self.heard.bytes());
         }
-        self.stirred.0.elapsed() < GIVER_QUIET_MAX
+        self.last_active.0.elapsed() < GIVER_QUIET_MAX
     }
 }
 
 impl IncomingTransfers {
-    fn gives_any(&self, digests: &[Digest]) -> bool {
+    fn pushes_any(&self, digests: &[Digest]) -> bool {
         self.given.values().any(|given| has_any(&given.digests, digests))
     }
 }
@@ -115,7 +115,7 @@ impl PushGuard<'_> {
 
 impl Drop for PushGuard<'_> {
     fn drop(&mut self) {
-        self.with(|given| given.at_work -= 1);
+        self.with(|given| given.active_requests -= 1);
     }
 }
 
@@ -146,9 +146,9 @@ impl Arrivals {
     /// Records that a request from `from` is being handled.
     pub(super) fn giving(&self, from: Option<BlobSender>) -> PushGuard<'_> {
         let node = from.map(|BlobSender { node, heard }| {
-            let stirred = (Instant::now(), heard.bytes());
-            let first = IncomingPush { digests: DigestSet::default(), heard, at_work: 0, stirred };
-            self.coming().given.entry(node).or_insert(first).at_work += 1;
+            let last_active = (Instant::now(), heard.bytes());
+            let first = IncomingPush { digests: DigestSet::default(), heard, active_requests: 0, last_active };
+            self.coming().given.entry(node).or_insert(first).active_requests += 1;
             node
         });
         PushGuard { of: self, node }
@@ -165,16 +165,16 @@ impl Arrivals {
     }
 
     /// As [`Arrivals::ask`], after removing the blobs that are present or being pushed from `digests`.
-    pub(super) async fn ask_unless_given(&self, digests: &mut Vec<Digest>) -> Claim {
+    pub(super) async fn ask_unless_pushed(&self, digests: &mut Vec<Digest>) -> Claim {
         *digests = self.lacking(std::mem::take(digests)).await;
         let mut coming = self.coming();
-        digests.retain(|digest| !coming.gives_any(&[*digest]));
+        digests.retain(|digest| !coming.pushes_any(&[*digest]));
         claim(&mut coming.asked, digests)
     }
 
     /// Waits for those of these blobs that are being pushed. Returns the ones that are still missing. Cancel safe.
-    pub(super) async fn after_givers(&self, digests: Vec<Digest>) -> Vec<Digest> {
-        let left = self.wait(digests, |left| self.coming().gives_any(left), Duration::ZERO, |_| ()).await;
+    pub(super) async fn wait_for_pushes(&self, digests: Vec<Digest>) -> Vec<Digest> {
+        let left = self.wait(digests, |left| self.coming().pushes_any(left), Duration::ZERO, |_| ()).await;
         // The sender is busy with something else, so no later call waits for this push.
         self.coming()
             .given
@@ -236,7 +236,7 @@ impl LocalVoter for Arrivals {
 
     fn brings(&self, digests: &[Digest]) -> bool {
         let coming = self.coming();
-        coming.gives_any(digests) || coming.wanted.iter().any(|wanted| has_any(wanted, digests))
+        coming.pushes_any(digests) || coming.wanted.iter().any(|wanted| has_any(wanted, digests))
     }
 
     fn watch<'a>(&'a self, digests: Vec<Digest>, came: &'a (dyn Fn(&[Digest]) + Sync)) -> Waiting<'a> {
@@ -285,11 +285,11 @@ mod tests {
         let busy = giving(&arrivals, 2);
         giving(&arrivals, 1).expect(&[a]).await;
         let mut asked = vec![a, b];
-        arrivals.ask_unless_given(&mut asked).await;
+        arrivals.ask_unless_pushed(&mut asked).await;
         assert_eq!(asked, [b]);
-        assert_eq!(seconds(arrivals.after_givers(vec![a])).await, GIVER_QUIET_MAX.as_secs());
+        assert_eq!(seconds(arrivals.wait_for_pushes(vec![a])).await, GIVER_QUIET_MAX.as_secs());
         busy.expect(&[a, b]).await;
-        assert_eq!(seconds(arrivals.after_givers(vec![a])).await, ARRIVAL_STALLED_MAX.as_secs());
+        assert_eq!(seconds(arrivals.wait_for_pushes(vec![a])).await, ARRIVAL_STALLED_MAX.as_secs());
         assert!(!arrivals.brings(&[a, b]), "nobody waits for that giver again");
         busy.expect(&[a]).await;
         busy.ends();

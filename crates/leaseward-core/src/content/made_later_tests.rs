@@ -71,7 +71,7 @@ impl World {
     /// Returns whether the voter would wait now, if it has the versions up to this number.
     async fn waits(&self, most: u64) -> bool {
         let (mut objects, seen) = (self.content().replica.objects(), self.seen(most));
-        timeout(Duration::ZERO, self.content().let_members_go_first(&mut objects, &seen)).await.is_err()
+        timeout(Duration::ZERO, self.content().wait_for_members(&mut objects, &seen)).await.is_err()
     }
 
     async fn stop(self) {

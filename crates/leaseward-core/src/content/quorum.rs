@@ -26,7 +26,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::{PEER_WITHIN, QuorumContent, nobody_has, read_frames};
+use super::{PEER_WITHIN, QuorumContent, missing_everywhere, read_frames};
 use crate::error::{Error, Result};
 use crate::limits::{MADE_LATER_BYTES_MAX, PROVEN_BYTES, QUORUM_WITHOUT_SLOW_WITHIN};
 
@@ -155,7 +155,7 @@ impl QuorumContent {
     /// Makes these blobs durable here.
     async fn hold(&self, digests: Vec<Digest>) -> Result<()> {
         let missing = self.with(move |store| store.settle().map(|()| store.missing(&digests))).await?;
-        missing.first().map_or(Ok(()), |first| Err(nobody_has(&missing, missing.len(), *first)))
+        missing.first().map_or(Ok(()), |first| Err(missing_everywhere(&missing, missing.len(), *first)))
     }
 
     /// Sends a voter the blobs that it lacks. Returns once it confirms that all of them are durable.
@@ -166,7 +166,7 @@ impl QuorumContent {
         digests: &[Digest],
         has_quorum: &AtomicBool,
     ) -> Result<()> {
-        let giving = self.givings.after_others(id, digests, has_quorum).await;
+        let giving = self.outgoing.after_others(id, digests, has_quorum).await;
         self.backlogs.take_over(id, digests).await;
         let mut missing = self.missing_at(id, digests).await?;
         giving.send_replace(missing.iter().copied().collect());
@@ -204,7 +204,7 @@ impl QuorumContent {
             let all = left[..left.len().min(FRAMES_ASKED_MAX)].to_vec();
             let (frames, lacking) = self.with(move |store| Ok(read_frames(store, &all))).await?;
             if let Some(first) = lacking.first() {
-                return Err(nobody_has(&lacking, all_left.len(), *first));
+                return Err(missing_everywhere(&lacking, all_left.len(), *first));
             }
             *left = &left[frames.len()..];
             bytes += frames.iter().map(|(_, frame)| frame.as_slice().len()).sum::<usize>();
@@ -262,13 +262,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_is_on_its_way_for_an_earlier_commit_is_waited_for_unless_a_quorum_may_need_that_voter() {
-        let (givings, [a, b]) = (OutgoingTransfers::default(), [1, 2].map(|byte| Digest([byte; 32])));
+        let (outgoing, [a, b]) = (OutgoingTransfers::default(), [1, 2].map(|byte| Digest([byte; 32])));
         let waits = async |id, digest, has_quorum| {
             let began = Instant::now();
-            givings.after_others(id, &[digest], &AtomicBool::new(has_quorum)).await;
+            outgoing.after_others(id, &[digest], &AtomicBool::new(has_quorum)).await;
             began.elapsed()
         };
-        let earlier = givings.after_others(1, &[a], &AtomicBool::new(true)).await;
+        let earlier = outgoing.after_others(1, &[a], &AtomicBool::new(true)).await;
         assert_eq!([waits(1, b, true).await, waits(2, a, true).await], [Duration::ZERO; 2]);
         assert_eq!(waits(1, a, false).await, QUORUM_WITHOUT_SLOW_WITHIN);
         assert_eq!(waits(1, a, true).await, QUORUM_WITHOUT_SLOW_WITHIN + PEER_WITHIN);

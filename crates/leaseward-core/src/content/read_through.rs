@@ -12,7 +12,7 @@ use leaseward_sync::format::frame;
 use leaseward_sync::format::manifest;
 use leaseward_sync::limits::FRAMES_ASKED_MAX;
 
-use super::{QuorumContent, failed, nobody_has};
+use super::{QuorumContent, failed, missing_everywhere};
 use crate::error::Result;
 
 impl QuorumContent {
@@ -26,7 +26,7 @@ impl QuorumContent {
         if let Some(frames) = self.shared_frames(&mut &*asked).await {
             return Ok(frames);
         }
-        for id in self.others().into_iter().chain(self.others_who_do_not_vote()) {
+        for id in self.others().into_iter().chain(self.other_non_voters()) {
             let Ok(RpcResponse::Frames { mut frames, .. }) = self.ask_for_frames(id, asked).await else {
                 continue;
             };
@@ -43,7 +43,7 @@ impl QuorumContent {
                 return Ok(frames);
             }
         }
-        Err(nobody_has(asked, digests.len(), *first))
+        Err(missing_everywhere(asked, digests.len(), *first))
     }
 
     /// Reads a manifest from another node.
@@ -52,7 +52,7 @@ impl QuorumContent {
     /// As [`Self::frames_elsewhere`], and [`crate::Error::Failed`] if the blob is not a valid manifest.
     pub(super) async fn manifest_elsewhere(&self, name: Digest) -> Result<Manifest> {
         let frames = self.frames_elsewhere(&[name]).await?;
-        let (_, bytes) = frames.first().ok_or_else(|| nobody_has(&[name], 1, name))?;
+        let (_, bytes) = frames.first().ok_or_else(|| missing_everywhere(&[name], 1, name))?;
         let plain = frame::unpack(name, bytes.as_slice(), Path::new("a peer's response"));
         plain.and_then(|plain| manifest::decode(&plain)).map_err(failed)
     }

@@ -19,7 +19,7 @@ use tokio::task::spawn_blocking;
 use tracing::{debug, warn};
 
 use super::quorum::Change;
-use super::{QuorumContent, nobody_has};
+use super::{QuorumContent, missing_everywhere};
 use crate::error::Result;
 use crate::limits::MADE_PACK_BYTES;
 
@@ -119,7 +119,7 @@ impl QuorumContent {
         let all = digests.len();
         let missing = self.fetch_or_make(self.lacking(&digests).await).await?;
         if let Some(first) = missing.first() {
-            return Err(nobody_has(&missing, all, *first));
+            return Err(missing_everywhere(&missing, all, *first));
         }
         let gone = delta::only_in(&old, next);
         let digests: Vec<Digest> = gone.iter().map(|chunk| chunk.digest).collect();

@@ -16,7 +16,7 @@ use tracing::debug;
 
 pub(super) use self::table::BlobTable;
 pub(super) use self::upkeep::Upkeep;
-use super::{apply_delta, nobody_has, unreadable, with_store};
+use super::{apply_delta, missing_everywhere, unreadable, with_store};
 use crate::error::Result;
 
 /// Stores the content of every kept version in the database, creating the tables if necessary. Returns the versions
@@ -37,7 +37,7 @@ pub async fn upload_all(
     let missing = download.table.claim(&Vec::from_iter(download.readable)).await?;
     let failed = download.table.upload(store, &missing).await?;
     debug!(cluster = %format_args!("{cluster:032x}"), blobs = missing.len(), "uploaded config content");
-    failed.first().map_or(Ok(lost), |first| Err(nobody_has(&failed, missing.len(), *first)))
+    failed.first().map_or(Ok(lost), |first| Err(missing_everywhere(&failed, missing.len(), *first)))
 }
 
 /// Makes the content of every kept version durable in `store`. Returns the versions whose content is in neither place.

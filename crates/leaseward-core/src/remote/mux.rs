@@ -110,7 +110,7 @@ struct Channel {
     /// The queue to the local socket, bounded by the window. `None` once the peer has half-closed.
     inward: Option<mpsc::UnboundedSender<Vec<u8>>>,
     /// The number of bytes that were received but not yet written to the socket.
-    unpaid: Arc<AtomicUsize>,
+    buffered: Arc<AtomicUsize>,
     /// The number of bytes that this end may still send.
     window: Arc<Semaphore>,
     task: AbortHandle,
@@ -226,8 +226,8 @@ fn take<D: Dial>(
         }
         Frame::Data { channel, bytes } => {
             if let Some(known) = channels.get(&channel) {
-                let unpaid = known.unpaid.fetch_add(bytes.len(), Ordering::Relaxed) + bytes.len();
-                if unpaid > WINDOW_BYTES {
+                let buffered = known.buffered.fetch_add(bytes.len(), Ordering::Relaxed) + bytes.len();
+                if buffered > WINDOW_BYTES {
                     return Err(Broken::Rules(channel));
                 }
                 // Empty frames use none of the window, so nothing would bound a queue of them.
@@ -266,9 +266,9 @@ fn start<C: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     outward: &mpsc::Sender<Frame>,
 ) -> Channel {
     let (inward, queue) = mpsc::unbounded_channel();
-    let unpaid = Arc::new(AtomicUsize::new(0));
+    let buffered = Arc::new(AtomicUsize::new(0));
     let window = Arc::new(Semaphore::new(WINDOW_BYTES));
-    let (paid, permits, outward) = (Arc::clone(&unpaid), Arc::clone(&window), outward.clone());
+    let (paid, permits, outward) = (Arc::clone(&buffered), Arc::clone(&window), outward.clone());
     let task = tasks.spawn(async move {
         if let Some(first) = first {
             outward.send(first).await.ok();
@@ -286,7 +286,7 @@ fn start<C: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
         }
         channel
     });
-    Channel { inward: Some(inward), unpaid, window, task }
+    Channel { inward: Some(inward), buffered, window, task }
 }
 
 /// Copies from the socket to the stream, until the socket reaches its end.
@@ -318,13 +318,13 @@ async fn receive_bytes(
     mut write: impl AsyncWrite + Unpin,
     mut queue: mpsc::UnboundedReceiver<Vec<u8>>,
     channel: u32,
-    unpaid: &AtomicUsize,
+    buffered: &AtomicUsize,
     outward: &mpsc::Sender<Frame>,
 ) -> io::Result<()> {
     while let Some(bytes) = queue.recv().await {
         write.write_all(&bytes).await?;
         write.flush().await?;
-        unpaid.fetch_sub(bytes.len(), Ordering::Relaxed);
+        buffered.fetch_sub(bytes.len(), Ordering::Relaxed);
         let count = u32::try_from(bytes.len()).expect("frame payloads are bounded");
         outward.send(Frame::Credit { channel, bytes: count }).await.ok();
     }

@@ -37,7 +37,7 @@ fn stream(io: DuplexStream) -> Half {
     Stream { read, write, decoder: Decoder::default() }
 }
 
-fn nobody() -> mpsc::Receiver<Accepted<DuplexStream>> {
+fn no_connections() -> mpsc::Receiver<Accepted<DuplexStream>> {
     mpsc::channel(1).1
 }
 
@@ -45,7 +45,7 @@ fn nobody() -> mpsc::Receiver<Accepted<DuplexStream>> {
 fn both() -> mpsc::Sender<Accepted<DuplexStream>> {
     let (near, far) = duplex(100_000);
     let (accept, accepted) = mpsc::channel(4);
-    tokio::spawn(carry(stream(near), nobody(), Some(Echo), SILENCE));
+    tokio::spawn(carry(stream(near), no_connections(), Some(Echo), SILENCE));
     tokio::spawn(carry(stream(far), accepted, None::<Echo>, SILENCE));
     accept
 }
@@ -59,7 +59,7 @@ async fn connect(accept: &mpsc::Sender<Accepted<DuplexStream>>, voter: u8) -> Du
 /// Sends raw frames to a local end. Returns why it closed, and the frames that it sent, without pings.
 async fn told(frames: &[u8]) -> (CloseReason, Vec<Frame>) {
     let (near, far) = duplex(1_000_000);
-    let near = tokio::spawn(carry(stream(near), nobody(), Some(Echo), SILENCE));
+    let near = tokio::spawn(carry(stream(near), no_connections(), Some(Echo), SILENCE));
     let (mut read, mut write) = split(far);
     write.write_all(frames).await.expect("written");
     let over = timeout(Duration::from_secs(5), near).await.expect("it ends").expect("it does not panic");
@@ -164,7 +164,7 @@ async fn what_breaks_the_rules_ends_the_stream() {
 
     // The remote end refuses to open connections.
     let (near, far) = duplex(1_000);
-    let far = carry(stream(far), nobody(), None::<Echo>, SILENCE);
+    let far = carry(stream(far), no_connections(), None::<Echo>, SILENCE);
     let (_read, mut write) = split(near);
     write.write_all(&open.encode()).await.expect("written");
     assert_eq!(far.await, rules);

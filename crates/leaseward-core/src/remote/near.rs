@@ -194,7 +194,7 @@ async fn failed(code: Code, why: &str, mut child: Child, words: tokio::task::Joi
     let ended = timeout(Duration::from_millis(500), child.wait()).await;
     child.start_kill().ok();
     let exit = match ended {
-        Ok(Ok(status)) => exit_words(status),
+        Ok(Ok(status)) => describe_exit(status),
         Ok(Err(_)) | Err(_) => String::new(),
     };
     let said = timeout(Duration::from_millis(500), words).await.ok().and_then(Result::ok).unwrap_or_default();
@@ -203,7 +203,7 @@ async fn failed(code: Code, why: &str, mut child: Child, words: tokio::task::Joi
 }
 
 /// Describes the exit of ssh. Code 255 is its own failure; any other code is the remote command's.
-pub(crate) fn exit_words(status: ExitStatus) -> String {
+pub(crate) fn describe_exit(status: ExitStatus) -> String {
     match status.code() {
         Some(255) => "; ssh failed (255)".to_owned(),
         Some(code) => format!("; the remote command exited with {code}"),

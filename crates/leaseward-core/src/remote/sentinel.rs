@@ -36,7 +36,7 @@ impl Scanner {
 
     /// Returns the end of the skipped output, for an error message.
     pub(crate) fn noise(&self) -> String {
-        last_words(&self.seen)
+        tail_line(&self.seen)
     }
 }
 
@@ -50,7 +50,7 @@ pub(crate) fn find(text: &[u8], word: &[u8]) -> Option<usize> {
 }
 
 /// Returns the end of a text as one short line, for a log.
-pub(crate) fn last_words(text: &[u8]) -> String {
+pub(crate) fn tail_line(text: &[u8]) -> String {
     let tail = &text[text.len().saturating_sub(300)..];
     let words = String::from_utf8_lossy(tail);
     words.split_whitespace().collect::<Vec<_>>().join(" ")

@@ -19,7 +19,7 @@ use tracing::{debug, info, warn};
 
 use super::BlobTable;
 use crate::content::catch_up::manifests;
-use crate::content::{QuorumContent, nobody_has};
+use crate::content::{QuorumContent, missing_everywhere};
 use crate::error::{Error, Result};
 use crate::limits::COLLECT_EACH;
 
@@ -134,7 +134,7 @@ impl Upkeep {
         if lacking.len() < missing.len() {
             info!(blobs = missing.len() - lacking.len(), "stored config content that the database lacked");
         }
-        lacking.first().map_or(Ok(()), |first| Err(nobody_has(&lacking, missing.len(), *first)))
+        lacking.first().map_or(Ok(()), |first| Err(missing_everywhere(&lacking, missing.len(), *first)))
     }
 
     /// Verifies the next few rows. A damaged one is discarded, which brings the next audit forward.

@@ -16,8 +16,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::limits::CONTROL_QUESTIONS_MAX;
 use crate::remote::control::request::{ResponseParser, SHELL, ScriptRequest, ScriptResponse, State, Verb, state};
-use crate::remote::near::exit_words;
-use crate::remote::sentinel::last_words;
+use crate::remote::near::describe_exit;
+use crate::remote::sentinel::tail_line;
 use crate::remote::ssh::Ssh;
 
 /// Calls one machine's control script. Clones share state.
@@ -121,7 +121,7 @@ impl ScriptClient {
             return Err(Code::SshSpawn.message("cannot open pipes to ssh"));
         };
 
-        let mut complaints = Vec::new();
+        let mut stderr_tail = Vec::new();
         let mut reading = ResponseParser::new(nonce);
         let answer = async {
             // A failed login never reads the script. The exit code and stderr, which are collected below, give the
@@ -140,28 +140,28 @@ impl ScriptClient {
                 }
             }
         };
-        let complain = async {
+        let read_stderr = async {
             let mut piece = [0; 512];
             while let Ok(count) = errors.read(&mut piece).await
                 && count > 0
             {
-                complaints.extend_from_slice(&piece[..count]);
-                complaints.drain(..complaints.len().saturating_sub(4_096));
+                stderr_tail.extend_from_slice(&piece[..count]);
+                stderr_tail.drain(..stderr_tail.len().saturating_sub(4_096));
             }
             std::future::pending::<()>().await;
         };
 
         let answer: Result<Option<ScriptResponse>, String> = tokio::select! {
             answer = answer => answer,
-            () = complain => Ok(None),
+            () = read_stderr => Ok(None),
         };
         if let Some(answer) = answer? {
             return Ok(answer);
         }
 
         let exit = timeout(Duration::from_millis(200), child.wait()).await;
-        let exit = exit.ok().and_then(Result::ok).map_or_else(String::new, exit_words);
-        let (noise, said) = (reading.noise(), last_words(&complaints));
+        let exit = exit.ok().and_then(Result::ok).map_or_else(String::new, describe_exit);
+        let (noise, said) = (reading.noise(), tail_line(&stderr_tail));
         Err(format!(
             "{}: no response over ssh{exit}; ssh stderr: {said:?}; login output: {noise:?}",
             Code::ControlScriptTimeout

@@ -56,11 +56,19 @@ pub fn run(config: ControlConfig, client: Client, stop: CancellationToken) -> Bo
         })?;
         let (reports, queue) = mpsc::channel(REPORTS_WAITING_MAX);
         let reporter = tokio::spawn(crate::agent::reports::send(client.clone(), queue));
-        let asker = ScriptClient::new(config.ssh.clone(), config.control.clone());
+        let script_client = ScriptClient::new(config.ssh.clone(), config.control.clone());
         let file = SessionFile::in_dir(&config.data);
-        let mut manager =
-            Manager { asker, memory, file, reports, tended: BTreeMap::new(), ended: BTreeMap::new(), client, config };
-        manager.serve_while_alone(&stop).await;
+        let mut manager = Manager {
+            script_client,
+            memory,
+            file,
+            reports,
+            controllers: BTreeMap::new(),
+            ended: BTreeMap::new(),
+            client,
+            config,
+        };
+        manager.serve_under_lease(&stop).await;
         reporter.abort();
         Ok(())
     })
@@ -69,11 +77,11 @@ pub fn run(config: ControlConfig, client: Client, stop: CancellationToken) -> Bo
 struct Manager {
     config: ControlConfig,
     client: Client,
-    asker: ScriptClient,
+    script_client: ScriptClient,
     memory: StartedServers,
     file: SessionFile,
     reports: mpsc::Sender<Command>,
-    tended: BTreeMap<ServerName, ControllerHandle>,
+    controllers: BTreeMap<ServerName, ControllerHandle>,
     /// The last token of each server whose exit was reported. Orders for it are ignored, because a view may be older
     /// than the report.
     ended: BTreeMap<ServerName, FencingToken>,
@@ -88,7 +96,7 @@ struct ControllerHandle {
 }
 
 impl Manager {
-    async fn serve_while_alone(&mut self, stop: &CancellationToken) {
+    async fn serve_under_lease(&mut self, stop: &CancellationToken) {
         // The manager lease expires before the session, so that a successor can still resume the session after a crash.
         let ttl = self.config.ttl / 2;
         while !stop.is_cancelled() {
@@ -106,7 +114,7 @@ impl Manager {
                                 machine = %self.config.machine, %lost,
                                 "lost the manager lease; killing the machine's servers"
                             );
-                            self.wish_all(&DesiredState::Kill);
+                            self.set_all_desired(&DesiredState::Kill);
                         }
                         () = self.serve() => {}
                         () = stop.cancelled() => {}
@@ -126,9 +134,9 @@ impl Manager {
         }
     }
 
-    fn wish_all(&self, wish: &DesiredState) {
-        for tending in self.tended.values() {
-            tending.wish.send_if_modified(|known| {
+    fn set_all_desired(&self, wish: &DesiredState) {
+        for controller in self.controllers.values() {
+            controller.wish.send_if_modified(|known| {
                 let changes = *known != *wish && *known != DesiredState::Kill;
                 if changes {
                     known.clone_from(wish);
@@ -141,7 +149,7 @@ impl Manager {
     /// Serves one session after another, until it is cancelled.
     async fn serve(&mut self) {
         loop {
-            let boot_id = match self.asker.boot_id(self.patience()).await {
+            let boot_id = match self.script_client.boot_id(self.probe_timeout()).await {
                 Ok(boot_id) => boot_id,
                 Err(why) => {
                     warn!(machine = %self.config.machine, %why, "cannot reach the machine over ssh");
@@ -167,7 +175,7 @@ impl Manager {
     }
 
     /// Returns the timeout of one liveness probe of the machine.
-    fn patience(&self) -> Duration {
+    fn probe_timeout(&self) -> Duration {
         self.config.ttl.max(Duration::from_secs(1))
     }
 
@@ -187,7 +195,7 @@ impl Manager {
         }
 
         // The previous session's leases no longer count. The new session's orders will ask for the exit reports.
-        self.wish_all(&DesiredState::Kill);
+        self.set_all_desired(&DesiredState::Kill);
         let incarnation = Incarnation { boot_id, instance: SavedSession::next_instance(memory.as_ref()) };
         let mut labels = self.config.labels.clone();
         labels.insert(MANAGER_LABEL.0.into(), MANAGER_LABEL.1.into());
@@ -235,15 +243,19 @@ impl Manager {
         let mut helpers = JoinSet::new();
         let (publish, mut views) = watch::channel(MachineView::default());
         helpers.spawn(follow_views(self.client.another(), self.config.machine.clone(), publish));
-        helpers.spawn(look(self.asker.clone(), self.config.poll.min(self.config.ttl / 3), self.patience()));
+        helpers.spawn(look(
+            self.script_client.clone(),
+            self.config.poll.min(self.config.ttl / 3),
+            self.probe_timeout(),
+        ));
         let mut standing = keeper.standing();
         let began = Instant::now();
-        let mut unwilling = false;
+        let mut is_stopping = false;
         loop {
             // Check the session and SSH before acting on any order. Returning stops the renewals.
             let budget = crate::server::outage::stop_budget(standing.borrow().validity.ttl(), true);
             let left = standing.borrow_and_update().remaining();
-            let heard = self.asker.answered().map_or(began, |answered| answered.max(began));
+            let heard = self.script_client.answered().map_or(began, |answered| answered.max(began));
             if standing.borrow().over || left.is_zero() {
                 warn!(machine = %self.config.machine, "session ended");
                 return;
@@ -254,13 +266,13 @@ impl Manager {
             }
 
             if left > budget {
-                unwilling = false;
+                is_stopping = false;
                 let view = views.borrow_and_update().clone();
                 self.reconcile(&view, keeper).await;
-            } else if !unwilling {
-                unwilling = true;
+            } else if !is_stopping {
+                is_stopping = true;
                 warn!(machine = %self.config.machine, "cannot renew the session; stopping all servers");
-                self.wish_all(&DesiredState::Stop(left.mul_f64(0.8)));
+                self.set_all_desired(&DesiredState::Stop(left.mul_f64(0.8)));
             }
 
             tokio::select! {
@@ -279,10 +291,10 @@ impl Manager {
 
         // Collect the finished controllers first, so that a stale order cannot restart a server whose exit was
         // reported.
-        let done: Vec<_> = self.tended.extract_if(.., |_, tending| tending.task.is_finished()).collect();
-        for (server, tending) in done {
-            if tending.task.await.unwrap_or(false) {
-                self.ended.insert(server, tending.token);
+        let done: Vec<_> = self.controllers.extract_if(.., |_, controller| controller.task.is_finished()).collect();
+        for (server, controller) in done {
+            if controller.task.await.unwrap_or(false) {
+                self.ended.insert(server, controller.token);
             }
         }
 
@@ -297,10 +309,10 @@ impl Manager {
                 // A control script does not support preparation.
                 Action::Prepare { .. } => continue,
             };
-            match self.tended.get(&order.server) {
-                Some(tending) if tending.token == order.token => {
+            match self.controllers.get(&order.server) {
+                Some(controller) if controller.token == order.token => {
                     // A kill is final: the server does not run again under the same token.
-                    tending.wish.send_if_modified(|known| {
+                    controller.wish.send_if_modified(|known| {
                         let changes = *known != wish && *known != DesiredState::Kill;
                         if changes {
                             *known = wish;
@@ -309,7 +321,7 @@ impl Manager {
                     });
                 }
                 Some(older) => drop(older.wish.send_replace(DesiredState::Kill)),
-                None => self.tend(order.server.clone(), order.token, wish, keeper.standing()),
+                None => self.start_controller(order.server.clone(), order.token, wish, keeper.standing()),
             }
         }
 
@@ -323,15 +335,15 @@ impl Manager {
             if ordered.contains(&server) || token.revision() > view.revision {
                 continue;
             }
-            match self.tended.get(&server) {
-                Some(tending) if *tending.wish.borrow() == DesiredState::Kill => {}
-                Some(tending) => drop(tending.wish.send_replace(DesiredState::Kill)),
-                None => self.tend(server, token, DesiredState::Kill, keeper.standing()),
+            match self.controllers.get(&server) {
+                Some(controller) if *controller.wish.borrow() == DesiredState::Kill => {}
+                Some(controller) => drop(controller.wish.send_replace(DesiredState::Kill)),
+                None => self.start_controller(server, token, DesiredState::Kill, keeper.standing()),
             }
         }
     }
 
-    fn tend(
+    fn start_controller(
         &mut self,
         server: ServerName,
         token: FencingToken,
@@ -340,8 +352,8 @@ impl Manager {
     ) {
         debug!(%server, %token, ?wish, "managing server");
         let (wish, wished) = watch::channel(wish);
-        let tended = ServerController {
-            asker: self.asker.clone(),
+        let controller = ServerController {
+            script_client: self.script_client.clone(),
             memory: self.memory.clone(),
             machine: self.config.machine.clone(),
             server: server.clone(),
@@ -351,15 +363,15 @@ impl Manager {
             reports: self.reports.clone(),
             poll: self.config.poll,
         };
-        let task = tokio::spawn(tended.run());
-        self.tended.insert(server, ControllerHandle { token, wish, task });
+        let task = tokio::spawn(controller.run());
+        self.controllers.insert(server, ControllerHandle { token, wish, task });
     }
 }
 
 /// Probes the machine over SSH, until it is cancelled. [`ScriptClient::answered`] shows the last success.
-async fn look(asker: ScriptClient, poll: Duration, patience: Duration) {
+async fn look(script_client: ScriptClient, poll: Duration, probe_timeout: Duration) {
     loop {
-        if let Err(why) = asker.boot_id(patience).await {
+        if let Err(why) = script_client.boot_id(probe_timeout).await {
             warn!(%why, "cannot reach the machine over ssh");
         }
         sleep(poll).await;

@@ -166,7 +166,7 @@ impl ResponseParser {
 
     /// Returns the end of the output so far, for an error message.
     pub(crate) fn noise(&self) -> String {
-        crate::remote::sentinel::last_words(&self.seen)
+        crate::remote::sentinel::tail_line(&self.seen)
     }
 }
 

@@ -25,7 +25,7 @@ use crate::remote::control::request::{State, Verb};
 const GRANT_WITHIN: Duration = Duration::from_secs(2);
 
 /// The timeout of a request that should return at once.
-const QUICKLY: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state that the server should reach.
 #[derive(Debug, Clone, PartialEq)]
@@ -40,7 +40,7 @@ pub(crate) enum DesiredState {
 
 /// Controls one server under one token.
 pub(crate) struct ServerController {
-    pub(crate) asker: ScriptClient,
+    pub(crate) script_client: ScriptClient,
     pub(crate) memory: StartedServers,
     pub(crate) machine: MachineName,
     pub(crate) server: ServerName,
@@ -70,18 +70,18 @@ impl ServerController {
     ///
     /// Not cancel safe: the future must not be dropped while this process continues.
     pub(crate) async fn run(mut self) -> bool {
-        let mut told = RunHistory::default();
+        let mut history = RunHistory::default();
         if self.memory.token(&self.server) != Some(self.token)
-            && let Some(reported) = self.begin(&mut told).await
+            && let Some(reported) = self.begin(&mut history).await
         {
             return reported;
         }
         loop {
             let wish = self.wish.borrow_and_update().clone();
             let done = match wish {
-                DesiredState::Run(spec) => self.keep(&spec, &mut told).await,
+                DesiredState::Run(spec) => self.keep(&spec, &mut history).await,
                 DesiredState::Stop(grace) => {
-                    self.tell(ServerStatus::Stopping, &mut told).await;
+                    self.report_status(ServerStatus::Stopping, &mut history).await;
                     self.finish(Verb::Stop, grace).await
                 }
                 DesiredState::Kill => self.finish(Verb::Kill, Duration::ZERO).await,
@@ -117,14 +117,14 @@ impl ServerController {
     }
 
     /// Starts the server for the first time. `Some` ends [`ServerController::run`] with that result.
-    async fn begin(&mut self, told: &mut RunHistory) -> Option<bool> {
+    async fn begin(&mut self, history: &mut RunHistory) -> Option<bool> {
         loop {
             let Some(spec) = self.wants_to_run() else {
                 // No start is recorded under this token, but only the script can confirm that the server is stopped.
                 return None;
             };
             match self.status().await {
-                Ok(State::Stopped) => return self.launch(&spec, told).await,
+                Ok(State::Stopped) => return self.launch(&spec, history).await,
                 Ok(state) => {
                     warn!(server = %self.server, ?state, "an earlier instance is still running; killing it first");
                     self.end(Verb::Kill, Duration::ZERO).await;
@@ -143,7 +143,7 @@ impl ServerController {
 
     /// Requests a start, once a renewal has listed the token. `Some` means that no start was requested, and ends
     /// [`ServerController::run`] with that result.
-    async fn launch(&mut self, spec: &ServerSpec, told: &mut RunHistory) -> Option<bool> {
+    async fn launch(&mut self, spec: &ServerSpec, history: &mut RunHistory) -> Option<bool> {
         let lease = self.server.lease();
         let named = |standing: &SessionStatus| {
             standing.over || standing.held.get(&lease) == Some(&self.token) && !standing.is_in_doubt()
@@ -167,17 +167,17 @@ impl ServerController {
             std::iter::once(self.server.as_str()).chain(spec.command.iter().map(String::as_str)).collect();
         let within = Duration::from_millis(spec.start_timeout_ms);
         let environment = self.environment(&spec.variables());
-        told.up_since = Some(Instant::now());
-        told.spec = Some(spec.clone());
-        told.why = None;
+        history.up_since = Some(Instant::now());
+        history.spec = Some(spec.clone());
+        history.why = None;
         info!(server = %self.server, token = %self.token, "starting server through the control script");
-        let answer = self.asker.control(Verb::Start, &environment, &words, within).await;
+        let answer = self.script_client.control(Verb::Start, &environment, &words, within).await;
         match answer {
-            Ok(answer) if answer.exit == 0 => self.tell(ServerStatus::Starting { pid: 0 }, told).await,
+            Ok(answer) if answer.exit == 0 => self.report_status(ServerStatus::Starting { pid: 0 }, history).await,
             Ok(answer) => {
                 let why = format!("control script `start` exited with {}: {}", answer.exit, last_line(&answer.text));
                 warn!(server = %self.server, why, "failed to start server");
-                told.why = Some(why);
+                history.why = Some(why);
             }
             Err(why) => warn!(server = %self.server, %why, "start request failed; the server may have started"),
         }
@@ -185,7 +185,7 @@ impl ServerController {
     }
 
     /// Checks a server that should be running, once. `Some` ends [`ServerController::run`] with that result.
-    async fn keep(&mut self, spec: &ServerSpec, told: &mut RunHistory) -> Option<bool> {
+    async fn keep(&mut self, spec: &ServerSpec, history: &mut RunHistory) -> Option<bool> {
         // Release 6acb461 recorded no environments.
         if self.memory.environment(&self.server).is_none()
             && let Err(error) = self.memory.record_environment(&self.server, spec.variables())
@@ -194,30 +194,30 @@ impl ServerController {
         }
 
         let late = Duration::from_millis(spec.start_timeout_ms);
-        if told.spec.as_ref().is_some_and(|started| !started.runs_alike(spec)) {
+        if history.spec.as_ref().is_some_and(|started| !started.runs_alike(spec)) {
             info!(server = %self.server, "server spec changed; restarting in place");
             let stopped = self.end(Verb::Stop, Duration::from_millis(spec.stop_grace_ms)).await;
-            return if stopped { self.launch(spec, told).await } else { None };
+            return if stopped { self.launch(spec, history).await } else { None };
         }
 
         match self.status().await {
             Ok(State::Running) => {
-                told.up_since = None;
-                self.tell(ServerStatus::Running { pid: 0 }, told).await;
+                history.up_since = None;
+                self.report_status(ServerStatus::Running { pid: 0 }, history).await;
             }
-            Ok(State::Starting) if told.up_since.is_none_or(|since| since.elapsed() < late) => {
-                self.tell(ServerStatus::Starting { pid: 0 }, told).await;
+            Ok(State::Starting) if history.up_since.is_none_or(|since| since.elapsed() < late) => {
+                self.report_status(ServerStatus::Starting { pid: 0 }, history).await;
             }
-            Ok(State::Stopped) => return self.ended(spec, told).await,
+            Ok(State::Stopped) => return self.ended(spec, history).await,
             Ok(state) => {
                 let why = format!("the control script reports {state:?}");
                 warn!(server = %self.server, why, "killing unhealthy server");
-                self.tell(ServerStatus::Unhealthy { pid: 0, why }, told).await;
+                self.report_status(ServerStatus::Unhealthy { pid: 0, why }, history).await;
                 self.end(Verb::Kill, Duration::ZERO).await;
             }
             Err(why @ ScriptError::Script(_)) => {
                 warn!(server = %self.server, %why, "control script failed to report server status");
-                self.tell(ServerStatus::Unhealthy { pid: 0, why: why.to_string() }, told).await;
+                self.report_status(ServerStatus::Unhealthy { pid: 0, why: why.to_string() }, history).await;
             }
             // The manager probes the machine itself, and lets the session expire if it stays unreachable.
             Err(ScriptError::Unreachable(_)) => {}
@@ -227,20 +227,20 @@ impl ServerController {
 
     /// Handles an unexpected exit. Restarts the server in place within its restart limit, and then leaves the decision
     /// to the leader.
-    async fn ended(&mut self, spec: &ServerSpec, told: &mut RunHistory) -> Option<bool> {
-        let why = told.why.take().unwrap_or_else(|| "the control script reports that the server stopped".to_owned());
-        let Some(wait) = next_restart(&spec.restart, &mut told.restarts, BootInstant::now()) else {
+    async fn ended(&mut self, spec: &ServerSpec, history: &mut RunHistory) -> Option<bool> {
+        let why = history.why.take().unwrap_or_else(|| "the control script reports that the server stopped".to_owned());
+        let Some(wait) = next_restart(&spec.restart, &mut history.restarts, BootInstant::now()) else {
             warn!(server = %self.server, "restart limit reached; giving up on this machine");
             return Some(self.gone(ServerReport::NotStarted { why }).await);
         };
-        told.count += 1;
-        told.status = None;
+        history.count += 1;
+        history.status = None;
         warn!(server = %self.server, ?wait, "server exited; restarting in place");
-        self.report(ServerReport::Crashed { restarts: told.count, why }).await;
+        self.report(ServerReport::Crashed { restarts: history.count, why }).await;
         self.pause(wait).await;
         match self.wants_to_run() {
             // Without a valid lease this controller ends, and the next one finds the server stopped.
-            Some(spec) => self.launch(&spec, told).await,
+            Some(spec) => self.launch(&spec, history).await,
             None => None,
         }
     }
@@ -251,7 +251,7 @@ impl ServerController {
         let environment = self.instance_environment();
         let deadline = Instant::now() + grace;
         if verb == Verb::Stop {
-            if let Err(why) = self.asker.control(verb, &environment, &words, grace + QUICKLY).await {
+            if let Err(why) = self.script_client.control(verb, &environment, &words, grace + REQUEST_TIMEOUT).await {
                 warn!(server = %self.server, %why, "stop request failed; the server may still be running");
             }
             while Instant::now() < deadline && *self.wish.borrow() != DesiredState::Kill {
@@ -263,7 +263,7 @@ impl ServerController {
         }
 
         // The kill also follows a stop that timed out. Only the status afterwards counts as proof.
-        if let Err(why) = self.asker.control(Verb::Kill, &environment, &words, QUICKLY).await {
+        if let Err(why) = self.script_client.control(Verb::Kill, &environment, &words, REQUEST_TIMEOUT).await {
             warn!(server = %self.server, %why, "kill request failed; the server may still be running");
         }
         self.status().await == Ok(State::Stopped)
@@ -276,7 +276,7 @@ impl ServerController {
     }
 
     async fn status(&self) -> Result<State, ScriptError> {
-        self.asker.status(&self.instance_environment(), self.server.as_str(), QUICKLY).await
+        self.script_client.status(&self.instance_environment(), self.server.as_str(), REQUEST_TIMEOUT).await
     }
 
     fn environment(&self, more: &BTreeMap<String, String>) -> BTreeMap<String, String> {
@@ -288,11 +288,11 @@ impl ServerController {
         environment
     }
 
-    async fn tell(&self, status: ServerStatus, told: &mut RunHistory) {
-        let news = (status, told.count);
-        if told.status.as_ref() != Some(&news) {
+    async fn report_status(&self, status: ServerStatus, history: &mut RunHistory) {
+        let news = (status, history.count);
+        if history.status.as_ref() != Some(&news) {
             self.report(ServerReport::Status { status: news.0.clone(), restarts: news.1 }).await;
-            told.status = Some(news);
+            history.status = Some(news);
         }
     }
 
@@ -350,7 +350,7 @@ mod tests {
         let at = |name: &str| dir.path().join(name);
         let ssh =
             Ssh { program: executable(&at("ssh"), "exec sh -s").into(), destination: "m1".into(), options: Vec::new() };
-        let asker = ScriptClient::new(ssh, executable(&at("control"), "exit 3"));
+        let script_client = ScriptClient::new(ssh, executable(&at("control"), "exit 3"));
         let server = ServerName::new("pay").expect("a name");
         let memory = StartedServers::open(&at("memory")).expect("opened");
         memory.add(&server, FencingToken(1)).expect("remembered");
@@ -365,8 +365,8 @@ mod tests {
         let (_wish, wish) = watch::channel(DesiredState::Run(Box::new(ServerSpec::new(["x"]))));
         let (_standing, standing) = watch::channel(standing);
         let (reports, mut reported) = mpsc::channel(8);
-        let tended = ServerController {
-            asker,
+        let controller = ServerController {
+            script_client,
             memory: memory.clone(),
             machine: MachineName::new("m1").expect("a name"),
             server: server.clone(),
@@ -376,11 +376,11 @@ mod tests {
             reports,
             poll: Duration::from_millis(1),
         };
-        let done = tokio::time::timeout(Duration::from_secs(60), tended.run()).await.expect("it is given up");
+        let done = tokio::time::timeout(Duration::from_secs(60), controller.run()).await.expect("it is given up");
         assert!(done, "nothing is reported");
-        let told = reported.recv().await;
-        let Some(Command::ReportServer { token, report: ServerReport::NotStarted { why }, .. }) = told else {
-            panic!("{told:?}")
+        let received = reported.recv().await;
+        let Some(Command::ReportServer { token, report: ServerReport::NotStarted { why }, .. }) = received else {
+            panic!("{received:?}")
         };
         assert!(token == FencingToken(2) && why.contains("exited with 3"), "{why}");
         assert_eq!(memory.token(&server), Some(FencingToken(1)), "nobody ends the older copy any more");

@@ -44,7 +44,7 @@ pub(crate) async fn check(frames: &[Frame]) {
         }
         assert!(channels.len() <= CARRIED_MAX);
         for channel in channels.values() {
-            assert!(channel.unpaid.load(Ordering::Relaxed).max(channel.window.available_permits()) <= WINDOW_BYTES);
+            assert!(channel.buffered.load(Ordering::Relaxed).max(channel.window.available_permits()) <= WINDOW_BYTES);
         }
     }
 }
