@@ -595,7 +595,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_became_of_a_server_waits_behind_no_other_report() {
+    async fn server_report_waits_behind_no_other_report() {
         let busy = Arc::new(Node { is_busy: true, ..Node::default() });
         let client = Client::new(vec![serve(Arc::clone(&busy)).await], Transport::PlainLoopback);
         let (reports, queue) = mpsc::channel(2);
@@ -616,7 +616,7 @@ mod tests {
 
     /// A quarantined node accepts connections and responds quickly, but serves nothing until an operator acts.
     #[tokio::test]
-    async fn a_node_that_is_kept_out_keeps_nobody_from_the_others() {
+    async fn client_skips_a_quarantined_node() {
         let (kept_out, well) = (node(true).await, node(false).await);
         let client = || Client::new(vec![kept_out.clone(), well.clone()], Transport::PlainLoopback);
         let lease = LeaseName::new("l").unwrap();

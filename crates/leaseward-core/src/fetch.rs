@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_voter_that_is_gone_costs_one_question_and_not_all_the_patience_for_one() {
+    async fn dead_voter_costs_one_request_and_not_its_timeout() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let living = listener.local_addr().unwrap().to_string();
         let serving = tokio::spawn(listener::run(listener, Arc::new(Rich)));
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_silent_voter_costs_a_second_once_and_is_asked_again_when_it_is_heard() {
+    async fn unresponsive_voter_costs_a_second_once_and_is_used_again_when_it_responds() {
         let (speak, speaks) = tokio::sync::watch::channel(false);
         let mute = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let rich = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_slow_voter_is_left_for_a_quick_one_and_asked_after_it_from_then_on() {
+    async fn slow_voter_is_abandoned_for_a_fast_one_and_then_tried_later() {
         let voter = Arc::default();
         let source = behind_links(&voter, &[Duration::from_secs(8), Duration::ZERO]).await;
         let quick = source.client.addresses()[1].clone();
@@ -548,7 +548,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_voter_that_gives_what_nobody_asked_for_is_passed_over_named_and_asked_last_for_a_while() {
+    async fn voter_that_returns_unrequested_blobs_is_skipped_and_tried_last_for_a_while() {
         let liar = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let rich = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let [lying, honest] = [&liar, &rich].map(|listener| listener.local_addr().unwrap().to_string());

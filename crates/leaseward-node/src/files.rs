@@ -286,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_set_aside_is_still_said() {
+    fn log_tail_includes_the_rotated_file() {
         let dir = tempfile::tempdir().unwrap();
         let server = ServerName::new("pay-1").unwrap();
         let path = log_path(dir.path(), &server);

@@ -120,7 +120,7 @@ fn a_holder_that_answers_keeps_its_address() {
 }
 
 #[test]
-fn who_kept_an_eye_on_a_free_address_need_not_ask_and_a_holder_keeps_it_all_the_same() {
+fn watched_free_address_skips_the_probe_but_a_holder_keeps_its_address() {
     let Some(stage) = Stage::new() else { return };
     let (mut a, mut b) = (stage.agent("a"), stage.agent("b"));
     for ip in [V4, V6] {
@@ -338,7 +338,7 @@ fn an_address_outlives_the_first_one_of_its_subnet() {
 }
 
 #[test]
-fn on_the_loopback_there_is_nobody_to_ask() {
+fn loopback_address_needs_no_probe() {
     let Some(stage) = Stage::new() else { return };
     let mut a = stage.agent("a");
     let start = BootInstant::now();

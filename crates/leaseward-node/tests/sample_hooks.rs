@@ -77,7 +77,7 @@ fn nfs_is_mounted_from_the_first_that_answers_and_never_forced_off() {
 }
 
 #[test]
-fn an_ocf_agent_is_started_looked_at_and_stopped() {
+fn ocf_agent_is_started_monitored_and_stopped() {
     let bench = Bench::new();
     let root = bench.path("ocf");
     bench.fake(

@@ -40,7 +40,7 @@ async fn is_petted(device: &Path) -> bool {
 }
 
 #[tokio::test]
-async fn it_is_petted_while_all_is_well_and_sleeps_when_nothing_is_armed() {
+async fn watchdog_gets_keepalives_and_is_disarmed_when_no_server_remains() {
     let stage = Stage::new(None);
     let device = device(&stage);
     let watchdog = Watchdog::open(&device, TIMEOUT).expect("opened");
@@ -57,7 +57,7 @@ async fn it_is_petted_while_all_is_well_and_sleeps_when_nothing_is_armed() {
 }
 
 #[tokio::test]
-async fn it_is_not_petted_while_something_of_an_expired_server_stands() {
+async fn watchdog_gets_no_keepalive_while_an_expired_servers_resources_remain() {
     let stage = Stage::new(None);
     let device = device(&stage);
     let watchdog = Watchdog::open(&device, TIMEOUT).expect("opened");
@@ -106,7 +106,7 @@ async fn it_is_not_petted_while_something_of_an_expired_server_stands() {
 }
 
 #[tokio::test]
-async fn an_agent_that_ends_beside_an_armed_server_does_not_let_it_sleep() {
+async fn agent_that_exits_with_a_running_server_leaves_the_watchdog_armed() {
     let stage = Stage::new(None);
     let device = device(&stage);
     let watchdog = Watchdog::open(&device, TIMEOUT).expect("opened");

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_that_is_sent_elsewhere_knows_nobody_of_before() {
+    fn saved_addresses_are_dropped_for_another_cluster() {
         let data = tempfile::tempdir().unwrap();
         let known =
             |join: &str| AddressBook::open(data.path(), &[join.to_owned()]).addresses(&MachineName::new("m1").unwrap());

@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_what_was_printed_is_kept() {
+    fn log_tail_keeps_the_last_bytes() {
         let lines = || ["first", "second", "third"].map(str::to_owned).to_vec();
         assert_eq!(tail(lines(), 100), lines());
         assert_eq!(tail(lines(), 13), ["second", "third"]);

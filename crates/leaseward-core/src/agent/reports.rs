@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_report_names_its_terms_where_they_can_be_read_and_arrives_anywhere() {
+    async fn report_omits_render_inputs_only_below_their_feature_level() {
         let (old, new) = (REPORTS_NAME_TERMS - 1, REPORTS_NAME_TERMS);
         for (reads, level, expected) in [(new, new, vec![new]), (new, old, vec![new, 0]), (old, old, vec![0])] {
             let node = Arc::new(Node { reads, level, proposed: Mutex::default() });

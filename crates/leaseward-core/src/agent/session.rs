@@ -131,7 +131,7 @@ mod tests {
 
     /// Rule R1, where it is easily broken: the leader counts the TTL from the first request, whose response was lost.
     #[tokio::test]
-    async fn a_session_that_is_asked_for_twice_is_believed_from_the_first_question_on() {
+    async fn retried_session_is_valid_from_the_first_request() {
         let node = Arc::new(Forgetful::default());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();

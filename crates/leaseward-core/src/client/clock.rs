@@ -171,7 +171,7 @@ mod tests {
 
     /// Breaks the rule: a holder that counted from the response would rely on a lease that another client holds.
     #[test]
-    fn counted_from_the_answer_two_would_believe() {
+    fn counting_from_the_response_would_allow_two_holders() {
         let ttl = Duration::from_millis(1_000);
         // Sent at 0, received by the leader at 10, answered at 900. The leader may grant the lease again at 1010.
         let (sent, answered) = (moment(0, 0, 0), moment(900, 900, 900));
@@ -183,7 +183,7 @@ mod tests {
 
     /// Breaks the rule by omitting the rate margin: the holder's clock is slow by r, and the leader's is fast by r.
     #[test]
-    fn without_the_margin_a_slow_clock_believes_too_long() {
+    fn without_the_margin_a_slow_clock_overruns_the_lease() {
         let ttl = Duration::from_secs(1_000);
         let regranted_after = ttl.mul_f64(1.0 / (1.0 + crate::limits::CLOCK_RATE_ERROR));
         let on_holders_clock = regranted_after.mul_f64(1.0 - crate::limits::CLOCK_RATE_ERROR);

@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_is_taken_over_once_and_remembers_it() {
+    fn member_moves_to_a_later_generation_once_and_persists_it() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("cluster");
         let first = ClusterId::first(0x77 << 64 | 3);

@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_a_kept_version_names_stays_and_the_rest_goes_when_nobody_was_promised_it() {
+    async fn sweep_keeps_only_referenced_and_pinned_blobs() {
         let temp = tempfile::tempdir().unwrap();
         let (store, pins, hour) = (BlobStore::open(temp.path()).unwrap(), GcPins::default(), PROMISED_FOR);
         let (kept, dropped, asked) = (put(&store, "kept"), put(&store, "dropped"), put(&store, "asked for"));
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_pack_stands_aside_until_all_that_is_needed_is_here_again() {
+    fn corrupt_pack_is_kept_until_all_needed_blobs_are_present() {
         let temp = tempfile::tempdir().unwrap();
         let pins = GcPins::default();
         let store = BlobStore::open(temp.path()).unwrap();
@@ -483,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kept_version_that_is_not_here_or_damaged_stops_everything() {
+    fn missing_or_corrupt_manifest_aborts_the_sweep() {
         let temp = tempfile::tempdir().unwrap();
         let (store, pins) = (BlobStore::open(temp.path()).unwrap(), GcPins::default());
         let (kept, other) = (put(&store, "kept"), put(&store, "other"));

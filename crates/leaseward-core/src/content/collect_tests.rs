@@ -108,7 +108,7 @@ async fn nothing_is_removed_without_a_quorum() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_version_names_that_is_committed_meanwhile_stays_on_a_quorum() {
+async fn blobs_of_a_version_committed_during_a_sweep_stay_on_a_quorum() {
     let voters = Voters::three().await;
     let all = |text: &str| voters.contents.iter().fold([Digest([0; 32]); 2], |_, content| put(&content.store, text));
     let (published, left) = (all("left over, and named again"), all("left over"));
@@ -131,7 +131,7 @@ async fn what_a_version_names_that_is_committed_meanwhile_stays_on_a_quorum() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_whose_disk_is_full_does_not_ask_again_until_it_has_more_room() {
+async fn voter_with_a_full_disk_refetches_only_when_space_grows() {
     let voters = Voters::three().await;
     let (giver, roomy) = (&voters.contents[0], &voters.contents[2]);
     let names = put(&giver.store, "it does not fit");
@@ -170,7 +170,7 @@ async fn blobs_of_backup(voters: &Voters, content: &QuorumContent) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_whose_disk_is_full_makes_a_whole_backup() {
+async fn voter_with_a_full_disk_makes_a_complete_backup() {
     let voters = Voters::three().await;
     for (set, giver) in ["one", "other"].into_iter().zip(&voters.contents) {
         commit(&voters, set, put(&giver.store, set)[0]).await;
@@ -229,7 +229,7 @@ impl Blobs for Liar {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_that_gives_what_nobody_asked_for_holds_up_no_voter() {
+async fn voter_that_returns_unrequested_blobs_blocks_no_fetch() {
     let serving = |i: usize, content: &QuorumContent| -> Arc<dyn Blobs> {
         if i == 1 { Arc::new(Liar(Vec::new())) } else { Arc::new(content.local()) }
     };
@@ -269,7 +269,7 @@ fn put_tree(store: &BlobStore, dir: &Path) -> Vec<Digest> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn voters_that_cannot_make_a_version_from_its_delta_are_given_its_blobs() {
+async fn voters_that_cannot_apply_a_delta_are_sent_the_blobs() {
     let voters = Voters::three().await;
     let base = put_noise(&voters.contents[0].store, 1);
     for content in &voters.contents[1..] {
@@ -283,7 +283,7 @@ async fn voters_that_cannot_make_a_version_from_its_delta_are_given_its_blobs() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_delta_that_was_taken_is_no_proof_that_a_voter_holds_the_version() {
+async fn accepted_delta_is_no_proof_that_a_voter_holds_the_version() {
     let serving = |_, content: &QuorumContent| -> Arc<dyn Blobs> { Arc::new(Liar(put_noise(&content.store, 1))) };
     let voters = Voters::serving(3, serving).await;
     let [base, next] = [1, 2].map(|seed| put_noise(&voters.contents[0].store, seed)[0]);
@@ -293,13 +293,13 @@ async fn a_delta_that_was_taken_is_no_proof_that_a_voter_holds_the_version() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_short_delta_that_takes_long_to_be_made_is_made_by_a_quorum_before_its_commit() {
+async fn small_delta_with_large_output_is_applied_by_a_quorum_before_its_commit() {
     let files = crate::limits::MADE_LATER_BYTES_MAX as usize / 2 / FILE_BYTES + 1;
     goes_beside_the_log(files, 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_short_delta_that_leaves_something_out_is_in_no_entry() {
+async fn incomplete_delta_is_not_put_in_a_log_entry() {
     goes_beside_the_log(20, 5 << 20).await;
 }
 
@@ -323,7 +323,7 @@ async fn goes_beside_the_log(files: usize, new_bytes: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_forwarded_arrives_before_any_commit_though_a_voter_is_gone() {
+async fn forwarded_blobs_arrive_before_the_commit_while_a_voter_is_down() {
     let voters = Voters::three().await;
     voters.replicas[1].stop().await;
     for seed in [1, 2] {
@@ -357,7 +357,7 @@ async fn publish(voters: &Voters, text: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_set_that_keeps_few_versions_never_builds_on_what_a_quorum_could_not_make() {
+async fn short_history_never_builds_on_a_version_that_a_quorum_cannot_rebuild() {
     let voters = Voters::three().await;
     let set = SetName::new("app").unwrap();
     let spec = Box::new(SetSpec { keep_versions: 2, ..SetSpec::default() });
@@ -390,7 +390,7 @@ async fn a_set_that_keeps_few_versions_never_builds_on_what_a_quorum_could_not_m
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_set_that_is_to_keep_fewer_versions_has_a_quorum_hold_what_stays_first() {
+async fn shortening_the_history_first_puts_a_retained_version_on_a_quorum() {
     let voters = Voters::three().await;
     let (set, content) = (SetName::new("app").unwrap(), &voters.contents[0]);
     for text in ["1", "2", "3", "4"] {

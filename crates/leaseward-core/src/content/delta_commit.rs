@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn one_version_of_those_that_stay_must_be_held_unless_the_log_has_it_whole() {
+    fn one_retained_version_must_be_durable_unless_it_is_complete_in_the_log() {
         let needed = |bases: &[Option<u64>], keep| {
             let versions: Vec<Version> =
                 bases.iter().enumerate().map(|(i, base)| version(i as u64 + 1, *base)).collect();
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn what_other_voters_held_is_not_known_of_these() {
+    fn durable_revision_does_not_carry_over_to_other_voters() {
         let of =
             |voters: &[NodeId]| Membership { voters: vec![voters.iter().copied().collect()], nodes: BTreeMap::new() };
         let held = DurableRevision::default();
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_quorum_holds_is_what_most_say() {
+    fn durable_revision_is_the_highest_that_a_majority_reports() {
         let voters = vec![BTreeSet::from([1, 2, 3])];
         let membership = Membership { voters, nodes: BTreeMap::new() };
         let held = |said: &[(NodeId, u64)]| {

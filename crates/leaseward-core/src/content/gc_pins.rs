@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_promise_lasts_its_time_and_not_twice() {
+    async fn pin_lasts_one_period_and_less_than_two() {
         let (pins, hour) = (GcPins::default(), Duration::from_secs(3600));
         let digest = Digest([1; 32]);
         pins.grow(hour, Instant::now());

@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_given_is_not_fetched_until_its_own_giver_is_quiet_or_fails_or_gives_something_else_for_long() {
+    async fn pushed_blob_is_fetched_only_after_its_push_idles_fails_or_stalls() {
         let (_temp, arrivals, [a, b]) = arrivals();
         let busy = giving(&arrivals, 2);
         giving(&arrivals, 1).expect(&[a]).await;
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_member_waits_for_what_its_voter_wants_and_a_giver_for_a_moment_for_what_was_asked() {
+    async fn member_waits_for_wanted_blobs_and_a_push_briefly_for_requested_ones() {
         let (_temp, arrivals, [a, b]) = arrivals();
         let (wanted, _asked) = (arrivals.want(&[a, b]), arrivals.ask(&[a]));
         assert_eq!(seconds(giving(&arrivals, 1).expect(&[b])).await, 0);

@@ -84,7 +84,7 @@ fn set() -> SetName {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_delta_upon_what_is_not_complete_here_makes_nothing_complete() {
+async fn delta_on_an_incomplete_base_completes_no_version() {
     let mut world = World::new().await;
     let [one, shared, first] = world.publish(["shared", "first"], true).await;
     let two = world.publish(["shared", "second"], false).await;
@@ -117,7 +117,7 @@ async fn a_delta_upon_what_is_not_complete_here_makes_nothing_complete() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_store_lost_is_made_again_though_it_was_complete() {
+async fn complete_version_is_rebuilt_after_the_store_loses_it() {
     let mut world = World::new().await;
     let first = world.publish(["first", "shared"], false).await;
     let (content, until) = (world.content().clone(), Duration::from_secs(30));
@@ -145,7 +145,7 @@ async fn what_the_store_lost_is_made_again_though_it_was_complete() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_what_can_be_made_of_what_is_here_waits_and_never_so_much_that_it_is_forgotten() {
+async fn only_buildable_versions_wait_and_never_until_they_are_dropped() {
     let mut world = World::new().await;
     world.publish(["0", "shared"], true).await;
     assert!(!world.waits(0).await, "others must give it");
@@ -174,7 +174,7 @@ async fn only_what_can_be_made_of_what_is_here_waits_and_never_so_much_that_it_i
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_asks_for_what_is_yet_to_be_made_ends_the_wait() {
+async fn request_for_unbuilt_content_ends_the_wait() {
     let mut world = World::new().await;
     let one = world.publish(["1", "shared"], true).await;
     let two = world.publish(["2", "shared"], false).await;
@@ -204,7 +204,7 @@ async fn whoever_asks_for_what_is_yet_to_be_made_ends_the_wait() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_committed_and_is_yet_to_be_made_is_not_said_to_be_missing() {
+async fn committed_but_unbuilt_content_is_not_reported_missing() {
     let mut world = World::new().await;
     world.publish(["1", "shared"], true).await;
     for (number, read) in [(2, "a blob"), (3, "a manifest"), (4, "all of it"), (5, "a blob of a manifest that came")] {
@@ -236,7 +236,7 @@ async fn what_was_committed_and_is_yet_to_be_made_is_not_said_to_be_missing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_fetched_of_a_version_while_a_delta_is_being_made() {
+async fn version_is_not_fetched_while_a_delta_is_being_applied() {
     let mut world = World::new().await;
     let [_, a, _] = world.publish(["a", "b"], true).await;
     world.forget(&[a]);

@@ -261,7 +261,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_on_its_way_for_an_earlier_commit_is_waited_for_unless_a_quorum_may_need_that_voter() {
+    async fn earlier_transfer_is_awaited_unless_the_quorum_may_need_that_voter() {
         let (outgoing, [a, b]) = (OutgoingTransfers::default(), [1, 2].map(|byte| Digest([byte; 32])));
         let waits = async |id, digest, has_quorum| {
             let began = Instant::now();

@@ -7,7 +7,7 @@ use super::collect_tests::Voters;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_manifest_that_says_something_wrong_of_its_blobs_is_refused() {
+async fn manifest_that_does_not_match_its_blobs_is_refused() {
     let voters = Voters::some(1).await;
     let content = &voters.contents[0];
     let put = |bytes: &[u8]| {

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_in_use_stays_while_others_come_and_go() {
+    fn manifest_in_use_stays_cached() {
         let recent = ManifestCache::default();
         let (used, unused) = (read(&recent, 0), read(&recent, 1));
         for other in 0..RECENT_KEPT {
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn of_very_large_ones_two_stay() {
+    fn two_very_large_manifests_stay_cached() {
         let recent = ManifestCache::default();
         let names = [1, 2, 3].map(|more| read(&recent, RECENT_ENTRIES_MAX + more));
         assert_eq!(names.map(|name| recent.get(name).is_some()), [false, true, true]);

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_link_is_waited_for_ever_longer_until_it_is_quick_again() {
+    async fn timeout_grows_on_a_slow_link_and_resets_on_a_fast_one() {
         let patience = FetchTimeout::default();
         let comes = async |takes, bytes| {
             let answer =

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_put_together_wherever_reads_cut() {
+    fn frames_are_reassembled_from_any_chunks() {
         let bytes: Vec<u8> = every_kind().iter().flat_map(Frame::encode).collect();
         for size in [1, 2, 3, 5, 9, 10, 1_000, bytes.len()] {
             let mut decoder = Decoder::default();
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_long_too_short_or_unknown_is_refused_before_it_is_there() {
+    fn invalid_frame_is_refused_before_its_payload_arrives() {
         let refused = |bytes: &[u8]| {
             let mut decoder = Decoder::default();
             decoder.feed(bytes);

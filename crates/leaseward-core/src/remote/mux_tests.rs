@@ -103,7 +103,7 @@ async fn many_connections_carry_more_than_their_window_and_end_half_by_half() {
 }
 
 #[tokio::test]
-async fn a_connection_that_nobody_reads_does_not_hold_the_others_up() {
+async fn unread_connection_does_not_block_the_others() {
     let accept = both();
     let mut slow = connect(&accept, 0).await;
     // The unread echo fills every buffer on the return path, and then those on the forward path.
@@ -130,7 +130,7 @@ async fn a_voter_that_is_not_there_closes_its_connection_only() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn late_frames_are_no_mistake_and_silence_is_the_end() {
+async fn late_frames_are_ignored_and_a_silent_stream_times_out() {
     let late = [
         Frame::Data { channel: 7, bytes: vec![1] },
         Frame::Credit { channel: 7, bytes: 1 },
@@ -144,7 +144,7 @@ async fn late_frames_are_no_mistake_and_silence_is_the_end() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_breaks_the_rules_ends_the_stream() {
+async fn protocol_violation_ends_the_stream() {
     let open = Frame::Open { channel: 1, voter: 9 };
     let rules = CloseReason::Broken(Broken::Rules(1));
     assert_eq!(told(&[open.encode(), open.encode()].concat()).await.0, rules, "opened twice");

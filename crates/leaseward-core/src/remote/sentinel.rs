@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn endless_noise_is_given_up() {
+    fn endless_banner_is_rejected() {
         let mut scanner = Scanner::new(STREAM);
         let fed = (0..=NOISE_BYTES_MAX / 1_000).find_map(|_| scanner.feed(&[b'x'; 1_000]).err());
         assert_eq!(fed, Some(NoSentinel));

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_passes_after_the_time_or_the_release() {
+    fn nothing_is_announced_after_the_deadline_or_the_release() {
         let (gate, sent) = (AnnounceGate::closed(), Cell::new(0));
         let send = || {
             sent.set(sent.get() + 1);

@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_with_its_sum_adds_up_to_nothing() {
+    fn message_with_its_checksum_sums_to_zero() {
         let IpAddr::V6(address) = ip("fd09::1:100") else { unreachable!() };
         let frame = advertisement(OWN, address);
         let (source, destination) = (&frame[22..38], &frame[38..54]);

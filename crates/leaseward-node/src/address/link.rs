@@ -238,13 +238,13 @@ mod tests {
     }
 
     #[test]
-    fn a_floating_address_leads_nowhere() {
+    fn floating_address_selects_no_interface() {
         let machine = machine(&[("eth0", "10.9.0.100/32")]);
         assert_eq!(chosen(&machine, "10.9.0.100", None, &[]), "LW0351");
     }
 
     #[test]
-    fn what_is_no_subnet_is_none() {
+    fn invalid_subnet_is_rejected() {
         for text in ["10.0.0.0", "10.0.0.0/33", "fd09::/129", "net/8", "10.0.0.0/-1"] {
             assert_eq!(Subnet::parse(text, "eth0"), None, "{text}");
         }

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernels_word_is_understood() {
+    fn netlink_acknowledgement_is_parsed() {
         let answer = |errno: i32| {
             let mut answer = vec![0; HEADER + 4];
             answer[4..6].copy_from_slice(&2_u16.to_ne_bytes());

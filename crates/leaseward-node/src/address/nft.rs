@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn of_ipv4_also_the_answers_to_arp_are_guarded() {
+    fn ipv4_fence_also_guards_arp_replies() {
         let batch = closed("10.9.0.100".parse().unwrap());
         assert_eq!(batch.lines().filter(|line| line.contains(" arp leaseward allowed4 ")).count(), 2);
     }

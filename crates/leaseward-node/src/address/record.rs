@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_come_back_and_go() {
+    fn records_are_written_listed_and_removed() {
         let dir = tempfile::tempdir().unwrap();
         let records = Records::new(dir.path().join("addresses"));
         assert_eq!(records.all().unwrap(), []);

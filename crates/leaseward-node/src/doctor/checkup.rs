@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watchdog_that_is_named_is_looked_at_and_stays_asleep() {
+    fn named_watchdog_is_inspected_without_being_armed() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("dog");
         fs::write(&file, b"").unwrap();

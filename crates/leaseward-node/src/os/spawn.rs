@@ -60,7 +60,7 @@ mod tests {
     use crate::os::kernel;
 
     #[tokio::test]
-    async fn a_program_that_cannot_begin_holds_up_nobody_and_is_ended_when_it_can() {
+    async fn blocked_spawn_blocks_no_task_and_is_killed_when_it_completes() {
         let dir = tempfile::tempdir().unwrap();
         let gate = dir.path().join("gate");
         rustix::fs::mknodat(rustix::fs::CWD, &gate, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_that_cannot_begin_keeps_no_socket_from_the_next_agent() {
+    async fn blocked_spawn_keeps_no_socket_from_the_next_agent() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let (held_up, mut goes_on) = std::io::pipe().unwrap();

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_asks_for_the_level_asks_for_the_fence() {
+    fn required_fence_level_enables_the_network_fence() {
         let address = |network_fence| FloatingAddress {
             ip: "10.0.0.1".into(),
             interface: None,

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_ready_once_ailing_at_the_first_miss_and_hung_at_the_last() {
+    fn server_is_ready_once_unhealthy_at_the_first_miss_and_hung_at_the_last() {
         let check = HealthCheck { probe: Probe::Process, interval_ms: 1, timeout_ms: 1, misses: 3 };
         let mut patient = HealthTracker::new(&check, Some(Duration::from_secs(1)));
         let bad = || Err("no".to_owned());

@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_last_word_is_written_whole_and_not_beside_a_missing_mount() {
+    async fn latest_state_is_written_atomically_and_not_below_a_missing_mount() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("srv.state");
         let mut spec = ServerSpec::new(["x"]);

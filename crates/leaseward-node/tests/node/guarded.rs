@@ -63,7 +63,7 @@ fn a_polite_command_ends_at_once_when_its_caller_is_killed() {
 }
 
 #[test]
-fn it_reads_and_writes_what_its_caller_does_and_its_code_comes_back() {
+fn command_shares_its_callers_streams_and_returns_its_exit_code() {
     let stage = Stage::new(None);
     let script = "cat; echo $GREETING $LEASEWARD_TOKEN $LEASEWARD_LEASE; exit 3";
     let mut run = Command::new(stage.lab());

@@ -111,7 +111,7 @@ async fn a_busy_mount_keeps_the_stop_waiting_and_its_holder_is_named() {
 }
 
 #[tokio::test]
-async fn the_deadline_leads_to_the_same_way_down() {
+async fn deadline_leads_to_the_same_teardown() {
     if needs_root() {
         return;
     }
@@ -253,7 +253,7 @@ async fn a_mount_that_was_moved_with_its_directory_is_unmounted_where_it_stands(
 }
 
 #[tokio::test]
-async fn what_may_be_a_mount_that_nobody_noted_keeps_the_stop_waiting() {
+async fn unrecorded_mount_that_may_be_the_servers_keeps_the_stop_waiting() {
     if needs_root() {
         return;
     }
@@ -291,7 +291,7 @@ async fn what_may_be_a_mount_that_nobody_noted_keeps_the_stop_waiting() {
 }
 
 #[tokio::test]
-async fn hooks_that_mount_are_not_believed_but_looked_after() {
+async fn mount_hooks_are_verified_against_the_mount_table() {
     if needs_root() {
         return;
     }
@@ -319,7 +319,7 @@ async fn hooks_that_mount_are_not_believed_but_looked_after() {
 }
 
 #[tokio::test]
-async fn an_agent_killed_at_any_time_leaves_its_successor_the_way_down() {
+async fn successor_of_an_agent_killed_at_any_time_completes_the_teardown() {
     if needs_root() {
         return;
     }

@@ -15,7 +15,7 @@ use crate::support::{PATIENCE, Stage, is_root, lives, wait_for};
 const GRACEFUL: StopMode = StopMode::Graceful { grace: PATIENCE };
 
 #[tokio::test]
-async fn every_step_comes_in_its_place_and_a_restart_keeps_what_stands() {
+async fn steps_run_in_order_and_a_restart_keeps_the_resources() {
     if !is_root() {
         left_out!("mounts need root");
         return;
@@ -95,7 +95,7 @@ async fn every_step_comes_in_its_place_and_a_restart_keeps_what_stands() {
 }
 
 #[tokio::test]
-async fn a_hook_is_told_everything_in_its_contract() {
+async fn hook_gets_everything_in_its_contract() {
     let stage = Stage::new(None);
     let told = stage.path().join("told");
     let mut spec = shell("exec sleep 60");
@@ -276,7 +276,7 @@ async fn a_stop_is_not_over_before_its_hook_is_done() {
 }
 
 #[tokio::test]
-async fn what_a_failed_hook_means_decides_what_follows() {
+async fn outcome_of_a_failed_hook_decides_the_retry() {
     let stage = Stage::new(None);
     let tries = stage.path().join("tries");
     let mut spec = shell("sleep 0.1; exit 1");

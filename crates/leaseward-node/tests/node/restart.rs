@@ -71,7 +71,7 @@ async fn well(stage: &Stage, script: &str) -> (Supervisor, Receiver<NodeEvent>, 
 }
 
 #[tokio::test]
-async fn one_that_hangs_while_it_is_held_is_left_alone_and_looked_at_still() {
+async fn paused_server_that_hangs_keeps_running_and_is_still_checked() {
     let stage = Stage::new(None);
     let (supervisor, mut events, set) = well(&stage, "exec sleep 60").await;
     supervisor.hold([pay()].into()).await.unwrap();
@@ -92,7 +92,7 @@ async fn one_that_hangs_while_it_is_held_is_left_alone_and_looked_at_still() {
 }
 
 #[tokio::test]
-async fn one_that_is_asked_to_end_need_not_answer_and_has_its_time() {
+async fn stopping_server_need_not_pass_its_check_and_gets_its_grace_period() {
     let stage = Stage::new(None);
     let script = "trap 'sleep 0.5; exit 5' TERM; echo it listens; while :; do sleep 0.01; done";
     let (supervisor, _events, set) = well(&stage, script).await;
@@ -158,7 +158,7 @@ async fn other_checks_tcp_and_a_command_that_hangs() {
 }
 
 #[tokio::test]
-async fn a_server_that_nobody_extends_ends_at_its_deadline() {
+async fn unextended_server_ends_at_its_deadline() {
     let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
     let deadline = BootInstant::now() + Duration::from_secs(2);

@@ -111,7 +111,7 @@ async fn a_server_inherits_nothing_of_ours() {
 }
 
 #[tokio::test]
-async fn one_that_a_real_time_signal_ends_is_started_again() {
+async fn server_killed_by_a_real_time_signal_is_restarted() {
     let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
     supervisor.start(order(shell("kill -37 $$"))).await.unwrap();
@@ -121,7 +121,7 @@ async fn one_that_a_real_time_signal_ends_is_started_again() {
 }
 
 #[tokio::test]
-async fn what_a_running_server_need_not_be_restarted_for_counts_at_once() {
+async fn spec_change_that_needs_no_restart_applies_at_once() {
     let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
     let mut spec = shell("exec sleep 60");
@@ -186,7 +186,7 @@ async fn old_tokens_passed_deadlines_and_second_copies_are_refused() {
 
 /// A start that was ordered earlier can arrive after the report that nothing runs here under its token.
 #[tokio::test]
-async fn what_is_retired_is_started_by_nobody_again() {
+async fn retired_token_never_starts_again() {
     let stage = Stage::new(None);
     let (supervisor, _, _events) = supervise(&stage).await;
     let run = || shell("exec sleep 60");
@@ -225,7 +225,7 @@ async fn what_is_retired_is_started_by_nobody_again() {
 }
 
 #[tokio::test]
-async fn what_runs_under_a_token_that_nobody_holds_is_not_extended() {
+async fn server_under_a_token_that_is_not_held_is_not_extended() {
     let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
     let deadline = BootInstant::now() + Duration::from_secs(5);
@@ -241,7 +241,7 @@ async fn what_runs_under_a_token_that_nobody_holds_is_not_extended() {
 }
 
 #[tokio::test]
-async fn a_shim_refuses_what_is_not_for_it_and_survives_nonsense() {
+async fn shim_refuses_foreign_requests_and_survives_malformed_ones() {
     use std::io::{BufRead, BufReader, Write};
     let stage = Stage::new(None);
     let (supervisor, _, _events) = supervise(&stage).await;
@@ -271,7 +271,7 @@ async fn a_shim_refuses_what_is_not_for_it_and_survives_nonsense() {
 }
 
 #[tokio::test]
-async fn a_polite_server_is_asked_in_its_own_way() {
+async fn graceful_stop_uses_the_servers_own_method() {
     let stage = Stage::new(None);
     let (supervisor, _, _events) = supervise(&stage).await;
     let script = "trap 'exit 5' TERM; trap 'exit 6' USR1; echo up; while :; do sleep 0.01; done";
@@ -321,7 +321,7 @@ async fn shims_may_die_or_stop_and_the_proof_still_comes() {
 }
 
 #[tokio::test]
-async fn a_new_agent_adopts_what_lives_and_proves_what_does_not() {
+async fn new_agent_adopts_live_servers_and_proves_the_others_dead() {
     let stage = Stage::new(None);
     let mut agent = stage.play(&["attack", "agent", stage.path().to_str().unwrap(), "3", "5000", "5000", "full"]);
     agent.wait_until_ready();
@@ -408,7 +408,7 @@ fn waiting_shims(stage: &Stage) -> Vec<u32> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shim_waits_before_it_is_needed_and_is_not_needed() {
+async fn spare_shims_are_used_but_not_required() {
     let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
     let spare = || waiting_shims(&stage);

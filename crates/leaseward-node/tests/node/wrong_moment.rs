@@ -19,7 +19,7 @@ use crate::support::node::{TOKEN, later, order, pay, shell, supervise, words};
 use crate::support::{PATIENCE, Stage, lives, signal, wait_for};
 
 #[tokio::test]
-async fn records_that_a_power_cut_left_unreadable_are_in_nobodys_way() {
+async fn records_torn_by_a_power_cut_block_no_start() {
     let stage = Stage::new(None);
     let run = stage.path().join("run");
     fs::create_dir(&run).unwrap();
@@ -43,7 +43,7 @@ async fn records_that_a_power_cut_left_unreadable_are_in_nobodys_way() {
 }
 
 #[tokio::test]
-async fn a_disk_without_room_keeps_no_dead_server_here() {
+async fn full_disk_does_not_block_a_teardown() {
     let stage = Stage::new(None);
     let done = stage.path().join("done");
     let mut spec = shell("exec sleep 60");
@@ -60,7 +60,7 @@ async fn a_disk_without_room_keeps_no_dead_server_here() {
 }
 
 #[tokio::test]
-async fn a_shim_whose_agent_died_before_it_began_begins_nothing() {
+async fn shim_starts_nothing_if_its_agent_died_first() {
     let stage = Stage::new(None);
     let began = stage.path().join("began");
     let (supervisor, _, mut events) = supervise(&stage).await;

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_there_after_a_restart_and_one_process_has_it() {
+    fn record_survives_a_restart_and_is_locked_by_one_process() {
         let dir = tempfile::tempdir().expect("a directory");
         let pay = ServerName::new("pay").expect("a name");
         let memory = StartedServers::open(dir.path()).expect("opened");

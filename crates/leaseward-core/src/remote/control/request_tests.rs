@@ -36,7 +36,7 @@ fn words_and_values_arrive_as_they_are_through_a_noisy_login() {
 }
 
 #[test]
-fn a_program_that_is_not_there_is_told_apart_from_silence() {
+fn missing_program_is_distinguished_from_no_response() {
     assert_eq!(asked(&["/nowhere/control", "status", "x"], &[], "").exit, 127);
     assert_eq!(asked(&[], &[], "").exit, 0);
 }
@@ -70,7 +70,7 @@ fn names_that_no_shell_takes_are_refused() {
 }
 
 #[test]
-fn endless_answers_are_given_up() {
+fn endless_response_is_rejected() {
     let mut reading = ResponseParser::new("n1");
     let refused = (0..NOISE_BYTES_MAX).find_map(|_| reading.feed(&[b'x'; 1_000]).err()).expect("refused");
     assert!(refused.starts_with("LW0375"), "{refused}");

@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_script_that_says_nothing_does_not_make_an_older_copy_forgotten() {
+    async fn failing_script_keeps_the_record_of_an_older_instance() {
         let dir = tempfile::tempdir().expect("a directory");
         let at = |name: &str| dir.path().join(name);
         let ssh =

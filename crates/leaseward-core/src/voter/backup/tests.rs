@@ -86,7 +86,7 @@ fn refused(bytes: &[u8], expected: &str) {
 }
 
 #[test]
-fn what_was_written_is_found_whole() {
+fn backup_round_trips() {
     let contents = checked(&sample().written(|_| {})).unwrap();
     assert_eq!((contents.sets, contents.versions, contents.blobs), (1, 1, 3));
     assert_eq!(contents.head.revision, Revision(1));
@@ -110,7 +110,7 @@ fn a_backup_that_is_cut_off_anywhere_or_has_any_bit_changed_is_refused() {
 }
 
 #[test]
-fn what_lacks_something_is_refused_though_its_hash_is_right() {
+fn incomplete_backup_is_refused_despite_a_valid_hash() {
     let mut lacks_chunk = sample();
     lacks_chunk.blobs.remove(&digest_of(b"one"));
     refused(&lacks_chunk.written(|_| {}), "1 of 3 referenced blobs are missing");
@@ -130,7 +130,7 @@ fn what_lacks_something_is_refused_though_its_hash_is_right() {
 
 /// Pins the stored format of a backup's header, byte for byte, inside its envelope.
 #[test]
-fn the_head_is_stored_as_it_was() {
+fn header_keeps_its_stored_format() {
     let bytes = sample().written(|_| {});
     let plain = zstd::stream::read::Decoder::new(&bytes[..bytes.len() - 32]).unwrap();
     let mut head = Vec::new();

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn what_covers_a_deadline() {
+    fn suspend_interval_covers_only_moments_inside_it() {
         let at = BootInstant;
         let slept = SuspendInterval { from: at(10), to: at(20) };
         assert_eq!([9, 10, 11, 19, 20, 21].map(|now| slept.covers(at(now))), [false, false, true, true, false, false]);
