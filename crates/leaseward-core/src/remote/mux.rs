@@ -308,6 +308,7 @@ async fn send_bytes(
         }
         first.forget();
         // Only this task takes from the window, so the permits counted above are still there.
+        debug_assert!(window.available_permits() >= count - 1, "a read never exceeds the window");
         window.forget_permits(count - 1);
         outward.send(Frame::Data { channel, bytes: piece[..count].to_vec() }).await.map_err(closed)?;
     }

@@ -231,6 +231,10 @@ async fn set_lifetimes(
     fenced: &[IpAddr],
     until: BootInstant,
 ) -> Result<(), AddressError> {
+    debug_assert!(
+        fenced.iter().all(|ip| assignments.iter().any(|entry| entry.ip == *ip)),
+        "the fence opens only for addresses that get a lifetime"
+    );
     let (mut assignments, mut allowance) = (assignments.to_vec(), ADDRESS_HANDOVER_MAX);
     while let Some(first) = assignments.first() {
         let asked = BootInstant::now();

@@ -37,6 +37,7 @@ impl KillTimer {
     }
 
     fn set(&mut self, deadline: BootInstant) -> Result<(), Errno> {
+        debug_assert!(deadline >= self.deadline, "a deadline never moves backwards");
         if let Some(timer) = &mut self.timer {
             // Zero would disarm it.
             let at = TimeSpec::nanoseconds(i64::try_from(deadline.0.max(1)).map_err(|_| Errno::EINVAL)?);

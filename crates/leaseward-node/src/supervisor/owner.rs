@@ -318,6 +318,10 @@ impl Owner {
             _ => 0,
         };
 
+        debug_assert!(
+            self.entries.get(&server).is_none_or(|old| matches!(old.state, State::Over(_))),
+            "only an entry whose teardown is complete is replaced"
+        );
         let mut entry = Entry { unit, ..Entry::new(token, spec, deadline, attempt) };
         entry.starters.push(answer);
         self.entries.insert(server.clone(), entry);
@@ -367,6 +371,7 @@ impl Owner {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
+        debug_assert!(entry.stop.is_none(), "a stop takes precedence over a restart");
         entry.run = self.runs;
         entry.state = State::Launching;
         entry.stop_lead = self.stop_lead;
