@@ -82,7 +82,7 @@ impl Confirmer {
 
 #[cfg(test)]
 impl Confirmer {
-    /// Returns a confirmer whose rounds a test answers by hand.
+    /// Returns a confirmer whose rounds the test completes.
     pub(crate) fn by_hand() -> (Self, mpsc::Receiver<Waiter>) {
         let (waiters, rounds) = mpsc::channel(16);
         (Self { waiters }, rounds)
@@ -91,6 +91,7 @@ impl Confirmer {
 
 async fn run(rounds: Rounds, mut queue: mpsc::Receiver<Waiter>) {
     while let Some(first) = queue.recv().await {
+        // Collect the callers before the round starts. One that arrives during it must wait for the next (rule R2).
         let mut waiting = vec![first];
         while let Ok(next) = queue.try_recv() {
             waiting.push(next);
@@ -110,9 +111,12 @@ fn renewed_by(waiting: &[Waiter]) -> Option<Vec<SessionId>> {
 
 impl Rounds {
     async fn round(&self, renewed: Option<Vec<SessionId>>) -> Option<Term> {
+        // A leader that cannot commit must stop confirming, so that its followers elect another.
         if self.log.waits_for_disk() > self.patience {
             return None;
         }
+
+        // Ask the other voters whether they have promised a newer vote. The first quorum is enough.
         let (vote, before) = self.own_vote()?;
         let acknowledged = self.memory.as_leader(&self.raft);
         let ask = RpcRequest::Confirm { vote, acknowledged, renewed: renewed.clone() };
@@ -128,6 +132,7 @@ impl Rounds {
                 }
             })
             .collect();
+
         let mut yes = BTreeSet::from([self.node]);
         while !is_quorum(&before, &yes) {
             let (id, said_yes) = answers.next().await?;
@@ -137,6 +142,8 @@ impl Rounds {
         }
         // Let the remaining requests finish, so that no response is cut off partway on its connection.
         tokio::spawn(async move { while answers.next().await.is_some() {} });
+
+        // The vote or the membership may have changed during the round, so check both again.
         let (now, after) = self.own_vote()?;
         // The leader records its own acknowledgement too: the next election may share no other voter with this round.
         let confirmed = now == vote

@@ -198,12 +198,17 @@ impl Ballots {
         if term <= counted.used || counted.newest.as_ref().is_some_and(|(of, _)| *of > term) {
             return;
         }
+
+        // Convert the ages to readings of the local clock. The two nodes' clocks have no common origin.
         let now = self.own.clock.now();
         let before = |ago: u64| now.before(Duration::from_millis(ago));
         let said = AckTimes {
             others: before(said.others_ms),
             named: said.named_ms.iter().map(|(session, ago)| (*session, before(*ago))).collect(),
         };
+
+        // Keep the latest time of any voter of this term: a single voter may be all that this quorum shares with the
+        // one that confirmed a renewal.
         let mut newest = match counted.newest.take() {
             Some((of, newest)) if of == term => newest,
             _ => AckTimes::default(),

@@ -21,6 +21,7 @@ pub(crate) async fn follow(raft: Raft, reign: watch::Sender<Option<Term>>) {
             if metrics.state == ServerState::Leader {
                 let term = metrics.current_term;
                 let last = metrics.last_log_index.unwrap_or_default();
+                // Fix the barrier once per term. If it moved with the log, a busy leader might never reach it.
                 if barrier.is_none_or(|(of, _)| of != term) {
                     barrier = Some((term, last));
                 }

@@ -73,6 +73,7 @@ struct Shared {
     confirmer: Confirmer,
     ballots: Ballots,
     published: watch::Receiver<Published>,
+    /// The term in which this node leads and has applied the log that it inherited.
     reign: watch::Receiver<Option<Term>>,
     table: Mutex<Table>,
     unconfirmed: Unconfirmed,
@@ -91,7 +92,7 @@ struct Table {
     term: Option<Term>,
     began: Option<Reading>,
     earlier: Option<InheritedRenewals>,
-    /// The state that the timers follow.
+    /// The state that the timers were last updated from.
     seen: Arc<State>,
     sessions: BTreeMap<SessionId, (Reading, Duration)>,
     delays: BTreeMap<Delay, Reading>,
@@ -153,8 +154,8 @@ impl Sessions {
     }
 
     /// Keeps the deadlines when this node leads two successive terms, extended by the interruption and by `slack`, the
-    /// time that it can take to notice one. Otherwise recurring errors would postpone every expiry forever. Only for a
-    /// log that has one leader per term, so that no other node can have renewed a session in between.
+    /// time that it can take to notice one. Otherwise recurring errors would postpone every expiry forever. Use it only
+    /// with a log that has one leader per term, so that no other node can have renewed a session in between.
     pub(crate) fn resume_after_own_term(&self, slack: Duration) {
         self.shared.resume_slack.set(slack).ok();
     }
@@ -163,11 +164,15 @@ impl Sessions {
     /// cannot prove it now. Cancel safe: a renewal whose result is dropped may still count.
     pub async fn renew(&self, renewals: &[Renewal]) -> Option<Vec<Renewed>> {
         let _timer = Timer::start(&self.times().renew);
+
+        // Register before the round, so that the timekeeper sees a backlog while the renewals still wait (R6).
         let _waiting = self.shared.unconfirmed.register(renewals.iter().map(|renewal| renewal.session).collect());
         if self.shared.resume_slack.get().is_some() {
             self.postpone_late(renewals);
         }
-        // R2: the round starts after the renewals arrived.
+
+        // R2: confirm the leadership in a round that starts after the renewals arrived. An earlier round would not show
+        // that this node still led when they were sent.
         let confirmed = if broken(Rule::R2) {
             (*self.shared.reign.borrow())?
         } else {
@@ -175,18 +180,23 @@ impl Sessions {
             let named = if broken(Rule::R4Names) { &[] } else { renewals };
             self.shared.confirmer.confirm_for(named.iter().map(|renewal| renewal.session).collect()).await?
         };
+        // R2: an elected leader may not yet have applied an inherited entry that ends one of these sessions.
         if *self.shared.reign.borrow() != Some(confirmed) {
             return None;
         }
+
         // R5: read the state under the lock. An older state may still show a session whose end the timekeeper has since
         // seen, and whose closing mark it has dropped.
         let older = broken(Rule::R5Seen).then(|| self.shared.state());
         let mut table = self.shared.lock();
         let state = older.unwrap_or_else(|| self.shared.state());
+        // The timekeeper resets the table when it sees a new term, which would discard a deadline that is set before.
         if table.term != Some(confirmed) {
             return None;
         }
-        // R3: read after they arrived.
+
+        // R3: the holder counts its TTL from the time of sending. This reading is later, so the holder's validity ends
+        // before the leader's deadline.
         let now = self.shared.clock.now();
         table.outage.confirm(now);
         Some(renewals.iter().map(|renewal| renew_one(&mut table, &state, now, renewal, self.times())).collect())
@@ -237,16 +247,19 @@ impl Sessions {
 
 fn renew_one(table: &mut Table, state: &State, now: Reading, renewal: &Renewal, times: &RenewalTimes) -> Renewed {
     let id = renewal.session;
+    // R5: the state shows a closing session as open until its end is applied, so the mark must be checked too.
     let Some(session) = state.session(id).filter(|_| !table.closing.contains(&id) && !state.is_session_revoked(id))
     else {
         return Renewed::Over;
     };
+
+    // Move the deadline. The time that was left shows whether renewals reach this leader late (R6).
     let ttl = Duration::from_millis(session.ttl_ms);
     let left = if broken(Rule::R3) { None } else { table.set_session(id, now, ttl) }.map(|old| now.until(old));
     let was_early = table.heard.insert(id, left.is_some_and(|left| left > ttl * 5 / 8));
     if let Some(left) = left {
         times.margin.observe(left.as_secs_f64());
-        // A program may renew late by habit.
+        // Some programs always renew late, so a client counts only if its previous renewal was early.
         if was_early == Some(true) || matches!(session.owner, Owner::Machine(_)) {
             table.backlog.observe(now, left, ttl);
         }
@@ -254,6 +267,8 @@ fn renew_one(table: &mut Table, state: &State, now: Reading, renewal: &Renewal, 
     if let Owner::Machine(name) = &session.owner {
         table.rivals.observe(name, unconfirmed_claim(state, name), now, ttl);
     }
+
+    // Send the list of leases only if the holder's copy is out of date.
     let leases = (session.leases_revision != renewal.known)
         .then(|| HeldLeases { revision: session.leases_revision, leases: state.held(session) });
     let orders = match &session.owner {
@@ -280,7 +295,10 @@ impl Table {
         self.set_deadline(id, now.after(ttl), ttl)
     }
 
-    /// R4: a session of this term may have been acknowledged after all of the inherited times.
+    /// Returns the deadline of a session that the timekeeper sees for the first time.
+    ///
+    /// R4: the inherited times bound only sessions of earlier terms. A session of this term may have been acknowledged
+    /// after all of them, so it gets its full TTL from now.
     fn first_deadline(&self, id: SessionId, now: Reading, ttl: Duration) -> Reading {
         match &self.earlier {
             Some(earlier) if self.is_earlier(id, earlier) || broken(Rule::R4Own) => {
@@ -351,7 +369,8 @@ impl Table {
         }
     }
 
-    /// Brings the timers up to the state. New ones are set after the state was seen, so after the entry was applied.
+    /// Updates the timers to match the state. `now` must be read after `state`, so that a new timer starts after its
+    /// entry was applied.
     fn follow(&mut self, state: &Arc<State>, now: Reading) {
         let changes = self.seen.timed_changes(state);
         for (id, ttl_ms) in changes.opened {
@@ -365,9 +384,12 @@ impl Table {
                 self.checks.schedule(id, now.raw);
             }
         }
+
         for id in changes.ended {
             self.forget_session(id);
         }
+
+        // End the old delays before starting new ones: `forget_delays` removes every delay of a lease.
         for lease in changes.resumed {
             self.forget_delays(&lease);
         }
@@ -447,21 +469,28 @@ impl Table {
     }
 }
 
+// The timekeeper: each pass updates the table under its lock, then proposes what is due without the lock.
 async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
     let mut published = shared.published.clone();
     let mut reign = shared.reign.clone();
     let mut awake = shared.clock.now();
     // The table of the last term that this node led, and when it last ran.
     let (mut ended, mut led_at) = (None, awake);
+
     loop {
+        // Read the term first, so that the state includes the log that this leadership inherited. Read the clock last,
+        // so that no timer starts before its entry was applied.
         let term = *reign.borrow_and_update();
         let (state, began) = {
             let published = published.borrow_and_update();
             (Arc::clone(&published.state), published.began)
         };
+
         let (wait, sessions, delays, suspicions, rivals) = {
             let mut table = shared.lock();
             let now = shared.clock.now();
+
+            // R4: a change of leadership discards the timers, because another leader may have renewed the sessions.
             if table.term != term {
                 let earlier = term.and_then(|term| {
                     let words = shared.ballots.take(term)?;
@@ -483,6 +512,9 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
                     info!(%term, sessions = state.sessions().count(), ?heard_ms, "tracking session deadlines");
                 }
             }
+
+            // R6: extend the deadlines before anything expires. Do it before `follow` too, because the timers that
+            // start now have not run during the stall.
             let gap = now.since(awake);
             if term.is_some() {
                 if gap > DEAF_AFTER {
@@ -504,6 +536,9 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
                 led_at = now;
             }
             awake = now;
+
+            // R5: renewals take the same lock. So each one either has moved its deadline by now, or will find its
+            // session marked as closing.
             let (sessions, delays) = if term.is_some() { table.take_due(now) } else { Default::default() };
             let suspicions = if term.is_some() { table.judge(now) } else { Vec::new() };
             let rivals = std::mem::take(&mut table.rivals.due);
@@ -512,6 +547,8 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
         };
         // A follower would keep this state in memory while it waits.
         drop(state);
+
+        // Each proposal runs in its own task, so that a slow commit is not mistaken for a stall of this loop.
         if let Some(term) = term {
             close(&shared, &propose, term, sessions);
             let delays = delays.into_iter().map(|(lease, token)| Command::EndDelay { lease, token, term });
@@ -520,7 +557,8 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
             propose_each(&shared, &propose, term, delays.chain(rivals.map(Command::from)));
             suspect(&shared, &propose, term, suspicions);
         }
-        // Timers are exact. The tick only detects stalls, and runs only while there are deadlines.
+
+        // Wake at the next deadline. A leader also wakes at every tick, to detect stalls.
         let next = match (term, wait) {
             (Some(_), Some(wait)) => Instant::now() + wait.min(AWAKE_TICK),
             (Some(_), None) => Instant::now() + AWAKE_TICK,
@@ -580,7 +618,8 @@ fn suspect(shared: &Arc<Shared>, propose: &impl Propose, term: Term, suspicions:
     }
 }
 
-/// Retries until the command is committed or the leadership ends. That is harmless, because it names what it ends.
+/// Retries until the command is committed or the leadership ends. A duplicate is harmless, because the command names
+/// the session, token or claim that it applies to.
 async fn insist(shared: &Shared, propose: &impl Propose, term: Term, command: Command) {
     let is_about_looks = matches!(command, Command::Suspect { .. });
     while *shared.reign.borrow() == Some(term) {

@@ -35,6 +35,7 @@ impl DocRow for LeaseBounds {
 }
 
 pub(crate) fn acquire_lease(state: &mut State, acquire: &Acquire, events: &mut Vec<Event>) -> Outcome {
+    // Every refusal precedes the first change. `acquire_opening` relies on that to undo only its session.
     check_acquire(acquire)?;
     check_not_of_service(state, &acquire.lease)?;
     if let Some((timer, _)) = state.timer_of(&acquire.lease) {
@@ -46,6 +47,9 @@ pub(crate) fn acquire_lease(state: &mut State, acquire: &Acquire, events: &mut V
     if !is_own_lease(state, &acquire.lease) {
         check_max_ttl(state, session.ttl_ms, acquire.lock_delay_ms)?;
     }
+
+    // A free lease has no record, and is granted at once. The exception is the wait after a restore, when a holder that
+    // the backup does not know may still consider it valid.
     let unknown;
     let lease = match state.lease(&acquire.lease) {
         Some(lease) => lease,
@@ -59,6 +63,7 @@ pub(crate) fn acquire_lease(state: &mut State, acquire: &Acquire, events: &mut V
         }
         None => return Ok(grant_lease(state, &acquire.lease, waiter(acquire, state.revision()), Vec::new(), events)),
     };
+
     // The holder is retrying after a lost reply, and already has the lease.
     if let Some(grant) = lease.grant()
         && grant.session == acquire.session
@@ -69,12 +74,14 @@ pub(crate) fn acquire_lease(state: &mut State, acquire: &Acquire, events: &mut V
     if let Some(ahead) = position(&lease.waiters, acquire.session, &acquire.holder) {
         return Ok(Reply::Queued { ahead });
     }
+
     if !acquire.wait {
         return Err(unavailable(state, &acquire.lease, lease));
     }
     if lease.waiters.len() >= WAITERS_MAX {
         return Err(Refusal::TooMany { what: format!("waiters for {}", acquire.lease), max: WAITERS_MAX as u64 });
     }
+
     let mut lease = Lease::clone(lease);
     // Queue behind all waiters of the same or a higher priority.
     let place = lease.waiters.partition_point(|other| other.priority >= acquire.priority);
@@ -149,6 +156,9 @@ pub(crate) fn end_grant(state: &mut State, name: &LeaseName, why: GrantEnd, ttl_
     let Some(grant) = state.lease(name).and_then(|lease| lease.grant()).cloned() else { return };
     state.sessions.remove_lease(name, grant.session, state.revision());
     events.push(Event::LeaseEnded { lease: name.clone(), token: grant.token, why });
+
+    // The delay covers the time for which the former holder may still act. An expiry comes after the holder's deadline,
+    // so only the lock-delay is left. A revoked or superseded holder may still have its whole TTL.
     let may_still_run = CAPABILITIES.iter().any(|capability| (capability.grant_ended)(state, name, events));
     let delay_ms = match why {
         _ if may_still_run && SafetyRule::TimerFence.is_disabled() => 0,
@@ -158,6 +168,7 @@ pub(crate) fn end_grant(state: &mut State, name: &LeaseName, why: GrantEnd, ttl_
         GrantEnd::Expired => grant.lock_delay_ms,
         GrantEnd::Revoked | GrantEnd::Superseded => grant.lock_delay_ms.max(ttl_ms),
     };
+
     if delay_ms == 0 {
         pass_on(state, name, events);
     } else {
@@ -187,7 +198,7 @@ fn pass_on(state: &mut State, name: &LeaseName, events: &mut Vec<Event>) {
     }
 }
 
-/// Grants a lease: the one place where tokens are made.
+/// Grants a lease. Its fencing token is the generation and the revision of this entry (rule R7).
 pub(crate) fn grant_lease(
     state: &mut State,
     name: &LeaseName,
@@ -203,6 +214,8 @@ pub(crate) fn grant_lease(
         meta: to.meta,
         lock_delay_ms: to.lock_delay_ms,
     };
+
+    // The lease and its session's list change together, because ending a session finds its leases in that list.
     let created = state.lease(name).map_or(state.revision(), |lease| lease.created);
     let lease = Lease { created, modified: state.revision(), state: LeaseState::Held(grant.clone()), waiters };
     state.leases.all.insert(name.clone(), Arc::new(lease));

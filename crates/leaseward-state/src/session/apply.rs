@@ -36,6 +36,8 @@ pub(crate) fn new_session(
     if state.sessions.len() >= SESSIONS_MAX {
         return Err(Refusal::TooMany { what: "open sessions".into(), max: SESSIONS_MAX as u64 });
     }
+
+    // A revision is never reused, so a late renewal cannot be mistaken for one of a newer session.
     let id = SessionId(state.revision().0);
     let session = Session {
         id,
@@ -65,8 +67,10 @@ pub(crate) fn close_sessions(state: &mut State, sessions: &[SessionId], events: 
     Reply::Done
 }
 
-/// Ends open sessions: first all of them stop waiting, so that none inherits what another leaves behind.
+/// Ends open sessions, and then their grants.
 pub(crate) fn finish_sessions(state: &mut State, ids: &[SessionId], why: SessionEnd, events: &mut Vec<Event>) {
+    // Remove all of the sessions and their queue entries before any lease is passed on. Otherwise a lease could be
+    // granted to a session that ends in this same entry.
     let mut ended = Vec::with_capacity(ids.len());
     for id in ids {
         let why = if why == SessionEnd::Expired && state.is_session_idle(*id) { SessionEnd::Idle } else { why };
@@ -82,6 +86,7 @@ pub(crate) fn finish_sessions(state: &mut State, ids: &[SessionId], why: Session
     }
     remove_waiters(state, ids);
 
+    // A capability may take over an orphaned lease. Any other lease is delayed or goes to its next waiter.
     let why = match why {
         SessionEnd::Ended | SessionEnd::Idle => GrantEnd::Released,
         SessionEnd::Expired => GrantEnd::Expired,

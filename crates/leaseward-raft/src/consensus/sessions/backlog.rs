@@ -14,7 +14,7 @@ use leaseward_state::SessionId;
 
 use crate::runtime::clock::Reading;
 
-/// So many late or unconfirmed renewals are a backlog. Fewer may be the fault of their senders.
+/// This many late or unconfirmed renewals are a backlog. Fewer may be the fault of their senders.
 const BACKLOG_MIN: usize = 32;
 
 /// Late renewals count for an eighth of the TTL of the session that is due, and at most for this long.
@@ -50,7 +50,7 @@ impl Backlog {
 #[derive(Default)]
 pub(super) struct Unconfirmed(Mutex<BTreeMap<u64, Vec<SessionId>>>);
 
-/// Keeps a request among them until it is dropped.
+/// Keeps a request in [`Unconfirmed`] until it is dropped.
 pub(super) struct Registration<'a>(&'a Unconfirmed, u64);
 
 impl Unconfirmed {
@@ -65,7 +65,7 @@ impl Unconfirmed {
         Registration(self, key)
     }
 
-    /// Returns their sessions, if they are enough for a backlog.
+    /// Returns the sessions of the unconfirmed renewals, if there are enough for a backlog.
     pub(super) fn backlog(&self) -> BTreeSet<SessionId> {
         let sessions: BTreeSet<_> = self.lock().values().flatten().copied().collect();
         if sessions.len() >= BACKLOG_MIN { sessions } else { BTreeSet::new() }

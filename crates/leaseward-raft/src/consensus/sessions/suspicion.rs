@@ -16,7 +16,7 @@ use crate::runtime::clock::Reading;
 /// missing, and the second has had an eighth to arrive.
 const SUSPECT_EIGHTHS: u32 = 5;
 
-/// Changes that are proposed at a time. An overloaded leader may suspect thousands of machines at once.
+/// The most changes that are proposed at a time. An overloaded leader may suspect thousands of machines at once.
 const JUDGING_MAX: usize = 256;
 
 /// A change in whether a machine is suspected.
@@ -62,13 +62,18 @@ impl Table {
         let Owner::Machine(name) = &self.seen.session(session)?.owner else { return None };
         let was_suspected = self.seen.machine(name)?.suspected.is_some();
         let (deadline, ttl) = *self.sessions.get(&session)?;
+
+        // Suspicion begins after five eighths of the TTL, and ends only with a recent renewal under this leadership.
         let (silent, limit) = (ttl.saturating_sub(now.until(deadline)), ttl * SUSPECT_EIGHTHS / 8);
         let is_heard = self.heard.contains_key(&session);
         // A new leader waits until a renewal has had time to reach it.
         let missed = is_heard || self.began.is_none_or(|began| now.since(began) >= ttl * (SUSPECT_EIGHTHS - 2) / 8);
         let suspected = if was_suspected { !(is_heard && silent < ttl / 2) } else { missed && silent >= limit };
+
+        // Only an unsuspected machine can wait for its next check. The others are checked on every pass.
         let is_trusted = !was_suspected && !self.judging.contains(&session);
         self.checks.schedule(session, now.raw + if is_trusted { limit.saturating_sub(silent) } else { Duration::ZERO });
+
         let may_propose = self.judging.len() < JUDGING_MAX && !self.closing.contains(&session);
         (suspected != was_suspected && may_propose && self.judging.insert(session)).then(|| Suspicion {
             machine: name.clone(),

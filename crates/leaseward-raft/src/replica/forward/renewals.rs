@@ -37,7 +37,7 @@ const RETRY_DIVISOR: u32 = 5;
 /// Renewals in one batch. A round can still name the sessions of several batches (rule R4).
 const BATCH_MAX: usize = RENEWED_NAMED_MAX / 4;
 
-/// How often the machines that have left this node are forgotten.
+/// How often the machines that no longer renew through this node are pruned.
 const PRUNE_EACH: Duration = Duration::from_secs(5);
 
 /// The renewals that wait for a batch.
@@ -159,6 +159,9 @@ async fn run<F: Future<Output = Option<Vec<Renewed>>>>(
                 }
             }
         }
+
+        // Close the batch before sending it. A renewal that joined later would be confirmed by a round that started
+        // before it arrived (rule R2).
         let callers = std::mem::take(&mut batch);
         let response = send(callers.iter().map(|queued| queued.renewal.clone()).collect());
         let may_retry = arrivals.last.len() >= MACHINES_MIN;
