@@ -406,6 +406,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &openraft::Vote<NodeId>) -> Result<(), Failure> {
         let vote = Vote::from(*vote);
+        // Rule R2: raise the promise first. Once the vote is on disk it may elect a new leader, and by then this node
+        // must have stopped confirming the old one.
         self.promise.raise(vote);
         self.lock().voting_since = Some(Instant::now());
         self.write_and_wait(Record::new(RecordKind::Vote, codec::encode(&vote)))
@@ -437,13 +439,19 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().map(|entry| Entry::from(&entry)).collect();
+
+        // Wait for the previous append. Then decide whether the flush may be reported before the sync, which is safe
+        // only for a leader's own entries (see `log_sync.rs`).
         let may_overlap = self.sync.begin(&entries).await;
         let may_overlap = may_overlap.map_err(|error| failure(ErrorSubject::Logs, ErrorVerb::Write, &error))?;
         let leader = self.lock().vote.map(|vote| (vote.term, vote.node));
         let is_early =
             may_overlap && entries.iter().all(|entry| Some((entry.position.term, entry.position.node)) == leader);
+
         // Rule R4: record the acknowledgement before it can count. The core promises a newer vote only after this call.
         self.word.give_for(&entries);
+
+        // Index the entries before any report, because openraft may read them as soon as it has one.
         let mut records = Vec::new();
         let mut stamps = Vec::new();
         {
@@ -455,10 +463,16 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
             index.shrink();
         }
+
+        // An early report lets replication run during the local sync. The network layer holds the followers'
+        // acknowledgements until that sync ends, so nothing commits sooner.
         let mut callback = Some(callback);
         if let Some(callback) = callback.take_if(|_| is_early) {
             callback.log_io_completed(Ok(()));
         }
+
+        // The writer thread calls `then` after the sync. An entry can be evicted from memory once it has a location.
+        // `sync.end` precedes the report, so that the core's next append does not wait for this one.
         let (shared, sync) = (Arc::clone(&self.index), self.sync.clone());
         let then = move |outcome: io::Result<Vec<EntryLocation>>| {
             let mut index = shared.lock().expect("lock is not poisoned");
@@ -492,6 +506,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             let removed = index.slots.split_off(&log_id.index);
             index.removed(&removed);
         }
+
+        // Wait for the disk, so that a restart cannot bring the removed entries back.
         self.write_and_wait(Record::new(RecordKind::TruncateFrom, codec::encode(&log_id.index)))
             .await
             .map_err(|error| failure(ErrorSubject::Logs, ErrorVerb::Delete, &error))
@@ -506,6 +522,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             index.removed(&removed);
             index.purged = Some(position);
         }
+
+        // Delete segments only after the purge is durable. Otherwise a restart would find entries missing.
         self.write_and_wait(Record::new(RecordKind::PurgeTo, codec::encode(&position)))
             .await
             .map_err(|error| failure(ErrorSubject::Logs, ErrorVerb::Delete, &error))?;

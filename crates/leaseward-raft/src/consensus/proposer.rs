@@ -88,6 +88,9 @@ impl Batcher {
             command if has_priority(command) => &self.priority,
             _ => &self.normal,
         };
+
+        // A full queue refuses at once: the command is then known not to be in the log. After it is queued, a dropped
+        // sender means an unknown outcome.
         let (since, is_acquire) = (Instant::now(), acquires(&request.command));
         queue.try_send(Proposal { request, size, since, respond }).map_err(|_| overloaded())?;
         let _timer = self.times.start(since, is_acquire);
@@ -149,6 +152,8 @@ impl Queue {
         loop {
             let next = self.held_back.take().or_else(|| self.priority.try_recv().ok());
             let next = next.or_else(|| self.normal.try_recv().ok()).or_else(|| self.keys.try_recv().ok())?;
+
+            // The leader's own commands and the reports are never skipped or refused.
             if has_priority(&next.request.command) {
                 return Some(next);
             }
@@ -186,6 +191,7 @@ async fn run(log: impl Append, time: ClusterTime, mut queue: Queue, slots: Arc<S
         if !queue.wait().await {
             return;
         }
+
         // Each entry has a fixed cost on every node, so the next one waits briefly for the one in flight.
         drop(timeout(BATCH_LINGER, slots.acquire_many(BATCHES_IN_FLIGHT_MAX as u32)).await);
         // The slot comes first, so that the batch includes the proposals that arrive during the wait.
@@ -194,6 +200,8 @@ async fn run(log: impl Append, time: ClusterTime, mut queue: Queue, slots: Arc<S
         if batch.is_empty() {
             continue;
         }
+
+        // The task holds the slot until the entry is applied or has failed, which bounds the entries in flight.
         let (log, time) = (log.clone(), time.clone());
         tokio::spawn(async move {
             commit(&log, &time, batch).await;
@@ -205,6 +213,7 @@ async fn run(log: impl Append, time: ClusterTime, mut queue: Queue, slots: Arc<S
 async fn commit(log: &impl Append, time: &ClusterTime, batch: Vec<Proposal>) {
     let (requests, responds): (Vec<_>, Vec<_>) =
         batch.into_iter().map(|proposal| (proposal.request, proposal.respond)).unzip();
+    // The times are part of the entry, so that every node applies the batch with the same clock readings.
     let data = Batch { at: UnixMillis(clock::wall_millis()), elapsed: time.now(), requests };
     match log.append(data).await {
         Ok((_, replies)) => send_replies(responds, replies),
@@ -214,6 +223,7 @@ async fn commit(log: &impl Append, time: &ClusterTime, batch: Vec<Proposal>) {
 
 /// Appends a batch to the Raft log.
 pub(crate) async fn append_to(raft: &Raft, data: Batch) -> Result<(u64, BatchReplies), NotCommitted> {
+    // Read before the write, to decide afterwards whether a failed write can have reached the log.
     let before = role_and_term(raft);
     let written = tokio::select! {
         biased;
@@ -223,6 +233,7 @@ pub(crate) async fn append_to(raft: &Raft, data: Batch) -> Result<(u64, BatchRep
             return Err(NotCommitted::Unknown);
         }
     };
+
     match written {
         Ok(response) => Ok((response.log_id.index, response.data)),
         Err(error) => {

@@ -51,7 +51,7 @@ impl Current {
         self.0.lock().expect("lock is not poisoned").clone()
     }
 
-    /// Never goes back: the log may not continue from an older snapshot.
+    /// Ignores an older snapshot, because the log may not continue from it.
     fn advance(&self, applied: AppliedTo, file: SnapshotFile) {
         let mut current = self.0.lock().expect("lock is not poisoned");
         if current.as_ref().is_none_or(|(known, _)| known.position <= applied.position) {
@@ -152,10 +152,12 @@ impl StateMachine {
 
     async fn apply_one(&mut self, entry: RaftEntry, changes: &mut Vec<RecordKey>) -> BatchReplies {
         let position = LogPosition::from(entry.log_id);
+        // Record the revision at which a term begins. Sessions up to it belong to earlier terms (rule R4).
         if self.applied.position.is_none_or(|before| before.term < position.term) {
             self.began = Some((Term(position.term), self.state.revision()));
         }
         self.applied.position = Some(position);
+
         let answers = match entry.payload {
             EntryPayload::Blank => BatchReplies::default(),
             EntryPayload::Membership(membership) => {
@@ -164,6 +166,7 @@ impl StateMachine {
                 BatchReplies::default()
             }
             EntryPayload::Normal(batch) => {
+                // The batch is applied to a clone, so readers keep the previous state until the next one is published.
                 let is_slow = !is_quick_batch(&self.state, &batch);
                 let (term, digest) = (Term(position.term), self.digest);
                 let (state, digest, answers, touched) = if is_slow && !self.applies_inline {
@@ -177,6 +180,7 @@ impl StateMachine {
                 answers
             }
         };
+
         self.record_digest();
         answers
     }
@@ -284,6 +288,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             }
             answers.push(self.apply_one(entry, &mut changes).await);
         }
+
+        // Publish before waking, so that a woken reader finds the change. Both precede the return, after which openraft
+        // responds to the proposers.
         let state = self.publish();
         let (waker, newest, is_large) = (Arc::clone(&self.waker), Arc::clone(&state), changes.len() > FEW_RECORDS);
         let wake = move || {
@@ -292,6 +299,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             changes
         };
         let changes = if is_large && !self.applies_inline { off_thread(wake).await } else { wake() };
+
+        // The responses do not wait for the store: the log has already made the entries durable.
         self.store.update(state, self.applied.clone(), Some(changes));
         Ok(answers)
     }
@@ -314,6 +323,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         _: &SnapshotMeta<NodeId, NodeInfo>,
         snapshot: Box<SnapshotFile>,
     ) -> Result<(), Failure> {
+        // Read the whole file before adopting it, so that a corrupt snapshot never displaces a good one.
         let (snapshots, path) = (self.snapshots.clone(), snapshot.path.clone());
         let read = background::blocking(move || snapshots.read(&path)).await;
         let read = read.map_err(|error| failure(ErrorVerb::Read, &error))?;
@@ -321,10 +331,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let (snapshots, applied) = (self.snapshots.clone(), head.applied.clone());
         let file = off_thread(move || snapshots.adopt(&snapshot.path, &applied)).await;
         let file = file.map_err(|error| failure(ErrorVerb::Write, &error))?;
+
         assert!(
             state.revision() >= self.state.revision() || self.state.revision() == Revision(0),
             "a snapshot must not be older than the applied state"
         );
+
+        // The state changes last. Until the store has caught up, a restart loads the adopted file.
         info!(revision = %state.revision(), "installed a snapshot");
         self.current.advance(head.applied.clone(), file);
         self.replace(state, head.applied).await;

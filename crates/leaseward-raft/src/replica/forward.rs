@@ -183,6 +183,8 @@ impl Forwarder {
         if let Some(database) = self.node.database() {
             caps::check(&request.command, database)?;
         }
+
+        // The timeout includes the level check, which commits an entry of its own in a new cluster.
         let needs = request.command.feature_level();
         let submit = async {
             self.check_level(core, needs).await?;
@@ -223,6 +225,7 @@ impl Forwarder {
     }
 
     pub(crate) async fn propose(&self, mut request: Request, may_forward: bool) -> Result<Committed, NotCommitted> {
+        // Refuse before the first attempt, while the command is certainly not in the log.
         let (size, is_of_keys) = (crate::codec::encoded_len(&request), is_key_traffic(&request.command));
         let limit = if is_of_keys { KEY_COMMAND_BYTES_MAX } else { COMMAND_BYTES_MAX };
         if size > limit {
@@ -236,6 +239,8 @@ impl Forwarder {
         if may_forward {
             self.check_publications(&mut request).await?;
         }
+
+        // Set the idempotency key once, before the loop. Every attempt carries it, so the command is applied once.
         if request.key.is_none() {
             request.key = Some(self.new_key());
         }
@@ -244,6 +249,9 @@ impl Forwarder {
         let key_bytes = if is_of_keys { size.max(FORWARDED_KEY_BYTES_MIN) as u32 } else { 0 };
         let is_limited = may_forward && self.view.leading().is_none() && !has_priority(&request.command);
         let _turn = if is_limited { Some(self.turn_to_forward(key_bytes).await?) } else { None };
+
+        // Once an attempt may have reached the log, every later failure must be reported as an unknown outcome: the
+        // entry can still commit.
         let mut maybe_appended = false;
         let unconfirmed = self.unconfirmed();
         tokio::pin!(unconfirmed);
@@ -253,6 +261,7 @@ impl Forwarder {
                 // The node may have been removed since an earlier attempt.
                 return Err(if maybe_appended { NotCommitted::Unknown } else { why });
             }
+
             let leader = self.view.leader();
             let asked = leader.as_ref().map(|(id, _)| *id);
             let outcome = match leader {
@@ -274,6 +283,7 @@ impl Forwarder {
                 Some(_) => return Err(NotCommitted::NoLeader),
                 None => Err(NotCommitted::NoLeader),
             };
+
             match outcome {
                 Ok(committed) => {
                     self.catch_up(&committed, deadline + self.allowance(PROPOSE_COMMITS)).await;
@@ -283,6 +293,9 @@ impl Forwarder {
                 Err(NotCommitted::Unknown) => maybe_appended = true,
                 Err(_) => {}
             }
+
+            // Only the node that received the request retries it, and only while the stored reply would stop a
+            // duplicate.
             if !may_forward || !self.next_try(asked, &mut pause, deadline).await {
                 return Err(if maybe_appended { NotCommitted::Unknown } else { NotCommitted::NoLeader });
             }
@@ -303,7 +316,7 @@ impl Forwarder {
         now.is_ok_and(|now| now.state.revision().0.saturating_sub(since.0) < ANSWERS_KEPT_MAX as u64 / 2)
     }
 
-    /// Waits for at most half of a proposal's time, so that one which gets a turn can still finish.
+    /// Waits for a forwarding permit for at most half of a proposal's time, so that the proposal can still finish.
     async fn turn_to_forward(&self, key_bytes: u32) -> Result<[SemaphorePermit<'_>; 2], NotCommitted> {
         let turn =
             async { Some([self.key_bytes.acquire_many(key_bytes).await.ok()?, self.proposals.acquire().await.ok()?]) };

@@ -16,13 +16,13 @@ use crate::stored::{Entry, LogPosition, Membership, Payload, Vote};
 /// The format of segments that this build writes, and the newest that it reads.
 const FORMAT: u32 = 1;
 
-/// The name of a segment that is prepared for its turn.
+/// The file name of the next segment, when it is preallocated in the background.
 const PREPARED: &str = "wal-next.tmp";
 
-/// The name of a segment that is made when its turn has come already.
+/// The temporary file name of a segment that is needed before one was preallocated.
 const UNPREPARED: &str = "wal-now.tmp";
 
-/// Whose log it is.
+/// The cluster and the node that a log belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WalIdentity {
     /// The cluster.
@@ -53,17 +53,17 @@ pub struct Recovered {
     pub purged: Option<LogPosition>,
     /// The entries, by index.
     pub entries: BTreeMap<u64, (LogPosition, EntryLocation)>,
-    /// The members that entries name, by index.
+    /// The membership entries, by index.
     pub memberships: BTreeMap<u64, Membership>,
 }
 
 /// Why a log cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
-    /// The operating system refused.
+    /// An I/O operation failed.
     #[error("the log cannot be read or written: {0}")]
     Io(#[from] io::Error),
-    /// A record that was durable has changed.
+    /// A record that was durable is corrupt.
     #[error(
         "{segment} is damaged at byte {offset}: later records are intact, so this is disk corruption, not a torn \
          write"
@@ -71,20 +71,20 @@ pub enum WalError {
     Rotten {
         /// The segment.
         segment: String,
-        /// The first byte that is not what was written.
+        /// The offset at which the corruption was found.
         offset: u64,
     },
-    /// It was written by a newer version.
+    /// A segment was written by a newer version.
     #[error("{0} was written by a newer version of leaseward")]
     Newer(String),
-    /// It belongs to another node or cluster.
+    /// A segment belongs to another node or cluster.
     #[error("{segment} belongs to node {found_node} of cluster {found_cluster:032x}")]
     Foreign {
         /// The segment.
         segment: String,
-        /// Whose it is.
+        /// The node in its header.
         found_node: u64,
-        /// Whose cluster's it is.
+        /// The cluster in its header.
         found_cluster: u128,
     },
     /// Segments or entries are missing.
@@ -92,7 +92,7 @@ pub enum WalError {
     Hole(String),
 }
 
-/// The first record of each segment: all that older segments said which is not an entry.
+/// The first record of each segment. It repeats the vote and the markers, so that older segments can be deleted.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Head {
     format: u32,
@@ -130,10 +130,10 @@ fn segment_name(sequence: u64) -> String {
 }
 
 impl Wal {
-    /// Opens a log, made if it does not exist. Cuts a torn tail.
+    /// Opens a log, or creates it if it does not exist. Truncates a torn tail.
     ///
     /// # Errors
-    /// [`WalError`], with what is wrong by name. Nothing was changed then.
+    /// A [`WalError`] that names the problem. No intact record has been changed.
     pub fn open(disk: Arc<dyn Disk>, identity: WalIdentity, segment_bytes: u64) -> Result<(Self, Recovered), WalError> {
         let mut wal = Self {
             disk,
@@ -146,6 +146,8 @@ impl Wal {
             purged: None,
         };
         let mut recovered = Recovered::default();
+
+        // Replay the segments in order: a later record overrides an earlier one.
         let names: Vec<String> =
             wal.disk.list()?.into_iter().filter(|name| name.starts_with("wal-") && name.ends_with(".log")).collect();
         for (i, name) in names.iter().enumerate() {
@@ -157,6 +159,8 @@ impl Wal {
         if let Some(purged) = wal.purged {
             recovered.entries = recovered.entries.split_off(&successor(purged.index)?);
         }
+
+        // Only a purge may remove entries. Any other gap could hide an entry that this node acknowledged.
         if let Some(first) = wal.segments.first().filter(|first| first.sequence > 1 && wal.purged.is_none()) {
             return Err(WalError::Hole(format!("the segments before {} are missing", first.name)));
         }
@@ -172,6 +176,8 @@ impl Wal {
         let mut bytes = vec![0; file.size()? as usize];
         file.read_at(&mut bytes, 0)?;
         let found = scan(&bytes);
+
+        // Only the last segment can end in a torn write: each earlier one was synced before the next was started.
         match found.tail {
             Tail::Clean => {}
             Tail::Newer => return Err(WalError::Newer(name.to_owned())),
@@ -188,19 +194,23 @@ impl Wal {
                 return Err(WalError::Rotten { segment: name.to_owned(), offset: found.end as u64 });
             }
         }
+
         if let (Some(newest), true) = (found.records.last(), last) {
-            // Whoever wrote it may have died before it was durable, or because it could not be made so; then the kernel shows what it will
-            // not write any more. What is believed from here on is written once more: a batch is the most that can be so.
+            // The previous process may have died before this batch was synced, or because the sync failed. In that case
+            // the page cache still shows data that the kernel will never write. So rewrite and sync the batch before
+            // relying on it. No earlier batch can be affected.
             let of_batch = found.records.iter().find(|record| record.batch == newest.batch);
             let start = of_batch.map_or(found.end, |first| first.payload.start - HEAD_BYTES);
             file.write_at(&bytes[start..found.end], start as u64)?;
             file.sync()?;
         }
+
         let Some((head, records)) = found.records.split_first() else {
             if last {
-                // It was named and never written to: the crash came in between.
+                // A crash came between renaming the segment and writing its header.
                 self.disk.remove(name)?;
-                // Before anything is written to the one before it: torn there, it would have to be the last.
+                // Make the removal durable before appending to the previous segment. If this file came back, a torn
+                // write there would look like corruption.
                 self.disk.sync_dir()?;
                 return Ok(());
             }
@@ -214,6 +224,8 @@ impl Wal {
             self.committed = head.committed;
             self.purged = head.purged;
         }
+
+        // Replay the records on top of the header's values.
         let mut segment =
             Segment { name: name.to_owned(), sequence: head.sequence, file, end: found.end as u64, last_index: 0 };
         for record in records {
@@ -276,19 +288,24 @@ impl Wal {
         Ok(())
     }
 
-    /// Writes one batch and makes it durable. Returns where each record's payload stands.
+    /// Writes one batch and makes it durable. Returns the location of each record's payload.
     ///
     /// # Errors
-    /// What the operating system says. The log must not be used any more then: what is durable is unknown.
+    /// A record is too large, or an I/O operation failed. The log must not be used afterwards, because what is durable
+    /// is unknown.
     pub fn commit(&mut self, records: &[Record]) -> io::Result<Vec<EntryLocation>> {
         let size: u64 = records.iter().map(|record| record.len() as u64).sum();
         if let Some(record) = records.iter().find(|record| record.payload.len() > RECORD_BYTES_MAX) {
             return Err(io::Error::other(format!("a record of {} bytes is too large", record.payload.len())));
         }
+
+        // A batch never spans segments, so one write and one sync make all of it durable.
         let current = self.segments.last().expect("a log has a segment");
         if current.end + size > self.segment_bytes.max(size) && current.end > 0 {
             self.start_segment(size)?;
         }
+
+        // Recovery uses the batch number to distinguish a torn write from corruption.
         let batch = self.next_batch;
         self.next_batch += 1;
         let mut bytes = Vec::with_capacity(size as usize);
@@ -297,6 +314,8 @@ impl Wal {
         let segment = self.segments.last_mut().expect("a log has a segment");
         segment.file.write_at(&bytes, segment.end)?;
         segment.file.sync()?;
+
+        // Update the bookkeeping only after the sync, so that it never describes records that may be lost.
         let places = places
             .into_iter()
             .map(|payload| EntryLocation {
@@ -310,7 +329,7 @@ impl Wal {
         Ok(places)
     }
 
-    /// Remembers what the next segment's head must say.
+    /// Tracks the values for the next segment's header, and the last index in the current segment.
     fn note(&mut self, records: &[Record]) {
         let own = "a record encoded by this process decodes";
         for record in records {
@@ -332,15 +351,19 @@ impl Wal {
         let sequence = self.segments.last().map_or(1, |segment| segment.sequence + 1);
         let name = segment_name(sequence);
         let size = self.segment_bytes.max(room + 4096);
-        // Its own name for a file made here: a preparation that ends just now must not take its place.
+        // A file created here has its own temporary name, so that a concurrent preallocation cannot replace it.
         let prepared = self.disk.open(PREPARED).ok().filter(|file| file.size().is_ok_and(|found| found >= size));
         let (file, from) = match prepared {
             Some(file) => (file, PREPARED),
             None => (self.disk.create_zeroed(UNPREPARED, size)?, UNPREPARED),
         };
         let file: Arc<dyn DiskFile> = Arc::from(file);
+
+        // Make the name durable before any record: syncing the file does not sync its directory entry.
         self.disk.rename(from, &name)?;
         self.disk.sync_dir()?;
+
+        // Sync the header on its own. Older segments can be deleted only once it holds their vote and markers.
         let head = Head {
             format: FORMAT,
             identity: self.identity,
@@ -359,11 +382,11 @@ impl Wal {
         Ok(())
     }
 
-    /// Makes the file of the next segment, so that its turn costs no wait. Safe to call from another thread.
+    /// Preallocates the next segment, so that switching to it delays no write. Safe to call from another thread.
     pub fn prepare_segment(disk: &dyn Disk, segment_bytes: u64) {
         let exists = disk.open(PREPARED).is_ok_and(|file| file.size().is_ok_and(|size| size >= segment_bytes));
         if !exists {
-            // Written under another name first: a half-written one must never be taken.
+            // Use a temporary name first, so that a partly written file is never used.
             let half = "wal-half.tmp";
             if disk.create_zeroed(half, segment_bytes).is_ok() {
                 disk.rename(half, PREPARED).ok();
@@ -371,23 +394,23 @@ impl Wal {
         }
     }
 
-    /// Returns whether the present segment is so full that the next one should be prepared.
+    /// Returns whether the current segment is full enough that the next one should be preallocated.
     #[must_use]
     pub fn wants_preparation(&self) -> bool {
         self.segments.last().is_some_and(|segment| segment.end > self.segment_bytes / 2)
     }
 
-    /// Removes the oldest segments that hold nothing but purged entries. Call it after the purge is durable. Those that cannot be
-    /// removed now are removed another time.
+    /// Removes the oldest segments that hold only purged entries. Call it after the purge is durable. A segment that
+    /// cannot be removed now is left for the next call.
     ///
     /// # Errors
-    /// What the operating system says of the directory's sync. The log must not be used any more then: names may be lost that a later
-    /// sync does not bring back, and not only those of what was removed.
+    /// Syncing the directory failed. The log must not be used afterwards: any directory entry may have been lost, not
+    /// only those of the removed segments, and a later sync does not restore it.
     pub fn remove_purged(&mut self) -> io::Result<Vec<u64>> {
         let Some(purged) = self.purged else { return Ok(Vec::new()) };
         let mut removed = Vec::new();
         while self.segments.len() > 1 && self.segments[0].last_index <= purged.index {
-            // The next segment's head must already say what this one's records said.
+            // The next segment's header already has this segment's vote and markers.
             if let Err(error) = self.disk.remove(&self.segments[0].name) {
                 error!(%error, segment = self.segments[0].name, "cannot remove an old segment of the log");
                 break;

@@ -19,10 +19,10 @@ use crate::limits::DISK_WAIT_MIN;
 use crate::runtime::disk::{Disk, DiskFile};
 use crate::timings::SyncTimes;
 
-/// Writes that wait for the thread. Beyond it, writers wait.
+/// The capacity of the thread's queue. Callers block while it is full.
 const QUEUE: usize = 4_096;
 
-/// Called with the outcome of a write: where its records stand.
+/// Called with the outcome of a write: the locations of its records.
 pub(super) type WriteCallback = Box<dyn FnOnce(io::Result<Vec<EntryLocation>>) + Send>;
 
 /// Called once if the log can no longer be trusted.
@@ -35,12 +35,12 @@ enum Job {
     Stop,
 }
 
-/// What the thread has done so far.
+/// Counters of the thread's work.
 #[derive(Debug, Default)]
 pub struct WriterStats {
     /// Batches made durable.
     pub syncs: AtomicU64,
-    /// The time that all of them took, in microseconds.
+    /// The total time of those syncs, in microseconds.
     pub sync_us: AtomicU64,
     /// Records made durable.
     pub records: AtomicU64,
@@ -48,16 +48,16 @@ pub struct WriterStats {
     pub disk_bytes: AtomicU64,
 }
 
-/// The way to the thread.
+/// The sending end of the thread's queue.
 enum Jobs {
     Thread(SyncSender<Job>),
-    /// A simulated host has a task in its place.
+    /// A simulated host runs a task instead of a thread.
     #[cfg(feature = "simulation")]
     Task(tokio::sync::mpsc::UnboundedSender<Job>),
 }
 
 impl Jobs {
-    /// Blocks while the queue is full. Returns the job if nobody takes it any more.
+    /// Blocks while the queue is full. Returns the job if the thread has ended.
     fn send(&self, job: Job) -> Result<(), Job> {
         match self {
             Self::Thread(jobs) => jobs.send(job).map_err(|refused| refused.0),
@@ -81,7 +81,7 @@ impl Writer {
     /// Starts the thread.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// The thread cannot be spawned.
     pub fn start(
         wal: Wal,
         disk: Arc<dyn Disk>,
@@ -133,7 +133,8 @@ impl Writer {
         }
     }
 
-    /// Writes a record together with the next batch, whenever that is: it only saves work after a restart.
+    /// Writes a record together with the next batch. A crash may lose it, so use this only for a record that merely
+    /// saves work after a restart. It replaces an earlier such record that is still unwritten.
     pub fn write_lazily(&self, record: Record) {
         *self.lazy.lock().expect("lock is not poisoned") = Some(record);
     }
@@ -151,7 +152,7 @@ impl Writer {
         self.jobs.send(Job::Purged).ok();
     }
 
-    /// Writes what waits and ends the thread. Nothing is written after it; later writes fail.
+    /// Writes the queued records and ends the thread. Later writes fail.
     pub fn close(&self) {
         let thread = self.thread.lock().expect("lock is not poisoned").take();
         if let Some(thread) = thread {
@@ -171,7 +172,7 @@ impl Writer {
         self.files.lock().expect("lock is not poisoned").get(&segment).cloned()
     }
 
-    /// Returns what was done so far.
+    /// Returns the thread's counters.
     #[must_use]
     pub fn stats(&self) -> Arc<WriterStats> {
         Arc::clone(&self.stats)
@@ -198,7 +199,7 @@ struct Thread {
 }
 
 impl Thread {
-    /// Does a job and those that wait behind it. Returns false after the last one.
+    /// Runs a job and those queued behind it, with one sync for all their records. Returns false after [`Job::Stop`].
     fn turn(&mut self, first: Job, mut more: impl FnMut() -> Option<Job>) -> bool {
         let mut waiting = Vec::new();
         let (mut stop, mut purge) = (false, false);
@@ -214,10 +215,12 @@ impl Thread {
                 Job::Ping(reached) => _ = reached.send(()),
                 Job::Stop => stop = true,
             }
-            // Half a segment at once: one commit must never outgrow a segment.
+            // Stop collecting after a quarter of a segment, so that a commit fits in one segment.
             let full = bytes as u64 > self.segment_bytes / 4;
             next = if stop || full { None } else { more() };
         }
+
+        // Write before deleting segments, so that every record queued before the purge is durable.
         if !waiting.is_empty() || purge || stop {
             self.write(waiting);
         }
@@ -227,6 +230,8 @@ impl Thread {
             }
             self.publish_files();
         }
+
+        // Write a lazy record that arrived meanwhile, and let no helper thread outlive the log.
         if stop {
             self.write(Vec::new());
             if let Some(preparing) = self.preparing.take() {
@@ -236,7 +241,7 @@ impl Thread {
         !stop
     }
 
-    /// The thread of a simulated host, where a write takes as long as the host says.
+    /// Replaces the thread on a simulated host, which decides how long each write takes.
     #[cfg(feature = "simulation")]
     async fn run_simulated(
         mut self,
@@ -260,12 +265,15 @@ impl Thread {
             records.extend(job);
             thens.push(then);
         }
+        // The lazy record goes last, so that the locations before it line up with the jobs.
         if let Some(lazy) = self.lazy.lock().expect("lock is not poisoned").take() {
             records.push(lazy);
         }
         if records.is_empty() {
             return;
         }
+
+        // No caller is notified before the sync has ended. The jobs succeed or fail together.
         match self.commit(&records) {
             Ok(mut places) => {
                 self.stats.syncs.fetch_add(1, Ordering::Relaxed);
@@ -284,6 +292,7 @@ impl Thread {
     }
 
     fn commit(&mut self, records: &[Record]) -> io::Result<Vec<EntryLocation>> {
+        // A failure is permanent: see `fail`.
         if let Some(why) = &self.failed {
             return Err(io::Error::other(why.clone()));
         }
@@ -291,6 +300,7 @@ impl Thread {
             records.iter().all(|record| record.kind != RecordKind::Head),
             "only the log itself writes segment headers"
         );
+
         let began = Instant::now();
         let committed = self.wal.commit(records);
         let took = began.elapsed();
@@ -304,6 +314,8 @@ impl Thread {
                  be replaced"
             );
         }
+
+        // Publish a new segment's file before the callers learn of locations in it.
         match committed {
             Ok(places) => {
                 self.after_commit();
@@ -316,8 +328,8 @@ impl Thread {
         }
     }
 
-    /// After a failed sync the kernel may have thrown pages and names away: what is durable is unknown, and the next sync may say that
-    /// all is well.
+    /// Fails the log permanently. After a failed sync, the kernel may have discarded dirty pages and directory entries.
+    /// What is durable is then unknown, and a later sync may still report success.
     fn fail(&mut self, error: &io::Error) {
         let code = if error.kind() == io::ErrorKind::StorageFull { Code::DiskFull } else { Code::Io };
         let why = format!("{code}: the log cannot be written: {error}");
