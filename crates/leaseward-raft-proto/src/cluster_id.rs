@@ -37,13 +37,13 @@ pub enum ClusterRelation {
 }
 
 impl ClusterId {
-    /// Returns the first life of a new cluster, out of a number that nobody else draws.
+    /// Returns the ID of a new cluster's first generation, made from a random number.
     #[must_use]
     pub fn first(random: u128) -> Self {
         Self { generation: Generation(0), ..Self::of(random) }
     }
 
-    /// Returns the life of a cluster with this id.
+    /// Wraps a stored or received cluster ID.
     #[must_use]
     pub fn of(cluster: u128) -> Self {
         let low = cluster as u64;
@@ -54,32 +54,32 @@ impl ClusterId {
         }
     }
 
-    /// Returns the life with this generation that begins with a restore, out of a number that nobody else draws.
+    /// Returns the ID that a restore gives to this generation of the cluster, salted with a random number.
     #[must_use]
     pub fn restored(self, generation: Generation, random: u128) -> Self {
         Self { generation, salt: Self::of(random).salt, ..self }
     }
 
-    /// Returns the id of the cluster in this life.
+    /// Returns the ID as a number.
     #[must_use]
     pub fn id(self) -> u128 {
         let low = u64::from(self.generation.0) << SALT_BITS | self.salt;
         u128::from(self.lineage) << LINEAGE_BITS | u128::from(low)
     }
 
-    /// Returns what all lives of the cluster share, and no other cluster.
+    /// Returns the part of the ID that all generations of this cluster share, and no other cluster.
     #[must_use]
     pub fn lineage(self) -> u64 {
         self.lineage
     }
 
-    /// Returns how often the cluster was restored by then.
+    /// Returns the generation: the number of restores so far.
     #[must_use]
     pub fn generation(self) -> Generation {
         self.generation
     }
 
-    /// Returns what somebody who knows this life makes of another one.
+    /// Returns how another ID relates to this one.
     #[must_use]
     pub fn meets(self, other: Self) -> ClusterRelation {
         if self == other {

@@ -15,13 +15,13 @@ const MAGIC: u8 = 0x4c;
 /// Bytes of an envelope before its payload: magic, kind, version (2), length (4), crc32c (4).
 pub const ENVELOPE_BYTES: usize = 12;
 
-/// Why bytes are not what they should be.
+/// Why a value cannot be encoded or decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    /// They do not begin as an envelope does, or are of another kind.
+    /// The bytes do not start with an envelope header, or the envelope is of another kind.
     #[error("not a {0} record")]
     Foreign(&'static str),
-    /// They are of a format that this build does not know.
+    /// The envelope has a format that this build does not know.
     #[error("format {found} of {kind} is newer than {known}, the newest this version reads")]
     Newer {
         /// The kind of record.
@@ -31,17 +31,17 @@ pub enum CodecError {
         /// The newest known format.
         known: u16,
     },
-    /// They are longer than allowed.
+    /// The payload exceeds its limit.
     #[error("{kind} of {size} bytes; at most {max} are allowed")]
     TooLarge {
         /// The kind of record.
         kind: &'static str,
-        /// What the envelope says.
+        /// The payload's size, in bytes.
         size: usize,
-        /// The bound.
+        /// The limit, in bytes.
         max: usize,
     },
-    /// They are cut off or changed.
+    /// The bytes are truncated or corrupt.
     #[error("{0} is damaged")]
     Damaged(&'static str),
 }
@@ -49,7 +49,7 @@ pub enum CodecError {
 /// A kind of envelope.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Kind {
-    /// For messages.
+    /// The name that error messages use.
     pub name: &'static str,
     /// The kind byte.
     pub code: u8,
@@ -63,23 +63,23 @@ fn options(limit: usize) -> impl Options {
     bincode::DefaultOptions::new().with_fixint_encoding().with_limit(limit as u64).reject_trailing_bytes()
 }
 
-/// Returns the plain bytes of `value`.
+/// Encodes `value`, without an envelope.
 ///
 /// # Panics
-/// If a type cannot be encoded, which is a mistake in the type.
+/// If the type cannot be encoded, which is a bug in the type.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     options(usize::MAX >> 1).serialize(value).expect("plain types without serde attributes encode")
 }
 
-/// Returns the value that the plain bytes hold.
+/// Decodes a value from bytes without an envelope.
 ///
 /// # Errors
-/// [`CodecError::Damaged`] if they hold anything else, or more.
+/// [`CodecError::Damaged`] if the bytes do not hold such a value, or have trailing data.
 pub fn decode<T: DeserializeOwned>(kind: &'static str, bytes: &[u8]) -> Result<T, CodecError> {
     options(bytes.len()).deserialize(bytes).map_err(|_| CodecError::Damaged(kind))
 }
 
-/// Returns how many plain bytes `value` has.
+/// Returns the encoded size of `value` in bytes, without an envelope.
 pub fn encoded_len<T: Serialize>(value: &T) -> usize {
     options(usize::MAX >> 1).serialized_size(value).map_or(usize::MAX, |size| size as usize)
 }
@@ -94,10 +94,10 @@ pub fn seal(kind: Kind, payload: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Returns `value` in an envelope. Its bytes are written once: messages hold megabytes.
+/// Returns `value` in an envelope. It is encoded in place, because a message can hold megabytes.
 ///
 /// # Errors
-/// [`CodecError::TooLarge`] beyond what the kind allows.
+/// [`CodecError::TooLarge`] if it exceeds the kind's limit.
 ///
 /// # Panics
 /// As [`encode`].
@@ -113,7 +113,7 @@ pub fn seal_value<T: Serialize>(kind: Kind, value: &T) -> Result<Vec<u8>, CodecE
     Ok(out)
 }
 
-/// Fills in the head of an envelope, before a payload that stands there already.
+/// Writes the header of an envelope in front of the payload that is already in `out`.
 fn put_head(kind: Kind, out: &mut [u8]) {
     let (head, payload) = out.split_at_mut(ENVELOPE_BYTES);
     head[0] = MAGIC;
@@ -124,10 +124,10 @@ fn put_head(kind: Kind, out: &mut [u8]) {
     head[8..].copy_from_slice(&sum.to_be_bytes());
 }
 
-/// Returns the length and checksum that the head of an envelope promises.
+/// Returns the payload length and checksum from an envelope's header.
 ///
 /// # Errors
-/// [`CodecError`] if the head is not one of this kind, of a newer format, or promises too much.
+/// [`CodecError`] if the header is of another kind or a newer format, or the length exceeds the limit.
 pub fn open_head(kind: Kind, head: &[u8; ENVELOPE_BYTES]) -> Result<usize, CodecError> {
     let [magic, code, v0, v1, l0, l1, l2, l3, ..] = *head;
     if magic != MAGIC || code != kind.code {
@@ -144,19 +144,19 @@ pub fn open_head(kind: Kind, head: &[u8; ENVELOPE_BYTES]) -> Result<usize, Codec
     Ok(size)
 }
 
-/// Returns whether the payload is the one that was sealed under this head.
+/// Verifies a payload against the checksum in its header.
 ///
 /// # Errors
-/// [`CodecError::Damaged`] if it is not.
+/// [`CodecError::Damaged`] if it does not match.
 pub fn open_body(kind: Kind, head: &[u8; ENVELOPE_BYTES], payload: &[u8]) -> Result<(), CodecError> {
     let expected = u32::from_be_bytes([head[8], head[9], head[10], head[11]]);
     if checksum(&head[..8], payload) == expected { Ok(()) } else { Err(CodecError::Damaged(kind.name)) }
 }
 
-/// Returns the payload of a whole envelope.
+/// Returns the payload of a complete envelope.
 ///
 /// # Errors
-/// [`CodecError`] if it is anything but one whole envelope of this kind.
+/// [`CodecError`] unless the bytes are exactly one intact envelope of this kind.
 pub fn open(kind: Kind, bytes: &[u8]) -> Result<&[u8], CodecError> {
     let head: &[u8; ENVELOPE_BYTES] = bytes.first_chunk().ok_or(CodecError::Damaged(kind.name))?;
     let size = open_head(kind, head)?;
@@ -188,7 +188,7 @@ mod tests {
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            // The version may fall to an older one; its checksum no longer fits then.
+            // A flip may lower the version to a known one, but then the checksum does not match.
             assert!(open(KIND, &flipped).is_err(), "bit {bit}");
         }
     }

@@ -5,13 +5,13 @@ use std::time::Duration;
 /// Largest frame on a control connection, in bytes.
 pub const FRAME_BYTES_MAX: usize = 8 << 20;
 
-/// Largest frame on a bulk connection, in bytes: a blob, or a piece of a snapshot.
+/// Largest frame on a bulk connection, in bytes: a blob, or a chunk of a snapshot.
 pub const BULK_FRAME_BYTES_MAX: usize = 20 << 20;
 
-/// Largest frame before the peer has said who it is, in bytes.
+/// Largest frame before the peer has identified itself, in bytes.
 pub const HELLO_BYTES_MAX: usize = 4 << 10;
 
-/// Requests of one connection that are worked on at the same time.
+/// Requests of one connection that are handled concurrently.
 pub const REQUESTS_PER_CONNECTION_MAX: usize = 4_096;
 
 /// Bytes of requests in progress on one connection: the largest frame plus headroom. Further requests stay in the
@@ -33,7 +33,7 @@ pub const QUESTION_STALLED_MAX: Duration = Duration::from_secs(10);
 /// Connections of clients that one node serves: half of 10,000 members, and a content connection from each of them.
 pub const CLIENTS_MAX: usize = 16_384;
 
-/// Connections that one node accepts: clients take none of the last ones, so that the nodes can always speak.
+/// Connections that one node accepts. The last ones are reserved for nodes, so that clients cannot lock them out.
 pub const CONNECTIONS_MAX: usize = CLIENTS_MAX + 2_048;
 
 /// Connections that wait to be accepted. The members of a lost voter all reconnect at once. The kernel lowers it to
@@ -43,7 +43,7 @@ pub(crate) const ACCEPT_BACKLOG: i32 = 8_192;
 /// Frames that wait to be written on one connection.
 pub const FRAMES_WAITING_MAX: usize = 1_024;
 
-/// The same in bytes: one of the largest, and what else is on its way. A peer that reads slowly, or not at all, costs no more.
+/// The same in bytes: the largest frame plus headroom. It bounds the memory that a slow or stalled reader can take.
 pub const FRAMES_WAITING_BYTES_MAX: usize = 32 << 20;
 
 /// Concurrent content requests per connection, each with a response of up to one frame. Enough to saturate a link;
@@ -59,7 +59,7 @@ pub(crate) const CLIENT_READ_WAITS_MAX: Duration = Duration::from_secs(2);
 /// The retry hint of a refused request, in milliseconds. An unused connection has become replaceable by then.
 pub(crate) const BUSY_RETRY_MS: u32 = 1_000;
 
-/// A new connection to a peer is given up after this.
+/// Timeout of a new connection to a peer.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a new connection waits for DNS before it uses a name's last known address. An election may be waiting.
@@ -94,7 +94,7 @@ pub const SILENT_AFTER: Duration = Duration::from_millis(700);
 /// request.
 pub const SENT_AT_LEAST_PER_MILLI: u64 = 125;
 
-/// The other side has this long to say who it is.
+/// Timeout of the handshake, in which the other side identifies itself.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Certificates are valid from this long before they are issued, which tolerates a clock in the wrong time zone.

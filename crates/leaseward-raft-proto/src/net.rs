@@ -71,7 +71,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 #[doc(hidden)]
 pub use BytesReceived as BytesHeard;
 
-/// Returns whether an address is one of this machine: then it can be listened on.
+/// Returns whether an address belongs to this machine, so that it can be bound.
 #[must_use]
 pub fn is_here(address: &str) -> bool {
     let ip: Option<IpAddr> = match address.parse::<SocketAddr>() {

@@ -8,51 +8,51 @@
 /// A rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rule {
-    /// A holder counts from the sending of what was answered.
+    /// A holder counts its TTL from when it sent the renewal that was acknowledged.
     R1,
-    /// A holder keeps back what the rates of two clocks may differ by.
+    /// A holder subtracts a margin for the difference between the rates of two clocks.
     R1Margin,
     /// A holder counts by the fastest of its clocks.
     R1Clock,
-    /// A renewal is answered after a confirmation round that started after it arrived.
+    /// A renewal is acknowledged after a confirmation round that started after it arrived.
     R2,
-    /// It is answered only once all is applied that the leader's log held when it began to lead.
+    /// A leader acknowledges renewals only after it has applied the log that it inherited.
     R2Applied,
-    /// A renewal gives a whole time to live.
+    /// A renewal grants a full TTL.
     R3,
-    /// A new reign forgets the deadlines of the one before.
+    /// A new leadership discards the deadlines of the previous one.
     R4,
-    /// A new reign counts from the newest word that its voters gave to an earlier leader.
+    /// A new leader counts from its voters' last acknowledgement to an earlier leader.
     R4Word,
-    /// A confirmation round names the sessions that it renews, and its voters remember them.
+    /// A confirmation round lists the sessions that it renews, and its voters record them.
     R4Names,
-    /// That word says nothing of sessions that were opened in the reign itself.
+    /// Those acknowledgement times do not apply to sessions that were opened in the leader's own term.
     R4Own,
-    /// A new reign listens for half a time to live before it ends anybody.
+    /// A new leader waits for half a TTL before it expires any session.
     R4Listen,
-    /// A session is marked before its end is proposed, and never answered again.
+    /// A session is marked as closing before its end is proposed, and is never renewed again.
     R5,
-    /// Whether a session lives is looked up while its mark cannot be taken away.
+    /// A renewal reads the state under the lock that protects the closing marks.
     R5Seen,
-    /// A leader that was deaf shifts its deadlines.
+    /// After a stall, a leader extends its deadlines.
     R6,
-    /// A read is answered after a confirmation round that started after it arrived.
+    /// A read is served after a confirmation round that started after it arrived.
     Read,
-    /// Whoever knows nothing of its orders and config yet is told what is so now, and not what a node that is behind believes.
+    /// An agent's first poll for its orders and config is linearizable, so a lagging node cannot return old ones.
     View,
-    /// A node that was started again takes part only once the others have said what they remember of it.
+    /// A restarted node participates only after its peers have reported the index that it had acknowledged.
     Recall,
-    /// The stored state is used only if the log can take it on from there, and no snapshot is newer.
+    /// The stored state is used only if the log continues from it, and no snapshot is newer.
     Stored,
-    /// How long answers are kept depends on nobody's wall clock.
+    /// Stored replies expire by cluster time, not by any wall clock.
     ClusterTime,
-    /// A leader that no quorum confirms for an election timeout says so to whoever waits for its word.
+    /// A leader that no quorum confirms for an election timeout fails the proposals that wait for it.
     Unconfirmed,
-    /// A later leader's vote is noted before the core knows of it.
+    /// A later leader's vote is recorded before the core knows of it.
     Successor,
-    /// A node hears that it has no vote only once that is committed.
+    /// A node receives the entry that removes its vote only once that entry is committed.
     HeldBack,
-    /// An upgrade is finished only once every node can read what comes with it.
+    /// An upgrade is finished only once every node can read the new feature level.
     Upgrade,
     /// A log entry is verified whenever it is read from disk.
     Checksum,

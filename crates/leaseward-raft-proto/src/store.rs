@@ -28,30 +28,30 @@ pub struct AppliedTo {
 /// A changed record: its new content, or `None` if it is gone.
 pub type Change = (RecordKey, Option<Record>);
 
-/// The store cannot be used; throw it away and rebuild it.
+/// The store cannot be used, and must be discarded and rebuilt.
 #[derive(Debug, thiserror::Error)]
 #[error("the state store is unusable: {0}")]
 pub struct Unusable(pub String);
 
-/// A place for the materialised state.
+/// Storage for the applied state.
 pub trait StateStore: Send + 'static {
-    /// Returns what was written last, if anything.
+    /// Returns the stored state, if there is one.
     ///
     /// # Errors
-    /// [`Unusable`] if it is not whole.
+    /// [`Unusable`] if it is incomplete or corrupt.
     #[allow(clippy::type_complexity, reason = "a pair of a marker and the records under it")]
     fn load(&mut self) -> Result<Option<(AppliedTo, Vec<(RecordKey, Record)>)>, Unusable>;
 
-    /// Writes changes and how far they bring it, all or none.
+    /// Atomically writes changes, together with the log position that they lead to.
     ///
     /// # Errors
-    /// [`Unusable`]; what is written is unknown then.
+    /// [`Unusable`]; the store's content is then unknown.
     fn write(&mut self, changes: &[Change], applied: &AppliedTo) -> Result<(), Unusable>;
 
     /// Replaces everything.
     ///
     /// # Errors
-    /// [`Unusable`]; what is written is unknown then.
+    /// [`Unusable`]; the store's content is then unknown.
     fn replace(&mut self, records: &[(RecordKey, Record)], applied: &AppliedTo) -> Result<(), Unusable>;
 
     /// As [`StateStore::write`], for more changes than should be in memory at once.
@@ -70,14 +70,14 @@ pub trait StateStore: Send + 'static {
         self.replace(&records.collect::<Vec<_>>(), applied)
     }
 
-    /// Makes everything written so far durable. Takes a while.
+    /// Makes everything written so far durable. This can be slow.
     ///
     /// # Errors
     /// [`Unusable`]; what is durable is unknown then.
     fn make_durable(&mut self) -> Result<(), Unusable>;
 }
 
-/// Writes that a store in memory may lose with the power: what is older has come to the device by itself.
+/// The most writes that the in-memory store may lose in a power failure. Older ones count as written back.
 const UNSYNCED_WRITES_MAX: usize = 1_024;
 
 /// A store in memory. Clones share it, so that it outlives a simulated restart.
@@ -87,13 +87,13 @@ pub struct MemoryStore(Arc<Mutex<Memory>>);
 #[derive(Debug, Default)]
 struct Memory {
     now: StoreContents,
-    /// What is there after any loss of power.
+    /// The contents that survive any power failure.
     durable: StoreContents,
-    /// What was written since, oldest first.
+    /// The later writes, oldest first.
     since: VecDeque<(Vec<Change>, AppliedTo)>,
 }
 
-/// All that a store holds at a moment.
+/// The contents of a store at one moment.
 #[derive(Debug, Clone, Default)]
 struct StoreContents {
     applied: Option<AppliedTo>,
@@ -117,14 +117,14 @@ impl MemoryStore {
         Self(Arc::new(Mutex::new(Memory { durable: now.clone(), now, since: VecDeque::new() })))
     }
 
-    /// Returns a copy of all that it holds, for a simulated disk that goes back in time.
+    /// Returns a copy of the contents, to simulate a disk rollback.
     #[must_use]
     pub fn copy(&self) -> Self {
         Self::holding(self.0.lock().expect("lock is not poisoned").now.clone())
     }
 
-    /// Returns what a machine finds that boots again after the power failed now: the store as it was at a moment since it was made
-    /// durable last, or, each fourth time, nothing that can be used.
+    /// Returns the store as a reboot after a power failure would find it: as it was at some point since it was last
+    /// made durable or, one time in four, unusable.
     #[must_use]
     pub fn after_power_cut(&self, seed: u64) -> Self {
         let mut random = SmallRng::seed_from_u64(seed);

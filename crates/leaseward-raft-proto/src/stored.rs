@@ -34,7 +34,7 @@ pub struct Vote {
     pub committed: bool,
 }
 
-/// Who votes and who learns.
+/// The voters and the learners.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Membership {
     /// The sets of voters; two while a change is under way.
@@ -48,20 +48,20 @@ pub struct Membership {
 pub struct StoredMembership {
     /// The entry that made it, if any.
     pub at: Option<LogPosition>,
-    /// Who votes and who learns.
+    /// The voters and the learners.
     pub membership: Membership,
 }
 
 /// An entry of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Where it stands.
+    /// Its position in the log.
     pub position: LogPosition,
-    /// What it says.
+    /// Its content.
     pub payload: Payload,
 }
 
-/// What an entry says. Grows at the end only.
+/// The content of an entry. New variants go at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Payload {
     /// A new leader's first entry.

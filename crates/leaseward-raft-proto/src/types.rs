@@ -13,21 +13,21 @@ pub use self::type_config::{Metrics, Raft, Runtime, TypeConfig};
 #[doc(hidden)]
 pub use self::{BatchReplies as Answers, VotingEligibility as Standing};
 
-/// A node: the index of a committed entry, fresh for each data directory, never used again.
+/// A node ID: the index of a committed entry. Each data directory gets a new one, and none is reused.
 pub type NodeId = u64;
 
 /// A node's membership record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInfo {
-    /// What people call it. A replacement may have the name of the node it replaces.
+    /// The node's name. A replacement may have the name of the node that it replaces.
     pub name: String,
-    /// Where peers and clients of the framed protocol reach it.
+    /// The address of its peer port, for nodes and clients.
     pub peer_address: String,
-    /// Where its HTTP API is.
+    /// The address of its HTTP API.
     pub api_address: String,
     /// Whether it may vote.
     pub standing: VotingEligibility,
-    /// The node whose place it takes then.
+    /// The node that it is to replace.
     pub replaces: Option<NodeId>,
 }
 
@@ -46,7 +46,7 @@ pub enum VotingEligibility {
 /// The commands of one log entry. Each is one revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Batch {
-    /// The proposer's wall clock, for people.
+    /// The proposer's wall clock, for timestamps.
     pub at: UnixMillis,
     /// The proposer's cluster time (`cluster_time.rs`).
     pub elapsed: ClusterMillis,
@@ -61,10 +61,10 @@ pub struct BatchReplies {
     pub replies: Vec<(Revision, Reply)>,
 }
 
-/// A whole snapshot on disk.
+/// A complete snapshot on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotFile {
-    /// Where it is.
+    /// Its path.
     pub path: PathBuf,
     /// Its size in bytes.
     pub size: u64,

@@ -10,13 +10,14 @@ pub use leaseward_raft_proto::limits::*;
 /// Size of a log segment, in bytes. Zero-filled beforehand, so that a commit touches no metadata.
 pub const SEGMENT_BYTES: u64 = 16 << 20;
 
-/// Largest record of the log, in bytes: it must fit a segment with room to spare.
+/// Largest record of the log, in bytes. It must fit well within a segment.
 pub const RECORD_BYTES_MAX: usize = 8 << 20;
 
 /// Encoded entries kept in memory for followers that are a little behind, in bytes.
 pub const ENTRY_CACHE_BYTES: usize = 8 << 20;
 
-/// Entries sent to a follower at once, in bytes, or one that is larger: a slow link must not hold back the heartbeat behind it for long.
+/// Bytes of entries in one append, unless a single entry is larger. On a slow link, a larger append would delay the
+/// heartbeat behind it.
 pub const APPEND_BYTES_MAX: usize = 256 << 10;
 
 /// Timeout of an append, long enough for the largest entry on the slowest link.
@@ -34,7 +35,7 @@ pub const COMMAND_BYTES_MAX: usize = 1 << 20;
 /// The same for a command of the key-value store: the largest request, and the names of its fields.
 pub(crate) const KEY_COMMAND_BYTES_MAX: usize = leaseward_state::internal::kv::REQUEST_BYTES_MAX + (256 << 10);
 
-/// Commands that wait for their turn on a leader. Beyond it, callers are told to slow down.
+/// Commands that may be queued on a leader. Beyond it, proposals are refused as overload.
 pub const PROPOSALS_WAITING_MAX: usize = 65_536;
 
 /// Queue length below which proposals are never refused for having waited: the leader handles this many promptly.
@@ -63,13 +64,13 @@ pub(crate) const BATCH_LINGER: Duration = Duration::from_millis(2);
 /// depend on the new leader's entries.
 pub const DEPOSED_ANSWERS_WITHIN: Duration = Duration::from_secs(1);
 
-/// A piece of a snapshot on its way, in bytes.
+/// Size of one chunk of a snapshot transfer, in bytes.
 pub const SNAPSHOT_PIECE_BYTES: usize = 1 << 20;
 
 /// A snapshot is synced after each this many bytes. One large sync would hold up those of the log.
 pub(crate) const SNAPSHOT_SYNC_BYTES: usize = 8 << 20;
 
-/// Bytes of a snapshot that the slowest node installs in a second. A sender that gives up sends it all again.
+/// Bytes of a snapshot that the slowest node installs in a second. A sender that times out resends the whole snapshot.
 pub(crate) const SNAPSHOT_INSTALL_BYTES_PER_SECOND: u64 = 1 << 20;
 
 /// Renewals that wait for one confirmation round.
@@ -83,7 +84,7 @@ pub const WORDS_NAMED_MAX: usize = 16_384;
 /// sessions.
 pub const RENEWED_NAMED_MAX: usize = 4_096;
 
-/// A confirmation round without an answer of a quorum is given up after this.
+/// Timeout of a confirmation round.
 pub const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// After this much silence (six missed pings), another process may take over a node's ID.
@@ -107,12 +108,12 @@ pub const PLAINTEXT_LISTED_FOR: Duration = Duration::from_secs(5);
 /// The longest interval between plaintext health checks or scrapes that a node recognizes as periodic.
 pub const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(300);
 
-/// Free space below which no proposals are taken, in bytes: enough for four segments, so that the log can always
-/// write what a quorum already agreed on.
+/// Free space below which proposals are refused, in bytes: enough for four segments, so that the log can always write
+/// the entries that a quorum has already committed.
 pub const FREE_BYTES_MIN: u64 = 4 * SEGMENT_BYTES;
 
-/// Log bytes after which a snapshot is made, and half of what the last one had if that is more. A node that is started again may have
-/// to apply all of them: eighty thousand small commands, two seconds of a processor.
+/// Log bytes that trigger a snapshot; half the size of the last snapshot applies if that is more. A restarted node may
+/// have to replay all of them: 80,000 small commands, or two seconds of CPU time.
 pub const SNAPSHOT_AFTER_BYTES: u64 = 16 << 20;
 
 /// Entries in one append.
@@ -153,8 +154,8 @@ pub(crate) const STORE_DELAY_MAX: Duration = Duration::from_secs(60);
 /// How often the planners see a state in which only leases, sessions and keys have changed.
 pub(crate) const LEASE_CHANGES_EACH: Duration = Duration::from_millis(100);
 
-/// Records in one batch of sled. It keeps every
-/// page that a batch replaces until the batch ends, one for each record: ten kilobytes each, so five megabytes.
+/// Records in one sled batch. sled retains every page that a batch replaces until the batch ends: one page of 10 KB for
+/// each record, so 5 MB in all.
 pub const STORE_BATCH_RECORDS: usize = 512;
 
 /// A batch of sled also ends after this many bytes.
@@ -163,21 +164,21 @@ pub(crate) const STORE_BATCH_BYTES: usize = 4 << 20;
 /// Changed records whose keys are tracked for the next write. Beyond it, the writer compares the two states.
 pub const STORE_BACKLOG_RECORDS_MAX: usize = 16_384;
 
-/// sled's cache of pages, in bytes as they are on disk; in memory they are a few times larger. The store is read when a node
-/// starts, and then written only: what is written to lately is enough.
+/// Size of sled's page cache, in on-disk bytes; in memory the pages are a few times larger. The store is read only at
+/// startup, so the cache needs to hold only the recently written pages.
 pub const SLED_CACHE_BYTES: u64 = 8 << 20;
 
 /// Largest value in sled, in bytes. Larger ones leak space there.
 pub const SLED_VALUE_BYTES_MAX: usize = 32 << 10;
 
-/// A store that was just closed in this process may hold its lock for a moment; it is tried again for so long.
+/// How long opening a store is retried. A store that this process has just closed may still hold its lock.
 pub const SLED_LOCK_WITHIN: Duration = Duration::from_secs(5);
 
-/// From one such try to the next.
+/// The interval between those attempts.
 pub const SLED_LOCK_RETRY: Duration = Duration::from_millis(5);
 
-/// Largest encoded record of the state, in bytes: a lease with all its waiters, and as many notes of each as there may be, one letter long.
-/// What a snapshot holds must be readable, whatever was committed.
+/// Largest encoded record of the state, in bytes: a lease with the most waiters, each with the most metadata, in
+/// one-letter entries. Any state that can be committed must be readable from a snapshot.
 pub const STATE_RECORD_BYTES_MAX: usize = 64 << 20;
 
 /// A leader that was not scheduled for longer than this has stalled, and extends its deadlines (rule R6).

@@ -247,14 +247,14 @@ impl Replica {
         self.parts.health.is_disk_full()
     }
 
-    /// Says for how long this node's disk has been stalled, if it is.
+    /// Describes for how long this node's disk has been stalled, if it is.
     #[doc(hidden)]
     #[must_use]
     pub fn stalled_disk(&self) -> Option<String> {
         self.parts.health.stalled_disk()
     }
 
-    /// Says how this node's disk is slow or stalled, if it is.
+    /// Describes how this node's disk is slow or stalled, if it is.
     #[doc(hidden)]
     #[must_use]
     pub fn slow_disk(&self) -> Option<String> {

@@ -36,7 +36,7 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// For machines next to each other, with quick disks.
+    /// For adjacent machines with fast disks.
     #[must_use]
     pub fn fast() -> Self {
         Self {
@@ -57,7 +57,7 @@ impl Timing {
     }
 }
 
-/// Called once if this node can no longer be trusted with its data or its core is gone.
+/// Called once if this node's data can no longer be trusted, or its core has failed.
 pub type Fatal = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// The settings of a replica.
@@ -85,9 +85,9 @@ pub struct Settings {
     pub segment_bytes: u64,
     /// Log bytes that trigger a snapshot. Half the size of the last snapshot applies if that is more.
     pub snapshot_after_bytes: u64,
-    /// Log bytes kept behind a snapshot, for followers that were away briefly. Less: they need the whole snapshot.
+    /// Log bytes kept behind a snapshot, for followers that were away briefly. Those further behind need a snapshot.
     pub log_bytes_kept: u64,
-    /// Free space below which no proposals are taken, in bytes.
+    /// Free space below which proposals are refused, in bytes.
     pub free_bytes_min: u64,
     /// The feature level that this node advertises. A value below the build's own keeps the cluster at that level,
     /// so that a downgrade stays possible.

@@ -49,7 +49,7 @@ impl Node {
         TcpStream::connect(self.address).await.expect("it listens")
     }
 
-    /// Sends bytes as the first frame, and expects to be cut off without a word.
+    /// Sends bytes as the first frame, and expects to be disconnected without a response.
     async fn is_cut_off(&self, what: &str, bytes: &[u8]) {
         let mut stream = self.connect().await;
         stream.write_all(bytes).await.ok();
@@ -91,7 +91,7 @@ impl Node {
 
 async fn ends(stream: &mut TcpStream, what: &str) {
     let mut rest = Vec::new();
-    // Cut off with an end or with a reset, if it had more of ours to read.
+    // The connection is closed, or reset if the node had unread bytes.
     timeout(PATIENCE, stream.read_to_end(&mut rest)).await.unwrap_or_else(|_| panic!("{what}: still open")).ok();
     assert!(rest.is_empty(), "{what}: it said {rest:?}");
 }
@@ -107,7 +107,7 @@ async fn first_frames_that_are_none_are_cut_off() {
     for at in 0..hello.len() {
         let mut flipped = hello.clone();
         flipped[at] ^= 0x80;
-        // A length that grew makes it wait for more: that ends with the hello's time, below.
+        // A larger length makes the node wait for more bytes, until the handshake times out (tested below).
         if !(4..8).contains(&at) {
             node.is_cut_off(&format!("byte {at} flipped"), &flipped).await;
         }
@@ -132,18 +132,19 @@ async fn whoever_means_somebody_else_is_told_so() {
     assert_eq!(node.refusal(&Hello { purpose: Purpose::Control, ..hello.clone() }).await, "LW0701");
     assert_eq!(node.refusal(&Hello { purpose: Purpose::Bulk, ..hello.clone() }).await, "LW0701");
     assert_eq!(node.refusal(&as_node(node.replica.node())).await, "LW0603");
-    // A node that has the address of one that it replaced hears itself: nobody claims anything.
+    // A node that has the address of the one that it replaced connects to itself. That is not a clone.
     let mut stream = node.connect().await;
     frame::write(&mut stream, frame::HELLO, &hello).await.expect("sent");
     let welcome: Welcome = frame::read(&mut stream, frame::HELLO).await.expect("answered");
     let Welcome::Welcome { instance, .. } = welcome else { panic!("{welcome:?}") };
     assert_eq!(node.refusal(&Hello { instance, ..as_node(node.replica.node()) }).await, "LW0501");
-    // Two processes that say that they are the same node: the second one is a clone.
+    // Two processes claim the same node ID: the second one is a clone.
     let mut first = node.connect().await;
     frame::write(&mut first, frame::HELLO, &as_node(77)).await.expect("sent");
     let welcome: Welcome = frame::read(&mut first, frame::HELLO).await.expect("answered");
     assert!(matches!(welcome, Welcome::Welcome { .. }));
-    // An open connection proves no life: the second one waits until the first one is heard, for longer than a word takes.
+    // An open connection does not prove that the first process is alive. The second one retries until the first has
+    // sent messages for longer than one can be in flight.
     let second = Hello { instance: 10, ..as_node(77) };
     let began = Instant::now();
     while node.refusal(&second).await != "LW0603" {

@@ -68,7 +68,7 @@ fn check<T: Serialize + DeserializeOwned + PartialEq + Debug>(file: &str, values
     compare(file, &lines);
 }
 
-/// As [`check`], for an enum: each variant stands at its place, and each has a sample.
+/// As [`check`], for an enum: each variant keeps its position, and each has a sample.
 macro_rules! check_enum {
     ($file:literal, $values:expr, $type:ty: $($variant:pat),+ $(,)?) => {{
         let values: Vec<$type> = $values;

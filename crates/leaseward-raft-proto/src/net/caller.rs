@@ -18,9 +18,9 @@ const HANDSHAKE: u8 = 0x16;
 /// The other side of a connection.
 #[derive(Debug)]
 pub struct Caller {
-    /// Where it is.
+    /// The caller's address.
     pub origin: Origin,
-    /// What it presented.
+    /// The credential that the caller presented.
     pub credential: Credential,
 }
 
@@ -35,14 +35,14 @@ pub enum Credential {
     Machine(Box<Certificate>),
     /// An access token, over TLS. It may be invalid.
     Program(Bearer),
-    /// Something that cannot be accepted.
+    /// A credential that cannot be accepted.
     Invalid(TlsError),
 }
 
 /// Returns whether the caller starts a TLS handshake. Waits for its first byte, and does not consume it.
 ///
 /// # Errors
-/// Those of the stream.
+/// An I/O error on the stream.
 pub async fn starts_handshake(stream: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
     Ok(stream.peek(&mut first).await? == 1 && first[0] == HANDSHAKE)

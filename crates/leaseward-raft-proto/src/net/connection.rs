@@ -93,10 +93,10 @@ impl Drop for Shared {
 }
 
 impl Connection {
-    /// Connects, and says who we are.
+    /// Connects, and performs the handshake.
     ///
     /// # Errors
-    /// [`CallError`] if nobody answers there or we are refused.
+    /// [`CallError`] if the node is unreachable or refuses the connection.
     pub async fn open(transport: Transport, address: &str, hello: &Hello) -> Result<Self, CallError> {
         Self::open_with(&transport.into(), address, hello).await
     }
@@ -152,7 +152,7 @@ impl Connection {
                 }
             }
             close_reader.send_replace(true);
-            // Everybody who still waits learns that no answer will come.
+            // Dropping the senders fails all pending requests.
             pending.lock().expect("lock is not poisoned").take();
         });
         let (pending, close_writer) = (Arc::clone(&waiting), close.clone());
@@ -202,7 +202,7 @@ impl Connection {
         Arc::ptr_eq(&self.shared, &other.shared)
     }
 
-    /// Tells those who share the connection that its owner has left it. Requests in progress continue.
+    /// Tells the users of the connection that its owner has abandoned it. Requests in progress continue.
     pub fn retire(&self) {
         self.shared.retired.send_replace(true);
     }
@@ -212,7 +212,7 @@ impl Connection {
         self.shared.retired.subscribe().wait_for(|retired| *retired).await.ok();
     }
 
-    /// Returns which run of its process it is.
+    /// Returns the random ID of the process on the other side.
     #[must_use]
     pub fn instance(&self) -> u128 {
         self.shared.instance
@@ -224,17 +224,17 @@ impl Connection {
         self.shared.cluster
     }
 
-    /// Returns how many bytes came in so far, for whichever question.
+    /// Returns the number of bytes received so far, for all requests together.
     #[must_use]
     pub fn bytes_heard(&self) -> u64 {
         self.shared.heard.bytes()
     }
 
-    /// Returns the answer. Dropping the future forgets the question; it may still be heard. A request that an
-    /// overloaded node refuses is repeated after the delay that the node names.
+    /// Sends a request and returns the response. Dropping the future abandons the request, which the node may still
+    /// receive. A request that an overloaded node refuses is repeated after the delay that the node names.
     ///
     /// # Errors
-    /// [`CallError::Broken`] or [`CallError::Timeout`]; whether the question was heard is unknown then.
+    /// [`CallError::Broken`] or [`CallError::Timeout`]. The node may have received the request.
     pub async fn call(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse, CallError> {
         retry_while_busy(within, |left| async move {
             let (id, bytes) = self.question(ask)?;
@@ -243,8 +243,8 @@ impl Connection {
         .await
     }
 
-    /// As [`Connection::call`], and gives up sooner if the other side is silent: if it says nothing at all for about a
-    /// second. Not for questions that wait there, which would be asked about again and again.
+    /// As [`Connection::call`], but fails early if the other side sends nothing at all for about a second. Do not use
+    /// it for long polls, which would cause constant pings.
     ///
     /// # Errors
     /// As [`Connection::call`], and [`CallError::Silent`].
@@ -255,7 +255,7 @@ impl Connection {
     async fn call_heard_once(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse, CallError> {
         let (id, bytes) = self.question(ask)?;
         let sent = bytes.len();
-        // Any word will do.
+        // The ping's result does not matter: any received byte shows that the peer is alive.
         let word = |patience| async move { drop(self.call(&RpcRequest::Ping, patience).await) };
         tokio::select! {
             biased;
@@ -277,7 +277,7 @@ impl Connection {
             let Some(waiting) = waiting.as_mut() else { return Err(closed()) };
             waiting.insert(id, send);
         }
-        // Forgets the question also when this future is dropped.
+        // Removes the pending request even if this future is dropped.
         let _forget = PendingRequestGuard { waiting: &self.shared.waiting, id };
         let exchange = async {
             self.shared.frames.send(bytes).await.map_err(|_| closed())?;
@@ -292,7 +292,7 @@ impl Connection {
         *self.shared.closed.borrow()
     }
 
-    /// Closes it: everybody who waits learns that no answer will come.
+    /// Closes the connection, and fails all pending requests.
     pub fn close(&self) {
         for task in &self.shared.tasks {
             task.abort();
@@ -364,10 +364,10 @@ impl ConnectionGroup {
     }
 }
 
-/// The number of a question whose answer nobody waits for; the others begin at one.
+/// The ID of a request whose response is ignored. Other IDs start at one.
 const NOBODY_WAITS: u64 = 0;
 
-/// Says again and again that this node lives.
+/// Sends periodic pings, which show the peer that this process is alive.
 async fn speak(frames: Outbox, kind: crate::codec::Kind) {
     let word = frame::bytes(kind, &(NOBODY_WAITS, RpcRequest::Ping)).expect("a ping fits in a frame");
     let mut each = interval(SPEAK_EACH);

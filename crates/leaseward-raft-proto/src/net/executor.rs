@@ -34,7 +34,7 @@ impl Executor {
         start()
     }
 
-    /// Returns at once, unless this is a simulated host whose general workers are stuck. Their tasks begin with it.
+    /// Returns at once, unless this is a simulated host whose general workers are stuck. Their tasks await it first.
     pub async fn scheduled() {
         #[cfg(feature = "simulation")]
         if let Some(workers) = crate::runtime::simulation::host().map(|host| host.workers_run()) {

@@ -35,7 +35,7 @@ pub enum FrameError {
     /// The bytes are not a frame.
     #[error(transparent)]
     Codec(#[from] CodecError),
-    /// They are an answer of an HTTP server, as the API is one.
+    /// The bytes are an HTTP response: the address is probably that of the API.
     #[error("the other end is an HTTP server: use the node's `node.peer_listen` address, not its API address")]
     Http,
 }
@@ -53,11 +53,11 @@ impl FrameError {
     }
 }
 
-/// What a frame says before its payload.
+/// A frame's header.
 #[derive(Debug)]
 pub struct Head {
     bytes: [u8; ENVELOPE_BYTES],
-    /// Bytes that follow: within the kind's bound.
+    /// The payload length in bytes, already checked against the kind's limit.
     pub size: usize,
 }
 
@@ -70,7 +70,7 @@ pub async fn read<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin), ki
     body(stream, kind, head, None).await
 }
 
-/// Reads the beginning of a frame, and nothing of its payload. Not cancel safe.
+/// Reads the header of a frame, and none of its payload. Not cancel safe.
 ///
 /// # Errors
 /// As [`read`].
@@ -80,15 +80,15 @@ pub async fn head(stream: &mut (impl AsyncRead + Unpin), kind: Kind) -> Result<H
     if bytes.starts_with(b"HTTP/") {
         return Err(FrameError::Http);
     }
-    // The promised length is checked before anything is allocated for it.
+    // The declared length is checked before anything is allocated for it.
     let size = codec::open_head(kind, &bytes)?;
     Ok(Head { bytes, size })
 }
 
-/// Reads what follows. Not cancel safe.
+/// Reads the payload that follows the header. Not cancel safe.
 ///
 /// # Errors
-/// As [`read`]; also if nothing comes for longer than `patience`.
+/// As [`read`]; also if no byte arrives for longer than `patience`.
 pub async fn body<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
     kind: Kind,

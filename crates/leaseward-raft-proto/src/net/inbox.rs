@@ -35,7 +35,7 @@ impl Default for ClientBudget {
 }
 
 impl ClientBudget {
-    /// Returns the room of so many clients.
+    /// Returns a budget that admits this many clients.
     pub(crate) fn of(clients: usize) -> Self {
         Self {
             seats: Arc::new(Semaphore::new(clients)),
@@ -46,22 +46,22 @@ impl ClientBudget {
         }
     }
 
-    /// Returns the place of one more client, until it is dropped; `None` if there are too many.
+    /// Returns a permit for one more client, or `None` if there are too many.
     pub(crate) fn seat(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.seats).try_acquire_owned().ok()
     }
 
-    /// Waits for the place of one more client.
+    /// Waits for a permit for one more client.
     pub(crate) async fn next_seat(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.seats).acquire_owned().await.ok()
     }
 }
 
-/// The room of one connection.
+/// The request budget of one connection.
 #[derive(Debug)]
 pub(crate) struct Inbox {
     own: Arc<Semaphore>,
-    /// None for a node's.
+    /// `None` for a node's connection.
     common: Option<ClientBudget>,
 }
 
@@ -73,20 +73,20 @@ pub(crate) struct RequestPermit {
 }
 
 impl Inbox {
-    /// Returns the room of a client's connection.
+    /// Returns the budget of a client's connection.
     pub(crate) fn of_client(common: ClientBudget) -> Self {
         Self { common: Some(common), ..Self::of_node() }
     }
 
-    /// Returns the room of a node's connection.
+    /// Returns the budget of a node's connection.
     pub(crate) fn of_node() -> Self {
         Self { own: Arc::new(Semaphore::new(QUESTIONS_BYTES_MAX)), common: None }
     }
 
-    /// Waits for room for a question of so many bytes. One that is larger than all the room goes alone.
+    /// Waits until the budget admits a request of this size. A request larger than the whole budget runs alone.
     pub(crate) async fn room(&self, bytes: usize) -> RequestPermit {
         let own = take(&self.own, bytes, QUESTIONS_BYTES_MAX).await;
-        // Last, so that nobody who has room of all waits for its own.
+        // Take the shared budget last, so that no connection holds it while waiting for its own.
         let common = match &self.common {
             Some(common) if bytes <= SMALL_QUESTION_BYTES_MAX => {
                 Some(take(&common.small, bytes, CLIENTS_SMALL_QUESTIONS_BYTES_MAX).await)
@@ -97,7 +97,7 @@ impl Inbox {
         RequestPermit { _own: own, _common: common }
     }
 
-    /// Returns after which silence within a question its sender is cut off.
+    /// Returns for how long a sender may stall within a request before it is disconnected.
     pub(crate) fn patience(&self) -> Option<Duration> {
         self.common.is_some().then_some(QUESTION_STALLED_MAX)
     }
@@ -116,7 +116,7 @@ mod tests {
 
     const LARGE: usize = 4 << 20;
 
-    /// Returns all the room that there is for questions of one size.
+    /// Takes the whole budget with requests of one size.
     fn fill(inbox: &Inbox, bytes: usize) -> Vec<RequestPermit> {
         std::iter::from_fn(|| inbox.room(bytes).now_or_never()).collect()
     }
@@ -128,7 +128,7 @@ mod tests {
         let mut held = vec![fill(&first, LARGE)];
         assert_eq!(held[0].len(), QUESTIONS_BYTES_MAX / LARGE);
         assert!(first.room(1).now_or_never().is_none(), "its own room is taken, whatever it asks");
-        // More of them than should find room.
+        // More clients than the shared budget admits.
         held.extend((0..4).map(|_| fill(&Inbox::of_client(common.clone()), LARGE)));
         assert_eq!(held.iter().map(Vec::len).sum::<usize>(), CLIENTS_LARGE_QUESTIONS_BYTES_MAX / LARGE);
         let late = Inbox::of_client(common.clone());
@@ -136,7 +136,7 @@ mod tests {
         assert_eq!(fill(&Inbox::of_node(), LARGE).len(), QUESTIONS_BYTES_MAX / LARGE, "a node waits for clients");
         held.swap_remove(0);
         assert!(late.room(LARGE).now_or_never().is_some(), "room comes back");
-        // One that is larger than all of it goes alone, and not never.
+        // A request larger than the whole budget runs alone, and does not wait forever.
         drop(held);
         assert!(late.room(QUESTIONS_BYTES_MAX + 1).now_or_never().is_some());
     }
@@ -144,7 +144,7 @@ mod tests {
     #[test]
     fn small_questions_of_all_clients_have_a_bound_too() {
         let common = ClientBudget::default();
-        // More of them than should find room.
+        // More clients than the shared budget admits.
         let of_each = |_| fill(&Inbox::of_client(common.clone()), SMALL_QUESTION_BYTES_MAX);
         let held: Vec<_> = (0..4).flat_map(of_each).collect();
         assert_eq!(held.len(), CLIENTS_SMALL_QUESTIONS_BYTES_MAX / SMALL_QUESTION_BYTES_MAX);

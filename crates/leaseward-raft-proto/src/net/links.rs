@@ -65,7 +65,7 @@ struct Slot {
 }
 
 impl Links {
-    /// Returns no connections yet.
+    /// Returns an empty pool.
     #[must_use]
     pub fn new(transport: Transport, cluster: u128, node: NodeId, instance: u128) -> Self {
         Self::with(transport.into(), cluster, node, instance)
@@ -122,7 +122,7 @@ impl Links {
     /// Returns the connection to a node, opened if need be.
     ///
     /// # Errors
-    /// [`CallError`] if nobody answers there, we are refused, or another node answers.
+    /// [`CallError`] if the node is unreachable, refuses the connection, or another node responds at the address.
     pub async fn connection(&self, node: NodeId, address: &str, purpose: Purpose) -> Result<Connection, CallError> {
         let link = {
             let mut links = self.shared.links.lock().expect("lock is not poisoned");
@@ -196,8 +196,8 @@ impl Links {
         }
     }
 
-    /// Closes the connections to a process of a node that another one has followed. They may be open for long: a
-    /// machine that lost power closes none.
+    /// Closes the connections to a node's previous process. They could otherwise stay open for long, because a machine
+    /// that lost power closes none.
     pub fn retire(&self, node: NodeId, instance: u128) {
         let links = self.shared.links.lock().expect("lock is not poisoned");
         let of_node: Vec<_> = links.range((node, Purpose::Control)..=(node, Purpose::Client)).collect();
@@ -212,7 +212,7 @@ impl Links {
         self.shared.opened.close();
     }
 
-    /// Closes all connections. Whoever asks again opens new ones.
+    /// Closes all connections. Later calls open new ones.
     pub async fn close(&self) {
         let links: Vec<_> = {
             let links = self.shared.links.lock().expect("lock is not poisoned");
@@ -223,10 +223,11 @@ impl Links {
         }
     }
 
-    /// Returns a node's answer. A node that is silent is not waited for when content is fetched: another one may have it.
+    /// Sends a request to a node, and returns the response. A request for content fails early if the node is silent,
+    /// because another node may have the content.
     ///
     /// # Errors
-    /// [`CallError`]; the question may have been heard.
+    /// [`CallError`]; the node may have received the request.
     pub async fn call(
         &self,
         node: NodeId,

@@ -29,12 +29,12 @@ use crate::net::wire::{Hello, Purpose, RpcRequest, RpcResponse, Welcome};
 use crate::tls::tokens::Bearer;
 use crate::tls::{Tls, TlsError};
 
-/// Who answers.
+/// The handler of a listener's connections and requests.
 pub trait Serve: Send + Sync + 'static {
-    /// Returns whether we talk to whoever says this.
+    /// Decides whether to accept a connection with this hello.
     fn welcome(&self, hello: &Hello) -> Welcome;
 
-    /// Returns the answer. Dropped when the connection closes.
+    /// Returns the response to a request. The future is dropped when the connection closes.
     fn answer(self: Arc<Self>, from: Arc<Hello>, ask: RpcRequest) -> impl Future<Output = RpcResponse> + Send;
 
     /// Returns why a connection from `origin` may not send this hello, or this request.
@@ -43,10 +43,10 @@ pub trait Serve: Send + Sync + 'static {
         None
     }
 
-    /// Learns that something was said. Returns whether we still talk to whoever said it.
+    /// Records that a frame has arrived. Returns whether its sender is still accepted.
     fn hears(&self, hello: &Hello) -> bool;
 
-    /// Returns where the bytes are counted that come in on a connection.
+    /// Returns the counter for the bytes that a connection receives.
     fn counter(&self, hello: &Hello) -> BytesReceived {
         let _ = hello;
         BytesReceived::default()
@@ -58,7 +58,7 @@ pub trait Serve: Send + Sync + 'static {
         Executors::default()
     }
 
-    /// Learns that a connection is over.
+    /// Called when a connection has ended.
     fn gone(&self, hello: &Hello);
 
     /// Returns the credentials with which TLS is accepted. An implementation that has some must also implement
@@ -112,7 +112,7 @@ pub async fn run<S: Serve>(listener: impl Into<Listener>, serve: Arc<S>) {
         let (stream, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                // Out of file descriptors, most likely: others must close first.
+                // Most likely the process is out of file descriptors, so wait for connections to close.
                 warn!(%error, "cannot accept a connection");
                 sleep(Duration::from_millis(100)).await;
                 continue;
@@ -157,7 +157,7 @@ async fn connection<S: Serve>(
         Err(TlsError { code, why }) => Welcome::Refused { code: code.into(), why },
     };
     let hello = Arc::new(hello);
-    // Before anything can fail: it was counted when it was welcome.
+    // `welcome` has counted the connection, so create the guard before anything can fail.
     let _guest =
         matches!(welcome, Welcome::Welcome { .. }).then(|| ConnectionGuard(Arc::clone(&serve), Arc::clone(&hello)));
     frame::write(&mut stream, frame::HELLO, &welcome).await?;
@@ -200,7 +200,7 @@ async fn first_request<S: Serve>(
     frame::write(stream, kind, &(id, response)).await.map(|()| caller)
 }
 
-/// Returns a free seat, or that of an idle client.
+/// Returns a free client slot, or that of an idle client.
 async fn client_seat(common: &ClientBudget, slot: &Slot) -> Option<OwnedSemaphorePermit> {
     match common.seat() {
         None if slot.evict_another() => timeout(HELLO_TIMEOUT / 2, common.next_seat()).await.ok()?,
@@ -230,7 +230,7 @@ async fn exchange<S: Serve>(
     let admission = Arc::new(Admission::new(hello.node.is_some(), common.requests.clone(), common.reads.clone()));
     let inbox = if hello.node.is_some() { Inbox::of_node() } else { Inbox::of_client(common) };
     let (read, write) = split(stream);
-    // There may be thousands of clients, who ask little; what is larger goes around the buffer.
+    // There may be thousands of clients, whose requests are mostly small. A larger one bypasses the buffer.
     let capacity = if hello.node.is_some() { 64 << 10 } else { 2 << 10 };
     let mut read = BufReader::with_capacity(capacity, CountingReader::to(read, serve.counter(&hello)));
     let (answers, queue) = outbox();
@@ -240,7 +240,7 @@ async fn exchange<S: Serve>(
     let room = Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX));
     let content = Arc::new(Semaphore::new(CONTENT_ANSWERS_MAX));
     loop {
-        // Whoever asks faster than we answer waits in its own socket.
+        // Backpressure: a caller that sends faster than this node responds waits in its own socket.
         let permit = Arc::clone(&room).acquire_owned().await.expect("the semaphore is never closed");
         let head = frame::head(&mut read, kind).await?;
         let in_progress = slot.request();
@@ -266,7 +266,7 @@ async fn exchange<S: Serve>(
             if !stays {
                 Executor::scheduled().await;
             }
-            // Until the answer has its room among those that wait: what is not begun costs nothing.
+            // Held until the response is in the send queue. A request that has not started uses no memory for content.
             let _content = match content {
                 Some(content) => Some(content.acquire_owned().await.expect("the semaphore is never closed")),
                 None => None,
@@ -314,10 +314,10 @@ mod tests {
 
     const ASKED: u64 = 40;
 
-    /// More of them than one connection has room for.
+    /// More requests than one connection's budget admits.
     const PUT: u64 = 12;
 
-    /// Has a blob for everybody, and counts who asks.
+    /// Responds to every request with a blob, and counts the requests.
     #[derive(Default)]
     struct Blobs {
         begun: AtomicUsize,
@@ -346,7 +346,7 @@ mod tests {
         }
     }
 
-    /// Begins what it is asked, and ends nothing until it may.
+    /// Starts every request, and finishes none until the test allows it.
     struct Slow {
         begun: AtomicUsize,
         may: Semaphore,
@@ -374,7 +374,7 @@ mod tests {
 
     const HELLO: Hello = Hello { protocol: PROTOCOL, cluster: None, node: None, instance: 9, purpose: Purpose::Client };
 
-    /// Connects a client. Returns its end, and what becomes of the other one.
+    /// Connects a client. Returns its stream, and the task that serves the other end.
     async fn client<S: Serve>(
         serve: &Arc<S>,
         common: &ClientBudget,
@@ -409,7 +409,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn whoever_was_welcome_and_never_heard_it_is_gone() {
         let serve = Arc::new(Blobs::default());
-        // There is room for what it says, and none for the answer: it hangs up on that.
+        // The hello gets through, but the welcome does not fit: the client disconnects instead of reading it.
         let (mut ours, theirs) = duplex(1);
         let served = tokio::spawn(connection(Box::new(theirs), Arc::clone(&serve), ClientBudget::default()));
         frame::write(&mut ours, frame::HELLO, &HELLO).await.expect("sent");
@@ -463,7 +463,7 @@ mod tests {
             (1, RpcResponse::Done)
         );
         let (mut silent, cut_off) = client(&serve, &common).await;
-        // Before it asks, it may be silent for as long as it likes.
+        // Before it starts a request, a client may be silent for any length of time.
         sleep(QUESTION_STALLED_MAX * 3).await;
         silent.write_all(&question[..question.len() - 1]).await.expect("read");
         sleep(QUESTION_STALLED_MAX * 2).await;
@@ -471,7 +471,7 @@ mod tests {
         cut_off.await.expect("it does not panic").expect_err("in the middle of a question");
     }
 
-    /// Time stands still until nobody has anything to do.
+    /// The paused clock advances only when every task is idle.
     #[tokio::test(start_paused = true)]
     async fn whoever_asks_for_much_and_reads_nothing_costs_a_bound_in_bytes() {
         let serve = Arc::new(Blobs::default());
@@ -487,7 +487,8 @@ mod tests {
             (1..=bound).contains(&begun),
             "{begun} answers of {BLOB} bytes are held for somebody who does not read"
         );
-        // Once he reads, he gets all of it; and what is small is not held up by content that was not begun.
+        // Once the client reads, it gets every response. A small request does not wait for content that was not
+        // started.
         frame::write(&mut ours, kind, &(ASKED, RpcRequest::Ping)).await.expect("sent");
         let mut blobs = 0;
         let mut before_word = None;

@@ -11,25 +11,25 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::limits::{FRAMES_WAITING_BYTES_MAX, FRAMES_WAITING_MAX};
 
-/// Where frames are put. Clones share it.
+/// The sending end of the queue. Clones share it.
 #[derive(Debug, Clone)]
 pub(crate) struct Outbox {
     frames: mpsc::Sender<Frame>,
     room: Arc<Semaphore>,
 }
 
-/// Where they come out.
+/// The receiving end of the queue.
 #[derive(Debug)]
 pub(crate) struct Outgoing(mpsc::Receiver<Frame>);
 
-/// A frame that waits.
+/// A queued frame.
 #[derive(Debug)]
 struct Frame {
     bytes: Vec<u8>,
     _room: OwnedSemaphorePermit,
 }
 
-/// Nobody writes any more: the connection is closed.
+/// The writer has ended: the connection is closed.
 #[derive(Debug)]
 pub(crate) struct Closed;
 
@@ -40,7 +40,7 @@ pub(crate) fn outbox() -> (Outbox, Outgoing) {
 }
 
 impl Outbox {
-    /// Waits for room, and leaves a frame there. Dropping the future leaves nothing.
+    /// Waits for space in the queue, and queues a frame. Cancel safe: dropping the future queues nothing.
     pub(crate) async fn send(&self, bytes: Vec<u8>) -> Result<(), Closed> {
         let wanted = bytes.len().min(FRAMES_WAITING_BYTES_MAX) as u32;
         let room = Arc::clone(&self.room).acquire_many_owned(wanted).await.map_err(|_| Closed)?;
@@ -49,7 +49,7 @@ impl Outbox {
 }
 
 impl Outgoing {
-    /// Writes what is put there, until the stream breaks or nobody is left who could put something there.
+    /// Writes the queued frames, until the stream breaks or every sender is dropped.
     pub(crate) async fn write_to(mut self, mut stream: impl AsyncWrite + Unpin) {
         while let Some(frame) = self.0.recv().await {
             // TLS may hold back the end of a frame until it is flushed.
@@ -77,7 +77,7 @@ mod tests {
             taken += 1;
         }
         assert_eq!(taken, FRAMES_WAITING_BYTES_MAX / FRAME);
-        // The last one did not stay, and a small one waits its turn.
+        // The last frame was not queued, and even a small one must wait.
         assert!(outbox.send(vec![0; 1]).now_or_never().is_none());
         let (mut reads, writes) = duplex(FRAME / 2);
         let writing = tokio::spawn(outgoing.write_to(writes));
@@ -92,7 +92,7 @@ mod tests {
         };
         let (sent, ()) = tokio::join!(larger_than_all, reading);
         sent.expect("alone, and not never");
-        // Whoever waits for room learns that nobody will ever write.
+        // A sender that waits for space fails when the writer ends.
         writing.abort();
         writing.await.expect_err("it was aborted");
         outbox.send(vec![0; FRAME]).await.expect_err("closed");

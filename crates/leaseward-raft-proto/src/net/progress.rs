@@ -24,14 +24,14 @@ use crate::limits::{QUIET_BEFORE_ASKING, SENT_AT_LEAST_PER_MILLI, SILENT_AFTER};
 pub struct BytesReceived(Arc<AtomicU64>);
 
 impl BytesReceived {
-    /// Returns how many so far.
+    /// Returns the number of bytes received so far.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Waits until nothing came in for a while, and nothing even after a word was asked for. `word` asks for one and returns
-    /// when it is there, or will not come; `sent` bytes go out before it. Cancel safe.
+    /// Completes once nothing has arrived for a while, not even after a ping. `word` sends the ping, and returns on its
+    /// response or its timeout. `sent` bytes are queued ahead of it. Cancel safe.
     pub(crate) async fn silence<F: Future<Output = ()>>(&self, sent: usize, word: impl Fn(Duration) -> F) {
         let patience = SILENT_AFTER + Duration::from_millis(sent as u64 / SENT_AT_LEAST_PER_MILLI);
         loop {
@@ -98,7 +98,7 @@ mod tests {
 
     const LONG: Duration = Duration::from_secs(60);
 
-    /// Returns after how long a silence is found while `say` speaks and `word` is what is answered.
+    /// Returns after how long silence is detected, while `say` supplies traffic and `word` handles the pings.
     async fn found<F: Future<Output = ()>>(
         sent: usize,
         say: impl AsyncFnOnce(&BytesReceived),

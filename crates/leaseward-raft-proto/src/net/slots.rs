@@ -76,7 +76,7 @@ fn idle(all: &BTreeMap<u64, Activity>) -> impl Iterator<Item = (Instant, u64)> {
         .take(CANDIDATES_MAX)
 }
 
-/// The place of one connection, until it is dropped.
+/// The slot of one connection, held until it is dropped.
 #[derive(Debug)]
 pub struct Slot {
     id: u64,
@@ -109,7 +109,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Slots {
-    /// Returns room for `most` connections, or fewer if the limit on open files is low.
+    /// Returns slots for `most` connections, or fewer if the limit on open files is low.
     #[must_use]
     pub fn new(most: usize) -> Self {
         Self::with_capacity(most.min(open_files_max() / 8 * 3))

@@ -24,7 +24,7 @@ pub enum Transport {
     /// Plain TCP, on loopback only.
     #[default]
     PlainLoopback,
-    /// Plain TCP to anywhere: the operator answers for the network.
+    /// Plain TCP to any address: the operator is responsible for securing the network.
     PlainAnywhere,
 }
 
@@ -32,7 +32,7 @@ impl Transport {
     /// Returns a stream to `address` (`host:port`).
     ///
     /// # Errors
-    /// What the operating system says, a timeout, or that a plain stream may not go there.
+    /// An I/O error, a timeout, or an address to which plaintext is not allowed.
     pub async fn connect(self, address: &str) -> io::Result<Box<dyn Duplex>> {
         #[cfg(feature = "simulation")]
         if let Some(host) = simulation::host() {
@@ -58,7 +58,7 @@ impl Transport {
     /// Returns a listener on `address`.
     ///
     /// # Errors
-    /// What the operating system says, or that a plain listener may not be there.
+    /// An I/O error, or an address on which plaintext is not allowed.
     pub async fn listen(self, address: SocketAddr) -> io::Result<Listener> {
         #[cfg(feature = "simulation")]
         if let Some(host) = simulation::host() {
@@ -95,11 +95,11 @@ fn with_backlog(listener: TcpListener) -> io::Result<Listener> {
     Ok(Listener::Plain(listener))
 }
 
-/// Takes connections.
+/// Accepts connections.
 pub enum Listener {
     /// Plain TCP.
     Plain(TcpListener),
-    /// Of a simulated host.
+    /// A simulated host's listener.
     #[cfg(feature = "simulation")]
     Simulated(Box<dyn simulation::Accept>),
 }
@@ -114,7 +114,7 @@ impl Listener {
     /// Returns the next stream and where it comes from. Cancel safe.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// An I/O error.
     pub async fn accept(&mut self) -> io::Result<(Accepted, SocketAddr)> {
         match self {
             Self::Plain(listener) => {
@@ -130,11 +130,11 @@ impl Listener {
     }
 }
 
-/// A stream that has come in.
+/// An accepted stream.
 pub enum Accepted {
     /// Plain TCP.
     Plain(TcpStream),
-    /// Of a simulated host.
+    /// A simulated host's stream.
     #[cfg(feature = "simulation")]
     Simulated(Box<dyn Duplex>),
 }
@@ -151,7 +151,7 @@ impl Accepted {
     /// Returns the stream, ready for the first frame.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// The socket's options cannot be set.
     pub fn ready(self) -> io::Result<Box<dyn Duplex>> {
         self.ready_as(|stream| stream)
     }
@@ -168,7 +168,7 @@ impl Accepted {
     }
 }
 
-/// Has the kernel send at once, and end the stream when the other machine is gone without a word.
+/// Disables Nagle's algorithm, and makes the kernel close the stream if the other machine disappears.
 fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;

@@ -104,7 +104,7 @@ fn wall() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-/// Returns the wall clock in milliseconds since 1970: for stamps that people read, never for a decision.
+/// Returns the wall clock in milliseconds since 1970. Use it for timestamps that people read, never for a decision.
 #[must_use]
 pub fn wall_millis() -> u64 {
     read(ClockKind::Wall).as_millis() as u64

@@ -12,7 +12,7 @@ use x509_parser::extensions::GeneralName;
 use super::TlsError;
 use super::identity::Identity;
 
-/// What a machine's certificate says.
+/// The contents of a machine's certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Certificate {

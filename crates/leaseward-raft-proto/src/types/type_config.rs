@@ -24,7 +24,7 @@ openraft::declare_raft_types!(
 #[doc(hidden)]
 pub type Raft = openraft::Raft<TypeConfig>;
 
-/// What it says of itself, as it goes on.
+/// The metrics that the core publishes.
 #[doc(hidden)]
 pub type Metrics = openraft::RaftMetrics<NodeId, NodeInfo>;
 
@@ -34,8 +34,9 @@ pub struct Runtime;
 
 type Tokio = TokioRuntime;
 
-/// Returns whether this is what comes of asking somebody for a vote. openraft gives that no longer than a follower protects its leader,
-/// and has one setting for both: on disks that take longer to keep a vote nobody would ever be elected.
+/// Returns whether `R` is the result of a vote request, which needs a longer timeout. openraft uses one setting for
+/// that timeout and for how long a follower protects its leader. On disks that take longer than that to persist a vote,
+/// no leader would ever be elected.
 fn is_vote<R>() -> bool {
     std::any::type_name::<R>().contains(std::any::type_name::<VoteResponse<NodeId>>())
 }

@@ -169,7 +169,7 @@ pub(crate) struct Elections {
 }
 
 impl Elections {
-    /// Answers another node's pre-vote: would this node vote for it now, in that term?
+    /// Handles another node's pre-vote. Returns whether this node would vote for it now, in that term.
     pub(crate) fn would_vote(&self, candidate: Option<NodeId>, term: u64, last: Option<LogPosition>) -> bool {
         // A vote needs the disk. A grant without it would let the other voters depose each other, each without asking
         // the other.

@@ -370,7 +370,7 @@ mod tests {
     use crate::net::wire::{Hello, Welcome};
     use crate::stored::Membership;
 
-    /// A follower that needs longer for entries than a heartbeat lasts.
+    /// A follower that takes longer than a heartbeat interval to append entries.
     #[derive(Default)]
     struct Busy {
         appends: AtomicUsize,

@@ -1,4 +1,4 @@
-//! Polls the tables, and takes over when the leader's beat has stood still for an election timeout.
+//! Polls the tables, and takes over when the leader's beat has not advanced for an election timeout.
 //!
 //! The timeout runs on this node's clock, and only decides when to try. A takeover is safe at any time, because the
 //! old leader's statements fail from then on. A locked row shows that a commit is in progress, which is awaited.

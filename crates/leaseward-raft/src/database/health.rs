@@ -9,7 +9,7 @@ use leaseward_state::Code;
 use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
-/// How often a node looks for standbys and other risks.
+/// How often a node checks for standbys and other risks.
 const SURVEY_EACH: Duration = Duration::from_secs(10);
 
 /// How often a node that relies on certificates opens a connection, to see those that were replaced.
@@ -72,7 +72,7 @@ impl Health {
         }
     }
 
-    /// Notes that a write succeeded, here or on the leader. A read does not show that an outage is over.
+    /// Records that a write succeeded, here or on the leader. A read does not show that an outage is over.
     pub(super) fn works(&self) {
         if self.known().outage.take().is_some() {
             info!("the leasing database is available again");

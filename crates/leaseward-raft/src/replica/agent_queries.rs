@@ -21,7 +21,7 @@ use crate::limits::{ASKED_ABOUT_WITHIN, PRINTED_WITHIN, QUESTIONS_WAITING_MAX};
 use crate::net::wire::{AgentQuery, AgentQueryKind, AgentQueryResult};
 use crate::runtime::random;
 
-/// What a node says that has no room for a question.
+/// The error code of a node that has too many pending queries.
 const FULL: Code = Code::Overloaded;
 
 /// The agent queries that are pending at this node.
@@ -57,8 +57,8 @@ impl AgentQueries {
         self.waiting.lock().expect("lock is not poisoned")
     }
 
-    /// Returns what a machine's agent says; `None` if it does not come for the question, or does not answer in time.
-    /// Dropping the future withdraws the question.
+    /// Returns the result from a machine's agent, or `None` if the agent does not fetch the query or respond in time.
+    /// Dropping the future withdraws the query.
     pub(crate) async fn ask(&self, machine: MachineName, about: AgentQueryKind) -> Option<AgentQueryResult> {
         let id = random::unique();
         let (send, answer) = oneshot::channel();
@@ -76,7 +76,7 @@ impl AgentQueries {
         timeout(PRINTED_WITHIN, answer).await.ok()?.ok()
     }
 
-    /// Returns a question to a machine as soon as there is one; `None` after a while without. Cancel safe.
+    /// Long-polls for a query to a machine. Returns `None` on timeout. Cancel safe.
     pub(crate) async fn next(&self, machine: &MachineName) -> Option<AgentQuery> {
         let mut changed = self.changed.subscribe();
         let found = async {
@@ -95,7 +95,7 @@ impl AgentQueries {
         timeout(ASKED_ABOUT_WITHIN, found).await.ok()?
     }
 
-    /// Gives an answer to whoever waits for it, if anybody still does.
+    /// Delivers a result to its caller, if the query is still pending.
     pub(crate) fn answered(&self, id: u128, told: AgentQueryResult) {
         if let Some(waiting) = self.waiting().remove(&id)
             && let Some(answer) = waiting.answer
@@ -116,13 +116,13 @@ impl Drop for Withdraw<'_> {
     }
 }
 
-/// Returns the first word of the machine, also if it refuses; that a node has no room, once nobody can say more.
+/// Returns the agent's first result, even a failure. A node's overload error is returned only if no result arrives.
 pub(crate) async fn first(mut asked: JoinSet<Option<AgentQueryResult>>) -> Option<AgentQueryResult> {
     let until = Instant::now() + PRINTED_WITHIN;
     let mut full = None;
     while let Ok(Some(answer)) = timeout_at(until, asked.join_next()).await {
         match answer {
-            // Another node may have more room.
+            // Another node may not be overloaded.
             Ok(Some(told)) if is_of_node(&told) => full = Some(told),
             Ok(Some(told)) => return Some(told),
             Ok(None) | Err(_) => {}
@@ -131,7 +131,7 @@ pub(crate) async fn first(mut asked: JoinSet<Option<AgentQueryResult>>) -> Optio
     full
 }
 
-/// Returns whether a node said this itself, as it has no room for a question.
+/// Returns whether a result is a node's own overload error, and so does not come from the agent.
 fn is_of_node(told: &AgentQueryResult) -> bool {
     matches!(told, AgentQueryResult::Failed { code, .. } if *code == FULL)
 }
@@ -161,7 +161,7 @@ mod tests {
         });
         let first = questions.next(&machine).await.expect("a question");
         assert_eq!(first.about, about);
-        // The agent broke off, and comes again.
+        // The agent has disconnected, and polls again.
         assert_eq!(questions.next(&machine).await.as_ref(), Some(&first));
         assert_eq!(questions.next(&MachineName::new("m2").unwrap()).await, None, "it is no question to m2");
         questions.answered(first.id + 1, AgentQueryResult::NotHere);
@@ -197,7 +197,7 @@ mod tests {
                     answer
                 });
             }
-            // A node where nobody comes for the question.
+            // A node that the agent does not poll.
             asked.spawn(std::future::pending());
             asked
         };

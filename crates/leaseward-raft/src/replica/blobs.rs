@@ -84,7 +84,7 @@ pub struct BlobSender {
     pub heard: BytesReceived,
 }
 
-/// The content store of this node, for peers and clients that ask.
+/// The content store of this node, as it is served to peers and clients.
 pub trait Blobs: Send + Sync + 'static {
     /// Makes the stored blobs durable, and returns the missing ones. A peer that asks is expected to send those.
     fn missing<'a>(&'a self, from: Option<BlobSender>, digests: &'a [Digest]) -> BoxedFuture<'a, Vec<Digest>>;

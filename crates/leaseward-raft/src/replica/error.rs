@@ -14,15 +14,15 @@ pub enum StartError {
     /// The log cannot be used.
     #[error(transparent)]
     Log(#[from] WalError),
-    /// The operating system refused.
+    /// An I/O operation failed.
     #[error("{what}: {error}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         what: String,
-        /// What it said.
+        /// The I/O error.
         error: std::io::Error,
     },
-    /// The cluster does not let it in.
+    /// The cluster refused this node.
     #[error("{code}: {why}")]
     Refused {
         /// The stable code.
@@ -30,7 +30,7 @@ pub enum StartError {
         /// The reason.
         why: String,
     },
-    /// openraft does not start.
+    /// The consensus core failed to start.
     #[error("cannot start the consensus core: {0}")]
     Core(String),
 }

@@ -151,7 +151,7 @@ impl Health {
         (waited >= DISK_STALLED_AFTER).then(|| format!("a write has waited for {} s", waited.as_secs()))
     }
 
-    /// Says how the disk is slow or stalled, if it is.
+    /// Describes how the disk is slow or stalled, if it is.
     pub(crate) fn slow_disk(&self) -> Option<String> {
         let slow = || self.view.log_store().writer().sync_times.slow();
         self.stalled_disk().or_else(|| slow().map(|took| format!("a sync takes {} ms", took.as_millis())))

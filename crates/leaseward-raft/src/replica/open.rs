@@ -30,17 +30,17 @@ use crate::storage::wal::{Wal, WalError, WalIdentity, Writer};
 use crate::stored::Membership;
 use crate::types::{NodeId, NodeInfo, SnapshotFile};
 
-/// What a node has on its disk.
+/// A node's stores, as loaded from its disk.
 pub(crate) struct Opened {
     pub(crate) log: LogStore,
     pub(crate) machine: StateMachine,
-    /// The newest members that are known, committed or not.
+    /// The newest known membership, committed or not.
     pub(crate) membership: Membership,
-    /// The index of an entry after which these were the members.
+    /// The index of an entry as of which that membership applied.
     pub(crate) membership_as_of: u64,
 }
 
-/// Opens everything. Returns what the state publishes, and the thread that keeps it on disk, too.
+/// Opens all stores. Also returns the receiver of the published states, and the thread that persists them.
 pub(crate) async fn stores(
     settings: &Settings,
     data: &DataDir,
@@ -76,7 +76,7 @@ pub(crate) async fn stores(
         let (current, newest) = load_snapshot(&snapshots, stored.as_ref().map(|(applied, _)| applied), purged)
             .map_err(io("cannot read the snapshots"))?;
         let installed = newest.as_ref().and_then(|(applied, _)| applied.position);
-        // What it holds then is older, of nobody, or half readable: nothing may be written beside it.
+        // Otherwise the store is outdated, empty or partly unreadable, so it must be replaced and not updated.
         let is_kept = stored.is_some() && newest.is_none();
         let (applied, state) = match (stored, newest) {
             (_, Some(newest)) => newest,
@@ -114,7 +114,7 @@ pub(crate) async fn stores(
     if let Some(position) = installed {
         opened.log.begin_after(position).await.map_err(|error| StartError::Core(error.to_string()))?;
     }
-    // Unless it went with the entries that a snapshot showed to be wrong.
+    // The log's membership is newer, unless its entry was just discarded for conflicting with the snapshot.
     if let Some((index, newer)) = in_log.filter(|(index, _)| opened.log.last().is_some_and(|last| *index <= last.index))
     {
         (opened.membership, opened.membership_as_of) = (newer, index);
@@ -138,11 +138,11 @@ fn state_store(dir: &Path) -> io::Result<Box<dyn StateStore>> {
     Ok(Box::new(SledStore::open(dir)?))
 }
 
-/// Where its snapshot is, and how far the log is applied in it.
+/// The current snapshot: its log position and its file.
 type Current = Option<(AppliedTo, SnapshotFile)>;
 
-/// A restored cluster begins without its only node's name and addresses: nobody knew them. Nobody else knows the cluster
-/// either until it says them, so they are what its settings say.
+/// Fills in the name and addresses of a restored cluster's only node from its settings, because the restore did not
+/// know them. That needs no log entry: no other node can know the cluster yet.
 fn introduce(
     node: NodeId,
     own: &NodeInfo,
@@ -155,7 +155,7 @@ fn introduce(
         Some(info) if info.peer_address.is_empty() => *info = own.clone(),
         _ => return Ok((applied, current)),
     }
-    // Those that join get this one.
+    // Write a new snapshot, because joining nodes take the membership from it.
     let file = snapshots.write(state, &applied)?;
     Ok((applied.clone(), Some((applied, file))))
 }
@@ -188,7 +188,7 @@ fn is_newer(snapshot: &AppliedTo, stored: &AppliedTo) -> bool {
     snapshot.position > stored.position && !broken(Rule::Stored)
 }
 
-/// Returns the stored state if the log can take it on from there.
+/// Returns the stored state, if the log continues from it.
 fn load_store(store: &mut dyn StateStore, purged: u64) -> Option<(AppliedTo, State)> {
     let (applied, records) = match store.load() {
         Ok(found) => found?,

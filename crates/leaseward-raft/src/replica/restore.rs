@@ -33,17 +33,17 @@ pub use self::stopped::{StoppedNode, Transition};
 #[doc(hidden)]
 pub use self::unfinished::{RESTORED_CA, Unfinished, check_finished, leave_generation};
 
-/// The node that begins a cluster.
+/// The ID of a cluster's first node.
 const FIRST: NodeId = 1;
 
-/// Checks that a restore may write into `dir`, and makes it if it is not there.
+/// Checks that a restore may write into `dir`, and creates it if it is missing.
 ///
 /// # Errors
 /// [`StartError`] with `LW0616` if anything but `lost+found` is in it.
 pub fn claimable(dir: &Path) -> Result<(), StartError> {
     let io = |error| StartError::Io { what: format!("cannot use {}", dir.display()), error };
     fs::create_dir_all(dir).map_err(io)?;
-    // That one is on every new file system.
+    // Every new file system has this directory.
     match fs::read_dir(dir)
         .map_err(io)?
         .find(|entry| !entry.as_ref().is_ok_and(|entry| entry.file_name() == "lost+found"))
@@ -57,10 +57,10 @@ fn occupied(dir: &Path) -> StartError {
     StartError::Refused { code: Code::TargetExists.into(), why: format!("{} is not empty", dir.display()) }
 }
 
-/// Makes `dir` the data directory of the first voter of this life, with this state. Durable when it returns.
+/// Makes `dir` the data directory of this generation's first voter, with this state. Durable when it returns.
 ///
 /// # Errors
-/// [`StartError`]; then the directory must be emptied before it is tried again.
+/// [`StartError`]; the directory must then be emptied before another attempt.
 pub fn lay_down(dir: &Path, life: ClusterId, state: &State) -> Result<(), StartError> {
     let mut data = DataDir::open(dir)?;
     if data.identity().is_some() {
@@ -72,7 +72,7 @@ pub fn lay_down(dir: &Path, life: ClusterId, state: &State) -> Result<(), StartE
 fn write_start(data: &mut DataDir, life: ClusterId, state: &State) -> Result<(), StartError> {
     let io = |error| StartError::Io { what: "cannot write the snapshot".into(), error };
     let snapshots = Snapshots::open(&data.join("snapshots"), life.id()).map_err(io)?;
-    // Of no term: whoever is elected first leads in a later one, and counts from there.
+    // Term 0 precedes every election, so the first leader's entries follow this position.
     let position = LogPosition { term: 0, node: FIRST, index: 1 };
     let nobody = NodeInfo {
         name: String::new(),

@@ -63,24 +63,24 @@ impl std::fmt::Display for Backend {
     }
 }
 
-/// The file that says whose directory it is.
+/// The file that holds the directory's identity.
 const FILE: &str = "identity";
 
-/// The file that says that the cluster has yet to begin.
+/// The file that marks an unfinished bootstrap.
 const BEGINNING: &str = "beginning";
 
 const IDENTITY: Kind = Kind { name: "identity", code: 0x10, version: 1, max: 4 << 10 };
 
-/// Whose directory it is.
+/// The cluster and the node that a data directory belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// The cluster.
     pub cluster: u128,
-    /// The node; fresh for each directory.
+    /// The node ID. Each directory gets a new one.
     pub node: NodeId,
     /// How often the cluster was restored from a backup.
     pub generation: u16,
-    /// Where the anchor file was when the directory was made: device and inode.
+    /// The device and inode of the anchor file when the directory was created.
     pub anchor: (u64, u64),
 }
 
@@ -105,12 +105,12 @@ impl Identity {
 /// Why a directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The operating system refused.
+    /// An I/O operation failed.
     #[error("{path}: {error}")]
     Io {
         /// The file.
         path: PathBuf,
-        /// What it said.
+        /// The I/O error.
         error: io::Error,
     },
     /// It was written by a newer version.
@@ -129,7 +129,7 @@ pub enum IdentityError {
     Damaged {
         /// The directory.
         path: PathBuf,
-        /// What is wrong.
+        /// The decoding error.
         error: CodecError,
     },
 }
@@ -157,11 +157,11 @@ pub struct DataDir {
     sync_names: SyncNames,
 }
 
-/// Makes the names in a directory durable. Another one in tests.
+/// Makes a directory's entries durable. Tests substitute a function that fails.
 type SyncNames = fn(&Path) -> io::Result<()>;
 
 impl DataDir {
-    /// Opens a directory, made if need be, and keeps other processes out.
+    /// Opens and locks a directory, and creates it if it is missing.
     ///
     /// # Errors
     /// [`IdentityError`]; nothing was changed then.
@@ -184,13 +184,13 @@ impl DataDir {
         let identity = Identity::read(path)?;
         let opened = Self { path: path.to_owned(), identity, _lock: lock, sync_names };
         if opened.identity.is_some() {
-            // Whoever wrote it may have died before it was durable, and what is voted from now on counts on it.
+            // The process that wrote the identity may have died before syncing it, and future votes depend on it.
             opened.sync_all_names().map_err(io_error(path))?;
         }
         Ok(opened)
     }
 
-    /// Returns whose directory it is, if it was ever somebody's.
+    /// Returns the directory's identity, if it has been claimed.
     #[must_use]
     pub fn identity(&self) -> Option<&Identity> {
         self.identity.as_ref()
@@ -205,13 +205,13 @@ impl DataDir {
             .map_err(|error| IdentityError::Io { path: self.join("VERSION"), error })
     }
 
-    /// Makes the directory somebody's. Durable when it returns.
+    /// Gives the directory its identity. Durable when it returns.
     ///
     /// # Errors
-    /// [`IdentityError::Io`]; it is nobody's then.
+    /// [`IdentityError::Io`]; the directory is then unclaimed.
     pub fn claim(&mut self, cluster: u128, node: NodeId, generation: u16) -> Result<Identity, IdentityError> {
         let identity = self.write_claim(cluster, node, generation).map_err(|error| {
-            // Nobody may find it and count on it: the next sync would prove nothing.
+            // Remove the file, so that no later start relies on it: after a failed sync, the next one proves nothing.
             fs::remove_file(self.path.join(FILE)).ok();
             IdentityError::Io { path: self.path.join(FILE), error }
         })?;
@@ -219,14 +219,14 @@ impl DataDir {
         Ok(identity)
     }
 
-    /// The same for the first node of a cluster, which begins here ([`DataDir::is_beginning`]).
+    /// As [`DataDir::claim`], for the node that bootstraps a cluster. See [`DataDir::is_beginning`].
     ///
     /// # Errors
     /// As [`DataDir::claim`].
     pub fn begin(&mut self, cluster: u128, node: NodeId) -> Result<Identity, IdentityError> {
         let marked = File::create(self.path.join(BEGINNING)).and_then(|file| file.sync_all());
         marked.map_err(|error| IdentityError::Io { path: self.path.join(BEGINNING), error })?;
-        // It makes both names durable.
+        // This makes the marker's directory entry durable too.
         self.claim(cluster, node, 0)
     }
 
@@ -240,17 +240,17 @@ impl DataDir {
         Ok(identity)
     }
 
-    /// Makes the names in it durable, and its own, as far up as somebody may have made directories for it.
+    /// Syncs the directory and its ancestors, because any of them may have been created along with it.
     fn sync_all_names(&self) -> io::Result<()> {
         (self.sync_names)(&self.path)?;
         let (own, device) = (fs::canonicalize(&self.path)?, fs::metadata(&self.path)?.dev());
         for above in own.ancestors().skip(1) {
-            // Where a file system is mounted, its names end.
+            // Directories above a mount point belong to another file system.
             if fs::metadata(above).is_ok_and(|meta| meta.dev() != device) {
                 break;
             }
             match (self.sync_names)(above) {
-                // Whoever may not read it has made nothing in it.
+                // A user who cannot read this directory has created nothing in it.
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => break,
                 done => done?,
             }
@@ -258,16 +258,16 @@ impl DataDir {
         Ok(())
     }
 
-    /// Returns whether the cluster has yet to begin: no node has said anything in its name so far.
+    /// Returns whether the cluster's bootstrap is unfinished.
     #[must_use]
     pub fn is_beginning(&self) -> bool {
         self.identity.is_some() && self.path.join(BEGINNING).exists()
     }
 
-    /// Says that the cluster has begun: what it committed is durable. Whoever loses that must not begin it again.
+    /// Records that the bootstrap is durable. A node that loses its log later must not bootstrap the cluster again.
     ///
     /// # Errors
-    /// What the operating system says; the next start says it again.
+    /// An I/O error; the next start repeats the call.
     pub fn has_begun(&self) -> io::Result<()> {
         match fs::remove_file(self.path.join(BEGINNING)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -275,7 +275,7 @@ impl DataDir {
         }
     }
 
-    /// Returns whether the directory lies where it was made: false after it was copied or restored.
+    /// Returns whether the directory is the original: false after it was copied or restored.
     #[must_use]
     pub fn is_in_place(&self) -> bool {
         let here = self.anchor().ok();
@@ -287,7 +287,7 @@ impl DataDir {
         Ok((meta.dev(), meta.ino()))
     }
 
-    /// Returns the path of a part of it.
+    /// Returns the path of a file or subdirectory in it.
     #[must_use]
     pub fn join(&self, part: &str) -> PathBuf {
         self.path.join(part)
@@ -313,13 +313,13 @@ fn check_format(path: &Path) -> Result<(), IdentityError> {
     }
 }
 
-/// Writes a file of a directory, whole or not at all. Durable when it returns.
+/// Writes a file atomically. Durable when it returns.
 pub(crate) fn write_durably(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     write(dir, name, bytes)?;
     sync_names(dir)
 }
 
-/// The same, but for its name.
+/// The same, but does not sync the directory.
 fn write(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let temporary = dir.join(format!("{name}.tmp"));
     let mut file = File::create(&temporary)?;
@@ -335,12 +335,12 @@ mod tests {
     use super::*;
 
     thread_local! {
-        /// How many syncs go well before one fails.
+        /// The number of syncs that succeed before one fails.
         static GOOD: Cell<usize> = const { Cell::new(usize::MAX) };
         static SYNCED: RefCell<Vec<PathBuf>> = const { RefCell::new(Vec::new()) };
     }
 
-    /// A sync that fails once, and says nothing of it later: as the kernel's does.
+    /// A sync that fails once and then reports success, as the kernel's does.
     fn failing(dir: &Path) -> io::Result<()> {
         SYNCED.with_borrow_mut(|synced| synced.push(dir.to_owned()));
         let good = GOOD.get();
@@ -396,7 +396,7 @@ mod tests {
         again.has_begun().unwrap();
         drop(again);
         assert!(!DataDir::open(dir.path()).unwrap().is_beginning());
-        // Whoever joins one begins nothing.
+        // A node that joins a cluster does not bootstrap one.
         let other = tempfile::tempdir().unwrap();
         let mut joins = DataDir::open(other.path()).unwrap();
         joins.claim(1, 2, 0).unwrap();

@@ -36,14 +36,15 @@ use crate::storage::store::{AppliedTo, Change, StateStore, Unusable};
 const STORED: Kind = Kind { name: "state record", code: 0x20, version: 1, max: STORED_BYTES_MAX };
 const APPLIED: Kind = Kind { name: "applied marker", code: 0x21, version: 2, max: STORED_BYTES_MAX };
 
-/// The key of the applied marker: before every record. It holds the sum over them, too: beside it, one of both might be older. Releases
-/// without a sum had another key, so their store counts as empty here, and ours there.
+/// The key of the applied marker, which sorts before every record. The marker includes the records' checksum, because
+/// with two keys one could be older than the other. Releases without a checksum used another key, so each release
+/// treats the other's store as empty.
 const APPLIED_KEY: &[u8] = &[0, 1];
 
 /// The page ID under which sled reserves the start of a batch. sled does not export it.
 const BATCH_MANIFEST_PAGE: sled::PageId = sled::PageId::MAX - 666;
 
-/// What a record's values hold together.
+/// The content of a record's values, once they are joined.
 type Stored = (RecordKey, Record);
 
 /// The store.
@@ -54,14 +55,14 @@ pub struct SledStore {
     file: Option<FileId>,
     /// How many values a record spans, where it is more than one: a lease with thousands of waiters.
     long: BTreeMap<Vec<u8>, u8>,
-    /// The sum over all pairs; `None`: what the marker says.
+    /// The checksum of all pairs, or `None` if the marker's applies.
     sum: Option<Sum>,
     waste: Waste,
     measured: Option<Instant>,
 }
 
-/// A sum over pairs, in any order. sled checks each page, and takes an older one where the newest is damaged: each pair is right
-/// then, and together they are a state that never was.
+/// An order-independent checksum of key-value pairs. sled falls back to an older page if the newest is corrupt. Each
+/// pair is then valid, but together they form a state that never existed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Sum {
     hash: u128,
@@ -84,7 +85,7 @@ impl Sum {
     }
 }
 
-/// Some changes that are made together, and the sum after them.
+/// A batch of changes, and the checksum after them.
 #[derive(Default)]
 struct Changes {
     batch: sled::Batch,
@@ -112,18 +113,18 @@ impl Changes {
         Ok(())
     }
 
-    /// Says up to where everything is here now.
+    /// Sets the applied marker.
     fn mark(&mut self, applied: &AppliedTo) {
         self.batch.insert(APPLIED_KEY, codec::seal(APPLIED, &codec::encode(&(applied, self.sum.hash))));
     }
 }
 
 impl SledStore {
-    /// Opens the store in `dir`. What cannot be opened is moved aside, and the store is empty.
+    /// Opens the store in `dir`. A store that cannot be opened is moved aside, and replaced by an empty one.
     ///
     /// # Errors
-    /// What the operating system says if even an empty store cannot be made, or if the disk is full: that is no
-    /// damage, and what is moved aside at every start would only fill it further.
+    /// An I/O error if even an empty store cannot be created, or if the disk is full. A full disk is not corruption,
+    /// and moving the store aside at every start would only fill it further.
     pub fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         remove_half_snapshots(dir)?;
@@ -176,7 +177,7 @@ impl SledStore {
         self.db.as_ref().expect("the database is present until the store is dropped")
     }
 
-    /// Returns up to where everything is here, and the sum over it.
+    /// Returns the applied marker, with the checksum of the records.
     fn marker(&self) -> Result<Option<(AppliedTo, Sum)>, Unusable> {
         let Some(marker) = self.db().get(APPLIED_KEY).map_err(|error| Unusable(error.to_string()))? else {
             return Ok(None);
@@ -317,7 +318,7 @@ fn alone() -> MutexGuard<'static, ()> {
 /// Parts of one record. With a larger one the store is of no use, and the state is made from a snapshot and the log.
 const PARTS_MAX: u8 = 128;
 
-/// What they hold together.
+/// The maximum total size of those parts.
 const STORED_BYTES_MAX: usize = PARTS_MAX as usize * SLED_VALUE_BYTES_MAX;
 
 /// Returns the size of the values into which a record is split. Only a very large record needs larger ones.
@@ -416,11 +417,11 @@ fn key_bytes(key: &RecordKey) -> Vec<u8> {
 type Loaded = Option<(AppliedTo, Vec<(RecordKey, Record)>)>;
 
 impl SledStore {
-    /// Begins with an empty database, and keeps the damaged one for a look.
+    /// Starts with an empty database, and keeps the damaged one for inspection.
     fn begin_anew(&mut self) -> io::Result<()> {
         set_aside(&self.dir)?;
         let anew = Self::with(&self.dir, open_guarded(&self.dir)?);
-        // The old one is parked: its threads go on, in files that have another name now.
+        // The old database is parked: its threads keep running, on files that have been renamed.
         drop(std::mem::replace(self, anew));
         Ok(())
     }
@@ -428,9 +429,9 @@ impl SledStore {
     fn read(&mut self) -> Result<Loaded, Unusable> {
         let unusable = |what: &dyn std::fmt::Display| Unusable(what.to_string());
         let Some((applied, noted)) = self.marker()? else {
-            // What a large change or a replacement left behind when it was cut short must not be mixed with what comes.
+            // Remove what an interrupted large change or replacement left, so that it does not mix with later writes.
             if !self.db().is_empty() {
-                // Whoever finds it empty replaces it. A full disk is no damage.
+                // The caller replaces an empty store anyway, and a full disk is not corruption.
                 if let Err(error) = self.alone(|db| db.clear()) {
                     warn!(%error, "cannot clear an incomplete write from the state store until it is rebuilt");
                 }
@@ -478,13 +479,13 @@ impl SledStore {
 
 impl StateStore for SledStore {
     fn load(&mut self) -> Result<Loaded, Unusable> {
-        // A panic is one of sled's ways to say that a page is damaged, also long after opening.
+        // sled may report a corrupt page by panicking, even long after opening.
         let read = catch_unwind(AssertUnwindSafe(|| self.read()));
         let why = match read.unwrap_or_else(|_| Err(Unusable("sled panicked while reading".into()))) {
             Err(why) => why,
             found => return found,
         };
-        // Whoever writes to it again would meet the damage again.
+        // A later write to this database would hit the same corruption.
         self.begin_anew().map_err(|error| Unusable(format!("{why}; cannot create a new store: {error}")))?;
         Err(why)
     }
@@ -501,7 +502,7 @@ impl StateStore for SledStore {
         let mut changes = changes.peekable();
         let mut piece = next_batch(&mut changes);
         if changes.peek().is_some() {
-            // Without the marker the store counts as empty, so a crash in between costs a snapshot's reading.
+            // Without the marker the store counts as empty, so after a crash here the node loads a snapshot.
             self.alone(|db| db.remove(APPLIED_KEY))?;
         }
 
@@ -533,7 +534,7 @@ impl StateStore for SledStore {
         records: &mut dyn Iterator<Item = (RecordKey, Record)>,
         applied: &AppliedTo,
     ) -> Result<(), Unusable> {
-        // Without the marker the store counts as empty, so a crash in between leaves nothing half.
+        // Without the marker the store counts as empty, so a crash here exposes no partial state.
         self.alone(|db| db.remove(APPLIED_KEY))?;
         self.make_durable()?;
         // Damage in the files of an earlier run can hide records from `clear`, and they would reappear later.
@@ -566,13 +567,13 @@ impl StateStore for SledStore {
 
     fn make_durable(&mut self) -> Result<(), Unusable> {
         write_buffers(self.db()).map_err(|error| Unusable(error.to_string()))?;
-        // sled's flush is no fsync on Linux; this one is.
+        // sled's flush is not an fsync on Linux, so sync the file too.
         File::open(self.dir.join("db")).and_then(|file| file.sync_data()).map_err(|error| Unusable(error.to_string()))
     }
 }
 
-/// Waits for a former handle of this process to let go: sled's own threads end a little after it is dropped. Nobody
-/// else can hold its lock, because the whole data directory is locked.
+/// Retries until an earlier handle in this process releases sled's lock: its threads end shortly after the drop. No
+/// other process can hold that lock, because the whole data directory is locked.
 fn open_patiently(dir: &Path) -> io::Result<sled::Db> {
     let mut waited = Duration::ZERO;
     loop {
@@ -592,8 +593,8 @@ fn open_guarded(dir: &Path) -> io::Result<sled::Db> {
         .cache_capacity(SLED_CACHE_BYTES)
         .flush_every_ms(Some(500))
         .mode(sled::Mode::LowSpace);
-    // On a thread of its own, because sled's own threads inherit its priority. A panic at opening is one of its ways
-    // to say that it cannot.
+    // Open on a separate thread, because sled's own threads inherit its priority. sled may report a failure to open by
+    // panicking.
     let open = move || {
         background::yield_to_commits();
         let _alone = alone();
@@ -601,7 +602,7 @@ fn open_guarded(dir: &Path) -> io::Result<sled::Db> {
     };
     match std::thread::Builder::new().name("state-open".into()).spawn(open)?.join() {
         Ok(Ok(db)) => Ok(db),
-        // As the operating system said it, with its kind.
+        // Keep the I/O error's kind.
         Ok(Err(sled::Error::Io(error))) => Err(error),
         Ok(Err(error)) => Err(io::Error::other(error)),
         Err(_) => Err(io::Error::other("sled panicked while opening the store")),

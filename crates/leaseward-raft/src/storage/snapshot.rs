@@ -28,7 +28,7 @@ const HEAD: Kind = Kind { name: "snapshot head", code: 0x30, version: 1, max: 1 
 const RECORD: Kind = Kind { name: "snapshot record", code: 0x31, version: 1, max: STATE_RECORD_BYTES_MAX };
 const END: Kind = Kind { name: "snapshot end", code: 0x32, version: 1, max: 64 };
 
-/// What a snapshot says before its records.
+/// The header of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotHead {
     /// The cluster it belongs to.
@@ -42,7 +42,7 @@ pub struct SnapshotHead {
 /// Why a snapshot cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// The operating system refused.
+    /// An I/O operation failed.
     #[error("the snapshot cannot be read or written: {0}")]
     Io(#[from] io::Error),
     /// It is damaged or of a newer version.
@@ -54,7 +54,7 @@ pub enum SnapshotError {
 }
 
 impl SnapshotError {
-    /// Returns whether there was no room for it.
+    /// Returns whether the disk was full.
     #[must_use]
     pub fn is_for_room(&self) -> bool {
         let no_room = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];
@@ -67,22 +67,22 @@ impl SnapshotError {
 pub struct Snapshots {
     dir: PathBuf,
     cluster: u128,
-    /// Makes the names in a directory durable. Another one in tests.
+    /// Makes a directory's entries durable. Tests substitute a function that fails.
     sync_names: fn(&Path) -> io::Result<()>,
 }
 
 impl Snapshots {
-    /// Returns the snapshots in `dir`, made if need be.
+    /// Returns the snapshots in `dir`, and creates it if it is missing.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// An I/O error.
     pub fn open(dir: &Path, cluster: u128) -> io::Result<Self> {
         Self::open_with(dir, cluster, sync_names)
     }
 
     fn open_with(dir: &Path, cluster: u128, sync_names: fn(&Path) -> io::Result<()>) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
-        // Whoever named what is here may have died before the name was durable, and the log is purged behind it.
+        // The previous process may have died before syncing a snapshot's name, and purging the log relies on it.
         sync_names(dir)?;
         let snapshots = Self { dir: dir.to_owned(), cluster, sync_names };
         snapshots.forget_half()?;
@@ -93,12 +93,12 @@ impl Snapshots {
         self.cluster
     }
 
-    /// The one that is being written.
+    /// Returns the path of the snapshot that is being written.
     fn temporary(&self) -> PathBuf {
         self.dir.join("writing.tmp")
     }
 
-    /// Gives back the room of one that was never whole.
+    /// Deletes a partly written snapshot, to free its space.
     fn forget_half(&self) -> io::Result<()> {
         match fs::remove_file(self.temporary()) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -106,10 +106,10 @@ impl Snapshots {
         }
     }
 
-    /// Writes a snapshot and makes it durable. Forgets all but the newest few.
+    /// Writes a snapshot and makes it durable. Deletes all but the newest few.
     ///
     /// # Errors
-    /// [`SnapshotError::Io`]; then the older ones are still there, and it takes no room.
+    /// [`SnapshotError::Io`]. The older snapshots then remain, and the partial file is deleted.
     pub fn write(&self, state: &State, applied: &AppliedTo) -> Result<SnapshotFile, SnapshotError> {
         let written = self.write_whole(state, applied);
         if written.is_err() {
@@ -142,16 +142,16 @@ impl Snapshots {
         Ok(snapshot)
     }
 
-    /// Gives a whole and durable file its final name.
+    /// Gives a complete and durable file its final name.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// An I/O error.
     pub fn adopt(&self, temporary: &Path, applied: &AppliedTo) -> io::Result<SnapshotFile> {
         let (term, index) = applied.position.map_or((0, 0), |position| (position.term, position.index));
         let path = self.dir.join(format!("snapshot-{index:020}-{term:020}.lws"));
         fs::rename(temporary, &path)?;
         if let Err(error) = (self.sync_names)(&self.dir) {
-            // Nobody may find it and count on it: the next sync would prove nothing.
+            // Remove the file, so that no later start relies on it: after a failed sync, the next one proves nothing.
             fs::remove_file(&path).ok();
             return Err(error);
         }
@@ -163,17 +163,17 @@ impl Snapshots {
         Ok(SnapshotFile { path, size })
     }
 
-    /// Returns where a snapshot that comes from a peer is gathered. The name of the transfer is part of it, so that
-    /// it can be resumed.
+    /// Returns the path at which a snapshot from a peer is received. It includes the transfer ID, so that the transfer
+    /// can be resumed.
     #[must_use]
     pub fn incoming(&self, transfer: &str) -> PathBuf {
         self.dir.join(format!("incoming-{transfer}.part"))
     }
 
-    /// Forgets gathered pieces of other transfers.
+    /// Deletes the partial files of other transfers.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// An I/O error.
     pub fn forget_incoming(&self, keep: &str) -> io::Result<()> {
         let keep = self.incoming(keep);
         for entry in fs::read_dir(&self.dir)? {
@@ -185,10 +185,10 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Returns the newest snapshot that is whole, with what it holds. Damaged ones are passed over with a warning.
+    /// Returns the newest intact snapshot, with its state. Damaged ones are skipped with a warning.
     ///
     /// # Errors
-    /// What the operating system says of the directory.
+    /// The directory cannot be listed.
     pub fn newest(&self) -> io::Result<Option<(SnapshotFile, SnapshotHead, State)>> {
         for name in self.names()?.iter().rev() {
             let path = self.dir.join(name);
@@ -203,10 +203,10 @@ impl Snapshots {
         Ok(None)
     }
 
-    /// Returns the newest snapshot with its head alone, without looking at its records.
+    /// Returns the newest snapshot with its header, without reading its records.
     ///
     /// # Errors
-    /// What the operating system says of the directory.
+    /// The directory cannot be listed.
     pub fn newest_head(&self) -> io::Result<Option<(SnapshotFile, SnapshotHead)>> {
         for name in self.names()?.iter().rev() {
             let path = self.dir.join(name);
@@ -221,10 +221,10 @@ impl Snapshots {
         Ok(None)
     }
 
-    /// Returns what a snapshot holds.
+    /// Reads a snapshot's header and state.
     ///
     /// # Errors
-    /// [`SnapshotError`], with what is wrong with it.
+    /// A [`SnapshotError`] that names the problem.
     pub fn read(&self, path: &Path) -> Result<(SnapshotHead, State), SnapshotError> {
         let mut records: Vec<(RecordKey, Record)> = Vec::new();
         let head = self.scan(path, |bytes| codec::decode(RECORD.name, bytes).map(|record| records.push(record)))?;
@@ -299,7 +299,7 @@ fn read_envelope(from: &mut impl Read, kind: Kind) -> Result<Vec<u8>, SnapshotEr
 
 #[cfg(test)]
 impl Snapshots {
-    /// Returns it with a disk that is full when the next one is written, and has room then.
+    /// Makes the next write fail with a full disk, and later ones succeed.
     pub(crate) fn without_room_once(self) -> Self {
         use std::sync::atomic::{AtomicBool, Ordering};
         static FULL: AtomicBool = AtomicBool::new(true);
@@ -335,7 +335,7 @@ mod tests {
         assert_eq!(newest(&snapshots), Some(3));
         snapshots.write(&State::default(), &at(9)).unwrap();
         assert_eq!(newest(&snapshots), Some(9));
-        // What somebody left who died is believed once its name is durable.
+        // A snapshot that a dead process left is used only once its name is durable.
         Snapshots::open_with(dir.path(), 5, broken).unwrap_err();
     }
 }

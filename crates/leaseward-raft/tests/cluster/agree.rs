@@ -75,19 +75,20 @@ async fn a_session_lives_while_it_is_renewed_and_ends_exactly_when_it_is_not() {
     assert!(matches!(node.renew(vec![renewal]).await.expect("it leads")[0], Renewed::Over));
 }
 
-/// Rule R4: counted from the last word of its voters to the old leader, not from the election, and never too early.
+/// Rule R4: a deadline counts from the voters' last acknowledgement to the old leader, not from the election, and never
+/// ends too early.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_leader_ends_nobody_before_its_time() {
     const TTL: Duration = Duration::from_millis(1_000);
     let mut cluster = Cluster::of(3).await;
     for round in 0..5 {
         let leader = cluster.leader().await;
-        // Its voters have all heard the leader, a while ago: what comes now must be noted, too.
+        // All voters have an older acknowledgement time, so what follows must be recorded too.
         cluster.node(leader).read().await.expect("readable");
         sleep(TTL * 4 / 10).await;
         let asked = Instant::now();
         let session = open_session(cluster.node(leader), TTL.as_millis() as u64).await;
-        // Only opened by the old leader, or renewed later; its time has just begun, or is nearly over.
+        // The session is either only opened or also renewed, and its TTL has either just begun or nearly passed.
         let mut sent = asked;
         if round % 2 == 1 {
             sleep(TTL * 4 / 10).await;
@@ -107,9 +108,9 @@ async fn a_new_leader_ends_nobody_before_its_time() {
         timeout(PATIENCE, over).await.expect("it ends").expect("on");
         let (lived, listened) = (sent.elapsed(), died.elapsed());
         println!("round {round}: it ended {lived:?} after its renewal, {listened:?} after the leader's end");
-        // What its holder believes, by rule R1.
+        // The holder's validity under rule R1.
         assert!(lived >= TTL.mul_f64(0.999 / 1.001), "rule R4: it ended {lived:?} after its last renewal");
-        // On a busy machine another one may have led by then.
+        // On a busy machine, the leadership may have changed by then.
         assert!(
             !led || listened >= TTL / 2,
             "rule R4: it ended {listened:?} after the leader, before anybody could be heard"
@@ -151,7 +152,7 @@ async fn leadership_is_handed_over_and_a_voter_whose_disk_is_gone_is_replaced() 
     let leader = cluster.leader().await;
     let lost = (leader + 1) % 3;
     let old_id = cluster.node(lost).node();
-    // Somebody copied its settings: who lives and has everything is not thrown out for an empty disk.
+    // A copy of the node's settings: a healthy node must not be replaced by one with an empty disk.
     let mut double = cluster.settings(lost);
     (double.data, double.listen) = (cluster.dir.path().join("double"), free_address());
     let addresses = vec![cluster.addresses[leader].to_string()];
@@ -176,7 +177,7 @@ async fn leadership_is_handed_over_and_a_voter_whose_disk_is_gone_is_replaced() 
     .await;
 }
 
-/// It would keep whoever asks it waiting for entries that never come, and show the cluster as it was.
+/// Otherwise it would keep callers waiting for entries that never arrive, and serve an outdated state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_was_removed_learns_it_and_answers_nobody() {
     let cluster = Cluster::of(3).await;

@@ -34,7 +34,7 @@ async fn everything_survives_a_restart_of_all_nodes_and_logs_are_purged() {
     state.check_invariants().expect("whole");
 }
 
-/// A slow disk changes nobody's part.
+/// Long election timeouts, so that a slow disk causes no election.
 fn unhurried(settings: &mut Settings) {
     (settings.timing.election_min, settings.timing.election_max) = (PATIENCE / 5, PATIENCE / 4);
 }
@@ -45,7 +45,7 @@ fn purged_early(settings: &mut Settings) {
     settings.log_bytes_kept = 256 << 10;
 }
 
-/// The two above, what comes while a snapshot is made, and segments that are begun, kept or prepared.
+/// The two sizes above, the entries written during a snapshot, and partly used or preallocated segments.
 const LOG_BYTES_AT_MOST: u64 = 3 << 20;
 
 /// Defines servers with long environments until so many bytes were written. Returns how many there are then.
@@ -60,7 +60,7 @@ async fn fill(node: &Replica, from: usize, bytes: usize) -> usize {
 
 fn log_bytes(cluster: &Cluster, i: usize) -> u64 {
     let entries = std::fs::read_dir(cluster.settings(i).data.join("wal")).expect("readable");
-    // A segment may be purged while we look.
+    // A segment may be purged during the scan.
     entries.filter_map(|entry| Some(entry.ok()?.metadata().ok()?.len())).sum()
 }
 
@@ -97,7 +97,7 @@ async fn a_log_is_purged_by_its_bytes_and_nothing_is_lost() {
     assert!(matches!(acquire(cluster.node(leader), session, "after").await, Reply::Granted { .. }));
 }
 
-/// A node that is started again before it ever wrote enough in one life makes snapshots all the same.
+/// A node takes snapshots even if no single run of it writes enough to trigger one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_log_is_purged_however_often_its_node_is_started_again() {
     let mut cluster = Cluster::with(1, purged_early).await;
@@ -142,10 +142,10 @@ async fn a_damaged_or_deleted_snapshot_is_rebuilt_for_a_new_node() {
     assert!(dir.join("damaged").exists());
 }
 
-/// Leaves a node that is stopped with the snapshots of another one, as if it had just been sent them.
+/// Copies another node's snapshots to a stopped node, as if it had just received them.
 fn give_snapshots(cluster: &Cluster, from: usize, to: usize) {
     let snapshots = |i: usize| cluster.settings(i).data.join("snapshots");
-    // The giver may be at its next one, and a file go or get its name while we look.
+    // The source may be writing its next snapshot, so a file may be deleted or renamed during the copy.
     let copy = |file: std::io::Result<std::fs::DirEntry>| {
         file.and_then(|file| std::fs::copy(file.path(), snapshots(to).join(file.file_name()))).is_ok()
     };
@@ -153,7 +153,7 @@ fn give_snapshots(cluster: &Cluster, from: usize, to: usize) {
     assert!(whole, "they cannot be copied");
 }
 
-/// Its power went when the snapshot from the leader had its name and nothing else had been done about it.
+/// The power fails just after the leader's snapshot got its final name, before the rest of the installation.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_that_was_not_installed_to_its_end_is_installed_at_the_next_start() {
     let mut cluster = Cluster::with(3, purged_early).await;
@@ -166,7 +166,7 @@ async fn a_snapshot_that_was_not_installed_to_its_end_is_installed_at_the_next_s
     while cluster.node(leader).status().snapshot_index <= behind {
         servers = fill(cluster.node(leader), servers, 512 << 10).await;
     }
-    // More than is kept behind it: the log alone takes nobody on from where the victim was.
+    // More than the log keeps behind a snapshot, so the victim cannot catch up from the log alone.
     servers = fill(cluster.node(leader), servers, 512 << 10).await;
     give_snapshots(&cluster, leader, victim);
     cluster.start(victim).await;
@@ -175,7 +175,7 @@ async fn a_snapshot_that_was_not_installed_to_its_end_is_installed_at_the_next_s
     servers = fill(cluster.node(leader), servers, 128 << 10).await;
     let state = cluster.node(victim).read().await.expect("readable").state;
     assert_eq!(state.servers().count(), servers);
-    // And again from what it has on its disk since.
+    // It also restarts from what it has written since.
     cluster.stop(victim).await;
     cluster.start(victim).await;
     let state = cluster.node(victim).read().await.expect("readable").state;
@@ -199,7 +199,7 @@ async fn a_restored_data_directory_is_recognised_and_takes_no_part() {
     }
     let last = cluster.node(leader).status().last_index;
     eventually("the victim acknowledged them", || cluster.node(victim).status().last_index >= last).await;
-    // A confirmation round carries to everybody what the leader knows of everybody.
+    // A confirmation round distributes the acknowledged indexes to all voters.
     sleep(Duration::from_millis(100)).await;
     cluster.node(leader).read().await.expect("readable");
     cluster.stop(victim).await;
@@ -233,7 +233,7 @@ async fn the_only_voter_is_recognised_by_its_standby_when_it_is_restored() {
         cluster.start(0).await;
     }
     eventually("it is quarantined", || cluster.node(0).status().quarantined.is_some()).await;
-    // An operator's way out, and any start while the standby is down: nobody is waited for.
+    // With the standby down, the start waits for no peer. That is also an operator's way out of the quarantine.
     let _stopped_but_not_dropped = cluster.node(0).clone();
     for i in [1, 0] {
         cluster.stop(i).await;
@@ -275,7 +275,7 @@ async fn a_node_waits_for_no_voters_that_a_snapshot_says_are_gone() {
 /// Has the leader change the members, and waits until the node `at` knows that these vote.
 async fn change(cluster: &Cluster, leader: usize, change: MemberChange, at: usize, voters: &[NodeId]) {
     let began = Instant::now();
-    // Not while the change before it is under way.
+    // A change is refused while the previous one is in progress.
     while cluster.node(leader).ask_self(RpcRequest::Members(change.clone())).await != RpcResponse::Done {
         assert!(began.elapsed() < PATIENCE, "never: {change:?}");
         sleep(Duration::from_millis(20)).await;
@@ -336,10 +336,10 @@ async fn a_leader_that_is_replaced_hands_over_while_it_has_its_vote() {
     assert!(cluster.node(3).status().term > term, "it led through the change");
 }
 
-/// Somebody removed what seemed broken, and left the rest. With a vote it would elect whoever asks first.
+/// An operator deleted the files that seemed broken. With its empty log, the node would vote for any candidate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_voter_that_has_lost_all_but_its_identity_takes_no_part() {
-    // The first one has no address to ask at; the second one asks the first.
+    // The first node has no join address to query; the second one queries the first.
     for victim in [0, 1] {
         let mut cluster = Cluster::with(3, unhurried).await;
         open_session(cluster.node(cluster.leader().await), 3_600_000).await;
@@ -354,7 +354,7 @@ async fn a_voter_that_has_lost_all_but_its_identity_takes_no_part() {
     }
 }
 
-/// No confirmation round need have come since, and the leader could not go on with it.
+/// No confirmation round may have run since, and the leader could not replicate to a follower that lost the entry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_remembers_what_a_follower_acknowledged_a_moment_ago() {
     let cluster = Cluster::with(3, unhurried).await;
@@ -365,12 +365,12 @@ async fn a_leader_remembers_what_a_follower_acknowledged_a_moment_ago() {
         let (id, last) = (cluster.node(follower).node(), node.status().applied_index);
         let has = || node.replication().iter().any(|(of, at)| *of == id && *at >= Some(last));
         eventually("it has acknowledged it", has).await;
-        // The core says a moment later what is applied.
+        // The core reports the applied index slightly later.
         assert!(remembered(&cluster, leader, follower).await >= Some(last - 1));
     }
 }
 
-/// Returns what one node remembers of another one.
+/// Returns the acknowledged index that one node has recorded for another.
 async fn remembered(cluster: &Cluster, node: usize, of: usize) -> Option<u64> {
     let ask = RpcRequest::Recall { node: cluster.node(of).node(), last_index: 0 };
     match cluster.node(node).ask_self(ask).await {
@@ -379,8 +379,8 @@ async fn remembered(cluster: &Cluster, node: usize, of: usize) -> Option<u64> {
     }
 }
 
-/// Nobody remembers what was never committed, so the leader is not kept out. In its old term it would write another entry under the
-/// same position, and the follower would take the one that it has for it.
+/// Peers record only committed entries, so the leader is not quarantined. In its old term it would write another entry
+/// at the same position, and the follower would mistake its own entry for that one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_lost_an_entry_which_a_follower_has_does_not_split_the_state() {
     let mut cluster = Cluster::with(5, |settings| {
@@ -400,7 +400,7 @@ async fn a_leader_that_lost_an_entry_which_a_follower_has_does_not_split_the_sta
     let before = cluster.node(leader).status();
     tokio::select! {
         _ = async {
-            // It cannot be committed, and after a while the leader says so.
+            // The entry cannot be committed, so the proposal eventually fails.
             cluster.node(leader).propose(open(1_800_000)).await.expect_err("two of five");
             std::future::pending::<()>().await;
         } => {}
@@ -432,7 +432,7 @@ async fn a_leader_that_was_started_again_is_elected_without_an_election_timeout(
     .await;
     let leader = cluster.leader().await;
     let before = cluster.node(leader).status().term;
-    // It is the last to go and the first to come: no follower ever misses it.
+    // The leader stops last and starts first, so no follower notices its absence.
     for i in [1, 2, 0] {
         cluster.stop((leader + i) % 3).await;
     }
@@ -442,14 +442,14 @@ async fn a_leader_that_was_started_again_is_elected_without_an_election_timeout(
     assert!(cluster.node(cluster.leader().await).status().term > before);
 }
 
-/// What a leader had is known even where no confirmation round has said it.
+/// Followers learn a leader's index even without a confirmation round.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whoever_has_applied_an_entry_remembers_that_its_leader_had_it() {
     let cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
     let session = open_session(cluster.node(leader), 3_600_000).await;
-    // No confirmation round is asked for; one may come by itself, but not after each of these.
+    // The test requests no confirmation round. One may run anyway, but not after each of these writes.
     for i in 0..5 {
         acquire(cluster.node(leader), session, &format!("lease/{i}")).await;
         let last = cluster.node(leader).status().last_index;
@@ -468,7 +468,7 @@ async fn lead(cluster: &Cluster, node: usize) {
     }
 }
 
-/// The memory of a cluster that was stopped as a whole is on its disks.
+/// The acknowledged indexes survive a shutdown of the whole cluster, because they are on disk.
 async fn restored_while_all_were_stopped(follows: bool) {
     let mut cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
@@ -490,7 +490,7 @@ async fn restored_while_all_were_stopped(follows: bool) {
     let last = cluster.node(leader).status().last_index;
     let has = |node: &Replica| node.status().applied_index >= last;
     eventually("all acknowledged them", || cluster.live().all(|(_, node)| has(node))).await;
-    // A confirmation round carries to everybody what the leader knows of everybody.
+    // A confirmation round distributes the acknowledged indexes to all voters.
     let told = async || {
         cluster.node(leader).read().await.expect("readable");
         remembered(&cluster, (victim + 1) % 3, victim).await >= Some(last)
@@ -508,7 +508,7 @@ async fn restored_while_all_were_stopped(follows: bool) {
         cluster.start(i).await;
     }
     eventually("it is quarantined", || cluster.node(victim).status().quarantined.is_some()).await;
-    // The other two go on, and they are not suspected.
+    // The other two continue, and are not quarantined.
     let leader = cluster.leader().await;
     assert_ne!(leader, victim);
     let state = cluster.node(leader).read().await.expect("readable").state;

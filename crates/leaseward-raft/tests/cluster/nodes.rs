@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Returns a port at a loopback address of its own: at 127.0.0.1 the kernel may give it to the next one who asks, until its node has it.
+/// Returns a port on a unique loopback address. On 127.0.0.1, another test could get the port before the node binds it.
 pub(crate) fn free_address() -> SocketAddr {
     static NEXT: AtomicU32 = AtomicU32::new(1);
     let own = Ipv4Addr::from_bits(Ipv4Addr::LOCALHOST.to_bits() + NEXT.fetch_add(1, Ordering::Relaxed));

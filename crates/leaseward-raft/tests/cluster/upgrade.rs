@@ -51,7 +51,7 @@ async fn a_new_cluster_begins_at_its_first_nodes_level() {
     assert_eq!(read.state.feature_level(), FEATURE_LEVEL);
 }
 
-/// Finishes an upgrade. A leader that was just elected may not answer in time: then it is asked again.
+/// Finishes an upgrade. Retries, because a leader that was just elected may not respond in time.
 async fn finish(node: &Replica) {
     let began = Instant::now();
     loop {
@@ -64,8 +64,8 @@ async fn finish(node: &Replica) {
     }
 }
 
-/// The story of a rolling upgrade: an old cluster, one node after the other is replaced by the new release, and only
-/// then may anybody propose what the old release could not read.
+/// A rolling upgrade: the nodes move to the new release one by one, and only then can a command be proposed that the
+/// old release cannot read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_an_older_node_cannot_read_is_proposed_only_after_the_upgrade_is_finished() {
     let mut cluster = Cluster::with(3, older).await;

@@ -128,7 +128,7 @@ fn members(model: &Model) -> BTreeMap<u64, Membership> {
     named.collect()
 }
 
-/// One life: open, check, write until the power fails. Returns what may be on disk now.
+/// One run: opens and checks the log, then writes until the power fails. Returns the states that may be on disk.
 fn live(disk: &SimDisk, allowed: &[Model], fuel: u64, random: &mut SmallRng) -> Vec<Model> {
     let handle: Arc<dyn Disk> = Arc::new(disk.clone());
     let (mut wal, recovered) = Wal::open(Arc::clone(&handle), WHOSE, SEGMENT).expect("a log always opens");
@@ -145,7 +145,7 @@ fn live(disk: &SimDisk, allowed: &[Model], fuel: u64, random: &mut SmallRng) -> 
             Wal::prepare_segment(handle.as_ref(), SEGMENT);
         }
         if wal.commit(&records(&act)).is_err() {
-            // Not acknowledged: it may be there, whole, or not at all.
+            // The write was not acknowledged: it may be complete or absent.
             return vec![model, after];
         }
         model = after;
@@ -190,7 +190,7 @@ fn a_power_cut_at_each_single_operation_loses_nothing() {
     }
 }
 
-/// A process that died leaves what it wrote to the next one, which counts on all of it, and says so to others.
+/// After a process crash, the next process sees the unsynced writes. It relies on them and acknowledges them.
 #[test]
 fn what_a_process_that_died_left_is_durable_before_the_next_one_believes_it() {
     for death in 0..200 {

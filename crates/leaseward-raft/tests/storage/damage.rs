@@ -120,7 +120,7 @@ fn records_and_segments_of_a_newer_version_stop_the_node() {
     let (disk, _) = filled();
     let whole = disk.bytes(FIRST);
     let entry = starts(&whole)[2];
-    // A kind of record, a version of a record, and a format of segments that nobody knows yet.
+    // An unknown record kind, record version and segment format.
     for (offset, value) in [(entry + 16, 77), (entry + 17, 2), (HEAD_BYTES, 2)] {
         let mut bytes = whole.clone();
         bytes[offset] = value;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use leaseward_raft::storage::identity::DataDir;
 use leaseward_raft::{Replica, Settings, Start};
 
-/// A node alone leads long before.
+/// A sole voter is elected well within this time.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 #[test]
@@ -64,7 +64,7 @@ fn a_copy_is_noticed() {
     assert!(!copy.is_in_place());
 }
 
-/// A first start that is refused, or dies, after the directory became the first node's must not leave a cluster that never begins.
+/// If the first start fails or dies after claiming the directory, the next one must still bootstrap the cluster.
 #[tokio::test]
 async fn a_cluster_begins_though_its_first_start_did_not_come_to_it_and_begins_once() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -89,7 +89,7 @@ async fn a_cluster_begins_though_its_first_start_did_not_come_to_it_and_begins_o
         replica.stop().await;
         drop(replica);
     }
-    // Who loses what was committed must not begin the cluster again.
+    // A node that loses its committed entries must not bootstrap the cluster again.
     assert!(!DataDir::open(dir.path()).expect("free").is_beginning());
 }
 

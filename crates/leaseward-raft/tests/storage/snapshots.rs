@@ -41,7 +41,7 @@ fn newest(dir: &Path) -> Option<u64> {
     Some(index)
 }
 
-/// As many waiters as a lease may have, each with as many notes as it may have, in the smallest pieces.
+/// The most waiters that a lease may have, each with the most metadata, in the smallest entries.
 #[test]
 fn the_largest_record_that_there_can_be_is_read_again() {
     let letters = || (b'a'..=b'z').map(char::from);
@@ -125,7 +125,7 @@ fn a_crash_while_one_is_written_leaves_the_others() {
     std::fs::write(snapshots.incoming("1-9"), b"half").expect("written");
     assert_eq!(newest(dir.path()), Some(4));
     assert!(!dir.path().join("writing.tmp").exists(), "it keeps the room of one that was never whole");
-    // Something stands where the next one is to be named.
+    // The next snapshot's name is already taken.
     let taken = dir.path().join(format!("snapshot-{:020}-{:020}.lws", 5, 1));
     std::fs::create_dir_all(taken.join("in-the-way")).expect("made");
     snapshots.write(&state(5), &applied(5)).expect_err("there is no name for it");

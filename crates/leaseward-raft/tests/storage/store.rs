@@ -105,7 +105,7 @@ fn random_life(mut open: impl FnMut() -> Box<dyn StateStore>) {
     }
 }
 
-/// A record of many pieces that shrinks and goes leaves nothing behind.
+/// A record of many parts leaves nothing behind when it shrinks or is deleted.
 fn large_values(mut open: impl FnMut() -> Box<dyn StateStore>) {
     let name = || RecordKey::Lease(LeaseName::new("large").expect("a name"));
     let mut store = open();
@@ -124,7 +124,7 @@ fn large_values(mut open: impl FnMut() -> Box<dyn StateStore>) {
 
 fn sled(dir: &Path) -> Box<dyn StateStore> {
     let mut store = SledStore::open(dir).expect("it opens");
-    // As a node does: what is there is read before anything is written.
+    // Like a node, load the store before writing to it.
     store.load().expect("usable");
     assert!(!dir.with_extension("bad-0").exists(), "a good store was set aside");
     Box::new(store)
@@ -187,7 +187,7 @@ fn a_large_change_is_all_there_and_nothing_of_it_if_it_was_cut_short() {
     store.write(&events(few as u64, many), &applied(2)).expect("usable");
     let (found, records) = store.load().expect("usable").expect("written before");
     assert_eq!((found, records.len()), (applied(2), few + many));
-    // Whatever the last piece cannot hold ends the writing there, as a crash would.
+    // An oversized record in the last batch interrupts the write, as a crash would.
     let mut cut = events(10_000, many);
     cut.push((RecordKey::Ledger(Revision(99_999), 0), Some(lease(200_000))));
     store.write(&cut, &applied(3)).expect_err("it is too large");
@@ -241,8 +241,8 @@ fn a_half_made_snapshot_of_sleds_own_is_removed() {
     check(&mut store, &Model::new(), 4);
 }
 
-/// A byte is another one, anywhere in what is on the disk: the state is all there, or older, or it is told that it is damaged.
-/// `LEASEWARD_ROT_ROUNDS` makes more of them.
+/// After one byte anywhere on the disk is corrupted, the store is complete, is older, or reports the damage.
+/// `LEASEWARD_ROT_ROUNDS` sets the number of rounds.
 #[test]
 fn rot_in_a_store_is_never_served_and_it_can_be_used_again() {
     let mut random = SmallRng::seed_from_u64(23);

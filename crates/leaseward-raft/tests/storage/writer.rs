@@ -50,7 +50,7 @@ fn after_an_error_of_a_sync_nothing_is_acknowledged_ever_again() {
     assert_eq!(fatal.load(Ordering::SeqCst), 0);
     disk.break_syncs(Some(5));
     assert_eq!(write(&writer, 6).expect_err("not durable").raw_os_error().or(Some(5)), Some(5));
-    // The disk works again, but what the kernel threw away is gone: acknowledging would be a lie.
+    // The disk works again, but the pages that the kernel discarded are lost, so nothing may be acknowledged.
     disk.break_syncs(None);
     for index in 7..10 {
         assert!(write(&writer, index).is_err());
@@ -61,7 +61,7 @@ fn after_an_error_of_a_sync_nothing_is_acknowledged_ever_again() {
     assert!(recovered.entries.keys().copied().eq(1..=5), "{:?}", recovered.entries.keys());
 }
 
-/// The kernel shows what it could not write, and does not say again that it could not.
+/// The page cache still shows data whose sync failed, and the kernel does not report the failure again.
 #[test]
 fn what_could_not_be_synced_is_made_durable_by_the_next_process_before_it_believes_it() {
     let disk = SimDisk::default();
@@ -80,10 +80,10 @@ fn what_could_not_be_synced_is_made_durable_by_the_next_process_before_it_believ
     }
 }
 
-/// A directory's sync that failed is not made good for by the next one: what stands under a new name then is not acknowledged.
+/// A later sync does not make up for a failed directory sync, so records in a new segment are not acknowledged.
 #[test]
 fn after_an_error_of_a_directorys_sync_nothing_is_acknowledged_ever_again() {
-    // A new segment's name, and the names of those that went.
+    // The sync fails for a new segment's name, and for the names of deleted segments.
     for purges in [false, true] {
         let disk = SimDisk::default();
         let (writer, _, fatal) = start(&disk);
@@ -104,7 +104,7 @@ fn after_an_error_of_a_directorys_sync_nothing_is_acknowledged_ever_again() {
             wait.recv_timeout(PATIENCE).expect("answered").expect("a segment has room for it");
             writer.purged();
         }
-        // Whoever is answered after the next one is answered after the purge.
+        // The second of these writes is acknowledged only after the purge.
         write_on(&mut acknowledged, if purges { 202 } else { 10_000 });
         disk.break_dir_syncs(None);
         write_on(&mut acknowledged, 10_000);

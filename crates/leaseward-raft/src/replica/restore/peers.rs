@@ -1,4 +1,4 @@
-//! Asks the other nodes how far they are, on behalf of a stopped node.
+//! Requests the status of the other nodes, on behalf of a stopped node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -35,7 +35,7 @@ pub(super) fn permits(state: &State, who: Option<&Principal>, request: &RpcReque
             is(machine)
         }
         RpcRequest::ServiceOrder { machine, .. } => is(machine),
-        // The ID is random, and only the machine that was asked has seen it.
+        // The query ID is random, and only the queried machine has seen it.
         RpcRequest::Answered { .. } => is_member,
         RpcRequest::Timers(query) => super::timers::permits(state, who, query),
         // The handler refuses a poll that it cannot read, with the reason.

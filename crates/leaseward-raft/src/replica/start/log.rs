@@ -87,7 +87,7 @@ impl LogStarter<'_> {
             election_timeout_max: heartbeat + 2,
             enable_elect: false,
             snapshot_policy: SnapshotPolicy::Never,
-            // housekeeping.rs purges.
+            // Only housekeeping.rs purges the log.
             max_in_snapshot_log_to_keep: u64::MAX,
             install_snapshot_timeout: 60_000,
             max_payload_entries: APPEND_ENTRIES_MAX,

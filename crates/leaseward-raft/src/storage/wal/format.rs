@@ -82,7 +82,7 @@ impl Record {
     }
 }
 
-/// Appends the records of one batch to `out`. Returns where each payload stands in `out`.
+/// Appends the records of one batch to `out`. Returns the range of each payload in `out`.
 pub(super) fn write_batch(out: &mut Vec<u8>, batch: u64, records: &[Record]) -> Vec<Range<usize>> {
     let mut places = Vec::with_capacity(records.len());
     for (i, record) in records.iter().enumerate() {
@@ -107,7 +107,7 @@ fn checksum(length: &[u8], rest: &[u8], payload: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c_append(crc32c::crc32c(length), rest), payload)
 }
 
-/// A record as it stands in a segment.
+/// A record that was found in a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ScannedRecord {
     pub(super) kind: RecordKind,
@@ -119,13 +119,13 @@ pub(super) struct ScannedRecord {
 /// How a segment ends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Tail {
-    /// In zeros, or full.
+    /// It ends in zeros, or is full.
     Clean,
-    /// In a batch that was never acknowledged.
+    /// It ends in a batch that was never acknowledged.
     Torn,
-    /// In damage that came after the sync.
+    /// It has corruption that occurred after the sync.
     Rotten,
-    /// In a record of a version this build does not know.
+    /// It has a record of a version that this build does not know.
     Newer,
 }
 
@@ -133,7 +133,7 @@ pub(super) enum Tail {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Scan {
     pub(super) records: Vec<ScannedRecord>,
-    /// Where the next record would stand, in bytes.
+    /// The offset of the next record, in bytes.
     pub(super) end: usize,
     pub(super) tail: Tail,
 }
@@ -197,7 +197,7 @@ pub(super) fn scan(bytes: &[u8]) -> Scan {
         }
     };
     if tail == Tail::Torn {
-        // A batch is acknowledged whole or not at all: drop what stands of the unfinished one.
+        // A batch is acknowledged completely or not at all, so drop the records of the unfinished one.
         while records.last().is_some_and(|found| !found.last) {
             let dropped = records.pop().expect("the loop condition found a last record");
             end = dropped.payload.start - HEAD_BYTES;

@@ -12,13 +12,13 @@ use crate::types::{NodeId, VotingEligibility};
 /// Whether the leader can reach a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reachability {
-    /// It answers.
+    /// The node responds.
     Well,
-    /// Not just now.
+    /// The node is briefly unreachable.
     NotNow,
-    /// Nothing listens where it was: it may be starting anew. Whoever is ready takes its place.
+    /// The node refuses connections, and may be restarting. It is replaced only if another node is ready.
     Gone,
-    /// For so long that it is lost, or it is proven dead: the others go on without it.
+    /// The node has been unreachable for too long, or is proven dead. It loses its vote even without a replacement.
     Lost,
 }
 
@@ -30,13 +30,13 @@ pub(super) struct VoterCandidate {
     pub(super) standing: VotingEligibility,
     pub(super) votes: bool,
     pub(super) heard: Reachability,
-    /// It answers steadily and has everything: the log and the content.
+    /// The node responds steadily, and has caught up on the log and the content.
     pub(super) ready: bool,
-    /// Whose place it takes, because that one's disk is gone, or somebody said so.
+    /// The node that this one replaces, after a lost disk or at an operator's request.
     pub(super) replaces: Option<NodeId>,
 }
 
-/// Between these the number of voters stays.
+/// The limits on the number of voters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Bounds {
     pub(super) min: usize,
@@ -47,12 +47,13 @@ pub(super) struct Bounds {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct VoterChoice {
     pub(super) voters: BTreeSet<NodeId>,
-    /// This node has taken the place of that one, which is forgotten.
+    /// A completed replacement: the new node, and the old one, which is to be removed.
     pub(super) settled: Option<(NodeId, NodeId)>,
     pub(super) why: String,
 }
 
-/// Returns who should vote, if others do now. `calm`: nobody is to be replaced for being silent.
+/// Returns the voters to change to, if they differ from the current ones. With `calm`, no voter is replaced for being
+/// unreachable.
 pub(super) fn choose(seats: &[VoterCandidate], leader: NodeId, bounds: Bounds, calm: bool) -> Option<VoterChoice> {
     let voters: BTreeSet<NodeId> = seats.iter().filter(|seat| seat.votes).map(|seat| seat.id).collect();
     let heard = |id: &&NodeId| seats.iter().any(|seat| seat.id == **id && seat.heard == Reachability::Well);
@@ -66,7 +67,7 @@ pub(super) fn choose(seats: &[VoterCandidate], leader: NodeId, bounds: Bounds, c
         Reachability::Gone => gone && !calm,
         Reachability::Lost => !calm,
     };
-    // Whoever is only gone loses its place to one who is ready, or keeps it.
+    // A voter that refuses connections keeps its vote unless a ready node can take it.
     let without_gone = pick(seats, leader, bounds, |seat| absent(seat, true));
     let with_gone = pick(seats, leader, bounds, |seat| absent(seat, false));
     let chosen = if without_gone.len() >= with_gone.len() { without_gone } else { with_gone };
@@ -89,8 +90,8 @@ pub(super) fn choose_all(seats: &[VoterCandidate]) -> Option<VoterChoice> {
     })
 }
 
-/// A node that stands in for another one, whose disk is gone, does so as soon as it is ready. One that votes already was cut short: the
-/// other one is still a member.
+/// Returns the change in which `seat` replaces another node, as soon as it is ready. If it votes already, an earlier
+/// replacement was interrupted, and the old node is still a member.
 fn take_over(seats: &[VoterCandidate], voters: &BTreeSet<NodeId>, seat: &VoterCandidate) -> Option<VoterChoice> {
     let old = seat.replaces.filter(|_| seat.ready || seat.votes)?;
     let mut after = voters.clone();
@@ -115,7 +116,8 @@ fn pick(
         can && seat.standing != VotingEligibility::Learner
     };
     let mut fit: Vec<&VoterCandidate> = seats.iter().filter(fit).collect();
-    // Of one too many, one that is silent goes first: without one that answers, the next failure would stop the cluster.
+    // If there are too many, drop an unreachable voter first. Without a reachable one instead, the next failure would
+    // stop the cluster.
     fit.sort_by_key(|seat| {
         (
             seat.id != leader,
@@ -157,8 +159,8 @@ mod tests {
 
     const USUAL: Bounds = Bounds { min: 1, max: 5 };
 
-    /// `3`: votes and is heard; `3s`: a standby that is ready; `3?`: not just now; `3g`: gone; `3x`: lost;
-    /// a `w` at the end makes it a witness, an `l` a learner, and `b` a standby that is not ready.
+    /// Parses nodes. `3`: a reachable voter; `3s`: a ready standby; `3?`: briefly unreachable; `3g`: refuses
+    /// connections; `3x`: lost. A final `w` makes it a witness, `l` a learner, and `b` a standby that is not ready.
     fn seats(text: &str) -> Vec<VoterCandidate> {
         text.split(' ')
             .map(|word| {
@@ -232,7 +234,7 @@ mod tests {
             seats[3].replaces = Some(2);
             assert_eq!(choose(&seats, 1, USUAL, false).is_some(), goes, "{seen}");
         }
-        // That holds up nobody who comes for the silent one.
+        // The blocked replacement does not delay that of the unreachable voter.
         let mut seats = seats("1 2 3? 4sl 5s");
         (seats[3].replaces, seats[4].replaces) = (Some(2), Some(3));
         assert_eq!(choose(&seats, 1, USUAL, false).map(|choice| choice.voters), Some([1, 2, 5].into()));
