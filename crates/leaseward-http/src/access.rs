@@ -52,7 +52,7 @@ pub fn hash(secret: &str) -> Digest {
     tokens::hash(secret)
 }
 
-/// Looks who asks, and answers what he may ask.
+/// Authenticates the caller, and serves the request if the caller may make it.
 pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Next) -> Response {
     let (source, path) = (Source::of(request.extensions()), request.uri().path());
     let is_metrics = path == "/metrics";
@@ -162,8 +162,8 @@ fn challenge(fault: Fault) -> Response {
     response
 }
 
-/// Refuses what a browser sends for a page that did not come from here. While there is no token, a browser inside the network would
-/// otherwise do for any page what its user may do.
+/// Refuses a browser's cross-origin request. While the cluster has no tokens, any page in a browser inside the network
+/// could otherwise act with its user's access.
 pub(crate) fn of_no_other_page(headers: &HeaderMap) -> Result<(), Fault> {
     let said = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let refused = |page: &str| {
@@ -174,13 +174,13 @@ pub(crate) fn of_no_other_page(headers: &HeaderMap) -> Result<(), Fault> {
     match said("sec-fetch-site") {
         Some("same-origin" | "none") => return Ok(()),
         Some(_) => return refused(said("origin").unwrap_or("another page")),
-        // Browsers leave it out where the connection is not encrypted.
+        // Browsers omit this header on unencrypted connections.
         None => {}
     }
     let Some(origin) = headers.get(header::ORIGIN) else { return Ok(()) };
     let origin = origin.to_str().unwrap_or("an invalid origin");
     let site = origin.split_once("://").map(|(_, site)| site);
-    // A page cannot set the second one without asking first, and it is not told that it may.
+    // A page cannot set `X-Forwarded-Host` without a CORS preflight, which this API never grants.
     let here = [said("host"), said("x-forwarded-host")];
     if site.is_some_and(|site| here.into_iter().flatten().any(|host| host.eq_ignore_ascii_case(site))) {
         return Ok(());
@@ -188,9 +188,9 @@ pub(crate) fn of_no_other_page(headers: &HeaderMap) -> Result<(), Fault> {
     refused(origin)
 }
 
-/// Returns the state that says who may do what. A node that began a moment ago may not have heard of any token: before it lets
-/// anybody change anything, or see what only administrators do, it hears, once, what everybody knows. For those who look it tries
-/// to: without a quorum they see what this node knows.
+/// Returns the state by which a request is authorized. A node that has just started may not know of any token yet, so
+/// it needs one linearizable read before it serves a write or an administrator's read. For other reads it only attempts
+/// that: without a quorum, they are authorized by the local state.
 async fn known(api: &Api, needs_leader: bool, reads_log: bool) -> Result<Arc<ClusterState>, Fault> {
     let here = api.here();
     if here.access().is_on() || api.shared.has_caught_up() {
@@ -213,14 +213,14 @@ async fn known(api: &Api, needs_leader: bool, reads_log: bool) -> Result<Arc<Clu
     Ok(now)
 }
 
-/// Returns what a request needs, as far as its path says it; `None`: nothing.
+/// Returns the permission that a request needs, as far as its path shows, or `None` if it needs none.
 pub(crate) fn need(method: &Method, path: &str) -> Option<Permission> {
     let mut parts = path.strip_prefix("/v1/").unwrap_or_default().split('/');
     let (noun, name, verb) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default(), parts.next());
     Some(match (method.is_safe(), noun) {
         (true, "") => match path {
             "/metrics" => Permission::Look,
-            // How this node is, and the console's own files.
+            // Health probes, and the console's files.
             _ => return None,
         },
         (true, "health" | "openapi.json") => return None,
@@ -234,7 +234,7 @@ pub(crate) fn need(method: &Method, path: &str) -> Option<Permission> {
         (false, "nodes" | "receivers") => Permission::Administer,
         (false, "cluster") if name != "transfer-leader" => Permission::Administer,
         (false, "blobs") => Permission::PublishSome,
-        // Which leases and sets is known when their commands are.
+        // The specific leases and sets are checked with the commands.
         (false, "sessions" | "leases" | "leases:renew" | "leases:keepalive" | "transaction") => Permission::HoldSome,
         (false, "configs") => match (SetName::new(name), verb) {
             (Ok(set), Some("publish" | "rollback" | "changes" | "adopt" | "rollout" | "sync")) => {

@@ -34,10 +34,10 @@ pub struct Api {
 }
 
 pub(crate) struct Shared {
-    /// What people call this node.
+    /// This node's name.
     pub(crate) name: String,
     pub(crate) lists: Mutex<PageCache>,
-    /// Turns to work on a patch.
+    /// Permits for working on a patch.
     pub(crate) patches: Arc<Semaphore>,
     pub(crate) metrics: Metrics,
     /// Held for each comparison with hidden values.
@@ -46,7 +46,7 @@ pub(crate) struct Shared {
     pub(crate) readiness: tokio::sync::Mutex<Option<(tokio::time::Instant, Result<(), &'static str>)>>,
     started: u64,
     requests: AtomicU64,
-    /// Whether this node has heard, in this run, what everybody knew.
+    /// Whether this node has completed a linearizable read since it started.
     caught_up: AtomicBool,
 }
 
@@ -90,21 +90,21 @@ impl Api {
         Self { replica, content, shared: Arc::new(shared) }
     }
 
-    /// Returns a name for a request: this node, this run, and its count.
+    /// Returns a request ID: this node, this process and a counter.
     pub(crate) fn new_request(&self) -> String {
         let count = self.shared.requests.fetch_add(1, Ordering::Relaxed);
         format!("{}-{:x}-{count}", self.replica.node(), self.shared.started)
     }
 
-    /// Returns the state of this node, without asking anybody.
+    /// Returns this node's local state, without contacting the leader.
     pub(crate) fn here(&self) -> Arc<State> {
         Arc::clone(&self.replica.published().borrow().state)
     }
 
-    /// Returns a state that is as new as asked for, and notes how new it is.
+    /// Returns a state with the requested consistency, and records its age for the response.
     pub(crate) async fn read(&self, fresh: &Freshness) -> Result<Arc<State>, Fault> {
         match fresh.consistency() {
-            // A read by the leader's lease would save one round, and trust its clock.
+            // A leader lease would save one round, but would depend on the leader's clock.
             Consistency::Linearizable | Consistency::Leader => {
                 let state = self.read_now().await?;
                 fresh.note(AsOf::Request);
@@ -114,12 +114,12 @@ impl Api {
         }
     }
 
-    /// Returns the state of this node, unless it is older than asked for.
+    /// Returns this node's local state, unless it is older than the request allows.
     pub(crate) fn read_here(&self, fresh: &Freshness) -> Result<Arc<State>, Fault> {
         if let Some(why) = self.replica.divergence() {
             return Err(problem::of(Code::Quarantined, why).into());
         }
-        // The clock first: the state may only be newer than we say.
+        // Read the time before the state, so that the state is at least as new as reported.
         let as_of = self.state_as_of();
         fresh.allows(as_of)?;
         fresh.note(AsOf::Moment(as_of));
@@ -132,7 +132,7 @@ impl Api {
         read.map(|published| published.state).map_err(|error| problem::of_not_committed(&error).into())
     }
 
-    /// Returns the moment as of which the state of this node has everything.
+    /// Returns the time as of which this node's state is known to be current.
     pub(crate) fn state_as_of(&self) -> Option<Instant> {
         Instant::now().checked_sub(self.replica.state_age()?)
     }
@@ -193,12 +193,12 @@ impl Api {
         write.source.principal(write.caller.as_ref(), &self.shared.name)
     }
 
-    /// Returns what a step of this very request was answered before, if it was sent under a key and that is still known.
+    /// Returns the stored reply to a step of this request, if it has an idempotency key and the reply is still kept.
     pub(crate) fn kept<'a>(&self, write: &Write, step: u64, state: &'a State) -> Option<&'a StoredReply> {
         state.answer(write.key(step, state.feature_level())?)
     }
 
-    /// Returns what would come of a command, or why it would be refused.
+    /// Returns the predicted effect of a command, or why it would be refused.
     async fn foresee(&self, command: Command, wrapped: bool) -> Fault {
         let state = match self.read_now().await {
             Ok(state) => before_next_write(state),
@@ -223,18 +223,18 @@ impl Api {
         problem::of_refusal(refusal, &self.here()).into()
     }
 
-    /// Returns the state with what was committed at this revision, to say what became of it.
+    /// Returns a state that includes the commit at this revision, from which to build the response.
     ///
     /// # Errors
-    /// That it is committed, if this node has not got so far.
+    /// If this node has not applied that revision yet. The error says that the command is committed.
     pub(crate) fn after(&self, committed: Revision, what: &str) -> Result<Arc<State>, Fault> {
         let state = self.here();
         is_here(&state, committed, what)?;
         Ok(state)
     }
 
-    /// Returns the name of the leader that this node hears, or by which others are led. One that nobody heard for a while is none any more:
-    /// without a quorum there is no other one.
+    /// Returns the leader's name, unless it has been silent for too long. Without a quorum no successor is elected, so
+    /// the last known leader would otherwise be reported forever.
     pub(crate) fn leader_heard(&self) -> Option<String> {
         self.leader_name().filter(|_| self.replica.heard_leader_ago().is_none_or(|ago| ago < LEADER_SILENT_MAX))
     }

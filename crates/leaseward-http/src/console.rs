@@ -19,14 +19,14 @@ use crate::api::Api;
 use crate::problem;
 use crate::response::Fault;
 
-/// Where it is.
+/// The console's path.
 const AT: &str = "/console/";
 
-/// What a page may do: run, load and ask what comes from the voter that served it.
+/// The content security policy: a page may run, load and request only what its own origin serves.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// A file of it: name, kind, content.
+/// An asset: its name, content type and content.
 type File = (&'static str, &'static str, &'static str);
 
 macro_rules! files {
@@ -52,7 +52,7 @@ const FILES: &[File] = files! {
         "ui/stale.js" "ui/status.js" "ui/text.js" "ui/time.js" "ui/timeline.js",
 };
 
-/// Returns the console, with the way to it from the top.
+/// Returns the console's routes, with redirects from the root.
 pub(crate) fn routes() -> Router<Api> {
     let top = || async { Redirect::to(AT) };
     Router::new()
@@ -75,7 +75,7 @@ fn file(headers: &HeaderMap, name: &str) -> Response {
         (header::CONTENT_SECURITY_POLICY, POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
-        // A voter that was upgraded serves other files: a browser asks each time, and is mostly told that nothing changed.
+        // An upgraded voter serves other files, so a browser must revalidate each time. It usually gets a 304.
         (header::CACHE_CONTROL, "no-cache"),
         (header::CONTENT_TYPE, kind),
     ];
@@ -92,7 +92,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns what stands between `from` and a quotation mark, each time.
+    /// Returns each text between `from` and the next quotation mark.
     fn named<'a>(text: &'a str, from: &str) -> BTreeSet<&'a str> {
         text.split(from).skip(1).filter_map(|rest| rest.split('"').next()).collect()
     }

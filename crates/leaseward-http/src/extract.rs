@@ -28,11 +28,11 @@ use crate::{problem, suggest};
 const FENCE: &str = "leaseward-fence";
 const IDEMPOTENCY: &str = "idempotency-key";
 
-/// At this feature level another node may go by the key, the method and the path alone, and a request that is sent again is to be the same
-/// one there. Above it, and before a new cluster has its level, a key names a request together with its body and its caller.
+/// At this feature level, another node may identify a request by its idempotency key, method and path alone, and a
+/// retry there must match. At higher levels, and before a new cluster has a level, the body and the caller count too.
 const BODIES_NOT_COUNTED: u32 = 1;
 
-/// At these a key names a request whatever its query says.
+/// At these feature levels, the query is not part of a request's identity.
 const OLD_KEYS: RangeInclusive<u32> = 1..=4;
 
 /// The hash of the request body, set once the body has been read.
@@ -48,7 +48,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
     async fn from_request(request: Request, state: &S) -> Result<Self, Fault> {
         let given = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
         let kind = given.map(|value| value.split(';').next().unwrap_or_default().trim().to_ascii_lowercase());
-        // Insisting keeps other people's web pages from posting here without a browser asking first.
+        // Requiring the content type forces a CORS preflight, which keeps other sites' pages from posting here.
         if kind.as_deref() != Some("application/json") {
             let given = given.unwrap_or("an unspecified type");
             let detail = format!("the body must be application/json, not {given}");
@@ -93,13 +93,13 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Fault> {
     })
 }
 
-/// The query, without the words that every read understands.
+/// The query, without the parameters that every read accepts.
 pub(crate) struct Params<T>(pub(crate) T);
 
-/// Returns the value of a word of the query.
+/// Returns the value of a query parameter.
 ///
 /// # Errors
-/// [`Code::Invalid`] if it has none, or more than one: what was meant must not be guessed.
+/// [`Code::Invalid`] if it has no value or more than one, because the intent must not be guessed.
 fn word<'a>(query: &'a str, name: &str) -> Result<Option<&'a str>, Fault> {
     let mut values = query.split('&').filter_map(|pair| match pair.split_once('=') {
         Some((word, value)) => (word == name).then_some(Some(value)),
@@ -113,7 +113,7 @@ fn word<'a>(query: &'a str, name: &str) -> Result<Option<&'a str>, Fault> {
     }
 }
 
-/// Words of the query that [`Freshness`] reads.
+/// The query parameters that [`Freshness`] reads.
 const COMMON: [&str; 2] = ["consistency", "max_staleness"];
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Params<T> {
@@ -145,11 +145,11 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Params<T> {
     }
 }
 
-/// Asks what would come of a write.
+/// The parameter that requests the predicted effect of a write.
 const DRY_RUN: &str = "dry_run";
 
-/// Writes whose whole effect is one command of the state: [`Api::commit`](crate::api::Api::commit) tries it on a copy.
-/// Elsewhere the word is not understood, and so refused.
+/// Writes whose whole effect is one command, which [`Api::commit`](crate::api::Api::commit) can try on a copy of the
+/// state. Other routes refuse `dry_run` as an unknown parameter.
 const CAN_BE_TRIED: [&str; 5] = ["/v1/servers/", "/v1/services/", "/v1/machines/", "/v1/policy", "/v1/maintenance"];
 
 /// Returns whether a write to this path supports `dry_run` in every release that has the route.
@@ -187,12 +187,12 @@ pub(crate) enum Consistency {
     Stale,
 }
 
-/// When the state that an answer shows was the newest one.
+/// When the state in a response was last known to be current.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AsOf {
-    /// When the request came, or later.
+    /// When the request arrived, or later.
     Request,
-    /// When the answering node heard its leader; `None` if it never did in this run.
+    /// At this time; `None` if this node's state has not been current since it started.
     Moment(Option<Instant>),
 }
 
@@ -201,7 +201,7 @@ pub(crate) enum AsOf {
 pub(crate) struct AsOfSlot(Arc<Mutex<Option<AsOf>>>);
 
 impl AsOfSlot {
-    /// Returns what was noted last.
+    /// Returns the value that was recorded last.
     pub(crate) fn last(&self) -> Option<AsOf> {
         *self.0.lock().expect("the lock is not poisoned")
     }
@@ -224,19 +224,19 @@ impl Freshness {
         }
     }
 
-    /// Returns it with another consistency where the caller named none.
+    /// Sets the consistency, unless the caller chose one.
     pub(crate) fn or(mut self, usual: Consistency) -> Self {
         self.consistency = self.consistency.or(Some(usual));
         self
     }
 
-    /// Returns it for what only the answering node knows.
+    /// Selects a local read, for data that only the responding node has.
     pub(crate) fn here(mut self) -> Self {
         self.consistency = Some(Consistency::Stale);
         self
     }
 
-    /// Refuses what was the newest state too long ago.
+    /// Refuses a state that is older than `max_staleness`.
     pub(crate) fn allows(&self, as_of: Option<Instant>) -> Result<(), Fault> {
         let Some(most) = self.max_staleness.filter(|_| self.consistency() == Consistency::Stale) else {
             return Ok(());
@@ -253,7 +253,7 @@ impl Freshness {
         *self.noted.0.lock().expect("the lock is not poisoned") = Some(as_of);
     }
 
-    /// Returns when what was read was the newest state, as it is known now.
+    /// Returns when the state that was read was last known to be current.
     pub(crate) fn as_of(&self) -> Option<Instant> {
         match self.noted.last() {
             Some(AsOf::Request) => Some(Instant::now()),
@@ -287,17 +287,17 @@ impl<S: Send + Sync> FromRequestParts<S> for Freshness {
 /// The preconditions, idempotency key and caller of a write.
 #[derive(Debug, Clone)]
 pub(crate) struct Write {
-    /// The lease under which the writer writes.
+    /// The lease and token that fence the write.
     pub(crate) fence: Option<Condition>,
     /// The version that the object must have; 0: it must not exist.
     if_version: Option<u64>,
-    /// Names the request, with what it says and who asks.
+    /// A hash of the idempotency key, which [`Write::key`] combines with the query, the body and the caller.
     client: Option<u128>,
     query: String,
     told: BodyHash,
-    /// Whether it is only asked what would come of it.
+    /// Whether the request asks only for a prediction.
     pub(crate) dry_run: bool,
-    /// Who asks, where that matters.
+    /// The caller, if access control applies.
     pub(crate) caller: Option<Caller>,
     pub(crate) source: Source,
 }
@@ -346,7 +346,7 @@ impl Write {
         self.if_version
     }
 
-    /// Returns the version that a new one is to follow, as the body or the headers say.
+    /// Returns the version that a new one must follow, from the body or the headers.
     pub(crate) fn parent(&self, said: Option<u64>) -> Result<Option<u64>, Fault> {
         match (said, self.if_version) {
             (Some(said), Some(tag)) if said != tag => Err(problem::of(
@@ -358,7 +358,7 @@ impl Write {
         }
     }
 
-    /// Refuses a version where none can be checked, so that nobody believes it was.
+    /// Refuses a version precondition that cannot be checked, so that the caller does not assume that it was.
     pub(crate) fn without_version(&self) -> Result<(), Fault> {
         match self.if_version {
             None => Ok(()),
@@ -368,13 +368,13 @@ impl Write {
         }
     }
 
-    /// Refuses every condition where none can be checked.
+    /// Refuses all preconditions, on a route that cannot check them.
     pub(crate) fn without_condition(&self) -> Result<(), Fault> {
         self.without_version()?;
         self.without_fence()
     }
 
-    /// Refuses a fence where none can be checked.
+    /// Refuses a fence, on a route that cannot check it.
     pub(crate) fn without_fence(&self) -> Result<(), Fault> {
         match self.fence {
             None => Ok(()),
@@ -382,8 +382,8 @@ impl Write {
         }
     }
 
-    /// Returns the key of a command of this request, in a cluster of this feature level. Two callers that use the same words for
-    /// different things, or the same things for themselves, are not given each other's answers.
+    /// Returns the idempotency key for one command of this request, at this feature level. Requests that share an
+    /// `Idempotency-Key`, but differ in their content or their caller, do not get each other's replies.
     pub(crate) fn key(&self, step: u64, level: u32) -> Option<RequestKey> {
         let named = self.client?;
         let client = if level == BODIES_NOT_COUNTED {
@@ -391,7 +391,7 @@ impl Write {
         } else {
             let told = self.told.0.get().map(blake3::Hash::to_hex);
             let caller = self.caller.as_ref().map(Caller::name);
-            // What has no query has the same key at every level, so that it is the same request while the level rises.
+            // A request without a query has the same key at these levels too, so a retry matches across an upgrade.
             let is_plain = self.query.is_empty() || OLD_KEYS.contains(&level);
             let named = if is_plain { named } else { client(&[&named.to_string(), &self.query]) };
             client(&[&named.to_string(), told.as_deref().unwrap_or_default(), caller.unwrap_or_default()])
@@ -449,7 +449,7 @@ fn version(tag: &str) -> Option<u64> {
     leaseward_state::value::version(tag).ok().filter(|version| *version > 0)
 }
 
-/// Returns how long a request may wait for something to happen.
+/// Returns how long a long poll may wait.
 pub(crate) fn wait(asked: Duration) -> Result<std::time::Duration, Fault> {
     let asked = std::time::Duration::from(asked);
     if asked > WAIT_MAX {
@@ -458,13 +458,13 @@ pub(crate) fn wait(asked: Duration) -> Result<std::time::Duration, Fault> {
     Ok(asked)
 }
 
-/// Returns a name, or the fault for one that is not allowed.
+/// Parses a name, or returns the fault for an invalid one.
 pub(crate) fn name<T: std::str::FromStr<Err = leaseward_state::BadName>>(text: &str) -> Result<T, Fault> {
     text.parse().map_err(|error: leaseward_state::BadName| invalid(error.to_string()))
 }
 
-/// Looks whether this node has applied what it committed. One that ends may never see it; that something does not exist, or
-/// belongs to somebody else, it must not say then.
+/// Checks that this node has applied its own commit. A node that is stopping may never do so, and must not then report
+/// that the object is missing or has another holder.
 ///
 /// # Errors
 /// [`Code::OutcomeUnknown`], with the revision.

@@ -9,7 +9,7 @@ use leaseward_state::{Code, State};
 use crate::limits::STATUS_READ_WITHIN;
 use crate::model::{DatabaseProblem, Leasing, Problem};
 
-/// Returns what this node knows without asking the others.
+/// Returns this node's own view of the backend, without contacting its peers.
 pub(crate) fn local(replica: &Replica, state: &State) -> Leasing {
     let (own, (warnings, survived)) = (replica.leasing(), database_risks(replica, state));
     let voters = replica.status().membership.voters.iter().map(std::collections::BTreeSet::len).min().unwrap_or(1);

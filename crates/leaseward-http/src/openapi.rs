@@ -62,7 +62,7 @@ pub fn document() -> Value {
     finish(routes().split_for_parts().1)
 }
 
-/// Adds what all routes share, and writes wildcards as OpenAPI has them.
+/// Adds what all routes share, and converts wildcards to OpenAPI's syntax.
 pub(crate) fn finish(document: utoipa::openapi::OpenApi) -> Value {
     let mut document = serde_json::to_value(document).expect("the OpenAPI document always serializes to JSON");
     let Some(paths) = document.get_mut("paths").and_then(Value::as_object_mut) else { return document };

@@ -17,22 +17,22 @@ use crate::limits::{PAGE_MAX, PAGE_USUAL};
 use crate::problem;
 use crate::response::Fault;
 
-/// A page of a list, as it was asked for.
+/// The requested page of a list.
 #[derive(Debug)]
 pub(crate) struct Page {
-    /// What to list.
+    /// The state to list.
     pub(crate) state: Arc<State>,
     /// The revision of the first page.
     pub(crate) revision: Revision,
-    /// When that was the newest state.
+    /// When that state was last known to be current.
     as_of: Option<Instant>,
-    /// Go on after this key.
+    /// The page starts after this key.
     after: Option<String>,
     limit: usize,
 }
 
 impl Page {
-    /// Returns the page that was asked for.
+    /// Returns the requested page.
     pub(crate) async fn open(
         api: &Api,
         fresh: &Freshness,
@@ -59,7 +59,7 @@ impl Page {
         Ok(Self { state, revision, as_of: fresh.as_of(), after: Some(after), limit })
     }
 
-    /// Takes the page out of all that `all` yields, ascending by `key`, and returns it with the next page's name.
+    /// Selects the page from the items of `all`, which ascend by `key`. Returns it with the next page's token.
     pub(crate) fn take<T>(
         &self,
         api: &Api,
@@ -106,7 +106,7 @@ pub(crate) fn unseal(page: &str) -> Option<(Revision, String)> {
     Some((Revision(revision.parse().ok()?), key.to_owned()))
 }
 
-/// Returns a key of a number that sorts as the number does.
+/// Returns a text key that sorts in the order of the number.
 pub(crate) fn number_key(number: u64) -> String {
     format!("{number:020}")
 }

@@ -14,7 +14,7 @@ use crate::problem;
 /// The reason that a handler returns early.
 #[derive(Debug, Clone)]
 pub(crate) enum Fault {
-    /// A problem on its way out. [`finish`] writes it.
+    /// An error, which [`finish`] writes as a problem document.
     Problem(Box<Problem>),
     /// A problem that clients must distinguish from others with its code.
     Specific(Box<Problem>, Reason),
@@ -59,7 +59,7 @@ impl IntoResponse for Fault {
 #[derive(Debug, Clone)]
 pub(crate) struct PendingProblem(pub(crate) Box<Problem>);
 
-/// The revision that an answer reflects, if it is not the newest one here.
+/// The revision that a response reflects, if it is not this node's newest.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ResponseRevision(pub(crate) Revision);
 

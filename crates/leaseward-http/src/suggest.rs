@@ -34,7 +34,7 @@ pub fn unknown_word(what: &str, word: &str, known: &[&str]) -> Problem {
     problem::of(Code::Invalid, format!("unknown {what} `{word}`; expected one of {}{near}", known.join(", ")))
 }
 
-/// Takes `unknown field `x`, expected one of `a`, `b`` apart.
+/// Parses the message ``unknown field `x`, expected one of `a`, `b` ``.
 fn unknown<'a>(message: &'a str, start: &str) -> Option<(&'a str, Vec<&'a str>)> {
     let rest = message.trim().strip_prefix(start)?.strip_prefix('`')?;
     let (word, rest) = rest.split_once('`')?;

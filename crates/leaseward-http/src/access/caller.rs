@@ -17,7 +17,7 @@ use crate::response::Fault;
 pub(crate) struct Caller {
     pub(super) name: String,
     pub(super) token: Arc<AccessToken>,
-    /// Of an unprivileged user without a token.
+    /// The connection's origin, for an unprivileged local user without a token.
     pub(super) origin: Option<Arc<Origin>>,
     /// The console sign-in that it presented in place of the token's own secret.
     pub(crate) sign_in: Option<SignInSecret>,
@@ -76,7 +76,7 @@ impl Caller {
             .into())
     }
 
-    /// Refuses a command that the caller may not ask for.
+    /// Refuses a command that the caller may not propose.
     pub(crate) fn may_all(&self, state: &ClusterState, command: &Command) -> Result<(), Fault> {
         match self.token().and_then(|(name, _)| state.key_access(&name).judge(command)) {
             Some(true) => return Ok(()),
@@ -101,12 +101,13 @@ impl Caller {
         }
     }
 
-    /// Refuses to renew a session that the caller could not end: whoever keeps a dead holder's alive keeps its leases from everybody.
+    /// Refuses to renew a session that the caller could not end. Keeping a dead holder's session alive would keep its
+    /// leases from all other clients.
     pub(crate) fn may_renew(&self, state: &ClusterState, session: SessionId) -> Result<(), Fault> {
         self.may_all(state, &Command::EndSession { session })
     }
 
-    /// Signs a command: whatever name somebody gives himself, his token's stands with it.
+    /// Adds the token's name to the author in a command, whatever name the caller gave.
     pub(crate) fn signs(&self, command: &mut Command) {
         match command {
             Command::Publish { author, .. } => self.sign(author),

@@ -19,7 +19,7 @@ fn failed(error: &Error) -> ContentError {
     ContentError { code: error.code().to_owned(), why }
 }
 
-/// Returns `None` for what nobody has.
+/// Returns `None` for content that no node has.
 fn found<T>(read: Result<T, Error>) -> Result<Option<T>, ContentError> {
     match read {
         Ok(found) => Ok(Some(found)),

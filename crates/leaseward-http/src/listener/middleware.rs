@@ -49,7 +49,7 @@ pub(crate) async fn no_method(request: Request) -> Fault {
     .into()
 }
 
-/// Runs a request within its deadline and puts on its answer what every answer carries.
+/// Runs a request within its deadline, and adds the common headers to its response.
 pub(crate) async fn finish(State(api): State<Api>, mut request: Request, next: Next) -> Response {
     let id = api.new_request();
     let noted = AsOfSlot::default();
@@ -83,7 +83,7 @@ pub(crate) async fn finish(State(api): State<Api>, mut request: Request, next: N
     let revision = response.extensions().get::<ResponseRevision>().map(|reflects| reflects.0);
     let as_of = match noted.last() {
         Some(as_of) => as_of,
-        // It reflects what this request has just committed.
+        // The response reflects what this request has just committed.
         None if revision.is_some() && !method.is_safe() => AsOf::Request,
         None => AsOf::Moment(api.state_as_of()),
     };
@@ -99,7 +99,7 @@ pub(crate) async fn finish(State(api): State<Api>, mut request: Request, next: N
     response
 }
 
-/// Makes a problem of what the router or an extractor refused in its own words.
+/// Converts a rejection from the router or an extractor to a problem document.
 async fn as_problem(response: &mut Response) {
     let status = response.status();
     let is_plain =
@@ -115,7 +115,7 @@ async fn as_problem(response: &mut Response) {
     response.extensions_mut().insert(PendingProblem(Box::new(problem)));
 }
 
-/// How long ago the answer was the newest there was, in milliseconds; `-` if this node has heard no leader yet.
+/// Returns the age of the response's state in milliseconds, or `-` if it has never been current.
 fn staleness(as_of: AsOf) -> HeaderValue {
     match as_of {
         AsOf::Request => HeaderValue::from(0_u64),
@@ -145,7 +145,7 @@ pub(super) fn write_problem(response: &mut Response, problem: &Problem) {
     *response.body_mut() = body.into();
 }
 
-/// A request may take as long as it says; without a word, as long as the longest wait and a little more.
+/// Returns the request's own timeout. The default is slightly longer than the longest long poll.
 fn deadline(request: &Request) -> Result<Duration, Fault> {
     match request.headers().get(TIMEOUT) {
         None => Ok(REQUEST_WITHIN + crate::limits::WAIT_MAX),

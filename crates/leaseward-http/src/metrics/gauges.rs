@@ -302,7 +302,7 @@ fn config(page: &mut Page, state: &ClusterState) {
     page.gauges("config_sync_seconds", help, ["set"], slowest);
 }
 
-/// Returns how long the slowest member took that has the newest version; `None` while nobody has it.
+/// Returns how long the slowest member took to get the newest version; `None` while no member has it.
 fn synced_within(state: &ClusterState, name: &SetName, set: &ConfigSet) -> Option<Duration> {
     let newest = set.newest()?;
     let took = |machine: &MachineName| {

@@ -2,7 +2,7 @@
 
 use leaseward_state::Code;
 
-/// Status, title, whether to try again, what to do.
+/// The HTTP status, the title, whether a retry may succeed, and the hint.
 type Page = (u16, &'static str, bool, &'static str);
 
 /// Returns the page of a code.

@@ -45,7 +45,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(events))
 }
 
-/// A proxy that collects an answer before it passes it on would keep every event to itself.
+/// A buffering proxy would hold back every event.
 const UNBUFFERED: [(&str, &str); 1] = [("x-accel-buffering", "no")];
 
 const KINDS: [&str; 9] = ["session", "lease", "machine", "server", "service", "timer", "config", "token", "cluster"];
@@ -85,7 +85,7 @@ pub(crate) struct EventParams {
     revisions: Option<Duration>,
 }
 
-/// Which events.
+/// Selects events.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Filter {
     kinds: Vec<String>,
@@ -235,7 +235,7 @@ async fn list(
             fault = &mut is_behind => return Err(fault),
         };
         if is_late {
-            // That nothing has happened is said as of now.
+            // Confirm that the state is current before reporting that nothing happened.
             api.read(fresh).await?;
         } else {
             api.read_here(fresh)?;
@@ -243,7 +243,8 @@ async fn list(
     }
 }
 
-/// Returns why this node cannot tell a reader what happens any more. An election is no reason. Cancel safe.
+/// Completes, with the reason, once this node is too stale to report events. An election is too short to cause that.
+/// Cancel safe.
 pub(super) async fn falls_behind(api: Api, fresh: Freshness) -> Fault {
     loop {
         sleep(STREAM_LOOK_EACH).await;
@@ -256,13 +257,13 @@ pub(super) async fn falls_behind(api: Api, fresh: Freshness) -> Fault {
     }
 }
 
-/// Returns whether a reader goes on from what this cluster has not come to: a backup brought back what was before.
+/// Returns whether a reader resumes at a revision that this cluster has not reached, because it was restored.
 pub(super) fn is_of_an_earlier_life(fresh: &Freshness, after: Revision, newest: Revision) -> bool {
-    // Of a stale read it may be this node that is late.
+    // With a stale read, this node may merely be lagging.
     fresh.consistency() != Consistency::Stale && after > newest
 }
 
-/// Returns whole entries only, so that the revision that comes with them is a place to go on from.
+/// Returns only complete entries, so that a client can resume at the returned revision.
 fn after_revision<'a>(
     state: &'a ClusterState,
     filter: &Filter,
@@ -281,7 +282,7 @@ fn after_revision<'a>(
     Ok((items, state.revision().max(after)))
 }
 
-/// Returns whole entries only, so that the oldest one is a place to go back from.
+/// Returns only complete entries, so that a client can page backwards from the oldest.
 fn newest<'a>(
     state: &'a ClusterState,
     filter: &Filter,
@@ -364,8 +365,8 @@ impl EventStream {
         }
     }
 
-    /// Says that what the reader knows is not what went before: some of it is gone, or it saw an earlier life of the cluster,
-    /// which a backup brought back since.
+    /// Tells the reader that it cannot resume, and starts again from a snapshot. Either events were compacted, or the
+    /// cluster was restored since the reader's revision.
     fn begin_anew(&mut self, state: &ClusterState) {
         let gone = Compacted { after: self.after.into(), compacted: state.compacted().into() };
         self.waiting.extend([line("compacted", &gone), snapshot(state)]);
@@ -377,7 +378,7 @@ impl EventStream {
 struct RevisionStream {
     published: watch::Receiver<Published>,
     each: std::time::Duration,
-    /// What was said last, and when.
+    /// The revision that was sent last, and when.
     said: Option<(Revision, Instant)>,
 }
 

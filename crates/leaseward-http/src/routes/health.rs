@@ -114,7 +114,7 @@ async fn server(
     let object = view::server(&state, &server, found);
     let is_serving = is_serving(&state, &server);
     if is_serving {
-        // It ended with its machine's session, which nobody could renew since.
+        // A state older than the TTL proves nothing: the machine's session may have expired, and the server with it.
         let session = found.assignment().and_then(|at| state.session(at.session));
         let lasts = Duration::from_millis(session.map_or(0, |session| session.ttl_ms));
         let age = fresh.as_of().map(|as_of| as_of.elapsed());

@@ -121,9 +121,12 @@ async fn acquire(
     let patience = body.wait.map(wait).transpose()?.filter(|wait| !wait.is_zero());
     let ttl_ms = body.ttl.map_or(TTL_MS_USUAL, model::Duration::millis);
     let begun = Instant::now();
-    // In a task of its own: whoever hangs up meanwhile leaves a claim behind that gives itself up.
+
+    // Propose in a separate task. If the client disconnects meanwhile, the task still produces the claim, and dropping
+    // it withdraws the acquire.
     let claim = Claim::make(api.clone(), write, lease, body, ttl_ms, patience.is_some());
     let mut claim = tokio::spawn(claim).await.map_err(|error| problem::of(Code::Internal, error.to_string()))??;
+
     let outcome = match claim.queued {
         true => claim.wait(begun + patience.unwrap_or_default(), ttl_ms).await,
         false => Ok(()),
@@ -137,15 +140,16 @@ async fn acquire(
             Err(fault)
         }
     };
+
     match granted {
         Ok(granted) => {
             claim.open = false;
             Ok(granted)
         }
         Err(fault) => {
-            // Whoever reads the answer finds the queue without this caller.
+            // Clean up here and not on drop, so that the caller has left the queue when it reads the response.
             claim.open = false;
-            // What was granted, and cannot be told from here, is asked for again under the same key.
+            // If the outcome is unknown, keep a possible grant: the caller can retry with the same key.
             if !matches!(&fault, Fault::Problem(problem) if problem.code == Code::OutcomeUnknown) {
                 claim.give_up().await;
             }
@@ -154,7 +158,7 @@ async fn acquire(
     }
 }
 
-/// Opens a session for the holder and acquires in it: one entry.
+/// Opens a session for the holder and acquires with it, in one entry.
 async fn open_and_acquire(
     api: &Api,
     write: &Write,
@@ -169,7 +173,7 @@ async fn open_and_acquire(
             Err(replies) => Err(unexpected(&Reply::Atomic(replies))),
         },
         Ok((_, other)) => Err(unexpected(&other)),
-        // Until every node can read the entry that does both, there are two.
+        // Until every node can read the combined command, this takes two entries.
         Err(Fault::Problem(problem)) if problem.code == Code::FeatureLevelTooLow => {
             open_then_acquire(api, write, ttl_ms, acquire).await
         }
@@ -202,7 +206,7 @@ fn unexpected(reply: &Reply) -> Fault {
     problem::of(Code::Internal, format!("unexpected reply while acquiring the lease: {reply:?}")).into()
 }
 
-/// Where there is too much to do, whoever gives up waiting tries for so long to leave the queue, and so often.
+/// Under overload, a waiter that gives up retries its withdrawal for this long, at the interval below.
 const LEAVES_WITHIN: Duration = Duration::from_secs(3);
 const LEAVES_AGAIN_AFTER: Duration = Duration::from_millis(200);
 
@@ -215,16 +219,16 @@ struct Claim {
     /// The session was opened for this request.
     is_ours: bool,
     queued: bool,
-    /// The caller has a key under which to ask for the answer again, of any node.
+    /// The caller has an idempotency key, with which it can get the result from any node.
     is_named: bool,
-    /// The entry that granted it, or put it into the queue.
+    /// The entry that granted the lease, or queued the waiter.
     committed: Revision,
-    /// Nobody has been told yet how it ended.
+    /// The caller has not been sent the outcome yet.
     open: bool,
 }
 
 impl Claim {
-    /// Asks for the lease: one entry, also if its session is opened for it.
+    /// Proposes the acquire. That is one entry, even if a session is opened for it.
     async fn make(
         api: Api,
         write: Write,
@@ -263,14 +267,14 @@ impl Claim {
         Ok(Self { api, lease, session, holder: body.holder, is_ours, queued, is_named, committed, open: true })
     }
 
-    /// Waits for the grant. Renews a session of its own meanwhile, as its owner does not know it yet.
+    /// Waits for the grant. Meanwhile it renews a session that it opened, because the client does not know it yet.
     async fn wait(&self, deadline: Instant, ttl_ms: u64) -> Result<(), Fault> {
         let mut published = self.api.replica.published();
         let each = Duration::from_millis(ttl_ms / 4);
         let mut renew_at = Instant::now() + each;
         loop {
             let state = std::sync::Arc::clone(&published.borrow_and_update().state);
-            // Before its own entry is applied here, it stands in no queue.
+            // Until this node has applied the claim's entry, its queue does not show the waiter.
             is_here(&state, self.committed, &self.what())?;
             if self.is_granted(&state) {
                 return Ok(());
@@ -303,10 +307,10 @@ impl Claim {
         self.api.replica.renew(vec![Renewal { session: self.session, known: Revision(0) }]).await;
     }
 
-    /// Leaves the queue; the grant may have come first.
+    /// Leaves the queue, unless the grant came first.
     ///
-    /// In a session of the caller's own a claim that stays would be granted one day, renewed, and known to nobody: whether it
-    /// has left is said.
+    /// If the withdrawal is uncertain and the session is the caller's own, the outcome is reported as unknown. The
+    /// waiter could be granted the lease later, and the caller would renew it without knowing.
     async fn withdraw(&self) -> Result<(), Fault> {
         let has_left = self.leave().await;
         if self.is_granted(&self.api.here()) {
@@ -324,13 +328,13 @@ impl Claim {
         }
     }
 
-    /// Leaves the queue. Returns whether that is sure, and known here. Where there is too much to do it is tried again.
+    /// Leaves the queue, with retries under overload. Returns whether the withdrawal is committed and applied here.
     async fn leave(&self) -> bool {
         let until = Instant::now() + LEAVES_WITHIN;
         loop {
             let (lease, session, holder) = (self.lease.clone(), self.session, self.holder.clone());
             match self.api.replica.propose(Command::Withdraw { lease, session, holder }.into()).await {
-                // A node whose disk stands still answers, and has not applied it: a grant that came first is unknown here.
+                // A node with a stalled disk gets the reply without applying it, and so may miss an earlier grant.
                 Ok(done) => return self.api.here().revision() >= done.revision,
                 Err(error @ NotCommitted::Overloaded(_)) if error.is_retryable() && Instant::now() < until => {
                     sleep(LEAVES_AGAIN_AFTER).await;
@@ -382,8 +386,8 @@ impl Claim {
         Ok(At(state.revision(), tagged(StatusCode::OK, found.modified.0, object)))
     }
 
-    /// Takes back what the request did, but for a grant that another node may have told its caller of: to that one the
-    /// lease belongs, and if nobody was told, nobody renews its session.
+    /// Undoes the request, but keeps a grant that another node may have reported to the caller. If none did, the
+    /// session is not renewed, and expires.
     async fn give_up(&self) {
         let has_left = !self.queued || self.leave().await;
         if !self.is_ours || self.is_named && (!has_left || self.is_granted(&self.api.here())) {
@@ -395,7 +399,7 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        // Whoever has a key may have asked another node as well, and been told there; if not, nobody renews the session.
+        // A caller with a key may have learned of the grant from another node. If not, the session expires.
         if !self.open || self.is_named && !self.queued {
             return;
         }

@@ -21,7 +21,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(list)).routes(routes!(get))
 }
 
-/// The answer to a write that begins an operation: 202, the operation as it stands, and where to ask for it again.
+/// Returns the response to a write that starts an operation: 202, its current state, and the URL to poll.
 pub(crate) fn accepted(api: &Api, id: Revision) -> Result<At<Response>, Fault> {
     let state = api.after(id, "the operation")?;
     let operation = operation::all(&state, [id]).pop().ok_or_else(|| not_found("operation", id))?;

@@ -156,7 +156,7 @@ async fn end(
     maintain(&api, &write, None).await
 }
 
-/// Changes nothing but the maintenance; somebody else's change in between is a conflict, and retryable.
+/// Changes only the maintenance mode. A concurrent change of the policy is a retryable conflict.
 async fn maintain(api: &Api, write: &Write, maintenance: Option<Pause>) -> Result<At<Response>, Fault> {
     let known = api.read_now().await?.policy().clone();
     let version = known.version;

@@ -73,7 +73,7 @@ async fn create(
     let token = AccessToken {
         hash: digest(&body.secret_hash)?,
         roles: roles.map_err(|refusal| api.refused(&refusal))?,
-        // Whether it is over is looked up on the same clock.
+        // Expiry is checked against the same clock.
         until: body.ttl.map(|ttl| UnixMillis(wall_millis().saturating_add(ttl.millis()))),
         by: body.by,
         made: UnixMillis(0),

@@ -59,7 +59,7 @@ impl<'a> Action<'a> {
         }
     }
 
-    /// What should be so in the end.
+    /// Describes the state that the action should reach.
     fn goal(self, state: &State) -> String {
         match self {
             Self::Move(server, to) if state.server(server).is_some_and(|found| found.wanted == Wanted::Stopped) => {
@@ -74,7 +74,7 @@ impl<'a> Action<'a> {
     }
 }
 
-/// Returns those of these operations that the ledger remembers, with what keeps them.
+/// Returns those of these operations that are still in the event history, with what blocks them.
 pub(crate) fn all(state: &State, ids: impl IntoIterator<Item = Revision>) -> Vec<Operation> {
     let obstacles = Obstacles::new(state);
     ids.into_iter().filter_map(|id| find(state, id, Some(&obstacles))).collect()
@@ -92,7 +92,7 @@ fn waits(state: &State, obstacles: &Obstacles<'_>, asked: Action<'_>, pending: &
         .collect()
 }
 
-/// Returns an operation, if the ledger remembers it. An entry that asked for several things is named by the first.
+/// Returns an operation, if it is still in the event history. An entry with several requests is named by the first.
 fn find(state: &State, id: Revision, obstacles: Option<&Obstacles<'_>>) -> Option<Operation> {
     if let found @ Some(_) = instances::find(state, id, obstacles) {
         return found;
@@ -155,7 +155,7 @@ fn track(
                 .ends(cordoned, (OperationPhase::Failed, format!("the deadline passed while waiting for {obstacles}")));
         }
     }
-    // It may have been so all the time, or have become so without a word of its own.
+    // The goal may have held all along, or been reached without an event of its own.
     if story.end.is_none() && is_so(state, asked) {
         story.end = Some((OperationPhase::Done, String::new()));
     }
@@ -195,7 +195,7 @@ fn track(
     })
 }
 
-/// Returns whether an operation goes on. What is as it was asked to be is not looked at any further.
+/// Returns whether an operation is still running. If its goal holds now, its events are not examined.
 pub(crate) fn runs(state: &State, id: Revision) -> bool {
     if let Some(operation) = instances::find(state, id, None) {
         return operation.phase == OperationPhase::Running;
@@ -206,7 +206,7 @@ pub(crate) fn runs(state: &State, id: Revision) -> bool {
         && find(state, id, None).is_some_and(|operation| operation.phase == OperationPhase::Running)
 }
 
-/// Returns the ids of all operations that the ledger remembers, ascending.
+/// Returns the IDs of all operations in the event history, ascending.
 pub(crate) fn ids(state: &State) -> impl Iterator<Item = Revision> {
     let mut last = Revision(0);
     state
@@ -279,7 +279,7 @@ impl Progress {
         }
     }
 
-    /// The servers that the master moves off the machine, whatever becomes of them.
+    /// Tracks the servers that the leader moves off the machine, whatever their outcome.
     fn of_drain(&mut self, state: &State, asked: Action<'_>, recorded: &RecordedEvent) {
         let Action::Drain(machine) = asked else { return };
         match &recorded.event {
@@ -335,7 +335,7 @@ fn ended(asked: Action<'_>, id: Revision, event: &Event) -> Option<Completion> {
     }
 }
 
-/// Returns where a server works by now, and since which grant, if this is the news.
+/// If the event reports a running server, returns its machine and the revision of its grant.
 fn works(event: &Event) -> Option<(&MachineName, Revision)> {
     match event {
         Event::ServerReported { machine, token, status: ServerStatus::Running { .. }, .. } => {
@@ -379,7 +379,7 @@ fn is_so(state: &State, asked: Action<'_>) -> bool {
         Action::Stop(server) => {
             matches!(placement(server), None | Some(Placement::Unplaced { .. } | Placement::Failed { .. }))
         }
-        // One that is stopped is told where it starts next.
+        // Moving a stopped server only sets where it starts next.
         Action::Move(server, to)
             if state.server(server).is_some_and(|found| found.wanted == Wanted::Stopped)
                 && matches!(placement(server), Some(Placement::Unplaced { .. })) =>

@@ -5,7 +5,7 @@ use leaseward_state::State;
 
 use crate::model::{Duration, Predicted, Prediction};
 
-/// Returns a look ahead as the API shows it.
+/// Returns a prediction as the API shows it.
 pub(crate) fn prediction(state: &State, event: String, foreseen: &[Foreseen]) -> Prediction {
     let servers: Vec<Predicted> = foreseen.iter().map(predicted).collect();
     let out = foreseen.iter().filter(|one| one.to.is_none() && one.why_not.is_some()).count();

@@ -62,7 +62,7 @@ async fn what_a_request_commits_is_asked_of_its_roles_whatever_route_it_came_by(
     assert_eq!(list["items"][0]["over"], true, "{list}");
     assert!(!list.to_string().contains(&hash(&secret("ci")).to_string()), "not even a hash is shown");
 
-    // One set of two is not enough for both of them, and nothing of it is done.
+    // The right to one of two sets is not enough, and no part of the transaction is applied.
     let part = |set: &str| json!({ "do": "publish", "set": set, "manifest": manifest, "author": "ann" });
     let both = json!({ "operations": [part("app"), part("web")] });
     let refused = post(&cluster, "ci", "/v1/transaction", both).await.problem(403, "LW0403");
@@ -74,7 +74,7 @@ async fn what_a_request_commits_is_asked_of_its_roles_whatever_route_it_came_by(
     let stop = json!({ "operations": [{ "do": "remove_server", "server": "pay" }] });
     post(&cluster, "ci", "/v1/transaction", stop).await.problem(403, "LW0403");
 
-    // A lease needs its prefix; so does what ends one.
+    // Acquiring a lease needs a role for its prefix, and so does ending one.
     let session = post(&cluster, "ci", "/v1/sessions", json!({ "name": "job", "ttl": "1h" })).await.ok(201);
     let take = async |by: &str, lease: &str, session: &Value| {
         let body = json!({ "session": session["id"], "holder": by });
@@ -92,12 +92,12 @@ async fn what_a_request_commits_is_asked_of_its_roles_whatever_route_it_came_by(
     post(&cluster, "root", "/v1/leases:renew", renew(&theirs["id"])).await.ok(200);
     let end = |id: &Value| bearer(cluster.request("DELETE", &format!("/v1/sessions/{}", id.as_str().unwrap())), "ci");
     ask(end(&theirs["id"])).await.problem(403, "LW0403");
-    // Nor may it be filled with what its owner could not renew.
+    // Nor may the caller add a lease to that session, whose owner could then not renew it.
     take("ci", "batch/theirs", &theirs).await.problem(403, "LW0403");
     take("root", "batch/ours", &theirs).await.ok(200);
     ask(end(&session["id"])).await.ok(204);
 
-    // The same words of two callers are two requests.
+    // The same idempotency key from two callers makes two requests.
     let open = async |by: &str| {
         let request = bearer(cluster.request("POST", "/v1/sessions"), by).header("idempotency-key", "k");
         ask(request.json(&json!({ "name": "job", "ttl": "1h" }))).await.ok(201)["id"].clone()
@@ -106,7 +106,7 @@ async fn what_a_request_commits_is_asked_of_its_roles_whatever_route_it_came_by(
     assert_eq!(ours, again);
     assert_ne!(ours, theirs);
 
-    // What is being told ends with the right to hear it.
+    // A stream ends when its caller loses access.
     let hear = |by: &str| bearer(cluster.request("GET", "/v1/events").header("accept", "text/event-stream"), by).send();
     let (mut revoked, mut stays) = (hear("ci").await.unwrap(), hear("root").await.unwrap());
     assert_eq!((revoked.status().as_u16(), stays.status().as_u16()), (200, 200));
@@ -125,7 +125,7 @@ async fn what_a_request_commits_is_asked_of_its_roles_whatever_route_it_came_by(
     }
     cluster.get("/v1/configs").await.ok(200);
 
-    // Nor does somebody without any token go on hearing once there is one.
+    // A stream without a token ends when the first token is created.
     let nameless = cluster.request("GET", "/v1/events").header("accept", "text/event-stream").send().await;
     let mut nameless = nameless.unwrap();
     assert_eq!(nameless.status().as_u16(), 200);

@@ -41,7 +41,7 @@ async fn says(cluster: &Cluster, token: FencingToken, status: ServerStatus) {
     report(cluster, "pay", token, ServerReport::Status { status, restarts: 0 }).await;
 }
 
-/// `pay` runs on m1; m2 is there.
+/// `pay` runs on m1, and m2 is connected.
 async fn running() -> (Cluster, SessionId, SessionId, FencingToken) {
     let cluster = Cluster::of(1).await;
     let (first, second) = (cluster.machine("m1").await, cluster.machine("m2").await);
@@ -59,7 +59,7 @@ fn texts<'a>(of: &'a Value, list: &str, key: &str) -> Vec<&'a str> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_look_ahead_says_what_would_move_and_how_long_it_would_take() {
     let (cluster, _, second, _) = running().await;
-    // What would come by itself, such as this one's return to m1, does not come of anything that is asked here.
+    // A move that would happen anyway, such as this failback to m1, is not part of any prediction.
     let back = json!({ "command": ["/usr/bin/back"], "candidates": ["m1", "m2"], "failback": "auto-after 1h" });
     cluster.put("/v1/servers/back", back).await.ok(201);
     let token = assign(&cluster, "back", ("m2", second), None, None).await;
@@ -84,7 +84,7 @@ async fn a_look_ahead_says_what_would_move_and_how_long_it_would_take() {
     assert_eq!(stop["servers"][0]["sentence"], "pay stops on m1");
     let restart = ask(cluster.request("POST", "/v1/servers/pay/restart?dry_run=true")).await.ok(200);
     assert_eq!((&restart["servers"][0]["from"], &restart["servers"][0]["to"]), (&"m1".into(), &"m1".into()));
-    // It never stopped before: as long as it may take.
+    // The server has never stopped, so the prediction assumes its whole grace period.
     assert_eq!(restart["servers"][0]["wait"], "30s");
     let drain = cluster.post("/v1/machines/m1/drain?dry_run=true", json!({ "reason": "r" })).await.ok(200);
     assert_eq!(texts(&drain, "servers", "to"), ["m2"]);
@@ -103,7 +103,7 @@ async fn a_failover_is_told_phase_by_phase_against_its_bound() {
     let prepare = Command::Prepare { server: server.clone(), token, machine: machine("m2"), term };
     let ready = Command::ReportPrepared { machine: machine("m2"), server, token, lacking: None };
     let close = Command::CloseSessions { sessions: vec![first], term };
-    // A fright that passes is no part of what follows.
+    // A suspicion that is cleared is not part of the later incident.
     for command in [suspect(true), suspect(false), suspect(true), prepare, ready, close] {
         let reply = node.propose_internal(command.into()).await.unwrap().reply;
         assert!(!matches!(reply, Reply::Refused(_)), "{reply:?}");

@@ -113,17 +113,17 @@ async fn nothing_plain_is_committed_in_a_set_whose_files_are_encrypted() {
     }
     assert_eq!(cluster.get("/v1/configs/app").await.ok(200)["version"], 1);
     cluster.get(&format!("/v1/blobs/{}", digest_of(b"password"))).await.problem(404, "LW0404");
-    // What is refused was put nowhere but where it was sent.
+    // Refused content is not replicated beyond the node that received it.
     assert_eq!(cluster.content.readied.load(Ordering::Relaxed), 1, "for the version before it had a key");
 
-    // The other way round: members of a set without a key would have what nobody can read.
+    // The reverse: members of a set without a key could not read encrypted files.
     let dir = tempfile::tempdir().unwrap();
     let sealed = Key::create(&dir.path().join("key")).unwrap().seal("new", b"password".to_vec()).unwrap();
     let change = json!({ "path": "new", "base64": BASE64_STANDARD.encode(sealed) });
     let refused = cluster.post("/v1/configs/open/changes", json!({ "changes": [change] })).await.problem(422, "LW0101");
     assert!(refused["detail"].as_str().unwrap().contains("config/open has no key"), "{refused}");
 
-    // Nor does a key go while it is of use.
+    // A key cannot be removed while a version needs it.
     let keep = async |set: &str, policy: serde_json::Value| {
         ask(cluster.request("PUT", &format!("/v1/configs/{set}/policy")).json(&policy)).await
     };
@@ -216,7 +216,7 @@ async fn versions_are_listed_read_and_rolled_back() {
     cluster.get("/v1/configs/app/versions/7/files/conf.d/app.toml").await.problem(404, "LW0404");
     cluster.get("/v1/configs/app/versions/new").await.problem(422, "LW0101");
 
-    // Clients would resolve `..` before they ask.
+    // HTTP clients would resolve `..` before sending the request.
     let mut raw = tokio::net::TcpStream::connect(cluster.address(0)).await.unwrap();
     let request = "GET /v1/configs/app/versions/1/files/conf.d/../../etc HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
     raw.write_all(request.as_bytes()).await.unwrap();
@@ -274,7 +274,7 @@ async fn the_monitor_shows_every_member() {
         let report = Command::ReportSync { machine, sets: vec![(set.clone(), applied, state)] };
         cluster.nodes[0].propose(report.into()).await.unwrap();
     }
-    // A program is shown beside them, and is none of them.
+    // A program is listed beside the members, but is not one of them.
     let opened = cluster.nodes[0].propose(Command::OpenSession { name: "limiter".into(), ttl_ms: 60_000 }.into()).await;
     let Reply::Session(session) = opened.unwrap().reply else { panic!("no session") };
     let rejected = Some(RejectedVersion { version: 1, why: "max is no number".into() });
@@ -421,7 +421,7 @@ async fn changes_of_single_files_are_one_version_upon_the_one_they_were_made_for
     for (bad, code) in [
         (put("../x", "x"), "LW0106"),
         (json!({ "path": "x" }), "LW0101"),
-        // Who copies a file to a directory does not want all of that gone.
+        // Putting a file at a directory's path must not delete that directory.
         (put("a", "x"), "LW0101"),
         (json!({ "path": "x", "content": "a", "target": "b" }), "LW0101"),
         (json!({ "path": "x", "content": "a", "mode": "4755" }), "LW0101"),
@@ -448,7 +448,7 @@ async fn a_set_keeps_fewer_versions_only_from_the_one_on_for_which_that_was_foun
     let asked = || std::mem::take(&mut *cluster.content.keeps.lock().unwrap());
     put(120).await.ok(200);
     assert_eq!(asked(), Vec::<u32>::new(), "nothing is forgotten");
-    // It was found for the second version, and the third one came in between.
+    // The check was made for version 2, and version 3 was published in between.
     *cluster.content.newest.lock().unwrap() = vec![2, 3];
     assert_eq!(put(2).await.ok(200)["keep_versions"], 2);
     assert_eq!(asked(), [2, 2]);
@@ -478,7 +478,7 @@ async fn policies_pins_and_rollouts_are_kept_and_shown() {
     assert_eq!((&set["version"], &set["newest"], &set["policy"]["drift"]), (&0.into(), &json!(null), &"repair".into()));
 
     publish(&cluster, b"one\n", "first").await;
-    // There is no way back from the first one.
+    // The first version cannot be rolled back.
     cluster.post("/v1/configs/app/rollout", json!({ "action": "abort" })).await.problem(422, "LW0101");
     cluster.post("/v1/configs/app/rollout", json!({ "action": "finish" })).await.ok(200);
     publish(&cluster, b"two\n", "second").await;

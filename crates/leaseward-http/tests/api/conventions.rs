@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::harness::{Answer, Cluster, ask};
 
-/// A write that would be done if nothing stood in its way: method, path, body.
+/// A valid write: its method, path and body.
 type Asked = (&'static str, String, Option<Value>);
 
 /// Every route that writes, each with a request that makes sense after [`furnished`].
@@ -84,7 +84,7 @@ fn writes(Furniture { session, token, manifest }: &Furniture) -> Vec<Asked> {
         ask("POST", "/v1/configs/app/changes", Some(json!({ "changes": [{ "path": "a", "content": "x" }] }))),
         ask("POST", "/v1/configs/app/adopt", Some(json!({ "machine": "m1" }))),
         ask("DELETE", "/v1/configs/app", None),
-        // Refused, as the first token is an administrator's: everything else here is asked without one.
+        // Refused, because the first token must be an administrator's. All other requests here have no token.
         ask("PUT", "/v1/tokens/eye", Some(json!({ "secret_hash": digest.to_string(), "roles": ["viewer"] }))),
         ask("DELETE", "/v1/tokens/eye", None),
         ask("PUT", "/v1/join-tokens/n", Some(json!({ "secret_hash": digest.to_string(), "role": "member" }))),
@@ -178,7 +178,7 @@ async fn every_write_can_be_tried_without_effect_or_does_not_know_the_word() {
     }
 }
 
-/// What requests can name: one object of each kind is there.
+/// The objects that requests can name: one of each kind.
 struct Furniture {
     session: String,
     /// Of the lease `held`.
@@ -330,7 +330,7 @@ async fn a_post_that_is_sent_again_under_its_key_is_one_entry() {
         let since: Vec<_> = now.events_after(state.revision()).unwrap().collect();
         assert!(since.is_empty(), "{path}: nothing happened the second time: {since:?}");
     }
-    // What a request did itself is no reason to refuse it when it is sent again.
+    // A retry must not be refused because of the original request's effect.
     let path = |name: &str| format!("/v1/configs/app/{name}");
     let newest = async || cluster.get("/v1/configs/app").await.ok(200)["version"].as_u64().unwrap();
     let put =

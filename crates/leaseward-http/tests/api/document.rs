@@ -71,7 +71,7 @@ fn routes_are_made_in_one_way_only() {
         }
         let text = fs::read_to_string(&path).unwrap();
         if path.ends_with("console.rs") {
-            // Pages for people are no routes of the API. They are read, and nothing else.
+            // The console's pages are not API routes, and can only be read.
             for write in ["post(", "put(", "delete(", "patch(", "any(", "fallback"] {
                 assert!(!text.contains(write), "{}: `{write}` is more than a page", path.display());
             }

@@ -32,7 +32,7 @@ impl Stream {
     }
 
     async fn next(&mut self) -> Line {
-        // All of it: comments come for ever.
+        // One timeout for the whole event, because keepalive comments never stop.
         timeout(PATIENCE, self.read()).await.expect("in time")
     }
 
@@ -106,7 +106,7 @@ async fn who_saw_more_than_ever_happened_here_begins_anew() {
 
     let refused = cluster.get("/v1/events?after=1000000&wait=20s").await.problem(410, "LW0207");
     assert!(refused["detail"].as_str().unwrap().contains("before a restore"), "{refused}");
-    // This node may only be late.
+    // This node may merely be lagging.
     cluster.get("/v1/events?after=1000000&consistency=stale").await.ok(200);
 }
 

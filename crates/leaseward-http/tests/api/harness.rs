@@ -30,15 +30,15 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 #[derive(Default)]
 pub(crate) struct Memory {
     blobs: Mutex<BTreeMap<Digest, Vec<u8>>>,
-    /// What is said to be the newest version when a set is to keep fewer; the last one again and again.
+    /// The newest versions to report when a set's retention is lowered. The last one repeats.
     pub(crate) newest: Mutex<Vec<u64>>,
-    /// How often it was asked to have a version ready on a quorum.
+    /// How often a version was prepared for commit on a quorum.
     pub(crate) readied: AtomicU64,
-    /// A blob that somebody sends just when a version is made ready.
+    /// A blob that arrives just as a version is prepared.
     pub(crate) late: Mutex<Option<Vec<u8>>>,
-    /// How few versions it was asked about.
+    /// The retention counts that were checked.
     pub(crate) keeps: Mutex<Vec<u32>>,
-    /// What it was asked to give to other voters at once.
+    /// The blobs that were to be forwarded to other voters.
     pub(crate) forwarded: Mutex<Vec<Digest>>,
 }
 
@@ -54,7 +54,7 @@ fn failed(code: &str, why: String) -> ContentError {
 
 impl Content for Memory {
     fn adopt(&self, set: SetName, machine: MachineName) -> BoxedFuture<'_, Result<Digest, ContentError>> {
-        // No machine of these tests has a disk: whatever was published stands there.
+        // The machines of these tests have no disks, so any stored manifest serves as their content.
         let known = self.blobs.lock().unwrap();
         let found = known.iter().find(|(_, bytes)| leaseward_sync::format::manifest::decode(bytes).is_ok());
         let found = found.map(|(digest, _)| *digest).ok_or_else(|| failed("LW0404", format!("{set} on {machine}")));
@@ -135,7 +135,7 @@ pub(crate) struct Cluster {
     _dir: TempDir,
 }
 
-/// An answer, read to its end.
+/// A response, read to its end.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: StatusCode,
@@ -152,14 +152,14 @@ impl Answer {
         self.headers.get(name).unwrap_or_else(|| panic!("no {name}: {self:?}")).to_str().unwrap()
     }
 
-    /// Returns the object, if the answer is this one.
+    /// Asserts the status, and returns the body.
     #[track_caller]
     pub(crate) fn ok(self, status: u16) -> Value {
         assert_eq!(self.status.as_u16(), status, "{self:?}");
         if self.text.is_empty() { Value::Null } else { self.json() }
     }
 
-    /// Returns the problem, if it is this one.
+    /// Asserts the status and the code, and returns the problem.
     #[track_caller]
     pub(crate) fn problem(self, status: u16, code: &str) -> Value {
         assert_eq!(self.status.as_u16(), status, "{self:?}");
@@ -258,12 +258,12 @@ impl Cluster {
         session["id"].as_str().expect("sessions are text").to_owned()
     }
 
-    /// Lets a machine's agent appear, whose session outlives any test.
+    /// Registers a machine's agent, with a session that outlives any test.
     pub(crate) async fn machine(&self, name: &str) -> SessionId {
         self.machine_for(name, 3_600_000).await
     }
 
-    /// Lets a machine's agent appear, whose session lives for so many milliseconds.
+    /// Registers a machine's agent, with a session of this TTL.
     pub(crate) async fn machine_for(&self, name: &str, ttl_ms: u64) -> SessionId {
         let open = OpenMachine {
             machine: MachineName::new(name).unwrap(),

@@ -62,7 +62,7 @@ async fn a_lease_is_taken_seen_renewed_and_given_back() {
 async fn a_session_that_is_opened_for_a_lease_costs_no_entry_of_its_own() {
     let cluster = Cluster::of(1).await;
     let revision = || cluster.nodes[0].published().borrow().state.revision().0;
-    // The first command of a cluster brings another one with it.
+    // A cluster's first command is preceded by one that sets the feature level.
     cluster.session("job").await;
     let before = revision();
     let answer = cluster.put("/v1/leases/a", json!({ "holder": "h", "ttl": "1h", "meta": { "k": "v" } })).await;
@@ -86,7 +86,7 @@ async fn a_session_that_is_opened_for_a_lease_costs_no_entry_of_its_own() {
 async fn among_nodes_of_an_older_release_it_costs_two_entries() {
     let cluster = Cluster::of_level(1, 0).await;
     let revision = || cluster.nodes[0].published().borrow().state.revision().0;
-    // The first command of a cluster brings another one with it.
+    // A cluster's first command is preceded by one that sets the feature level.
     cluster.session("job").await;
     let before = revision();
     let lease = cluster.put("/v1/leases/a", json!({ "holder": "h", "ttl": "1h" })).await.ok(200);
@@ -129,7 +129,7 @@ async fn what_is_wrong_is_said_with_its_code() {
     ask(versioned).await.problem(422, "LW0107");
     assert_eq!(cluster.get("/v1/sessions").await.ok(200)["items"], json!([]), "no refused acquire left a session");
 
-    // Clients would resolve `..` before they ask.
+    // HTTP clients would resolve `..` before sending the request.
     let mut raw = tokio::net::TcpStream::connect(cluster.address(0)).await.unwrap();
     raw.write_all(b"GET /v1/leases/a/../b HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").await.unwrap();
     let mut text = String::new();
@@ -206,7 +206,7 @@ async fn what_was_granted_under_a_key_stays_though_somebody_hung_up_for_it_can_b
         hung_up.abort();
         ask(put(i)).await.ok(200);
     }
-    // Whatever the ones who hung up left behind is done by now.
+    // The cleanup after the disconnected clients has finished by now.
     cluster.session("last").await;
     for i in 0..40 {
         let lease = cluster.get(&format!("/v1/leases/a{i}")).await.ok(200);
@@ -214,8 +214,8 @@ async fn what_was_granted_under_a_key_stays_though_somebody_hung_up_for_it_can_b
     }
 }
 
-/// A caller that waits long asks a second node under the same key. Once one has answered, the other one hears him hang up, and
-/// may not know of the grant yet.
+/// A caller that waits long retries at a second node with the same key. Once one node has responded, the other sees the
+/// caller disconnect, and may not know of the grant yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_that_one_node_told_of_is_not_taken_back_by_another_one_that_was_asked_too() {
     let cluster = Cluster::of(3).await;
@@ -242,7 +242,7 @@ async fn a_lease_that_one_node_told_of_is_not_taken_back_by_another_one_that_was
         hung_up.abort();
         release.await.expect("no panic").ok(204);
     }
-    // Whatever the ones who hung up left behind is done by now.
+    // The cleanup after the disconnected clients has finished by now.
     cluster.session("last").await;
     for i in 0..40 {
         let lease = cluster.get(&format!("/v1/leases/a{i}")).await.ok(200);
@@ -285,13 +285,13 @@ async fn the_same_key_is_the_same_request() {
     assert_eq!((&first["session"], &first["token"]), (&again["session"], &again["token"]));
     assert_eq!(cluster.get("/v1/sessions").await.ok(200)["items"].as_array().unwrap().len(), 3);
 
-    // Somebody else who uses the same words for himself is answered for himself, and takes nothing from anybody.
+    // Another holder that uses the same key gets its own response, and does not take the lease.
     let theirs = cluster.request("PUT", "/v1/leases/a").header("idempotency-key", "k1");
     ask(theirs.json(&json!({ "holder": "other", "ttl": "1h" }))).await.problem(409, "LW0202");
     let held = cluster.get("/v1/leases/a").await.ok(200);
     assert_eq!((&held["holder"], &held["token"]), (&json!("h"), &first["token"]), "it lost its lease: {held}");
 
-    // What is asked for in the query is part of the request.
+    // The query is part of the request's identity.
     let release = |token: &serde_json::Value| {
         ask(cluster
             .request("DELETE", &format!("/v1/leases/a?token={}", token.as_str().expect("a number as text")))

@@ -35,7 +35,7 @@ async fn every_node_answers_and_members_change() {
     ask(at("POST", "/v1/nodes/x/promote")).await.problem(422, "LW0101");
     let other = cluster.nodes[follower].node();
     ask(at("POST", &format!("/v1/nodes/{other}/demote"))).await.ok(204);
-    // It would be removed for itself.
+    // A node cannot replace itself.
     let itself = at("POST", &format!("/v1/nodes/{other}/replace")).json(&json!({ "with": other }));
     ask(itself).await.problem(422, "LW0101");
     let nodes = ask(cluster.request_at(leader, "GET", "/v1/nodes")).await.ok(200);
@@ -44,7 +44,7 @@ async fn every_node_answers_and_members_change() {
         all.iter().find(|node| node["id"] == id).unwrap()["role"].clone()
     };
     assert_eq!((role(other), role(cluster.nodes[leader].node())), ("learner".into(), "leader".into()));
-    // Somebody else votes instead, and it stands by when it may vote again.
+    // Another node votes instead, and this one is a standby once it is eligible again.
     let odd_without = |id: u64| {
         let voters = &cluster.nodes[leader].status().membership.voters;
         voters.len() == 1 && voters[0].len() == 3 && !voters[0].contains(&id)

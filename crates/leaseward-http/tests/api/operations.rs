@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::harness::{Cluster, ask};
 
-/// Plays the master and the machines.
+/// Plays the leader and the machines.
 struct Play {
     cluster: Cluster,
     server: ServerName,

@@ -213,7 +213,7 @@ async fn what_cannot_work_is_refused_when_it_is_applied_with_the_key_and_the_fix
         let detail = late["detail"].as_str().unwrap();
         assert!(detail.contains(&format!("hooks.{step}.timeout")) && detail.contains(key), "{late}");
     }
-    // Without a time of its own, it has what there is.
+    // A hook without its own timeout gets the time that is available.
     put("four", json!({ "command": ["a"], "stop_grace": "1s", "hooks": { "pre_stop": { "command": ["/bin/true"] } } }))
         .await
         .ok(201);
@@ -229,7 +229,7 @@ async fn what_cannot_work_is_refused_when_it_is_applied_with_the_key_and_the_fix
     assert!(nowhere["detail"].as_str().unwrap().contains("m9: unknown machine"), "{nowhere}");
     ask(cluster.request("PUT", "/v1/servers/five?force=true").json(&far)).await.ok(201);
 
-    // What was made is not refused when it is asked for again, though it could not be made now.
+    // A retry of a successful request succeeds, although a new request would now be refused.
     cluster.delete(&format!("/v1/sessions/{}", session.0)).await.ok(204);
     cluster.machine("m2").await;
     cluster.delete("/v1/machines/m1").await.ok(204);

@@ -8,7 +8,7 @@ use super::begin;
 use crate::model::{Duration, Explanation, Time};
 use crate::view::{self, Remaining};
 
-/// Explains a lease: who has it, who waits, and why nobody may have it.
+/// Explains a lease: its holder, its waiters, and why it cannot be acquired.
 pub(crate) fn lease(state: &State, remaining: &Remaining, name: &LeaseName) -> Explanation {
     let Some(found) = state.lease(name) else {
         let mut says = begin(state, "lease", name.as_str(), format!("{name} is free."));

@@ -5,7 +5,7 @@ use leaseward_state::State;
 use super::begin;
 use crate::model::{Duration, Explanation, Leasing, Node, NodeRole};
 
-/// Explains a node by how it and the others answered just now.
+/// Explains a node from the status responses that it and the others have just sent.
 pub(crate) fn node(
     state: &State,
     nodes: &[Node],
