@@ -45,7 +45,7 @@ use crate::output::printer::Output;
 pub(crate) struct Key(String);
 
 impl Key {
-    /// Returns the key of a change that nobody asked for yet.
+    /// Returns a new, unique key.
     pub(crate) fn new() -> Self {
         Self(format!("{:032x}", leaseward_raft::runtime::random::unique()))
     }
@@ -59,10 +59,10 @@ pub(crate) struct Api {
     /// The addresses whose last response came from a Leaseward node that accepts plaintext. Clones share them.
     plaintext_nodes: Arc<Mutex<BTreeSet<String>>>,
     target: Target,
-    /// Whoever answered last is asked first. Clones share it.
+    /// The index of the node that responded last, which is tried first. Clones share it.
     first: Arc<AtomicUsize>,
     consistency: String,
-    /// Nothing is done; what would come of it is shown like this.
+    /// In a dry run, the format in which predictions are printed.
     dry_run: Option<Output>,
 }
 
@@ -104,19 +104,19 @@ impl Api {
         self
     }
 
-    /// Only shows what would be asked.
+    /// Makes this a dry run: changes are shown and not made.
     pub(crate) fn dry_run(mut self, dry_run: Option<Output>) -> Self {
         self.dry_run = dry_run;
         self
     }
 
-    /// Answers may take so much longer: whoever is asked was told to wait.
+    /// Extends the timeout, for requests that ask the node to wait.
     pub(crate) fn and_waits(mut self, so_long: Duration) -> Self {
         self.target.timeout = self.target.timeout.saturating_add(so_long);
         self
     }
 
-    /// Returns whether nothing is done.
+    /// Returns whether this is a dry run.
     pub(crate) fn is_dry_run(&self) -> bool {
         self.dry_run.is_some()
     }
@@ -138,7 +138,7 @@ impl Api {
         while let Some(page) = next {
             let mut more: Value = self.get(route.clone().with("page", &page)).await?;
             next = next_page(&mut more);
-            // It would be asked for ever.
+            // A repeated page token would make this loop forever.
             if next.as_ref() == Some(&page) {
                 return Err(strange("a page refers to itself as the next page"));
             }
@@ -150,7 +150,7 @@ impl Api {
         serde_json::from_value(whole).map_err(|error| strange(&plain_type_error(&error.to_string())))
     }
 
-    /// Asks for a change.
+    /// Requests a change.
     pub(crate) async fn call<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -160,7 +160,7 @@ impl Api {
         self.send(method, route, body, &[]).await
     }
 
-    /// As [`Api::call`], for a change that may have been asked for before: under one key it is made once.
+    /// As [`Api::call`], for a change that may be a retry. It is applied once per key.
     pub(crate) async fn call_again<T: DeserializeOwned>(
         &self,
         key: &Key,
@@ -232,7 +232,7 @@ impl Api {
         })
     }
 
-    /// Returns what would come of a change that is not made.
+    /// Returns the predicted effect of a change, without making it.
     pub(crate) async fn foresee(
         &self,
         method: Method,
@@ -250,18 +250,18 @@ impl Api {
         last.map(String::as_str).filter(|address| !address.starts_with("unix:"))
     }
 
-    /// Returns whether the node that is asked first is on this machine.
+    /// Returns whether the node that is tried first is on this machine.
     pub(crate) fn is_near(&self) -> bool {
         let first = self.target.api.get(self.first.load(Ordering::Relaxed));
         first.is_some_and(|address| address.starts_with("unix:") || leaseward_raft::net::is_here(address))
     }
 
-    /// Sends bytes, and returns those of the answer.
+    /// Sends bytes, and returns the response's body.
     pub(crate) async fn post_bytes(&self, route: impl Into<Route>, bytes: Bytes) -> Result<Vec<u8>, Diagnostic> {
         self.post_preferring(None, route, bytes).await
     }
 
-    /// As [`Api::post_bytes`], with a wish that the node may ignore.
+    /// As [`Api::post_bytes`], with a preference that the node may ignore.
     pub(crate) async fn post_preferring(
         &self,
         wish: Option<&str>,
@@ -284,7 +284,7 @@ impl Api {
         self.exchange_with_retries(&Method::GET, route.as_str(), &|request| request).await
     }
 
-    /// Reads bytes as they come, from the first node that answers; each piece must come in time, not all of them.
+    /// Streams a body from the first node that responds. The timeout applies to each chunk, not to the whole body.
     pub(crate) async fn download(
         &self,
         route: impl Into<Route>,
@@ -306,7 +306,7 @@ impl Api {
         take: &mut dyn FnMut(&[u8]) -> Result<(), Diagnostic>,
     ) -> Result<(), Diagnostic> {
         let mut last = Diagnostic::new(Code::Unavailable, "no API address is configured");
-        // The refusal of a node says more than the silence of the next one.
+        // One node's refusal is more informative than the next one's timeout.
         let mut has_response = false;
         self.check_one_cluster().await?;
         let all = self.target.api.len();
@@ -355,7 +355,7 @@ impl Api {
                 }
                 return Err(last);
             }
-            // What was taken cannot be given back: another node would begin anew.
+            // Chunks have been passed on already, so another node cannot take over: it would start from the beginning.
             let broken = |error: String| {
                 let hint = "check that node's log, or try another node with --addr";
                 Diagnostic::new(Code::Unavailable, format!("download from {address} was interrupted: {error}"))
@@ -373,7 +373,7 @@ impl Api {
         Err(last)
     }
 
-    /// Returns what speaks with an address, and which host it asks for.
+    /// Returns the link for an address, and the host to put in requests.
     fn way_to<'a>(&self, address: &'a str) -> (Link, &'a str) {
         match address.strip_prefix("unix:") {
             Some(socket) => (Link::unix(Path::new(socket)), "localhost"),
@@ -400,7 +400,7 @@ impl Api {
     }
 }
 
-/// Takes out of a page of a list which one comes next.
+/// Removes the next page's token from a page of a list, and returns it.
 fn next_page(page: &mut Value) -> Option<String> {
     match page.get_mut("next_page")?.take() {
         Value::String(next) => Some(next),
@@ -427,7 +427,7 @@ fn problem(status: StatusCode, bytes: &[u8]) -> Diagnostic {
             diagnostic.reason = reason.or_else(|| crate::legacy::reason(&problem));
             let hint = problem.retry_after_ms.filter(|_| problem.code == Code::Overloaded);
             diagnostic.retry_after_ms = hint.and_then(|millis| millis.try_into().ok());
-            // Whoever led, and hears no majority any more, is nobody to turn to.
+            // A leader that has lost its quorum is not worth suggesting.
             if let Some(leader) = problem.leader.filter(|_| problem.retryable && problem.code != Code::Unavailable) {
                 diagnostic = diagnostic.why(format!("the leader is {leader}"));
             }

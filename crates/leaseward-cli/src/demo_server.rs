@@ -56,7 +56,7 @@ async fn page(State(files): State<PathBuf>) -> Html<String> {
 
 fn render(files: &Path) -> String {
     let say = |name: &str| std::env::var(name).unwrap_or_else(|_| "?".into());
-    // The tree switches as a whole; what is read here is one version.
+    // The tree is switched atomically, so this reads one version.
     let greeting = std::fs::read_to_string(files.join("greeting.txt")).unwrap_or_else(|_| "no config yet".into());
     format!(
         "<!doctype html><title>hello</title>\n<h1>hello from {}, token {}</h1>\n<p>config set <b>demo</b>: {}</p>\n",

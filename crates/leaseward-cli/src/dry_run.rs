@@ -12,7 +12,7 @@ use crate::args::{
 use crate::commands::run::OWN_ERROR;
 use crate::output::diagnostic::Diagnostic;
 
-/// Refuses a command that would act all the same.
+/// Refuses a command that would have effects despite `--dry-run`.
 pub(crate) fn check(command: &Command) -> Result<(), Diagnostic> {
     let Some(what) = acts(command) else { return Ok(()) };
     let refused = Diagnostic::new(Code::BadValue, format!("{what} does not support --dry-run"))
@@ -20,7 +20,7 @@ pub(crate) fn check(command: &Command) -> Result<(), Diagnostic> {
     Err(if matches!(command, Command::Run(_)) { refused.exit(OWN_ERROR) } else { refused })
 }
 
-/// Returns what a command is called that acts although it was told to do nothing.
+/// Returns the command's name, if it would have effects in a dry run.
 fn acts(command: &Command) -> Option<&'static str> {
     Some(match command {
         Command::Dev(_) => "dev",
@@ -29,7 +29,7 @@ fn acts(command: &Command) -> Option<&'static str> {
         Command::Cert(CertCommand::Ca { to: Some(_) }) => "cert ca --to",
         Command::Cert(CertCommand::ExportCa { .. }) => "cert export-ca",
         Command::Agent(agent) if !agent.check => "agent",
-        // It writes to the disk that it looks at.
+        // It writes to the disk that it checks.
         Command::Doctor(_) => "doctor",
         Command::Machine(MachineCommand::Check { .. }) => "machine check",
         Command::Run(_) => "run",
@@ -45,7 +45,7 @@ fn acts(command: &Command) -> Option<&'static str> {
         Command::Context(ContextCommand::Rm { .. }) => "context rm",
         Command::Config(ConfigCommand::Pull { .. }) => "config pull",
         Command::Config(ConfigCommand::Key { create: true, .. }) => "config key --create",
-        // They only look, or say themselves what they would do.
+        // These only read, or handle `--dry-run` themselves.
         Command::Agent(_)
         | Command::Man { .. }
         | Command::Remote(_)
@@ -87,7 +87,7 @@ fn acts(command: &Command) -> Option<&'static str> {
         | Command::Completion { .. }
         | Command::Version { .. }
         | Command::Shim { .. }
-        // Everything of these goes through the API.
+        // These make all their changes through the API.
         | Command::Timer(_) | Command::Lease(_)
         | Command::Kv(_)
         | Command::Cert(_)

@@ -13,13 +13,13 @@ use crate::args::Global;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, note};
 
-/// A question for events waits so long, and is asked again.
+/// The duration of one long poll for events.
 const EVENTS_WITHIN: Duration = Duration::from_secs(30);
 
-/// What goes on without events is looked at anew after this.
+/// The refresh interval for output that changes without events.
 const LOOKED_AT_EACH: Duration = Duration::from_secs(1);
 
-/// What the cluster does not answer now is asked again after this.
+/// The retry interval while the cluster is unavailable.
 const ASKED_AGAIN_AFTER: Duration = Duration::from_millis(300);
 
 /// Whether watched output changes only with events, or also between them.
@@ -36,14 +36,14 @@ pub(crate) struct Session {
     pub(crate) global: Global,
 }
 
-/// Returns who gives the command, as people know each other.
+/// Returns the name of the user who runs the command.
 pub(crate) fn person() -> String {
     let user = std::env::var("USER").or_else(|_| std::env::var("LOGNAME")).unwrap_or_else(|_| "root".into());
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     format!("{user}@{host}")
 }
 
-/// Returns whether the cluster may answer a question soon that it does not answer now.
+/// Returns whether an error is transient, so that a retry may succeed soon.
 fn passes(error: &Diagnostic) -> bool {
     matches!(
         Code::parse(&error.code),
@@ -56,7 +56,7 @@ fn passes(error: &Diagnostic) -> bool {
 pub(crate) struct RetryState(Option<String>);
 
 impl RetryState {
-    /// Takes an answer; `None` if the question is to be asked again, after a while that is over then.
+    /// Handles a result. After a transient error, waits for the retry interval and returns `None`.
     pub(crate) async fn pass<T>(&mut self, answer: Result<T, Diagnostic>) -> Result<Option<T>, Diagnostic> {
         match answer {
             Ok(answer) => {
@@ -78,7 +78,7 @@ impl RetryState {
 }
 
 impl Session {
-    /// Returns what the global flags say.
+    /// Builds a session from the global flags.
     pub(crate) fn new(global: Global) -> Result<Self, Diagnostic> {
         let target = Target::resolve(&global)?;
         let output = Output::parse(&global.output)?;
@@ -108,7 +108,7 @@ impl Session {
         .await
     }
 
-    /// As [`Self::show`], of something that may go on without an event: `once` says whether it does now.
+    /// As [`Self::show`], for output that may change without an event. `once` returns whether it can at present.
     pub(crate) async fn show_moving<F>(&self, mut once: impl FnMut() -> F) -> Result<(), Diagnostic>
     where
         F: Future<Output = Result<RefreshMode, Diagnostic>>,
@@ -116,7 +116,7 @@ impl Session {
         if !self.global.watch {
             return once().await.map(drop);
         }
-        // It is needed most while the cluster does not answer.
+        // A watch is needed most while the cluster is unavailable, so it survives transient errors.
         let mut trouble = RetryState::default();
         loop {
             let shown = async {
@@ -136,7 +136,7 @@ impl Session {
         }
     }
 
-    /// Returns whether what was shown is wiped before it is shown again.
+    /// Returns whether the screen is cleared before each refresh.
     pub(crate) fn repaints(&self) -> bool {
         stdout().is_terminal() && self.output != Output::JsonLines
     }
@@ -147,10 +147,10 @@ impl Session {
         Ok(status["revision"].as_str().and_then(|text| text.parse().ok()).unwrap_or(0))
     }
 
-    /// Waits until something happens after a revision, or so long.
+    /// Waits for an event after a revision, for at most `within`.
     async fn changed_within(&self, after: u64, within: Duration) -> Result<(), Diagnostic> {
         match self.api.events_after(after, within).await {
-            // So much, that not all of it is kept.
+            // So many events have happened that some were compacted.
             Err(error) if error.code == Code::Compacted => Ok(()),
             answer => answer.map(drop),
         }
@@ -168,14 +168,14 @@ impl Session {
         self.until_within(self.global.timeout, what, holds).await
     }
 
-    /// As [`Session::until`], where a part of its time is over already.
+    /// As [`Session::until`], with part of the timeout already used.
     pub(crate) async fn until_within(
         &self,
         left: Duration,
         what: &str,
         mut holds: impl AsyncFnMut() -> Result<bool, Diagnostic>,
     ) -> Result<(), Diagnostic> {
-        // Within the rest of a wait it need not have answered once more.
+        // In the remainder of a wait, a missing response does not show that the cluster is down.
         let mut unanswered = (left >= self.global.timeout).then(|| "the cluster did not respond".to_owned());
         let comes_true = async {
             loop {
@@ -212,7 +212,7 @@ impl Session {
         })
     }
 
-    /// Asks to type a name where something cannot be taken back. Elsewhere the name must have been given.
+    /// Asks the user to type a name before an irreversible action. Without a terminal, the name must have been given.
     pub(crate) fn typed(&self, what: &str, name: &str, given: Option<String>) -> Result<String, Diagnostic> {
         let typed = match given {
             Some(given) => given,

@@ -4,7 +4,7 @@ use leaseward_http::model::Time;
 
 use crate::value;
 
-/// Returns the moment that `text` says, by this machine's clock.
+/// Parses a point in time. An age counts from this machine's clock.
 ///
 /// # Errors
 /// A sentence that says what is expected.

@@ -30,12 +30,12 @@ pub(crate) fn random_suffix() -> String {
 #[derive(Debug)]
 pub(crate) struct TempPath {
     path: PathBuf,
-    /// A process that outlives this one. A handler of signals would race with whoever still writes there, and never hear SIGKILL.
+    /// A process that outlives this one. A signal handler would race with tasks that still write, and miss SIGKILL.
     sweeper: Option<Child>,
 }
 
 impl TempPath {
-    /// Returns where something is made that gets this name.
+    /// Returns a temporary path for output that will be renamed to this one.
     pub(crate) fn beside(place: &Path) -> Result<Self, Diagnostic> {
         let name = place.file_name().ok_or_else(|| {
             Diagnostic::new(Code::BadValue, format!("{} is not a valid file or directory name", place.display()))
@@ -43,12 +43,12 @@ impl TempPath {
         Ok(Self::at(place.with_file_name(format!(".{}.{}.tmp", name.to_string_lossy(), random_suffix()))))
     }
 
-    /// Returns where something is made that goes into this directory.
+    /// Returns a temporary path for output that will go into this directory.
     pub(crate) fn within(dir: &Path) -> Self {
         Self::at(dir.join(format!(".{}.tmp", random_suffix())))
     }
 
-    /// Makes a directory that never gets a name, for its owner alone.
+    /// Creates an owner-only directory that is never renamed.
     pub(crate) fn temporary() -> Result<Self, Diagnostic> {
         private_dir().map(Self::at)
     }
@@ -63,7 +63,7 @@ impl TempPath {
         Self { sweeper: std::path::absolute(&path).and_then(sweep).ok(), path }
     }
 
-    /// Returns where it is made.
+    /// Returns the temporary path.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -71,7 +71,7 @@ impl TempPath {
 
 impl Drop for TempPath {
     fn drop(&mut self) {
-        // After it got its name nothing is there. What cannot be removed is seen by its name.
+        // After a rename the path no longer exists. A leftover that cannot be removed is recognizable by its name.
         let removed = fs::remove_file(&self.path).or_else(|_| fs::remove_dir_all(&self.path));
         if let Some(sweeper) = &mut self.sweeper {
             if removed.err().is_none_or(|error| error.kind() == ErrorKind::NotFound) {

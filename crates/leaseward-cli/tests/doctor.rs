@@ -20,13 +20,13 @@ use rustix::process::{Pid, Signal, geteuid, kill_process};
 use serde_json::Value;
 use tokio::time::Instant;
 
-/// Whatever is waited for must come within this.
+/// The timeout of every wait.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// The user that stands for everybody without privileges.
+/// The ID of the unprivileged user `nobody`.
 const NOBODY: u32 = 65_534;
 
-/// A copy of the program that everybody may run: by its path whoever runs it is found.
+/// A copy of the program that any user may run. Its path identifies the processes that run it.
 struct Stage {
     dir: tempfile::TempDir,
     user: Option<u32>,
@@ -68,7 +68,7 @@ impl Stage {
         output
     }
 
-    /// Returns who runs the program now, by command line.
+    /// Returns the command lines of the processes that run the program.
     fn running(&self) -> Vec<String> {
         running(&self.exe())
     }
@@ -89,7 +89,7 @@ fn wait_for(what: &str, mut is_so: impl FnMut() -> bool) {
     }
 }
 
-/// Runs a story as the tests' own user and, as root, as an ordinary one.
+/// Runs a scenario as the current user and, if that is root, also as an unprivileged one.
 fn as_each(story: impl Fn(&Stage, bool)) {
     if geteuid().is_root() {
         story(&Stage::new(None), true);
@@ -104,7 +104,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Returns the level that this user gets here, by what the checks say.
+/// Returns whether the checks report that this user can create namespaces.
 fn has_namespaces(stage: &Stage) -> bool {
     let output = stage.run("doctor -o json");
     let said: Value = serde_json::from_slice(&output.stdout).expect("JSON");
@@ -170,7 +170,7 @@ fn the_fence_holds_against_every_attack_and_leaves_no_process() {
             return;
         }
         let cells = said["cells"].as_array().expect("a list");
-        // The packets of F3 are no cell: without nft they are left out, and say so.
+        // F3's packet test has no cell. Without nft, it is reported as left out.
         let said_so = text(&output.stderr);
         let left_out =
             said_so.lines().filter(|line| line.starts_with("left out: ") && !line.contains("packets")).count();
@@ -263,7 +263,7 @@ fn interrupted_or_killed_it_leaves_no_process() {
                 doctor.stderr.take().expect("piped").read_to_string(&mut said).expect("read");
                 assert!(said.contains("LW0341"), "{said}");
             }
-            // Nobody was left to clean up; but every server had a deadline.
+            // No process was left to clean up, but every server had a deadline.
             wait_for("the last process", || stage.running().is_empty());
         }
     });

@@ -23,28 +23,29 @@ use super::link::{Failure, Link};
 use super::{Api, foreign, problem};
 use crate::output::diagnostic::Diagnostic;
 
-/// Fills in a request: once for each node that is asked.
+/// Completes a request. Called once for each node that is tried.
 pub(super) type Fill<'a> = dyn Fn(reqwest::RequestBuilder) -> reqwest::RequestBuilder + Sync + 'a;
 
-/// Bytes of a request from which it may take longer than the deadline to send it.
+/// The size, in bytes, from which sending a request may take longer than the deadline.
 const LARGE_BYTES: usize = 64 << 10;
 
-/// Bytes a second that such a request is given time for, while its node says that it lives: four of them on a link of 500 kbit/s.
+/// The slowest rate, in bytes per second, that such a request gets time for while its node responds to probes. It
+/// allows four of them on a link of 500 kbit/s.
 const SENT_AT_LEAST: u64 = 16 << 10;
 
 /// The result of one attempt on one node.
 enum Outcome {
-    /// It answered.
+    /// The node responded.
     Said(Result<Vec<u8>, Diagnostic>),
-    /// It answered a read from its local state, because it has no leader.
+    /// The node served a read from its local state, because it has no leader.
     Leaderless(Vec<u8>),
-    /// It did nothing, and another one may.
+    /// The node refused without acting, and another one may accept.
     Declined(Diagnostic),
-    /// Nobody is there.
+    /// No connection could be made.
     Absent(Diagnostic),
-    /// It was asked, and what it did with it is not known.
+    /// The request was sent, and its outcome is unknown.
     Silent(Diagnostic),
-    /// There was no time left for it.
+    /// The deadline passed before the attempt.
     NotAsked,
 }
 
@@ -58,7 +59,7 @@ impl Api {
         let mut asked = FuturesUnordered::new();
         let mut unsettled = Vec::new();
         let mut last = Diagnostic::new(Code::Unavailable, "no API address is configured");
-        // That one of them answered says more than that others did not.
+        // One node's refusal is more informative than the others' timeouts.
         let mut declined = None;
         let mut sent = None;
         let (mut local, mut local_after) = (None, deadline);
@@ -71,7 +72,7 @@ impl Api {
             let is_large = !is_last && *sent.get_or_insert_with(|| bytes_of(&http, fill)) >= LARGE_BYTES;
             let silent = async {
                 match is_large {
-                    // It fills a slow link itself, and to ask the next one would send all of it again.
+                    // The request itself saturates a slow link, and trying the next node would send all of it again.
                     true => unheard(&http, host, left / (others as u32 + 1)).await,
                     false => silent(&http, host, share(left, others), self.seeks_leader()).await,
                 }
@@ -97,7 +98,7 @@ impl Api {
                                 return answer;
                             }
                             Outcome::Declined(why) => {
-                                // One that is behind says nothing of the others.
+                                // A stale node's refusal does not describe the cluster.
                                 if why.code != Code::TooStale {
                                     declined = Some(why.clone());
                                 }
@@ -117,7 +118,7 @@ impl Api {
                                 why
                             }
                         };
-                        // Another one that is asked already may answer yet.
+                        // A node that was tried earlier may still respond.
                         if !is_last || asked.is_empty() {
                             break;
                         }
@@ -139,7 +140,7 @@ impl Api {
         Err(unknown(path, format!("{method} {path}: outcome unknown; the change may have been applied")).why(why))
     }
 
-    /// Asks one node.
+    /// Sends the request to one node.
     async fn attempt(&self, address: &str, method: &Method, path: &str, fill: &Fill<'_>, deadline: Instant) -> Outcome {
         let (http, host) = self.way_to(address);
         let left = deadline.saturating_duration_since(Instant::now());
@@ -179,7 +180,7 @@ impl Api {
             let why = match timeout_at(until, response.chunk()).await {
                 Ok(Ok(Some(piece))) => {
                     bytes.extend_from_slice(&piece);
-                    // Each piece must come in time, not all of them.
+                    // The timeout applies to each chunk, not to the whole body.
                     until = Instant::now() + self.target.timeout;
                     continue;
                 }
@@ -199,7 +200,7 @@ impl Api {
             why = why.hint("--consistency stale      read this node's local state, which may be out of date");
         }
         match Code::parse(&why.code) {
-            // The disks of the others may have room.
+            // The other nodes' disks may have space.
             _ if is_of_one_node(&why.code) || why.code == Code::DiskFull => Outcome::Declined(why),
             Some(Code::OutcomeUnknown) if changes(method, path) => Outcome::Said(Err(unknown(path, why.what()))),
             _ => Outcome::Said(Err(why)),
@@ -207,19 +208,18 @@ impl Api {
     }
 }
 
-/// Returns whether something may be otherwise afterwards. Blobs are nothing before a version names them.
+/// Returns whether a request can change the cluster. A blob has no effect until a version refers to it.
 fn changes(method: &Method, path: &str) -> bool {
     *method != Method::GET && !path.starts_with("/v1/blobs") && !path.contains("dry_run=true")
 }
 
-/// Returns whether this says something of the node that was asked, and nothing of the others: it is cut off, is behind, or is kept out
-/// of its cluster.
+/// Returns whether an error concerns only the responding node: it is partitioned, stale or quarantined.
 pub(super) fn is_of_one_node(code: &str) -> bool {
     matches!(Code::parse(code), Some(Code::Unavailable | Code::TooStale | Code::Quarantined))
 }
 
-/// Returns whether a refusal says what became of a change that another node may have made: not if it never came as far as
-/// the log.
+/// Returns whether a refusal settles the outcome of a change that another node may have made. It does not if the
+/// request was refused before it reached the log.
 fn settles(code: &str) -> bool {
     let unheard = matches!(
         Code::parse(code),
@@ -256,14 +256,14 @@ fn unknown(path: &str, what: impl Into<String>) -> Diagnostic {
         .hint("leaseward events --since 10m      show recent changes")
 }
 
-/// Returns how long a node may be silent before the next one is asked, where so many come after it.
+/// Returns how long a node may be silent before the next one is tried, with `others` still to try.
 pub(super) fn share(left: Duration, others: usize) -> Duration {
     let all = u32::try_from(others).unwrap_or(u32::MAX).saturating_add(1);
     (QUIET_BEFORE_ASKING + SILENT_AFTER).min(left / all)
 }
 
-/// Waits until a node that owes an answer does not even say, for so long, that it lives. It may work on a long answer, or
-/// wait for something to happen, for as long as it likes. With `seeks_leader`, it must also not be cut off.
+/// Completes once a node with a pending request has failed its liveness probe for `patience`. While it passes the
+/// probe, it may take any time to respond. With `seeks_leader`, it must also not be cut off.
 pub(super) async fn silent(http: &Link, host: &str, patience: Duration, seeks_leader: bool) {
     let quiet = QUIET_BEFORE_ASKING.min(patience / 3);
     loop {
@@ -275,7 +275,7 @@ pub(super) async fn silent(http: &Link, host: &str, patience: Duration, seeks_le
     }
 }
 
-/// As [`silent`], on a link that is full: a word that is lost is asked for again, until none has come for so long.
+/// As [`silent`], on a saturated link: lost probes are repeated until none has succeeded for `patience`.
 async fn unheard(http: &Link, host: &str, patience: Duration) {
     let heard = || async {
         loop {
@@ -317,20 +317,20 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_secs(20);
 
-    /// Returns the address of a node whose process is stopped: the kernel accepts for it, and nobody reads.
+    /// Returns the address of a node whose process is stopped: the kernel accepts connections, but nothing reads them.
     async fn stopped() -> (TcpListener, String) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
         (listener, address)
     }
 
-    /// Starts a node that answers after a while, and says meanwhile that it lives. Returns its address and the keys that it
-    /// was asked with.
+    /// Starts a node that responds after a delay, and passes liveness probes meanwhile. Returns its address and the
+    /// idempotency keys that it received.
     async fn alive(takes: Duration) -> (String, Arc<Mutex<Vec<String>>>) {
         node(takes, true).await
     }
 
-    /// As [`alive`], and it does not say that it lives.
+    /// As [`alive`], but without passing liveness probes.
     async fn dumb(takes: Duration) -> (String, Arc<Mutex<Vec<String>>>) {
         node(takes, false).await
     }
@@ -359,12 +359,12 @@ mod tests {
         (address, keys)
     }
 
-    /// Starts a node that refuses with a code whatever it is asked.
+    /// Starts a node that refuses every request with this code.
     async fn refusing(code: &'static str) -> String {
         declining(code, Duration::ZERO, true).await
     }
 
-    /// As [`refusing`], after a while, in which it says that it lives, or does not.
+    /// As [`refusing`], after a delay. `lives` says whether it passes liveness probes meanwhile.
     async fn declining(code: &'static str, takes: Duration, lives: bool) -> String {
         let refuses = async move || {
             sleep(takes).await;
@@ -383,7 +383,7 @@ mod tests {
         address
     }
 
-    /// Starts a node that hangs up on whoever asks, after it said so much.
+    /// Starts a node that sends this text, and then closes the connection.
     async fn breaking_off(says: &'static str) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
@@ -453,7 +453,7 @@ mod tests {
     #[tokio::test]
     async fn there_is_one_deadline_whoever_is_asked() {
         let timeout = SILENT_AFTER * 3;
-        // These live, so that nobody else is asked meanwhile.
+        // These nodes pass their probes, so no other node is tried meanwhile.
         let late = declining("LW0505", timeout / 2, true).await;
         let (slow, _) = alive(PATIENCE).await;
         let (_silent, silent) = stopped().await;
@@ -500,7 +500,7 @@ mod tests {
                 sleep(SILENT_AFTER / 5).await;
                 asks.write_all(b"x").await?;
             }
-            // What it has not read would make a reset of its end.
+            // Closing with unread bytes would reset the connection.
             asks.read_to_end(&mut Vec::new()).await
         });
         assert_eq!(within(&[&address], SILENT_AFTER * 2).get_bytes("/read").await.expect("it comes").len(), 20);
@@ -589,15 +589,15 @@ mod tests {
                 ["LW0501", "LW0505", "LW0603", "LW0401", "LW0403", "LW0503"].map(refused_with),
             )
             .await;
-            // It says something of the change.
+            // This refusal concerns the change itself.
             let refused = change(&[unheard, &refusing("LW0412").await]).await.expect_err("it is refused");
             assert_eq!(refused.code, "LW0412");
-            // Whatever is read can be read again.
+            // A read can always be repeated.
             let mut api = of(&[unheard]);
             api.target.timeout = Duration::from_secs(1);
             assert_eq!(api.get::<Value>("/read").await.expect_err("it does not answer").code, "LW0501");
         }
-        // Nobody who could have done it was asked.
+        // No node that could have made the change received it.
         for code in ["LW0501", "LW0603", "LW0401", "LW0412"] {
             let refused = change(&[&nobody, &refusing(code).await]).await.expect_err("nobody did it");
             assert_eq!(refused.code, code);

@@ -14,7 +14,7 @@ use leaseward_state::{BadName, Code, LeaseName, MachineName, ServerName, Service
 
 use crate::output::diagnostic::Diagnostic;
 
-/// A path of the API, with what is asked of it.
+/// A path of the API, with its query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Route(String);
 
@@ -89,7 +89,7 @@ impl Route {
         Ok(object.split('/').fold(Self::from("/v1/explain"), Self::then))
     }
 
-    /// Returns a path as somebody typed all of it.
+    /// Returns a route from a complete path that the user typed.
     pub(crate) fn typed(path: &str) -> Result<Self, Diagnostic> {
         if !path.starts_with('/') {
             return Err(Diagnostic::new(Code::BadValue, format!("invalid API path `{path}`"))
@@ -111,7 +111,7 @@ impl Route {
         self
     }
 
-    /// Asks it with a value.
+    /// Adds a query parameter.
     pub(crate) fn with(self, key: &'static str, value: impl Display) -> Self {
         self.with_bytes(key, value.to_string().as_bytes())
     }

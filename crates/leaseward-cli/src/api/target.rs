@@ -23,16 +23,16 @@ use crate::settings::{SOCKET, Settings, UNIT_CONFIG};
 /// The API of a node on this machine.
 const DEFAULT_API: &str = "127.0.0.1:7420";
 
-/// Which cluster is meant.
+/// The cluster to connect to.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Target {
     /// Addresses of APIs, `host:port` or `unix:/path`, nearest first.
     pub(crate) api: Vec<String>,
     /// Those that the user wrote with `http://`, and so allows the token to reach in clear.
     pub(crate) written_as_http: Vec<String>,
-    /// What says who asks.
+    /// The access token.
     pub(crate) token: Option<String>,
-    /// How long an answer may take.
+    /// The timeout of a request.
     pub(crate) timeout: Duration,
     /// The CA file and what it trusts. Without it, connections are not encrypted.
     pub(crate) ca: Option<(PathBuf, ClientTls)>,
@@ -44,7 +44,7 @@ pub(crate) struct Target {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Contexts {
-    /// The one that is used if none is named.
+    /// The context that is used if none is named.
     pub(crate) current: Option<String>,
     /// By name.
     pub(crate) contexts: BTreeMap<String, Context>,
@@ -67,13 +67,13 @@ pub(crate) struct Context {
 }
 
 impl Contexts {
-    /// Where the file is.
+    /// Returns the file's path.
     pub(crate) fn path() -> PathBuf {
         let base = crate::value::user_directory("XDG_CONFIG_HOME", ".config").unwrap_or_else(|| PathBuf::from("/etc"));
         base.join("leaseward").join("contexts.toml")
     }
 
-    /// Reads the file; none is as good as an empty one.
+    /// Reads the file. A missing file counts as empty.
     pub(crate) fn load() -> Result<Self, Diagnostic> {
         let path = Self::path();
         match std::fs::read_to_string(&path) {

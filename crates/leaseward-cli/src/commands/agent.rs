@@ -40,7 +40,7 @@ const EXIT_FATAL: u8 = 70;
 /// How long a machine's part that cannot open waits for the voter's error, which may explain its own.
 const VOTER_ERROR_WITHIN: Duration = Duration::from_millis(500);
 
-/// How long a machine's part may take to end: a disk that does not answer must not keep the rest.
+/// How long the machine's part may take to stop. A stalled disk must not block the rest of the shutdown.
 const AGENT_STOPS_WITHIN: Duration = Duration::from_secs(5);
 
 pub(crate) async fn main(arguments: AgentArguments) -> Result<(), Diagnostic> {
@@ -71,7 +71,8 @@ pub(crate) async fn main(arguments: AgentArguments) -> Result<(), Diagnostic> {
     run(settings, &arguments.config, arguments.control_socket.as_deref()).await
 }
 
-/// Runs until SIGTERM or SIGINT. Servers go on then; their shims end them when their lease runs out. SIGHUP has `file` read again.
+/// Runs until SIGTERM or SIGINT. Servers keep running then, until their shims stop them at the end of their leases.
+/// SIGHUP reloads `file`.
 pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<&Path>) -> Result<(), Diagnostic> {
     telemetry::init(&settings.log);
     leaseward_node::os::file_limit::raise();
@@ -216,7 +217,8 @@ pub(crate) fn not_stopped() -> Diagnostic {
         .hint("check for a hung disk, hook or reload; the next agent takes over what is left")
 }
 
-/// Reads the settings again at each SIGHUP: how much is logged counts at once, and of the rest it is said that it does not.
+/// Reloads the settings at each SIGHUP. The log level takes effect at once, and other changes are reported as not
+/// applied.
 async fn reload(mut known: Settings, file: PathBuf) {
     let mut hangups = signal(SignalKind::hangup()).expect("signal handlers can be installed");
     let url = known.leasing.url().ok();
@@ -243,7 +245,7 @@ async fn reload(mut known: Settings, file: PathBuf) {
     }
 }
 
-/// Returns once this process is told to stop, by a signal that comes from now on.
+/// Returns a future that completes at the next signal to stop. The handlers are installed at once.
 pub(crate) fn stopped() -> impl Future<Output = ()> {
     let mut term = signal(SignalKind::terminate()).expect("signal handlers can be installed");
     let mut int = signal(SignalKind::interrupt()).expect("signal handlers can be installed");
@@ -252,13 +254,13 @@ pub(crate) fn stopped() -> impl Future<Output = ()> {
         tokio::select! {
             _ = term.recv() => {}
             _ = int.recv() => {}
-            // Its terminal is closed. Elsewhere somebody wants the settings read again.
+            // On a terminal, SIGHUP means that it was closed. Otherwise it requests a reload.
             _ = hangup.recv(), if stderr().is_terminal() => {}
         }
     }
 }
 
-/// Ends this process when its parent ends. For clusters that somebody plays with.
+/// Ends this process when its parent ends. For development clusters.
 pub(crate) fn die_with_parent() {
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL)).ok();
 }

@@ -91,7 +91,7 @@ pub(crate) async fn create(
         OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(unfinished.path()).map_err(io)?;
     api.download("/v1/backup", &mut |piece| out.write_all(piece).map_err(io)).await?;
     out.sync_all().map_err(io)?;
-    // What the disk has is read, not what was sent.
+    // Verify the file on disk, not the bytes that were received.
     let mut checked = check(unfinished.path().to_owned()).await?;
 
     // The backup's own state names the CA, so neither a rotation nor another context can pair it with the wrong one.

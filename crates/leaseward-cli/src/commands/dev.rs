@@ -4,7 +4,7 @@
 //! - The cluster consists of real agents, started as an operator would start them.
 //! - However this process exits, nothing that it started outlives it by more than a lease TTL.
 
-/// Prints a line. Whoever reads it may have gone away; that must not keep us from cleaning up.
+/// Prints a line, and ignores errors: a closed standard output must not prevent the cleanup.
 macro_rules! show {
     ($($text:tt)*) => {{
         $crate::output::printer::try_line(&format!($($text)*)).ok();
@@ -29,7 +29,7 @@ use crate::unfinished::random_suffix;
 /// Runs until the demo or the operator ends it.
 pub(crate) async fn run(arguments: DevArguments) -> Result<(), Diagnostic> {
     let began = Instant::now();
-    // Before anything is said or made, so that an interrupt leaves nothing behind however early it comes.
+    // Before any output or file, so that even an early interrupt leaves nothing behind.
     let interrupted = interrupted();
     let (dir, keep) = match arguments.keep.clone() {
         Some(dir) => (dir, true),
@@ -98,7 +98,7 @@ fn roles(voters: usize, nodes: usize) -> String {
     }
 }
 
-/// Listens from now on, and returns what waits for an interrupt.
+/// Installs the signal handlers at once, and returns a future that waits for an interrupt.
 fn interrupted() -> impl Future<Output = ()> {
     let mut term = signal(SignalKind::terminate()).expect("signal handlers can be installed");
     let mut int = signal(SignalKind::interrupt()).expect("signal handlers can be installed");

@@ -11,7 +11,7 @@ use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field, line, note};
 use crate::session::{RetryState, Session};
 
-/// How often in a row what is to come next may be gone before it is asked for.
+/// How many times in a row the next events may be compacted before they are fetched.
 const TRIES: usize = 5;
 
 pub(crate) async fn run(session: &Session, arguments: EventsArguments) -> Result<(), Diagnostic> {
@@ -26,7 +26,8 @@ pub(crate) async fn run(session: &Session, arguments: EventsArguments) -> Result
     loop {
         let wait = if first { Duration::ZERO } else { Duration::from_secs(30) };
         let mut list = match session.api.events(chosen.clone(), after, wait).await {
-            // Too far back: the oldest that are kept come next. They may be gone too by the time they are asked for.
+            // The revision was compacted, so continue with the oldest kept events. They may be gone too by the next
+            // request.
             Err(error) if error.code == Code::Compacted && behind < TRIES => {
                 behind += 1;
                 // The newest one that is kept of those before the window. A restore keeps some from before its gap.

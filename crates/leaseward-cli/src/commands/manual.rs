@@ -18,7 +18,7 @@ pub(crate) fn completion(shell: Shell) {
         Shell::Zsh => clap_complete::Shell::Zsh,
         Shell::Fish => clap_complete::Shell::Fish,
     };
-    // Into memory first: a reader that goes away must not end in a panic there.
+    // Generate into memory first, because the generator panics if its output is closed.
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Arguments::command(), "leaseward", &mut script);
     printer::bytes(&script);

@@ -15,7 +15,7 @@ use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Column, column, field, note, wide};
 use crate::session::Session;
 
-/// Pause between two looks whether a node is gone.
+/// The interval between checks whether a node is gone.
 const LOOKED_EACH: Duration = Duration::from_millis(200);
 
 pub(crate) fn columns() -> Vec<Column> {
@@ -95,7 +95,7 @@ pub(crate) async fn run(session: &Session, command: NodeCommand) -> Result<(), D
         }
         NodeCommand::Upgrade { finish: false } => {
             let mut nodes: NodeList = api.list("/v1/nodes").await?;
-            // Whoever matters least goes first: one election at most.
+            // The leader goes last, so that the upgrade causes at most one election.
             nodes.items.sort_by_key(|node| match node.role {
                 NodeRole::Learner | NodeRole::Standby => 0,
                 NodeRole::Voter => 1,
@@ -116,7 +116,7 @@ pub(crate) async fn run(session: &Session, command: NodeCommand) -> Result<(), D
     }
 }
 
-/// Has a node take another one's place, and waits until it has.
+/// Replaces one node with another, and waits for the result.
 async fn replace(session: &Session, node: &str, with: &str, force: bool) -> Result<(), Diagnostic> {
     let api = &session.api;
     let ((old, _), (_, new)) = (ids(api, node).await?, ids(api, with).await?);
@@ -125,7 +125,7 @@ async fn replace(session: &Session, node: &str, with: &str, force: bool) -> Resu
         api.call(Method::POST, node_route(old).then("replace").forced(force), Some(&ReplaceNode { with: new })).await?;
     let has_gone = async {
         loop {
-            // Whoever is asked may be behind, or be the one that goes.
+            // The responding node may be lagging, or be the one that is removed.
             let _: Value = api.get("/v1/leases?limit=1").await?;
             if api.nodes().await?.iter().all(|known| known.id != old) {
                 return Ok::<_, Diagnostic>(());
@@ -161,12 +161,12 @@ fn node_route(id: u64) -> Route {
     Route::from("/v1/nodes").then(id)
 }
 
-/// Returns the id of a node that was named, or whose id was given.
+/// Returns the ID of a node that was given by name or by ID.
 async fn id(api: &Api, node: &str) -> Result<u64, Diagnostic> {
     Ok(ids(api, node).await?.0)
 }
 
-/// Returns the ids of the oldest and of the newest node that is called so: one that stands in for another may have its name.
+/// Returns the IDs of the oldest and the newest node with this name. A replacement may share the old node's name.
 async fn ids(api: &Api, node: &str) -> Result<(u64, u64), Diagnostic> {
     let of = |nodes: Vec<Node>| {
         let ids = |is: &dyn Fn(&Node) -> bool| {
@@ -178,7 +178,7 @@ async fn ids(api: &Api, node: &str) -> Result<(u64, u64), Diagnostic> {
     if let Some(found) = of(api.nodes().await?) {
         return Ok(found);
     }
-    // Whoever was asked may be behind, or no part of the cluster any more: after a read as new as now it knows, or says so.
+    // The responding node may be lagging or removed. A linearizable read makes it catch up, or fails.
     let _: Value = api.get("/v1/leases?limit=1").await?;
     of(api.nodes().await?).ok_or_else(|| Diagnostic::new(Code::NotFound, format!("node/{node} does not exist")))
 }
@@ -195,7 +195,7 @@ mod tests {
     use super::*;
     use crate::api::target::Target;
 
-    /// Asks a node that knows nobody before it has caught up for the ids of two.
+    /// Resolves a name at a node that lists no nodes until it has caught up.
     async fn asked(node: &str) -> Result<u64, Diagnostic> {
         let current = Arc::new(AtomicBool::new(false));
         let (seen, caught_up) = (Arc::clone(&current), Arc::clone(&current));

@@ -31,7 +31,7 @@ use crate::output::printer::{note, progress};
 /// The lease was lost and the command stopped (EX_TEMPFAIL, so that queues and systemd try again).
 const LOST: u8 = 75;
 
-/// The lease was not to be had within `--wait`.
+/// The lease was not granted within `--wait`.
 const NOT_ACQUIRED: u8 = 76;
 
 /// How long it may take to leave the queue.
@@ -40,7 +40,7 @@ const LEAVES_WITHIN: Duration = Duration::from_secs(3);
 /// Delay before `--restart` requests the lease again during an outage.
 const OUTAGE_RETRY: Duration = Duration::from_millis(250);
 
-/// Something of ours went wrong.
+/// Leaseward itself failed.
 pub(crate) const OWN_ERROR: u8 = 125;
 
 /// Returns the command's exit code, or one of ours.
@@ -182,7 +182,7 @@ fn is_unfenced(allowed: bool) -> Result<bool, Diagnostic> {
     Ok(true)
 }
 
-/// What asks this program to end: from the first moment on, so that nobody waits for a lease that is not wanted any more.
+/// The signals that stop this program. They are handled from the start, so that an interrupted wait leaves the queue.
 struct Signals {
     streams: Vec<(i32, Signal)>,
     has_received: bool,
@@ -213,7 +213,7 @@ enum Outcome {
     Lost(String),
 }
 
-/// Passes every answered renewal on to the shim until the command ends or the lease is lost.
+/// Passes each acknowledged renewal on to the shim, until the command ends or the lease is lost.
 async fn guard(lease: &Lease, guarded: &Guarded, budget: Duration, signals: &mut Signals) -> Outcome {
     let mut standing = lease.standing();
     let ended = guarded.wait();
@@ -224,7 +224,7 @@ async fn guard(lease: &Lease, guarded: &Guarded, budget: Duration, signals: &mut
                     biased;
                     end = &mut ended => {
                         return match end {
-                            // Ended by its deadline: the lease was over, whatever the timers here say.
+                            // The shim's deadline may have ended the command before this process noticed the loss.
                             Ok(certificate) if lease.check().is_err() => Outcome::Lost(format!("{} was lost ({})", lease.name(), certificate.exit)),
                             Ok(certificate) => Outcome::Ended(certificate),
                             Err(error) => Outcome::Lost(error.to_string()),
@@ -247,7 +247,7 @@ async fn guard(lease: &Lease, guarded: &Guarded, budget: Duration, signals: &mut
                         }
                         match guarded.extend(BootInstant::after(|| standing.remaining())).await {
                             Ok(()) => not_extended = false,
-                            // Once is no news: the command may have ended just now.
+                            // One failure is normal: the command may have just ended.
                             Err(error) if std::mem::replace(&mut not_extended, true) => {
                                 note!("leaseward: cannot extend the command's deadline: {error}");
                             }

@@ -88,7 +88,7 @@ fn has_unit(arguments: &SetupArguments) -> bool {
         && systemctl(&["cat"]).is_ok_and(|output| output.status.success())
 }
 
-/// Starts the unit and waits until the machine takes part, or says how to start the agent.
+/// Starts the unit and waits until the machine has joined, or prints how to start the agent.
 async fn start(arguments: &SetupArguments, settings: &Settings) -> Result<(), Diagnostic> {
     if !has_unit(arguments) {
         note!(

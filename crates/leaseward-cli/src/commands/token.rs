@@ -214,7 +214,7 @@ async fn create(session: &Session, arguments: TokenArguments) -> Result<(), Diag
     Ok(())
 }
 
-/// Returns whether a refusal with this code says that nothing came into the log.
+/// Returns whether a refusal with this code proves that the request did not reach the log.
 fn was_not_made(code: &str) -> bool {
     let never_came_there = matches!(
         Code::parse(code),

@@ -26,7 +26,7 @@ impl Diagnostic {
     /// Returns an error with this code.
     pub(crate) fn new(code: impl Into<String>, what: impl Into<String>) -> Self {
         let (code, mut what) = (code.into(), what.into());
-        // Some errors say their code themselves.
+        // Some messages already start with their code.
         while let Some(rest) = what.strip_prefix(&format!("{code}: ")).map(str::to_owned) {
             what = rest;
         }
@@ -52,13 +52,13 @@ impl Diagnostic {
         self
     }
 
-    /// Adds what to do about it.
+    /// Adds a hint.
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hints.push(hint.into());
         self
     }
 
-    /// Says what to do about it, and nothing that was said before.
+    /// Replaces all earlier hints with this one.
     pub(crate) fn hint_alone(mut self, hint: impl Into<String>) -> Self {
         self.hints = vec![hint.into()];
         self
@@ -81,7 +81,7 @@ impl Diagnostic {
     }
 }
 
-/// Returns what to do about a code where nobody knows more: what is found on this machine says no more than what is so.
+/// Returns the default hint for a code. Local errors often state only the failure.
 fn usual_hint(code: &str) -> Option<&'static str> {
     Some(match Code::parse(code) {
         Some(Code::Io) => "fix the file, directory or address in the message, or use another one",

@@ -5,7 +5,7 @@ use leaseward_http::model::Prediction;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field, line};
 
-/// Shows what would come of something.
+/// Prints a prediction.
 pub(crate) fn show(output: &Output, prediction: &Prediction) -> Result<(), Diagnostic> {
     match output {
         Output::Table | Output::Wide => {

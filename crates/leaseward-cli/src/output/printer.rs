@@ -39,7 +39,7 @@ macro_rules! progress {
 }
 pub(crate) use progress;
 
-/// What is printed.
+/// The output format.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Output {
     /// A table.
@@ -84,7 +84,7 @@ impl Output {
     }
 }
 
-/// A column: its head, and what it shows of an object.
+/// A column: its heading, and the field that it shows.
 pub(crate) struct Column {
     head: &'static str,
     wide: bool,
@@ -203,8 +203,8 @@ fn print_table(items: &[Value], columns: &[Column], all: bool) {
     }
 }
 
-/// The exit code of whoever's reader has gone away: what the shell says of a program that SIGPIPE ended. Never a success, for
-/// what was not said may be that something differs.
+/// The exit code when standard output is closed, as the shell reports it for SIGPIPE. It is never a success, because
+/// the lost output may have reported a difference.
 const NOBODY_READS: i32 = 141;
 
 /// Prints one line on stdout.
@@ -242,17 +242,17 @@ fn field_line(text: &str) {
     if stdout().is_terminal() { data_line(text) } else { content_line(text) }
 }
 
-/// Prints a line that somebody else wrote.
+/// Prints a line of untrusted content.
 pub(crate) fn content_line(text: &str) {
     content(format!("{text}\n").as_bytes());
 }
 
-/// Prints what somebody else wrote: byte for byte, unless a terminal shows it.
+/// Prints untrusted content: byte for byte, unless the output is a terminal.
 pub(crate) fn content(bytes: &[u8]) {
     written(try_content(bytes));
 }
 
-/// As [`content`], for whoever has something to save when it fails.
+/// As [`content`], for a caller that must handle a failure.
 pub(crate) fn try_content(bytes: &[u8]) -> io::Result<()> {
     write(&content_for(&stdout(), bytes))
 }
@@ -280,13 +280,13 @@ fn write(bytes: &[u8]) -> io::Result<()> {
     out.flush()
 }
 
-/// Returns what it is that standard output cannot be written to.
+/// Returns the error for a failed write to standard output.
 pub(crate) fn unwritten(error: &io::Error) -> Diagnostic {
     let full = error.kind() == io::ErrorKind::StorageFull;
     Diagnostic::new(if full { Code::DiskFull } else { Code::Io }, format!("standard output: {error}"))
 }
 
-/// Ends us where nobody hears what is asked for: quietly if a reader has gone away.
+/// Exits if the output could not be written: quietly, if the reader has closed the pipe.
 fn written(done: io::Result<()>) {
     let Err(error) = done else { return };
     if error.kind() == io::ErrorKind::BrokenPipe {

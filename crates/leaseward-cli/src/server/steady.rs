@@ -1,6 +1,6 @@
 //! Checks that servers and services stay up, so that exit code 0 means that a start has worked.
 //!
-//! Invariant: a run is identified by its token and its restart count, so a crash between two looks is not missed.
+//! Invariant: a run is identified by its token and its restart count, so a crash between two checks is not missed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::session::Session;
 /// How many lines of a failed server's log are printed.
 const LOG_LINES: u32 = 20;
 
-/// The longest pause between two looks at what is up.
+/// The longest interval between two checks.
 const LOOK_EACH: Duration = Duration::from_secs(1);
 
 /// Servers and services, by name.

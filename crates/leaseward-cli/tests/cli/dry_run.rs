@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::fake::{Fake, ok, refusal, set, stderr, version};
 
-/// Commands that refuse it, by how they begin.
+/// The prefixes of the commands that refuse the flag.
 const REFUSED: &[&str] = &[
     "dev",
     "agent",
@@ -34,7 +34,7 @@ const REFUSED: &[&str] = &[
     "config key new.key --create",
 ];
 
-/// What no example shows.
+/// Commands that no example covers.
 const MORE: &[&str] = &[
     "remote run --join 127.0.0.1:1 --plain --machine m1 --to nobody@127.0.0.1",
     "remote agent",
@@ -61,7 +61,7 @@ fn words(line: &str) -> Vec<String> {
     words
 }
 
-/// Returns every example that is no little script.
+/// Returns every example that is a single command.
 fn examples(command: &Command, lines: &mut Vec<String>) {
     let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
     let own = text.lines().skip_while(|line| *line != "Examples:").skip(1).map(|line| line.trim().to_owned());
@@ -71,7 +71,7 @@ fn examples(command: &Command, lines: &mut Vec<String>) {
     }
 }
 
-/// Returns what is in a directory, and what it says.
+/// Returns the files in a directory, with their contents.
 fn tree(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     let mut found = BTreeMap::new();
     let mut left = vec![dir.to_owned()];

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-/// Whatever is waited for must come within this.
+/// The timeout of every wait.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A status and a body.
@@ -24,7 +24,7 @@ pub(crate) type Answer = (u16, Vec<u8>);
 
 type Answers = dyn Fn(&str, &str) -> Answer + Send + Sync;
 
-/// The API, and somebody who asks it.
+/// A fake API, and the environment of the commands that call it.
 pub(crate) struct Fake {
     pub(crate) home: TempDir,
     address: String,
@@ -45,7 +45,7 @@ async fn answer(State(shared): State<Shared>, method: Method, uri: Uri, _: Bytes
 }
 
 impl Fake {
-    /// Starts an API that answers a method and a path with its query like this.
+    /// Starts an API whose responses `answers` computes from the method and the path with its query.
     pub(crate) fn start(answers: impl Fn(&str, &str) -> Answer + Send + Sync + 'static) -> Self {
         let runtime = Runtime::new().expect("a runtime");
         let asked = Arc::default();
@@ -57,7 +57,7 @@ impl Fake {
         Self { home: tempfile::tempdir().expect("a directory"), address, asked, _runtime: runtime }
     }
 
-    /// Returns a command that asks it, in a directory of its own.
+    /// Returns a command that calls this API, in a directory of its own.
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_leaseward"));
         command
@@ -93,13 +93,13 @@ impl Fake {
         output.expect("it is over")
     }
 
-    /// Returns what was asked so far.
+    /// Returns the requests so far.
     pub(crate) fn asked(&self) -> Vec<String> {
         self.asked.lock().expect("no panic").clone()
     }
 }
 
-/// An answer that says it.
+/// A successful response with this body.
 pub(crate) fn ok(body: &Value) -> Answer {
     (200, body.to_string().into_bytes())
 }
@@ -123,12 +123,12 @@ pub(crate) fn set(name: &str, head: u64) -> Value {
             "members": 0, "policy": {}, "policy_version": 0, "created": "1", "modified": "9" })
 }
 
-/// A lease that somebody holds, or that nobody can have yet.
+/// A lease that is held or delayed.
 pub(crate) fn lease(name: &str, state: &str) -> Value {
     json!({ "name": name, "state": state, "token": "7", "meta": {}, "waiting": [], "created": "1", "modified": "9" })
 }
 
-/// What a command said on stderr.
+/// Returns a command's standard error.
 pub(crate) fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }

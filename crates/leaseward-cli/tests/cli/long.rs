@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::fake::{Answer, Fake, ok, refusal, stderr};
 
-/// Returns the value of a word in a query.
+/// Returns the value of a query parameter.
 fn asked_for<'a>(path: &'a str, word: &str) -> Option<&'a str> {
     let query = path.split_once('?')?.1;
     query.split('&').find_map(|pair| pair.split_once('=').filter(|(key, _)| *key == word).map(|(_, value)| value))
@@ -19,7 +19,7 @@ fn paged(path: &str, all: &[Value], rest: &Value) -> Answer {
     ok(&page)
 }
 
-/// A cluster in which a set has five members; the last one is not so far.
+/// A cluster in which a set has five members, of which the last one is behind.
 fn members(applied: u64) -> Fake {
     let member = move |i: u64| {
         let (phase, applied) = if i == 5 { ("fetching", applied) } else { ("applied", 2) };
@@ -59,7 +59,8 @@ fn a_barrier_waits_for_whoever_is_on_the_last_page() {
     assert!(all.status.success(), "{}", stderr(&all));
 }
 
-/// A cluster that began a new life at revision 900,000 and keeps nothing from before; with `restless`, it keeps nothing at all.
+/// A cluster that was restored at revision 900,000 and has no earlier events. With `restless`, it keeps no events at
+/// all.
 fn restored(restless: bool) -> Fake {
     const ANEW: u64 = 900_000;
     Fake::start(move |_, path| match path.split('?').next().unwrap_or_default() {

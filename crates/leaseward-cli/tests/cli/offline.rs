@@ -67,7 +67,7 @@ fn a_cluster_that_does_not_answer_is_exit_code_6_with_a_hint() {
     );
 }
 
-/// Whoever names a cluster means that one, whatever the shell was told once.
+/// An explicit context takes precedence over the environment.
 #[test]
 fn a_context_that_is_named_is_not_overruled_by_an_address_in_the_environment() {
     let home = tempfile::tempdir().expect("a directory");

@@ -10,7 +10,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::fake::{Fake, ok, refusal, set, stderr, version};
 
-/// An API with version 3 of `app`, of one file, that takes what comes.
+/// An API that has version 3 of `app`, with one file, and accepts every publish.
 fn taking() -> Fake {
     Fake::start(|_, path| match path.split('?').next().unwrap_or_default() {
         "/v1/configs/app" => ok(&set("app", 3)),
@@ -36,7 +36,7 @@ fn nothing_takes_the_place_of_something_only_if_that_was_meant() {
     let asked = fake.run(&["config", "publish", "app", "--from", "tree"]);
     assert_eq!((asked.status.code(), published(&fake)), (Some(2), 0), "{}", stderr(&asked));
     assert!(stderr(&asked).contains("--yes"), "{}", stderr(&asked));
-    // Nobody loses anything.
+    // With `--yes`, or for a new set that has no files to lose, the publish succeeds.
     for line in [["app", "--yes"], ["new", "--timeout=9s"]] {
         let done = fake.run(&["config", "publish", line[0], "--from", "tree", line[1]]);
         assert!(done.status.success(), "{}", stderr(&done));
@@ -89,7 +89,7 @@ fn a_set_beside_another_one_is_published_or_refused_never_left_out() {
     assert_eq!(fake.asked(), [""; 0]);
 }
 
-/// Runs a command at a terminal of its own, where somebody types an answer.
+/// Runs a command on its own terminal, and types an answer.
 fn typed(fake: &Fake, line: &str, answer: &str) -> String {
     let asks = fake.command(&[]);
     let mut script = Command::new("script");

@@ -17,7 +17,7 @@ fn plain(path: &str) -> &str {
     path.split('?').next().unwrap_or_default()
 }
 
-/// Makes a token into a file, of a cluster that answers like this. Returns what was said if the file is still there.
+/// Creates a token file against a cluster with this response. Returns the error output if the file was kept.
 fn kept(answer: Answer) -> Option<String> {
     let fake = Fake::start(move |_, _| answer.clone());
     let output = fake.run(&["token", "create", "ops", "--role", "admin", "--to", "ops.token"]);
@@ -75,7 +75,7 @@ fn a_lease_that_nobody_holds_yet_is_neither_held_nor_free() {
 #[test]
 fn who_waits_for_a_lease_waits_longer_than_an_answer_may_take() {
     let fake = Fake::start(|_, _| {
-        // Until its holder gives it back.
+        // Until the holder releases it.
         std::thread::sleep(Duration::from_millis(1_500));
         ok(&lease("x", "held"))
     });
@@ -85,7 +85,7 @@ fn who_waits_for_a_lease_waits_longer_than_an_answer_may_take() {
     assert_eq!(asked.status.code(), Some(7), "{}", stderr(&asked));
 }
 
-/// Runs a command that waits for what comes of it.
+/// Runs a command that waits for its outcome.
 fn waits(fake: &Fake, arguments: &[&str]) -> std::process::Output {
     fake.command(arguments).env_remove("LEASEWARD_NO_WAIT").output().expect("it starts")
 }
@@ -101,7 +101,7 @@ fn a_changed_server_is_waited_for_until_another_process_runs() {
     let looked = AtomicUsize::new(0);
     let fake = Fake::start(move |method, path| match (method, plain(path)) {
         ("PUT", "/v1/servers/pay") => ok(&server("new", 41)),
-        // The process of before runs for a while.
+        // The previous process keeps running for a while.
         (_, "/v1/servers/pay") => match looked.fetch_add(1, Ordering::Relaxed) {
             0 => ok(&server("old", 41)),
             looks => ok(&server("new", if looks < 4 { 41 } else { 42 })),
@@ -189,7 +189,7 @@ fn a_timeout_does_not_read_like_success() {
     });
 }
 
-/// Pulls a version of which a node says that it has these paths.
+/// Pulls a version for which the node lists these paths.
 fn pulled(entries: Value) -> (Fake, std::process::Output) {
     let fake = Fake::start(move |_, path| match plain(path) {
         "/v1/configs/app" => ok(&set("app", 1)),
@@ -256,7 +256,7 @@ fn who_waits_goes_on_while_there_is_no_quorum() {
     assert_eq!(output.status.code(), Some(7), "{}", stderr(&output));
 }
 
-/// Returns what a command that goes on said on stderr until it printed so much, of a cluster that has no quorum for a while.
+/// Runs a long-lived command against a cluster that briefly has no quorum. Returns its standard error up to `until`.
 fn through_trouble(arguments: &[&str], until: &str) -> String {
     let asked = AtomicUsize::new(0);
     let fake = Fake::start(move |_, path| {

@@ -42,7 +42,7 @@ fn the_agent_of_this_machine_is_found_by_its_socket() {
     );
     fs::write(&settings, text).expect("written");
     drop(ports);
-    // What a dead agent left behind is in nobody's way.
+    // A dead agent's socket does not block the start.
     fs::create_dir_all(socket.parent().expect("it has one")).expect("made");
     drop(std::os::unix::net::UnixListener::bind(&socket).expect("bound"));
     let mut command = leaseward(home.path());
@@ -60,7 +60,7 @@ fn the_agent_of_this_machine_is_found_by_its_socket() {
         if found.status.success() || begun.elapsed() > Duration::from_secs(30) {
             break found;
         }
-        // On one processor, process after process would leave the agent none of it.
+        // On one processor, a tight loop of processes would starve the agent.
         std::thread::sleep(Duration::from_millis(20));
     };
     assert_eq!(String::from_utf8_lossy(&found.stdout), "solo\n", "{}", String::from_utf8_lossy(&found.stderr));
@@ -99,7 +99,7 @@ fn an_agent_that_is_told_to_stop_beside_no_server_lets_the_watchdog_sleep() {
     assert_eq!(fs::read(&device).expect("readable").last(), Some(&b'V'), "the machine would be reset");
 }
 
-/// Whoever takes it as it is has an agent that starts, and servers that outlive it.
+/// The unmodified unit starts an agent, and lets its servers outlive it.
 #[test]
 fn the_unit_for_systemd_starts_an_agent_and_leaves_its_servers_alone() {
     let unit = include_str!("../../../../config/leaseward.service");

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::fake::{Answer, Fake, ok, refusal, set, stderr, version};
 
-/// Returns where somebody writes whom nobody reads any more.
+/// Returns a pipe whose reader is closed.
 fn nobody() -> Stdio {
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
@@ -60,7 +60,7 @@ fn whoever_is_not_read_any_more_ends_quietly_and_not_well() {
         let output = fake.command(line).stdout(nobody()).output().expect("it starts");
         assert_eq!((output.status.code(), stderr(&output).as_str()), (Some(141), ""), "{line:?}");
     }
-    // What is told beside the work is no part of it.
+    // A closed standard error does not fail the command.
     let output = fake.command(&["config", "put", "app", "a", "--text", "a"]).stderr(nobody()).output();
     assert_eq!(output.expect("it starts").status.code(), Some(0));
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::fake::{Answer, Fake, ok, refusal, set, stderr, version};
 
-/// Version 3 of `app`: two files whose names begin alike, and one in a directory that nobody may write to.
+/// Version 3 of `app`: two files whose names share a prefix, and one in a read-only directory.
 fn entries() -> Value {
     let file = |path: &str, text: &str| {
         json!({ "path": path, "kind": "file", "mode": "600", "size": text.len(),
@@ -90,7 +90,7 @@ fn a_copy_has_what_its_version_holds() {
         assert_eq!(fs::read(dir.join("ro/x%41")).expect("written"), b"of x");
         let mode = |path: &str| fs::metadata(dir.join(path)).expect("written").permissions().mode() & 0o777;
         assert_eq!((mode("ro"), mode("conf")), (0o555, 0o600));
-        // So that whoever is not root can remove it.
+        // So that an unprivileged user can remove it.
         fs::set_permissions(dir.join("ro"), fs::Permissions::from_mode(0o755)).expect("set");
     }
     assert_eq!(names(&fake.home.path().join("new")), ["pulled"]);
@@ -121,7 +121,7 @@ fn a_copy_that_would_not_be_its_version_is_not_there() {
     assert_eq!(fs::read(fake.home.path().join("old.tar")).expect("kept"), b"what was there");
 }
 
-/// Edits a file of `app`, with an editor that notes what it was given.
+/// Edits a file of `app`, with an editor that records its input.
 fn edited(fake: &Fake, path: &str) -> (std::process::Output, Option<String>) {
     let given = fake.home.path().join("given");
     fs::remove_file(&given).ok();
@@ -130,7 +130,7 @@ fn edited(fake: &Fake, path: &str) -> (std::process::Output, Option<String>) {
     (output, fs::read_to_string(given).ok())
 }
 
-/// Lets somebody hold the lease of an edit, and publish.
+/// Responds to the requests of an edit: grants its lease, and accepts the publish.
 fn edits(method: &str, path: &str) -> Option<Answer> {
     match (method, path) {
         ("POST", "/v1/sessions") => Some(ok(&json!({ "id": "7" }))),
@@ -152,7 +152,7 @@ fn an_edit_begins_with_what_the_file_says_and_empty_only_if_there_is_none() {
         assert!(output.status.success(), "{}", stderr(&output));
         assert_eq!(given.as_deref(), Some(said), "{path}");
     }
-    // It is listed, and yet it does not come: that is no new file.
+    // The file is listed but cannot be downloaded, which must not count as a new file.
     for (path, code) in [("ro/x%41", 3), ("ro", 2), ("../conf", 1)] {
         let (output, given) = edited(&fake, path);
         assert_eq!((output.status.code(), given), (Some(code), None), "{path}: {}", stderr(&output));
@@ -163,7 +163,7 @@ fn an_edit_begins_with_what_the_file_says_and_empty_only_if_there_is_none() {
 
 #[test]
 fn a_program_that_edits_reads_the_version_and_people_what_changes() {
-    // Of a file for its owner alone they would read nothing.
+    // The diff of an owner-only file would be hidden.
     let open =
         |(status, body): Answer| (status, String::from_utf8_lossy(&body).replace("\"600\"", "\"644\"").into_bytes());
     let fake = Fake::start(move |method, path| {

@@ -5,7 +5,7 @@ use leaseward_test_support::left_out;
 
 use crate::stage::Stage;
 
-/// What an example needs besides what is always there, by how it begins.
+/// The extra setup that an example needs, by its prefix.
 const BEFORE: &[(&str, &str)] = &[
     ("leaseward lease acquire x", FREE),
     ("leaseward lease acquire y", FREE),
@@ -58,11 +58,11 @@ const REVOCABLE: &str = "
 leaseward lease release x --token $(leaseward lease get x -o field=.token) || true
 leaseward wait lease/x=free && leaseward lease acquire x --ttl 3s";
 
-/// Examples with such a word leave everything as it was.
+/// Examples with one of these words change nothing.
 const SHOWING: &[&str] =
     &["ls", "get", "history", "diff", "logs", "status", "events", "whatif", "explain", "version", "verify"];
 
-/// Examples that go on until they are interrupted, and what each says soon.
+/// Examples that run until they are interrupted, and the output to wait for.
 const ENDLESS: &[(&str, &str)] = &[
     ("leaseward dev", "leaseward dev: 3 voters and 3 machines"),
     ("leaseward dev --exit-after-demo", "leaseward dev: 3 voters and 3 machines"),
@@ -74,7 +74,7 @@ const ENDLESS: &[(&str, &str)] = &[
     ("leaseward config monitor app -w", "app v"),
 ];
 
-/// Examples after which the cluster is no longer whole: last, in this order.
+/// Examples that leave the cluster degraded. They run last, in this order.
 const LAST: &[&str] = &[
     "leaseward machine confirm-dead m3 --confirm m3 --dry-run",
     "leaseward machine confirm-dead m3 --confirm m3",
@@ -229,7 +229,8 @@ fn every_setup_example_works_on_a_private_host() {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// Returns an example with the numbers that versions 1 and 2 have by now: the set is made anew again and again, and goes on counting.
+/// Rewrites versions 1 and 2 in an example to their current numbers. The set is recreated often, and its numbering
+/// continues.
 fn renumbered(stage: &Stage, line: &str) -> String {
     let is_version = |word: &str| ["1", "2"].contains(&word);
     if !line.starts_with("leaseward config ") || !line.split(' ').any(is_version) {

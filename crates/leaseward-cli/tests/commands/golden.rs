@@ -79,7 +79,7 @@ const DONE: &[&str] = &[
     "leaseward lease release batch/nightly --token $(leaseward lease get batch/nightly -o field=.token)",
     "leaseward explain lease/batch/nightly",
     "leaseward lease revoke batch/nightly",
-    // What it says on the way depends on whether a renewal meets the end of so short a command.
+    // Its standard error depends on whether a renewal coincides with the end of the short command.
     "leaseward run --lease batch/nightly -- ./nightly.sh 2>/dev/null",
     "leaseward config publish app --from ./etc/app -m third --if-version 1",
     "leaseward config publish app --from ./etc/app -m third --if-version 2",
@@ -104,7 +104,7 @@ const DONE: &[&str] = &[
 
 const RELEASE: &str = "leaseward lease release short --token $(leaseward lease get short -o field=.token)";
 
-/// Nodes are listed by their ids, in the order in which they came: of two that start at once either may be first.
+/// Nodes are listed by ID, which is their order of joining. Of two that start together, either may be first.
 fn in_order(said: String) -> String {
     // The keys of `node_stats`, which precedes the voters, are already sorted by name.
     if let Some((stats, voters)) = said.rsplit_once("voters").filter(|_| said.contains("node_stats")) {
@@ -133,7 +133,7 @@ fn every_command_prints_what_it_printed() {
     stage.furnish();
     for (name, line) in SHOWN {
         let mut golden = format!("$ {line}\n");
-        // The order of events is no promise: with them an explanation differs from run to run.
+        // The order of events is not guaranteed, so an explanation with events differs between runs.
         let explains = name.starts_with("explain");
         let counted = name.starts_with("machine") || name.starts_with("lease");
         let forms: &[&str] = if explains { &["table", "json"] } else { &["table", "wide", "json", "yaml", "name"] };
@@ -156,7 +156,7 @@ fn every_command_prints_what_it_printed() {
     for line in DONE {
         let output = stage.run(line);
         write!(golden, "$ {line}\n{}", table(&String::from_utf8_lossy(&output.stdout))).expect("a text grows");
-        // The steps of an operation come as they happen: two may be told in one.
+        // The steps of an operation are printed as they happen, and two may be merged.
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
         // The hint about owners appears unless root runs the test.
         let is_of_owners = |line: &str| line.contains("the files' owners are not kept");

@@ -86,7 +86,8 @@ fn token(word: &str) -> String {
     }
 }
 
-/// Redacts a table by its columns; what is none is prose. Cells stand two spaces apart, as widths differ too.
+/// Redacts a table by its columns, and other text as prose. Cells are rejoined with two spaces, because widths vary
+/// too.
 pub(crate) fn table(text: &str) -> String {
     let mut heads: Vec<&str> = Vec::new();
     let mut out = String::new();

@@ -15,7 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
-/// Whatever is waited for must come within this.
+/// The timeout of every wait.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 const PAY: &str = "candidates = [\"m1\", \"m2\"]\ncommand = [\"sh\", \"-c\", \"echo hello; exec sleep 100000\"]\n";
@@ -69,7 +69,7 @@ test "$(leaseward server get pay-1 -o field=.machine)" = m1 || leaseward server 
     ),
 ];
 
-/// The cluster, and where somebody sits who uses it.
+/// The cluster, and the working directory of its user.
 pub(crate) struct Stage {
     home: TempDir,
     dev: Child,
@@ -104,7 +104,7 @@ fn shell(home: &Path, line: &str) -> Command {
     command
 }
 
-/// Returns a child's first line that is it, which must come in time; the rest is read and thrown away.
+/// Returns a child's first matching line, which must arrive in time. The rest of its output is discarded.
 fn first_line(stdout: impl Read + Send + 'static, is_it: impl Fn(&str) -> bool + Send + 'static) -> Option<String> {
     let (send, found) = channel();
     std::thread::spawn(move || {
@@ -182,7 +182,7 @@ impl Stage {
         Self { home, dev, state, contexts }
     }
 
-    /// Runs a line as somebody would type it.
+    /// Runs a command line as a user would type it.
     pub(crate) fn run(&self, line: &str) -> Output {
         let limited = format!("exec timeout {} sh -c '{}'", PATIENCE.as_secs(), line.replace('\'', "'\\''"));
         let began = Instant::now();
@@ -191,7 +191,7 @@ impl Stage {
         output
     }
 
-    /// Makes everything as it was in the beginning.
+    /// Restores the initial state.
     pub(crate) fn furnish(&self) {
         self.restore(|_| true);
     }
@@ -209,10 +209,10 @@ impl Stage {
         assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
     }
 
-    /// Runs a line that never ends until it has said these words, whatever it says before.
+    /// Runs a command that never ends, until it has printed these words.
     ///
     /// # Errors
-    /// What it said, if not those words.
+    /// Its output, if the words do not appear.
     pub(crate) fn begin(&self, line: &str, words: &'static str) -> Result<(), Vec<String>> {
         let mut child = shell(self.home.path(), &format!("exec 2>&1; exec {line}")).spawn().expect("it starts");
         let (send, said) = channel();

@@ -186,7 +186,7 @@ impl DevCluster {
         }
     }
 
-    /// Fails as soon as one of its processes has ended: the rest would be waited for in vain.
+    /// Fails as soon as one of the processes has exited, because waiting for the rest would be futile.
     fn all_live(&mut self) -> Result<(), Diagnostic> {
         let mut all = self.voters.iter_mut().chain(&mut self.machines);
         let ended = all.find_map(|process| process.end().map(|how| (process.name.clone(), how)));
@@ -229,12 +229,12 @@ impl DevCluster {
         self.machines.len() > 1
     }
 
-    /// Returns where the demo's server answers, wherever it runs.
+    /// Returns the address of the demo's server, on whichever machine it runs.
     pub(super) fn server_address(&self) -> SocketAddr {
         self.server_address
     }
 
-    /// Returns where everything is.
+    /// Returns the cluster's directory.
     pub(super) fn dir(&self) -> &Path {
         &self.dir
     }

@@ -16,10 +16,10 @@ use crate::api::Api;
 use crate::config::upload::{PreparedPublish, Tree};
 use crate::output::diagnostic::Diagnostic;
 
-/// Each step of the story must come true within this.
+/// The timeout of each step of the demo.
 const STEP_WITHIN: Duration = Duration::from_secs(30);
 
-/// Tells the story.
+/// Runs the demo.
 pub(super) async fn tell(cluster: &mut DevCluster, began: Instant) -> Result<(), Diagnostic> {
     let api = cluster.api();
     let address = cluster.server_address();
@@ -171,7 +171,7 @@ async fn revision(api: &Api) -> Result<u64, Diagnostic> {
     Ok(status.revision.0)
 }
 
-/// Prints what the ledger says of the failover, on one time line with what was seen here.
+/// Prints the failover's events, on one timeline with what the demo observed.
 async fn phases(api: &Api, after: u64, killed_at: u64, new_home: &str) -> Result<(), Diagnostic> {
     for event in api.events_after(after, Duration::ZERO).await?.items {
         let mine = event.kind == "session" || event.subject == "hello" || event.subject == "server/hello";

@@ -87,10 +87,10 @@ struct Watchdog {
     fact: String,
 }
 
-/// One attack and what it has shown so far, or why it is left out.
+/// One attack and its results so far, or why it is skipped.
 struct Row {
     attack: Attack,
-    /// How often it is to be tried.
+    /// The number of planned trials.
     trials: usize,
     result: Result<Vec<Trial>, String>,
 }
@@ -125,7 +125,7 @@ pub(super) async fn run(output: &Output, doctor: DoctorArguments) -> Result<u8, 
 }
 
 impl OptionalResult {
-    /// Returns what a row has shown; there is none where no server can be fenced.
+    /// Returns a row's result. There is no row on a machine that cannot fence a server.
     fn of(row: Option<&Row>) -> Self {
         let left_out =
             row.map_or(Some("no server can be fenced here"), |row| row.result.as_ref().err().map(String::as_str));
@@ -184,7 +184,7 @@ impl Units {
 }
 
 impl Watchdog {
-    /// Looks at one, if any is named, and leaves it asleep.
+    /// Inspects the device, if one is named, without arming it.
     fn look(device: Option<&Path>) -> Self {
         let unknown = |fact| Self { measured: false, timeout_ms: None, would_earn: None, fact };
         let Some(device) = device else {
@@ -232,7 +232,7 @@ fn print(output: &Output, matrix: &Matrix) -> Result<(), Diagnostic> {
     Ok(())
 }
 
-/// Carries out every attack, on a thread of its own; an interruption calls it off and waits until all is cleaned up.
+/// Runs every attack on a separate thread. An interrupt cancels the run, and waits for the cleanup.
 async fn attacks(data: &Path, rows: Vec<Row>, budget: Option<Duration>) -> Result<(Vec<Row>, UnitCells), Diagnostic> {
     let exe = std::env::current_exe().map_err(|error| broken(format!("cannot locate this executable: {error}")))?;
     let corner = ScratchDir::of(data)?;
@@ -272,7 +272,7 @@ async fn attacks(data: &Path, rows: Vec<Row>, budget: Option<Duration>) -> Resul
     }
 }
 
-/// Returns whether whoever started this wants it to go on when the terminal is closed, as `nohup` does.
+/// Returns whether this process was started with SIGHUP ignored, as by `nohup`.
 pub(crate) fn hangup_is_ignored() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -280,7 +280,7 @@ pub(crate) fn hangup_is_ignored() -> bool {
     ignored.and_then(|set| u64::from_str_radix(set.trim(), 16).ok()).is_some_and(|set| set & 1 == 1)
 }
 
-/// Returns what is to be tried, and how often; or why it is not.
+/// Returns the attacks with their numbers of trials, or the reasons for skipping them.
 fn plan(trials: usize, allowed: FenceLevel, suspends: bool) -> Vec<Row> {
     let row = |attack: &Attack| Row { attack: *attack, trials, result: Ok(Vec::new()) };
     let left_out = |attack: Attack, why| Row { attack, trials, result: Err(why) };
@@ -298,7 +298,7 @@ fn plan(trials: usize, allowed: FenceLevel, suspends: bool) -> Vec<Row> {
     rows
 }
 
-/// A round of each attack after the other, until all are done or time is up.
+/// Runs the attacks round-robin, until all are done or the time is up.
 fn rounds(arena: &Arena, mut rows: Vec<Row>, until: Option<Instant>, abandon: &AtomicBool) -> Result<Vec<Row>, Fault> {
     let is_over = || until.is_some_and(|until| Instant::now() >= until);
     let trials = rows.first().map_or(0, |row| row.trials);

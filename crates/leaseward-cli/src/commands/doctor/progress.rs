@@ -8,16 +8,16 @@ use tokio::time::Instant;
 
 use crate::output::printer::{self, note};
 
-/// What one trial takes on an idle machine with two processors; refined as soon as there are some.
+/// The time of one trial on an idle machine with two processors. Measured times replace it once there are some.
 const TRIAL: Duration = Duration::from_millis(190);
 
-/// Fewer trials are over before anybody wonders, and are not announced.
+/// Fewer trials finish too quickly to need an announcement.
 const MANY: usize = 100;
 
-/// Where no terminal shows it: a line for each tenth of the way.
+/// Without a terminal, a line is printed after each tenth of the trials.
 const LINES: usize = 10;
 
-/// What was done of what was planned.
+/// The completed and the planned trials.
 #[derive(Debug)]
 pub(super) struct Progress {
     planned: usize,
@@ -27,7 +27,7 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    /// Says what is planned and how long it may take.
+    /// Prints the plan and its estimated duration.
     pub(super) fn start(attacks: usize, trials: usize) -> Self {
         let planned = attacks * trials;
         let progress = Self { planned, done: 0, begun: Instant::now(), is_terminal: stderr().is_terminal() };
@@ -63,7 +63,7 @@ impl Progress {
         self.planned = self.planned.saturating_sub(trials);
     }
 
-    /// Says something on a line of its own.
+    /// Prints a message on a line of its own.
     pub(super) fn say(&self, line: &str) {
         if self.is_terminal && self.is_told() {
             printer::overwrite("");
@@ -81,7 +81,7 @@ fn text(done: usize, planned: usize, elapsed: Duration) -> String {
     format!("{done} of {planned} trials after {}, about {} left", words(elapsed), words(left))
 }
 
-/// Returns a duration as people say it.
+/// Formats a duration for people.
 fn words(time: Duration) -> String {
     match time.as_secs() {
         seconds @ 0..100 => format!("{seconds} s"),

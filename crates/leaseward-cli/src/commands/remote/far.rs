@@ -25,7 +25,7 @@ use crate::telemetry;
 /// How long an orderly end may take.
 const END_WITHIN: Duration = Duration::from_secs(1);
 
-/// The near side sends a sign of life every 300 ms: with a short time to live, four may be late.
+/// The near side sends a heartbeat every 300 ms. Even with a short TTL, four may be late.
 const SILENCE_MIN: Duration = Duration::from_millis(1_200);
 
 pub(super) async fn run(arguments: RemoteAgent) -> Result<(), Diagnostic> {
@@ -55,7 +55,7 @@ pub(super) async fn run(arguments: RemoteAgent) -> Result<(), Diagnostic> {
     // Sooner than the servers' deadline, so that the next agent can still adopt them.
     let silence = (config.ttl * 2 / 3).max(SILENCE_MIN);
     let (client, carried) = far.client(silence).await?;
-    // Carried from now on: opening the machine takes a while, and the near side must hear of us.
+    // Start relaying now: opening the machine takes a while, and the near side needs heartbeats meanwhile.
     let carried = tokio::spawn(carried);
     let (agent, adopted) = Agent::open(config, client).await?;
     let stop = CancellationToken::new();

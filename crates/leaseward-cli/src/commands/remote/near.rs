@@ -23,10 +23,10 @@ use crate::commands::token::read_invitation;
 use crate::output::diagnostic::Diagnostic;
 use crate::telemetry;
 
-/// A machine whose memory another process has is tried again after this.
+/// The retry interval for a machine whose state another process has locked.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// The nodes of the cluster are asked for so often.
+/// How often the list of the cluster's nodes is refreshed.
 const LEARN_EACH: Duration = Duration::from_secs(5);
 
 /// How long an orderly end may take.
@@ -60,7 +60,7 @@ pub(super) async fn run(arguments: RemoteRun) -> Result<(), Diagnostic> {
         match machine {
             ManagedMachine::SshTunnel(carried) => {
                 info!(machine = %carried.machine, destination = carried.ssh.destination, "managing over SSH");
-                // The same client, so that voters that are learned are used; nothing else is asked through it.
+                // Share the client, so that newly discovered voters are used. It serves only as an address list here.
                 tasks.spawn(carried.run_with(client, connector, stop));
             }
             ManagedMachine::Control(config) => {
@@ -106,7 +106,7 @@ async fn enrol_when_needed(settings: RemoteSettings, name: MachineName, client: 
     }
 }
 
-/// Manages a machine by its control script, as soon as nobody else here does.
+/// Manages a machine by its control script, once no other local process does.
 async fn manage(config: ControlConfig, client: Client, stop: CancellationToken) {
     let mut told = false;
     loop {

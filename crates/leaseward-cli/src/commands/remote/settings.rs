@@ -18,7 +18,7 @@ use crate::args::RemoteRun;
 use crate::output::diagnostic::Diagnostic;
 use crate::settings::{DurationSetting, Log, file};
 
-/// What is run on a far machine that has our program.
+/// The command that starts the agent on a remote machine.
 const COMMAND: &str = "leaseward remote agent";
 
 /// The file.
@@ -109,7 +109,7 @@ pub(crate) enum ManagedMachine {
 }
 
 impl RemoteSettings {
-    /// Returns what the arguments say.
+    /// Builds the settings from the arguments.
     pub(super) fn of(arguments: &RemoteRun) -> Result<Self, Diagnostic> {
         if let Some(path) = &arguments.config {
             let text = std::fs::read_to_string(path).map_err(|error| {
@@ -161,7 +161,7 @@ impl RemoteSettings {
         )
     }
 
-    /// Returns the machines, if all of it makes sense.
+    /// Validates the settings, and returns the machines.
     pub(crate) fn machines(&self) -> Result<Vec<ManagedMachine>, Diagnostic> {
         let bad = |key: &str, why: String| Err(Diagnostic::new(Code::BadValue, format!("{key}: {why}")));
         if self.join.is_empty() {
