@@ -256,7 +256,7 @@ fn who_waits_goes_on_while_there_is_no_quorum() {
     assert_eq!(output.status.code(), Some(7), "{}", stderr(&output));
 }
 
-/// Runs a long-lived command against a cluster that briefly has no quorum. Returns its standard error up to `until`.
+/// Runs a command through a brief loss of quorum, until it has printed `until` twice. Returns its standard error.
 fn through_trouble(arguments: &[&str], until: &str) -> String {
     let asked = AtomicUsize::new(0);
     let fake = Fake::start(move |_, path| {

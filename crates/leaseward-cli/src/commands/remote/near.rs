@@ -106,7 +106,7 @@ async fn enrol_when_needed(settings: RemoteSettings, name: MachineName, client: 
     }
 }
 
-/// Manages a machine by its control script, once no other local process does.
+/// Manages a machine by its control script. Retries while that fails, such as while another process manages it.
 async fn manage(config: ControlConfig, client: Client, stop: CancellationToken) {
     let mut told = false;
     loop {
