@@ -41,7 +41,7 @@ pub(crate) struct Effort {
 }
 
 impl Effort {
-    /// Reads what the environment wants.
+    /// Reads the settings from the environment.
     fn wanted(usually: usize) -> Self {
         let trials = std::env::var("LEASEWARD_TRIALS").ok();
         let trials = trials.map_or(usually, |trials| trials.parse().expect("LEASEWARD_TRIALS is a number"));
@@ -54,7 +54,7 @@ impl Effort {
     }
 }
 
-/// Why a measurement is left out that was not let finish.
+/// The reason that an interrupted measurement is left out.
 pub(crate) const STOPPED: &str = "stopped by a signal";
 
 /// Measures, until a signal asks us to stop: then the hosts are gone when this returns.
@@ -105,7 +105,7 @@ struct Wish<'a> {
     settings: &'a str,
 }
 
-/// Hosts with servers that stamp, which losses do not make anybody distrust.
+/// Hosts with servers that write timestamps. Repeated losses do not quarantine them.
 struct Scene {
     hosts: Hosts,
     servers: Vec<Stamping>,
@@ -196,7 +196,7 @@ impl Scene {
         self.hosts.until("every server runs elsewhere", all).await;
     }
 
-    /// Counts the overlaps since the last count, and forgets the stamps.
+    /// Counts the overlaps since the last count, and deletes the timestamps.
     fn count_overlaps(&self) -> usize {
         self.servers
             .iter()
@@ -209,8 +209,8 @@ impl Scene {
     }
 }
 
-/// Asks the leader when the session of a machine ends if it is not renewed any more: at this moment of the boot clock
-/// at the earliest. `None` if that host does not lead.
+/// Asks the leader when a machine's session expires without further renewals: at the earliest at this boot clock time.
+/// `None` if that host does not lead.
 struct Renewals {
     path: String,
     leader: usize,

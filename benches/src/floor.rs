@@ -30,7 +30,7 @@ pub(crate) fn fdatasync() -> Value {
     json!({ "fdatasync_us": micros(took) })
 }
 
-/// Returns a connection from one host to another, which says back each byte.
+/// Returns a connection from one host to another, which echoes each byte.
 pub(crate) fn echo(network: &Network, from: &str, (to, address): (&str, IpAddr)) -> io::Result<TcpStream> {
     let listener = network.within(to, || TcpListener::bind((address, 0)))?;
     let port = listener.local_addr()?.port();
@@ -53,12 +53,13 @@ fn round_trip(mut link: &TcpStream) -> io::Result<()> {
     link.read_exact(&mut [0])
 }
 
-/// Returns how long a small version takes at least on members that vote, the first of them leading: its log, that of the quicker one of
-/// the others, and then on each member the file and the directory that names it. Two round trips: from who publishes to the leader and
-/// from there to the members, and from the leader to a voter and back. Nothing is done for `rest` before it.
+/// Returns the minimum time for a small version on members that vote, of which the first leads. It adds up the leader's
+/// log, that of the quicker follower, and then on each member the file and its directory. There are two round trips:
+/// from the publisher through the leader to the members, and from the leader to a voter and back. The machine idles for
+/// `rest` first.
 ///
 /// # Errors
-/// What a disk says.
+/// An I/O error.
 pub(crate) fn version(disks: &[PathBuf], link: &TcpStream, trial: u64, rest: Duration) -> io::Result<Duration> {
     let logs = disks.iter().map(|disk| log(&disk.join("floor.log"))).collect::<io::Result<Vec<_>>>()?;
     std::thread::sleep(rest);
@@ -79,13 +80,14 @@ pub(crate) fn version(disks: &[PathBuf], link: &TcpStream, trial: u64, rest: Dur
     Ok(began.elapsed())
 }
 
-/// Returns how long the file systems alone take for a change of a directory: one look at each path of `source`, and then on all disks
-/// at once a copy of each `written` file and one sync. No process starts; nothing is hashed, compressed, sent or agreed on.
+/// Returns how long the file systems alone take for a change of a directory: one `stat` of each path of `source`, and
+/// then on all disks at once a copy of each `written` file and one sync. No process starts, and nothing is hashed,
+/// compressed, sent or committed.
 ///
 /// # Errors
-/// What a disk says.
+/// An I/O error.
 pub(crate) fn change(source: &Path, written: &BTreeSet<PathBuf>, disks: &[PathBuf]) -> io::Result<Duration> {
-    // They stay: to remove them would slow down whoever is measured next.
+    // They are kept, because removing them would slow down the next measurement.
     let dirs = disks.iter().map(|disk| Ok(tempfile::tempdir_in(disk)?.keep())).collect::<io::Result<Vec<_>>>()?;
     let files = written.iter().map(fs::read).collect::<io::Result<Vec<_>>>()?;
     let copy = |dir: &Path| {

@@ -29,7 +29,7 @@ use crate::members::{enough_files, rss_mb};
 use overload::press;
 use program::Program;
 
-/// Sessions, if nothing else is said; a tenth of them is more than most clusters see.
+/// The default number of sessions. A tenth of it is more than most clusters have.
 const SESSIONS: usize = 10_000;
 const LEASES_EACH: usize = 10;
 
@@ -40,24 +40,23 @@ const TTL: Duration = Duration::from_secs(10);
 /// Readers of the stream of events, spread over the voters.
 const WATCHERS: usize = 2_000;
 
-/// Clients that ask for long answers and never read one.
+/// Clients that request long responses and never read one.
 const DEAF: usize = 50;
 
 /// How long everything goes on before the leader is killed.
 const SPAN: Duration = Duration::from_secs(15);
 
-/// Writes that wait for their answer at one time: as many as the cluster does most with; four times as many; and so many that most
-/// cannot be answered while their clients wait.
+/// Concurrent writes: the number with the highest throughput, four times that, and so many that most time out.
 const BUSY: usize = 1_024;
 const BEYOND: usize = 4 * BUSY;
 const FAR_BEYOND: usize = 16 * BUSY;
 
-/// Fewer writes a second than these, with nobody in the way, are a cluster that does not work.
+/// The lowest acceptable writes per second without overload.
 const CAPACITY_MIN: f64 = 200.0;
 
-/// Of what is done at capacity, at least so much is done beyond it. Clients share the processors, and more of them take more.
+/// The share of the capacity that must remain under overload. Clients share the processors, and more of them take more.
 const GOODPUT_MIN: f64 = 0.25;
-/// And so much far beyond it, where most of the work is saying no.
+/// The same under extreme overload, where most of the work is refusing requests.
 const GOODPUT_FAR_MIN: f64 = 0.05;
 
 /// What a voter may ever have in memory, in mebibytes. 250 is usual, 930 was seen far beyond capacity.
@@ -74,7 +73,7 @@ struct Tally {
     outages: AtomicU64,
     /// Programs that have renewed all of their sessions since then, all outages together.
     back: AtomicU64,
-    /// Events that watchers were told of.
+    /// Events that watchers received.
     seen: AtomicU64,
 }
 
@@ -120,7 +119,7 @@ pub(crate) async fn load() -> Value {
     let far_beyond = press(&lab, FAR_BEYOND).await;
     let pressed = rss(&lab);
 
-    // Everybody asks again, at once.
+    // All clients reconnect at once.
     let leader = lab.leader().await;
     lab.kill_voter(leader);
     let after_leader = everybody_is_back(&tally).await;
@@ -133,7 +132,7 @@ pub(crate) async fn load() -> Value {
     (0..3).for_each(|voter| lab.kill_voter(voter));
     (0..3).for_each(|voter| lab.start_voter(voter));
     let after_restart = everybody_is_back(&tally).await;
-    // Whoever was forgotten is ended by then.
+    // Any session that was not renewed has expired by then.
     sleep(2 * TTL).await;
     let after = rss(&lab);
     tally.stop.store(true, Ordering::Relaxed);
@@ -181,7 +180,8 @@ pub(crate) async fn load() -> Value {
     })
 }
 
-/// Says that voters were killed, and waits until every program has renewed all of its sessions since. Returns how long that took.
+/// Records that voters were killed, and waits until every program has renewed all of its sessions since. Returns how
+/// long that took.
 async fn everybody_is_back(tally: &Tally) -> Duration {
     let outages = tally.outages.fetch_add(1, Ordering::SeqCst) + 1;
     let killed = Instant::now();
@@ -189,7 +189,7 @@ async fn everybody_is_back(tally: &Tally) -> Duration {
     killed.elapsed()
 }
 
-/// Reads the stream of events, and counts what it is told of.
+/// Reads the event stream, and counts the events.
 async fn watch(http: reqwest::Client, url: String, tally: Arc<Tally>) {
     loop {
         let asked = http.get(&url).header("Accept", "text/event-stream").send().await;
@@ -205,7 +205,7 @@ async fn watch(http: reqwest::Client, url: String, tally: Arc<Tally>) {
     }
 }
 
-/// Grants a lease that every watcher watches, until all were told. Returns how long it took the last time.
+/// Grants a lease that every watcher watches, until all receive the event. Returns the latency of the last attempt.
 async fn notify(lab: &Lab, tally: &Tally) -> Duration {
     let client = lab.client();
     let session = match client.write(Command::OpenSession { name: "notify".into(), ttl_ms: 3_600_000 }).await {

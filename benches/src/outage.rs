@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use crate::figures::micros;
 
-/// From SIGKILL of the leader to the answer of a write that is sent at that moment through another node, which is not
-/// sent again by its caller; and how many of them failed.
+/// Measures from SIGKILL of the leader to the response to a write that is sent at that moment through another node,
+/// without retries by its caller. Also counts the failures.
 pub(crate) async fn leader_kill() -> Value {
     let plan = Plan { machines: 0, ttl: Duration::from_secs(3), log: "warn", ..Plan::default() };
     let mut lab = Lab::start(plan).await;

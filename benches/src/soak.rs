@@ -148,7 +148,7 @@ impl Disturb {
             tally.did("voter_killed");
         } else if Instant::now() >= self.hand_over_at {
             self.hand_over_at += self.hand_over_each;
-            // Nobody may be able to take over just now.
+            // No voter may be able to take over just now.
             match lab.call(Method::POST, "/v1/cluster/transfer-leader", None).await {
                 Some((204, _)) => tally.did("leader_handed_over"),
                 _ => tally.did("leader_not_handed_over"),

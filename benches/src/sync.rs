@@ -47,10 +47,10 @@ const API: u16 = 7420;
 /// Where rsync's copies are, on the disk of each member.
 const THEIRS: &str = "rsync";
 
-/// What is said and cleaned up after a version is live has come to an end by then.
+/// The reports and the cleanup after a version is live have finished by then.
 const AFTERWARDS: Duration = Duration::from_millis(700);
 
-/// Pause between two looks whether a version is live everywhere: they run on the processors that bring it there.
+/// The interval between checks whether a version is live everywhere. The checks compete with the sync for processors.
 const LOOKED_EACH: Duration = Duration::from_millis(1);
 
 /// How long the cards are watched while nothing is done.
@@ -98,12 +98,12 @@ fn number(name: &str, usually: usize) -> usize {
     std::env::var(name).map_or(usually, |text| text.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }
 
-/// Returns the bytes of a member's disk: room for all that both ways keep of a tree of so many megabytes. They are only taken when written.
+/// Returns the size of a member's sparse disk: enough for all that both tools keep of a tree of this many megabytes.
 fn disk_bytes(mb: usize) -> u64 {
     (4 << 30) + ((mb as u64) << 20) * 24
 }
 
-/// Returns the host on which somebody publishes: one of the members, or with `LEASEWARD_FROM=client` the fourth host.
+/// Returns the publisher's host: one of the members, or with `LEASEWARD_FROM=client` the fourth host.
 fn publisher() -> &'static str {
     if std::env::var("LEASEWARD_FROM").is_ok_and(|from| from == CLIENT) { CLIENT } else { HOSTS[0] }
 }
@@ -143,7 +143,7 @@ pub(crate) async fn sync() -> Value {
     line.insert("rsync".into(), json!(rsync_options()));
     line.insert("idle_bytes_per_member_and_s".into(), json!((race.idle / HOSTS.len() as f64) as u64));
 
-    // First, each time something that nobody has.
+    // First a complete publish, with new content each time.
     let mut costs = Vec::new();
     let mut site = None;
     for trial in 0..trials.min(3) {
@@ -334,7 +334,7 @@ impl Race {
         Value::Object(figures)
     }
 
-    /// Returns the bytes that all cards sent and received so far: each byte counts twice, whoever sent it.
+    /// Returns the bytes that all interfaces have sent and received so far. Each byte counts twice.
     fn bytes(&self) -> f64 {
         let of = |host: &&str| {
             let (received, sent) = self.hosts.network().carried(host);

@@ -10,7 +10,7 @@ use leaseward_tests::{Lab, Plan};
 use reqwest::Method;
 use serde_json::Value;
 
-/// Runs a command with a token. Returns its exit code and what it complained of.
+/// Runs a command with a token. Returns its exit code and its standard error.
 fn with(lab: &Lab, token: &Path, words: &[&str]) -> (Option<i32>, String) {
     let file = token.to_str().expect("text");
     let (code, said, why) = lab.run(&[&["--token-file", file], words].concat());
@@ -35,13 +35,13 @@ async fn who_may_change_config_is_a_matter_of_roles_and_not_of_machines() {
         owned.iter().map(String::as_str).collect()
     }
 
-    // The first one must be able to make the others.
+    // The first token must be able to create the others.
     let (code, _, why) = lab.run(&words(&create("eye", "viewer", &eye)));
     assert!(code == Some(2) && why.contains("LW0101") && !eye.exists(), "{why}");
     lab.works(&words(&create("root", "admin", &root)));
     assert_eq!(fs::metadata(&root).expect("it is there").permissions().mode() & 0o777, 0o600);
 
-    // From now on nobody is answered anywhere without one; how a node is, everybody may know.
+    // From now on every request needs a token, except the health probes.
     lab.until("every voter has heard of it", async |lab| lab.get_at(2, "/v1/configs").await.is_none().into(), true)
         .await;
     assert_eq!(answered(&lab, Method::GET, "/v1/configs").await, Some(401));
@@ -57,7 +57,7 @@ async fn who_may_change_config_is_a_matter_of_roles_and_not_of_machines() {
         let (code, why) = with(&lab, token, asked);
         assert!(code == Some(4) && why.contains("LW0403"), "{asked:?}: {code:?} {why}");
     };
-    // Who publishes one set publishes that one, in his own name.
+    // A publisher may publish only its own set, under its token's name.
     let (code, why) = with(&lab, &ci, &["config", "put", "app", "a.conf", "--text", "two"]);
     assert_eq!(code, Some(0), "{why}");
     let (_, history) = with(&lab, &eye, &["config", "history", "app", "-o", "json"]);
@@ -69,12 +69,12 @@ async fn who_may_change_config_is_a_matter_of_roles_and_not_of_machines() {
     may_not(&ci, &["config", "pin", "app", "--machine", "m1", "--as-is"]);
     may_not(&ci, &["token", "ls"]);
     may_not(&ci, &["machine", "rm", "m1"]);
-    // Who looks changes nothing.
+    // A viewer changes nothing.
     may_not(&eye, &["config", "put", "app", "a.conf", "--text", "three"]);
     may_not(&eye, &["config", "sync", "app"]);
     assert_eq!(with(&lab, &eye, &["config", "ls"]).0, Some(0));
 
-    // A member's place gives no right: what agents speak with changes nothing of the group's.
+    // Being a member grants no rights: the agents' protocol cannot change a set.
     let set = SetName::new("app").expect("a name");
     let machine = MachineName::new("m1").expect("a name");
     for command in [
@@ -87,7 +87,7 @@ async fn who_may_change_config_is_a_matter_of_roles_and_not_of_machines() {
             other => panic!("{other:?}"),
         }
     }
-    // And what it is for goes on.
+    // Members still sync through that protocol.
     let here = async |lab: &Lab| {
         let text = |machine| fs::read_to_string(lab.set_dir(machine, "app").join("a.conf")).unwrap_or_default();
         Some((text(0), text(1)))
@@ -98,7 +98,7 @@ async fn who_may_change_config_is_a_matter_of_roles_and_not_of_machines() {
     let (_, events) = with(&lab, &eye, &["events", "--for", "token/ci"]);
     assert!(events.contains("access token ci created by ") && events.contains("with roles: publisher:app"), "{events}");
 
-    // What is revoked is over; without any token everybody may again.
+    // A revoked token stops working. Without any token, access is open again.
     assert_eq!(with(&lab, &root, &["token", "revoke", "ci"]).0, Some(0));
     let (code, why) = with(&lab, &ci, &["config", "put", "app", "a.conf", "--text", "three"]);
     assert!(code == Some(4) && why.contains("LW0401"), "{why}");

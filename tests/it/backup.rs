@@ -36,7 +36,7 @@ fn fails(lab: &Lab, words: &[&str], exit: i32, code: &str) {
     assert!(said.contains(code), "{words:?}: {said}");
 }
 
-/// Publishes a set of a file that says so, and one that is too large for an entry of the log.
+/// Publishes a set with a file that holds `what`, and one that is too large for a log entry.
 fn publish(lab: &Lab, set: &str, what: &str) -> u64 {
     let dir = lab.dir().join("source").join(set);
     fs::create_dir_all(&dir).expect("made");
@@ -67,7 +67,7 @@ async fn running(lab: &Lab) -> u64 {
     lab.until_some("the server runs", token).await
 }
 
-/// Takes all voters and their disks away, and restores the first one.
+/// Destroys all voters and their disks, and restores the first one.
 fn lose_and_restore(lab: &mut Lab, backup: &Path) -> Value {
     for voter in 0..3 {
         lab.kill_voter(voter);
@@ -116,7 +116,7 @@ async fn a_cluster_that_lost_every_disk_goes_on_from_its_backup() {
     fails(&lab, &["backup", "create", text(&file)], 1, "LW0616");
     assert_eq!(works(&lab, &["backup", "verify", text(&file)])["blobs"], made["blobs"]);
 
-    // What comes after it is lost, and must not count again.
+    // What is committed after the backup is lost, and must not come back.
     assert_eq!(publish(&lab, "app", "three"), 3);
     assert_eq!(publish(&lab, "app", "four"), 4);
     on_disk(&lab, 0, "four").await;
@@ -125,18 +125,18 @@ async fn a_cluster_that_lost_every_disk_goes_on_from_its_backup() {
     let second = held(&lab, "second").await;
     assert!(second.token() > early);
 
-    // One agent lives through it, the other one is started again afterwards.
+    // One agent keeps running through the restore, and the other is restarted afterwards.
     lab.kill_agent(1);
     let restored = lose_and_restore(&mut lab, &file);
     println!("restored: {restored}");
     lab.start_machine(1);
     three_vote(&lab).await;
 
-    // The backup knows nothing of this lease, or of who may hold it.
+    // The backup knows neither this lease nor its possible holder.
     fails(&lab, &["lease", "acquire", "unknown"], 5, "LW0205");
     assert!(lab.status().await.expect("a status")["restore_wait"].is_string());
 
-    // Members have what was in the backup, under a number above everything that they had.
+    // Members get the backup's content, under a version number above any that they had.
     on_disk(&lab, 0, "two").await;
     on_disk(&lab, 1, "two").await;
     works(&lab, &["wait", "config/app=synced"]);
@@ -155,7 +155,7 @@ async fn a_cluster_that_lost_every_disk_goes_on_from_its_backup() {
         "LW0412",
     );
 
-    // Nobody of the old life believes, and its tokens open nothing.
+    // No holder from the old generation considers its lease valid, and its tokens are refused.
     let lost = timeout(PATIENCE, second.lost()).await.expect("it is told");
     println!("the old holder: {lost}");
     let third = held(&lab, "third").await;
@@ -187,7 +187,7 @@ async fn a_second_restore_from_an_older_backup_goes_on_above_the_first() {
     let data = lab.voter_data(0);
     let pipe = monday.with_extension("pipe");
     assert!(std::process::Command::new("mkfifo").arg(&pipe).status().expect("it runs").success());
-    // Whoever reads it all the same does not wait for ever.
+    // If the command reads the pipe anyway, it must not block forever.
     let mut writer = fs::File::options().read(true).write(true).open(&pipe).expect("it opens");
     std::io::Write::write_all(&mut writer, &[0; 4096]).expect("written");
     fails(&lab, &["backup", "restore", text(&pipe), "--to", text(&monday.with_extension("to"))], 2, "is a pipe");
@@ -244,7 +244,8 @@ async fn a_member_does_not_go_back_to_the_old_cluster_when_that_answers_again() 
     };
     lab.until("the new life has a leader", &leads, true).await;
 
-    // The agent knows all three addresses. It goes over, and stays there, also while only the old life answers.
+    // The agent knows all three addresses. It moves to the new generation, and stays with it even while only the old
+    // one responds.
     let said = |lab: &Lab, what: &str| {
         fs::read_to_string(lab.dir().join("log/m1.log")).unwrap_or_default().matches(what).count()
     };
@@ -282,7 +283,7 @@ async fn what_programs_wrote_under_a_policy_that_is_newer_than_the_backup_stays(
     let own = [0, 1].map(|machine| lab.set_dir(machine, "app").join("site.pem"));
     own.iter().for_each(|own| fs::write(own, "its own").expect("written"));
 
-    // One agent lives through it, the other one is started again afterwards.
+    // One agent keeps running through the restore, and the other is restarted afterwards.
     lab.kill_agent(1);
     lose_and_restore(&mut lab, &file);
     lab.start_machine(1);

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use crate::story::{Story, TTL};
 
-/// Where the length lies in the head of a frame, and the format before it.
+/// The offset of the length in a frame's header. The format precedes it.
 const LENGTH_AT: usize = 4;
 const FORMAT_AT: usize = 2;
 
@@ -40,7 +40,7 @@ async fn connect(lab: &Lab) -> TcpStream {
     TcpStream::connect(lab.peer(0)).await.expect("the voter listens")
 }
 
-/// Returns what the other side says until it closes the connection.
+/// Returns the bytes that the other side sends until it closes the connection.
 async fn until_closed(stream: &mut TcpStream) -> Vec<u8> {
     let mut said = Vec::new();
     let closed = timeout(PATIENCE, stream.read_to_end(&mut said)).await;
@@ -49,7 +49,7 @@ async fn until_closed(stream: &mut TcpStream) -> Vec<u8> {
     said
 }
 
-/// Greets and is welcome.
+/// Completes the handshake.
 async fn welcomed(lab: &Lab, purpose: Purpose) -> TcpStream {
     let mut stream = connect(lab).await;
     stream.write_all(&hello_bytes(&Hello { purpose, ..hello() })).await.expect("sent");
@@ -66,7 +66,7 @@ async fn refused(lab: &Lab, hello: Hello, code: &str) {
     assert!(until_closed(&mut stream).await.is_empty(), "it goes on talking");
 }
 
-/// The voter that got all that lives, as the same process, and answers reads that need a quorum.
+/// Checks that the voter still runs as the same process, and serves reads that need a quorum.
 async fn serves(lab: &mut Lab, pid: u32) {
     assert!(lab.voter_lives(0));
     assert_eq!(lab.voter_pid(0), pid);
@@ -101,7 +101,7 @@ async fn a_voter_hangs_up_on_nonsense_and_lives() {
     refused(&lab, Hello { purpose: Purpose::Control, ..hello() }, "LW0701").await;
     serves(&mut lab, pid).await;
 
-    // Whoever was welcome is not trusted either.
+    // A caller that passed the handshake is not trusted either.
     let kind = frame::message(Purpose::Client);
     let ask = frame::bytes(kind, &(1_u64, RpcRequest::Status)).expect("a question is short");
     for bytes in [
@@ -114,7 +114,7 @@ async fn a_voter_hangs_up_on_nonsense_and_lives() {
         stream.write_all(&bytes).await.expect("sent");
         until_closed(&mut stream).await;
     }
-    // A client may not speak as a voter does.
+    // A client may not send a voter's requests.
     let mut stream = welcomed(&lab, Purpose::Client).await;
     let ask = frame::bytes(kind, &(9_u64, RpcRequest::TakeOver { term: 1 })).expect("a question is short");
     stream.write_all(&ask).await.expect("sent");
@@ -200,7 +200,7 @@ struct Small {
 }
 
 impl Small {
-    /// Mounts one; says so if that is not permitted.
+    /// Mounts one, or reports a skip if that is not permitted.
     fn mount(megabytes: u32) -> Option<Self> {
         let dir = tempfile::Builder::new().prefix("lwfull").tempdir().expect("a directory");
         let options = format!("size={megabytes}m");
@@ -245,7 +245,7 @@ fn transfer(lab: &Lab, to: &str) -> bool {
     lab.cli(&["node", "transfer-leader", "--to", to, "--yes", "--timeout", "5s"]).status.success()
 }
 
-/// So much is written that every voter's log needs another file.
+/// Writes enough that every voter's log needs another segment.
 async fn grow_log(lab: &Lab) {
     for i in 0..320 {
         let body = json!({ "command": ["/bin/false"], "env": { "NUMBER": i.to_string(), "LONG": "x".repeat(60_000) } });
@@ -286,7 +286,7 @@ async fn a_full_disk_refuses_what_it_cannot_keep_and_loses_nothing() {
     };
     assert!(acquire(&lab, &mut held).status.success());
 
-    // The leader's disk fills up: it says so, before it could lose anything.
+    // The leader's disk fills up. It reports that before it could lose anything.
     eventually("n3 leads", async || transfer(&lab, "n3") && lab.leader().await == 2).await;
     small.fill();
     let mut refusal = None;
@@ -321,7 +321,7 @@ async fn a_full_disk_refuses_what_it_cannot_keep_and_loses_nothing() {
         assert!(lab.voter_lives(voter) && lab.voter_pid(voter) == pid, "a voter with room died");
     }
 
-    // It cannot keep its log: it says so, and ends rather than acknowledge what it does not have.
+    // It cannot write its log. It reports that, and exits rather than acknowledge entries that it does not have.
     eventually("the full voter ends", async || !lab.voter_lives(2)).await;
     let log = fs::read_to_string(lab.dir().join("log/n3.log")).expect("readable");
     println!("the full voter's last words: {}", log.lines().next_back().unwrap_or_default());
@@ -380,7 +380,7 @@ async fn a_machine_with_a_full_disk_keeps_what_runs_and_what_it_cannot_start_goe
     small.fill();
     let full = boot_ns();
     story.lives_beyond(&old, full + 2 * TTL.as_nanos() as u64).await;
-    // What its end frees is enough for its restart in place; or it goes elsewhere.
+    // The space that its exit frees is enough for a restart in place; otherwise it moves.
     let pid = story.server().await["pid"].as_u64().expect("a process") as u32;
     signal(pid, Signal::KILL);
     story.other_life(&old).await;
@@ -393,7 +393,7 @@ async fn a_machine_with_a_full_disk_keeps_what_runs_and_what_it_cannot_start_goe
     let warns = async |lab: &Lab| Some(lab.status().await?["warnings"].to_string().contains("m1 may be unable"));
     story.lab.until("status warns of the disk", warns, true).await;
 
-    // With room again it is a machine like any other.
+    // With free space again, the machine is eligible like any other.
     small.free();
     let third = story.path("third.toml");
     fs::write(&third, "command = [\"sleep\", \"100000\"]\ncandidates = [\"m1\"]\n").expect("written");

@@ -12,16 +12,16 @@ use leaseward_test_support::left_out;
 use leaseward_tests::Lab;
 use serde_json::{Value, json};
 
-/// A browser without a screen, spoken to over its pipes. It ends with this value.
+/// A headless browser, controlled over its pipes. It is killed when this value is dropped.
 pub(crate) struct Browser {
     child: Child,
     to: ChildStdin,
     from: BufReader<ChildStdout>,
     session: Value,
     asked: u64,
-    /// What pages complained of.
+    /// The errors that pages reported.
     pub(crate) complaints: Vec<String>,
-    /// What pages asked for, by address.
+    /// The URLs that pages requested.
     pub(crate) requests: Vec<String>,
     _profile: tempfile::TempDir,
 }
@@ -30,7 +30,7 @@ impl Browser {
     /// Starts it, if there is one on this machine.
     pub(crate) fn start(url: &str) -> Option<Self> {
         let profile = tempfile::tempdir().expect("a directory");
-        // It reads questions from 3 and writes answers to 4.
+        // It reads commands from descriptor 3, and writes responses to 4.
         let script = "exec chromium --headless --no-sandbox --disable-gpu --window-size=1280,720 --no-first-run --disable-dev-shm-usage \
                       --remote-debugging-pipe --user-data-dir=\"$1\" 3<&0 4>&1 0</dev/null 1>/dev/null";
         let found = Command::new("sh").args(["-c", "command -v chromium"]).output().expect("a shell");
@@ -60,7 +60,7 @@ impl Browser {
         Some(browser)
     }
 
-    /// Asks the browser, and notes what pages complain of meanwhile.
+    /// Sends a command to the browser, and records the page errors that arrive meanwhile.
     pub(crate) fn ask(&mut self, method: &str, params: &Value) -> Value {
         self.asked += 1;
         let mut question = json!({ "id": self.asked, "method": method, "params": params });
@@ -142,7 +142,7 @@ impl Browser {
         self.ask("Input.dispatchKeyEvent", &json!({ "type": "keyUp", "key": key }));
     }
 
-    /// Gives the page so many pixels.
+    /// Sets the viewport's size.
     pub(crate) fn resize(&mut self, width: u32, height: u32) {
         let size = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
         self.ask("Emulation.setDeviceMetricsOverride", &size);
@@ -194,7 +194,7 @@ impl Browser {
         }
     }
 
-    /// Keeps a picture of the page where `LEASEWARD_SCREENSHOTS` says.
+    /// Saves a screenshot in the directory that `LEASEWARD_SCREENSHOTS` names.
     pub(crate) fn picture(&mut self, name: &str) {
         if let Some(dir) = std::env::var_os("LEASEWARD_SCREENSHOTS") {
             let shot = self.ask("Page.captureScreenshot", &json!({ "captureBeyondViewport": true }));

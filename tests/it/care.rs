@@ -100,7 +100,7 @@ async fn what_an_earlier_run_left_on_a_machine_sends_a_server_back() {
     );
     story.apply(&[], &settings);
     story.on(0).await;
-    // Long enough for its session to end: nobody waits for the hook before the server runs elsewhere.
+    // Long enough for its session to end: the failover does not wait for the hook.
     story.lab.signal_agent(0, rustix::process::Signal::STOP);
     let elsewhere = async |_: &_| (machine_of(&story.server().await) != 0).then_some(());
     story.lab.until_some("the server is elsewhere", elsewhere).await;
@@ -114,7 +114,7 @@ async fn what_an_earlier_run_left_on_a_machine_sends_a_server_back() {
     story.stamps.exclusive();
 }
 
-/// A hook that asks for a later try is not asked again at once: each try is a step for everybody who looks.
+/// A hook that requests a later retry is not run again at once, because each attempt is a visible event.
 #[tokio::test]
 async fn a_start_that_is_to_be_tried_later_is_tried_later() {
     const TRIES: usize = 4;
@@ -151,7 +151,7 @@ async fn in_maintenance_a_lost_machine_waits_and_the_end_comes_by_itself() {
 
 #[tokio::test]
 async fn a_vouched_death_ends_the_wait_for_a_proof() {
-    // An hour of grace: nobody would wait for it.
+    // A grace period of an hour, which the test must not have to wait for.
     let Some(mut story) = Story::start_on(one_voter().short_ttl(), &[], &format!("{EVERYWHERE}\ngrace = \"1h\"")).await
     else {
         return;
@@ -193,7 +193,7 @@ async fn it_returns_by_itself_and_its_history_tells_all_of_it() {
         items[0]["phases"].as_array().expect("a list").iter().map(|phase| phase["name"].as_str().unwrap()).collect();
     let told = ["last_renewal", "suspect", "expired", "fenced", "decided", "exec", "ready"];
     assert!(told.iter().all(|name| phases.contains(name)), "{phases:?}");
-    // It was placed within what the rules say, and a commit's time.
+    // It was placed within the computed bound, plus the time of a commit.
     let ms = |key: &str| {
         let text = items[0][key].as_str().unwrap_or_else(|| panic!("{key}: {}", items[0]));
         text.strip_suffix("ms").map_or_else(
@@ -245,7 +245,7 @@ async fn a_fence_hook_proves_what_nobody_else_can() {
     );
     std::fs::write(&hook, script).expect("written");
     std::fs::set_permissions(&hook, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("executable");
-    // Nobody would wait an hour.
+    // The test cannot wait an hour.
     story
         .apply(&[], &format!("{EVERYWHERE}\ngrace = \"1h\"\nhooks.fence.command = [{:?}]", hook.display().to_string()));
     story.on(0).await;

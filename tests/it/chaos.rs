@@ -25,7 +25,7 @@ use tokio::time::Instant;
 /// The budget of a gate.
 const LASTING: Duration = Duration::from_secs(34);
 
-/// What comes in each run, for the matrix of faults names it; and the like of it.
+/// The faults of every run: those that the fault matrix names, and similar ones.
 const ALWAYS: [Nemesis; 12] = [
     Nemesis::Partition,
     Nemesis::Narrow,
@@ -41,7 +41,8 @@ const ALWAYS: [Nemesis; 12] = [
     Nemesis::Pause,
 ];
 
-/// What comes in turn, so many of them in a run: all of them take too long for a gate. `upgrade` needs another release; `.ci/slow` has one.
+/// The faults that take turns, a few in each run, because all of them take too long for the gate. `upgrade` needs
+/// another release, which `.ci/slow` has.
 const IN_TURN: [Nemesis; 7] = [
     Nemesis::Flap,
     Nemesis::Loss,
@@ -53,12 +54,12 @@ const IN_TURN: [Nemesis; 7] = [
 ];
 const AT_A_TIME: usize = 3;
 
-/// A disk that is slow for a second is only slow; then there is an election; a question that was asked too early is over
-/// after two.
+/// A stall is tolerated for a second, an election follows, and a request that was sent too early times out after two
+/// seconds.
 const REPLACED_WITHIN: Duration = Duration::from_secs(6);
 
-/// Where a run writes down what it sees. It goes with this value, unless the test fails: then it stays, and the ends of all logs that
-/// are there are printed, and after them the report: whoever sees only the end of it must see why.
+/// The output directory of a run. It is deleted on drop, unless the test fails. Then the end of each log is printed,
+/// and the report last, so that truncated output still shows the cause.
 struct Out {
     dir: Option<TempDir>,
     report: String,
@@ -122,7 +123,7 @@ fn assert_well(report: &Report, out: &mut Out) {
     }
 }
 
-/// Returns the plan of a short run: the first seed from here on in which everything comes at least once.
+/// Returns the plan of a short run: the first seed from this one on in which every fault occurs at least once.
 fn short(from: u64, out: &Path) -> Plan {
     let workloads = WORKLOADS.map(|(_, workload)| workload).to_vec();
     let in_turn = IN_TURN.into_iter().cycle().skip((from % IN_TURN.len() as u64) as usize).take(AT_A_TIME);
@@ -131,7 +132,7 @@ fn short(from: u64, out: &Path) -> Plan {
     let has_all = |seed: &u64| {
         let planned = schedule(*seed, &nemeses, HOSTS.len(), LASTING, 2);
         let comes = |nemesis: &Nemesis| {
-            // Where a disk stands still, it is the leader's that others must not wait for.
+            // A disk stall must hit the leader, because the others must not wait for its disk.
             let is_hard = |fault: &Fault| *nemesis != Nemesis::DiskStall || fault.target == Target::Leader;
             planned.iter().any(|fault| fault.nemesis == *nemesis && is_hard(fault))
         };
@@ -165,7 +166,7 @@ async fn a_short_run_finds_nothing() {
     let plan = short(first_seed(), out.path());
     let in_turn: Vec<_> =
         plan.nemeses.iter().filter(|nemesis| IN_TURN.contains(nemesis)).map(|nemesis| nemesis.name()).collect();
-    // Past what tests capture: people want to see it of a run that went well, too.
+    // Bypass the test's output capture, so that a successful run shows this too.
     writeln!(std::io::stderr(), "chaos: seed {}, this time with {}", plan.seed, in_turn.join(", ")).ok();
     let Some(report) = run(&plan).await else { return };
     assert_well(&report, &mut out);
@@ -229,8 +230,8 @@ async fn an_aged_cluster_tolerates_faults_on_postgres() {
     aged_cluster_keeps_its_servers(true).await;
 }
 
-/// Nobody leads for as long as a leader's disk stands still and the others believe that it does. They must not believe it:
-/// nothing would be granted and nothing moved, for as long as a disk hangs.
+/// Followers must not keep following a leader whose disk has stalled. Otherwise nothing would be granted or moved for
+/// as long as the disk hangs.
 #[tokio::test]
 async fn a_leader_whose_disk_stands_still_is_replaced_while_it_does() {
     if let Some(missing) = missing() {
@@ -249,7 +250,7 @@ async fn a_leader_whose_disk_stands_still_is_replaced_while_it_does() {
     let others: Vec<String> = others.map(|(_, api)| api.to_string()).collect();
     hosts.disk(old).freeze();
     let stands_still = Instant::now();
-    // Whoever asks the others: what the old leader was asked waits for its disk.
+    // Send the request to the other nodes: one sent to the old leader waits for its disk.
     let words = ["policy", "set", "poison_after=0", "--yes", "--timeout", "2s", "--addr", &others.join(",")];
     let written = async |hosts: &Hosts| hosts.cli(&words).status.success();
     hosts.until("a write goes through", written).await;
@@ -284,14 +285,14 @@ async fn server_ends_at_its_deadline_while_the_disk_is_stalled() {
     hosts.until("it has ended", has_ended).await;
 }
 
-/// Nothing of it needs root but devices: an ordinary user is root of a namespace of his own.
+/// Only devices need real root: an ordinary user runs the rest as root of a user namespace.
 #[test]
 fn an_ordinary_user_breaks_what_needs_no_devices() {
     let (dir, out) = (tempfile::tempdir().expect("a directory"), Out::new());
     let may = |path: &Path| fs::set_permissions(path, fs::Permissions::from_mode(0o777)).expect("our own");
     may(dir.path());
     may(out.path());
-    // Where the build is, others may not look.
+    // Other users may be unable to read the build directory.
     let chaos = dir.path().join("leaseward-chaos");
     let built = PathBuf::from(env!("CARGO_BIN_EXE_leaseward-chaos"));
     for (from, to) in [

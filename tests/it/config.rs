@@ -10,7 +10,8 @@ use std::time::Duration;
 use leaseward_tests::{Lab, Plan, eventually};
 use serde_json::{Value, json};
 
-/// Starts a lab with a machine for each of these settings. Their sessions outlast a slow moment: nothing waits for a member that has none.
+/// Starts a lab with a machine for each of these settings. Their sessions outlast a brief stall, because nothing waits
+/// for a member without a session.
 pub(crate) async fn lab(settings: &[String]) -> Lab {
     Lab::start(Plan { machines: settings.len(), machine_settings: settings.to_vec(), ..Plan::default() }.short_ttl())
         .await
@@ -64,7 +65,7 @@ async fn a_staged_first_version_that_one_member_refuses_is_live_nowhere() {
     lab.works(&["config", "put", "app", "app.conf", "--text", "good"]);
     assert_eq!([here(&lab, 0, "app", "app.conf"), here(&lab, 1, "app", "app.conf")], ["good"; 2]);
 
-    // Whoever publishes over a change by hand is told before.
+    // A publisher is warned before it overwrites drifted files.
     fs::write(lab.set_dir(1, "app").join("app.conf"), "by hand").expect("written");
     let phase = async |lab: &Lab| Some(members(lab, "app").await?["m2"].0.clone());
     lab.until("it is seen", phase, "drifted".into()).await;
@@ -124,7 +125,7 @@ async fn a_bad_version_stops_at_its_canary_and_everybody_goes_back_by_himself() 
     let history = lab.works(&["config", "history", "app"]);
     assert!(history.contains("back to v2: v3 refused by 1 of its members: m1 (LW0811"), "{history}");
 
-    // Who waits for what was published is not told that all is well.
+    // Waiting for the published version does not succeed.
     for condition in ["config/app=synced", "config/app=synced@3"] {
         let (code, _, why) = lab.run(&["wait", condition, "--timeout", "30s"]);
         assert_eq!(code, Some(1), "{condition}: {why}");
@@ -169,7 +170,7 @@ async fn an_operator_halts_resumes_and_pins() {
 
 #[tokio::test]
 async fn staged_members_switch_together_once_all_have_it() {
-    // Long enough that a stopped agent stays connected while the rest is looked at.
+    // Long enough that a stopped agent stays connected during the other checks.
     let lab = Lab::start(Plan { machines: 2, ttl: Duration::from_secs(30), ..Plan::default() }).await;
     lab.works(&["config", "policy", "app", "rollout.staged=true"]);
     published(&lab, "app", &[("a", "1")]);
@@ -178,7 +179,7 @@ async fn staged_members_switch_together_once_all_have_it() {
     published(&lab, "app", &[("a", "2")]);
     let ready = async |lab: &Lab| Some(members(lab, "app").await?["m1"].0.clone());
     lab.until("m1 has it ready", ready, "on_disk".into()).await;
-    // It would switch within milliseconds if it did not wait: other work of the same member comes and goes meanwhile.
+    // It would switch within milliseconds if it did not wait. Meanwhile the same member completes other work.
     published(&lab, "other", &[("x", "x")]);
     lab.until("m1 goes on with other sets", async |lab| Some(here(lab, 0, "other", "x")), "x".into()).await;
     assert_eq!((here(&lab, 0, "app", "a"), ready(&lab).await), ("1".into(), Some("on_disk".into())));
@@ -200,7 +201,7 @@ async fn what_a_staged_member_refused_is_shown_until_somebody_acts() {
     published(&lab, "app", &[("a", "2")]);
     let halted = async |lab: &Lab| Some(set(lab, "app").await?["rollout"]["halted"].is_string());
     lab.until("it stands still", halted, true).await;
-    // The member hears of that, and would say that all is well within milliseconds: another set comes and goes meanwhile.
+    // The member would report success within milliseconds of learning that. Meanwhile it completes another set.
     published(&lab, "other", &[("x", "x")]);
     lab.until("members go on", async |lab| members(lab, "other").await, all_at("applied", 1, 2)).await;
     lab.until(
@@ -216,7 +217,7 @@ async fn what_a_staged_member_refused_is_shown_until_somebody_acts() {
     let (_, monitor, _) = lab.run(&["config", "monitor", "app"]);
     let (_, explained, _) = lab.run(&["explain", "config/app"]);
     assert!(monitor.contains("no room here") && explained.contains("rejected v2: LW0811"), "{monitor}{explained}");
-    // Who resumes it passes over m2, which is not asked twice.
+    // Resuming skips m2, which does not get the version again.
     lab.works(&["config", "rollout", "app", "resume"]);
     lab.until("the other one has it", async |lab| Some(here(lab, 0, "app", "a")), "2".into()).await;
 }
@@ -240,7 +241,7 @@ async fn what_is_changed_by_hand_is_seen_by_everybody_and_put_right_or_made_ever
     };
     lab.until("the monitor names both", both, true).await;
 
-    // It is a good change: everybody gets it.
+    // The change is adopted, so every member gets it.
     lab.works(&["config", "publish", "app", "--from-member", "m2", "-m", "from m2"]);
     lab.until("everybody has what m2 had", async |lab| members(lab, "app").await, all_at("applied", 2, 2)).await;
     assert_eq!(
@@ -255,7 +256,7 @@ async fn what_is_changed_by_hand_is_seen_by_everybody_and_put_right_or_made_ever
     );
     assert!(diff.contains("A conf.d/private") && !diff.contains("hush"), "{diff}");
 
-    // Another one is not: it is put right when somebody asks, and by itself where the set says so.
+    // Another change is not: it is repaired on request, and automatically if the policy says so.
     fs::write(lab.set_dir(0, "app").join("limits.toml"), "max = 3\n").expect("written");
     let drifted = async |lab: &Lab| Some(members(lab, "app").await?["m1"].0.clone());
     lab.until("it is seen", drifted, "drifted".into()).await;
@@ -266,7 +267,7 @@ async fn what_is_changed_by_hand_is_seen_by_everybody_and_put_right_or_made_ever
     lab.until("it is back", async |lab| Some(here(lab, 1, "app", "conf.d/a")), "a".into()).await;
     lab.works(&["config", "policy", "app", "drift=adopt"]);
     let adopted = async |lab: &Lab| {
-        // The machine may not have heard yet that changes are good now, and have put this one right.
+        // The machine may not have the new drift policy yet, and may have repaired this change.
         if here(lab, 0, "app", "conf.d/a") != "adopted" {
             fs::write(lab.set_dir(0, "app").join("conf.d/a"), "adopted").expect("written");
         }
@@ -308,7 +309,7 @@ async fn many_small_changes_are_one_version_and_nobody_overwrites_another() {
     fs::write(dir.join("users/9.toml"), "by hand").expect("written");
     let (code, said, _) = lab.run(&["config", "verify", "users", "--dir", dir.to_str().expect("text")]);
     assert_eq!((code, said.trim()), (Some(1), "content  users/9.toml"));
-    // What programs write themselves is no difference, as it is no drift.
+    // Files that programs write are not drift, so they are not a difference either.
     let _socket = std::os::unix::net::UnixListener::bind(dir.join("s.sock")).expect("bound");
     lab.works(&["config", "policy", "users", "ignore=[\"*.sock\", \"users/9.toml\"]"]);
     let (code, _, note) = lab.run(&["config", "verify", "users", "--dir", dir.to_str().expect("text")]);
@@ -343,7 +344,7 @@ async fn a_secret_is_read_by_its_members_alone() {
     assert!(code != Some(0) && why.contains("encrypted"), "{why}");
     let shown = lab.works(&["config", "get", "vault", "db.conf", "--key", key.to_str().expect("text")]);
     assert_eq!(shown, "password = hunter2\n");
-    // Who forgets the key, or has another one, is told before anything is sent or kept.
+    // A missing or wrong key is reported before anything is sent or stored.
     let (code, _, why) = lab.run(&["config", "publish", "vault", "--from", from]);
     assert!(code != Some(0) && why.contains("LW0101") && why.contains("--key"), "{why}");
     let (code, _, why) = lab.run(&["config", "put", "vault", "db.conf", "--text", "password = hunter2"]);
@@ -370,7 +371,7 @@ async fn a_secret_is_read_by_its_members_alone() {
     lab.until("and one file can be put, too", async |lab| Some(here(lab, 0, "vault", "new.conf")), "hunter2".into())
         .await;
     assert_eq!(set(&lab, "vault").await.expect("it is there")["version"], 2, "nothing else was published");
-    // Copies are compared and files are edited with the key, and nobody sees by the way what they say.
+    // With the key, copies can be compared and files edited, and their content is not printed.
     let (copy, key) = (keys.path().join("copy"), key.to_str().expect("text"));
     let copy = copy.to_str().expect("text");
     lab.works(&["config", "pull", "vault", "--to", copy, "--key", key]);
@@ -394,7 +395,7 @@ async fn a_secret_is_read_by_its_members_alone() {
     assert!(again("open", &[]).2.contains("these files are encrypted"));
     assert_eq!(again("vault", &["--key", key]).0, Some(0));
     assert_eq!(lab.works(&["config", "get", "vault", "db.conf", "--key", key]), "word = hunter2\n");
-    // Nothing that any node wrote, but the member's own target, holds the word.
+    // The secret is in no file that any node wrote, except the member's own target.
     let target = lab.set_dir(0, "vault");
     let mut left = vec![lab.dir().to_owned()];
     while let Some(dir) = left.pop() {
@@ -417,7 +418,7 @@ async fn a_secret_is_read_by_its_members_alone() {
     }
 }
 
-/// Its backup brings the whole machine back: what it knows, what it has and what it had said.
+/// A backup restores the whole machine: its state, its files and its reports.
 #[tokio::test]
 async fn a_member_whose_disk_is_from_before_is_brought_up_to_date() {
     let mut lab = lab(&[String::new(), String::new()]).await;
@@ -466,7 +467,7 @@ async fn a_member_that_was_away_for_long_joins_again_and_one_that_is_lost_is_rep
     lab.start_machine(0);
     lab.until("it caught up", async |lab| Some(here(lab, 0, "app", "a")), "12".into()).await;
 
-    // Lost with its disk, and forgotten; a new machine of that name begins with nothing.
+    // The machine is lost with its disk, and removed. A new machine of that name starts empty.
     lab.kill_agent(1);
     lab.until("m2 is away", away, 2).await;
     lab.works(&["machine", "rm", "m2"]);

@@ -12,7 +12,7 @@ use crate::config::{lab, members, published};
 
 const SYNCED: [&str; 4] = ["wait", "config/app=synced", "--timeout", "60s"];
 
-/// Changes something that the only member cannot hear of, and waits for it once it can.
+/// Makes a change while the only member cannot receive it, and waits for it once it can.
 fn changed_unheard(lab: &Lab, words: &[&str], why: &str) {
     lab.signal_agent(0, Signal::STOP);
     lab.works(words);
@@ -47,7 +47,7 @@ async fn a_barrier_waits_for_other_files_of_the_same_version() {
 
     changed_unheard(&lab, &["config", "policy", "app", "overlays=true"], "the policy or the machine's labels");
     assert_eq!(fs::read_to_string(&file).expect("it is live"), "zone a");
-    // Nothing comes of these but a new word.
+    // These change no file, but need a new report from the member.
     changed_unheard(&lab, &["config", "policy", "app", "templates=true"], "the policy or the machine's labels");
     changed_unheard(&lab, &["config", "sync", "app", "--no-wait"], "a resync was requested");
 }
@@ -68,7 +68,7 @@ async fn files_of_a_policy_that_was_withdrawn_are_neither_loaded_nor_held_agains
     policy(true);
     lab.until("the other files are checked", async |_| Some(checked.exists()), true).await;
     policy(false);
-    // Views come in order: who has this set has heard of the policy.
+    // Views arrive in order, so a member that has this set also has the policy.
     lab.works(&["config", "put", "other", "a", "--text", "1", "--timeout", "60s"]);
     fs::remove_file(&gate).expect("it was there");
     let staged = lab.set_dir(0, "app").with_file_name(".app.leaseward-next");

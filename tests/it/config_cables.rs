@@ -11,7 +11,7 @@ use rustix::process::Signal;
 
 use crate::machines::hosts;
 
-/// So many files of so many bytes, which nothing makes smaller.
+/// The number and the size of the files, which are incompressible.
 const FILES: usize = 40;
 const FILE_BYTES: usize = 600 << 10;
 
@@ -32,8 +32,8 @@ fn add_file(hosts: &Hosts, name: &str, bytes: usize) {
     fs::create_dir_all(source(hosts)).and_then(|()| fs::write(source(hosts).join(name), noise)).expect("written");
 }
 
-/// Puts so many bytes of noise at the beginning of every 30 KiB of each file, and publishes that; every member has it then. The agent
-/// of a host that is `away` is started only after the commit.
+/// Puts this many random bytes at the start of every 30 KiB of each file, publishes that, and waits for every member.
+/// The agent of a host that is `away` is started only after the commit.
 async fn publish(hosts: &mut Hosts, changed: usize, away: Option<usize>) -> Carried {
     fs::create_dir_all(source(hosts)).expect("a directory");
     for path in (0..FILES).map(|i| source(hosts).join(i.to_string())) {
@@ -68,7 +68,7 @@ async fn publish(hosts: &mut Hosts, changed: usize, away: Option<usize>) -> Carr
     carried
 }
 
-/// Its publisher gives a version to one voter, and that one to each other one. Members take it from the voter beside them.
+/// The publisher sends a version to one voter, which sends it to the others. Members fetch it from their local voter.
 #[tokio::test]
 async fn each_chunk_crosses_the_cable_of_each_voter_once_and_of_an_edit_only_what_changed() {
     let Some(mut hosts) = hosts(Setup::default()).await else { return };
@@ -94,7 +94,8 @@ async fn each_chunk_crosses_the_cable_of_each_voter_once_and_of_an_edit_only_wha
     }
 }
 
-/// Publishes five versions in a row, each with a new file. Returns what the third host received, as a share of these.
+/// Publishes five versions in a row, each with a new file. Returns the bytes that the third host received, as a share
+/// of those files.
 async fn in_a_row(hosts: &Hosts, name: &str) -> f64 {
     let (before, bytes) = (hosts.network().carried(HOSTS[2]).0, FILES * FILE_BYTES / 10);
     for round in 0..5 {
@@ -108,12 +109,12 @@ async fn in_a_row(hosts: &Hosts, name: &str) -> f64 {
     share
 }
 
-/// A quorum does not wait for it: it learns of each version, and so does its member, while it is still being given that.
+/// A quorum does not wait for this voter. It and its member learn of each version while it is still receiving it.
 #[tokio::test]
 async fn a_slow_cable_carries_each_chunk_once_and_its_voter_goes_on_without_a_giver_that_stands_still() {
     let Some(mut hosts) = hosts(Setup::default()).await else { return };
     hosts.lead(1).await;
-    // One sending takes longer than a giver may be quiet.
+    // One transfer takes longer than a sender may be silent.
     hosts.network().set_rate_to(HOSTS[2], Some(14_000));
     let first = publish(&mut hosts, 30 << 10, None).await;
     assert!(first.voters[2].0 < 1.3, "once, but for an answer of 4 MiB that its giver did not wait for");
@@ -121,7 +122,8 @@ async fn a_slow_cable_carries_each_chunk_once_and_its_voter_goes_on_without_a_gi
     let beside = publish(&mut hosts, 1 << 10, None).await;
     assert!(beside.voters[2].0 < 0.5, "the delta once, and what is new");
 
-    // Nobody waits long for a disk that stalls, and then some comes twice. Without the waits it was 1.8 times and more.
+    // The wait for a stalled disk is short, so some content arrives twice. Without the waits, the factor was 1.8 or
+    // more.
     let is_once = async |name| in_a_row(&hosts, name).await < 1.5;
     assert!(is_once("a").await || is_once("b").await || is_once("c").await, "what is on its way is not sent again");
 

@@ -17,7 +17,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
 use tokio::time::Instant;
 
-/// What a member needs to hear of a change by hand and to put it right, with much room.
+/// The time that a member needs to notice and repair drift, with a wide margin.
 const PUT_RIGHT_WITHIN: Duration = Duration::from_secs(3);
 
 async fn lab(machines: usize) -> Lab {
@@ -46,7 +46,7 @@ fn here(lab: &Lab, machine: usize, path: &str) -> String {
     fs::read_to_string(lab.set_dir(machine, "app").join(path)).unwrap_or_default()
 }
 
-/// An editor that changes its file, says that it is open, and stays open until it is told to close or the test is over.
+/// An editor that changes its file, signals that it is open, and stays open until it is told to close or the test ends.
 struct Editor {
     dir: PathBuf,
 }
@@ -106,7 +106,7 @@ async fn who_edits_a_set_has_it_for_himself_until_he_ends_or_dies() {
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
     assert_eq!(lab.works(&["config", "get", "app", "app.conf"]), "of first\n");
 
-    // Ctrl-C, which a terminal gives to him and his editor: the next one need not wait.
+    // Ctrl-C, which a terminal sends to the command and its editor. The next user need not wait.
     let stopped = Editor::new(&lab, "stopped");
     let mut child = stopped.command(&lab, "dan").process_group(0).spawn().expect("it starts");
     lab.until("the editor is open", async |_| Some(stopped.dir.join("open").exists()), true).await;
@@ -122,7 +122,7 @@ async fn who_edits_a_set_has_it_for_himself_until_he_ends_or_dies() {
     let refused = second.command(&lab, "bob").output().expect("it runs");
     let why = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(why.contains("is held by cid@"), "not before its time is over: {why}");
-    // Ended by hand, because every leader change or stall would extend a wait for the expiry.
+    // Ended explicitly, because every leader change or stall would extend a wait for the expiry.
     let session = lab.works(&["lease", "get", "config-edit/app", "-o", "field=.session"]);
     let route = format!("/v1/sessions/{}", session.trim());
     assert_eq!(lab.until_some("the session", async |lab| lab.get::<Value>(&route).await).await["ttl"], "30s");
@@ -195,7 +195,7 @@ async fn what_was_changed_by_hand_is_adopted_once_though_the_leader_dies() {
         let leader = lab.leader().await;
         fs::write(lab.set_dir(round % 2, "app").join("app.conf"), &text).expect("written");
         if round >= 2 {
-            // Not at once: the change is known to all, and the leader at work on it, or just done.
+            // Wait until all nodes know of the drift, and the leader is adopting it or has just done so.
             let known = async |lab: &Lab| {
                 let set = lab.get_at((leader + 1) % 3, "/v1/configs/app?consistency=stale").await?;
                 let list = lab.list_at((leader + 1) % 3, "/v1/configs/app/members?consistency=stale").await?;
@@ -239,7 +239,7 @@ async fn adoption_removes_nothing_that_nobody_removed() {
     for path in ["state.db", "@machine=m2/app.conf", "app.conf"] {
         lab.works(&["config", "put", "app", path, "--text", path]);
     }
-    // What m2 has is no version, though the set has no layers any more when somebody looks.
+    // m2's files match no version, although the set has no layers any more by the time of the check.
     fs::write(lab.set_dir(1, "app").join("stray"), "stray").expect("written");
     let phase = async |lab: &Lab| Some(members(lab, "app").await?["m2"].0.clone());
     lab.until("it is seen", phase, "drifted".into()).await;
@@ -337,7 +337,7 @@ async fn a_set_or_machine_that_was_forgotten_and_is_there_again_is_spoken_of_aga
     assert_eq!(here(&lab, 0, "app.conf"), "another first");
     lab.works(&["wait", "config/app=synced", "--timeout", "30s"]);
 
-    // A machine stands still until it is lost and forgotten, and goes on: it is a new one, with what it had.
+    // A machine is stopped until it is lost and removed, and then continues: as a new machine, with its old files.
     lab.signal_agent(1, rustix::process::Signal::STOP);
     let gone = async |lab: &Lab| Some(lab.run(&["machine", "rm", "m2"]).0 == Some(0));
     lab.until("it is forgotten", gone, true).await;
@@ -356,7 +356,7 @@ async fn the_files_of_a_set_that_was_removed_are_put_right_by_nobody() {
     fs::write(&file, "by hand").expect("written");
     lab.until("it is put right", async |lab| Some(here(lab, 0, "app.conf")), "published".to_owned()).await;
     lab.works(&["config", "rm", "app"]);
-    // Nothing else changes, by which it could hear of it.
+    // No other change could make it notice.
     let mut round = 0;
     let is_left_alone = async || {
         round += 1;
@@ -421,9 +421,8 @@ async fn extended_attributes_go_to_every_member_and_are_drift_when_changed() {
     let shown = async |lab: &Lab| {
         let list = lab.list_at(0, "/v1/configs/app/members?consistency=linearizable").await?;
         let drifted = list.iter().find(|member| member["phase"] == "drifted")?.to_string();
-        // The machine may not have heard of the policy yet, and have put this one right.
-        // Whose file it is and when it changed stand there, too.
-        // Only root hears who it was.
+        // The machine may not have the policy yet, and may have repaired this change. The report also has the file's
+        // owner and the time of the change. Only root can learn which process made it.
         let by = if is_root() { " with it-" } else { "" };
         ["app.conf (xattr", by, ", owned by user ", ") at 20"].iter().all(|part| drifted.contains(part)).then_some(())
     };
@@ -550,7 +549,7 @@ async fn extended_attributes_survive_copies_and_tar_files_and_are_verified_there
         "{said}"
     );
 
-    // A set that keeps none has none, whatever the tar file says.
+    // A set that keeps no attributes has none, whatever the tar file holds.
     lab.works(&["config", "policy", "app", "xattrs=false"]);
     lab.works(&["config", "publish", "app", "--tar", text(&tar)]);
     let bare = lab.dir().join("bare");

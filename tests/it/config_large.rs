@@ -12,19 +12,18 @@ use leaseward_sync::limits::RENDERED_BYTES_MAX;
 use leaseward_tests::{Lab, PATIENCE, Plan};
 use rand::RngCore as _;
 
-/// Bytes of the large file, which nothing makes smaller.
+/// The size of the large, incompressible file.
 const LARGE: usize = 64 << 20;
 
-/// What a command may have in memory that lets files pass by, in mebibytes. 5 is usual, and 50 for whoever sends: batches
-/// wait for one another.
+/// The memory limit of a command that streams files, in MiB. 5 is usual, and 50 for an upload, whose batches queue up.
 const PASSING_MAX: u64 = 32;
 const SENDING_MAX: u64 = 60;
 
-/// What it may have that encrypts or opens the large file: that file once.
+/// The limit of a command that encrypts or decrypts the large file, and so holds it once.
 const WHOLE_MAX: u64 = (LARGE as u64 >> 20) + PASSING_MAX;
 
-/// Mebibytes of a set that voters keep and members build, and what either may have in memory more than before it came. A member may hold
-/// 64 of them until its tree is built.
+/// The size of a set that voters store and members build, in MiB, and the limit on the growth of their memory. A member
+/// may hold 64 MiB until its tree is built.
 const PASSED_ON: usize = 320;
 const PASSING_ON_MAX: u64 = 160;
 
@@ -32,7 +31,7 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("text")
 }
 
-/// Returns what a process has in memory of its own, in mebibytes; nothing of one that is gone.
+/// Returns a process's anonymous memory in MiB, or 0 if it has exited.
 fn anonymous(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap_or_default();

@@ -15,8 +15,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::{all_at, lab, members, published};
 
-/// A web server that says which version of its config it runs, and reads it again when it is told: its whole life is one
-/// directory of a config set.
+/// A web server that responds with the version of its config, and reloads it on request. All of its state is one config
+/// set's directory.
 struct Backend {
     stop: tokio::task::JoinHandle<()>,
 }
@@ -29,7 +29,7 @@ impl Backend {
                 let target = target.clone();
                 tokio::spawn(async move {
                     let mut asked = [0; 2048];
-                    // Whatever is asked, the answer is the same; a request takes its time.
+                    // Every request gets the same response, after a delay.
                     let Ok(1..) = stream.read(&mut asked).await else { return };
                     sleep(Duration::from_millis(5)).await;
                     let body = fs::read_to_string(target.join("page")).unwrap_or_else(|_| "no config".into());
@@ -53,7 +53,7 @@ impl Drop for Backend {
     }
 }
 
-/// A program that ends with this value, and everything that it started: the workers of a dead nginx go on.
+/// A program that is killed on drop, with its children: the workers of a dead nginx would keep running.
 pub(crate) struct Program(Child);
 
 impl Program {
@@ -82,7 +82,7 @@ pub(crate) async fn page(port: u16) -> Option<String> {
     asked(port).await.ok()
 }
 
-/// Returns what is answered, or why nothing good is.
+/// Returns the response's body, or the reason for a failure.
 async fn asked(port: u16) -> Result<String, String> {
     answered(port).await.map(|(_, body)| body)
 }
@@ -122,7 +122,7 @@ async fn no_request_fails_while_a_version_goes_round_behind_a_real_load_balancer
         .map(|(service, checks)| format!("readiness = \"127.0.0.1:{checks}\"\nsession_ports = [{service}]"))
         .collect();
     let lab = lab(&settings).await;
-    // The reload breaks the service for a moment: whoever is not drained is seen.
+    // The reload briefly breaks the service, so a member that is not drained causes errors.
     let reload =
         "mv $LEASEWARD_TARGET/page $LEASEWARD_TARGET/gone; sleep 0.1; mv $LEASEWARD_TARGET/gone $LEASEWARD_TARGET/page";
     lab.works(&[
@@ -131,7 +131,7 @@ async fn no_request_fails_while_a_version_goes_round_behind_a_real_load_balancer
         "web",
         "drain=always",
         "drain_wait=20s",
-        // One after another by itself: nobody asks for all of them to be out at once.
+        // Draining members update one at a time by default, so they are never all out at once.
         &format!("reload.command=[\"sh\", \"-c\", \"{reload}\"]"),
     ]);
     published(&lab, "web", &[("page", "v1")]);
@@ -173,7 +173,7 @@ async fn no_request_fails_while_a_version_goes_round_behind_a_real_load_balancer
                     Ok(_) => drop(served.fetch_add(1, Ordering::Relaxed)),
                     Err(why) => failed.lock().expect("no panic").push((began.elapsed(), why)),
                 }
-                // Each connection keeps a port for a minute: as fast as it goes they run out where the rollouts are slow.
+                // Each connection occupies a port for a minute. Without a pause, slow rollouts would exhaust the ports.
                 sleep(Duration::from_millis(10)).await;
             }
         }));
@@ -182,7 +182,7 @@ async fn no_request_fails_while_a_version_goes_round_behind_a_real_load_balancer
         assert_eq!(published(&lab, "web", &[("page", &format!("v{version}"))]), version);
         lab.until("it went round", async |lab| members(lab, "web").await, all_at("applied", version, 3)).await;
     }
-    // No rollout orders what a pin of everybody brings about, nor its end.
+    // A pin of all members, and its removal, take effect without a rollout.
     for (words, version) in [(&["pin", "web", "--version", "2", "-m", "back"][..], 2), (&["unpin", "web"], 3)] {
         lab.works(&[&["config"], words].concat());
         lab.until("they took turns", async |lab| members(lab, "web").await, all_at("applied", version, 3)).await;
@@ -195,7 +195,7 @@ async fn no_request_fails_while_a_version_goes_round_behind_a_real_load_balancer
         published(&lab, set, &[("file", "v1")]);
         lab.until("the first went round", async |lab| members(lab, set).await, all_at("applied", 1, 3)).await;
     }
-    // Everybody has it, while it is still to prove itself, and goes back.
+    // Every member gets the version during its bake time, and it is then rolled back.
     lab.works(&["config", "policy", "web", "rollout.bake=8s"]);
     assert_eq!(published(&lab, "web", &[("page", "v4")]), 4);
     lab.until("it went round", async |lab| members(lab, "web").await, all_at("applied", 4, 3)).await;
@@ -215,7 +215,7 @@ async fn no_request_fails_while_a_version_goes_round_behind_a_real_load_balancer
     assert_eq!(count, 0, "requests failed within {:?}, {served} were served: {first:?}", began.elapsed());
     assert!(served > 200, "there was no load: {served}");
 
-    // Who empties a machine need not tell the load balancer.
+    // Draining a machine also takes it out of the load balancer.
     let checks = ports[0].1;
     assert_eq!(checked(checks).await, "ready up\n");
     lab.works(&["machine", "drain", "m1", "-m", "firmware"]);
@@ -259,7 +259,7 @@ async fn a_config_that_nginx_refuses_never_reaches_it_and_a_good_one_is_reloaded
         format!("reload.command=[\"{}\", \"-c\", \"{}\", \"-s\", \"reload\"]", nginx.display(), live.display());
     lab.works(&["config", "policy", "nginx", &check, &reload]);
     published(&lab, "nginx", &[("nginx.conf", &conf("return 200 two;"))]);
-    // An old worker answers until it has ended.
+    // An old worker responds until it has exited.
     let master = nginx_runs.0.id();
     let workers = format!("/proc/{master}/task/{master}/children");
     let settled = async || {
@@ -277,7 +277,7 @@ async fn a_config_that_nginx_refuses_never_reaches_it_and_a_good_one_is_reloaded
     eventually("the next good one is served", async || page(port).await.as_deref() == Some("four")).await;
 }
 
-/// Versions that both programs read while they are asked all the time.
+/// The number of versions that both programs load under constant traffic.
 const VERSIONS_UNDER_LOAD: u64 = 12;
 
 /// Both programs' configs, and the pages, are one set: HAProxy in front of nginx, on one machine.
@@ -320,7 +320,8 @@ impl Web {
     fn policy(&self) -> [String; 2] {
         let Self { nginx, haproxy, live, run_dir, front, .. } = self;
         let (nginx, haproxy, live, run) = (nginx.display(), haproxy.display(), live.display(), run_dir.display());
-        // A signal has no answer, and HAProxy may be busy with the one before: it is told until it serves the version.
+        // A signal has no response, and HAProxy may still be busy with the previous one. So repeat it until HAProxy
+        // serves the version.
         let tell = format!(
             r#"serves() (exec 3<>/dev/tcp/127.0.0.1/{front}; printf 'HEAD / HTTP/1.0\r\n\r\n' >&3; grep -qiw "x-haproxy: v$LEASEWARD_VERSION" <&3)
             while kill -USR2 "$(cat {run}/haproxy.pid)"; do

@@ -104,7 +104,7 @@ async fn no_member_gives_away_what_it_opened_though_its_set_was_forgotten() {
     let Vault { mut lab, dir: _keys, .. } = Vault::new().await;
     lab.works(&["config", "rm", "vault"]);
     lab.works(&["config", "policy", "vault", "drift=report"]);
-    // The next agent has never heard of a key of this set.
+    // The next agent has never had a key of this set.
     lab.stop_agent(0).await;
     lab.start_machine(0);
     let adopt = ["config", "publish", "vault", "--from-member", "m1"];

@@ -51,7 +51,7 @@ async fn a_check_that_hangs_is_shown_with_its_time_and_ends_by_itself() {
     assert!(monitor.contains("checking v1 for ") && monitor.contains("(timeout 50m): sh -c test"), "{monitor}");
     let (_, explained, _) = lab.run(&["explain", "config/app"]);
     assert!(explained.contains("running the check of v1 for ") && explained.contains("timeout 50m"), "{explained}");
-    // It is watched as it goes on, though nothing happens of which anybody is told: a question for that waits half a minute.
+    // The watch shows progress although there is no event. A long poll for events would wait for half a minute.
     let seen = lab.dir().join("seen");
     let mut watching = lab.command(&["config", "monitor", "app", "-w", "--timeout", "60s"]);
     let mut watching = watching.stdout(fs::File::create(&seen).expect("a file")).spawn().expect("it starts");
@@ -69,8 +69,8 @@ async fn a_check_that_hangs_is_shown_with_its_time_and_ends_by_itself() {
     lab.until("it goes on", async |lab| stands(lab, "app").await, ("applied".into(), 1)).await;
     assert_eq!(member(&lab, "app").await.expect("it is there")["running"], Value::Null);
 
-    // A reload is shown, too; both are killed when their time is over, and that is said.
-    // The version before is loaded again and again: the last of these runs outlives its agent, and ends with the lab.
+    // A reload is shown too. Both hooks are killed at their timeout, which is reported. The previous version is
+    // reloaded repeatedly: the last of those runs outlives its agent, and ends with the lab.
     let script = "while test -d $LEASEWARD_TARGET; do sleep 0.05; done";
     let reload = format!("reload={{ command = [\"sh\", \"-c\", \"{script}\"], timeout = \"4s\" }}");
     lab.works(&["config", "policy", "app", "check=", &reload]);
@@ -145,7 +145,7 @@ async fn who_is_kept_at_a_version_is_shown_with_who_and_why() {
     let (_, monitor, _) = lab.run(&["config", "monitor", "app"]);
     assert!(monitor.contains("● applied") && monitor.contains("pinned at v1 by "), "{monitor}");
     assert!(monitor.contains(": holds the old licence"), "{monitor}");
-    // Of all members, and as they are.
+    // Pin all members to their current files.
     lab.works(&["config", "unpin", "app", "--machine", "m1"]);
     lab.call(Method::POST, "/v1/configs/app/pin", Some(&json!({ "by": "ann" }))).await.expect("answered");
     lab.until("it is left alone", async |lab| Some(stands(lab, "app").await?.0), "disabled".into()).await;

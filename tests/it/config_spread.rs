@@ -33,7 +33,7 @@ async fn a_publication_ends_when_every_member_has_it_or_says_who_refused_it() {
     let version: serde_json::Value = serde_json::from_str(&said).expect("that it is published is said all the same");
     assert_eq!(version["version"], 5);
 
-    // What a rollout does with it is told when it is done.
+    // The outcome of a rollout is reported when it ends.
     lab.works(&["config", "put", "app", "a", "--text", "good"]);
     lab.works(&["config", "policy", "app", "rollout.canaries=1", "rollout.max_unavailable=1"]);
     let (code, _, why) = lab.run(&["config", "put", "app", "a", "--text", "bad again"]);
@@ -66,7 +66,7 @@ async fn a_publication_that_hangs_is_left_when_nothing_moves_any_more() {
     let (code, _, why) = lab.run(&[&put[..], &["y", "--timeout", "1s"]].concat());
     assert!(code == Some(7) && why.contains("LW0504") && why.contains("✓ app v2"), "{code:?}: {why}");
     assert!(why.contains("leaseward wait config/app=synced@2"), "{why}");
-    // Who is kept where he is, is not waited for.
+    // A pinned member is not waited for.
     lab.works(&["config", "pin", "app", "--machine", "m1", "--as-is", "-m", "not now"]);
     let (code, _, why) = lab.run(&[&put[..], &["z"]].concat());
     assert!(code == Some(0) && why.contains("not live on any member yet; did not wait for 1 "), "{code:?}: {why}");

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use crate::config::{all_at, lab, members, published};
 use crate::config_programs::{Program, checked};
 
-/// A reload that notes each run in a file, and lasts while another one is there.
+/// A reload that records each run in a file, and blocks while another file exists.
 struct Reload {
     runs: PathBuf,
     hangs: PathBuf,
@@ -53,7 +53,7 @@ async fn serving() -> (Lab, u16) {
     (lab, checks)
 }
 
-/// Takes a turn, as another machine would.
+/// Takes a drain slot, as another machine would.
 async fn turn(lab: &Lab, number: u32) -> Lease {
     let cluster = leaseward::Cluster::with_client(lab.client());
     cluster
@@ -165,7 +165,7 @@ async fn a_machine_that_loses_its_turn_comes_back_and_a_reload_that_is_done_agai
     reload.has_begun(1).await;
     lab.kill_agent(0);
     lab.start_machine(0);
-    // At once, though another one has the turn after its dead agent.
+    // At once, although another machine gets the drain slot after this one's dead agent.
     let of_another = cluster.lease("config-drain/0").expect("a name").priority(1).acquire();
     tokio::select! {
         _ = of_another => panic!("it waits for a turn, half loaded"),
@@ -294,7 +294,7 @@ async fn a_set_that_is_removed_keeps_its_machine_out_until_its_reload_is_over_an
     published(&lab, "app", &[("page", "v2")]);
     reload.has_begun(2).await;
     lab.works(&["config", "rm", "app"]);
-    // Once it has a later one, the machine has heard of that.
+    // Once the machine has a later set, it has received that policy.
     lab.works(&["config", "policy", "later", "drain=never"]);
     lab.works(&["config", "put", "later", "page", "--text", "v1"]);
     assert_eq!(checked(checks).await, "drain\n");
@@ -382,7 +382,7 @@ async fn a_clone_of_a_member_gets_no_requests_beside_its_original() {
     let lab = lab(&[format!("readiness = \"127.0.0.1:{checks}\"")]).await;
     lab.works(&["config", "put", "app", "page", "--text", "v1"]);
     eventually("the original serves", async || checked(checks).await == "ready up\n").await;
-    // All that says that it was ready before.
+    // The only record that it was ready before.
     let data = lab.dir().join("clone/agent");
     fs::create_dir_all(&data).expect("a directory");
     fs::copy(lab.dir().join("m1/agent/introduced"), data.join("introduced")).expect("copied");
@@ -407,7 +407,7 @@ async fn servers_of_a_drained_machine_stop_when_load_balancers_have_heard_it_and
     fs::write(&file, "command = [\"sleep\", \"1000\"]\ncandidates = [\"m1\", \"m2\"]\n").expect("written");
     lab.works(&["server", "apply", "-f", file.to_str().expect("text")]);
     eventually("it serves", async || checked(checks).await == "ready up\n").await;
-    // Nobody waits for sessions where the machine is not drained.
+    // A machine that is not drained does not wait for sessions.
     let session = (std::net::TcpStream::connect(address).expect("connected"), service.accept().expect("accepted"));
     lab.works(&["server", "restart", "web"]);
 

@@ -22,10 +22,10 @@ use crate::story::Story;
 /// What the file of each secret says.
 const SECRET: &str = "hunter2-and-more";
 
-/// A check that refuses what somebody calls bad, and says so in several lines.
+/// A check that rejects files containing `bad`, with several lines of output.
 const CHECK: &str = "check.command=[\"sh\", \"-c\", \"! grep -q bad {tree}/app.conf || { echo first line; echo the second says why; exit 3; }\"]";
 
-/// What the pages' own words are for what no small lab shows. True, or what is wrong.
+/// Tests the console's wording for cases that a small lab cannot show. Evaluates to true, or to the mismatches.
 const WORDS: &str = r#"Promise.all([import("/console/words.js"), import("/console/lines.js"), import("/console/quorum.js")]).then(([{ howFar, counts, hidden, quoted, balancer, since }, { lines, pairs }, { loss }]) => {
   const is = (found, wanted) => JSON.stringify(found) === JSON.stringify(wanted) ? [] : [{ found, wanted }];
   const brief = (rows) => rows.map((row) => row && ({ same: " ", minus: "-", plus: "+" }[row.kind] + row.text));
@@ -148,7 +148,7 @@ async fn the_console_shows_sets_members_and_differences_as_they_come_and_no_secr
     browser.until(&lab, &["app", "v1", markup, "3/3"]).await;
     browser.picture("sets");
 
-    // A page that is open hears of all that follows by itself.
+    // An open page receives all later changes by itself.
     browser.open("#/config/app");
     browser.until(&lab, &["config/app v1", "● applied 3", "m1", "m2", "m3", "all files"]).await;
     lab.works(&["config", "policy", "app", "drift=report"]);
@@ -164,7 +164,7 @@ async fn the_console_shows_sets_members_and_differences_as_they_come_and_no_secr
     lab.signal_agent(2, Signal::CONT);
     lab.works(&["config", "sync", "app", "--machine", "m2"]);
     browser.until(&lab, &["● applied 3"]).await;
-    // Somebody follows a link by keyboard.
+    // The user follows a link by keyboard.
     browser.evaluate("document.querySelector('[data-key=\"parent-2\"]').click()");
 
     let seen = browser.until(&lab, &["v1 → v2", "2 paths differ", "Roll back… to v1"]).await;
@@ -180,7 +180,7 @@ async fn the_console_shows_sets_members_and_differences_as_they_come_and_no_secr
     publish(&lab, "vault", &[("db.conf", 0o644, SECRET)], &["--key", key.to_str().expect("text")]);
     browser.open("#/config/vault/diff/0/1");
     browser.until(&lab, &["db.conf", "not shown: encrypted"]).await;
-    // Nor does a mode that lets everybody read it give it away.
+    // A world-readable mode does not reveal it either.
     lab.works(&["config", "put", "vault", "db.conf", "--mode", "644", "--no-wait"]);
     browser.open("#/config/vault/diff/0/2");
     let seen = browser.until(&lab, &["db.conf", "not shown: encrypted"]).await;
@@ -190,7 +190,7 @@ async fn the_console_shows_sets_members_and_differences_as_they_come_and_no_secr
     assert!(!html.contains("hunter2"), "{html}");
     assert_eq!(browser.evaluate(WORDS), json!(true), "words");
 
-    // It hears what moves, and is told when its voter is gone and is back; a cluster at rest is asked nothing.
+    // The page follows changes, and shows when its voter is lost and returns. It sends an idle cluster no requests.
     browser.open("#/config/app");
     browser.until(&lab, &["config/app v2", "● applied 3"]).await;
     let began = browser.requests.len();
@@ -206,7 +206,7 @@ async fn the_console_shows_sets_members_and_differences_as_they_come_and_no_secr
     assert_eq!(before.iter().filter(|url| url.contains("revisions=")).count(), 1, "one connection: {before:?}");
     browser.until_idle(&lab).await;
 
-    // What happened stands with the set; who has no token is asked for one, and the page goes on with it.
+    // The set's page shows its events. A user without a token is asked for one, and the page continues with it.
     browser.open("#/config/app");
     browser.until(&lab, &["Recent events", "app on m2: ", "leaseward events --for config/app"]).await;
     let token = |name: &str| lab.dir().join(format!("{name}.token"));
@@ -221,7 +221,7 @@ async fn the_console_shows_sets_members_and_differences_as_they_come_and_no_secr
     browser
         .evaluate("[...document.querySelectorAll('main button')].find((it) => it.textContent === 'sign in').click()");
     browser.until(&lab, &["Config sets", "vault"]).await;
-    // A browser notes each refusal, also those of the restarted voter while it opened its data.
+    // A browser logs each refusal, including those of the restarted voter while it opened its data.
     browser.complaints.retain(|complaint| {
         !["status of 401", "status of 503", "net::ERR_"].iter().any(|known| complaint.contains(known))
     });
@@ -250,7 +250,7 @@ async fn the_console_says_how_the_cluster_is_and_what_happened_on_a_phone_too() 
     assert_eq!(browser.evaluate("innerWidth"), PHONE);
     browser.resize(1280, 720);
 
-    // What a loss does is counted on those that answer.
+    // The effect of a loss is computed from the nodes that respond.
     lab.kill_voter(2);
     browser
         .until(
@@ -277,7 +277,7 @@ async fn the_console_says_how_the_cluster_is_and_what_happened_on_a_phone_too() 
     browser.until_true(&lab, "location.hash === '#/events?kinds=config%2Clease'").await;
     browser.until_true(&lab, "!document.body.innerText.includes('opened')").await;
     browser.until(&lab, &["app v2 published"]).await;
-    // Somebody types while the page goes on.
+    // The user types while the page updates.
     browser.evaluate("document.querySelector('[data-key=prefix]').focus()");
     browser.types("ap");
     browser.until_true(&lab, "location.hash.endsWith('&prefix=ap')").await;
@@ -320,10 +320,10 @@ async fn the_console_tells_all_of_a_member_and_of_what_goes_on_and_is_steered_by
     lab.works(&["config", "policy", "app", CHECK, "rollout.canaries=1", "rollout.bake=1s", "drain=first"]);
     publish(&lab, "app", &[("app.conf", 0o644, "one = 1\ntwo = 2\n")], &["-m", "first"]);
     browser.until(&lab, &["v1", "3/3"]).await;
-    // Nothing goes on once it has proven itself.
+    // No rollout is in progress once the bake time is over.
     browser.until_true(&lab, "document.getElementById('running').hidden").await;
 
-    // One member refuses a version: its rollout stands still, below every page.
+    // One member rejects a version. The halted rollout is shown below every page.
     publish(&lab, "app", &[("app.conf", 0o644, "one = 1\ntwo = bad\n")], &["-m", "second"]);
     browser.until(&lab, &["In progress", "✖ halted config/app v2: 1 of 3"]).await;
     browser.open("#/overview");
@@ -355,7 +355,7 @@ async fn the_console_tells_all_of_a_member_and_of_what_goes_on_and_is_steered_by
     browser.open("#/config/app/m9");
     browser.until(&lab, &["m9 is not a member of this set"]).await;
 
-    // What somebody asked for and is not so yet stands there too, with its steps.
+    // An operation in progress is shown there too, with its steps.
     let file = lab.dir().join("only.toml");
     fs::write(&file, "command = [\"sleep\", \"100000\"]\ncandidates = [\"m1\"]\n").expect("written");
     lab.works(&["server", "apply", "-f", file.to_str().expect("text")]);
@@ -368,7 +368,7 @@ async fn the_console_tells_all_of_a_member_and_of_what_goes_on_and_is_steered_by
     browser.until(&lab, &["– superseded"]).await;
     browser.until_true(&lab, "!document.querySelector('[data-key^=operation-]')").await;
 
-    // Both versions of a file side by side, which stands in the address.
+    // Both versions of a file side by side. The URL records that choice.
     browser.open("#/config/app/diff/1/2");
     browser.until(&lab, &["- two = 2", "+ two = bad"]).await;
     browser.evaluate("document.querySelector('[data-key=view-split]').click()");

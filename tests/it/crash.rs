@@ -33,10 +33,10 @@ const KILLS: u64 = 12;
 /// Acknowledged writes that must follow before the next kill, unless it is to come early.
 const PROGRESS: u64 = 30;
 
-/// Longer than the test: nobody renews.
+/// Longer than the test, because nothing renews the sessions.
 const TTL_MS: u64 = 6 * 60 * 60 * 1000;
 
-/// Versions in one set; older ones would be forgotten beyond 100, where nobody asks for more.
+/// Versions in one set. By default, only the newest 100 are retained.
 const VERSIONS: u64 = 90;
 
 fn number(variable: &str, otherwise: u64) -> u64 {
@@ -69,7 +69,7 @@ impl Writer {
         Self { client: lab.client(), shared: shared.clone(), newest: 0 }
     }
 
-    /// Returns the reply, or `None` if nobody told the outcome.
+    /// Returns the reply, or `None` if the outcome is unknown.
     async fn write(&mut self, command: Command) -> Option<Reply> {
         match self.client.write_within(command, PATIENCE / 6).await {
             Ok(Committed { revision, reply }) => {
@@ -107,7 +107,7 @@ enum Known {
     Unsure,
 }
 
-/// Takes and gives back leases. Returns what must be so at the end.
+/// Acquires and releases leases. Returns the expected final state.
 async fn lease_writer(mut writer: Writer, who: u64, mut random: SmallRng) -> BTreeMap<String, Known> {
     let session = writer.session().await;
     let names: Vec<LeaseName> = (0..40).map(|i| LeaseName::new(format!("crash/{who}/{i}")).expect("a name")).collect();
@@ -146,7 +146,7 @@ async fn lease_writer(mut writer: Writer, who: u64, mut random: SmallRng) -> BTr
     known
 }
 
-/// What a publisher knows of one set: manifest by version, and those whose outcome nobody told.
+/// What a publisher knows of one set: the manifest of each version, and the publishes with unknown outcomes.
 #[derive(Debug, Default)]
 struct Published {
     acknowledged: BTreeMap<u64, String>,
@@ -231,7 +231,7 @@ async fn session_writer(mut writer: Writer, mut random: SmallRng) -> (BTreeSet<u
     (open, ended, unsure)
 }
 
-/// Kills voters and starts them again, as the seed says.
+/// Kills and restarts voters, as the seed decides.
 async fn kill_again_and_again(lab: &mut Lab, shared: &Shared, random: &mut SmallRng, kills: u64) {
     let mut killed = 0;
     while killed < kills {
@@ -243,7 +243,7 @@ async fn kill_again_and_again(lab: &mut Lab, shared: &Shared, random: &mut Small
         for voter in &down {
             lab.kill_voter(*voter);
             killed += 1;
-            // Not to wait for anything: how long a voter is down is part of the attack.
+            // This waits for no condition: the downtime is part of the fault.
             sleep(Duration::from_millis(random.gen_range(0..250))).await;
         }
         for voter in &down {

@@ -50,7 +50,7 @@ fn processes_of(dir: &str) -> usize {
         .count()
 }
 
-/// An operator changes her mind as soon as she sees the first line.
+/// An operator interrupts the command at its first line of output.
 #[test]
 fn an_interrupt_at_the_first_line_leaves_no_directory_behind() {
     for _ in 0..3 {

@@ -6,7 +6,7 @@ use leaseward::{AgentConfig, Cluster};
 use leaseward_tests::binary;
 use leaseward_tests::site::Site;
 
-/// Starts a server that notes each of its starts, and waits until it runs on the first candidate.
+/// Starts a server that records each of its starts, and waits until it runs on the first candidate.
 async fn start_server(site: &Site, candidates: &[&str]) {
     let script = format!("echo $LEASEWARD_MACHINE >>{}; exec sleep 999", site.path("starts").display());
     let spec = format!("command = ['sh', '-c', '{script}']\ncandidates = {candidates:?}\n");

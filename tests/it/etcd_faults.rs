@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use crate::backends::on_both_backends;
 use crate::memory::Memory;
 
-/// Ranges of 4 MiB whose responses nobody reads.
+/// Ranges of 4 MiB whose responses are never read.
 const UNREAD: usize = 300;
 
 /// A voter's anonymous memory, in MiB. Without limits, the unread ranges alone would take 1,200.

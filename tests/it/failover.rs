@@ -79,7 +79,7 @@ async fn an_agent_that_is_started_again_in_the_middle_of_a_reload_adopts_its_ser
     assert_eq!(story.stamps.exclusive().len(), 1, "it was started again");
 }
 
-/// With it went every trace of what runs: who finds nothing there must not say that nothing is.
+/// The run directory held every trace of the running servers. An agent that finds it empty must not report them dead.
 #[tokio::test]
 async fn an_agent_whose_run_directory_was_wiped_vouches_for_nothing() {
     let Some(mut story) = Story::start(&["--ignore-term"], "").await else { return };

@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::story::{GRACE_AND_START, NAME, Story, TTL, after};
 
 impl Story {
-    /// Writes a hook that says where it runs and for which copy, and then runs `then`.
+    /// Writes a hook that records its machine and the instance that it prepares for, and then runs `then`.
     fn hook(&self, then: &str) -> PathBuf {
         let (hook, said) = (self.path("prepare.sh"), self.said());
         let words = "$LEASEWARD_MACHINE $LEASEWARD_TOKEN $LEASEWARD_OPERATION_ID $1";
@@ -28,7 +28,7 @@ impl Story {
         self.path("prepared")
     }
 
-    /// Returns what the hook has said, once it has said something.
+    /// Waits for the hook's record, and returns it.
     async fn hears_the_hook(&self) -> String {
         let said = async |_: &Lab| fs::read_to_string(self.said()).ok().filter(|said| said.ends_with('\n'));
         self.lab.until_some("another machine makes ready", said).await

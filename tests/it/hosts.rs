@@ -29,25 +29,25 @@ const NAME: &str = "pay";
 /// Where it listens.
 const PORT: u16 = 7000;
 
-/// After a death: what has to run out, the grace of a root's fence, and something has to start.
+/// The failover time after a host dies: the TTL, the grace period of a root fence, and the startup.
 const BACK_WITHIN: Duration = Duration::from_millis(TTL.as_millis() as u64 + 100 + 2_000);
 
-/// Less than a move takes, which is a time to live at least, and more than a slow moment of the client itself.
+/// Less than a move, which takes at least a TTL, and more than a brief stall of the client itself.
 const NO_GAP: Duration = Duration::from_secs(2);
 
-/// The kernel takes an address whose time is over away within a second and a little.
+/// The kernel removes an expired address within slightly more than a second.
 const ADDRESS_GONE_WITHIN: Duration = Duration::from_millis(1_200);
 
-/// What a client has to notice, it notices within this.
+/// The time within which a client must notice a change.
 const NOTICED_WITHIN: Duration = Duration::from_secs(3);
 
-/// An agent looks every three seconds who is connected, and tells the cluster.
+/// An agent scans its connections every three seconds, and reports them to the cluster.
 const CLIENTS_KNOWN_AFTER: Duration = Duration::from_secs(4);
 
-/// For so long a cable comes and goes.
+/// How long a link keeps flapping.
 const FLAPS_FOR: Duration = Duration::from_secs(6);
 
-/// So many answers make a client that works.
+/// A client counts as working after this many responses.
 const STEADY: usize = 20;
 
 /// Hosts with a server that greets, and clients of both its addresses.
@@ -100,14 +100,14 @@ impl Floating {
         file.to_str().expect("text").to_owned()
     }
 
-    /// Returns an answer under a token greater than this, once each client has one.
+    /// Returns a response under a token greater than this one, once each client has one.
     async fn answered_after(&self, token: u64) -> Answer {
         let all = async |_: &Hosts| self.probes.iter().map(|probe| probe.after(token)).collect::<Option<Vec<_>>>();
         let answers = self.hosts.until_some("it answers under a new token, at each address", all).await;
         answers[0].clone()
     }
 
-    /// Waits until each client was answered after this time.
+    /// Waits until each client has had a response after this time.
     async fn answered_since(&self, at: u64) {
         let all = async |_: &Hosts| self.probes.iter().all(|probe| probe.newest(at).is_some());
         self.hosts.until("it answers, at each address", all).await;
@@ -125,7 +125,7 @@ impl Floating {
         }
     }
 
-    /// Starts to look who has the addresses, which may move to the second host only.
+    /// Starts to watch which hosts have the addresses, which may move only to the second host.
     fn watch(&self) -> [Watch; 2] {
         let [old, new, _] = HOSTS;
         [self.hosts.floating(), self.hosts.floating_v6()].map(|ip| self.hosts.network().watch(&[new, old], ip))
@@ -138,7 +138,7 @@ impl Floating {
         }
     }
 
-    /// Returns a connection of a client who then says nothing.
+    /// Returns the connection of a client that then stays idle.
     fn idle_client(&self) -> TcpStream {
         let to = SocketAddr::new(self.hosts.floating(), PORT);
         let stream = self.hosts.network().within(CLIENT, || TcpStream::connect_timeout(&to, PATIENCE));
@@ -148,7 +148,7 @@ impl Floating {
     }
 }
 
-/// Each address was here and there, and never on both.
+/// Checks that each address was on both hosts in turn, and never on both at once.
 #[track_caller]
 fn one_owner_at_a_time(watches: [Watch; 2]) {
     for watch in watches {
@@ -158,14 +158,14 @@ fn one_owner_at_a_time(watches: [Watch; 2]) {
     }
 }
 
-/// A host loses its power: its addresses answer elsewhere.
+/// A host loses power, and its addresses move.
 #[tokio::test]
 async fn a_host_without_power() {
     let Some(mut story) = Floating::start(&[]).await else { return };
     let old = story.token();
     let (mut talker, mut idler) = (story.idle_client(), story.idle_client());
     let connected = boot_ns();
-    // The harder case: whoever decides dies too.
+    // The harder case: the leader dies too.
     story.hosts.lead(0).await;
     story.answered_since(connected + CLIENTS_KNOWN_AFTER.as_nanos() as u64).await;
     let off = boot_ns();
@@ -176,8 +176,8 @@ async fn a_host_without_power() {
     story.only_on(1);
     assert_eq!(story.stamps.exclusive().len(), 2);
 
-    // Who waits for the dead host's server is woken, and told by the new owner that he is not known; and so is who
-    // goes on talking.
+    // A client that waits for the dead host's server is woken, and reset by the new owner. So is a client that keeps
+    // sending.
     idler.set_read_timeout(Some(NOTICED_WITHIN)).expect("a timeout");
     let woken = idler.read(&mut [0]).expect_err("nobody says anything more");
     assert_eq!(woken.kind(), ErrorKind::ConnectionReset, "an idle client was not woken");
@@ -186,10 +186,10 @@ async fn a_host_without_power() {
     assert_eq!(told.expect_err("it is not known").kind(), ErrorKind::ConnectionReset);
 }
 
-/// A host is only cut off: it gives up by itself what it can no longer have, in time, and takes nothing back.
+/// A partitioned host gives up its server and addresses in time, and does not take them back.
 ///
-/// Its agent lives, so each thing has two who end it: agent and kernel. This holds with either of them alone, and breaks
-/// where the host believes for too long in what it has. [`a_host_without_its_agent`] has the kernel only.
+/// Its agent is alive, so both the agent and the kernel end them. The test passes with either alone, and fails if the
+/// host considers its lease valid for too long. [`a_host_without_its_agent`] covers the kernel alone.
 #[tokio::test]
 async fn a_host_without_its_cable() {
     let Some(mut story) = Floating::start(&["--ignore-term"]).await else { return };
@@ -220,13 +220,13 @@ async fn a_host_without_its_cable() {
     story.check_gaps("plugged in again", healed, NO_GAP);
 }
 
-/// A cable comes and goes, each time for less than a lease lives. The kernel takes longer to use it again, so its host is lost now and then.
+/// A link flaps, each time for less than a TTL. The kernel takes longer to use it again, so its host is sometimes lost.
 #[tokio::test]
 async fn a_host_whose_cable_comes_and_goes() {
     let Some(mut story) = Floating::start(&["--ignore-term"]).await else { return };
     // After a third loss it would come back as cordoned, not as connected.
     story.hosts.must(&["policy", "set", "quarantine_losses=0"]);
-    // It votes, and does not lead: whoever comes back with a newer term would depose the leader.
+    // The host votes but does not lead, because a node that returns with a newer term would depose the leader.
     story.hosts.lead(2).await;
     let term = |hosts: &Hosts| hosts.cluster().map(|cluster| cluster["term"].clone());
     let before = term(&story.hosts);
@@ -249,7 +249,7 @@ async fn a_host_whose_cable_comes_and_goes() {
     assert_eq!(story.stamps.exclusive().len(), lives.len(), "it goes on moving");
 }
 
-/// Nothing on a host executes while its time goes on, as in a suspend. It wakes up and takes nothing back.
+/// Nothing on a host executes while its clock keeps running, as in a suspend. It wakes up and takes nothing back.
 #[tokio::test]
 async fn a_host_that_sleeps() {
     let Some(story) = Floating::start(&["--ignore-term"]).await else { return };
@@ -270,7 +270,7 @@ async fn a_host_that_sleeps() {
     assert!(lives[0].last < woke, "it executed after it woke up");
 }
 
-/// An operator moves it; who was connected notices.
+/// An operator moves the server, and connected clients notice.
 #[tokio::test]
 async fn a_planned_move() {
     let Some(story) = Floating::start(&[]).await else { return };
@@ -338,7 +338,7 @@ async fn a_host_without_its_agent() {
     story.only_on(1);
 }
 
-/// Somebody has the address already: the server is not started, and the holder is named.
+/// Another host already has the address: the server is not started, and that host is named.
 #[tokio::test]
 async fn a_stranger_with_the_address() {
     let Some(mut story) = Floating::hosts().await else { return };

@@ -53,7 +53,7 @@ async fn a_lease_is_held_by_one_until_it_is_given_back(base: Plan) {
     let second = request(&lab, "second").try_acquire().await.expect("an answer").expect("it is free at once");
     assert!(second.token() > token, "a token is never given twice");
 
-    // Somebody takes it away: whoever works under it hears of it.
+    // An operator revokes the lease, and its holder notices.
     let revoked = lab.cli(&["lease", "revoke", NAME, "--yes"]);
     assert!(revoked.status.success(), "{}", String::from_utf8_lossy(&revoked.stderr));
     let lost = within("it is told", second.hold(std::future::pending::<()>())).await.expect_err("it is lost");
@@ -124,7 +124,7 @@ async fn a_lease_outlives_its_leader(base: Plan) {
         let killed = Instant::now();
         let standing = lease.standing();
         let before = standing.borrow().renewals;
-        // Answered renewals after the old leader's death: at least its first was sent to a new one.
+        // Renewals that were acknowledged after the old leader's death: at least the first was sent to a new one.
         let look = async |_: &Lab| {
             lease.check().expect("a change of leaders loses no lease");
             let renewed = standing.borrow().renewals >= before + 3;

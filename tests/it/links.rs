@@ -30,7 +30,7 @@ async fn open_session(node: &Replica, ttl_ms: u64) -> SessionId {
     }
 }
 
-/// For stories in which nobody is to campaign: a slow moment of the machine is no reason to.
+/// For tests in which no node should campaign, not even during a brief stall of the machine.
 fn unhurried() -> Timing {
     Timing { election_min: Duration::from_millis(900), election_max: Duration::from_secs(1), ..Timing::fast() }
 }
@@ -113,7 +113,7 @@ async fn a_snapshot_that_is_interrupted_goes_on_from_where_it_was() {
 
     let sent = relay(&nodes) - before;
     println!("a snapshot of {size} bytes, cut twice: {sent} bytes were sent");
-    // At each cut a piece may be lost on its way, and the connection had room for another one.
+    // Each cut may lose one chunk in flight, and another in the connection's buffers.
     let most = size + 2 * SNAPSHOT_PIECE_BYTES as u64 + (64 << 10);
     assert!(sent >= size && sent <= most, "{sent} bytes were sent for {size}");
     let state = nodes.node(behind).read().await.expect("readable").state;
@@ -125,17 +125,17 @@ async fn a_snapshot_that_is_interrupted_goes_on_from_where_it_was() {
     fs::remove_dir_all(nodes.settings(behind).data.join("state")).expect("it can always be made anew");
     nodes.start_node(behind).await;
     eventually("it has everything from its own disk", async || nodes.node(behind).status().applied_index >= last).await;
-    // Only that the sender lives.
+    // Only pings were sent.
     let again = relay(&nodes) - before - sent;
     assert!(again < SNAPSHOT_PIECE_BYTES as u64 / 4, "{again} bytes were sent again");
 }
 
-/// Returns the size of a word that only says that somebody lives.
+/// Returns the size of a ping.
 fn word_bytes() -> u64 {
     frame::bytes(frame::message(Purpose::Control), &(0_u64, RpcRequest::Ping)).expect("it fits").len() as u64
 }
 
-/// One follower and the leader do not hear each other, or only one hears the other; the third one hears both.
+/// One follower and the leader cannot reach each other, in one direction or both. The third node reaches both.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_cut_link_deposes_nobody() {
     let timing = unhurried();
@@ -156,8 +156,8 @@ async fn one_cut_link_deposes_nobody() {
         let before = nodes.relays[third].asked(nodes.who(lonely), Purpose::Control);
         nodes.link(leader, lonely, from_leader);
         nodes.link(lonely, leader, to_leader);
-        // Work goes on for two election timeouts. First reads only: the lonely one's log is as good as any, so only
-        // its peers' knowledge of a living leader speaks against it.
+        // Work continues for two election timeouts. Reads come first: the isolated follower's log is then up to date,
+        // so only its peers' contact with the leader keeps it from being elected.
         let (began, mut reads) = (Instant::now(), 0);
         while began.elapsed() < 2 * timing.election_max {
             let read = timeout(timing.election_min, nodes.node(leader).read()).await.expect("without a pause");
@@ -170,7 +170,7 @@ async fn one_cut_link_deposes_nobody() {
         let committed = timeout(timing.election_min, write).await.expect("without a pause");
         assert!(matches!(committed.expect("committed").reply, Reply::Granted { .. }));
         let asked = nodes.relays[third].asked(nodes.who(lonely), Purpose::Control) - before;
-        // It also says that it lives.
+        // It also sends pings.
         let words = 1 + began.elapsed().as_millis() / SPEAK_EACH.as_millis();
         let asked = asked.saturating_sub(word_bytes() * words as u64);
         println!("{what}: {reads} reads, {asked} bytes of questions to the third one");
@@ -250,7 +250,7 @@ async fn a_leader_that_is_cut_off_grants_nothing_while_the_others_go_on() {
     }
 }
 
-/// A leader that hears nobody is asked for one change, and whoever leads the others for another one.
+/// An isolated leader gets one change, and the leader of the other nodes gets another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn of_two_changes_of_members_on_both_sides_of_a_cut_one_is_made() {
     let nodes = Nodes::start().await;
@@ -289,7 +289,7 @@ async fn of_two_changes_of_members_on_both_sides_of_a_cut_one_is_made() {
     open_session(nodes.node(leader), 60_000).await;
 }
 
-/// Rule R4: its voters remember when they heard the old leader last, so a long election costs nobody anything.
+/// Rule R4: the voters record their last acknowledgement to the old leader, so a long election ends no session early.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whoever_dies_with_the_leader_is_ended_no_later_than_if_it_had_lived() {
     const TTL: Duration = Duration::from_secs(3);
@@ -316,7 +316,7 @@ async fn whoever_dies_with_the_leader_is_ended_no_later_than_if_it_had_lived() {
     assert!(ended < TTL + elected / 2, "it ended {ended:?} after its last renewal, counted from the election");
 }
 
-/// Rule R4: the old leader's own yes may be the only one that the new leader's voters know of.
+/// Rule R4: the old leader's own acknowledgement may be the only one that the new leader's voters know of.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_old_leader_that_votes_for_the_new_one_says_what_it_answered_itself() {
     const TTL: Duration = Duration::from_secs(3);
@@ -327,7 +327,7 @@ async fn an_old_leader_that_votes_for_the_new_one_says_what_it_answered_itself()
     let last = nodes.node(old).status().last_index;
     eventually("everybody has it", async || (0..3).all(|i| nodes.node(i).status().applied_index >= last)).await;
     let opened = Instant::now();
-    // Time in which nobody says anything.
+    // A period without any renewal.
     tokio::time::sleep(TTL * 4 / 10).await;
     nodes.link(old, new, Link::Broken);
     let sent = Instant::now();
@@ -351,7 +351,7 @@ async fn an_old_leader_that_votes_for_the_new_one_says_what_it_answered_itself()
 }
 
 impl Nodes {
-    /// Has the machine of a node lose power: nobody is told that its connections are over.
+    /// Simulates a power loss of a node's machine: its connections are not closed.
     async fn cut_power(&mut self, i: usize) {
         for other in (0..3).filter(|other| *other != i) {
             self.relays[other].cut_power(self.who(i));
@@ -360,7 +360,7 @@ impl Nodes {
         self.stop_node(i).await;
     }
 
-    /// Waits until a node takes part. Returns how long that took.
+    /// Waits until a node is in service. Returns how long that took.
     async fn takes_part(&self, i: usize) -> Duration {
         let began = Instant::now();
         let node = self.node(i);
@@ -384,7 +384,7 @@ async fn quarantined(node: &Replica) -> String {
     }
 }
 
-/// Its peers still have its open connections, and hear nothing on them.
+/// Its peers still have its old connections open, and receive nothing on them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_voter_that_lost_power_takes_part_again_each_time() {
     let mut nodes = Nodes::start().await;
@@ -405,7 +405,7 @@ async fn a_voter_that_lost_power_takes_part_again_each_time() {
     }
 }
 
-/// The first one has nothing to ask anybody: only that it says so tells it from one whose machine lost power.
+/// The original has no requests to send. Only its pings distinguish it from a node whose machine lost power.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_beside_its_original_is_recognised_and_the_original_goes_on() {
     let mut nodes = Nodes::start().await;
@@ -419,7 +419,7 @@ async fn a_copy_beside_its_original_is_recognised_and_the_original_goes_on() {
     let last = nodes.node(leader).status().last_index;
     eventually("it follows", async || nodes.node(victim).status().applied_index >= last).await;
 
-    // The third one has no connection of it: there the copy comes first.
+    // The third node has no connection from the original, so it sees the copy first.
     let third = (leader + 2) % 3;
     nodes.link(victim, third, Link::Broken);
     eventually("it is gone there", async || nodes.relays[third].open(nodes.who(victim)) == 0).await;
@@ -434,7 +434,7 @@ async fn a_copy_beside_its_original_is_recognised_and_the_original_goes_on() {
     };
     println!("refused: {why}");
     assert!(why.contains("another process is already running as node"), "{why}");
-    // Nobody waits for it.
+    // Requests to it fail at once.
     let told = Instant::now();
     let code = |error: NotCommitted| error.to_string().contains("LW0603");
     assert!(copy.read().await.is_err_and(code));
@@ -449,7 +449,7 @@ async fn a_copy_beside_its_original_is_recognised_and_the_original_goes_on() {
     copy.stop().await;
 }
 
-/// Whoever asked for it hangs up while the next leader cannot be reached.
+/// The requester disconnects while the next leader is unreachable.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_handover_that_nobody_waits_for_does_not_silence_the_leader() {
     let nodes = Nodes::timed(unhurried()).await;
@@ -473,7 +473,7 @@ async fn a_handover_that_nobody_waits_for_does_not_silence_the_leader() {
     .await;
 }
 
-/// What it proposed last is in nobody's log, and its core never answers for it: the log of the others begins later.
+/// Its last proposal is in no other log, and its core never responds to it, because the others' logs begin later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_comes_back_by_a_snapshot_can_commit_when_it_leads_again() {
     let nodes = Nodes::start().await;
@@ -509,7 +509,7 @@ async fn a_leader_that_comes_back_by_a_snapshot_can_commit_when_it_leads_again()
     others.for_each(|other| nodes.both(old, other, Link::Open));
     let newest = nodes.node(new).status().last_index;
     eventually("the old one has everything", async || nodes.node(old).status().applied_index >= newest).await;
-    // Of the log nothing passes there; how many servers the snapshot has is a matter of chance.
+    // Log entries do not use the bulk connection. The number of servers in the snapshot varies.
     let passed = nodes.relays[old].asked_in_bulk() - before;
     assert!(passed > 100_000, "it came by its log, so this shows nothing: {passed} bytes");
     for outcome in alone {

@@ -45,7 +45,8 @@ fn written(hosts: &Hosts) -> Option<u64> {
     hosts.get("/v1/policy")?["poison_after"].as_u64()
 }
 
-/// A voter that acknowledged, lost it, and votes could elect somebody who never had it. Two of three have it still: nothing may be lost.
+/// A voter that lost acknowledged writes could elect a node that never had them. Two of three still have them, so none
+/// may be lost.
 async fn loses_what_it_acknowledged(leads: bool) {
     let Some(mut hosts) = hosts(Setup { disk_bytes: Some(DISK_BYTES), ..Setup::default() }).await else { return };
     let was_leader = hosts.until_some("somebody leads", async |hosts| leader(hosts)).await;
@@ -60,7 +61,7 @@ async fn loses_what_it_acknowledged(leads: bool) {
         nodes.iter().map(|node| node["lag"].as_u64()).sum::<Option<u64>>()
     };
     hosts.until("all have it", async |hosts| lag(hosts) == Some(0)).await;
-    // A confirmation round carries to everybody what the leader knows of everybody.
+    // A confirmation round distributes the acknowledged indexes to all voters.
     assert_eq!(written(&hosts), Some(LOST));
     hosts.power_off_and_forget(host);
     hosts.until("the others go on", async |hosts| up(hosts) == Some(2)).await;
@@ -73,11 +74,12 @@ async fn loses_what_it_acknowledged(leads: bool) {
     hosts.power_off(host);
     hosts.replace(host);
     if !leads {
-        // What was moved away stays away, and what it had begun to join as is no ruin.
+        // The data that was moved aside stays there, and the interrupted join leaves a usable directory.
         hosts.power_cut(host, 1);
         hosts.power_on(host);
     }
-    // Before the others have let its former self go: that had its address, and its own answer is no other process.
+    // It rejoins before the others have removed its former ID. That had the same address, so it must not mistake its
+    // own response for another process.
     let follows = |hosts: &Hosts| Some(hosts.ask(host, "/v1/cluster")?.body["leader"].is_string());
     hosts.until("it has joined", async |hosts| follows(hosts) == Some(true)).await;
     hosts.kill_agent(host);
@@ -97,8 +99,8 @@ async fn a_leader_whose_disk_lost_what_it_acknowledged_is_recognised_and_replace
     loses_what_it_acknowledged(true).await;
 }
 
-/// Machines are of different ages, and each boot begins a clock anew: what one of them counts by means nothing to another one, and
-/// nothing to itself after a boot.
+/// Machines have different uptimes, and each boot restarts the clock. One machine's readings mean nothing to another,
+/// or to itself after a reboot.
 #[tokio::test]
 async fn machines_of_different_ages_agree_on_whose_time_is_over() {
     let Some(mut hosts) = hosts(Setup { boot_clocks: vec![20, 9_000_000, 4_000], ..Setup::default() }).await else {
@@ -159,7 +161,7 @@ async fn a_step_of_the_wall_clock_stops_no_server() {
     let Some(mut hosts) = Hosts::set_up(setup).await else { return };
     let stamps = Stamps::at(&hosts.dir().join("stamps"));
     let (victim, told) = (victim(), hosts.dir().join("told"));
-    // A server that stamps, and says what time it is.
+    // A server that writes timestamps, and records the wall clock.
     let script = "while :; do date +%s > $1.new; mv $1.new $1; sleep 0.05; done & exec $2 stamp $3 --ignore-term";
     let words = [told.as_path(), &victim, stamps.path()].map(|path| path.to_str().expect("text"));
     let command = [&["sh", "-c", script, "sh"][..], &words].concat();
@@ -229,7 +231,7 @@ async fn a_step_of_the_wall_clock_stops_no_server() {
     assert_eq!(lives.len(), 1, "the server was interrupted: {lives:?}");
 }
 
-/// Voters that are far from each other agree, only later; and the harness tells the truth about how far.
+/// Distant voters agree, only later. This also checks the latency that the harness injects.
 #[tokio::test]
 async fn voters_far_from_each_other_agree_and_nothing_is_lost_on_the_way() {
     let timing = Timing { profile: "wan", ttl: "6s".to_owned() };
@@ -254,7 +256,7 @@ async fn voters_far_from_each_other_agree_and_nothing_is_lost_on_the_way() {
     let began = Instant::now();
     hosts.must(&["policy", "set", "poison_after=7"]);
     let write = began.elapsed();
-    // A question and its answer to the client, and one to a voter and back, over two cables each way.
+    // A round trip to the client and one to a voter, each over two links in each direction.
     assert!(write >= 2 * least + 4 * least, "{write:?}");
     assert_eq!(written(&hosts), Some(7));
     // More than a frame, and more than a queue's worth of small ones: the tree's bytes come out as they went in.

@@ -35,33 +35,33 @@ const LEASES: u64 = (PROGRAMS * SESSIONS_EACH * LEASES_EACH) as u64;
 /// Short enough that renewals are a load, long enough that a busy machine is never late.
 const TTL: Duration = Duration::from_secs(20);
 
-/// Forty seconds are usual where nothing else goes on.
+/// Forty seconds is usual on an otherwise idle machine.
 const GRANTED_WITHIN: Duration = Duration::from_secs(240);
 
-/// The herd: fewer sessions, and shorter ones, so that whoever is forgotten is soon ended.
+/// The herd has fewer and shorter sessions, so that one which is not renewed soon expires.
 const HERD_EACH: usize = 25;
 const HERD_TTL: Duration = Duration::from_secs(6);
 
-/// Readers of the stream of events who listen, to few of them.
+/// Watchers that read their event stream, and subscribe to few events.
 const WATCHERS: usize = 300;
 
-/// Clients who ask for all events, and as many who ask for long lists; they never read an answer.
+/// Clients that request all events, and as many that request long lists. They never read a response.
 const DEAF: usize = 60;
 
-/// A kernel keeps so much for those who do not listen, in bytes: little, so that what they are not told stays with the voter.
+/// The receive buffer of those clients, in bytes. It is small, so that the unread data stays with the voter.
 const DEAF_BUFFER: u32 = 4_096;
 
-/// Anonymous memory of a voter, in mebibytes. 95 to 120 is usual; 320 if streams are made for those who do not listen, and
-/// if the store writes all of half a second at once (less than that if the machine is busy: half a second is less).
+/// The limit on a voter's anonymous memory, in MiB. 95 to 120 is usual. It reaches 320 if streams are buffered for
+/// clients that do not read, and if the store writes half a second of changes at once (less on a busy machine).
 const MEMORY_MAX: u64 = 160;
 
 struct Tally {
     stop: AtomicBool,
     granted: AtomicU64,
     over: AtomicU64,
-    /// Answered questions for renewal, by program.
+    /// Acknowledged renewal requests, by program.
     renewals: [AtomicU64; PROGRAMS],
-    /// Watchers who know from where on they are told.
+    /// Watchers that have received their starting revision.
     listening: AtomicU64,
     /// Watchers that have received all of their events, or a notice that they missed some.
     told: AtomicU64,
@@ -110,7 +110,7 @@ async fn a_voter_with_much_to_do_and_clients_who_never_listen_has_a_bound() {
     for number in 0..PROGRAMS {
         programs.spawn(Program { client: lab.client(), number, tally: Arc::clone(&tally) }.run(SESSIONS_EACH, TTL));
     }
-    // How fast it goes is nobody's promise here.
+    // This test does not check the rate.
     while tally.granted.load(Ordering::Relaxed) < LEASES {
         assert!(began.elapsed() < GRANTED_WITHIN, "{} are granted", tally.granted.load(Ordering::Relaxed));
         sleep(Duration::from_millis(20)).await;
@@ -118,8 +118,8 @@ async fn a_voter_with_much_to_do_and_clients_who_never_listen_has_a_bound() {
     println!("{LEASES} leases granted after {:?}", began.elapsed());
     memory.holds();
 
-    // No client misses an event without notice. The ledger holds only seconds of this load, so a watcher that reads can
-    // fall behind too.
+    // No client misses an event without notice. The event history holds only seconds of this load, so a watcher that
+    // reads can fall behind too.
     let told = async || tally.told.load(Ordering::Relaxed) == WATCHERS as u64;
     eventually("watchers are told", told).await;
     for (number, deaf) in late.into_iter().enumerate() {
@@ -156,7 +156,7 @@ async fn all_voters_are_started_again_everybody_comes_at_once_and_nobody_is_ende
     let all = async || renewals().iter().zip(&before).all(|(now, before)| now > before);
     eventually("everybody has renewed again", all).await;
     println!("{} sessions renewed again {:?} after all voters were killed", PROGRAMS * HERD_EACH, killed.elapsed());
-    // Whoever was not heard by the new leader is ended by then.
+    // Any session that the new leader did not renew has expired by then.
     sleep_until(killed + 2 * HERD_TTL).await;
     tally.stop.store(true, Ordering::Relaxed);
     while let Some(ended) = programs.join_next().await {
@@ -165,7 +165,7 @@ async fn all_voters_are_started_again_everybody_comes_at_once_and_nobody_is_ende
     assert_eq!(tally.over.load(Ordering::Relaxed), 0, "a session that was renewed ended");
 }
 
-/// Looks at what processes have in memory of their own, until it is dropped.
+/// Samples the anonymous memory of processes, until it is dropped.
 pub(crate) struct Memory {
     /// The bound, in mebibytes.
     max: u64,
@@ -196,7 +196,7 @@ impl Memory {
     }
 }
 
-/// Returns what a process has in memory of its own, in mebibytes; nothing of one that is gone.
+/// Returns a process's anonymous memory in MiB, or 0 if it has exited.
 fn anonymous(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap_or_default();
@@ -297,7 +297,7 @@ async fn watch(http: reqwest::Client, url: String, tally: Arc<Tally>) {
     }
 }
 
-/// A client who asks and does not listen.
+/// A client that sends requests and reads no responses.
 struct Deaf(TcpStream);
 
 impl Deaf {
@@ -305,12 +305,12 @@ impl Deaf {
         let socket = TcpSocket::new_v4().expect("a socket");
         socket.set_recv_buffer_size(DEAF_BUFFER).expect("a small buffer");
         let mut stream = socket.connect(api).await.expect("it is heard");
-        // Who does not listen is not heard for long, either.
+        // The node soon stops reading from such a client, too.
         timeout(Duration::from_millis(200), stream.write_all(question.as_bytes())).await.ok();
         Self(stream)
     }
 
-    /// Listens again: what was on its way, then the word of what is gone, then from where on it is told.
+    /// Resumes reading: first the buffered events, then the compaction notice, then the new starting revision.
     async fn hears_what_it_missed(self) {
         let mut lines = BufReader::new(self.0).lines();
         let mut gone = false;

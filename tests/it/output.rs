@@ -48,7 +48,7 @@ async fn what_a_server_printed_is_asked_of_any_node() {
     let (nothing, why) = said(&logs(&story.lab, 0, &["--machine", "m9"]));
     assert!(nothing.is_empty() && why.contains("LW0404") && why.contains("machine/m9"), "{why}");
 
-    // Whatever node its agent spoke with is gone: it speaks with another one.
+    // The node that its agent used is gone, so the agent uses another.
     let dead = story.lab.preferred_voters(1)[0];
     story.lab.kill_voter(dead);
     story.lab.leader().await;
@@ -56,7 +56,7 @@ async fn what_a_server_printed_is_asked_of_any_node() {
     assert_eq!(said(&logs(&story.lab, asked, &["--lines", "1"])).0, "line 4 of m2\n");
     story.lab.start_voter(dead);
 
-    // The machine dies. At first nobody knows; then everybody does.
+    // The machine dies. The cluster notices only after a while.
     story.lab.kill_machine(1);
     let refusal = logs(&story.lab, asked, &["--machine", "m2"]);
     let (nothing, why) = said(&refusal);
@@ -69,7 +69,7 @@ async fn what_a_server_printed_is_asked_of_any_node() {
     assert!(nothing.is_empty() && why.contains("LW0346") && why.contains("not connected"), "{why}");
     assert_eq!(said(&logs(&story.lab, asked, &["--lines", "1"])).0, "line 4 of m3\n");
 
-    // It is stopped, and what it printed stays.
+    // The server is stopped, and its logs remain.
     assert_eq!(story.operate(&["server", "stop", "talker"]), 0);
     assert_eq!(said(&logs(&story.lab, asked, &["--lines", "1"])).0, "line 4 of m3\n");
     story.lab.start_machine(1);

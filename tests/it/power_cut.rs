@@ -35,7 +35,7 @@ const PROGRESS: usize = 200;
 /// Clients that write at the same time, so that entries carry several commands.
 const WRITERS: u64 = 8;
 
-/// Longer than the test: nobody renews.
+/// Longer than the test, because nothing renews the sessions.
 const TTL_MS: u64 = 6 * 60 * 60 * 1000;
 
 /// Bytes of the device: the log's segments, and the space that they leave.
@@ -90,7 +90,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Whatever the story ended with. The loop device goes with the mount.
+        // However the test ended. The loop device goes with the mount.
         Program::new("umount").arg("-l").arg(&self.at).output().ok();
     }
 }
@@ -114,7 +114,7 @@ impl Acknowledged {
     }
 }
 
-/// Takes one lease after another, and notes which were granted.
+/// Acquires one lease after another, and records which were granted.
 async fn writer(client: Client, who: u64, noted: Acknowledged) {
     let open = Command::OpenSession { name: "power".into(), ttl_ms: TTL_MS };
     let session = loop {
@@ -143,7 +143,7 @@ async fn writer(client: Client, who: u64, noted: Acknowledged) {
                 }
                 other => panic!("a strange answer: {other:?}"),
             },
-            // Told by nobody: it may have happened.
+            // The outcome is unknown: it may have been granted.
             Err(Error::Unknown | Error::Unavailable(_)) => {}
             Err(error) => panic!("nobody should say no: {error}"),
         }
@@ -154,7 +154,7 @@ async fn writer(client: Client, who: u64, noted: Acknowledged) {
 fn publish(lab: &Lab, versions: &mut BTreeMap<u64, String>) {
     let dir = lab.dir().join("published");
     fs::create_dir_all(&dir).expect("a directory");
-    // More than fits a log entry, and not the same twice: its content travels beside the log.
+    // Larger than a log entry, and different each time, so its content travels out of band.
     let mut random = SmallRng::seed_from_u64(versions.len() as u64);
     let text: String = (0..400_000).map(|_| char::from(random.gen_range(b' '..b'~'))).collect();
     fs::write(dir.join("file"), &text).expect("written");
@@ -188,7 +188,7 @@ async fn a_power_cut_loses_no_acknowledged_write() {
     let (cuts, seed) = (number("LEASEWARD_POWER_CUTS", CUTS), number("LEASEWARD_SEED", 4_711));
     println!("power cuts: seed {seed}, {cuts} cuts; LEASEWARD_POWER_CUTS=50 for the slow run");
     let mut random = SmallRng::seed_from_u64(seed);
-    // In memory where that is: the copy must be quick.
+    // In memory if possible, because the copy must be quick.
     let shm = Path::new("/dev/shm");
     let dir = if shm.is_dir() { tempfile::tempdir_in(shm) } else { tempfile::tempdir() }.expect("a directory");
     let mut disk = Disk::new(dir.path());
@@ -201,7 +201,7 @@ async fn a_power_cut_loses_no_acknowledged_write() {
         publish(&lab, &mut versions);
         let before = noted.count();
         eventually("enough is acknowledged", || std::future::ready(noted.count() >= before + PROGRESS)).await;
-        // Not to wait for anything: when the power fails is the attack.
+        // This waits for no condition: the time of the power failure is part of the fault.
         sleep(Duration::from_micros(random.gen_range(0..300_000))).await;
         let acknowledged = noted.now();
         lab.signal_voter(0, Signal::STOP);

@@ -85,10 +85,10 @@ async fn followed(lab: &Lab) -> leaseward::Result<ConfigWatch<Limits>> {
     within("it is followed or not", cluster.config("app", "limits.toml")).await
 }
 
-/// What arrived: the version, what it says, and when.
+/// A received version: its number, its value and the time.
 type Arrived = (u64, u32, Instant);
 
-/// A program as the manual has it. Ends when nobody wants to know any more what arrives.
+/// The program from the manual. It ends when the receiver of its updates is dropped.
 fn program(mut limits: ConfigWatch<Limits>) -> (mpsc::UnboundedReceiver<Arrived>, JoinHandle<leaseward::Result<()>>) {
     let (tell, arrived) = mpsc::unbounded_channel();
     let task = tokio::spawn(async move {
@@ -126,7 +126,7 @@ async fn a_program_takes_each_version_that_makes_sense_and_the_monitor_says_so()
     assert!(after < Duration::from_secs(2), "a waiting program is told at once, not when it asks again: {after:?}");
     lab.until("it is applied", shown, green(2)).await;
 
-    // What does not parse is nothing to the program, and red to everybody else.
+    // The program ignores a version that does not parse, and the monitor shows it as rejected.
     assert_eq!(published(&lab, "# a typo\nmax = \"many\"\n", "hello"), 3);
     let why = "invalid type: string \"many\", expected u32 at line 2 column 7";
     lab.until("it is refused", shown, red(2, 3, why)).await;
@@ -134,7 +134,7 @@ async fn a_program_takes_each_version_that_makes_sense_and_the_monitor_says_so()
     assert!(table.contains("PROGRAM") && table.contains(&format!("v3: {why}")), "{table}");
     works(&lab, &["wait", "config/app=synced", "--timeout", "30s"]);
 
-    // The leader dies. Nobody has to tell the program.
+    // The leader dies, and the program continues by itself.
     let leader = lab.leader().await;
     lab.kill_voter(leader);
     lab.leader().await;
@@ -144,12 +144,12 @@ async fn a_program_takes_each_version_that_makes_sense_and_the_monitor_says_so()
     lab.until("it is applied under the new leader", shown, green(4)).await;
     lab.start_voter(leader);
 
-    // Another file changed: the program is told nothing, and is green all the same.
+    // Another file changed: the program gets no update, and still counts as up to date.
     assert_eq!(published(&lab, "max = 4\n", "good morning"), 5);
     lab.until("it is up to date", shown, green(5)).await;
     assert!(arrived.try_recv().is_err(), "nothing is new to it");
 
-    // Its own no.
+    // The program itself rejects this version.
     assert_eq!(published(&lab, "max = 1000\n", "good morning"), 6);
     assert_eq!(within("the sixth arrives", arrived.recv()).await.expect("it lives").0, 6);
     lab.until("it is refused", shown, red(5, 6, "1000 is more than 100")).await;
@@ -159,7 +159,7 @@ async fn a_program_takes_each_version_that_makes_sense_and_the_monitor_says_so()
     assert_eq!(within("the eighth arrives", arrived.recv()).await.expect("it lives").1, 8, "and not the seventh");
     lab.until("all is well", shown, green(8)).await;
 
-    // Its session is taken away: it gets itself another one.
+    // Its session is ended, so it opens another.
     let list = monitor(&lab).await.expect("a list");
     let session = list["programs"][0]["session"].as_str().expect("a session").to_owned();
     lab.call(Method::DELETE, &format!("/v1/sessions/{session}"), None).await.expect("an answer");
@@ -257,12 +257,12 @@ async fn a_program_that_is_a_node_itself_follows_as_well() {
     assert_eq!(new.value.max, 2);
     limits.applied(new.version).await.expect("it is heard");
     assert_eq!(shown(&lab).await, Some(green(2)), "it is there once `applied` has returned");
-    // Asked for in vain: a dropped wait takes nothing with it.
+    // A wait that times out and is dropped loses no update.
     assert!(timeout(Duration::from_millis(1), limits.changed()).await.is_err());
     published(&lab, "max = 3\n", "");
     assert_eq!(within("the third arrives", limits.changed()).await.expect("it is there").value.max, 3);
     limits.applied(3).await.expect("it is heard");
-    // Forgotten and made anew, with the same file: what was said of the old set went with it, and is said again.
+    // The set is deleted and recreated with the same file. The old report went with it, so the program reports again.
     for first in [4, 5] {
         works(&lab, &["config", "rm", SET]);
         assert_eq!(published(&lab, "max = 3\n", ""), first);

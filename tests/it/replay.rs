@@ -16,7 +16,7 @@ use crate::story::{NAME, Story, TTL, machine_of};
 
 const CANDIDATES: &str = "candidates = [\"m1\", \"m2\", \"m3\"]";
 
-/// An agent forgets a grant that does not come after two seconds, and only then tries again: this is longer.
+/// Longer than the two seconds after which an agent gives up on a missing grant, and tries again.
 const LONG: u64 = 3_500_000_000;
 
 async fn all_are_connected(lab: &Lab) {
@@ -24,8 +24,8 @@ async fn all_are_connected(lab: &Lab) {
     lab.until("all machines are connected", connected, 3).await;
 }
 
-/// Once its server has moved away, a machine hears of nothing but its old orders, also when its agent starts anew and
-/// remembers neither what it knew nor that the old copy is dead.
+/// After its server has moved away, a machine receives only its old orders. That continues after its agent restarts
+/// without its records, including the proof that the old instance is dead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_orders_start_nothing_again() {
     let Some(mut story) = Story::planned(Plan { relayed: true, ..Plan::default() }.short_ttl()).await else { return };
@@ -35,7 +35,7 @@ async fn old_orders_start_nothing_again() {
     assert_eq!(story.operate(&["server", "move", NAME, "--to", "m2"]), 0);
     let new = story.next_life(old.token).await;
 
-    // Each relay repeats whatever any of them has heard that says to run it, and not that it was to be stopped then.
+    // Each relay replays every recorded order to run the server, and omits the later order to stop it.
     let m1 = MachineName::new("m1").expect("a name");
     let mut heard: Vec<_> = story.lab.relays().iter().flat_map(|relay| relay.heard(&m1)).collect();
     heard.retain(|view| view.orders.iter().any(|order| matches!(order.action, Action::Run { .. })));
@@ -48,7 +48,7 @@ async fn old_orders_start_nothing_again() {
     }
     let replayed = |lab: &Lab| lab.relays().iter().map(|relay| relay.replayed(&m1)).sum::<usize>();
     story.lab.kill_agent(0);
-    // As after a boot: else its own proof that this copy is dead would be enough.
+    // As after a reboot. Otherwise its own proof that this instance is dead would be enough.
     fs::remove_dir_all(story.path("run/m1")).expect("removed");
     story.lab.start_machine(0);
     let told = boot_ns();
@@ -59,7 +59,7 @@ async fn old_orders_start_nothing_again() {
     assert_eq!(story.stamps.exclusive().len(), 2, "an old order started something");
     assert_eq!(story.machine().await, 1);
 
-    // It hears of its orders again: it carries out the next one, and nothing of what it was told in between.
+    // It receives current orders again: it carries out the next one, and none of those from in between.
     story.lab.relays().iter().for_each(|relay| relay.pass_frames(Frames::Once));
     all_are_connected(&story.lab).await;
     assert_eq!(story.operate(&["server", "move", NAME, "--to", "m1"]), 0);
@@ -69,7 +69,7 @@ async fn old_orders_start_nothing_again() {
     assert_eq!(story.stamps.exclusive().len(), 3);
 }
 
-/// Whatever an agent says is heard twice, and whatever it is told: reports count once, and orders are carried out once.
+/// Every message to and from an agent is duplicated. Reports count once, and orders are carried out once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_said_twice_is_done_once() {
     let Some(mut story) = Story::planned(Plan { relayed: true, ..Plan::default() }.short_ttl()).await else { return };
@@ -83,7 +83,7 @@ async fn what_is_said_twice_is_done_once() {
     let pid = story.phase("running").await["pid"].as_u64().expect("a process") as u32;
     leaseward_tests::signal(pid, rustix::process::Signal::KILL);
     let second = story.other_life(&first).await;
-    // It executes again before anybody but its machine knows why.
+    // The server executes again before the cluster knows of the crash.
     let crashed = async |lab: &Lab| {
         let server: Value = lab.get(&format!("/v1/servers/{NAME}")).await?;
         server["failures"].as_array().is_some_and(|failures| !failures.is_empty()).then_some(server)
@@ -108,7 +108,8 @@ async fn what_is_said_twice_is_done_once() {
     assert_eq!(server["token"].as_str().and_then(|token| token.parse().ok()), Some(sixth.token));
 }
 
-/// A stop overtakes the grant for which a start waits: the machine says that nothing of it is there, and the grant comes then.
+/// A stop overtakes the grant for which a start waits: the machine reports the server as gone, and then the grant
+/// arrives.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_start_whose_grant_comes_after_the_stop_starts_nothing() {
     let Some(story) = Story::planned(Plan { relayed: true, ..Plan::default() }.short_ttl()).await else { return };
@@ -129,7 +130,7 @@ async fn a_start_whose_grant_comes_after_the_stop_starts_nothing() {
         let back = format!("m{}", before + 1);
         assert!(moves(&back).status.success());
         last = story.next_life(last.token.max(token)).await;
-        // Whatever was on its way arrives.
+        // All messages in flight arrive.
         story.lives_beyond(&last, last.first + TTL.as_nanos() as u64).await;
         let lives = story.stamps.exclusive();
         let started = lives.iter().any(|life| life.token == token);

@@ -65,7 +65,7 @@ async fn lab() -> (Lab, Stamps) {
     (lab, stamps)
 }
 
-/// Waits until somebody stamps under a token greater than this, with so many processes. Returns the token.
+/// Waits until this many processes write timestamps under a token greater than this one. Returns the token.
 async fn stamped(stamps: &Stamps, beyond: u64, processes: usize) -> u64 {
     let mut token = 0;
     eventually("the command stamps", || {
@@ -77,7 +77,7 @@ async fn stamped(stamps: &Stamps, beyond: u64, processes: usize) -> u64 {
     token
 }
 
-/// Waits until somebody waits for the lease.
+/// Waits until the lease has a waiter.
 async fn waited_for(lab: &Lab) {
     let waiting = async |lab: &Lab| {
         let lease: serde_json::Value = lab.get("/v1/leases/batch%2Fnightly").await?;
@@ -86,7 +86,7 @@ async fn waited_for(lab: &Lab) {
     lab.until("somebody waits for the lease", waiting, 1).await;
 }
 
-/// Returns whether every process of a command can be ended; says so if not.
+/// Returns whether every process of a command can be killed. Reports a skip if not.
 fn ends_trees() -> bool {
     let ends = fence::level(true) > FenceLevel::F0;
     if !ends {
@@ -98,7 +98,7 @@ fn ends_trees() -> bool {
 #[tokio::test]
 async fn its_exit_code_is_the_commands_or_says_why_there_was_none() {
     let (lab, stamps) = lab().await;
-    // Often: the end of a short command may be told together with its beginning.
+    // Repeated, because the end of a short command may be reported together with its start.
     for code in (0..12).chain([120]) {
         assert_eq!(Run::start(&lab, &[], &[victim(), "exit", &code.to_string()]).code().await, code);
     }
@@ -135,7 +135,7 @@ async fn its_whole_tree_is_dead_before_the_lease_can_be_regranted_if_nobody_answ
     for voter in 0..3 {
         lab.signal_voter(voter, Signal::STOP);
     }
-    // Whatever was answered was sent before now.
+    // Every acknowledged renewal was sent before now.
     let stopped = boot_ns();
     assert_eq!(run.code().await, 75, "the lease is lost");
     let life = stamps.newest().expect("it lived");
@@ -144,7 +144,7 @@ async fn its_whole_tree_is_dead_before_the_lease_can_be_regranted_if_nobody_answ
     assert!(outlived < TTL);
 }
 
-/// What is done to a `leaseward run` in the next story.
+/// Sends this signal to a `leaseward run`, and checks the outcome.
 async fn after_the_guard_is(what: Signal) {
     if !ends_trees() {
         return;
@@ -180,7 +180,7 @@ async fn a_stopped_run_leaves_nothing_that_executes_under_the_next_token() {
     after_the_guard_is(Signal::STOP).await;
 }
 
-/// Whoever gave up may be gone before its turn comes, and must not keep others waiting for its time to live.
+/// A waiter that gave up may be gone before its turn, and must not keep others waiting for its TTL.
 #[tokio::test]
 async fn who_gives_up_waiting_leaves_the_queue() {
     let (lab, stamps) = lab().await;
@@ -197,7 +197,7 @@ async fn who_gives_up_waiting_leaves_the_queue() {
     holder.ended().await;
     let mut next = Run::with_ttl(&lab, "1h", &["--wait", "1h"], &[victim(), "stamp", &file, "--for", "60000"]);
     stamped(&stamps, token, 1).await;
-    // As who closes a terminal; that one may be ignored here.
+    // SIGQUIT stands in for the SIGHUP of a closed terminal, which may be ignored here.
     next.signal(Signal::QUIT);
     next.ended().await;
     lab.works(&["wait", "lease/batch/nightly=free", "--timeout", "2s"]);

@@ -15,11 +15,11 @@ use tokio::time::Instant;
 
 const MACHINES: usize = 3;
 
-/// Publication included. A delta from the silent voter would cost a member 5 s, and each question for content 20 s.
-/// A member needs half its TTL to leave a silent voter, so these tests use a short one.
+/// Includes the publish. A delta from the silent voter would cost a member 5 s, and each request for content 20 s. A
+/// member needs half its TTL to leave a silent voter, so these tests use a short one.
 const WITHIN: Duration = Duration::from_millis(4_500);
 
-/// Makes a directory of incompressible files: what is no log entry, and no delta either.
+/// Makes a directory of incompressible files, which fit neither a log entry nor a delta.
 fn large(lab: &Lab, name: &str) -> PathBuf {
     let root = lab.dir().join(name);
     fs::create_dir_all(&root).expect("a directory");
@@ -39,7 +39,7 @@ fn small(lab: &Lab, name: &str) -> PathBuf {
     root
 }
 
-/// Publishes through a voter that is heard.
+/// Publishes through a voter that responds.
 fn publish(lab: &Lab, through: usize, set: &str, from: &Path) {
     let mut command = lab.command(&["config", "publish", set, "--yes", "--from"]);
     command.arg(from).env("LEASEWARD_ADDR", lab.api(through).to_string());
@@ -118,17 +118,17 @@ async fn a_member_that_was_told_of_one_voter_is_heard_by_the_others_when_that_on
     lab.start_machine(0);
     publish(&lab, 0, "little", &small(&lab, "one"));
     lab.signal_voter(known, Signal::STOP);
-    // It ends when the member said that it has it.
+    // The command ends when the member has reported the version.
     publish(&lab, other, "little", &small(&lab, "two"));
 }
 
-/// Longer than a second, shorter than any patience of the command line.
+/// Longer than a second, and shorter than any timeout of the CLI.
 const FOR_A_PERSON: Duration = Duration::from_secs(5);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_node_costs_the_command_line_a_second_and_no_change_is_made_twice() {
     let lab = Lab::start(Plan::default()).await;
-    // While the first voter lets the others vote, nobody can go on without it.
+    // While the first voter is promoting the others, the cluster cannot continue without it.
     let settled = async |lab: &Lab| Some(lab.get::<Value>("/v1/events").await?.to_string().contains("voters_changed"));
     lab.until("the others vote", settled, true).await;
     // The one that the command line asks first.
@@ -146,7 +146,7 @@ async fn a_stopped_node_costs_the_command_line_a_second_and_no_change_is_made_tw
         println!("{words:?} took {took:?}");
         assert!(took < FOR_A_PERSON, "{words:?} took {took:?}");
     }
-    // Now it finds what it was asked, if it still looks at it.
+    // Now it sees the queued requests, unless they were abandoned.
     lab.signal_voter(0, Signal::CONT);
     let caught_up = async |lab: &Lab| {
         let status = lab.get_at(0, "/v1/cluster").await?;

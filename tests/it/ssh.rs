@@ -25,7 +25,7 @@ const MS: u64 = 1_000_000;
 /// The TTL of tests in which the server must outlast a new login, which may wait for a retry.
 const LONG_TTL_MS: u64 = 12_000;
 
-/// A server that may be on a machine of level F0, and waits there until somebody knows that it is dead.
+/// A server that may run on a machine of level F0, and fails over only once it is proven dead.
 const FOR_EVER: &str = "manager = \"ssh\"\nrequires_fence = \"F0\"\ngrace = \"1h\"";
 
 struct Story {
@@ -171,7 +171,8 @@ async fn ssh_is_cut_and_the_server_is_dead_before_it_runs_elsewhere() {
         story.runs_on("m1").await;
         let lives = story.stamps.exclusive();
         assert!(lives[0].last < cut + TTL_MS * MS, "it outlived its deadline: {lives:?}, cut at {cut}");
-        // Killed: nobody is left to end it before. Silent: its agent lives, and ends it a stop budget before.
+        // If killed, no process is left to stop the server before its deadline. If silent, its agent stops it a stop
+        // budget earlier.
         let least = if silent { TTL_MS / 3 } else { TTL_MS * 2 / 3 };
         assert!(lives[0].last > cut + least * MS, "it ended early: {lives:?}, cut at {cut}");
         assert_eq!(lives[0].processes, 2, "its daemon never stamped: {lives:?}");
@@ -274,20 +275,20 @@ async fn a_control_script_that_is_cut_off_proves_nothing() {
     story.host.close();
     story.operate(&["server", "stop", "pay", "--no-wait"]);
     story.connected(1).await;
-    // Nobody ended it, so it must not run elsewhere, however long that takes.
+    // Nothing has stopped the instance, so the server must not run elsewhere, however long that takes.
     story.lives_beyond(&old, boot_ns() + 2 * TTL_MS * MS).await;
     let server: Value = story.lab.get("/v1/servers/pay").await.expect("it is shown");
     assert!(server["phase"] != "running" && server["phase"] != "stopped", "nobody knows that: {server}");
     assert_eq!(story.stamps.exclusive().len(), 1);
     story.operate(&["server", "start", "pay", "--no-wait"]);
 
-    // Reached again, its script ends it, and says so; only then it is started again.
+    // Once reachable again, its script stops the instance and reports that. Only then is the server started again.
     story.host.open();
     let second = story.life_after(old.token).await;
     story.runs_on("far").await;
     assert_eq!(story.stamps.exclusive().len(), 2);
 
-    // An operator who switched the machine off may say how long that takes: here it is ended by hand.
+    // An operator who has switched the machine off can end that wait. Here the test kills the instance itself.
     story.host.close();
     story.connected(1).await;
     signal(pid_of(&story), Signal::KILL);

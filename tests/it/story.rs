@@ -76,7 +76,7 @@ impl Story {
         let command: Vec<String> =
             [&[victim(), "stamp", stamps], options].concat().iter().map(|word| format!("{word:?}")).collect();
         let file = self.path(&format!("{NAME}.toml"));
-        // What is stopped by signals only waits long enough to be noticed if it should not have to wait.
+        // A short grace period: just long enough to notice a stop that waits for it needlessly.
         let text = format!("command = [{}]\nstop_grace = \"500ms\"\n{settings}\n", command.join(", "));
         fs::write(&file, text).expect("the file is written");
         let output = self.lab.cli(&[&["server", "apply", "-f", file.to_str().expect("text")], flags].concat());
@@ -101,18 +101,18 @@ impl Story {
         machine_of(&self.phase("running").await)
     }
 
-    /// Returns the first life under a token greater than this, once there is one.
+    /// Waits for the first instance under a token greater than this one.
     pub(crate) async fn next_life(&self, token: u64) -> Life {
         self.lab.until_some("it lives under a new token", async |_| self.stamps.after(token)).await
     }
 
-    /// Returns the newest life, once it is another one than this.
+    /// Waits until the newest instance differs from this one, and returns it.
     pub(crate) async fn other_life(&self, than: &Life) -> Life {
         let newer = async |_: &Lab| self.stamps.newest().filter(|life| life.first > than.first);
         self.lab.until_some("it lives again", newer).await
     }
 
-    /// Waits until this life's last stamp is later than `at`.
+    /// Waits until this instance's last timestamp is later than `at`.
     pub(crate) async fn lives_beyond(&self, life: &Life, at: u64) {
         let beyond = async |_: &Lab| {
             // Reading the stamps is expensive.
@@ -123,7 +123,7 @@ impl Story {
         self.lab.until_some("it lives on", beyond).await;
     }
 
-    /// Returns the newest life. A server may be running a moment before its first stamp is written.
+    /// Returns the newest instance. A server may be running for a moment before its first timestamp is written.
     pub(crate) async fn newest(&self) -> Life {
         self.lab.until_some("it lives", async |_| self.stamps.newest()).await
     }

@@ -166,7 +166,7 @@ async fn what_is_published_is_everywhere_and_can_be_taken_back(base: Plan) {
         assert_eq!(tree(&lab.set_dir(machine, SET)), tree(&second));
     }
 
-    // Somebody else was quicker; nothing changes.
+    // Another publisher was quicker, so nothing changes.
     let third = example(&lab, "three", "limit = 3\n");
     refused(&publish(&lab, &third, &["--if-version", "1"]), 5, "LW0412");
     refused(&publish(&lab, &third, &["--if-version", "0"]), 5, "LW0412");
@@ -214,7 +214,7 @@ async fn what_cannot_be_published_is_refused_whole() {
     everywhere(&lab, 1, &next).await;
 }
 
-/// A publishing command that has just said how much it is about to send.
+/// Returns a publish command that has just printed how much it is about to send.
 fn publishing(lab: &Lab, from: &Path) -> Child {
     let mut command = lab.command(&["config", "publish", SET, "--from", text(from)]);
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("it starts");
@@ -261,7 +261,7 @@ async fn a_leader_that_dies_while_somebody_publishes_leaves_all_or_nothing() {
     assert!(version <= 2, "once for each time that it was asked for: {versions:?}");
     assert!(versions.iter().all(|(_, manifest)| *manifest == versions[0].1), "{versions:?}");
     everywhere(&lab, 1, &source).await;
-    // Every voter's copy is whole: each serves every file.
+    // Every voter's copy is complete: each serves every file.
     for voter in 0..3 {
         let whole = async |lab: &Lab| {
             let output = lab.cli(&["config", "get", SET, "part/149", "--addr", &lab.api(voter).to_string()]);
@@ -329,7 +329,7 @@ async fn a_version_is_published_once_a_quorum_can_keep_it() {
     refused(&output, 6, "LW0501");
     assert!(holders(&lab, &source) <= 1, "n1 alone may have it");
 
-    // Whoever goes on all the same, and names what one voter has alone, is refused.
+    // A client that commits anyway, naming content that only one voter has, is refused.
     let (manifest, encoded) = manifest_of(&source);
     assert_eq!(put_blob(&lab, 0, &manifest, encoded).await, 204, "n1 keeps it, and promises nothing");
     let body = json!({ "manifest": manifest, "parent": 0 });
@@ -466,7 +466,7 @@ async fn hostile_names_are_refused_and_nothing_is_written_outside() {
         println!("{what}: {status} {code}");
         assert_eq!((status, code), (422, "LW0804"), "{what}: {problem}");
 
-        // Whoever commits it behind the API's back is refused by every member.
+        // A version that is committed without the API's checks is rejected by every member.
         let set = format!("behind-{i}");
         let behind = PublishSet { set: name(&set), parent: None, manifest, files: 1, bytes: 7, delta: None };
         let command = Command::Publish { sets: vec![behind], author: "x".into(), message: what.into() };
@@ -516,7 +516,7 @@ async fn what_a_publisher_remembers_is_sent_to_a_cluster_that_lacks_it() {
         publish(lab);
         Some(fs::read_dir(cache.join("leaseward/published")).is_ok_and(|files| files.count() == 1))
     };
-    // Files that were written a moment ago are not remembered yet.
+    // Files that were written a moment ago are not cached yet.
     one.until("it remembers", remembers, true).await;
     let said = publish(&other);
     assert!(said.contains(" 0 of ") || said.contains(" 1 of "), "nothing is asked for by name: {said}");

@@ -24,7 +24,7 @@ fn names(status: &Value, what: &str) -> BTreeSet<String> {
     nodes.filter_map(|node| node["name"].as_str().map(str::to_owned)).collect()
 }
 
-/// Waits until so many nodes vote, all of them are up, and nobody in `lost` is one of them. Returns their indices.
+/// Waits until this many nodes vote, all of them are up, and none of them is in `lost`. Returns their indices.
 async fn voters(lab: &Lab, count: usize, lost: &BTreeSet<usize>) -> BTreeSet<usize> {
     let look = async |lab: &Lab| {
         let status = lab.status().await?;
@@ -46,7 +46,7 @@ async fn a_node_that_joined_takes_the_place_of_a_dead_one_with_one_command() {
     let leader = lab.leader().await;
     let goes = before.iter().copied().find(|node| *node != leader).expect("one follows");
     let [comes_name, goes_name] = [comes, goes].map(|node| format!("n{}", node + 1));
-    // Nobody stands by, so nobody is replaced unless somebody says so.
+    // Without a standby, a voter is replaced only on request.
     lab.works(&["node", "demote", &comes_name]);
     let granted = commit(&lab, "before").await;
     let (code, _, why) = lab.run(&["node", "replace", &goes_name, "--with", &format!("n{}", leader + 1)]);
@@ -59,7 +59,7 @@ async fn a_node_that_joined_takes_the_place_of_a_dead_one_with_one_command() {
     assert_eq!(token(&lab, "before").await, Some(granted), "acknowledged, and lost");
 }
 
-/// Takes a lease for good, and returns its token: something that a client was told is committed.
+/// Acquires a lease permanently, and returns its token: a write that was acknowledged to a client.
 async fn commit(lab: &Lab, name: &str) -> u64 {
     let body = json!({ "holder": "somebody", "ttl": "10m" });
     let path = format!("/v1/leases/{name}");
@@ -92,8 +92,8 @@ async fn five_nodes_that_are_lost_one_after_another_shrink_to_one_and_grow_again
     let mut lost = BTreeSet::new();
     let mut left = voters(&story.lab, 5, &lost).await;
     for expected in [3, 3, 1, 1] {
-        // First the leader itself, again and again. With two left one votes, and without that one nobody could go on:
-        // then it is the other one's turn.
+        // Kill the leader, repeatedly. With two nodes left only one votes, and the cluster depends on it, so kill the
+        // other one then.
         let leader = story.lab.leader().await;
         let victim = match left.len() {
             1 => (0..5).find(|node| !lost.contains(node) && !left.contains(node)).expect("one stands by"),
@@ -107,8 +107,8 @@ async fn five_nodes_that_are_lost_one_after_another_shrink_to_one_and_grow_again
     }
     assert!(tokens.is_sorted() && tokens.len() == 5, "tokens only grow: {tokens:?}");
 
-    // Whoever spoke to the last one that was lost has found the one that is left: to look for it among four that are just starting takes
-    // longer than so short a time to live.
+    // Wait until the clients of the last lost node have found the remaining one. Searching among four starting nodes
+    // would take longer than this short TTL.
     story.lives_beyond(&server, boot_ns() + story.lab.ttl().as_nanos() as u64).await;
     for node in lost {
         story.lab.start_voter(node);
@@ -117,7 +117,7 @@ async fn five_nodes_that_are_lost_one_after_another_shrink_to_one_and_grow_again
     for (i, granted) in tokens.iter().enumerate() {
         assert_eq!(token(&story.lab, &format!("lease-{i}")).await, Some(*granted), "acknowledged, and lost");
     }
-    // Nobody who runs something noticed.
+    // No running server was affected.
     story.lives_beyond(&server, boot_ns()).await;
     assert_eq!(story.stamps.exclusive().len(), 1, "the server was moved");
     let events = story.lab.cli(&["events", "--for", "cluster"]);
@@ -144,7 +144,8 @@ async fn a_standby_takes_the_place_of_a_lost_voter_once_it_has_all_the_content()
     let leader = lab.leader().await;
     let victim = before.iter().copied().find(|node| *node != leader).expect("one follows");
 
-    // Its store takes nothing: it has the log, and could give nobody this version's files, which are not in it.
+    // Its content store accepts nothing. It has the log, but could not serve this version's files, which are out of
+    // band.
     let blocked = Blocked::voter(&lab, standby);
     publish(&lab, "first");
     set_policy(&lab, &[SILENCE, "voters_min=1"]);
@@ -156,7 +157,7 @@ async fn a_standby_takes_the_place_of_a_lost_voter_once_it_has_all_the_content()
     let after = voters(&lab, 3, &lost).await;
     assert!(after.contains(&standby), "{after:?}");
 
-    // A restart is no loss, unless somebody stands by. Here it is that nothing listens any more that tells.
+    // A restart is not a loss unless a standby exists. Here the refused connections trigger the replacement.
     lab.start_voter(victim);
     let stands_by = async |lab: &Lab| {
         let status = lab.status().await?;
@@ -217,7 +218,7 @@ async fn a_voter_that_was_started_from_the_copy_of_a_disk_beside_the_original_sa
     };
     eventually("the copy says why it takes no part", says).await;
 
-    // The original is heard, and its vote is needed now.
+    // The original is still reachable, and its vote is needed now.
     commit(&lab, "before").await;
     lab.kill_voter(leader);
     commit(&lab, "after").await;
@@ -244,7 +245,7 @@ async fn of_an_even_split_one_side_goes_on_and_the_others_servers_are_dead_befor
     let old = story.next_life(0).await;
     assert_eq!(story.machine().await, 0, "the one behind the relays");
 
-    // The leader and the one that stands by on one side, with the machine of the server; two voters on the other.
+    // The leader and the standby on one side, with the server's machine; two voters on the other.
     let voting = voters(lab, 3, &BTreeSet::new()).await;
     let leader = lab.leader().await;
     let minority = BTreeSet::from([leader, (0..4).find(|node| !voting.contains(node)).expect("one stands by")]);
@@ -288,11 +289,11 @@ async fn of_an_even_split_one_side_goes_on_and_the_others_servers_are_dead_befor
     assert!(Duration::from_nanos(healed - cut) > TTL);
 }
 
-/// What openraft says of a dead peer is eighty lines a second.
+/// openraft logs eighty lines a second about a dead peer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_peer_is_one_line_of_the_leaders_log_when_it_goes_and_one_when_it_is_back() {
     let mut lab = Lab::start(Plan::default()).await;
-    // What is said of the change of voters at the beginning does not count.
+    // The lines about the initial change of voters do not count.
     let settled = async |lab: &Lab| Some(lab.get::<Value>("/v1/events").await?.to_string().contains("voters_changed"));
     lab.until("the others vote", settled, true).await;
     let leader = lab.leader().await;

@@ -114,7 +114,7 @@ impl Lab {
         self.command(arguments).output().expect("the binary starts")
     }
 
-    /// Runs the command line, which asks nothing back. Returns its exit code and what it said, on both ways.
+    /// Runs the CLI without prompts. Returns its exit code, standard output and standard error.
     ///
     /// # Panics
     /// If the binary does not start.
@@ -125,7 +125,7 @@ impl Lab {
         (output.status.code(), text(&output.stdout), text(&output.stderr))
     }
 
-    /// Runs the command line, which must succeed. Returns what it said.
+    /// Runs the CLI, which must succeed. Returns its output.
     ///
     /// # Panics
     /// If it does not.
@@ -147,7 +147,7 @@ impl Lab {
         let (binary, cache) = (self.binary.clone(), self.dir().join("cache"));
         move |arguments| {
             let mut command = Command::new(&binary);
-            // What a publisher remembers is the lab's own.
+            // The publisher's scan cache belongs to this lab.
             command.env("LEASEWARD_ADDR", &addresses).env("XDG_CACHE_HOME", &cache).env("XDG_CONFIG_HOME", &cache);
             command.env("LEASEWARD_STABLE_FOR", "0s").args(arguments).stdin(Stdio::null());
             command

@@ -65,10 +65,10 @@ pub const OTHER_CLIENT: &str = "client2";
 /// Bytes of a host's disk: enough for a log that is full of a run, and quickly filled up.
 const DISK_BYTES: u64 = 640 << 20;
 
-/// After the last fault the cluster must be well again within this.
+/// The cluster must recover within this time after the last fault.
 pub const HEALED_WITHIN: Duration = Duration::from_secs(60);
 
-/// So long clients go on after the last fault: whatever was held up arrives.
+/// Clients continue for this long after the last fault, so that delayed messages arrive.
 const CALM: Duration = Duration::from_secs(3);
 
 /// Time to live of leases here.
@@ -175,7 +175,7 @@ impl Scene {
         self.is_over.load(Ordering::Relaxed)
     }
 
-    /// Returns whether nobody writes any more: who looks now sees the end.
+    /// Returns whether all writers have finished, so that a read now sees the final state.
     fn is_written(&self) -> bool {
         self.is_over() && self.writing.load(Ordering::Acquire) == 0
     }
@@ -204,7 +204,7 @@ impl Scene {
     }
 }
 
-/// Runs a story. `None`: it is left out, and said why.
+/// Runs a plan. Returns `None`, and prints why, if it cannot run here.
 ///
 /// # Panics
 /// If the cluster cannot be started; whatever is wrong later is in the report.
@@ -262,13 +262,13 @@ pub async fn run(plan: &Plan) -> Option<Report> {
     let (shims_hit, upgraded) = (faults.shims_hit.get(), faults.upgraded.get());
     let (ended, healing) = (boot_ns(), Instant::now());
     sleep(CALM).await;
-    // What went well before says nothing of what was broken last.
+    // Earlier successes do not show that the cluster recovered from the last fault.
     let stuck = until_all_work(plan, &history, (&mut hosts, &mut ends), ended, healing + HEALED_WITHIN).await;
     let head = plan.workloads.contains(&Workload::Publishes).then_some(publishes::SET);
-    // Nothing new is published, so that everybody can arrive at the newest.
+    // Nothing new is published, so that every member can reach the newest version.
     is_over.store(true, Ordering::Relaxed);
     for thread in threads {
-        // Not on this thread: whoever wants to stop this run is heard there.
+        // Not on this thread, which must stay free to handle a request to stop.
         let ended = tokio::task::spawn_blocking(move || thread.join());
         ended.await.expect("it does not panic").expect("clients do not panic");
     }
@@ -323,7 +323,8 @@ pub async fn run(plan: &Plan) -> Option<Report> {
     Some(report)
 }
 
-/// Waits until something of each workload that began after the last fault, at `since`, went well. Returns those of which nothing did.
+/// Waits until each workload has completed an operation that began after the last fault, at `since`. Returns the
+/// workloads that did not.
 async fn until_all_work(
     plan: &Plan,
     history: &History,
@@ -341,7 +342,7 @@ async fn until_all_work(
     }
 }
 
-/// Returns what is not there that hosts are broken with.
+/// Returns a missing tool that fault injection needs.
 #[must_use]
 pub fn missing() -> Option<&'static str> {
     if !crate::is_root() {
@@ -367,13 +368,13 @@ pub fn left_out(nemesis: Nemesis, workloads: &[Workload]) -> Option<&'static str
     (!owns_machine()).then_some(needs)
 }
 
-/// Returns what a host's boot clock says when it boots, in seconds: anything from a moment to four months, for machines are of different ages.
+/// Returns a host's boot clock at its start, in seconds: up to four months, because machines have different uptimes.
 fn boot_clock(seed: u64, host: usize) -> i64 {
     let mut random = SmallRng::seed_from_u64(seed ^ (host as u64) << 56);
     if random.gen_bool(0.5) { random.gen_range(5..300) } else { random.gen_range(300..10_000_000) }
 }
 
-/// Ends the clients of a run that is not let finish.
+/// Stops the clients of a cancelled run.
 struct Over(Arc<AtomicBool>);
 
 impl Drop for Over {
@@ -382,14 +383,14 @@ impl Drop for Over {
     }
 }
 
-/// A run of losses must make nobody distrust a machine: that would be another story.
+/// Repeated losses must not quarantine a machine, which other tests cover.
 fn prepare(hosts: &Hosts, plan: &Plan) {
     hosts.must(&["policy", "set", "quarantine_losses=0", "poison_after=0", "brake=0s", "voter_silence=20s"]);
     for set in registers::SETS.iter().chain([&publishes::SET]) {
         let kept = "keep_versions=1000";
         match *set == publishes::SET {
             true => hosts.must(&["config", "policy", set, kept]),
-            // Nobody's disk has these: they are registers.
+            // These sets have no members: they serve as registers.
             false => hosts.must(&["config", "policy", set, "members={ nobody = \"x\" }", kept]),
         };
     }

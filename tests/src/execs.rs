@@ -25,7 +25,7 @@ impl Watched {
     /// Copies a program to `to` and watches the copy.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// An I/O error.
     pub fn copy(program: &Path, to: &Path) -> io::Result<Self> {
         fs::copy(program, to)?;
         let watch = inotify::init(CreateFlags::CLOEXEC)?;

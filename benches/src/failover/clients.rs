@@ -17,16 +17,16 @@ use serde_json::{Value, json};
 use super::{Effort, Scene, Wish, between, left_out, progress};
 use crate::figures::{at_share, millis};
 
-/// From the address on its new host to a client's first answer.
+/// From the address's arrival on its new host to a client's first response.
 const GOAL_ANSWER_MS: f64 = 20.0;
 
-/// From the address on its new host to the end of an old connection on which nobody says anything.
+/// From the address's arrival on its new host to the reset of an old, idle connection.
 const GOAL_RESET_MS: f64 = 100.0;
 
-/// An agent looks every three seconds who is connected, and tells the cluster.
+/// An agent scans its connections every three seconds, and reports them to the cluster.
 const CLIENTS_KNOWN_AFTER_NS: u64 = 4_000_000_000;
 
-/// So many answers make a server that works.
+/// A server counts as working after this many responses.
 const STEADY: usize = 50;
 
 /// The name of the server.
@@ -39,7 +39,7 @@ pub(super) struct Noticed {
     address_to_sign: Vec<f64>,
     address_to_answer: Vec<f64>,
     idle_reset: Vec<f64>,
-    /// Idle clients who did not notice, or otherwise than by a reset.
+    /// Idle clients that did not notice, or noticed by something other than a reset.
     idle_otherwise: usize,
 }
 
@@ -112,7 +112,7 @@ impl Noticed {
     }
 }
 
-/// Everybody who looks.
+/// The observing clients.
 struct Watching {
     knocks: Knocks,
     /// Says when the connection ended, and how.
@@ -147,7 +147,7 @@ pub(super) async fn knocks(scene: &Scene) -> Knocks {
     knocks
 }
 
-/// Returns the last answer of the copy that this one belongs to, and the first one of the next copy.
+/// Returns the last response of the instance that sent this one, and the first response of the next instance.
 pub(super) async fn changed(scene: &Scene, knocks: &Knocks, old: &Answer) -> (Answer, Answer) {
     let new = scene.hosts.until_some("another copy answers", async |_| knocks.other_than(old.token)).await;
     (knocks.last(old.token).expect("it answered"), new)

@@ -19,7 +19,7 @@ use super::clients::{changed, knocks, scene};
 use super::{Effort, Scene, between, left_out, progress};
 use crate::figures::millis;
 
-/// After the takeover it is looked for so long how many hosts have the address; then who was stopped goes on.
+/// After the takeover, the hosts that have the address are counted for this long. Then the stopped processes resume.
 const WINDOW: Duration = Duration::from_secs(3);
 
 /// Trials are slow here, and differ little.
@@ -105,7 +105,7 @@ impl Ours {
     }
 }
 
-/// Takes the power from the server's host. Returns for how long nobody answered.
+/// Cuts the power of the server's host. Returns the length of the outage.
 async fn lose_power(scene: &mut Scene) -> f64 {
     let host = scene.together().await;
     scene.hosts.lead((host + 1) % HOSTS.len()).await;
@@ -120,8 +120,8 @@ async fn lose_power(scene: &mut Scene) -> f64 {
     gap
 }
 
-/// Stops who minds the address, lets them go on after the window, and waits until all is well. Returns for how long
-/// nobody answered, and for how long two hosts had the address.
+/// Stops the processes that manage the address, resumes them after the window, and waits for the recovery. Returns the
+/// length of the outage, and for how long two hosts had the address.
 async fn stop(scene: &Scene, what: Stopped) -> (f64, f64) {
     let host = scene.together().await;
     scene.hosts.lead((host + 1) % HOSTS.len()).await;

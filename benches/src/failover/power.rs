@@ -17,7 +17,7 @@ use crate::floor;
 /// Servers on the machine; the latter half with an address each.
 const SERVERS: usize = 4;
 
-/// What is allowed over the bound, in milliseconds, if somebody else leads.
+/// The allowed excess over the bound, in milliseconds, if another machine leads.
 const GOAL_P50_MS: f64 = 15.0;
 const GOAL_P99_MS: f64 = 60.0;
 
@@ -79,7 +79,7 @@ async fn lose_power(scene: &mut Scene, effort: &Effort, leads: bool, share: f64,
     let old = scene.tokens();
     let cut = boot_ns();
     scene.hosts.power_off(host);
-    // A renewal may have come between the question and the cut.
+    // A renewal may have come between the query and the power cut.
     let deadline = if leads { before } else { renewals.deadline(&scene.hosts).unwrap_or(before).max(before) };
     let renewed = deadline - effort.ttl_ms() * 1_000_000;
     scene.until_elsewhere(&old).await;
@@ -104,7 +104,7 @@ async fn lose_power(scene: &mut Scene, effort: &Effort, leads: bool, share: f64,
     worst
 }
 
-/// Returns the interruption that began with the loss of this host, once the ledger has all of it.
+/// Waits until the event history has the whole incident that began with the loss of this host, and returns it.
 async fn incident(scene: &Scene, name: &str, host: usize) -> Incident {
     let look = async |hosts: &Hosts| {
         let history: History = serde_json::from_value(hosts.get(&format!("/v1/servers/{name}/history"))?).ok()?;
@@ -115,7 +115,7 @@ async fn incident(scene: &Scene, name: &str, host: usize) -> Incident {
 }
 
 impl Found {
-    /// Takes in where the time went. The ledger's moments are of the wall clock, in whole milliseconds.
+    /// Records the durations of the phases. Events have wall clock times, in whole milliseconds.
     fn phases(&mut self, incident: &Incident, deadline: u64, allowed: u64, exec: u64) {
         let at = |name: &str| {
             incident.phases.iter().find(|phase| phase.name == name).map(|phase| on_boot_clock(phase.at.unix_millis()))

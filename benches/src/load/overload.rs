@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 /// Connections that the writes share.
 const CONNECTIONS: usize = 64;
 
-/// How long one waits who was refused.
+/// How long a client waits after a refusal.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// How long it goes on; the first part does not count, in which queues fill up.
@@ -32,7 +32,7 @@ pub(super) struct Goodput {
     /// Writes that were answered in time.
     pub(super) per_second: f64,
     given_up_per_second: f64,
-    /// What the others were told, and how many of them.
+    /// The errors of the other writes, with their counts.
     told: BTreeMap<String, u64>,
 }
 
@@ -131,7 +131,7 @@ impl Work {
                     next = acquire.clone();
                     counted.done.fetch_add(1, Ordering::Relaxed);
                 }
-                // Whoever holds it already is told so again, and whoever gave it back without hearing it is refused.
+                // A retried acquire is granted again, and a retried release is refused.
                 Err(error) => {
                     next = acquire.clone();
                     counted.gave_up(&error.to_string());

@@ -21,7 +21,7 @@ pub(super) struct Program {
 }
 
 impl Program {
-    /// Opens its sessions, takes its leases, and renews until it is told to stop. Returns how long each question took.
+    /// Opens its sessions, acquires its leases, and renews until it is stopped. Returns the latency of each request.
     pub(super) async fn run(self, sessions: usize) -> Vec<Duration> {
         let mut held: Vec<Renewal> = Vec::new();
         let mut due = Instant::now() + TTL / 4;
@@ -41,7 +41,7 @@ impl Program {
         while !self.tally.stop.load(Ordering::Relaxed) {
             tokio::time::sleep_until(due).await;
             due = Instant::now() + TTL / 4;
-            // Read before it asks: an answer from before an outage says nothing of what came after.
+            // Read before the request: a response from before an outage proves nothing about the time after it.
             let outages = self.tally.outages.load(Ordering::SeqCst);
             if self.renew(&mut held, &mut took).await && outages > back_from {
                 back_from = outages;
@@ -72,7 +72,7 @@ impl Program {
         self.tally.granted.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Renews all; asks again while nobody can answer and it may still be in time. Returns whether it was answered.
+    /// Renews all sessions, and retries while there is no leader and time remains. Returns whether it got a response.
     async fn renew(&self, held: &mut Vec<Renewal>, took: &mut Vec<Duration>) -> bool {
         let give_up = Instant::now() + TTL / 2;
         while Instant::now() < give_up {

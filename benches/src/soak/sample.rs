@@ -28,8 +28,8 @@ const METRICS: &[&str] = &[
 /// Returns by how much something may rise.
 pub(super) fn allowed(name: &str) -> Allowed {
     let (share, floor) = match name {
-        // What the allocator keeps of a peak, caches that fill slowly, and answers that are kept for a day: some kilobytes
-        // each with their pages of the store, and two thousand in half an hour.
+        // What the allocator retains after a peak, caches that fill slowly, and stored replies, which are kept for a
+        // day: a few kilobytes each with their store pages, and 2,000 in half an hour.
         "rss_mb" | "rss_anon_mb" => (0.05, 15.0),
         "open_files" | "threads" => (0.2, 8.0),
         // One segment of the log, and what was written in it.

@@ -29,7 +29,7 @@ use crate::members::{self, Member};
 /// Time to live of sessions that are renewed.
 const TTL: Duration = Duration::from_secs(10);
 
-/// Whatever is asked must be answered within this, elections and restarts included.
+/// The timeout of every request, including elections and restarts.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Leases for which holders contend.
@@ -101,7 +101,8 @@ impl World {
         None
     }
 
-    /// Asks one node after the other, under one key, until one answers with something other than "not now".
+    /// Tries one node after another, with one idempotency key, until one returns something other than a transient
+    /// error.
     async fn post(&self, path: &str, key: &str, body: &Value) -> Option<Value> {
         let until = Instant::now() + PATIENCE;
         let mut last = String::new();
@@ -166,7 +167,7 @@ pub(super) async fn hold(world: World, mut random: SmallRng) {
             Ok(lost) if lost.reason == LostReason::Expired => {
                 world.tally.unexpected(format!("{name}: no renewal was answered for {TTL:?}"));
             }
-            // Nobody revokes here, and it was renewed.
+            // The lease was renewed, and nothing revokes leases here.
             Ok(_) => world.tally.did(FALSE_EXPIRIES),
         }
     }
@@ -203,7 +204,7 @@ pub(super) async fn stay(world: World, number: usize) {
     }
 }
 
-/// Opens sessions and forgets them: they expire, with their leases.
+/// Opens sessions and abandons them, so that they expire with their leases.
 pub(super) async fn abandon(world: World, mut random: SmallRng) {
     let client = world.client();
     while world.tally.goes_on() {
@@ -351,7 +352,7 @@ pub(super) async fn publish(
     }
 }
 
-/// Runs the command line until it works, as a script would while nobody leads.
+/// Runs the CLI until it succeeds, as a script would while there is no leader.
 async fn say(world: &World, what: &str, command: impl Fn() -> Program) {
     let until = Instant::now() + PATIENCE;
     loop {

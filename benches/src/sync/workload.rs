@@ -126,7 +126,7 @@ impl Site {
         self.dice.bits / 8.0
     }
 
-    /// Writes which version this is, where everybody sees it.
+    /// Writes the version's mark into the directory.
     pub(crate) fn mark(&self, mark: &str) {
         fs::write(self.root.join("VERSION"), mark).expect("written");
     }

@@ -27,10 +27,10 @@ const BESIDE: u16 = 7001;
 /// What F3 allows after a deadline.
 const GRACE: Duration = Duration::from_millis(100);
 
-/// For how long after that nothing must be heard.
+/// How long after that the addresses must stay silent.
 const SILENT_FOR: Duration = Duration::from_millis(300);
 
-/// A program on a host that is no server, and answers at every address there.
+/// An unmanaged program on a host, which responds at every address there.
 struct Bystander(Child);
 
 impl Bystander {
@@ -50,7 +50,8 @@ impl Drop for Bystander {
     }
 }
 
-/// Agent and shim are stopped: nobody acts, and yet no packet leaves after the deadline; only then the new copy begins.
+/// With the agent and the shim stopped, still no packet leaves after the deadline. Only then does the new instance
+/// start.
 #[tokio::test]
 async fn a_host_on_which_nobody_acts() {
     let Some(hosts) = Hosts::fenced(&[0, 1]).await else { return };
@@ -110,7 +111,7 @@ async fn a_host_on_which_nobody_acts() {
     story.check_gaps("awake again", awake, NO_GAP);
 }
 
-/// What requires the fence does not go where there is none, and `explain` says why.
+/// A server that requires the fence is not placed on a machine without one, and `explain` says why.
 #[tokio::test]
 async fn hosts_without_a_fence() {
     let Some(hosts) = Hosts::fenced(&[2]).await else { return };
@@ -128,7 +129,7 @@ async fn hosts_without_a_fence() {
     let two = text.replace(&format!("{HOSTS:?}"), &format!("{:?}", &HOSTS[..2]));
     assert_ne!(two, text);
     fs::write(&file, two).expect("written");
-    // Without that word it is refused: no machine that may take it ever could.
+    // Without that flag the spec is refused, because no candidate could ever run it.
     story.hosts.must(&["server", "apply", "-f", &file, "--no-wait", "--force"]);
     let reason = "its fence level is F2; F3 is required";
     let explained = |hosts: &Hosts| hosts.must(&["explain", &format!("server/{NAME}"), "-o", "json"]);

@@ -20,8 +20,7 @@ use rustix::process::Signal;
 use super::BACK_WITHIN;
 use crate::story::{TTL, token_of, victim};
 
-/// A database has to recover, and sees to it before that every file is on disk; the program that asks it waits for half
-/// a second at most, and has to start.
+/// A database must sync every file and then recover. Its client must start too, and waits for half a second at most.
 const DATABASE_BACK_WITHIN: Duration = Duration::from_millis(BACK_WITHIN.as_millis() as u64 + 3_000);
 
 /// What a database client does: a row on each new connection, and a line for each that was acknowledged.
@@ -29,7 +28,7 @@ const INSERTS: &str = "n=0; while :; do n=$((n+1)); \
     timeout 0.5 psql -qh $0 -U postgres -c \"insert into t values ($n)\" && read -r now _ < /proc/uptime && \
     echo $n $now >> $1; done";
 
-/// Returns the first of these files that is there. If none is, the story is left out, and says so.
+/// Returns the first of these files that exists. If none does, reports the test as skipped.
 fn needed(what: &str, files: impl IntoIterator<Item = PathBuf>) -> Option<PathBuf> {
     let found = files.into_iter().find(|file| file.is_file());
     if found.is_none() {
@@ -72,7 +71,7 @@ async fn a_database() {
     let Some(postgres) = needed("postgresql", versions) else { return };
     let Some(mut hosts) = Hosts::start().await else { return };
     let (data, address) = (make_database(&hosts, &postgres), hosts.floating().to_string());
-    // A socket that listens says that it runs on this host. The process id in the file is another host's.
+    // A listening socket shows that it runs on this host. The process ID in the file is another host's.
     let hook = hosts.dir().join("tidy.sh");
     let path = data.display();
     let tidied = hosts.dir().join("tidied");
@@ -109,7 +108,7 @@ async fn a_database() {
 
     let off = boot_ns() as f64 / 1e9;
     hosts.power_off(0);
-    // Ten: the first of them may have been on its way.
+    // Ten, because the first may have been in flight.
     let since = |at: f64| acknowledged().iter().filter(|row| row.1 > at).count();
     eventually("rows are acknowledged again", async || since(off + 0.1) >= 10).await;
     client.kill().expect("ours");
@@ -128,7 +127,7 @@ async fn a_database() {
     assert!(gap <= DATABASE_BACK_WITHIN, "{gap:?}");
 }
 
-/// A web server with its config set: killed behind our back it is started again in place; stopped it stays stopped.
+/// A web server with its config set. If killed externally it restarts in place, and if stopped it stays stopped.
 #[tokio::test]
 async fn a_web_server() {
     let Some(nginx) = needed("nginx", ["/usr/sbin/nginx".into()]) else { return };
@@ -205,7 +204,7 @@ impl Disk {
         Some(Self { device: run("losetup", &["--find", "--show", path]).into() })
     }
 
-    /// Returns whether anybody has it mounted, in whatever mount table: the kernel shows each ext4 that lives.
+    /// Returns whether it is mounted in any mount table: the kernel lists each live ext4 file system.
     fn is_in_use(&self) -> bool {
         Path::new("/sys/fs/ext4").join(self.device.file_name().expect("a device")).exists()
     }
@@ -217,7 +216,7 @@ impl Drop for Disk {
     }
 }
 
-/// Looks at the mount tables of two hosts all the time.
+/// Continuously scans the mount tables of two hosts.
 struct Mounts {
     is_over: Arc<AtomicBool>,
     watcher: std::thread::JoinHandle<(bool, bool, bool)>,
@@ -251,8 +250,8 @@ fn watch_mounts(hosts: &Hosts, at: &Path, [old, new]: [usize; 2]) -> Mounts {
     Mounts { is_over, watcher }
 }
 
-/// A file system follows its server: it is unmounted on the old host before it is mounted on the new one, also if nobody can tell the
-/// old one to.
+/// A file system follows its server. It is unmounted on the old host before it is mounted on the new one, even if the
+/// old one is unreachable.
 #[tokio::test]
 async fn a_file_system() {
     if !is_root() {
@@ -265,7 +264,7 @@ async fn a_file_system() {
     let Some(mut hosts) = Hosts::start().await else { return };
     let at = hosts.dir().join("disk");
     let stamps = Stamps::at(&at.join("stamps"));
-    // The stamps are on the disk itself, where only who has mounted it can read them.
+    // The timestamps are on the disk itself, so only a host that has mounted it can read them.
     let settings = format!(
         "command = [{:?}, \"stamp\", {:?}]\nstop_grace = \"500ms\"\ngrace = \"1s\"\ncandidates = {HOSTS:?}\n\
          [[mounts]]\ndevice = {:?}\nat = {at:?}\ntype = \"ext4\"\n",

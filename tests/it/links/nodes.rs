@@ -13,7 +13,7 @@ pub(super) fn local() -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()))
 }
 
-/// The nodes, and what stands before each of them.
+/// The nodes, and the relay in front of each.
 pub(super) struct Nodes {
     pub(super) dir: TempDir,
     pub(super) listen: Vec<SocketAddr>,
@@ -40,7 +40,8 @@ impl Nodes {
         for i in 0..3 {
             nodes.start_node(i).await;
         }
-        // Each has to know it: who hears of the step before only needs the first node, which may be cut off next.
+        // Every node must know it. One that knows only the previous step needs the first node, which may be cut off
+        // next.
         let know = |node: &Replica| matches!(&node.status().membership.voters[..], [voters] if voters.len() == 3);
         eventually("all vote, and know it", async || nodes.nodes.iter().flatten().all(know)).await;
         nodes
@@ -85,7 +86,7 @@ impl Nodes {
         (0..3).find(leads).expect("one leads")
     }
 
-    /// What becomes of the connections that one node opens to another one.
+    /// Sets the state of the connections that one node opens to another.
     pub(super) fn link(&self, from: usize, to: usize, link: Link) {
         self.relays[to].set(self.who(from), link);
     }

@@ -105,7 +105,7 @@ async fn a_near_end_without_its_memory_makes_no_two_copies() {
         removed.expect("it was there");
         story.lives_beyond(&old, boot_ns()).await;
 
-        // It goes by the script: what runs there is ended before anything is started.
+        // It relies on the script: an instance that runs there is stopped before another is started.
         story.manage_by_script();
         let again = async |_: &Lab| story.stamps.newest().filter(|life| life.first > old.first);
         let new = story.lab.until_some("it lives again", again).await;

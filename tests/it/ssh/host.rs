@@ -40,7 +40,7 @@ struct Near {
     process: Child,
 }
 
-/// Returns whether the current user has a login shell. Whoever is in no file here may be known elsewhere.
+/// Returns whether the current user has a login shell. A user in no local file may be in a directory service.
 fn may_log_in() -> bool {
     let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let me = rustix::process::getuid().as_raw().to_string();
@@ -49,12 +49,12 @@ fn may_log_in() -> bool {
 }
 
 impl Host {
-    /// Starts sshd on loopback. Says so where there is none.
+    /// Starts sshd on loopback. Reports a skip if there is none.
     pub(super) async fn start() -> Option<Self> {
         Self::on(None).await
     }
 
-    /// Starts sshd on a host of its own, with a cable that can be cut. Says so without root.
+    /// Starts sshd on a host of its own, with a link that can be cut. Reports a skip without root.
     pub(super) async fn with_a_cable() -> Option<Self> {
         if !is_root() {
             left_out!("needs root");
@@ -216,7 +216,7 @@ impl Host {
         format!("{}:{path}", dir.display())
     }
 
-    /// Cuts the cable between ssh and the machine, or mends it. Without one it panics.
+    /// Cuts or restores the link between ssh and the machine. Panics if there is none.
     pub(super) fn set_cable(&self, plugged: bool) {
         self.network.as_ref().expect("it has a cable").set_cable(FAR, plugged);
     }
@@ -235,12 +235,12 @@ impl Host {
         }
     }
 
-    /// Returns what the near end said.
+    /// Returns the near end's log.
     pub(super) fn said(&self) -> String {
         self.said_by("near")
     }
 
-    /// Returns what the near end of this name said.
+    /// Returns the log of the near end with this name.
     pub(super) fn said_by(&self, name: &str) -> String {
         fs::read_to_string(self.path(&format!("{name}.log"))).unwrap_or_default()
     }

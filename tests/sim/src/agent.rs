@@ -39,13 +39,13 @@ use crate::workload::services::Instances;
 use crate::workload::store::StoreHosts;
 use crate::workload::units::check_units;
 
-/// The kernel kills so late at most after a deadline: less than the grace of its level.
+/// The kernel's longest delay in killing after a deadline: less than the grace period of its level.
 const LATE_MAX: Duration = Duration::from_millis(80);
 
-/// So long at most a start is under way before it comes to the supervisor.
+/// The longest time that a start takes to reach the supervisor.
 const START_MAX: Duration = Duration::from_millis(150);
 
-/// So long at most it takes to put up, or to take down, what stands around a server.
+/// The longest time to set up or tear down a server's resources.
 const AROUND_MAX: Duration = Duration::from_millis(15);
 
 /// The time-out of a machine's watchdog, and how often it is petted.
@@ -65,7 +65,7 @@ pub struct Habits {
     pub mounts: BTreeSet<ServerName>,
     /// The optional workloads. Those with a service run the real service agent.
     pub workloads: &'static [Workload],
-    /// What it forgets.
+    /// The rule that it breaks.
     pub mutant: Option<Mutant>,
 }
 
@@ -85,7 +85,7 @@ struct Agent {
     reports: mpsc::Sender<Command>,
     /// The versions that its config sets should have.
     wanted: watch::Sender<BTreeMap<SetName, u64>>,
-    /// Servers whose copies ended here, with the token.
+    /// Servers whose instances ended here, with the token.
     ended: BTreeMap<ServerName, FencingToken>,
     /// What was started by this process or one before it, and not yet seen dead.
     running: BTreeMap<ServerName, (u64, FencingToken)>,
@@ -145,7 +145,7 @@ async fn shorten_ttl(client: Client, machine: MachineName, session: SessionId, t
     }
 }
 
-/// Pets the watchdog while nothing here is overdue. Whoever opens it pets it.
+/// Pets the watchdog while nothing here is overdue. Opening the device also pets it.
 async fn pet_watchdog(host: Arc<Host>, judge: Judge, mutant: Option<Mutant>) {
     host.pet(WATCHDOG);
     loop {
@@ -220,7 +220,7 @@ impl Agent {
         }
     }
 
-    /// Returns what is here of servers: numbers, tokens, and whether they execute.
+    /// Returns the instances here: their numbers and tokens, and whether they execute.
     fn found(&self) -> BTreeMap<ServerName, (u64, FencingToken, bool)> {
         let found = self.judge.found_on(self.host.id(), self.host.now());
         found.into_iter().map(|(number, found)| (found.server, (number, found.token, found.executes))).collect()
@@ -234,7 +234,7 @@ impl Agent {
         self.running.is_empty()
     }
 
-    /// Kills a copy, and takes down what stands around it. Its end is told once both is done; until then it is here.
+    /// Kills an instance, and tears down its resources. Its end is reported once both are done.
     async fn kill(&mut self, server: &ServerName, number: u64, token: FencingToken) {
         let mut gone = self.judge.kill(number, self.host.now());
         if gone {
@@ -254,7 +254,7 @@ impl Agent {
         self.tell_end(server, token, ServerReport::Dead { certificate, failure: None });
     }
 
-    /// Tells what became of a copy. Nothing is started under its token from then on, by no later process of this boot either.
+    /// Reports the end of an instance. Nothing starts under its token afterwards, even in a later process of this boot.
     fn tell_end(&mut self, server: &ServerName, token: FencingToken, report: ServerReport) {
         self.ended.insert(server.clone(), token);
         self.judge.retire(self.host.id(), self.host.boots(), server, token);
@@ -294,7 +294,7 @@ impl Agent {
                 return;
             }
             self.extend(&now);
-            // Copies that their own timers killed.
+            // Instances that their own timers killed.
             let found = self.found();
             let lives = |server: &ServerName| found.get(server).is_some_and(|(.., executes)| *executes);
             let died: Vec<_> = self.running.extract_if(.., |server, _| !lives(server)).collect();
@@ -342,9 +342,9 @@ impl Agent {
         }
     }
 
-    /// Returns until when copies may execute, on the boot clock.
+    /// Returns until when instances may execute, on the boot clock.
     fn deadline(&self, standing: &SessionStatus) -> Option<Duration> {
-        // Read first: whoever stands still between the two readings gets less, never more.
+        // Read the clock first, so that a stall between the two readings can only shorten the deadline.
         let now = read(ClockKind::Boot);
         if self.habits.mutant == Some(Mutant::Sending) {
             return Some(now + self.habits.ttl);
@@ -458,7 +458,7 @@ impl Agent {
         self.running.insert(server.clone(), (number, token));
         sleep(between(Duration::ZERO, AROUND_MAX)).await;
         if deadline <= read(ClockKind::Boot) {
-            // Its time is over before it began: what stands is taken down as after a death.
+            // Its deadline passed before it started. Its resources are torn down as after a death.
             return;
         }
         self.judge.check_start(self.host.now(), &server, token);

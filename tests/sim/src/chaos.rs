@@ -11,7 +11,7 @@ use crate::stage::{Errand, Stage};
 /// Wall clocks are set by so much at most: three hours.
 const WALL_STEP_MAX: At = 3 * 3_600 * SECOND;
 
-/// The kinds of faults, as they are counted once they happen. Those seeds that are always played have all of them.
+/// The kinds of faults, by the names under which they are counted. The gate's seeds cover all of them.
 pub const FAULTS: &[&str] = &[
     "partitions",
     "one-way cuts",
@@ -66,7 +66,7 @@ enum Undo {
 pub struct Chaos {
     /// The longest time from one fault to the next.
     pace: At,
-    /// Clocks may do what is assumed that they do not.
+    /// Whether clocks may violate the assumptions about them.
     breaks_clocks: bool,
     /// What is to be undone, and when.
     undo: Vec<(At, Undo)>,
@@ -85,7 +85,7 @@ impl Chaos {
         Self { breaks_clocks: true, ..self }
     }
 
-    /// Does as it pleases with a cluster for so long.
+    /// Injects random faults into a cluster for this long.
     pub fn run(&mut self, stage: &mut Stage, time: At) {
         for id in 0..stage.world.machines.len() {
             self.rates(stage, id);
@@ -98,7 +98,7 @@ impl Chaos {
             self.undo_what_is_over(stage);
             let leads = stage.leader();
             if led.is_some() && leads != led && stage.world.draw(0, 3) == 0 {
-                // A promise is about to be given: somebody dies around it, or loses its power.
+                // A vote is about to be written: a voter crashes or loses power around that moment.
                 let voter = self.voter(stage);
                 let (operations, power) = (stage.world.draw(0, 6), stage.world.draw(0, 2) > 0);
                 if stage.world.draw(0, 1) == 0 {
@@ -333,7 +333,8 @@ impl Chaos {
         }
     }
 
-    /// A voter loses its disk for good, and another one takes its place. One at a time: what counts is on two of three disks.
+    /// A voter loses its disk permanently, and is replaced. One at a time, because a commit is on only two of three
+    /// disks.
     fn replace(&mut self, stage: &mut Stage) {
         let (id, by) = (self.voter(stage), self.voter(stage));
         if id != by && stage.is_whole() {

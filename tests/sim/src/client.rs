@@ -37,7 +37,7 @@ pub struct Habits {
     pub holds: (Duration, Duration),
     /// Effects are on their way for so long, at most.
     pub effects_take: Duration,
-    /// It gives a lease up only once its session is over, as an agent does: it goes on renewing while nobody answers.
+    /// Like an agent, it gives up a lease only once its session has ended, and keeps renewing without responses.
     pub clings: bool,
     /// The registers that it reads and writes.
     pub registers: Vec<SetName>,
@@ -110,7 +110,7 @@ async fn hold(host: &Arc<Host>, habits: &Habits, judge: &Judge, client: &Client,
     let gives = Arc::new(AtomicBool::new(false));
     tokio::spawn(watch_session(Arc::clone(host), judge.clone(), watched, Arc::clone(&gives)));
     let until = Instant::now() + between(habits.holds.0, habits.holds.1);
-    // Whoever hears that a lease is all but lost should stop. These go on for as long as they may.
+    // A holder should stop when its lease is almost lost. These continue for as long as they may.
     let stubborn = habits.clings || !chance(4);
     let resumed = tokio::spawn({
         let (host, judge, client, gives) = (Arc::clone(host), judge.clone(), client.clone(), Arc::clone(&gives));
@@ -153,8 +153,8 @@ async fn hold(host: &Arc<Host>, habits: &Habits, judge: &Judge, client: &Client,
     }
 }
 
-/// Says when the cluster has ended a session of somebody who lives, and did not ask for it: a renewal may be told so before
-/// the one who gave the lease back is.
+/// Reports when the cluster ends a live client's session that the client did not end. A renewal may learn of the end
+/// before the release does.
 async fn watch_session(
     host: Arc<Host>,
     judge: Judge,

@@ -89,21 +89,21 @@ impl Clocks {
         }
     }
 
-    /// The machine goes to sleep, or wakes.
+    /// Suspends or resumes the machine.
     pub fn suspend(&mut self, now: At, asleep: bool) {
         for line in [&mut self.raw, &mut self.monotonic] {
             line.change(now, |line| line.stopped = asleep);
         }
     }
 
-    /// The virtual machine is paused, or goes on: no clock of it knows.
+    /// Pauses or resumes the virtual machine. None of its clocks notices.
     pub fn pause(&mut self, now: At, paused: bool) {
         for line in [&mut self.raw, &mut self.monotonic, &mut self.boot, &mut self.wall] {
             line.change(now, |line| line.stopped = paused);
         }
     }
 
-    /// Somebody sets the wall clock.
+    /// Steps the wall clock.
     pub fn step_wall(&mut self, now: At, by: i64) {
         self.wall.change(now, |line| line.reading += i128::from(by));
     }

@@ -64,7 +64,7 @@ impl Files {
         }
     }
 
-    /// The power fails: of each directory there is what it held when it was synced last, or what was done since, too.
+    /// Simulates a power failure: each directory keeps what it held at its last sync, and possibly the later changes.
     pub fn lose(&mut self, random: &mut SmallRng) {
         for dir in self.directories() {
             if random.gen_range(0..2) == 0 {

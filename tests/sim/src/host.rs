@@ -79,7 +79,7 @@ struct Inner {
     writes_left: Option<(u64, bool)>,
     /// What ends at an operation of its disk is the process alone.
     disk_kills: bool,
-    /// When its watchdog resets it. A device of its own: it counts in true time, whatever sleeps or stands still.
+    /// When its watchdog resets it. As a separate device, it counts true time through any suspend or stall.
     resets_at: Option<At>,
 }
 
@@ -154,7 +154,7 @@ impl Host {
         }
     }
 
-    /// Returns whether its process can still say anything.
+    /// Returns whether its process can still send anything.
     #[must_use]
     pub fn is_alive(&self) -> bool {
         let inner = self.lock();
@@ -208,8 +208,8 @@ impl Host {
         self.lock().died.take()
     }
 
-    /// Returns what ended at an operation of its disk, if that is why its process ends: the power, or the process alone. Then its
-    /// disk has what was written, durable or not.
+    /// Returns whether the power or only the process failed at a disk operation, if that ended the process. In the
+    /// second case, the disk keeps all writes, durable or not.
     #[must_use]
     pub fn take_end_at_disk(&self) -> Option<Lost> {
         let inner = self.lock();
@@ -223,7 +223,7 @@ impl Host {
         Some(Lost::Process)
     }
 
-    /// Notes something for people.
+    /// Adds a line to the trace.
     pub fn say(&self, text: &str) {
         self.trace.line(self.now(), &format!("{}: {text}", self.name));
     }
@@ -275,7 +275,7 @@ impl Host {
         act(self.lock().sets.entry(set.clone()).or_default())
     }
 
-    /// Returns what a reader of its config sets finds that must never be.
+    /// Returns any violation that a reader of its config sets would find.
     #[must_use]
     pub fn misread(&self) -> Option<String> {
         let inner = self.lock();
@@ -415,7 +415,7 @@ impl Machine {
         self.runtime.is_some()
     }
 
-    /// Returns whether it stands still or sleeps.
+    /// Returns whether it is stalled or suspended.
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.held || self.asleep || self.paused
@@ -457,7 +457,7 @@ impl Machine {
         let what = if power_lost.is_some() { "loses its power" } else { "is killed" };
         self.host.trace.line(now, &format!("{} {what}", self.host.name));
         if let Some(seed) = power_lost {
-            // Before anything is dropped: nobody is left to close a stream.
+            // Before anything is dropped, so that no stream is closed.
             self.host.net.power(self.host.id, false);
             let mut inner = self.host.lock();
             (inner.powered, inner.resets_at) = (false, None);
@@ -477,7 +477,7 @@ impl Machine {
         self.runtime = None;
         drop(here);
         if let Some(seed) = power_lost {
-            // Nobody writes any more.
+            // Nothing writes to the disk any more.
             let mut random = SmallRng::seed_from_u64(seed);
             let mut inner = self.host.lock();
             inner.files.lose(&mut random);
@@ -485,7 +485,7 @@ impl Machine {
         }
     }
 
-    /// The process stands still, or goes on.
+    /// Stalls or resumes the process.
     pub fn hold(&mut self, held: bool) {
         self.jump |= self.held && !held;
         self.held = held;
@@ -501,7 +501,7 @@ impl Machine {
         }
     }
 
-    /// The virtual machine is paused, or goes on.
+    /// Pauses or resumes the virtual machine.
     pub fn pause(&mut self, now: At, paused: bool) {
         if self.paused != paused && !self.asleep {
             self.paused = paused;
@@ -528,7 +528,7 @@ impl Machine {
         let _logged = tracing::error_span!("host", name = %host.name, ms = from / crate::clocks::MS).entered();
         runtime.block_on(async {
             if late > 0 {
-                // It stood still: all clocks went on, and it sees the last moment only.
+                // It was stalled: all clocks kept running, and it sees only the last moment.
                 advance(Duration::from_millis(late)).await;
             }
             host.lock().step = Some((from, to, Instant::now()));

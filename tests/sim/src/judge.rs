@@ -33,7 +33,7 @@ pub use executions::{Found, Shim};
 pub use registers::Answered;
 pub(crate) use store::{ADDRESS, STORE, StoreFaults};
 
-/// Sees and judges. Clones are the same judge.
+/// Observes a run and checks its invariants. Clones share the observations.
 #[derive(Clone)]
 pub struct Judge {
     inner: Arc<Mutex<Inner>>,
@@ -85,7 +85,7 @@ struct Inner {
 }
 
 impl Judge {
-    /// Returns a judge who has seen nothing.
+    /// Returns a judge without observations.
     #[must_use]
     pub fn new(trace: Trace) -> Self {
         Self { inner: Arc::default(), trace }
@@ -95,13 +95,13 @@ impl Judge {
         self.inner.lock().expect("no holder of this lock panics")
     }
 
-    /// Notes what must never be. The first one counts.
+    /// Records a violation. Only the first one counts.
     pub fn violated(&self, now: At, what: &str) {
         self.trace.line(now, &format!("VIOLATED: {what}"));
         self.lock().violation.get_or_insert_with(|| what.to_owned());
     }
 
-    /// Returns what must never have been.
+    /// Returns the first violation.
     #[must_use]
     pub fn violation(&self) -> Option<String> {
         self.lock().violation.clone()
@@ -124,7 +124,7 @@ impl Judge {
         self.lock().counts.get(what).copied().unwrap_or_default()
     }
 
-    /// Asks whoever has a lease to give it back soon.
+    /// Asks all holders to release their leases soon.
     pub fn hurry(&self) {
         self.lock().hurried = true;
     }
@@ -146,7 +146,7 @@ impl Judge {
         self.lock().stopped
     }
 
-    /// From now on, no session of whoever lives may end: there is no fault that would excuse it.
+    /// From now on, no live client's session may end, because no fault would excuse it.
     pub fn keep_sessions(&self, keep: bool) {
         self.lock().keep_sessions = keep;
     }
@@ -156,20 +156,20 @@ impl Judge {
         self.lock().excuses_nothing = true;
     }
 
-    /// From now on clocks are not what is assumed of them, or are again. What depends on them is not judged meanwhile: that
-    /// one at a time believes in a lease, and that a server executes once.
+    /// Sets whether clocks violate the assumptions about them. While they do, two invariants are not checked: that one
+    /// holder at a time considers a lease valid, and that a server executes once.
     pub fn break_clocks(&self, broken: bool) {
         let mut inner = self.lock();
         inner.clocks_broken = broken && !inner.excuses_nothing;
     }
 
-    /// Returns whether clocks are not what is assumed of them.
+    /// Returns whether clocks violate the assumptions about them.
     #[must_use]
     pub fn are_clocks_broken(&self) -> bool {
         self.lock().clocks_broken
     }
 
-    /// Learns of something that must never be as long as clocks are what is assumed of them.
+    /// Records a violation, unless clocks violate the assumptions about them.
     fn violated_unless_clocks_are_broken(&self, now: At, what: &str) {
         if self.are_clocks_broken() {
             self.count("beliefs that clocks broke");
@@ -178,7 +178,7 @@ impl Judge {
         }
     }
 
-    /// Learns that a session is over although its owner lives.
+    /// Records that a session has ended although its owner is alive.
     pub fn session_over(&self, now: At, whose: &str) {
         self.count("sessions lost");
         if self.lock().keep_sessions {
@@ -186,7 +186,7 @@ impl Judge {
         }
     }
 
-    /// Learns who leads in a term.
+    /// Records the leader of a term.
     pub fn reigns(&self, now: At, term: Term, host: usize) {
         let other = *self.lock().reigns.entry(term).or_insert(host);
         if other != host {
@@ -200,7 +200,7 @@ impl Judge {
         self.count("restores");
     }
 
-    /// Learns which version of a config set is live on a member.
+    /// Records which version of a config set is live on a member.
     pub fn member_has(&self, now: At, member: usize, set: &SetName, version: u64) {
         let before = self.lock().members.insert((member, set.clone()), version);
         if before.is_some_and(|before| before > version) {

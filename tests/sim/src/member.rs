@@ -55,7 +55,7 @@ pub struct Disk {
     since: Vec<Names>,
     /// The state file. It is written in one piece: of a torn write nothing counts.
     noted: RecordedState,
-    /// The newest version that was said to be live.
+    /// The newest version that was reported as live.
     said: u64,
 }
 
@@ -114,10 +114,10 @@ impl Disk {
         }
     }
 
-    /// Returns the version that a reader finds, who opens the live tree now, if there is one.
+    /// Returns the version that a reader of the live tree finds now, if there is one.
     ///
     /// # Errors
-    /// What he must never find.
+    /// A description of the violation that the reader would see.
     pub fn read(&self) -> Result<Option<u64>, String> {
         let Some(files) = self.names.get(&Place::Live).and_then(|root| self.trees.get(root)) else {
             return if self.said == 0 { Ok(None) } else { Err(format!("nothing, after version {}", self.said)) };
@@ -131,7 +131,7 @@ impl Disk {
     }
 }
 
-/// Keeps the sets of a host as they are wanted, until nobody wants anything any more.
+/// Keeps a host's sets at their desired versions, until the channel of desired versions closes.
 pub async fn keep(
     host: Arc<Host>,
     judge: Judge,
@@ -170,7 +170,7 @@ impl Member {
         self.host.member_disk(set, step)
     }
 
-    /// Finishes, or cleans up, what somebody left. Returns the version that is live; 0 if none is.
+    /// Finishes or cleans up an interrupted switch. Returns the live version, or 0 if there is none.
     async fn recover(&self, set: &SetName) -> u64 {
         let verdict = self.step(set, |disk| {
             let at = |place| disk.names.get(&place).copied();
@@ -190,7 +190,7 @@ impl Member {
         version
     }
 
-    /// Says which version is live: so it must be, for whoever looks, from now on.
+    /// Reports which version is live. Every reader must find it from now on.
     fn says(&self, set: &SetName, version: u64) {
         let found = self.host.member_disk(set, |disk| {
             disk.said = disk.said.max(version);

@@ -18,33 +18,33 @@ pub enum Mutant {
     Arm,
     /// The fence: the deadline counts from the sending of the renewal. In the model of an agent.
     Sending,
-    /// The fence: no other machine gets the server before the grace is over. The master's clock runs fast.
+    /// The fence: no other machine gets the server before the grace period is over. The leader's clock runs fast.
     Grace,
     /// The fence: an order is a hint, the grant is the authority. In the model of an agent.
     Grant,
-    /// The fence: nothing is started under a token whose end was told. In the model of an agent.
+    /// The fence: nothing is started under a token whose end was reported. In the model of an agent.
     Retire,
-    /// The fence: renewals move on the timers of copies that they name, and of no other. In the model of an agent.
+    /// The fence: renewals extend the timers of only the instances that they name. In the model of an agent.
     Held,
-    /// The fence: a copy is said to be dead once it is, and nothing stands around it. In the model of an agent.
+    /// The fence: an instance is reported dead only once it is, and its resources are gone. In the model of an agent.
     Certificate,
-    /// The fence: the time of what executes goes on while its machine sleeps. In the model of a kernel.
+    /// The fence: an instance's timer keeps running while its machine is suspended. In the model of a kernel.
     Timer,
-    /// The fence: an address that is not asked for any more ends by itself. In the model of a kernel.
+    /// The fence: an address that is not refreshed expires by itself. In the model of a kernel.
     Address,
-    /// The fence: an agent says that nothing of an earlier session is here once that is so. In the model of an agent.
+    /// The fence: an agent reports an earlier session's instances as gone only once they are. In the model of an agent.
     Sweep,
     /// The fence: a watchdog is petted while nothing is overdue. In the model of an agent.
     Watchdog,
     /// A version is durable before it is live. In the model of a member's disk.
     Tree,
-    /// Members go on to the newest version. In the model of an agent: it hears of each set once.
+    /// Members advance to the newest version. In the model of an agent, which receives each set only once.
     Newest,
     /// What is acknowledged is durable. In the model of a disk: its syncs do nothing.
     Sync,
-    /// Nothing panics. A task of an agent does, and nobody waits for it.
+    /// Nothing panics. A task of an agent does, and is never awaited.
     Panic,
-    /// Clocks are what is assumed of them. They are not, and the judge excuses nothing.
+    /// Clocks meet the assumptions about them. They do not, and the judge excuses nothing.
     Clocks,
     /// Faults stay within the tolerated bounds. One lasts longer.
     Bounds,

@@ -24,10 +24,10 @@ use crate::trace::Trace;
 
 pub use stream::{Listener, Stream, connect, listen};
 
-/// What meets a cut is sent again after this.
+/// The retransmission delay for packets that a partition blocks.
 const AGAIN: At = 200 * MS;
 
-/// Each so often it is looked whether streams lead anywhere.
+/// The interval at which streams are checked for timeouts.
 const LOOK_EACH: At = 250 * MS;
 
 /// The network. Clones share it.
@@ -160,7 +160,7 @@ impl Net {
         (!self.is_cut(host, last) && !self.is_cut(last, host)).then(|| self.lock().delay(host, last))
     }
 
-    /// A host has power from now on, or none. Without it nothing of its streams is left, and nobody is told.
+    /// Sets whether a host has power. Without it, its streams are lost, and their peers are not notified.
     pub fn power(&self, host: usize, powered: bool) {
         let mut inner = self.lock();
         inner.nodes[host].powered = powered;
@@ -174,7 +174,7 @@ impl Net {
         }
     }
 
-    /// Breaks every stream between two hosts: a firewall that forgot them.
+    /// Breaks every stream between two hosts, like a firewall that has lost its state.
     pub fn reset(&self, one: usize, other: usize, now: At) {
         let mut inner = self.lock();
         let ids: Vec<u64> =
@@ -308,7 +308,7 @@ impl Inner {
         self.delivered += 1;
         let end = &mut pair.ends[1 - side];
         if end.lost || (end.dropped && piece.is_some()) {
-            // Nobody knows the stream there: the other kernel says so.
+            // The other kernel does not know the stream, and resets it.
             let back = self.delay(to, from);
             return self.push(now + back, Event::Broken(id, side));
         }
@@ -320,7 +320,8 @@ impl Inner {
         wakers.extend(end.waker.take());
     }
 
-    /// Breaks streams on which nothing came through for as long as a kernel waits; forgets those that nobody has.
+    /// Breaks streams that have been silent for as long as a kernel waits, and removes those that both ends have
+    /// dropped.
     fn look(&mut self, now: At) {
         let wait = UNACKNOWLEDGED_MAX.as_nanos() as u64;
         let mut broken = Vec::new();

@@ -43,7 +43,7 @@ pub(super) fn play(seed: u64, wanted: &Wanted) -> ExitCode {
         tracing_subscriber::registry().with(filter).with(fmt::layer().without_time().with_ansi(false)).init();
     }
     let stage = scenario.play(seed, mutant, wanted.trace);
-    // Of the processor, so that it says the same on a busy machine.
+    // CPU time, so that the figure is the same on a busy machine.
     let used = clock_gettime(ClockId::ProcessCPUTime);
     let used = Duration::new(used.tv_sec as u64, used.tv_nsec as u32).as_secs_f64();
     let violation = stage.judge.violation();
@@ -75,7 +75,7 @@ pub(super) fn play(seed: u64, wanted: &Wanted) -> ExitCode {
     if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
-/// Ends the process if it is still there when nobody should wait for it any more. What is simulated does not notice.
+/// Ends the process if the run hangs. The simulation does not notice the timer.
 fn end_in_time(what: String) {
     std::thread::spawn(move || {
         std::thread::sleep(TAKES_MAX);

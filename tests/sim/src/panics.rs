@@ -6,7 +6,7 @@ use std::sync::{Mutex, Once, PoisonError};
 
 static FIRST: Mutex<Option<String>> = Mutex::new(None);
 
-/// Notes panics from now on. They are printed as before.
+/// Records panics from now on. They are still printed.
 pub fn note() {
     static NOTED: Once = Once::new();
     NOTED.call_once(|| {
@@ -27,6 +27,6 @@ pub fn take() -> Option<String> {
 }
 
 fn first() -> std::sync::MutexGuard<'static, Option<String>> {
-    // Whoever panics may hold anything.
+    // A panic may have poisoned the lock.
     FIRST.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::chaos::FAULTS;
 
-/// Lines of what a failed run said that are shown.
+/// The number of output lines that are shown for a failed run.
 const SHOWN: usize = 12;
 
 /// Returns the command that plays a seed again.
@@ -18,8 +18,7 @@ pub fn replay(seed: u64, scenario: &str, broken: Option<&str>) -> String {
     format!("cargo xtask sim --seed {seed} --scenario {scenario}{broken} --trace")
 }
 
-/// Returns what a run that failed came to: the end of what it said, and last its seed with the command that replays it, however it
-/// ended.
+/// Describes a failed run, however it ended: the end of its output, and last its seed with the command that replays it.
 #[must_use]
 pub fn told(seed: u64, scenario: &str, broken: Option<&str>, output: &Output) -> String {
     let said = String::from_utf8_lossy(&output.stderr);
@@ -43,7 +42,7 @@ pub struct Sums {
 }
 
 impl Sums {
-    /// Adds a run, by the line that it printed last. Who printed none counts all the same.
+    /// Adds a run, from its last line of output. A run without output counts too.
     pub fn add(&mut self, output: &Output) {
         let text = String::from_utf8_lossy(&output.stdout);
         let figures: Value = serde_json::from_str(text.lines().last().unwrap_or_default()).unwrap_or_default();

@@ -29,21 +29,21 @@ use crate::mutant::Mutant;
 use crate::stage::{Cast, Errand, Stage};
 use crate::voter::Backend;
 
-/// A play.
+/// A scenario.
 pub struct Scenario {
     /// Its name.
     pub name: &'static str,
-    /// Who is there.
+    /// Its hosts and workloads.
     cast: fn() -> Cast,
     /// What happens, from the moment on at which everything runs.
     play: fn(&mut Stage),
-    /// Rules that it notices the lack of.
+    /// The rules whose absence it detects.
     pub notices: &'static [Mutant],
 }
 
 pub use aimed::ALL;
 
-/// Returns a cast of everybody.
+/// Returns a cast with voters, agents and clients.
 fn everybody() -> Cast {
     Cast {
         voters: 3,
@@ -88,7 +88,7 @@ const CALM: Scenario = Scenario {
     notices: &[Mutant::Lease(Rule::R3), Mutant::Panic, Mutant::Newest],
 };
 
-/// Nothing happens: nobody loses anything.
+/// Without faults, no lease is lost.
 fn calm(stage: &mut Stage) {
     stage.judge.keep_sessions(true);
     stage.run_for(10 * SECOND);
@@ -101,12 +101,12 @@ fn chaos(stage: &mut Stage) {
     Chaos::new(pace).run(stage, 20 * SECOND);
 }
 
-/// As chaos, with clocks that nobody should have: virtual machines are paused, rates are five percent apart. Whatever
-/// does not depend on clocks holds all the same.
+/// As chaos, with clocks that violate the assumptions: virtual machines are paused, and rates differ by 5%. Invariants
+/// that do not depend on clocks must still hold.
 fn broken_clocks(stage: &mut Stage) {
     let pace = stage.world.draw(150, 1_500) * MS;
     stage.judge.break_clocks(true);
-    // Time stands still for whoever believes in the lease, until somebody else has it.
+    // The holder's clocks stop until another client has the lease.
     stage.until("somebody has the lease", 20 * SECOND, |stage| stage.judge.holder().is_some());
     if let Some(before) = stage.judge.holder() {
         stage.world.machines[before].pause(stage.world.now, true);
@@ -116,7 +116,7 @@ fn broken_clocks(stage: &mut Stage) {
     Chaos::new(pace).with_broken_clocks().run(stage, 20 * SECOND);
 }
 
-/// A cluster of the release before gets the newer one, voter by voter, while faults come as they please.
+/// A cluster of the previous release is upgraded voter by voter, under random faults.
 fn upgrade(stage: &mut Stage) {
     let pace = stage.world.draw(300, 3_000) * MS;
     let mut chaos = Chaos::new(pace);
@@ -124,7 +124,8 @@ fn upgrade(stage: &mut Stage) {
     while !old.is_empty() && stage.goes_on() {
         let time = stage.world.draw(200, 4_000) * MS;
         chaos.run(stage, time);
-        // Too early: somebody cannot read it yet. Every other time all of them are there, and say what they can read.
+        // Too early: some node cannot read the new level yet. In half of the runs all nodes are up, and report their
+        // levels.
         let all_there = stage.world.draw(0, 1) == 0;
         if all_there {
             stage.end_faults();

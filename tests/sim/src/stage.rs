@@ -35,7 +35,7 @@ use crate::workload::{Workload, placement};
 use crate::world::{World, address};
 use crate::{agent, client, panics, voter};
 
-/// Who is there.
+/// The hosts and workloads of a scenario.
 #[derive(Debug, Clone)]
 pub struct Cast {
     /// Voters.
@@ -75,9 +75,9 @@ const TAKEN_FROM: u32 = 1;
 pub struct Stage {
     /// The hosts.
     pub world: World,
-    /// Who looks on.
+    /// The checker of the invariants.
     pub judge: Judge,
-    /// Who is there.
+    /// The hosts and workloads.
     pub cast: Cast,
     replicas: voter::Replicas,
     levels: voter::Levels,
@@ -91,7 +91,7 @@ pub struct Stage {
 }
 
 impl Stage {
-    /// Opens a stage on which the voters agree and everybody else begins.
+    /// Returns a stage on which the voters have formed a cluster, and all other hosts are starting.
     #[must_use]
     pub fn open(seed: u64, cast: Cast, mutant: Option<Mutant>, print: bool) -> Self {
         Mutant::begin(mutant);
@@ -100,7 +100,7 @@ impl Stage {
         let memory = Path::new("/dev/shm");
         let base = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };
         let dir = TempDir::with_prefix_in("leaseward-sim-", base).expect("a directory");
-        // What a host says may name its files, and then each run must name the same ones.
+        // A host's log lines may name its files, so every run must use the same paths.
         std::env::set_current_dir(dir.path()).expect("it was just made");
         let named = |what: &str, count: usize| (0..count).map(|i| format!("{what}{i}")).collect::<Vec<_>>();
         let mut names = named("n", cast.voters);
@@ -222,7 +222,7 @@ impl Stage {
         Some(level)
     }
 
-    /// Looks whether anybody has what its release cannot read.
+    /// Checks that no node has data that its release cannot read.
     fn look_at_releases(&self) {
         let levels = self.levels.lock().expect("no holder of this lock panics");
         let replicas = self.replicas.lock().expect("no holder of this lock panics");
@@ -290,7 +290,7 @@ impl Stage {
         self.replica(id).map_or(0, |replica| replica.status().last_index)
     }
 
-    /// Returns whether those that run vote, all of them, and nobody else does.
+    /// Returns whether exactly the running voters have votes.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         let Some(status) = self.leader().and_then(|id| self.replica(id)).map(|replica| replica.status()) else {
@@ -329,7 +329,7 @@ impl Stage {
         }
     }
 
-    /// Has the operator do something, after what he was asked before.
+    /// Queues a request for the operator, after the earlier ones.
     pub fn errand(&mut self, errand: Errand) {
         self.errands.lock().expect("no holder of this lock panics").push_back(errand);
     }
@@ -340,7 +340,7 @@ impl Stage {
         self.judge.violation().is_none()
     }
 
-    /// Makes one step, and has the judge look.
+    /// Makes one step, and checks the invariants.
     pub fn step(&mut self) {
         self.world.step();
         let now = self.world.now;
@@ -357,7 +357,7 @@ impl Stage {
                     (false, None) => self.judge.count("processes that gave up"),
                 }
                 self.crash(id, lost == Some(Lost::Power));
-                // It may end because its disk has no room, or fails; for no other reason, and least of all without one.
+                // A process may exit because its disk is full or fails, and for no other reason.
                 let is_disks = ["LW0600", "LW0605"].iter().any(|code| why.contains(code))
                     || why.contains("LW0604") && self.rolled_back.contains(&id);
                 if why != AT_NETWORK && lost.is_none() && !is_disks {
@@ -382,7 +382,7 @@ impl Stage {
         self.look();
     }
 
-    /// Looks whether something panicked: what dies of it is started again, and must not have died.
+    /// Checks for panics. A restart would otherwise hide them.
     pub fn look_at_panics(&self) {
         if let Some(what) = panics::take() {
             self.judge.violated(self.world.now, &format!("something panicked: {what}"));
@@ -494,12 +494,12 @@ impl Stage {
         self.reboots.insert(id, self.world.now + after);
     }
 
-    /// Cuts a direction between two hosts, or mends it.
+    /// Cuts or restores one direction between two hosts.
     pub fn cut(&self, from: usize, to: usize, cut: bool) {
         self.world.net.link(from, to, |link| link.cut = cut);
     }
 
-    /// Cuts one host from others in both directions, or mends it.
+    /// Cuts or restores both directions between one host and others.
     pub fn isolate(&self, id: usize, others: impl IntoIterator<Item = usize>, cut: bool) {
         for other in others.into_iter().filter(|other| *other != id) {
             self.cut(id, other, cut);

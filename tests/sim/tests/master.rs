@@ -21,19 +21,19 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-/// In paused time this passes as soon as nobody has anything to do before.
+/// With paused time, this passes as soon as every task is idle.
 const LONG: Duration = Duration::from_secs(600);
 
 /// What becomes of a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fate {
-    /// It is committed, and the answer comes.
+    /// It is committed, and the reply arrives.
     Committed,
-    /// It is committed, and nobody hears of it.
+    /// It is committed, but the reply is lost.
     Unheard,
     /// It is never in the log.
     Lost,
-    /// Somebody else's command is committed just before it.
+    /// Another command is committed just before it.
     Overtaken,
 }
 
@@ -179,7 +179,7 @@ impl Propose for World {
         let committed = (fate != Fate::Lost).then(|| self.apply(command.clone()));
         self.inner().proposed.push((command, committed.as_ref().map(|committed| committed.reply.clone())));
         if committed.is_some() {
-            // The others see it a little later than who proposed it. What is lost, nobody sees.
+            // Watchers see the commit slightly later than its proposer. They never see a lost proposal.
             let world = self.clone();
             tokio::spawn(async move {
                 sleep(Duration::from_millis(3)).await;
@@ -253,7 +253,7 @@ async fn its_proposals_carry_the_term_of_its_reign() {
     world.reigns(Some(1));
     world.server("a");
     world.placed("a").await;
-    // The log says term 1; this reign is another one, so nothing that it proposes counts.
+    // The log is in term 1 and this leadership in another, so none of its proposals takes effect.
     world.reigns(Some(7));
     world.server("b");
     timeout(LONG, async {
@@ -280,7 +280,7 @@ async fn a_proposal_that_is_refused_or_lost_is_planned_again_on_what_is_so_now()
     sleep(LONG).await;
     assert_eq!(world.proposals(), ["assign"; 3], "two were lost, the third one counts");
 
-    // It is committed, and nobody hears of it: the state tells.
+    // It is committed but the reply is lost, so the loop learns the outcome from the state.
     world.next([Fate::Unheard]);
     world.server("unheard");
     world.placed("unheard").await;
@@ -307,14 +307,14 @@ async fn it_stops_with_its_reign_and_another_one_goes_on_anywhere() {
     world.server("a");
     world.reigns(Some(1));
     let here = world.placed("a").await;
-    // In the middle of a grace, its reign is over: it does nothing more, however long that lasts.
+    // It loses the leadership during a grace period, and does nothing more, however long that lasts.
     world.dies(here.as_str());
     sleep(Duration::from_millis(1)).await;
     world.reigns(None);
     sleep(LONG).await;
     assert_eq!(world.proposals(), ["assign"], "it acted after its reign");
 
-    // It reigns again: it counts the grace anew, since nobody knows what it missed.
+    // It leads again, and restarts the grace period, because it does not know what it missed.
     let again = Instant::now();
     world.reigns(Some(1));
     assert_ne!(world.placed("a").await, here);

@@ -61,7 +61,7 @@ fn in_pairs<T: Send>(work: impl IntoIterator<Item = T>, each: impl Fn(T) -> Opti
 fn holds(seed: u64, scenario: &str, sums: &[&Mutex<Sums>]) -> Option<String> {
     let output = sim(seed, scenario, None);
     sums.iter().for_each(|sums| sums.lock().expect("no panic").add(&output));
-    // At once, too: a test that is killed meanwhile says nothing in the end.
+    // Print it at once too, because a test that is killed prints no summary.
     let told = (!output.status.success()).then(|| told(seed, scenario, None, &output));
     told.iter().for_each(|told| eprintln!("{told}"));
     told
@@ -84,7 +84,7 @@ fn whatever_fails_says_last_what_replays_it_however_it_ended() {
     let runs = [
         (3, "calm", ended(1 << 8, &violated), "two believe"),
         (4, "chaos", ended(101 << 8, "thread 'main' panicked at openraft\n"), "panicked at openraft"),
-        // Somebody killed it: it said nothing.
+        // The run was killed, and printed nothing.
         (5, "crowd", ended(9, ""), "signal: 9"),
     ];
     let wrong: Vec<String> =
@@ -99,7 +99,7 @@ fn whatever_fails_says_last_what_replays_it_however_it_ended() {
     }
 }
 
-/// Says something past what tests capture: people want to see it of a run that went well.
+/// Bypasses the test's output capture, so that a successful run shows this too.
 fn say(what: &str) {
     writeln!(std::io::stderr(), "{what}").ok();
 }
@@ -170,7 +170,7 @@ fn these_seeds_hold_and_a_few_new_ones() {
 #[test]
 fn each_broken_rule_is_noticed() {
     let aims = |broken| scenario::ALL.iter().filter(move |scenario| scenario.notices.contains(&broken));
-    // Each scenario by itself: what it says that it notices, it does.
+    // Each scenario on its own must detect the mutants that it lists.
     let all = mutant::ALL.iter().flat_map(|(rule, broken)| aims(*broken).map(move |scenario| (*rule, scenario.name)));
     let all: Vec<(&str, &str)> = all.collect();
     let unaimed = mutant::ALL.iter().map(|(rule, _)| *rule).filter(|rule| all.iter().all(|(of, _)| of != rule));

@@ -22,10 +22,10 @@ use leaseward_tests::stamps::boot_ns;
 use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Where histories are kept if nothing else is said.
+/// The default directory for histories.
 const OUT: &str = "target/chaos";
 
-/// More things broken at a time leave no host that could be learned from.
+/// With more concurrent faults, no host would be left to observe.
 const OVERLAP_MAX: usize = 5;
 
 /// Says that this program is root of a user namespace already.
@@ -64,13 +64,13 @@ fn main() -> ExitCode {
             println!("{}", report.line());
             ExitCode::from(u8::from(!report.is_well()))
         }
-        // It was said why it is left out.
+        // The reason for the skip was already printed.
         Some(None) => ExitCode::SUCCESS,
         None => ExitCode::FAILURE,
     }
 }
 
-/// Becomes root of a user namespace, with a network and mounts that nobody else sees, and starts again there.
+/// Becomes root of a user namespace with a private network and private mounts, and restarts there.
 fn inside(words: &[String]) -> ExitCode {
     let unshare = || {
         let mut unshare = system_command("unshare");
@@ -89,7 +89,7 @@ fn inside(words: &[String]) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Does something, until a signal asks us to stop: then all of it is gone when this returns.
+/// Runs `work` until it ends or a signal arrives. Everything is cleaned up when this returns.
 async fn unless_stopped<T>(work: impl Future<Output = T>) -> Option<T> {
     let mut terminate = signal(SignalKind::terminate()).expect("signals can be listened to");
     tokio::select! {
@@ -254,7 +254,7 @@ fn plan(words: &[String]) -> Result<Plan, String> {
     let mut plan = Plan {
         hosts: if with_database { 2 } else { 5 },
         with_database,
-        // Another one each time, and said, so that the run can be repeated.
+        // A new seed each time. It is printed, so that the run can be repeated.
         seed: boot_ns() / 1_000_000,
         lasting: Duration::from_secs(60),
         nemeses: chosen("all", &known)?,

@@ -83,7 +83,7 @@ fn stamp(path: &str, words: &[&str]) -> ExitCode {
     let machine = std::env::var("LEASEWARD_MACHINE").map_or(0, |name| machine_number(&name));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let _entered = runtime.enter();
-    // Once somebody listens, SIGTERM ends nothing any more.
+    // With a handler installed, SIGTERM no longer ends the process.
     let _listening = options.ignore_term.then(|| signal(SignalKind::terminate()).expect("signals can be listened to"));
     let mut file = open(path);
     if let Some(port) = options.greet {
@@ -106,7 +106,7 @@ fn stamp(path: &str, words: &[&str]) -> ExitCode {
             return ExitCode::SUCCESS;
         }
         if !Path::new(path).exists() {
-            // The test is over, and nobody was there to end this.
+            // The test has ended without killing this process.
             return ExitCode::SUCCESS;
         }
         std::thread::sleep(PAUSE);

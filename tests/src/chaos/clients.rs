@@ -17,10 +17,10 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// How long the way there and back may take besides.
 const ON_ITS_WAY: Duration = Duration::from_secs(1);
 
-/// The longest question that waits, such as a watcher's.
+/// The longest long poll, such as a watcher's.
 pub(super) const WAIT: Duration = Duration::from_secs(2);
 
-/// What a node said.
+/// The outcome of a request.
 #[derive(Debug)]
 pub(super) enum Answer {
     /// It is done.
@@ -37,7 +37,7 @@ pub(super) enum Answer {
         /// The problem.
         body: Value,
     },
-    /// Nobody knows.
+    /// The outcome is unknown.
     Unknown {
         /// The stable code, if a node said so itself.
         code: String,
@@ -67,7 +67,7 @@ impl Api {
         self.http.request(method, format!("http://{api}{path}"))
     }
 
-    /// Asks one node, once. After anything but a plain answer the next question goes to another one.
+    /// Sends a request to one node, once. After any unclear response, the next request goes to another node.
     pub(super) async fn call(&mut self, method: Method, path: &str, body: Option<&Value>, key: Option<&str>) -> Answer {
         let within = ANSWER_WITHIN + if path.contains("wait=") { WAIT } else { Duration::ZERO };
         let mut request = self.request(method, path).header("leaseward-timeout-ms", within.as_millis().to_string());

@@ -18,13 +18,13 @@ use tokio::time::Instant;
 use super::nemesis::Nemesis;
 use crate::hosts::Hosts;
 
-/// So long after a fault was mended an end may still be its: it is looked for now and then, and what was written is flushed first.
+/// An exit this soon after a fault was healed may still be due to it: exits are polled, and writes are flushed first.
 const ECHO: Duration = Duration::from_secs(2);
 
-/// Returns why an agent that says this in the end is expected to, where this is broken.
+/// Returns why an exit with this code is expected under this fault.
 fn reason(code: &str, broken: Nemesis) -> Option<&'static str> {
     match (code, broken) {
-        // A node that was never one cannot begin without room: whoever starts it is told at once. Those that are one go on.
+        // A new node cannot start on a full disk, and reports that at once. Existing nodes keep running.
         ("LW0605", Nemesis::DiskFull) => Some("it could not begin on a disk without room"),
         _ => None,
     }
@@ -66,7 +66,7 @@ impl Ends {
         self.broken.push(Broken { host, nemesis, mended: None });
     }
 
-    /// It is mended.
+    /// Records that the fault is healed.
     pub(super) fn mends(&mut self, host: usize, nemesis: Nemesis) {
         let is_it = |broken: &&mut Broken| broken.host == host && broken.nemesis == nemesis && broken.mended.is_none();
         if let Some(broken) = self.broken.iter_mut().find(is_it) {
@@ -74,7 +74,7 @@ impl Ends {
         }
     }
 
-    /// Starts the agent of a host again if it has ended by itself, as a system would, and remembers what it said.
+    /// Restarts a host's agent if it has exited, as a service manager would, and records its last output.
     pub(super) fn start_again(&mut self, hosts: &mut Hosts, host: usize) {
         let Some(status) = hosts.end_of_agent(host) else { return };
         let name = hosts.names()[host];
@@ -84,7 +84,7 @@ impl Ends {
         hosts.start_agent(host);
     }
 
-    /// Looks how an agent ended that was told to. One that was not up yet ends by the very signal that told it.
+    /// Checks the exit of an agent that was told to stop. One that was still starting dies of the signal itself.
     pub(super) fn hear_out(&mut self, hosts: &mut Hosts, host: usize) {
         // 7 is a stop that timed out, as it may on a stalled disk.
         let is_wrong = |status: &ExitStatus| {
@@ -97,7 +97,7 @@ impl Ends {
         }
     }
 
-    /// Notes something that makes the run `NOT WELL`.
+    /// Records something that makes the run `NOT WELL`.
     pub(super) fn accuse(&mut self, told: String) {
         println!("{told}");
         self.wrong.push(told);

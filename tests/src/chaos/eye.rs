@@ -13,12 +13,12 @@ use tokio::task::JoinSet;
 
 use crate::hosts::{CLIENT, Hosts};
 
-/// A host that does not answer within this is not seen. More than the slowest lines take there and back, twice.
+/// A host that does not respond within this time is left out. It exceeds two round trips on the slowest links.
 const LOOK_WITHIN: Duration = Duration::from_millis(1_500);
 
 type Question = (String, oneshot::Sender<Vec<(usize, String)>>);
 
-/// Whoever looks.
+/// The observer.
 pub(super) struct Eye {
     asked: mpsc::UnboundedSender<Question>,
 }
@@ -41,20 +41,20 @@ impl Eye {
         Self { asked }
     }
 
-    /// Returns the page that each host shows that answers.
+    /// Returns the page from each host that responds.
     pub(super) async fn pages(&self, path: &str) -> Vec<(usize, String)> {
         let (answer, told) = oneshot::channel();
         self.asked.send((path.to_owned(), answer)).ok();
         told.await.unwrap_or_default()
     }
 
-    /// Returns what each host says that answers.
+    /// Returns the JSON response of each host that responds.
     pub(super) async fn ask(&self, path: &str) -> Vec<(usize, Value)> {
         let pages = self.pages(path).await.into_iter();
         pages.filter_map(|(host, page)| Some((host, serde_json::from_str(&page).ok()?))).collect()
     }
 
-    /// Returns the cluster's status, as the one sees it who leads; else as somebody does who knows a leader.
+    /// Returns the cluster's status from the leader, or else from any node that knows a leader.
     pub(super) async fn cluster(&self, names: &[&'static str]) -> Option<Value> {
         let shown = self.ask("/v1/cluster").await;
         let leads = |(host, cluster): &&(usize, Value)| cluster["leader"] == names[*host];

@@ -29,7 +29,7 @@ use crate::hosts::outage::quarantined;
 use crate::signal;
 use crate::stamps::boot_ns;
 
-/// A node that was started asks the others what it acknowledged before it takes part; they answer within this.
+/// The time that a restarted node needs for its startup check for a disk rollback.
 const REMEMBERED_WITHIN: Duration = Duration::from_secs(2);
 
 /// An agent that was started has a leader again within this, or the next one is started all the same.
@@ -44,15 +44,15 @@ const REMOVED_WITHIN: Duration = Duration::from_secs(40);
 /// A fault that needs a host for itself has one within this: longer than other faults last.
 const FREE_WITHIN: Duration = Duration::from_secs(10);
 
-/// How often it is looked whether an agent has ended by itself.
+/// The interval at which agents are checked for unprompted exits.
 const LOOK_EACH: Duration = Duration::from_millis(250);
 
 /// What every host sends when links are narrow, in kilobits a second.
 const NARROW: u32 = 1_000;
 
-/// Who breaks.
+/// Injects the faults.
 pub(super) struct Faults<'a> {
-    /// Never borrowed while something is waited for.
+    /// Never borrowed across an await.
     pub(super) hosts: RefCell<&'a mut Hosts>,
     pub(super) names: Vec<&'static str>,
     pub(super) eye: Eye,
@@ -99,8 +99,9 @@ impl<'a> Faults<'a> {
         }
     }
 
-    /// Plays a schedule for so long, with so many faults at a time at most, and until the last one is mended. If mending takes longer
-    /// than was planned, what comes after comes later; after the end only what never came before. What met nothing is tried once more.
+    /// Plays a schedule for this long, with at most `overlap` concurrent faults, until the last one is healed. If
+    /// healing overruns, later faults are delayed, and after the end only kinds that have not occurred yet are
+    /// injected. A fault that had no effect is tried once more.
     pub(super) async fn play(&self, faults: &[Fault], lasting: Duration, overlap: usize) {
         let began = self.began;
         let end = began + lasting;
@@ -150,7 +151,7 @@ impl<'a> Faults<'a> {
         }
     }
 
-    /// Breaks something, waits, and mends it. Returns whether it met anything.
+    /// Injects a fault, waits, and heals it. Returns whether it had an effect.
     async fn run<'f>(&self, fault: &'f Fault) -> (&'f Fault, bool) {
         let (_alone, _together) = match fault.nemesis.is_alone() {
             true => (Some(self.together.write().await), None),
@@ -199,7 +200,8 @@ impl<'a> Faults<'a> {
         (fault, met)
     }
 
-    /// Takes a host for a fault: this one, or the next one that it can meet. It waits for one: other faults end, and servers start.
+    /// Reserves a host for a fault: this one, or the next suitable one. It waits for one, because other faults end and
+    /// servers start.
     async fn take(&self, wanted: usize, fault: &Fault) -> Option<usize> {
         let deadline = Instant::now() + FREE_WITHIN;
         loop {
@@ -214,7 +216,7 @@ impl<'a> Faults<'a> {
     fn free(&self, wanted: usize, fault: &Fault) -> Option<usize> {
         let mut taken = self.taken.borrow_mut();
         let is_spared = |host: usize| match fault.nemesis {
-            // The first one has nobody to join.
+            // The first host has no peer to join.
             Nemesis::Churn => host == 0,
             // Where no server runs there is nothing to break.
             Nemesis::KillShims | Nemesis::PauseShims => self.hosts.borrow().shims(host).is_empty(),
@@ -233,7 +235,7 @@ impl<'a> Faults<'a> {
         self.names.iter().position(|known| *known == name)
     }
 
-    /// Returns that a host does not hear some others.
+    /// Returns a fault in which a host receives nothing from some others.
     fn deaf(&self, host: usize, to: impl IntoIterator<Item = usize>) -> (&'static str, Line) {
         let hosts = self.hosts.borrow();
         let deaf_to: BTreeSet<_> =
@@ -241,7 +243,7 @@ impl<'a> Faults<'a> {
         (self.names[host], Line { filter: Filter { deaf_to, loses_percent: 0 }, kilobits: None })
     }
 
-    /// Returns what is wrong with the lines between hosts.
+    /// Returns the faults of the links between hosts.
     fn wrong_lines(&self, fault: &Fault, host: usize) -> Vec<(&'static str, Line)> {
         let all = 0..self.names.len();
         let everywhere = |line: &Line| self.names.iter().map(|name| (*name, line.clone())).collect();
@@ -259,7 +261,7 @@ impl<'a> Faults<'a> {
             }
             Nemesis::OneWay => {
                 let other = fault.order.iter().copied().find(|other| *other != host).unwrap_or(host);
-                // By chance the leader is the one who does not hear, or the one who is not heard.
+                // At random, the leader either receives nothing or reaches no other node.
                 let (deaf, to) = if fault.strength.is_multiple_of(2) { (host, other) } else { (other, host) };
                 vec![self.deaf(deaf, [to])]
             }
@@ -275,7 +277,7 @@ impl<'a> Faults<'a> {
         }
     }
 
-    /// Breaks something, and mends it at its time. Returns what there is to tell of it, or why it met nothing.
+    /// Injects a fault, and heals it on schedule. Returns its description, or why it had no effect.
     async fn break_and_mend(&self, fault: &Fault, host: usize, until: Instant) -> Result<Option<String>, Missed> {
         let name = self.names[host];
         match fault.nemesis {
@@ -297,7 +299,7 @@ impl<'a> Faults<'a> {
             }
             Nemesis::Latency => {
                 let (on, latency) = latency(fault, host, self.names.len());
-                // Broken for as long as somebody has them.
+                // The delays last for as long as these guards are held.
                 let delays: Vec<_> =
                     on.iter().map(|host| self.hosts.borrow().network().delay(self.names[*host], latency)).collect();
                 sleep_until(until).await;
@@ -411,11 +413,12 @@ impl<'a> Faults<'a> {
         hosts.power_on(host);
     }
 
-    /// Lets a disk lie, takes the power from its host, and lets it come back with what the disk really has. If the others know that it had
-    /// acknowledged more, it is replaced, as an operator would; if not, nothing was lost that counts.
+    /// Makes a disk lose its syncs, cuts its host's power, and restarts it with what the disk really has. If its peers
+    /// know that it had acknowledged more, it is replaced, as an operator would do. Otherwise no committed write was
+    /// lost.
     async fn lose_syncs(&self, fault: &Fault, host: usize) -> Result<String, Missed> {
         let all = self.names.len();
-        // Everything that is promised has its copies.
+        // Wait until every acknowledged write is replicated.
         missed_if(
             !self.until_up(all, VOTES_WITHIN).await,
             "not all of them vote: what this one lost, nobody might have",
@@ -426,7 +429,7 @@ impl<'a> Faults<'a> {
         sleep(fault.lasting / 2).await;
         self.hosts.borrow_mut().power_off_and_forget(host);
         sleep(fault.lasting / 2).await;
-        // What nobody else had yet has its copies again.
+        // Wait until the writes that only this host had are replicated again.
         let meanwhile = self.until_up(all - 1, BACK_WITHIN).await;
         self.boot(fault, host);
         if self.hosts.borrow().database().is_some() {
@@ -439,7 +442,7 @@ impl<'a> Faults<'a> {
                 break why;
             }
             if self.count_up().await == all {
-                // It answers before it has heard what the others remember.
+                // It responds before its startup check has finished.
                 sleep(REMEMBERED_WITHIN).await;
                 break self.quarantined(host).await;
             }
@@ -456,7 +459,8 @@ impl<'a> Faults<'a> {
         Ok(format!("{}{others}", why.unwrap_or_default()))
     }
 
-    /// Returns by how many seconds the agent of a host says that it is ahead of the machine, once it answers. `None`: it does not say.
+    /// Returns by how many seconds a host's agent is ahead of the machine's clock, or `None` if it does not report
+    /// that.
     async fn clock_of_agent(&self, host: usize) -> Option<f64> {
         loop {
             let pages = self.eye.pages("/metrics").await;
@@ -491,14 +495,14 @@ impl<'a> Faults<'a> {
         on_it.into_iter().for_each(|pid| signal(pid, what));
     }
 
-    /// Returns why a node takes no part, as the others know.
+    /// Returns why a node is out of service, as the others report it.
     async fn quarantined(&self, host: usize) -> Option<String> {
         let shown = self.eye.ask("/v1/nodes").await;
         let others = shown.iter().filter(|(asked, _)| *asked != host);
         others.filter_map(|(_, nodes)| quarantined(nodes, self.names[host])).next()
     }
 
-    /// Waits until somebody leads and so many voters are up. Returns false if that takes too long.
+    /// Waits until there is a leader and this many voters are up. Returns false on timeout.
     pub(super) async fn until_up(&self, wanted: usize, within: Duration) -> bool {
         let deadline = Instant::now() + within;
         while self.count_up().await < wanted {
@@ -525,7 +529,7 @@ impl<'a> Faults<'a> {
         }
     }
 
-    /// Returns how many voters are up; none if nobody leads.
+    /// Returns how many voters are up, or 0 without a leader.
     async fn count_up(&self) -> usize {
         let up = |cluster: &Value| {
             let voters = cluster["voters"].as_array()?;
@@ -535,7 +539,7 @@ impl<'a> Faults<'a> {
         self.eye.cluster(&self.names).await.as_ref().and_then(up).unwrap_or(0)
     }
 
-    /// Removes a node for good, as an operator would who has lost its disk. Returns false if nobody answers for too long.
+    /// Removes a node permanently, as an operator would after losing its disk. Returns false on timeout.
     async fn removed(&self, name: &str) -> bool {
         let deadline = Instant::now() + REMOVED_WITHIN;
         while Instant::now() < deadline {
@@ -554,7 +558,7 @@ impl<'a> Faults<'a> {
     }
 }
 
-/// Why a fault met nothing.
+/// Why a fault had no effect.
 struct Missed(&'static str);
 
 fn missed_if(is_so: bool, why: &'static str) -> Result<(), Missed> {
@@ -579,7 +583,8 @@ fn meets_whole_host(nemesis: Nemesis) -> bool {
     )
 }
 
-/// Returns whose cables are slow, and how slow: one by 70 to 290 ms each way, or all of them, so that each way between two hosts takes 24 to 116 ms.
+/// Returns which links are slow, and by how much: one by 70 to 290 ms each way, or all of them, so that each way
+/// between two hosts takes 24 to 116 ms.
 fn latency(fault: &Fault, host: usize, count: usize) -> (Vec<usize>, Latency) {
     let strength = u64::from(fault.strength);
     let (on, least) = match fault.order[0].is_multiple_of(2) {

@@ -27,7 +27,7 @@ use crate::stamps::boot_ns;
 /// How long a client waits for the lease before it asks anew.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// How often a client looks whether it believes.
+/// How often a client checks whether its lease is valid.
 const LOOK_EACH: Duration = Duration::from_millis(3);
 
 /// What a client keeps back of its validity for the write itself.
@@ -47,7 +47,7 @@ pub(super) trait Held {
     /// The fencing token.
     fn token(&self) -> u64;
 
-    /// For how long the holder may still believe; zero once it may not.
+    /// For how long the holder may still consider the lock valid; zero once it may not.
     fn remaining(&self) -> Duration;
 
     /// Gives it back.
@@ -94,7 +94,7 @@ impl Held for Lease {
 #[derive(Debug, Default)]
 struct Resource {
     elements: Vec<u64>,
-    /// The greatest token so far, if it looks.
+    /// The highest token so far, if the resource checks tokens.
     greatest: u64,
 }
 
@@ -158,14 +158,14 @@ pub(super) struct Worker {
     pub(super) is_holding: Arc<AtomicBool>,
 }
 
-/// The moments at which a client believed.
+/// The times at which a client considered its lock valid.
 #[derive(Default)]
 struct Belief {
     moments: Option<(u64, u64)>,
 }
 
 impl Belief {
-    /// Looks, and returns whether there is so much time left.
+    /// Checks the lock, and returns whether at least this much time is left.
     fn looks(&mut self, held: &impl Held, least: Duration) -> bool {
         let now = boot_ns();
         let remaining = held.remaining();
@@ -245,7 +245,7 @@ impl Worker {
         let until = Instant::now() + if is_slow { self.slowly_for } else { works_for };
         self.is_holding.store(is_slow, Ordering::Relaxed);
         while Instant::now() < until {
-            // Who is careful ends his work when he may not believe any more; who is not, goes on.
+            // A careful client stops when its lock is no longer valid. A careless one continues.
             if !belief.looks(held, TO_WRITE) && !guarded {
                 self.history.add(refused(record, "the lease was lost"));
                 return;
@@ -277,7 +277,7 @@ mod tests {
     use super::*;
     use crate::history::judge::{Expected, judge};
 
-    /// A service that gives its lock to whoever asks: the workload must notice.
+    /// A service that grants its lock to every caller. The workload must detect that.
     struct Everybody(AtomicU64);
 
     struct Mine(u64);

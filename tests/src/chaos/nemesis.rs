@@ -15,11 +15,11 @@ use crate::history::op;
 /// Something that breaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Nemesis {
-    /// The hosts fall into two halves that do not hear each other; clients reach both.
+    /// The hosts are partitioned into two halves. Clients reach both.
     Partition,
-    /// The leader hears nobody and nobody hears it; clients reach it.
+    /// The leader is cut off from the other hosts, but not from clients.
     Isolate,
-    /// One host does not hear another one, which hears it.
+    /// One host receives nothing from another, while the reverse direction works.
     OneWay,
     /// A host's cable is pulled and put back again and again.
     Flap,
@@ -29,9 +29,9 @@ pub enum Nemesis {
     Slow,
     /// Every host sends a megabit a second.
     Narrow,
-    /// Whatever one host sends or gets takes long, or whatever any host does.
+    /// One host's link has a high latency, or every link has.
     Latency,
-    /// One of the hosts of clients hears nobody.
+    /// One of the client hosts is cut off.
     Clients,
     /// SIGSTOP for an agent, which also votes.
     Pause,
@@ -47,7 +47,7 @@ pub enum Nemesis {
     Power,
     /// A host's disk is full.
     DiskFull,
-    /// A host's disk stands still.
+    /// A host's disk stalls.
     DiskStall,
     /// A host's disk acknowledges syncs that it loses with the power.
     LostFsync,
@@ -104,8 +104,8 @@ pub const NEMESES: [(&str, Nemesis); 22] = [
 ];
 
 impl Nemesis {
-    /// Returns whether nothing else may be broken meanwhile. A disk that loses what it acknowledged leaves one copy less of it: what
-    /// is promised is that the others' copies suffice, so they must not be away.
+    /// Returns whether the fault must run alone. A disk that loses acknowledged writes leaves one copy fewer. The other
+    /// copies are promised to suffice, so they must stay available.
     #[must_use]
     pub fn is_alone(self) -> bool {
         self == Self::LostFsync
@@ -118,10 +118,10 @@ impl Nemesis {
     }
 }
 
-/// Whom a fault meets.
+/// The target of a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target {
-    /// Whoever leads then.
+    /// The leader at that time.
     Leader,
     /// This host.
     Host(usize),
@@ -136,7 +136,7 @@ pub struct Fault {
     pub after: Duration,
     /// For how long.
     pub lasting: Duration,
-    /// Whom it meets.
+    /// Its target.
     pub target: Target,
     /// All hosts in some order: sides and partners are taken from it.
     pub order: Vec<usize>,
@@ -144,7 +144,7 @@ pub struct Fault {
     pub strength: u8,
 }
 
-/// Returns what is broken when, by their beginnings; so many things at a time.
+/// Returns the faults in the order of their starts, with a limit on how many overlap.
 #[must_use]
 pub fn schedule(seed: u64, nemeses: &[Nemesis], hosts: usize, lasting: Duration, overlap: usize) -> Vec<Fault> {
     let mut random = SmallRng::seed_from_u64(seed);
@@ -163,7 +163,7 @@ pub fn schedule(seed: u64, nemeses: &[Nemesis], hosts: usize, lasting: Duration,
         if left.is_empty() {
             break;
         }
-        // The first of the earliest, so that everybody plans alike.
+        // The first of the earliest lanes, so that the schedule is deterministic.
         let lane = (0..lanes.len()).min_by_key(|lane| lanes[*lane]).expect("there is one at least");
         let mut at = lanes[lane];
         let on = |at| faults.iter().filter(move |fault: &&Fault| fault.after + fault.lasting >= at);
@@ -179,7 +179,7 @@ pub fn schedule(seed: u64, nemeses: &[Nemesis], hosts: usize, lasting: Duration,
         }
         let mut order: Vec<usize> = (0..hosts).collect();
         order.shuffle(&mut random);
-        // The leader's loss is what there is most to learn from.
+        // Faults of the leader are the most revealing.
         let target = if random.gen_bool(0.5) { Target::Leader } else { Target::Host(order[0]) };
         let long = ms(match nemesis {
             // Longer than any lease lives.

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::hosts::filter::Filter;
 use crate::hosts::network::Network;
 
-/// What is wrong with the line of one host.
+/// The faults of one host's link.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Line {
-    /// What it does not hear.
+    /// The packets that it drops.
     pub(super) filter: Filter,
     /// What it sends in a second, at most.
     pub(super) kilobits: Option<u32>,
@@ -26,7 +26,7 @@ impl Line {
     }
 }
 
-/// The lines of all hosts, and what each fault has broken of them.
+/// The links of all hosts, and each fault's effect on them.
 #[derive(Debug, Default)]
 pub(super) struct Lines {
     broken: BTreeMap<u64, Vec<(&'static str, Line)>>,
@@ -34,7 +34,7 @@ pub(super) struct Lines {
 }
 
 impl Lines {
-    /// Breaks something more. Returns by which number it is mended.
+    /// Adds a fault. Returns the ID with which to heal it.
     pub(super) fn add(&mut self, part: Vec<(&'static str, Line)>, network: &Network) -> u64 {
         let id = self.next;
         self.next += 1;
@@ -44,7 +44,7 @@ impl Lines {
         id
     }
 
-    /// Mends it.
+    /// Heals a fault.
     pub(super) fn remove(&mut self, id: u64, network: &Network) {
         let part = self.broken.remove(&id).unwrap_or_default();
         self.set(&part.iter().map(|(host, _)| *host).collect(), network);
@@ -58,7 +58,7 @@ impl Lines {
         }
     }
 
-    /// Returns all that is wrong with a host's line.
+    /// Returns the combined faults of a host's link.
     fn of(&self, host: &str) -> Line {
         let parts = self.broken.values().flatten().filter(|(of, _)| *of == host);
         parts.fold(Line::default(), |all, (_, part)| all.and(part))

@@ -28,21 +28,22 @@ use etcd::Etcd;
 /// Time to live of leases: the least that etcd gives with its usual timing.
 const TTL: Duration = Duration::from_secs(2);
 
-/// So long the leader's disk stands still.
+/// How long the leader's disk stalls.
 const STALL: Duration = Duration::from_secs(20);
 
-/// So long whoever holds then works under its lock: until others could long have had it, and shorter than the stall.
+/// How long the holder works under its lock during a stall: long enough for others to get it, and shorter than the
+/// stall.
 const LONG: Duration = Duration::from_secs(15);
 
 /// Otherwise up to so long.
 const SHORT: Duration = Duration::from_millis(150);
 
-/// So long both holders at the leader have their locks before its disk stops. While locks change hands, etcd writes leases, and one
-/// that is written when the disk stops holds up the answers to all keepalives: its clients then go to another node, and what is
-/// to be seen here is not. That is luck, not a guard.
+/// How long both holders at the leader have their locks before its disk stalls. While locks change hands, etcd writes
+/// leases, and a write that stalls blocks all keepalive responses. Its clients then move to another node, which hides
+/// the anomaly by luck, and not by design.
 const SETTLED: Duration = Duration::from_millis(500);
 
-/// Somebody has to hold, or to lead, within this.
+/// The time limit for a holder or a leader to appear.
 const SOON: Duration = Duration::from_secs(30);
 
 /// Bytes of a node's disk.
@@ -64,12 +65,12 @@ impl Service {
     }
 }
 
-/// What came of one service.
+/// The result for one service.
 #[derive(Debug, Clone)]
 pub struct Row {
     /// The service, with its version.
     pub service: String,
-    /// How often the leader's disk stood still.
+    /// How often the leader's disk stalled.
     pub stalls: usize,
     /// In how many of them there were two holders at one time.
     pub with_two_holders: usize,
@@ -79,7 +80,7 @@ pub struct Row {
     pub acknowledged: [usize; 2],
     /// How many of them were lost.
     pub lost: [usize; 2],
-    /// What else cannot have been, with those: tokens that fell, for one.
+    /// The number of other anomalies, such as decreasing tokens.
     pub anomalies: usize,
     /// Where the history is.
     pub history: PathBuf,
@@ -102,7 +103,7 @@ impl Row {
         })
     }
 
-    /// Returns whether nothing was lost and nobody held what another one held.
+    /// Returns whether nothing was lost, and no two holders overlapped.
     #[must_use]
     pub fn is_well(&self) -> bool {
         self.with_two_holders == 0 && self.two_holders_for.is_zero() && self.lost == [0, 0] && self.anomalies == 0
@@ -129,8 +130,8 @@ pub async fn compare(stalls: usize, out: &Path) -> Vec<Row> {
     rows
 }
 
-/// Returns why the run shows no difference, if nobody held what another one held in any of the systems: releases of etcd since 3.4.34
-/// and 3.5.16 ask first whether they still lead.
+/// Returns why the run shows no difference, if no holders overlapped in any system: since 3.4.34 and 3.5.16, etcd first
+/// confirms its leadership.
 #[must_use]
 pub fn no_difference(rows: &[Row]) -> Option<String> {
     let (_, others) = rows.split_last()?;

@@ -88,7 +88,7 @@ pub(super) async fn publish(scene: Scene, host: &'static str, first: usize) {
             }
             sleep(Duration::from_millis(100)).await;
         }
-        // Given up: for certain nothing came of it only if no try was ever in doubt.
+        // Given up. The publish has certainly failed only if no attempt had an unknown outcome.
         let given_up = if maybe_done { record } else { record.failed(boot_ns(), json!({ "given_up": true })) };
         scene.history.add(ended.unwrap_or(given_up));
         sleep(Duration::from_millis(random.gen_range(300..1_500))).await;

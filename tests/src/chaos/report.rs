@@ -17,20 +17,20 @@ use crate::history::{Outcome, Record, op};
 /// So many anomalies of each checker are shown; the history has them all.
 const SHOWN: usize = 5;
 
-/// What a run came to.
+/// The result of a run.
 #[derive(Debug)]
 pub struct Report {
     /// Operations by kind: ended well, failed, unknown.
     pub operations: Counts,
-    /// Faults by kind: those that met something.
+    /// Faults that had an effect, by kind.
     pub faults: BTreeMap<String, usize>,
     /// Kinds that were asked for and do not fit into a run as short as this.
     pub not_planned: Vec<Nemesis>,
-    /// What cannot have been.
+    /// The anomalies in the history.
     pub anomalies: Vec<Anomaly>,
-    /// What was not well again in time.
+    /// What did not recover in time.
     pub sick: Vec<String>,
-    /// How long it took to be well again.
+    /// How long the recovery took.
     pub healed_after: Duration,
     /// Agents that ended without having been told to, for a reason that is expected.
     pub ended_by_themselves: BTreeMap<String, usize>,
@@ -183,7 +183,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// Returns the kinds of faults that were planned and never met anything: that all held says nothing of them.
+/// Returns the kinds of faults that were planned but never had an effect. A passing run proves nothing about them.
 #[must_use]
 pub fn missed(planned: &[Fault], records: &[Record]) -> Vec<String> {
     let mut kinds: Vec<Nemesis> = Vec::new();
@@ -201,8 +201,8 @@ pub fn missed(planned: &[Fault], records: &[Record]) -> Vec<String> {
     kinds.into_iter().filter_map(missed).collect()
 }
 
-/// Returns the workloads of which something that began at `since` or later never went well: there no checker had anything to look at,
-/// and finds nothing in any case. What is written down in the end only counts for the whole run, `since` 0.
+/// Returns the workloads without a successful operation that began at `since` or later. Their checkers had nothing to
+/// check. The final records count only for the whole run, with `since` at 0.
 #[must_use]
 pub fn idle(workloads: &[Workload], records: &[Record], since: u64) -> Vec<String> {
     let mut idle = Vec::new();

@@ -18,7 +18,8 @@ use crate::hosts::Hosts;
 /// An agent that is told to end does within this, or is killed.
 const ENDS_WITHIN: Duration = Duration::from_secs(10);
 
-/// An upgrade is ended within this after the last host has its release, or once all faults are over: every node has to answer.
+/// An upgrade must finish within this time after the last host has its release, or after all faults end, because every
+/// node must respond.
 const FINISHED_WITHIN: Duration = Duration::from_secs(20);
 
 /// How often it is tried.
@@ -36,8 +37,8 @@ pub struct Upgraded {
 }
 
 impl Faults<'_> {
-    /// Restarts every agent, one after the other, each once there is a leader again. Those that another fault has are left out.
-    /// Returns how many it were.
+    /// Restarts the agents one at a time, each once there is a leader again. Skips those that another fault holds.
+    /// Returns how many were restarted.
     pub(super) async fn restart_all(&self, fault: &Fault) -> usize {
         let mut restarted = 0;
         for host in fault.order.iter().copied() {
@@ -52,8 +53,8 @@ impl Faults<'_> {
         restarted
     }
 
-    /// Gives every host the newer release, and restarts its agent; one after the other, each as soon as no other fault has it. Then it
-    /// ends the upgrade. Returns what there is to tell of it.
+    /// Upgrades and restarts the hosts one at a time, each as soon as no other fault holds it. Then finishes the
+    /// upgrade, and returns a description.
     pub(super) async fn upgrade_all(&self, fault: &Fault) -> String {
         let before = self.feature_level().await;
         let mut left = fault.order.clone();
@@ -111,7 +112,8 @@ impl Faults<'_> {
         self.until_up(self.names.len(), BACK_WITHIN).await;
     }
 
-    /// Returns the greatest feature level that anybody knows the cluster to have been raised to; 0 if those events are gone.
+    /// Returns the highest feature level to which any node knows that the cluster was raised; 0 if those events are
+    /// gone.
     async fn feature_level(&self) -> u64 {
         let told = self.eye.ask(LEVELS).await;
         told.iter().map(|(_, events)| raised_to(events)).max().unwrap_or(0)
@@ -127,7 +129,7 @@ fn raised_to(events: &Value) -> u64 {
     raised.filter_map(|item| number(&item["data"]["level"])).max().unwrap_or(0)
 }
 
-/// Ends an upgrade for good, after all faults. Returns what came of it, and what is wrong with that.
+/// Finishes an upgrade after all faults have ended. Returns its result, and any problems with it.
 pub(super) fn finish(hosts: &Hosts, meanwhile: Option<Upgraded>) -> (Option<Upgraded>, Vec<String>) {
     let Some(mut upgraded) = meanwhile else {
         return (None, vec!["nobody was upgraded: the run was over before that came".to_owned()]);

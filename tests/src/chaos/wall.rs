@@ -5,10 +5,10 @@
 use super::nemesis::Fault;
 use crate::hosts::clock::machine_seconds;
 
-/// An agent says whole seconds, and its answer is on its way for a moment.
+/// An agent reports whole seconds, and its response takes a moment to arrive.
 const INEXACT_SECONDS: f64 = 3.0;
 
-/// How a node says what its wall clock says.
+/// The metric in which a node reports its wall clock.
 const GAUGE: &str = "leaseward_wall_clock_seconds ";
 
 /// What a fault does.
@@ -18,7 +18,7 @@ pub(super) struct Step {
     pub(super) seconds: i64,
     /// So many millionths faster it goes from there.
     pub(super) rate: i64,
-    /// Whether somebody sets it right in the end, as time synchronisation does.
+    /// Whether the clock is corrected in the end, as time synchronisation would.
     pub(super) is_set_right: bool,
 }
 
@@ -31,7 +31,8 @@ pub(super) fn step(fault: &Fault) -> Step {
     Step { seconds: way * strength * strength * 30, rate, is_set_right: fault.strength % 3 != 1 }
 }
 
-/// Returns by how many seconds a node is ahead of the machine, as its metrics say. `None`: it does not say, as older ones do not.
+/// Returns by how many seconds a node is ahead of the machine, from its metrics. `None` for older nodes, which lack the
+/// metric.
 pub(super) fn ahead(metrics: &str) -> Option<f64> {
     let said = metrics.lines().find_map(|line| line.strip_prefix(GAUGE))?;
     let said: f64 = said.trim().parse().ok()?;

@@ -20,12 +20,12 @@ pub(super) async fn watch(scene: Scene, name: &'static str, first: usize) {
     let who = format!("watcher {name}");
     let mut api = scene.api(first);
     let mut after = 0;
-    // Both ways of reading must tell everything: what the leader confirmed, and what some node knows.
+    // Both consistency levels must deliver every event.
     let consistency = if first.is_multiple_of(2) { "linearizable" } else { "stale" };
     let mut over = None;
     loop {
         let is_last = scene.is_written();
-        // If nobody answers by then, the run says so.
+        // If no node responds by then, the run reports that.
         if scene.is_over() && over.get_or_insert_with(Instant::now).elapsed() > HEALED_WITHIN {
             return;
         }

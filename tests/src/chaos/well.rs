@@ -8,8 +8,8 @@ use super::ends::Ends;
 use super::servers::Stamper;
 use crate::hosts::Hosts;
 
-/// Waits until everything is well again: all vote and are connected, each server runs, each member has the newest version of
-/// the set. Returns what is not well when the time is over.
+/// Waits for the recovery: all nodes vote and are connected, each server runs, and each member has the newest version
+/// of the set. Returns what has not recovered by the timeout.
 pub(super) async fn until_well(
     hosts: &mut Hosts,
     servers: Option<&[Stamper]>,

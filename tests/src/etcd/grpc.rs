@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 /// The bytes before each message: a compression flag and the length.
 const PREFIX: usize = 5;
 
-/// Far above a stream's window of 64 KiB, so that streams that nobody reads do not block the others.
+/// Far above a stream's window of 64 KiB, so that unread streams do not block the others.
 const CONNECTION_WINDOW: u32 = 1 << 30;
 
 /// How a call ended.

@@ -26,7 +26,7 @@ const PROGRAM: &str = "/usr/sbin/keepalived";
 const PAIR: [&str; 2] = ["k1", "k2"];
 const CLIENT: &str = "client";
 
-/// So many answers make a server that works.
+/// A server counts as working after this many responses.
 const STEADY: usize = 50;
 
 struct Vrrp {
@@ -163,7 +163,7 @@ impl Vrrp {
         (host, knocks)
     }
 
-    /// Takes the power from the owner. Returns for how long nobody answered.
+    /// Cuts the owner's power. Returns the length of the outage.
     async fn lose_power(&mut self) -> f64 {
         let (host, knocks) = self.steady().await;
         let old = 1 + host as u64;
@@ -177,8 +177,8 @@ impl Vrrp {
         between(last.at, first.at)
     }
 
-    /// Stops the owner's keepalived, and lets it go on after the window. Returns after how long the other one had the
-    /// address, and for how long both had it, until one of them gave it up.
+    /// Stops the owner's keepalived, and resumes it after the window. Returns after how long the other host had the
+    /// address, and for how long both had it.
     async fn stop_master(&self, window: Duration) -> (f64, f64) {
         let host = self.owner().await;
         let other = 1 - host;

@@ -14,7 +14,7 @@ use super::Judge;
 use crate::clocks::At;
 use crate::host::Host;
 
-/// A lease in the hands of a program.
+/// A lease that a program holds.
 #[derive(Clone)]
 pub struct Hold {
     /// Where.
@@ -37,7 +37,7 @@ pub struct Write {
 }
 
 impl Judge {
-    /// Learns that a program has a lease. Returns a number for [`Judge::gave`].
+    /// Records that a program has a lease. Returns a number for [`Judge::gave`].
     pub fn took(&self, host: &Arc<Host>, lease: &Arc<Lease>) -> u64 {
         host.say(&format!("has {} under {}", lease.name(), lease.token()));
         self.count("leases taken");
@@ -54,26 +54,26 @@ impl Judge {
         number
     }
 
-    /// Learns that a program renews the session of a lost lease, and trusts the responses.
+    /// Records that a program renews the session of a lost lease, and trusts the responses.
     pub fn resumed(&self, number: u64, standing: watch::Receiver<SessionStatus>) {
         if let Some(hold) = self.lock().holds.get_mut(&number) {
             hold.resumed = Some(standing);
         }
     }
 
-    /// Learns that a program has dropped a lease.
+    /// Records that a program has dropped a lease.
     pub fn gave(&self, number: u64) {
         let dropped = self.lock().holds.remove(&number);
         drop(dropped);
     }
 
-    /// Learns that a host's process is gone, with whatever it believed.
+    /// Records that a host's process is gone, with all of its leases.
     pub fn gone(&self, host: usize) {
         let dropped: Vec<_> = self.lock().holds.extract_if(.., |_, hold| hold.host.id() == host).collect();
         drop(dropped);
     }
 
-    /// Returns the host of a program that believed in a lease a moment ago.
+    /// Returns the host of a program that recently considered a lease valid.
     #[must_use]
     pub fn holder(&self) -> Option<usize> {
         self.lock().holder
@@ -84,12 +84,12 @@ impl Judge {
         self.lock().writes.push(write);
     }
 
-    /// What a lease guards forgets to look at tokens.
+    /// Makes the guarded resource ignore fencing tokens.
     pub fn blind_receiver(&self) {
         self.lock().blind_receiver = true;
     }
 
-    /// Looks who believes in which lease at this instant.
+    /// Checks which holders consider each lease valid at this instant.
     pub fn look_at_believers(&self, now: At) {
         let holds: Vec<(u64, Hold)> = self.lock().holds.iter().map(|(number, hold)| (*number, hold.clone())).collect();
         let mut believers: BTreeMap<LeaseName, (FencingToken, Arc<Host>)> = BTreeMap::new();
@@ -150,14 +150,14 @@ impl Judge {
         }
     }
 
-    /// Learns that this content is to count only under this token.
+    /// Records that this content may take effect only under this token.
     pub fn guards(&self, lease: &LeaseName, set: &SetName, token: FencingToken, content: Digest) {
         let mut inner = self.lock();
         let (_, sent) = inner.guards.entry(set.clone()).or_insert_with(|| (lease.clone(), BTreeMap::new()));
         sent.insert(content, token);
     }
 
-    /// Looks whether what the cluster took under a lease's tokens came in their order, also what nobody was told of.
+    /// Checks that the cluster accepted fenced writes in token order, including those that were never acknowledged.
     pub fn look_at_guarded(&self, now: At, state: &State) {
         let mut wrong = Vec::new();
         for (set, (lease, sent)) in &self.lock().guards {
@@ -176,7 +176,7 @@ impl Judge {
         }
     }
 
-    /// Learns that the cluster itself took a write that was to count only under this token.
+    /// Records that the cluster accepted a write that was fenced by this token.
     pub fn guarded_write(&self, now: At, lease: &LeaseName, token: FencingToken, revision: u64) {
         self.count("guarded writes");
         let mut inner = self.lock();

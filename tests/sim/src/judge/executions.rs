@@ -15,7 +15,7 @@ use crate::clocks::At;
 use crate::host::Host;
 use crate::mutant::Mutant;
 
-/// A copy of a server under its shim, with what stands around it.
+/// An instance of a server under its shim, with its resources.
 #[derive(Clone)]
 pub struct Shim {
     /// The server.
@@ -26,7 +26,7 @@ pub struct Shim {
     pub host: Arc<Host>,
     /// In which boot.
     pub boot: u64,
-    /// When its kernel timer kills it, and its address answers no more, on the boot clock; `None`: nobody has armed it.
+    /// When its kernel timer kills it and its address expires, on the boot clock. `None` if the timer is not armed.
     pub deadline: Option<Duration>,
     /// How late the kernel is with that.
     pub late: Duration,
@@ -34,18 +34,18 @@ pub struct Shim {
     pub mounts: bool,
     /// The rule of the kernel's that is switched off.
     pub broken: Option<Mutant>,
-    /// Whether it executes: what stands around it is there before and after.
+    /// Whether it executes. Its resources exist before and after that.
     pub executes: bool,
 }
 
-/// A copy on a host, as its agent finds it.
+/// An instance on a host, as its agent finds it.
 #[derive(Debug, Clone)]
 pub struct Found {
     /// The server.
     pub server: ServerName,
     /// The token.
     pub token: FencingToken,
-    /// Whether it executes. If not, something still stands around it.
+    /// Whether it executes. If not, some of its resources remain.
     pub executes: bool,
 }
 
@@ -56,7 +56,7 @@ impl Shim {
     }
 
     fn is_in_time(&self, now: At) -> bool {
-        // From the boot on, in both.
+        // Both clocks count from the boot.
         let counted = if self.broken == Some(Mutant::Timer) { ClockKind::Monotonic } else { ClockKind::Boot };
         let now = self.host.clock_at(counted, now);
         self.deadline.is_none_or(|deadline| now < deadline + self.late)
@@ -71,7 +71,7 @@ impl Shim {
         self.lives(now) && self.host.has_power()
     }
 
-    /// Returns what it has at this instant that one machine alone may have. A machine that sleeps does nothing.
+    /// Returns the exclusive resources that it has at this instant. A suspended machine does nothing.
     fn has(&self, now: At) -> impl Iterator<Item = &'static str> {
         let acts = self.is_here() && self.host.has_power();
         let all = [
@@ -84,7 +84,7 @@ impl Shim {
 }
 
 impl Judge {
-    /// Puts up what stands around a copy that is about to start. Returns its number.
+    /// Sets up the resources of an instance that is about to start. Returns its number.
     pub fn put_up(&self, shim: Shim) -> u64 {
         let mut inner = self.lock();
         inner.next += 1;
@@ -93,7 +93,7 @@ impl Judge {
         number
     }
 
-    /// Has a copy execute.
+    /// Starts an instance.
     pub fn start(&self, number: u64) {
         let Some(shim) = self.lock().shims.get_mut(&number).map(|shim| {
             shim.executes = true;
@@ -115,7 +115,7 @@ impl Judge {
         }
     }
 
-    /// Moves the timers of a host's copies on, never back: of those which `may` name.
+    /// Extends the timers of those instances on a host that `may` selects. It never shortens them.
     pub fn extend(&self, host: usize, deadline: Duration, may: impl Fn(&ServerName, FencingToken) -> bool) {
         for shim in self.lock().shims.values_mut().filter(|shim| shim.host.id() == host) {
             if let Some(armed) = shim.deadline.as_mut().filter(|_| may(&shim.server, shim.token)) {
@@ -124,14 +124,14 @@ impl Judge {
         }
     }
 
-    /// Arms the timer of one copy.
+    /// Arms the timer of one instance.
     pub fn arm(&self, number: u64, deadline: Duration) {
         if let Some(shim) = self.lock().shims.get_mut(&number) {
             shim.deadline.get_or_insert(deadline);
         }
     }
 
-    /// From now on nothing on a host dies because somebody kills it, and nothing is unmounted; or it does again.
+    /// Sets whether a host is stuck: kills then have no effect there, and nothing is unmounted.
     pub fn stick(&self, host: usize, stuck: bool) {
         let mut inner = self.lock();
         if stuck {
@@ -155,7 +155,7 @@ impl Judge {
             .map(|shim| shim.host.id())
     }
 
-    /// Kills a copy. Returns whether it is dead.
+    /// Kills an instance. Returns whether it is dead.
     pub fn kill(&self, number: u64, now: At) -> bool {
         let mut inner = self.lock();
         let (stuck, stuck_server) = (inner.stuck.clone(), inner.stuck_server.clone());
@@ -167,7 +167,7 @@ impl Judge {
         true
     }
 
-    /// Takes down what stands around a copy that is dead. Returns whether nothing is left.
+    /// Tears down the resources of a dead instance. Returns whether nothing is left.
     pub fn take_down(&self, number: u64) -> bool {
         let mut inner = self.lock();
         let Some(shim) = inner.shims.get(&number) else { return true };
@@ -178,7 +178,7 @@ impl Judge {
         true
     }
 
-    /// Returns the copies that are on a host, or have something standing around them there, with their numbers.
+    /// Returns the instances that execute or have resources on a host, with their numbers.
     #[must_use]
     pub fn found_on(&self, host: usize, now: At) -> BTreeMap<u64, Found> {
         let inner = self.lock();
@@ -207,7 +207,7 @@ impl Judge {
         self.lock().executing
     }
 
-    /// Looks what executes at this instant, who has which address, and what is mounted where.
+    /// Checks what executes at this instant, which host has each address, and what is mounted where.
     pub fn look_at_executions(&self, now: At) {
         let mut inner = self.lock();
         inner.shims.retain(|_, shim| shim.is_here());

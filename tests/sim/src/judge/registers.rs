@@ -16,11 +16,11 @@ use crate::clocks::At;
 /// What is known of one register.
 #[derive(Default)]
 pub(super) struct Register {
-    /// The content of each version that anybody was told of.
+    /// The content of each version that any response showed.
     versions: BTreeMap<u64, Digest>,
     /// The version of each content that was ever sent, once known.
     sent: BTreeMap<Digest, Option<u64>>,
-    /// Answers that are complete: when, and which revision they reflect.
+    /// Completed responses: their times, and the revisions that they reflect.
     complete: Vec<(At, u64)>,
     /// The version that each revision showed.
     shown: BTreeMap<u64, u64>,
@@ -29,12 +29,12 @@ pub(super) struct Register {
     counted: BTreeMap<Digest, u64>,
 }
 
-/// An answer about a register: at this version it has this content, since this revision.
+/// A response about a register: at this version it has this content, since this revision.
 #[derive(Debug, Clone, Copy)]
 pub struct Answered {
-    /// When it was asked for.
+    /// When the request was sent.
     pub began: At,
-    /// When it was there.
+    /// When the response arrived.
     pub ended: At,
     /// The revision.
     pub revision: u64,
@@ -42,14 +42,14 @@ pub struct Answered {
     pub version: u64,
     /// Its content.
     pub content: Digest,
-    /// Whether the question was a write.
+    /// Whether the request was a write.
     pub write: bool,
-    /// The version upon which alone the write was to count, if it named one.
+    /// The version on which the write was conditional, if any.
     pub parent: Option<u64>,
 }
 
 impl Register {
-    /// Returns what contradicts an answer among those before it: a newer revision never shows an older version.
+    /// Returns how a response contradicts the earlier ones. A newer revision never shows an older version.
     fn out_of_order(&mut self, answer: &Answered) -> Option<String> {
         let Answered { revision, version, .. } = *answer;
         let older = self.shown.range(..=revision).next_back().filter(|(_, shown)| **shown > version);
@@ -63,12 +63,12 @@ impl Register {
 }
 
 impl Judge {
-    /// Learns that this content is sent.
+    /// Records that this content is sent.
     pub fn publishes(&self, set: &SetName, content: Digest) {
         self.lock().registers.entry(set.clone()).or_default().sent.insert(content, None);
     }
 
-    /// Learns an answer.
+    /// Records a response.
     pub fn answered(&self, set: &SetName, answer: Answered) {
         let Answered { began, ended, revision, version, content, write, parent } = answer;
         self.count(if write { "publishes" } else { "reads" });
@@ -107,7 +107,7 @@ impl Judge {
         }
     }
 
-    /// Looks whether each publish counted once, also those of which nobody was told.
+    /// Checks that each publish was applied once, including those that were never acknowledged.
     pub fn look_at_contents(&self, now: At, state: &State) {
         let mut wrong = Vec::new();
         for (set, register) in &mut self.lock().registers {
@@ -123,7 +123,7 @@ impl Judge {
         }
     }
 
-    /// Looks whether a voter has, at its own revision, every write that was acknowledged, and every one that was read.
+    /// Checks that a voter has, at its own revision, every write that was acknowledged or read.
     pub fn look_at_replica(&self, now: At, voter: usize, state: &State) {
         let mut wrong = Vec::new();
         for (set, register) in &self.lock().registers {
@@ -139,7 +139,7 @@ impl Judge {
         }
     }
 
-    /// Looks whether a state has everything that was acknowledged.
+    /// Checks that a state has every acknowledged write.
     pub fn look_at_registers(&self, now: At, state: &State) {
         let mut wrong = Vec::new();
         for (set, register) in &self.lock().registers {
@@ -167,11 +167,11 @@ mod tests {
     use crate::clocks::MS;
     use crate::trace::Trace;
 
-    /// When it was asked and there, revision, version (which is its content, too), and for writes the version upon which it was
-    /// to count.
+    /// The times of the request and the response, the revision, the version (which is also its content), and for a
+    /// write its condition.
     type RecordedResponse = (At, At, u64, u64, Option<Option<u64>>);
 
-    /// Plays answers to a judge.
+    /// Feeds responses to a judge.
     fn judged(answers: &[RecordedResponse]) -> Option<String> {
         let judge = Judge::new(Trace::default());
         let set = SetName::new("r").unwrap();

@@ -25,7 +25,7 @@ pub struct Stream {
 /// Opens a stream from this host.
 ///
 /// # Errors
-/// What a kernel would say. Who is not there says nothing.
+/// The error that a kernel would return. A host that is down does not respond.
 pub fn connect(host: &Arc<Host>, address: &str) -> impl Future<Output = io::Result<Stream>> + Send + 'static {
     let to = address.parse::<SocketAddr>().ok();
     let stream = {
@@ -88,7 +88,7 @@ impl AsyncRead for Stream {
 
 impl AsyncWrite for Stream {
     fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        // Whoever is dead says nothing more, though its tasks still run to the end of the step.
+        // A dead process sends nothing more, although its tasks still run to the end of the step.
         if !self.host.writes() {
             return Poll::Ready(Ok(bytes.len()));
         }
@@ -120,7 +120,7 @@ impl Drop for Stream {
         let Some(pair) = net.streams.get_mut(&self.id) else { return };
         let end = &mut pair.ends[self.side];
         end.dropped = true;
-        // The kernel closes what a process leaves behind; without power nobody does.
+        // The kernel closes the streams that a process leaves behind, unless it has lost power.
         if !end.lost {
             net.send(self.id, self.side, now, None);
         }
@@ -176,7 +176,7 @@ impl Drop for Listener {
         let mut net = self.host.net().lock();
         let listening = &mut net.nodes[self.host.id()].listening;
         let Some(backlog) = listening.take_if(|backlog| backlog.id == self.id) else { return };
-        // Whoever waited to be taken is turned away.
+        // Connections that wait to be accepted are refused.
         for id in backlog.arrived {
             if let Some(pair) = net.streams.get_mut(&id) {
                 pair.ends[1].dropped = true;

@@ -48,7 +48,7 @@ fn sender(streams: usize) -> Program {
                     stream.write_all(&[7; 100]).await.expect("nothing breaks here");
                 }
             }
-            // Whoever drops a stream ends it.
+            // Dropping the streams would close them.
             std::future::pending::<()>().await;
         })
     })

@@ -143,7 +143,7 @@ fn crowd() -> Cast {
     Cast { voters: 5, agents: 3, clients: 3, servers: 3, mounts: 1, leases: 2, registers: 2, ..everybody() }
 }
 
-/// As machines, with writes that have the master look again and again.
+/// As machines, with writes that make the failover controller run again and again.
 fn busy_machines() -> Cast {
     Cast { clients: 3, registers: 1, ..machines() }
 }
@@ -163,12 +163,12 @@ fn readers() -> Cast {
     Cast { leases: 0, agents: 0, servers: 0, clients: 3, registers: 2, ..everybody() }
 }
 
-/// Everybody, with voters of a release that reads one feature level less.
+/// The full cast, with voters of a release that reads one feature level less.
 fn older() -> Cast {
     Cast { old_release: true, ..everybody() }
 }
 
-/// Rivals that never give up by themselves, and have little time to find whoever leads.
+/// Rivals that never give up by themselves, and have little time to find the leader.
 fn clinging() -> Cast {
     Cast { clings: true, ttl: Duration::from_millis(400), ..rivals() }
 }
@@ -195,7 +195,7 @@ fn hasty() -> Cast {
     }
 }
 
-/// The host of the program that believes in the lease, once there is one.
+/// Waits until a program considers the lease valid, and returns its host.
 fn holder(stage: &mut Stage) -> usize {
     stage.until("somebody has the lease", 20 * SECOND, |stage| stage.judge.holder().is_some());
     stage.judge.holder().unwrap_or_default()
@@ -212,7 +212,7 @@ fn passes_on(stage: &mut Stage, before: usize) {
     stage.happens(6 * SECOND, |stage| stage.judge.holder().is_some_and(|holder| holder != before));
 }
 
-/// R1: answers to the holder are on their way for almost a time to live, and then none comes.
+/// R1: responses to the holder are delayed for almost a TTL, and then stop.
 fn late_answers(stage: &mut Stage) {
     for _ in 0..3 {
         let holder = holder(stage);
@@ -223,7 +223,7 @@ fn late_answers(stage: &mut Stage) {
         let wait = stage.world.draw(500, 1_500) * MS;
         stage.run_for(wait);
         for voter in stage.voters() {
-            // What is asked does not arrive any more; what was answered does.
+            // New requests are lost, but the responses in flight arrive.
             stage.cut(holder, voter, true);
         }
         passes_on(stage, holder);
@@ -241,7 +241,7 @@ fn rates_apart(stage: &mut Stage) {
     }
     let voters: Vec<usize> = stage.voters().collect();
     stage.isolate(holder, voters, true);
-    // The other one looks for its turn just after the voters have ended the holder's session.
+    // The other client tries for the lease just after the voters have ended the holder's session.
     let other = stage.clients().find(|id| *id != holder).unwrap_or(holder);
     let (ttl, late) = (stage.cast.ttl.as_nanos() as At, stage.world.draw(0, 60) * MS);
     stage.run_for(ttl - ttl / 1_000 - 300 * MS);
@@ -262,7 +262,7 @@ fn holder_sleeps(stage: &mut Stage) {
     }
 }
 
-/// R2: a new leader has the end of a session in its log, and hears the holder before that is applied.
+/// R2: a new leader has the end of a session in its log, and receives a renewal before that is applied.
 fn end_in_log(stage: &mut Stage) {
     for _ in 0..4 {
         let (led, holder) = (leader(stage), holder(stage));
@@ -272,7 +272,7 @@ fn end_in_log(stage: &mut Stage) {
         stage.run_for(300 * MS);
         let last = stage.last_index(led);
         stage.meets(3 * SECOND, |stage| stage.last_index(led) > last);
-        // The others write it, and nobody hears that they did.
+        // The others write the entry, but their acknowledgements are lost.
         for voter in voters.iter().filter(|id| **id != led) {
             stage.cut(*voter, led, true);
         }
@@ -326,7 +326,7 @@ fn there_and_back(stage: &mut Stage) {
     }
 }
 
-/// R4: the leader dies, and nobody hears the holder any more from that moment on.
+/// R4: the leader dies, and the holder is cut off from that moment on.
 fn both_die(stage: &mut Stage) {
     for _ in 0..4 {
         let (leader, holder) = (leader(stage), holder(stage));
@@ -341,10 +341,10 @@ fn both_die(stage: &mut Stage) {
     }
 }
 
-/// R4: whoever opened its session in this reign is cut off before its first renewal.
+/// R4: a holder that opened its session in this term is cut off before its first renewal.
 fn new_holder_cut(stage: &mut Stage) {
     for _ in 0..3 {
-        // A leader that was elected: it knows what its voters heard of the one before.
+        // An elected leader, which has its voters' acknowledgement times for the previous one.
         let led = leader(stage);
         stage.crash(led, true);
         stage.boot_after(led, 500 * MS);
@@ -364,7 +364,7 @@ fn new_holder_cut(stage: &mut Stage) {
     }
 }
 
-/// R4: nobody led for longer than a time to live. Whoever lives keeps its session.
+/// R4: there is no leader for longer than a TTL. Live clients keep their sessions.
 fn nobody_leads(stage: &mut Stage) {
     for _ in 0..3 {
         holder(stage);
@@ -377,7 +377,7 @@ fn nobody_leads(stage: &mut Stage) {
         }
         let time = stage.world.draw(1_100, 2_500) * MS;
         stage.run_for(time);
-        // The one that led stays away: it could not say when it was heard last.
+        // The old leader stays down, because after a restart it would not know its last acknowledgement times.
         let others: Vec<usize> = stage.voters().filter(|id| *id != led).collect();
         stage.isolate(others[0], [others[1]], false);
         leader(stage);
@@ -388,7 +388,7 @@ fn nobody_leads(stage: &mut Stage) {
     }
 }
 
-/// R5: the holder is heard again while the end of its session is on its way to the disks.
+/// R5: the holder's renewals arrive again while the end of its session is being written.
 fn slow_end(stage: &mut Stage) {
     for _ in 0..4 {
         let holder = holder(stage);
@@ -402,7 +402,7 @@ fn slow_end(stage: &mut Stage) {
         let heard = stage.world.draw(150, 400) * MS;
         stage.run_for(heard);
         stage.isolate(holder, voters, false);
-        // Its renewals arrive beside the end of its session; then it is not heard any more.
+        // Its renewals arrive concurrently with the end of its session. Then it is cut off.
         stage.run_for(500 * MS);
         passes_on(stage, holder);
         stage.end_faults();
@@ -410,7 +410,7 @@ fn slow_end(stage: &mut Stage) {
     }
 }
 
-/// R6: the only voter stands still for longer than a time to live. Nobody is to blame for it.
+/// R6: the only voter stalls for longer than a TTL. No session may expire because of that.
 fn deaf(stage: &mut Stage) {
     holder(stage);
     stage.judge.keep_sessions(true);
@@ -459,7 +459,7 @@ fn stale_reads(stage: &mut Stage) {
     }
 }
 
-/// Retries: answers are lost with the leader, and the next one's wall clock is hours ahead, or behind.
+/// Retries: responses are lost with the leader, and the next one's wall clock is hours ahead or behind.
 fn wall_clocks(stage: &mut Stage) {
     for _ in 0..4 {
         let led = leader(stage);
@@ -474,12 +474,12 @@ fn wall_clocks(stage: &mut Stage) {
         for (voter, client) in &pairs {
             stage.cut(*voter, *client, true);
         }
-        // What is asked counts, and nobody is told.
+        // Requests take effect, but their responses are lost.
         let time = stage.world.draw(100, 400) * MS;
         stage.run_for(time);
         stage.crash(led, true);
         stage.boot_after(led, 3 * SECOND);
-        // Until whoever waits for an answer asks elsewhere.
+        // Until the waiting clients retry at another node.
         stage.run_for(1_300 * MS);
         for (voter, client) in &pairs {
             stage.cut(*voter, *client, false);
@@ -488,7 +488,7 @@ fn wall_clocks(stage: &mut Stage) {
     }
 }
 
-/// Writes and reads: the leader's disk stands still, and another one leads. Whoever asked the old one is not left waiting.
+/// Writes and reads: the leader's disk stalls, and another node takes over. Requests to the old leader do not hang.
 fn stalled_leader(stage: &mut Stage) {
     // Not in the middle of the last change of members.
     stage.run_for(SECOND);
@@ -505,19 +505,19 @@ fn stalled_leader(stage: &mut Stage) {
         let command = Command::OpenSession { name: "ops".into(), ttl_ms: 60_000 };
         let reads = stage.judge.counted("answers to who reads through one voter");
         stage.errand(Errand::WriteAt(led, command));
-        // It stands still with that write when it is asked.
+        // Its disk is stalled on that write when the next requests arrive.
         stage.run_for(100 * MS);
         stage.errand(Errand::ReadAt(led));
         stage.until("another one leads", 10 * SECOND, |stage| stage.leader().is_some_and(|leader| leader != led));
-        // A second, and what the answer needs on its way.
+        // One second, plus the response's network delay.
         stage.until("whoever asked the old leader is answered", SECOND + 50 * MS, |stage| {
             stage.judge.counted("answers of one voter") > answers
         });
-        // It knows of the new leader if it hears anybody, and asks it.
+        // Unless it is isolated, it learns of the new leader and forwards the write.
         if !alone && stage.judge.counted("writes through one voter") == writes {
             stage.judge.violated(stage.world.now, "the old leader knows who leads, and did not ask");
         }
-        // What is so now it cannot know without its disk. It says so, and others are asked.
+        // Without its disk it cannot serve a linearizable read. It refuses, so that the client tries other nodes.
         if !alone {
             stage.until("whoever reads through the old leader is answered", SECOND, |stage| {
                 stage.judge.counted("answers to who reads through one voter") > reads

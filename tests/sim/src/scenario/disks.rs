@@ -36,10 +36,10 @@ pub(super) fn slow_disks(stage: &mut Stage) {
     }
 }
 
-/// A member that was started again hears first of a voter that is behind. Its config does not run backwards.
+/// A restarted member first reaches a lagging voter. Its config must not go back.
 pub(super) fn behind(stage: &mut Stage) {
     for _ in 0..3 {
-        // Everybody asks the first voter first.
+        // Every client tries the first voter first.
         lead(stage, 1);
         let member = stage.agents().start;
         let others: Vec<usize> = (0..stage.ops()).filter(|id| *id != member).collect();
@@ -49,14 +49,14 @@ pub(super) fn behind(stage: &mut Stage) {
         let power = stage.world.draw(0, 1) == 0;
         stage.crash(member, power);
         stage.boot(member);
-        // The first voter waits for so long for somebody who leads before it sends its callers on.
+        // The first voter waits this long for a leader before it sends its callers elsewhere.
         stage.run_for(7 * SECOND);
         stage.end_faults();
         stage.run_for(SECOND);
     }
 }
 
-/// A voter's disk, the leader's as well, is put back to what it was. The others know better, and it takes no part.
+/// A voter's disk, even the leader's, is rolled back. Its peers detect that, and it is quarantined.
 pub(super) fn old_disk(stage: &mut Stage) {
     let id = stage.world.draw(0, stage.cast.voters as u64 - 1) as usize;
     let backup = stage.back_up(id);

@@ -14,14 +14,15 @@ struct Shrinking {
     dropped: usize,
 }
 
-/// The leader dies before those who keep their votes have the entry that ends a change. With the one who loses it they elect another.
+/// The leader dies before the remaining voters have the entry that ends a change. They elect a new leader together with
+/// the demoted voter.
 pub(super) fn dies_in_change(stage: &mut Stage) {
     if let Some(change) = shrink(stage) {
         dies_unheard(stage, &change);
     }
 }
 
-/// As that, where the entry is of an earlier term: nobody has it but the leader, who is started again and elected.
+/// The same with an entry of an earlier term. Only the leader has it, and it is restarted and elected again.
 pub(super) fn dies_after_restart(stage: &mut Stage) {
     let Some(change) = shrink(stage) else { return };
     let led = change.leader;
@@ -62,7 +63,7 @@ fn shrink(stage: &mut Stage) -> Option<Shrinking> {
     Some(Shrinking { leader, kept, dropped: *dropped.first()? })
 }
 
-/// The leader is heard only by the one who loses its vote, and dies.
+/// Only the demoted voter receives the leader's messages, and then the leader dies.
 fn dies_unheard(stage: &mut Stage, change: &Shrinking) {
     for other in &change.kept {
         stage.cut(change.leader, *other, true);
@@ -72,7 +73,8 @@ fn dies_unheard(stage: &mut Stage, change: &Shrinking) {
     stage.until("the three that live elect one", 10 * SECOND, |stage| stage.leader().is_some());
 }
 
-/// Lets time pass until the very step in which something holds. A script that misses its instant shows nothing: that is a violation.
+/// Runs until the exact step in which a condition holds. Missing it is a violation, because the script would then test
+/// nothing.
 fn is_met(stage: &mut Stage, what: &str, within: At, holds: impl Fn(&Stage) -> bool) -> bool {
     stage.meets(within, &holds);
     if !holds(stage) && stage.goes_on() {

@@ -11,11 +11,11 @@ use crate::clocks::{At, MS, SECOND};
 use crate::host::Lost;
 use crate::judge::StoreFaults;
 
-/// How often an operator looks whether the servers run, once all faults have ended: a minute, all in all.
+/// How often the operator checks whether the servers run, once all faults have ended: for a minute in all.
 const OPERATOR_LOOKS: usize = 12;
 
-/// Members have a version that nothing keeps from them within this: they ask a voter that may be behind for two seconds, and
-/// then another one.
+/// The time for members to get a version without faults. They poll a possibly lagging voter for two seconds, and then
+/// another.
 const FOLLOW_WITHIN: At = 15 * SECOND;
 
 impl Stage {
@@ -57,8 +57,8 @@ impl Stage {
         }
     }
 
-    /// Ends every fault and looks whether all heals: there is a leader, everything that was acknowledged is there,
-    /// everybody agrees, leases can be had, servers run.
+    /// Ends every fault, and checks the recovery: there is a leader, every acknowledged write exists, all replicas
+    /// agree, leases can be acquired, and servers run.
     pub fn heal(&mut self) {
         if !self.goes_on() {
             return;
@@ -76,7 +76,7 @@ impl Stage {
         let writers = if self.cast.registers == 0 { 0 } else { self.cast.clients as u64 };
         let servers = self.all_servers();
         self.until("a leader", 30 * SECOND, |stage| stage.leader().is_some());
-        // An operator looks again: the master may judge what was lost only now.
+        // The operator checks repeatedly, because the leader may evaluate earlier losses only now.
         for _ in 0..OPERATOR_LOOKS {
             self.forgive();
             if self.happens(5 * SECOND, |stage| stage.judge.executing() == servers) {
@@ -98,7 +98,7 @@ impl Stage {
         self.compare();
     }
 
-    /// Has every clock run as it should, and judges again what depends on them once nobody believes what they said before.
+    /// Restores all clocks. The checks that depend on them resume once every lease from before has run out.
     fn trust_clocks_again(&mut self) {
         if !self.judge.are_clocks_broken() {
             return;
@@ -110,8 +110,8 @@ impl Stage {
         self.judge.break_clocks(false);
     }
 
-    /// What the master holds against machines that were lost again and again, and servers that were lost with them, is
-    /// for an operator to forget.
+    /// Clears what only an operator can: the quarantines of machines that were lost repeatedly, and the failures of
+    /// their servers.
     pub fn forgive(&mut self) {
         for id in self.agents() {
             let Ok(machine) = MachineName::new(self.world.machines[id].host.name()) else { continue };

@@ -25,11 +25,11 @@ pub enum Errand {
     Write(Command),
     /// Anything else.
     Ask(RpcRequest),
-    /// A command, asked of one voter, once. What it answers is counted.
+    /// A command that is sent once, to one voter. Its response is counted.
     WriteAt(usize, Command),
     /// Sends a command to one voter this many times, once per millisecond.
     Burst(usize, Command, usize),
-    /// Ask this voter what a set is now.
+    /// A linearizable read of a set through this voter.
     ReadAt(usize),
 }
 
@@ -60,7 +60,7 @@ pub(super) fn operator(voters: Vec<String>, errands: Arc<Mutex<VecDeque<Errand>>
     })
 }
 
-/// Asks one voter for a write, and waits for as long as anybody would.
+/// Sends a write to one voter, with a generous timeout.
 async fn write_at(voter: usize, command: Command, judge: Judge) {
     let client = Client::new(vec![address(voter).to_string()], Transport::PlainAnywhere);
     // The first attempt gets a quarter of it: longer than a voter takes for any answer.
@@ -73,7 +73,7 @@ async fn write_at(voter: usize, command: Command, judge: Judge) {
     }
 }
 
-/// Asks one voter for what is so now, and waits for as long as anybody would.
+/// Sends a linearizable read to one voter, with a generous timeout.
 async fn read_at(voter: usize, judge: Judge) {
     let client = Client::new(vec![address(voter).to_string()], Transport::PlainAnywhere);
     let set = SetName::new("of-nobody").expect("a name");

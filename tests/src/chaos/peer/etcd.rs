@@ -22,7 +22,7 @@ use super::super::lockset::{self, Held};
 const CLIENTS: u16 = 2379;
 const PEERS: u16 = 2380;
 
-/// How long one question may take that does not wait for a lock.
+/// The timeout of a request that does not wait for a lock.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 /// Its nodes.
@@ -168,7 +168,7 @@ impl Kept {
         let keep = async move {
             let mut node = first;
             loop {
-                // Counted from the sending: etcd's own client counts from the answer.
+                // Counted from the request. etcd's own client counts from the response.
                 let sent = Instant::now();
                 let endpoint = &endpoints[node % endpoints.len()];
                 let answer = call(&http, endpoint, "lease/keepalive", &json!({ "ID": lease }), ttl / 2).await;
