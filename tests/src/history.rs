@@ -33,14 +33,14 @@ pub enum Outcome {
     Ok,
     /// It is not done, and never will be.
     Failed,
-    /// Nobody told.
+    /// The client received no outcome.
     Unknown,
 }
 
 /// One operation, one observation or one fault: a line of a history.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Record {
-    /// What was done: one of [`op`].
+    /// The kind of operation: one of [`op`].
     pub op: String,
     /// Which client; each does one thing after the other.
     pub client: u32,
@@ -53,15 +53,15 @@ pub struct Record {
     /// When its client knew the outcome, or the observation ended.
     #[serde(rename = "return", default, skip_serializing_if = "Option::is_none")]
     pub ret: Option<u64>,
-    /// What was asked.
+    /// The request.
     #[serde(default, skip_serializing_if = "Value::is_null")]
     pub input: Value,
-    /// What was answered.
+    /// The response.
     #[serde(default, skip_serializing_if = "Value::is_null")]
     pub output: Value,
     /// How it ended.
     pub outcome: Outcome,
-    /// The revision that the answer reflects.
+    /// The revision that the response reflects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
 }
@@ -74,11 +74,11 @@ pub mod op {
     pub const READ: &str = "read";
     /// Publishes under a key, again and again until it is known to be done.
     pub const ONCE: &str = "once";
-    /// A watcher was told of a version.
+    /// A watcher received a version.
     pub const EVENT: &str = "event";
-    /// A watcher was told that it has missed some: it begins anew.
+    /// A watcher was notified that it missed events, and starts over.
     pub const GAP: &str = "gap";
-    /// A client believed in its lease, from the first moment to the last at which it looked.
+    /// A client considered its lease valid, from its first successful check to its last.
     pub const HOLD: &str = "hold";
     /// A resource took an effect, under a token.
     pub const EFFECT: &str = "effect";
@@ -102,14 +102,14 @@ pub mod op {
     pub const KEYS: &str = "keys";
     /// Something was broken, from here to there.
     pub const FAULT: &str = "fault";
-    /// The object of a fault: a disk went back to what it had before.
+    /// The object of a fault: a disk was rolled back.
     pub const LOST_FSYNC: &str = "lost-fsync";
-    /// The object of a fault: a host lost its power, and with it what its disk was not told to sync.
+    /// The object of a fault: a host lost power, and its unsynced writes with it.
     pub const POWER: &str = "power";
 }
 
 impl Record {
-    /// Returns a record of something that began; whatever is not known yet is left open.
+    /// Returns the record of an operation that has begun, with an unknown outcome.
     #[must_use]
     pub fn begun(op: &str, client: u32, process: &str, object: &str, invoke: u64) -> Self {
         Self {
@@ -133,41 +133,41 @@ impl Record {
         self
     }
 
-    /// Ends it well.
+    /// Marks it as successful.
     #[must_use]
     pub fn done(mut self, ret: u64, output: Value) -> Self {
         (self.ret, self.output, self.outcome) = (Some(ret), output, Outcome::Ok);
         self
     }
 
-    /// Ends it for certain without effect.
+    /// Marks it as certainly without effect.
     #[must_use]
     pub fn failed(mut self, ret: u64, output: Value) -> Self {
         (self.ret, self.output, self.outcome) = (Some(ret), output, Outcome::Failed);
         self
     }
 
-    /// Adds the revision that the answer reflects.
+    /// Adds the revision that the response reflects.
     #[must_use]
     pub fn at(mut self, revision: Option<u64>) -> Self {
         self.revision = revision;
         self
     }
 
-    /// Returns a number of the answer.
+    /// Returns a number from the response.
     #[must_use]
     pub fn number(&self, key: &str) -> Option<u64> {
         number(&self.output[key])
     }
 
-    /// Returns a text of the answer.
+    /// Returns a text from the response.
     #[must_use]
     pub fn text(&self, key: &str) -> Option<&str> {
         self.output[key].as_str()
     }
 }
 
-/// Returns a number, be it written as one or as text: revisions and tokens may be larger than a JSON number is exact.
+/// Reads a number that may be written as text, because revisions and tokens can exceed a JSON number's precision.
 #[must_use]
 pub fn number(value: &Value) -> Option<u64> {
     value.as_u64().or_else(|| value.as_str()?.parse().ok())
@@ -184,7 +184,7 @@ impl History {
     /// Begins a history in this file.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// An I/O error.
     pub fn create(path: &Path) -> io::Result<Self> {
         let file = BufWriter::new(File::create(path)?);
         Ok(Self { path: path.to_owned(), shared: Arc::new(Mutex::new((file, Vec::new()))) })
@@ -222,7 +222,7 @@ impl History {
 /// Reads a history.
 ///
 /// # Errors
-/// What the operating system says, or that a line is no record.
+/// An I/O error, or a line that is not a record.
 pub fn read(path: &Path) -> io::Result<Vec<Record>> {
     let lines = BufReader::new(File::open(path)?).lines();
     lines.map(|line| serde_json::from_str(&line?).map_err(io::Error::other)).collect()

@@ -46,7 +46,7 @@ use probe::Probe;
 /// The hosts with an agent, best candidate first.
 pub const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
 
-/// All that there may be, if a story wants more than [`HOSTS`].
+/// All possible hosts, for a test that needs more than [`HOSTS`].
 pub const HOSTS_MAX: [&str; 5] = ["h1", "h2", "h3", "h4", "h5"];
 
 /// The host without one.
@@ -57,7 +57,7 @@ const API_PORT: u16 = 7420;
 
 const ETCD_PORT: u16 = 2379;
 
-/// How long one look at the API may take.
+/// The timeout of one request to the API.
 const LOOK: Duration = Duration::from_secs(2);
 
 /// How hosts are set up.
@@ -71,13 +71,13 @@ pub struct Setup {
     pub timing: Timing,
     /// The hosts whose agents use the network fence.
     pub fenced: &'static [usize],
-    /// Each host has a disk of its own of so many bytes, which can be full, or stand still.
+    /// Gives each host its own disk of this many bytes, which can fill up or stall.
     pub disk_bytes: Option<u64>,
     /// What the boot clock of each host says when it is started, in seconds; the machine's own if not given.
     pub boot_clocks: Vec<i64>,
     /// Each host with an agent has a wall clock of its own.
     pub wall_clocks: bool,
-    /// What their agents are; [`crate::binary`] if not given. The command line is that one in any case.
+    /// The agents' binary; [`crate::binary`] by default. The CLI is always the current one.
     pub binary: Option<PathBuf>,
     /// Whether the agents are started.
     pub with_agents: bool,
@@ -141,7 +141,7 @@ pub struct Hosts {
 }
 
 impl Hosts {
-    /// Starts them, and waits until they are one cluster. Without root it says that the story is left out.
+    /// Starts the hosts, and waits until they form one cluster. Reports a skip without root.
     ///
     /// # Panics
     /// If they are no cluster within [`crate::PATIENCE`]; the logs of all agents are printed then.
@@ -149,7 +149,7 @@ impl Hosts {
         Self::timed(Timing::default()).await
     }
 
-    /// The same, where the agents of some hosts use the network fence. Without `nft` it says that the story is left out.
+    /// The same, with the network fence on some hosts. Reports a skip without `nft`.
     ///
     /// # Panics
     /// As [`Hosts::start`].
@@ -188,7 +188,7 @@ impl Hosts {
         }
         // Short: the sockets below it have short names.
         let dir = tempfile::Builder::new().prefix("lw").tempdir().expect("a directory");
-        // Servers may run as somebody else.
+        // Servers may run as another user.
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).expect("our own directory");
         let names = HOSTS_MAX[..setup.count].to_vec();
         let mut hosts = Self {
@@ -269,7 +269,7 @@ impl Hosts {
         self.dir.path().join(format!("{}.toml", self.names[host]))
     }
 
-    /// Returns the settings of a host: the first one has nobody to join, unless it takes the place of one that was lost.
+    /// Returns a host's settings. The first host has no peer to join, unless it replaces a lost node.
     fn settings_text(&self, host: usize, replace: bool) -> String {
         let (name, address) = (self.names[host], self.address(host));
         let others = (0..self.names.len()).filter(|other| (replace || host != 0) && *other != host);
@@ -364,14 +364,14 @@ impl Hosts {
         self.agents[host].as_mut().is_some_and(|agent| matches!(agent.try_wait(), Ok(None)))
     }
 
-    /// Returns whether nobody has killed or ended the agent of a host.
+    /// Returns whether the test has neither killed nor stopped a host's agent.
     #[must_use]
     pub fn should_live(&self, host: usize) -> bool {
         self.agents[host].is_some()
     }
 
-    /// Takes everything of ours from the disk of a host. Its agent must be dead. Config sets are only put aside: somebody may
-    /// be reading them, who must not see how they go.
+    /// Removes Leaseward's data from a host's disk. Its agent must be dead. Config sets are only moved aside, so that a
+    /// concurrent reader does not see them partly deleted.
     ///
     /// # Panics
     /// If they cannot be put aside.
@@ -406,13 +406,13 @@ impl Hosts {
         &mut self.network
     }
 
-    /// Returns the IPv4 address that follows a story's server.
+    /// Returns the floating IPv4 address of a test's server.
     #[must_use]
     pub fn floating(&self) -> IpAddr {
         self.network.v4(100)
     }
 
-    /// Returns the IPv6 address that follows a story's server.
+    /// Returns the floating IPv6 address of a test's server.
     #[must_use]
     pub fn floating_v6(&self) -> IpAddr {
         self.network.v6(100)
@@ -485,7 +485,7 @@ impl Hosts {
         self.kill_agent(host);
     }
 
-    /// Starts to ask who answers at an address, on the host of the clients.
+    /// Starts to probe an address from the clients' host.
     #[must_use]
     pub fn probe(&self, to: SocketAddr) -> Probe {
         self.network.within(CLIENT, || Probe::start(to))
@@ -523,7 +523,7 @@ impl Hosts {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Returns an object of the API, as the first agent shows it that answers.
+    /// Returns an object of the API, from the first agent that responds.
     #[must_use]
     pub fn get(&self, path: &str) -> Option<Value> {
         let text = self.apis().into_iter().find_map(|api| self.fetch(&format!("http://{api}{path}")))?;
@@ -587,7 +587,7 @@ impl Hosts {
         self.until(&format!("{wanted} are connected"), async |hosts| connected(hosts) == Some(wanted)).await;
     }
 
-    /// Waits until something is so.
+    /// Waits until a condition holds.
     ///
     /// # Panics
     /// If it is not within [`crate::PATIENCE`].
@@ -624,7 +624,7 @@ pub fn is_installed(program: &str) -> bool {
 
 impl Drop for Hosts {
     fn drop(&mut self) {
-        // Nobody dies who waits for a disk that stands still.
+        // A process that waits for a stalled disk cannot be killed.
         self.disks.iter_mut().for_each(Disk::thaw);
         for name in self.names.iter().chain(&self.clients) {
             self.network.kill_all(name);

@@ -38,7 +38,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 pub use wait::{Wait, eventually};
 
-/// Whatever is waited for must come within this.
+/// The timeout of every wait.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Settings with which a node needs a snapshot after it has missed about 2 MiB of the log.
@@ -62,8 +62,8 @@ pub struct Plan {
     pub log: &'static str,
     /// Where the last voter keeps its data, if not beside the others'.
     pub last_voter_data: Option<PathBuf>,
-    /// Whether everybody is told to reach the voters through relays ([`Lab::relays`]). The first machine is told
-    /// nothing else, the others know the voters' own addresses too.
+    /// Whether all processes reach the voters through relays ([`Lab::relays`]). The first machine knows only those, and
+    /// the others also know the voters' own addresses.
     pub relayed: bool,
     /// More lines of each machine's `[machine]` section.
     pub machine_settings: Vec<String>,
@@ -147,7 +147,7 @@ pub fn binary() -> PathBuf {
     found.expect("the leaseward binary is not built: run `cargo build -p leaseward-cli` with the same profile first")
 }
 
-/// Returns the server that tells on itself, beside this program.
+/// Returns the path of `leaseward-victim`, the server that records when it executes.
 ///
 /// # Panics
 /// If it is not built yet.
@@ -170,7 +170,8 @@ pub fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-/// Returns whether this process is root of the machine, and not only of a user namespace: it has loop devices and may set clocks.
+/// Returns whether this process is root of the machine, and not only of a user namespace. It then has loop devices and
+/// may set clocks.
 #[must_use]
 pub fn owns_machine() -> bool {
     let map = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();

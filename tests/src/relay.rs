@@ -21,7 +21,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 
-/// Who opens a connection.
+/// The opener of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Who {
     /// A node of the cluster.
@@ -30,7 +30,7 @@ pub enum Who {
     Client,
 }
 
-/// What becomes of the connections that somebody opens.
+/// The state of the connections that one peer opens.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Link {
     /// Everything passes.
@@ -38,11 +38,11 @@ pub enum Link {
     Open,
     /// Connections break, and new ones are closed at once.
     Broken,
-    /// Questions are held, answers pass.
+    /// Requests are held, and responses pass.
     Deaf,
-    /// Answers are held, questions pass.
+    /// Responses are held, and requests pass.
     Mute,
-    /// Nothing passes, and nobody is told.
+    /// Nothing passes, and no connection is closed.
     Silent,
 }
 
@@ -56,34 +56,33 @@ impl Link {
     }
 }
 
-/// What becomes of the single frames of agents and clients.
+/// How the frames of agents and clients are treated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Frames {
     /// They pass as they are.
     #[default]
     Once,
-    /// Each question and each answer passes twice.
+    /// Each request and each response passes twice.
     Twice,
-    /// Whoever asks for a machine's orders is told those that this relay has heard before, one after the other, as the
-    /// answer to its question.
+    /// A poll for a machine's orders gets those that this relay has recorded earlier, one after another.
     OldOrders,
-    /// Answers to renewals take their time; orders overtake them.
+    /// Responses to renewals are delayed, so orders overtake them.
     LateGrants,
 }
 
-/// How late they are: less than the time after which a renewal without an answer counts as lost.
+/// That delay: less than the timeout of a renewal.
 const GRANTS_AFTER: Duration = Duration::from_millis(180);
 
-/// Between a question for orders and an old answer: what waits at a voter must not spin here.
+/// The delay before a replayed response, so that a long poll does not spin.
 const OLD_ORDERS_AFTER: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Default)]
 struct Rules {
     frames: Frames,
     links: BTreeMap<Who, Link>,
-    /// Bulk connections break after so many bytes of questions, over all of them.
+    /// Bulk connections break after this many request bytes in total.
     bulk_until: Option<u64>,
-    /// How often somebody's power was cut: older connections stay silent for good, and nobody is told.
+    /// How often each peer's power was cut. Older connections stay open and silent forever.
     cuts: BTreeMap<Who, u64>,
 }
 
@@ -130,31 +129,31 @@ impl Relay {
         Self { shared, task }
     }
 
-    /// Says what becomes of the connections that `who` opens, those that are open already too.
+    /// Sets the state of the connections that `who` opens, including those that are already open.
     pub fn set(&self, who: Who, link: Link) {
         self.shared.rules.send_modify(|rules| {
             rules.links.insert(who, link);
         });
     }
 
-    /// Does as if the power of `who`, or of whom it speaks to, was cut: what it opened stays open, nothing passes on it
-    /// any more, not even its end. What it opens from now on is not touched.
+    /// Simulates a power loss of `who` or its peer: its connections stay open, and nothing passes on them, not even
+    /// their end. Later connections are unaffected.
     pub fn cut_power(&self, who: Who) {
         self.shared.rules.send_modify(|rules| *rules.cuts.entry(who).or_default() += 1);
     }
 
-    /// Breaks bulk connections once so many bytes of questions passed on them, counted from the relay's beginning;
-    /// until then, and with `None`, they pass.
+    /// Breaks bulk connections once this many request bytes have passed on them since the relay started. With `None`,
+    /// they never break.
     pub fn break_bulk_after(&self, bytes: Option<u64>) {
         self.shared.rules.send_modify(|rules| rules.bulk_until = bytes);
     }
 
-    /// Says what becomes of the frames of agents and clients from now on.
+    /// Sets how the frames of agents and clients are treated from now on.
     pub fn pass_frames(&self, frames: Frames) {
         self.shared.rules.send_modify(|rules| rules.frames = frames);
     }
 
-    /// Returns how often old orders were told to a machine.
+    /// Returns how often old orders were replayed to a machine.
     #[must_use]
     pub fn replayed(&self, machine: &MachineName) -> usize {
         self.shared.heard().get(machine).map_or(0, |heard| heard.replayed)
@@ -166,7 +165,7 @@ impl Relay {
         self.shared.heard().get(machine).map(|heard| heard.views.clone()).unwrap_or_default()
     }
 
-    /// Tells it orders that other relays have heard: whom a machine asks is chance.
+    /// Adds orders that other relays have recorded, because a machine may poll through any of them.
     pub fn hear(&self, machine: &MachineName, views: Vec<MachineView>) {
         self.shared.heard().entry(machine.clone()).or_default().views = views;
     }
@@ -177,13 +176,13 @@ impl Relay {
         self.shared.opened().get(&who).copied().unwrap_or_default()
     }
 
-    /// Returns how many bytes of questions passed from `who`.
+    /// Returns how many request bytes have passed from `who`.
     #[must_use]
     pub fn asked(&self, who: Who, purpose: Purpose) -> u64 {
         self.shared.asked().get(&(who, purpose)).copied().unwrap_or_default()
     }
 
-    /// Returns how many bytes of questions passed on all bulk connections.
+    /// Returns how many request bytes have passed on all bulk connections.
     #[must_use]
     pub fn asked_in_bulk(&self) -> u64 {
         self.shared.in_bulk()
@@ -242,7 +241,7 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
         while connections.try_join_next().is_some() {}
         let shared = Arc::clone(&shared);
         connections.spawn(async move {
-            // A connection that ends tells both sides; nobody else wants to know why.
+            // Both sides notice the end of a connection, and the reason does not matter.
             connection(stream, &shared).await.ok();
         });
     }
@@ -320,7 +319,7 @@ async fn pass(
 /// One way of a connection of an agent or a client, frame by frame.
 struct Way<'a> {
     shared: &'a Shared,
-    /// Which machine's orders a question of this connection was for, by its number.
+    /// The machine whose orders each request of this connection polls, by request ID.
     who_asked: &'a Mutex<BTreeMap<u64, MachineName>>,
     purpose: Purpose,
 }
@@ -359,7 +358,7 @@ impl Way<'_> {
                 continue;
             }
             let frame = replaced.unwrap_or(frame);
-            // Whoever is greeted twice takes the second time for something else.
+            // A repeated handshake frame would be mistaken for a message.
             let is_greeting = head(HELLO, &frame).is_ok();
             let times = if rules.borrow().frames == Frames::Twice && !is_greeting { 2 } else { 1 };
             for _ in 0..times {
@@ -392,7 +391,7 @@ impl Way<'_> {
         frame::message(self.purpose)
     }
 
-    /// Notes whose orders are asked for.
+    /// Records which machine's orders a request polls.
     fn question(&self, frame: &[u8]) -> Option<Vec<u8>> {
         if let Ok((id, RpcRequest::View { machine, .. })) =
             codec::decode::<(u64, RpcRequest)>("message", &frame[ENVELOPE_BYTES..])
@@ -402,7 +401,7 @@ impl Way<'_> {
         None
     }
 
-    /// Notes a machine's orders, or returns old ones in their place.
+    /// Records a machine's orders, or returns old ones in their place.
     fn answer(&self, frame: &[u8]) -> Option<Vec<u8>> {
         let (id, answer) = codec::decode::<(u64, RpcResponse)>("message", &frame[ENVELOPE_BYTES..]).ok()?;
         let RpcResponse::View(view) = answer else { return None };

@@ -21,7 +21,7 @@ pub struct Stamps {
     path: PathBuf,
 }
 
-/// One life of a server: from its main process' start until its last process' last stamp.
+/// One run of a server: from its main process's start until its last process's last timestamp.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Life {
     /// The token it ran under.
@@ -36,7 +36,7 @@ pub struct Life {
     pub machine: u64,
 }
 
-/// Returns a number for the name of a machine, for a stamp has room for numbers only.
+/// Returns a number for a machine's name, because a timestamp record holds only numbers.
 #[must_use]
 pub fn machine_number(name: &str) -> u64 {
     name.bytes().fold(0, |sum: u64, byte| sum.wrapping_mul(257).wrapping_add(u64::from(byte) + 1))
@@ -45,7 +45,7 @@ pub fn machine_number(name: &str) -> u64 {
 /// Returns the boot clock of the machine, in nanoseconds: one for all hosts on it, whatever their own say.
 #[must_use]
 pub fn boot_ns() -> u64 {
-    // Nobody changes his time namespace while he runs.
+    // A process never changes its time namespace.
     static AHEAD: LazyLock<i64> =
         LazyLock::new(|| boot_ahead(&fs::read_to_string("/proc/self/timens_offsets").unwrap_or_default()));
     let now = clock_gettime(ClockId::Boottime);
@@ -124,7 +124,7 @@ impl Stamps {
         Some([fields.next()??, fields.next()??, fields.next()??, fields.next()??])
     }
 
-    /// Forgets the stamps so far. Who stamps goes on.
+    /// Deletes the timestamps so far. Running servers keep writing.
     pub fn clear(&self) {
         File::options().write(true).truncate(true).open(&self.path).ok();
     }

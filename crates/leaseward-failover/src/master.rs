@@ -39,8 +39,8 @@ pub trait LeaderClock: Send + 'static {
 
 /// Runs this node's failover loop until the state is no longer published. Cancel safe.
 ///
-/// `states` gives the newest state that this node has applied; `reign` the term in which this node leads and has
-/// applied everything before it.
+/// `states` gives the newest state that this node has applied. `reign` gives the term in which this node leads and has
+/// applied the log that it inherited.
 pub async fn run(
     propose: impl Propose,
     mut states: watch::Receiver<Arc<State>>,

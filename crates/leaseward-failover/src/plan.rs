@@ -84,7 +84,7 @@ impl Plan {
     }
 }
 
-/// Returns what to do now.
+/// Returns the commands to propose now.
 #[must_use]
 pub fn plan(state: &State, observed: &LeaderObservations, now: Duration, term: Term) -> Plan {
     plan_assuming(false, state, observed, now, term)

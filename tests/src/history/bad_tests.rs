@@ -30,7 +30,7 @@ fn unanswered(mut op: SetOp, revision: Option<u64>) -> SetOp {
     op
 }
 
-/// Both ways must say the same of a history whose revisions are true.
+/// Both checkers must agree on a history whose revisions are correct.
 fn is_linear(ops: &[SetOp]) -> bool {
     let (order, found) = (by_revision::<Sets>(ops), search::<Sets>(ops, 100_000));
     assert_eq!(order.is_ok(), found == Found::Order, "{order:?} and {found:?}");
@@ -48,7 +48,7 @@ fn orders_that_explain_everything_pass() {
         read((7, 9), 1, "b", 10),
         read((9, 12), 2, "a", 11)
     ]));
-    // Nobody was told, and it took effect; or did not.
+    // The outcome is unknown, so the write may or may not have taken effect.
     let lost = write((1, 2), None, "a", 1, 10);
     assert!(is_linear(&[unanswered(lost.clone(), Some(10)), read((6, 7), 1, "a", 10)]));
     assert!(is_linear(&[unanswered(lost, None), read((6, 7), 0, "", 9)]));
@@ -270,7 +270,7 @@ fn a_grant_that_no_watcher_heard_of_is_found() {
     let both = [held(10, 2, 3), held(12, 5, 6)];
     assert_eq!(found(&[(10, "c"), (11, "d"), (12, "c")], &both), [""; 0]);
     assert_eq!(found(&[(10, "c")], &both), ["watch: watcher w was not told of lease l v12, committed at 12"]);
-    // Nobody has watched that far.
+    // No watcher has got that far.
     assert_eq!(found(&[(10, "c")], &[both[0].clone(), held(21, 5, 6)]), [""; 0]);
     // Restored from a backup, tokens say more than the revision.
     let anew = FencingToken::new(Generation(1), Revision(12)).0;
@@ -299,7 +299,7 @@ fn members_that_tear_fall_back_or_stay_behind_are_found() {
         0,
         "which it may be, meanwhile"
     );
-    // A disk that went back takes everything on it along, then and there, and whole.
+    // A disk rollback takes back everything on that disk, atomically and at that time.
     let relapse = |member: &str, from, to| Relapse { member: member.into(), kept: 0, from, to };
     let back = [seen(1, &["b"]), seen(5, &["a"]), seen(9, &["c"])];
     let found = |relapse| converge::check(&back, &ledger, &[relapse], &members, Some("r")).len();

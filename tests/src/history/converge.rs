@@ -16,11 +16,11 @@ pub struct TreeObservation {
     pub set: String,
     /// When it was read.
     pub at: u64,
-    /// What its files say that they belong to: one value for all of them, or the tree is torn.
+    /// The versions that its files claim. More than one means that the tree is torn.
     pub values: Vec<String>,
 }
 
-/// A member's disk went back to what it had before.
+/// A rollback of a member's disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Relapse {
     /// The member.
@@ -33,7 +33,7 @@ pub struct Relapse {
     pub to: u64,
 }
 
-/// Returns what cannot be. With `healed`, each of these members must have the newest version in the end.
+/// Returns the anomalies. With `healed`, each of these members must have the newest version in the end.
 #[must_use]
 pub fn check(
     seen: &[TreeObservation],
@@ -62,7 +62,7 @@ pub fn check(
         let before = has.insert((member, set), *version).unwrap_or(0);
         let firsts = since.entry((member, set)).or_default();
         if before > *version {
-            // Its disk went back, and with it what was not durable: no program can know.
+            // Its disk was rolled back and lost what was not durable, which no program can detect.
             let is_disks = |relapse: &Relapse| {
                 let durable =
                     firsts.iter().filter(|(first, _)| *first < relapse.kept).map(|(_, version)| *version).max();

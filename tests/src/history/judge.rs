@@ -16,7 +16,7 @@ use super::once::{self, Request};
 use super::watch::{self, Committed, Event, Watched};
 use super::{Outcome, Record, number, op, sets};
 
-/// Something that cannot have been.
+/// An anomaly in a history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Anomaly {
     /// Which checker found it.
@@ -25,12 +25,12 @@ pub struct Anomaly {
     pub what: String,
 }
 
-/// What must be so in the end.
+/// The expected final state.
 #[derive(Debug, Clone, Default)]
 pub struct Expected {
     /// The members that must have the newest version in the end.
     pub members: Vec<String>,
-    /// Of which set; `None`: it is not looked at.
+    /// The set to check, if any.
     pub healed: Option<String>,
 }
 
@@ -56,7 +56,7 @@ pub fn counts(records: &[Record]) -> Counts {
 pub const CHECKERS: [&str; 8] =
     ["linearizable", "exclusive", "tokens", "guarded", "lock-set", "once", "watch", "converge"];
 
-/// Returns what cannot have been.
+/// Returns the anomalies.
 #[must_use]
 pub fn judge(records: &[Record], expected: &Expected) -> Vec<Anomaly> {
     let watchers = watchers(records);
@@ -85,7 +85,7 @@ pub fn judge(records: &[Record], expected: &Expected) -> Vec<Anomaly> {
     found.into_iter().flat_map(each).collect()
 }
 
-/// Returns under which name watchers are told of the grants of a lease.
+/// Returns the name under which watchers record the grants of a lease.
 #[must_use]
 pub fn lease_set(lease: &str) -> String {
     format!("lease {lease}")
@@ -95,7 +95,7 @@ fn of<'a>(records: &'a [Record], kind: &'a str) -> impl Iterator<Item = &'a Reco
     records.iter().filter(move |record| record.op == kind)
 }
 
-/// Returns when clients believed in leases, and when servers executed.
+/// Returns when clients considered leases valid, and when servers executed.
 #[must_use]
 pub fn holds(records: &[Record]) -> Vec<Hold> {
     let held = records.iter().filter(|record| [op::HOLD, op::LIFE].contains(&record.op.as_str()));
@@ -145,7 +145,7 @@ fn requests(records: &[Record]) -> Vec<Request> {
     of(records, op::ONCE).filter_map(request).collect()
 }
 
-/// Returns what each watcher was told, from one gap to the next.
+/// Returns the events that each watcher received, from one gap to the next.
 #[must_use]
 pub fn watchers(records: &[Record]) -> Vec<Watched> {
     let mut open: BTreeMap<&str, Watched> = BTreeMap::new();
@@ -177,8 +177,8 @@ fn event(value: &Value) -> Option<Event> {
     })
 }
 
-/// Returns what clients were told to be committed: versions that they wrote, and grants that they held. Whoever holds a lease knows
-/// the entry that granted it: its token says so.
+/// Returns the commits that were acknowledged to clients: versions that they wrote, and grants that they held. A
+/// holder's token names the entry that granted its lease.
 fn committed(records: &[Record]) -> Vec<Committed> {
     let writes = records.iter().filter(|record| [op::WRITE, op::ONCE].contains(&record.op.as_str()));
     let mut committed = Vec::new();
@@ -202,17 +202,17 @@ fn committed(records: &[Record]) -> Vec<Committed> {
 /// A version that readers see is durable after so long, whatever else the disk has to do.
 const DURABLE_AFTER_NS: u64 = 10_000_000_000;
 
-/// Returns when members' disks went back to what they had before.
+/// Returns when members' disks were rolled back.
 fn relapses(records: &[Record]) -> Vec<Relapse> {
     let goes_back = |record: &&Record| match &*record.object {
         _ if record.op != op::FAULT => false,
-        // Also where nothing was lost that others remember.
+        // Even if nothing was lost that its peers had recorded.
         op::LOST_FSYNC => true,
         op::POWER => record.outcome != Outcome::Failed,
         _ => false,
     };
     let lost = records.iter().filter(goes_back);
-    // What readers saw before it was durable is gone with the power, too; where syncs are lost, nothing is durable.
+    // A power loss also takes what readers saw before it was durable. If syncs are lost, nothing is durable.
     let kept =
         |record: &Record| if record.object == op::POWER { record.invoke.saturating_sub(DURABLE_AFTER_NS) } else { 0 };
     let relapse = |record: &Record| Relapse {

@@ -6,14 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Somebody was there from one moment to another: a client that believed in its lease, or a server that executed.
+/// An interval in which a client considered its lease valid, or a server executed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hold {
     /// The lease, or the server.
     pub lease: String,
-    /// Who.
+    /// The holder.
     pub owner: String,
-    /// Where: a server that is started again in place keeps its token (a restart is no new grant), on another machine never.
+    /// Its machine. A server keeps its token when it restarts in place, but never on another machine.
     pub place: String,
     /// Under which token.
     pub token: u64,
@@ -111,20 +111,20 @@ pub fn taken_late(effects: &[Effect]) -> Vec<String> {
     wrong
 }
 
-/// Elements that were added to one set, by what their clients were told, and what the set had in the end.
+/// The elements that were added to one set, by outcome, and the set's final content.
 #[derive(Debug, Clone, Default)]
 pub struct Additions {
     /// Acknowledged.
     pub ok: BTreeSet<u64>,
     /// Refused.
     pub failed: BTreeSet<u64>,
-    /// Nobody knows.
+    /// Of unknown outcome.
     pub unknown: BTreeSet<u64>,
     /// What was there in the end, in the order in which it is kept.
     pub last: Vec<u64>,
 }
 
-/// Returns what was lost, what is there although it was refused or never asked for, and what is there twice.
+/// Returns the elements that were lost, are present although refused or never added, or are present twice.
 #[must_use]
 pub fn set_is_wrong(resource: &str, added: &Additions) -> Vec<String> {
     let mut wrong = Vec::new();

@@ -9,20 +9,20 @@
 use std::collections::HashSet;
 use std::hash::Hash;
 
-/// What the operations are made on.
+/// The model of the object that the operations act on.
 pub trait Model {
-    /// What is asked.
+    /// A request.
     type In: Clone;
-    /// What is answered.
+    /// A response.
     type Out: Clone;
-    /// What is remembered.
+    /// The object's state.
     type State: Clone + Eq + Hash;
 
-    /// Returns what there is before the first operation.
+    /// Returns the initial state.
     fn first() -> Self::State;
 
-    /// Returns what there is after an operation; `None` if this answer cannot be given then. Without an answer any would
-    /// do.
+    /// Returns the state after an operation, or `None` if this response is impossible. Without a response, any is
+    /// allowed.
     fn step(state: &Self::State, input: &Self::In, output: Option<&Self::Out>) -> Option<Self::State>;
 
     /// Returns whether the operation changes nothing.
@@ -32,15 +32,15 @@ pub trait Model {
 /// An operation.
 #[derive(Debug, Clone)]
 pub struct Op<I, O> {
-    /// Who.
+    /// The client.
     pub client: u32,
-    /// When it was asked.
+    /// When the request was sent.
     pub invoke: u64,
-    /// When it was answered; `None`: nobody was told how it ended.
+    /// When the response arrived; `None` if the outcome is unknown.
     pub ret: Option<u64>,
-    /// What was asked.
+    /// The request.
     pub input: I,
-    /// What was answered, or is known of the outcome from elsewhere.
+    /// The response, or what is known of the outcome from elsewhere.
     pub output: Option<O>,
     /// Its place in the order, as the system says: a write's own entry, the newest entry that a read saw.
     pub revision: Option<u64>,
@@ -53,19 +53,19 @@ impl<I, O> Op<I, O> {
     }
 }
 
-/// Checks the order that the revisions say. Operations without an answer and without a revision never took effect.
+/// Checks the order that the revisions give. An operation without a response or a revision never took effect.
 ///
 /// # Errors
-/// What contradicts it.
+/// The contradiction.
 pub fn by_revision<M: Model>(ops: &[Op<M::In, M::Out>]) -> Result<(), String> {
     if let Some(op) = ops.iter().find(|op| op.ret.is_some() && op.revision.is_none()) {
         return Err(format!("client {} was answered without a revision, at {}", op.client, op.until()));
     }
     let mut order: Vec<_> = ops.iter().filter_map(|op| Some((op.revision?, op))).collect();
-    // A read that saw a revision comes after the write that made it; reads of one revision by their questions.
+    // A read comes after the write whose revision it saw. Reads of one revision are ordered by invocation.
     order.sort_by_key(|(revision, op)| (*revision, M::is_read(&op.input), op.invoke));
     let mut state = M::first();
-    // The latest question so far: whoever comes later in the order must not have had its answer before that.
+    // The latest invocation so far. No operation later in the order may have returned before it.
     let mut latest = 0;
     let mut last_write = None;
     for (revision, op) in order {
@@ -109,7 +109,7 @@ pub enum Found {
 pub fn search<M: Model>(ops: &[Op<M::In, M::Out>], budget: u64) -> Found {
     let mut times: Vec<(u64, bool, usize)> = Vec::with_capacity(2 * ops.len());
     for (i, op) in ops.iter().enumerate() {
-        // At one moment questions come before answers: that allows most.
+        // At equal times, invocations precede responses, which allows the most orders.
         times.extend([(op.invoke, false, i), (op.until(), true, i)]);
     }
     times.sort_unstable();
@@ -123,7 +123,7 @@ pub fn search<M: Model>(ops: &[Op<M::In, M::Out>], budget: u64) -> Found {
     while done < needed {
         let question = (at != 0).then(|| times[at - 1]).filter(|(_, is_answer, _)| !is_answer);
         let Some((_, _, i)) = question else {
-            // An answer that stands before the next question, or the end: what was taken last was wrong.
+            // A response before the next invocation, or the end: the last choice was wrong.
             let Some((i, before)) = stack.pop() else { return Found::None { longest } };
             state = before;
             taken ^= mark(i);
@@ -134,7 +134,7 @@ pub fn search<M: Model>(ops: &[Op<M::In, M::Out>], budget: u64) -> Found {
         };
         let op = &ops[i];
         let next = M::step(&state, &op.input, op.output.as_ref());
-        // Without an answer and without an effect it need not be taken here.
+        // An operation without a response or an effect need not be placed here.
         let next = next.filter(|next| op.ret.is_some() || *next != state);
         if let Some(next) = next
             && tried.insert((taken ^ mark(i), next.clone()))
@@ -156,7 +156,7 @@ pub fn search<M: Model>(ops: &[Op<M::In, M::Out>], budget: u64) -> Found {
     Found::Order
 }
 
-/// Questions and answers in the order of their times, some of them taken out. Place 0 is before the first.
+/// Invocations and responses in time order, some of them removed. Index 0 precedes the first.
 struct Links {
     next: Vec<usize>,
     previous: Vec<usize>,

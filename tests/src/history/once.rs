@@ -10,15 +10,15 @@ use super::watch::Event;
 /// A request that was sent as often as it took.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
-    /// What it writes: nobody else does.
+    /// The unique value that it writes.
     pub value: String,
     /// How it ended.
     pub outcome: Outcome,
-    /// The version that its answer named.
+    /// The version in its response.
     pub version: Option<u64>,
 }
 
-/// Returns the requests that had not the effect that their clients were told. The ledger has each entry once.
+/// Returns the requests whose effect differs from their response. The event history has each entry once.
 #[must_use]
 pub fn check(requests: &[Request], ledger: &[Event]) -> Vec<String> {
     let mut effects: BTreeMap<&str, Vec<u64>> = BTreeMap::new();

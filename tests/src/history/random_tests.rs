@@ -14,7 +14,7 @@ use super::{Outcome, Record, op};
 
 const SETS: [&str; 2] = ["r", "s"];
 
-/// A cluster that applies each operation at one moment between its question and its answer.
+/// A cluster that applies each operation at one instant between its request and its response.
 struct Good {
     random: SmallRng,
     now: u64,
@@ -293,7 +293,7 @@ fn whatever_is_broken_is_found() {
     }
 }
 
-/// The two ways to look for an order agree, also where the order is broken: a search needs no revisions.
+/// Both checkers agree, even on invalid histories. The search needs no revisions.
 #[test]
 fn the_search_agrees_with_the_revisions() {
     let (mut orders, mut none) = (0, 0);
@@ -307,7 +307,7 @@ fn the_search_agrees_with_the_revisions() {
             records[i].output =
                 json!({ "version": random.gen_range(0..4), "value": format!("w{}", random.gen_range(0..14)) });
         }
-        // Whatever took effect without a word is known here by its revision only if somebody was told: leave that out.
+        // Leave out the unacknowledged writes whose revision no client learned.
         records.retain(|record| record.outcome != Outcome::Unknown || record.op == op::READ);
         let ops = sets::operations(&records, &[]);
         let by_revision = linear::by_revision::<Sets>(&ops);

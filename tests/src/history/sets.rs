@@ -18,7 +18,7 @@ pub struct Part {
     pub upon: Option<u64>,
 }
 
-/// What is asked.
+/// A request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum In {
     /// The newest version of a set.
@@ -27,7 +27,7 @@ pub enum In {
     Write(Vec<Part>, String),
 }
 
-/// What is answered.
+/// A response.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Out {
     /// The newest version and its value; version 0 if there is none.
@@ -63,7 +63,7 @@ impl Model for Sets {
             }
             (In::Write(parts, value), output) => {
                 if parts.iter().any(|part| part.upon.is_some_and(|upon| upon != newest(&part.set).0)) {
-                    // It is refused. Who was told otherwise was told wrong.
+                    // The write is refused, so any successful response is wrong.
                     return output.is_none().then(|| state.clone());
                 }
                 let mut after = state.clone();
@@ -99,7 +99,8 @@ struct Refused {
     ret: u64,
 }
 
-/// Checks reads, writes and transactions. Where a write's outcome is unknown, the ledger says whether it took effect.
+/// Checks reads, writes and transactions. If a write's outcome is unknown, the event history shows whether it took
+/// effect.
 #[must_use]
 pub fn check(records: &[Record], ledger: &[Event]) -> Vec<String> {
     let ops = operations(records, ledger);
@@ -151,7 +152,8 @@ pub fn operations(records: &[Record], ledger: &[Event]) -> Vec<SetOp> {
         if record.outcome != Outcome::Ok {
             (op.ret, op.output, op.revision) = (None, None, None);
         }
-        // What nobody was told the ledger says: that it took effect, and as what. Also if somebody was told that it did not.
+        // The event history shows whether a write took effect, and as which versions, even if it was reported as
+        // failed.
         if let (In::Write(parts, value), None) = (&op.input, op.revision)
             && let Some(events) = effects.get(value.as_str())
         {
@@ -175,7 +177,7 @@ fn parts(record: &Record) -> Vec<Part> {
 fn refusals(records: &[Record]) -> Vec<Refused> {
     let writes = records.iter().filter(|record| record.op == op::WRITE && record.outcome == Outcome::Failed);
     let refused = |record: &Record| {
-        // Of a transaction it is not said which set it was.
+        // The refusal of a transaction does not name the set.
         let [Part { set, upon: Some(upon) }] = &parts(record)[..] else { return None };
         let (current, ret) = (record.number("current")?, record.ret?);
         Some(Refused { set: set.clone(), upon: *upon, current, invoke: record.invoke, ret })

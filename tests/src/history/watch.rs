@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-/// A version that somebody was told of.
+/// A version that a watcher received.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Event {
     /// The entry that made it.
@@ -19,20 +19,20 @@ pub struct Event {
     pub value: String,
 }
 
-/// What one watcher was told, without a gap in between that it knows of.
+/// The events that one watcher received, without a reported gap.
 #[derive(Debug, Clone, Default)]
 pub struct Watched {
     /// Which watcher.
     pub who: String,
-    /// It was to be told of everything after this revision.
+    /// It should receive every event after this revision.
     pub after: u64,
     /// Up to this revision at least.
     pub until: u64,
-    /// In the order in which it was told.
+    /// In the order of their arrival.
     pub events: Vec<Event>,
 }
 
-/// Returns everything that anybody was told of, each entry once, in order.
+/// Returns every event that any watcher received, each once and in order.
 #[must_use]
 pub fn ledger(watchers: &[Watched]) -> Vec<Event> {
     let mut all: Vec<Event> = watchers.iter().flat_map(|watched| watched.events.iter().cloned()).collect();
@@ -41,7 +41,7 @@ pub fn ledger(watchers: &[Watched]) -> Vec<Event> {
     all
 }
 
-/// An entry that is known from elsewhere: a client was told that it is committed. A grant is to a lease what a version is to a set.
+/// An entry that was acknowledged to a client. A lease's grant is treated like a set's version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Committed {
     /// Its revision.
@@ -52,7 +52,7 @@ pub struct Committed {
     pub version: u64,
 }
 
-/// Returns what was missing, told twice, out of order, or told differently to different watchers.
+/// Returns the events that were missing, repeated, reordered, or different between watchers.
 #[must_use]
 pub fn check(watchers: &[Watched], committed: &[Committed]) -> Vec<String> {
     let mut wrong = Vec::new();

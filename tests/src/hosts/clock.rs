@@ -30,8 +30,8 @@ const PRELOADED: &str = "ld.so.preload";
 const CLOCK: &str = "leaseward-wall-clock";
 
 impl Network {
-    /// Gives whatever is started on a host from now on a boot clock, and a monotonic one, that say so many seconds. What runs there
-    /// keeps the clocks that it has.
+    /// Sets the boot and monotonic clocks of a host's future processes to this many seconds. Running processes keep
+    /// their clocks.
     pub fn set_boot_clock(&mut self, host: &str, seconds: i64) {
         let now = clock_gettime(ClockId::Boottime).tv_sec.min(clock_gettime(ClockId::Monotonic).tv_sec);
         let ahead = seconds.max(AGE_MIN) - now;
@@ -71,7 +71,7 @@ impl WallClock {
     pub fn make(etc: &Path) -> Self {
         fs::create_dir(etc).expect("a directory");
         let library = etc.join(LIBRARY);
-        // Where the build is, others may not look; and it may be built anew meanwhile.
+        // Other users may be unable to read the build directory, and it may be rebuilt meanwhile.
         fs::copy(self::library(), &library).expect("a copy");
         fs::set_permissions(&library, fs::Permissions::from_mode(0o755)).expect("our own file");
         fs::write(etc.join(PRELOADED), format!("/etc/{LIBRARY}\n")).expect("a file");
@@ -88,7 +88,7 @@ impl WallClock {
         (self.ahead, self.from, self.rate) = (ahead_seconds * NS, machine_ns(), rate);
         let words = [self.ahead, self.from, self.rate].map(i64::to_ne_bytes).concat();
         let write = |bytes: &[u8], at| self.file.write_all_at(bytes, at).expect("written in memory");
-        // Whoever reads an odd turn reads again.
+        // A reader that sees an odd counter retries.
         write(&(self.turn + 1).to_ne_bytes(), 0);
         write(&words, 8);
         write(&(self.turn + 2).to_ne_bytes(), 0);
@@ -103,7 +103,7 @@ impl WallClock {
     }
 }
 
-/// Returns the machine's wall clock in seconds since 1970: nobody steps it.
+/// Returns the machine's wall clock, which no test steps, in seconds since 1970.
 #[must_use]
 pub fn machine_seconds() -> f64 {
     machine_ns() as f64 / NS as f64

@@ -32,7 +32,7 @@ const QUEUED_BYTES_MAX: usize = 4 << 20;
 /// The greatest frame that the kernel hands over, still to be segmented, with the header that says so.
 const FRAME_BYTES_MAX: usize = 70_000;
 
-/// How often somebody looks whether it is over.
+/// How often the thread checks whether it should stop.
 const LOOK_EACH: Duration = Duration::from_millis(200);
 
 /// How long frames take, in each direction.
@@ -113,7 +113,7 @@ fn tap(switch: &str, above: &str) -> File {
     let name = format!("t-{above}");
     ip(&["-n", switch, "link", "add", "link", above, "name", &name, "type", "macvtap", "mode", "passthru"]);
     ip(&["-n", switch, "link", "set", "dev", &name, "up"]);
-    // `/sys` shows the interfaces of whoever mounted it.
+    // `/sys` shows the interfaces of the namespace that mounted it.
     let shown = ["netns", "exec", switch, "sh", "-c", "cat /sys/class/net/\"$0\"/tap*/dev", &name];
     let number = ip(&shown);
     let numbers: Vec<u32> = number.trim().split(':').filter_map(|part| part.parse().ok()).collect();
@@ -141,7 +141,7 @@ impl Way {
             return;
         }
         let more = random.gen_range(0..=latency.jitter.as_nanos() as u64);
-        // One path: nobody overtakes.
+        // One path, so frames are never reordered.
         self.last = self.last.max(now + latency.least.as_nanos() as u64 + more);
         self.bytes += frame.len();
         self.queue.push_back((self.last, frame.to_vec()));

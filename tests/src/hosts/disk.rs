@@ -24,10 +24,10 @@ use tokio::time::Instant;
 
 use crate::{PATIENCE, owns_machine};
 
-/// What takes all the room while a disk is full.
+/// The file that takes all free space while a disk is full.
 const FILLER: &str = "filler";
 
-/// Thaws the disk `$0` when its standard input ends: when whoever froze it says so, or is gone.
+/// Thaws the disk `$0` when its standard input ends, which happens on request or when the test exits.
 const GUARD: &str = "trap '' INT TERM HUP; timeout 120 cat; fsfreeze -u \"$0\" 2>/dev/null; exit 0";
 
 /// Freezes the disk `$0` for `$1` seconds at a time, until its standard input ends.
@@ -46,7 +46,7 @@ pub struct Disk {
     at: PathBuf,
     /// The file behind the device, if there is one.
     image: Option<PathBuf>,
-    /// What the device will have after the next power loss, if it lies.
+    /// The device's content after the next power loss, if it ignores syncs.
     kept: Option<PathBuf>,
     guard: Option<Child>,
 }
@@ -61,7 +61,7 @@ impl Disk {
         let mut disk = Self { at: at.to_owned(), image: None, kept: None, guard: None };
         if owns_machine() {
             File::create(image).and_then(|file| file.set_len(bytes)).expect("room for a disk");
-            // Whole at once: the kernel would go on with it while somebody measures, or freezes it.
+            // Initialize it completely now, or the kernel would continue during a measurement or a freeze.
             let now = ["-E", "lazy_itable_init=0,lazy_journal_init=0"];
             run(system_command("mkfs.ext4").args(["-q", "-F", "-m", "0"]).args(now).arg(image));
             disk.image = Some(image.to_owned());
@@ -78,7 +78,7 @@ impl Disk {
         run(Command::new("mount").args(["-o", "loop"]).arg(image).arg(&self.at));
     }
 
-    /// Makes it stand still: whoever writes or syncs waits. It returns once what was written before is on the disk.
+    /// Stalls the disk, so that writes and syncs block. Returns once earlier writes are on the disk.
     ///
     /// # Panics
     /// If it cannot.
@@ -96,7 +96,7 @@ impl Disk {
         self.guard = Some(guard.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("a guard"));
     }
 
-    /// Lets it go on, if it stands still.
+    /// Ends a stall, if there is one.
     pub fn thaw(&mut self) {
         if let Some(mut guard) = self.guard.take() {
             // The guard does it when its input ends.
@@ -119,9 +119,9 @@ impl Disk {
         self.kept = Some(kept);
     }
 
-    /// Keeps what its device would have if the power failed now: all that was synced, and what the kernel has written besides. A
-    /// seed says which pages of its files the kernel is told to write first; the others are lost, unless it has written them already. Nobody may
-    /// write on it any more. Returns false if there is no device, so that nothing is lost.
+    /// Saves what the device would hold if the power failed now: all synced data, and what the kernel has written back.
+    /// A seed chooses the pages that are written back first, and the others are lost unless they were already written.
+    /// Nothing may write to the disk afterwards. Returns false if there is no device, in which case nothing is lost.
     ///
     /// # Panics
     /// If it cannot.
@@ -136,14 +136,14 @@ impl Disk {
         true
     }
 
-    /// Goes back to what was kept, and returns the new device. Nobody else may have it mounted any more.
+    /// Rolls back to the saved content, and returns the new device. No other mount of it may remain.
     ///
     /// # Panics
-    /// If somebody uses it for longer than [`PATIENCE`].
+    /// If it stays in use for longer than [`PATIENCE`].
     pub fn go_back(&mut self) -> String {
         let (image, kept) = (self.image.clone().expect("it is a device"), self.kept.take().expect("it lies"));
         let deadline = Instant::now() + PATIENCE;
-        // Somebody may be reading.
+        // A reader may still have it open.
         while !Command::new("umount").arg(&self.at).stderr(Stdio::null()).status().is_ok_and(|status| status.success())
         {
             assert!(Instant::now() < deadline, "never: nobody uses {}", self.at.display());
@@ -155,7 +155,7 @@ impl Disk {
         device(&table, &self.at).expect("it is mounted")
     }
 
-    /// Takes all the room that is left.
+    /// Takes all free space.
     pub fn fill(&self) {
         let Ok(file) = File::create(self.at.join(FILLER)) else { return };
         let Ok(room) = statvfs(&self.at) else { return };
@@ -169,7 +169,7 @@ impl Disk {
         }
     }
 
-    /// Gives the room back.
+    /// Frees the space again.
     pub fn empty(&self) {
         fs::remove_file(self.at.join(FILLER)).ok();
     }
@@ -248,7 +248,7 @@ mod tests {
         fs::write(at.join("synced"), vec![1; pages * page]).unwrap();
         File::open(at.join("synced")).unwrap().sync_all().unwrap();
         let deadline = Instant::now() + PATIENCE;
-        // The kernel may write all of it at any moment by itself, and does where much else on the machine waits to be written.
+        // The kernel may write all of it back at any moment, and does so when the machine has many dirty pages.
         loop {
             fs::write(at.join("log"), vec![0; pages * page]).unwrap();
             let log = File::options().write(true).open(at.join("log")).unwrap();

@@ -12,10 +12,10 @@ use leaseward_test_support::system_command;
 
 use super::network::{LINK, Network, SWITCH};
 
-/// What a host does not hear.
+/// The incoming packets that a host drops.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Filter {
-    /// Nothing of what these say.
+    /// All packets from these addresses.
     pub deaf_to: BTreeSet<IpAddr>,
     /// So many percent of all packets.
     pub loses_percent: u8,
@@ -39,7 +39,7 @@ impl Filter {
 }
 
 impl Network {
-    /// Says what a host does not hear from now on.
+    /// Sets the incoming packets that a host drops.
     ///
     /// # Panics
     /// If `nft` is not there.

@@ -20,7 +20,7 @@ use crate::stamps::boot_ns;
 /// From one knock to the next.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// A knock that is not answered within this is forgotten.
+/// An attempt without a response is abandoned after this.
 const WAIT: Duration = Duration::from_millis(100);
 
 /// The responses so far, in order of arrival.
@@ -75,7 +75,7 @@ impl Knocks {
         self.lock().greetings.len()
     }
 
-    /// Returns when anything was heard first after this, be it that nobody listens yet.
+    /// Returns the time of the first response after this, even if that was a refused connection.
     #[must_use]
     pub fn first_sign(&self, after: u64) -> Option<u64> {
         let heard = self.lock();

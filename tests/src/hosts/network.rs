@@ -63,7 +63,8 @@ impl Network {
         network
     }
 
-    /// Adds a host. Within it `own` is seen at `at`, so that all hosts may be told the same paths; and over `/etc` what is in `etc`.
+    /// Adds a host. It sees `own` at `at`, so that all hosts can use the same paths, and the content of `etc` over
+    /// `/etc`.
     ///
     /// # Panics
     /// If it cannot be made.
@@ -153,7 +154,7 @@ impl Network {
         })
     }
 
-    /// Starts to look which of these hosts have an address. It may move from the last of them to the first only.
+    /// Starts to watch which of these hosts have an address. It may move only from the last of them to the first.
     #[must_use]
     pub fn watch(&self, hosts: &[&str], address: IpAddr) -> Watch {
         Watch::start(hosts.iter().map(|host| self.open(host)).collect(), address)
@@ -342,7 +343,7 @@ fn with_prefix(address: IpAddr) -> String {
     format!("{address}/{}", if address.is_ipv4() { 32 } else { 128 })
 }
 
-/// One that its parent did not ask about yet executes nothing any more.
+/// A zombie executes nothing.
 fn is_zombie(pid: u32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(')').is_none_or(|(_, rest)| rest.trim_start().starts_with(['Z', 'X']))

@@ -34,13 +34,14 @@ impl Default for Timing {
 /// A response from a host, with the time of the request.
 #[derive(Debug, Clone)]
 pub struct TimedResponse {
-    /// When it was asked, in nanoseconds of the boot clock: what it said was true then, or later.
+    /// When the request was sent, in nanoseconds of the boot clock. The response was true then or later.
     pub asked: u64,
-    /// What it said.
+    /// The response's body.
     pub body: Value,
 }
 
-/// Returns why a node of this name takes no part, in a list of nodes. One that it replaced has the name, too, until it is let go.
+/// Returns why the node of this name in a list is out of service. A node that it replaced has the same name until that
+/// is removed.
 #[must_use]
 pub fn quarantined(nodes: &Value, name: &str) -> Option<String> {
     let named = nodes["items"].as_array()?.iter().filter(|node| node["name"] == name);
@@ -72,7 +73,8 @@ impl Hosts {
         self.start_agent(host);
     }
 
-    /// Takes the power from a host whose disk lies ([`super::disk::Disk::begin_to_lie`]): what it acknowledged since then is gone.
+    /// Cuts the power of a host whose disk ignores syncs ([`super::disk::Disk::begin_to_lie`]). Everything written
+    /// since then is lost.
     ///
     /// # Panics
     /// If its disk cannot be mounted again.
@@ -95,7 +97,7 @@ impl Hosts {
 
     fn go_back(&mut self, host: usize) {
         let (own, at) = (self.dir.path().join(self.names[host]), self.own_dir());
-        // Each host was given a view of all that was mounted before it: whoever has one keeps the disk.
+        // Each host inherited the mounts that preceded it, and each such copy keeps the disk in use.
         let quietly = |command: &mut Command| _ = command.stderr(Stdio::null()).status();
         for name in self.network.names() {
             quietly(self.network.mounts(name, "umount").arg(&own));
@@ -119,7 +121,7 @@ impl Hosts {
         self.power_on(host);
     }
 
-    /// Returns why the node of a host takes no part, as the others know.
+    /// Returns why a host's node is out of service, as the others report it.
     #[must_use]
     pub fn quarantined(&self, host: usize) -> Option<String> {
         let others = (0..self.names.len()).filter(|other| *other != host && self.is_reachable[*other]);
@@ -141,7 +143,7 @@ impl Hosts {
         std::fs::write(self.settings(host), self.settings_text(host, false).replace(&old, &new)).expect("written");
     }
 
-    /// Returns how the agent of a host ended, if nobody ended it.
+    /// Returns the exit status of a host's agent, if it exited by itself.
     pub fn end_of_agent(&mut self, host: usize) -> Option<ExitStatus> {
         self.agents[host].as_mut()?.try_wait().ok().flatten()
     }

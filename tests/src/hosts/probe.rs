@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use crate::stamps::boot_ns;
 
-/// From an answer to the next question.
+/// The pause between a response and the next probe.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// An answer that takes longer is none. A switch that does not know yet where the address went loses questions.
+/// The timeout of a probe. A switch drops probes until it learns where the address went.
 const WAIT: Duration = Duration::from_millis(50);
 
 /// One answer.
@@ -78,7 +78,7 @@ impl Probe {
         longest_gap(&self.answers(), since, boot_ns())
     }
 
-    /// Returns the longest gap, and prints it, after it is certain that no older token answered after a newer one.
+    /// Returns and prints the longest gap, after checking that no older token responded after a newer one.
     ///
     /// # Panics
     /// If one did, or if the gap is longer than this.

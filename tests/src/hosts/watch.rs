@@ -14,7 +14,7 @@ use std::time::Duration;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::time::Instant;
 
-/// Looks until it is asked what it saw.
+/// Polls until its result is requested.
 #[derive(Debug)]
 pub struct Watch {
     is_over: Arc<AtomicBool>,
@@ -24,7 +24,7 @@ pub struct Watch {
 /// The observed owners of the address.
 #[derive(Debug, Default)]
 pub struct OwnershipReport {
-    /// How often it looked.
+    /// The number of polls.
     pub looks: usize,
     /// How often each host had the address, in the order given.
     pub owners: Vec<usize>,

@@ -21,12 +21,12 @@ const CLOCK: &std::ffi::CStr = c"/etc/leaseward-wall-clock";
 /// C's name of the wall clock for `timespec_get`.
 const TIME_UTC: c_int = 1;
 
-/// Whoever writes is done within a few of them, or dead.
+/// A writer finishes within a few attempts, unless it has died.
 const TRIES: u32 = 1_000;
 
 const NS: i64 = 1_000_000_000;
 
-/// What stands in [`CLOCK`], as the machine stores numbers.
+/// The content of [`CLOCK`], in native byte order.
 #[repr(C)]
 struct Clock {
     /// Odd while the others are written.
@@ -140,7 +140,7 @@ unsafe extern "C" fn clock_gettime(clock: clockid_t, to: *mut timespec) -> c_int
 #[unsafe(no_mangle)]
 unsafe extern "C" fn gettimeofday(to: *mut timeval, zone: *mut libc::timezone) -> c_int {
     let Some(now) = wall(libc::CLOCK_REALTIME) else { return -1 };
-    // SAFETY: as the caller says. A zone is two numbers; nobody's kernel has another one than zero.
+    // SAFETY: as the caller says. A zone is two numbers, which are zero on any kernel in practice.
     unsafe {
         if !to.is_null() {
             to.write(timeval { tv_sec: now.tv_sec, tv_usec: now.tv_nsec / 1_000 });

@@ -169,8 +169,8 @@ impl Request<'_> {
         if starting as usize + before >= slots as usize { Err(Unfit::Busy(slots).into()) } else { Ok(()) }
     }
 
-    /// Returns whether a server may return to a machine on which it failed. One that moves at its first failure and
-    /// has no budget to lose goes where it is sent.
+    /// Returns whether a server may return to a machine on which it failed. A server that moves at its first failure,
+    /// and has no failure budget to lose, may be sent anywhere.
     fn forgives(&self, server: &Server, machine: &MachineName) -> bool {
         let is_sent = matches!(&server.placement, Placement::Unplaced { next: Some(next) } if next.machine == *machine);
         server.spec.restart.in_place == 0 && server.spec.restart.cluster == 0 && (self.by_operator || is_sent)

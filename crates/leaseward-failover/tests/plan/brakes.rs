@@ -58,7 +58,7 @@ fn many_machines_lost_at_once_are_waited_for_once() {
             again in 2000 ms
         "#]],
     );
-    // One comes back, and the brake is off: two of five may be lost.
+    // One machine returns, which releases the brake: two of five may be lost.
     world.machine_again("m1");
     check(
         &mut world,
@@ -93,7 +93,7 @@ fn a_server_that_takes_machine_after_machine_down_is_poison() {
     check(&mut world, &expect!["assign a to m4 (Started)\n"]);
 }
 
-/// No quorum was there for a while.
+/// There was no quorum for a while.
 #[test]
 fn a_moment_in_which_nobody_could_renew_is_held_against_no_server_and_no_machine() {
     let mut world = of(&["m1", "m2", "m3", "m4"]);
@@ -147,7 +147,7 @@ fn a_machine_that_is_lost_too_often_gets_nothing_new_for_a_while() {
         world.machine_again("m3");
     }
     check(&mut world, &expect!["assign a to m2 (Started)\nagain in 10000 ms\n"]);
-    // Whoever lets it go trusts it.
+    // Uncordoning a machine clears its losses.
     world.uncordon("m3");
     world.uncordon("m1");
     check(&mut world, &expect!["assign a to m1 (Started)\n"]);

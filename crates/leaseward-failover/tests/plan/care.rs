@@ -128,7 +128,7 @@ fn a_server_that_does_not_migrate_waits_for_the_machine_where_it_is_restarted() 
             a waits: m1: its agent is not connected; m2: the server is waiting for m1: automatic migration is disabled
         "#]],
     );
-    // New servers are kept away, and this is none.
+    // The cordon keeps away only new servers.
     world.machine_again("m1");
     world.cordon("m1", "new fans");
     check(&mut world, &expect!["assign a to m1 (Restarted)\n"]);
@@ -228,7 +228,7 @@ fn it_returns_by_itself_only_if_told_and_after_its_time() {
     world.now = ms(10_000);
     world.machine_again("m1");
     check(&mut world, &expect!["again in 60000 ms\n"]);
-    // It was away for a moment: its time begins anew.
+    // The machine was briefly lost, so the wait starts again.
     world.now = ms(50_000);
     world.close("m1");
     check(&mut world, &expect![""]);
@@ -238,7 +238,7 @@ fn it_returns_by_itself_only_if_told_and_after_its_time() {
     check(&mut world, &expect!["again in 1 ms\n"]);
     world.now = ms(110_000);
     check(&mut world, &expect!["relocate a to m1 (FailedBack)\n"]);
-    // A new master has seen nothing yet.
+    // A new leader has no observations yet.
     world.new_master();
     check(&mut world, &expect!["again in 60000 ms\n"]);
 }
@@ -400,7 +400,7 @@ fn while_a_machine_is_not_heard_the_next_one_makes_ready_and_then_gets_the_serve
     check(&mut world, &expect!["m2 makes ready for a\n"]);
     world.carry_out();
     check(&mut world, &expect![""]);
-    // Heard again, and not heard again: anew.
+    // The machine returns and is suspected again, so the preparation starts again.
     world.suspect("m1", false);
     check(&mut world, &expect![""]);
     world.suspect("m1", true);

@@ -123,7 +123,7 @@ fn those_that_are_sent_to_one_machine_together_are_started_there_one_after_the_o
     );
     settle(&mut world, &["a"]);
     settle(&mut world, &["b"]);
-    // Whoever is stopped waits for nothing, and nobody for him.
+    // A stopped server neither waits for a slot nor blocks one.
     world.restart("a");
     world.dead("a", None);
     world.wanted("a", Wanted::Stopped);
@@ -258,7 +258,7 @@ fn where_no_machine_is_known_to_have_its_config_set_a_server_goes_round_its_cand
     world.not_started("a");
     world.carry_out();
     assert_eq!(world.at("a").as_deref(), Some("m1"));
-    // Where it failed is better than nowhere, but not for one that runs.
+    // A machine where it failed is a last resort, but not for a running server.
     world.ready("a");
     world.drain("m1", "new disk");
     assert!(world.plan(Term(1)).commands.is_empty());

@@ -112,7 +112,7 @@ fn the_grace_is_that_of_the_level_under_which_the_copy_was_started() {
     world.server("a", |spec| spec.candidates = machines(&["m1", "m2"]));
     world.carry_out();
     world.close("m1");
-    // Its agent returns with more privileges; that says nothing of the copy that it cannot prove dead.
+    // Its agent returns with more privileges, which proves nothing about the old instance.
     world.machine("m1", FenceLevel::F2);
     check(
         &mut world,
@@ -129,7 +129,7 @@ fn a_session_that_was_superseded_early_leaves_its_copy_a_whole_time_to_live() {
     world.machine("m1", FenceLevel::F2);
     world.server("a", |_| ());
     world.carry_out();
-    // The agent of m1 starts again without its memory: the copy of before may have been extended a moment ago.
+    // The agent of m1 restarts without its records, so the old instance may have been extended a moment ago.
     world.machine_back("m1", false);
     check(
         &mut world,
@@ -245,7 +245,7 @@ fn where_it_failed_too_often_it_does_not_go_again_unless_there_is_nothing_else()
     check(&mut world, &expect!["assign a to m2 (Crashed)\n"]);
     world.close("m2");
     check(&mut world, &expect!["assign a to m1 (Crashed)\n"]);
-    // After its window the failures there are forgotten.
+    // Its failures there expire with their window.
     world.machine_again("m2");
     world.clock(RestartPolicy::default().per_ms + 1);
     check(&mut world, &expect!["assign a to m1 (Crashed)\n"]);
@@ -319,7 +319,7 @@ fn a_move_goes_where_it_was_told() {
     check(&mut world, &expect![""]);
     world.dead("a", None);
     check(&mut world, &expect!["assign a to m3 (Moved)\n"]);
-    // The target died meanwhile: somewhere is better than nowhere.
+    // The target has died meanwhile, so any machine will do.
     world.close("m3");
     check(&mut world, &expect!["assign a to m1 (Moved)\n"]);
 }
@@ -339,7 +339,7 @@ fn a_stopped_server_and_a_cluster_without_machines_wait() {
     check(&mut world, &expect![""]);
 }
 
-/// Random lives: the plan is the same for equal states, is taken by the state, and never comes before its proof.
+/// Random histories: equal states give equal plans, the state accepts each plan, and no placement precedes its proof.
 #[test]
 fn no_unproven_copy_is_ever_doubled_and_every_member_plans_alike() {
     for seed in 0..60 {

@@ -29,7 +29,7 @@ pub(crate) struct World {
     pub(crate) wall_ahead: u64,
     instance: u128,
     profiles: BTreeMap<MachineName, MachineProfile>,
-    /// When this master saw that a copy's right was over, noted apart from the code under test.
+    /// When this leader saw each instance's lease expire, recorded independently of the code under test.
     over: BTreeMap<(ServerName, FencingToken), Duration>,
 }
 
@@ -119,7 +119,7 @@ impl World {
         misfit(&self.state, &server(name), &spec).map(|why| why.to_string())
     }
 
-    /// Returns what would become of servers if one got this specification: from where, to where, and its wait.
+    /// Predicts the effect of giving a server this spec: each affected server's origin, destination and wait.
     pub(crate) fn foreseen(
         &self,
         name: &str,
@@ -144,7 +144,7 @@ impl World {
         self.apply(Command::Suspect { machine: machine(name), session, suspected, term: Term(1) });
     }
 
-    /// A machine that makes ready says how far it is.
+    /// Reports a failover target's preparation.
     pub(crate) fn prepared(&mut self, at: &str, name: &str, lacking: Option<&str>) {
         let token = self.state.server(&server(name)).and_then(|server| server.last_token).expect("it has one");
         let lacking = lacking.map(str::to_owned);
@@ -152,7 +152,7 @@ impl World {
         assert_eq!(self.apply(report), Reply::Done);
     }
 
-    /// Has a machine say how far it is with the config set `app`, which is published if it never was.
+    /// Reports a machine's sync status for the config set `app`, which is published first if necessary.
     pub(crate) fn set_is(&mut self, at: &str, applied: u64, state: SyncState) {
         let set = SetName::new("app").expect("a name");
         if self.state.set(&set).is_none() {
@@ -237,7 +237,7 @@ impl World {
         self.apply(Command::Move { server: server(name), to: machine(to), rollback: true });
     }
 
-    /// Another member becomes the master: it knows the state, and nothing of what the one before saw.
+    /// Another node becomes the leader. It has the state, but none of its predecessor's observations.
     pub(crate) fn new_master(&mut self) {
         self.observed = LeaderObservations::default();
         self.over.clear();
@@ -254,7 +254,7 @@ impl World {
         plan(&self.state, &self.observed, self.now, term)
     }
 
-    /// Everything that is planned is proposed, and nothing of it is refused: the plan knows the state's rules.
+    /// Proposes the whole plan, and checks that nothing is refused: the planner knows the state's rules.
     pub(crate) fn carry_out(&mut self) {
         for command in self.plan(Term(1)).commands {
             let reply = self.apply(command.clone());
@@ -262,7 +262,7 @@ impl World {
         }
     }
 
-    /// Nothing is placed or settled before the death of its last copy is proven, or its grace is over.
+    /// Nothing is placed or settled before its last instance is proven dead, or its grace period is over.
     pub(crate) fn check_proofs(&mut self) {
         let (state, now) = (self.state.clone(), self.now);
         for (name, server) in state.servers() {
