@@ -100,7 +100,7 @@ pub(crate) async fn acquire_rate() -> Value {
     json!({ "clients": CLIENTS, "acquires_per_second": rate.round(), "acquire": micros(took) })
 }
 
-/// Many connections renew many sessions, several in a question.
+/// Many connections renew many sessions, several in each request.
 pub(crate) async fn renewal_rate() -> Value {
     let lab = Lab::start(quiet()).await;
     let (sessions_each, batch) = (16, 16);

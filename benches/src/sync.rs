@@ -343,8 +343,8 @@ impl Race {
         HOSTS.iter().chain([&CLIENT]).map(of).sum()
     }
 
-    /// Publishes a set of one small file again and again, by a client that runs and by a command, in turn with what the disks and links
-    /// must take for it at least.
+    /// Repeatedly publishes a set of one small file, from a running client and from the CLI, alternating with the
+    /// minimum that the disks and links need for it.
     fn key(&self, trials: usize) -> Value {
         let (source, network) = (self.hosts.dir().join("key"), self.hosts.network());
         fs::create_dir_all(&source).expect("a directory");
@@ -378,8 +378,8 @@ impl Race {
             "bytes_per_member": at_share(&bytes, 0.5) as u64 })
     }
 
-    /// Returns where to send what the one file of a set is to hold: a client on the publisher's host asks for it over a connection that it
-    /// keeps.
+    /// Returns a channel for new contents of a set's one file. A client on the publisher's host publishes them over a
+    /// persistent connection.
     fn client(&self, set: &str) -> mpsc::Sender<String> {
         let (send, texts) = mpsc::channel::<String>();
         let url = format!("http://{}:{API}/v1/configs/{set}/changes", self.hosts.network().v4(1));

@@ -6,7 +6,7 @@ use leaseward_tests::eventually;
 
 use crate::config::{all_at, lab, members, published};
 
-/// Returns a template that makes a value anew from itself, so many times.
+/// Returns a template that rebuilds a value from itself this many times.
 fn again(times: u32, step: &str) -> String {
     format!("{{% set n = namespace(x='x') %}}{{% for _ in range({times}) %}}{{% set n.x = {step} %}}{{% endfor %}}")
 }

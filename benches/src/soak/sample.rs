@@ -34,7 +34,7 @@ pub(super) fn allowed(name: &str) -> Allowed {
         "open_files" | "threads" => (0.2, 8.0),
         // One segment of the log, and what was written in it.
         "log_mb" => (0.0, 20.0),
-        // The store writes anew what it wrote, and tidies up later.
+        // The store rewrites its pages, and frees the old ones later.
         "store_mb" => (0.25, 12.0),
         // One collection late.
         "blobs_mb" => (0.25, 12.0),
@@ -48,7 +48,7 @@ pub(super) fn allowed(name: &str) -> Allowed {
     Allowed { share, floor }
 }
 
-/// Returns whether it begins anew with each process. What is on disk goes on.
+/// Returns whether a figure restarts with each process. Those of the disk continue.
 pub(super) fn is_of_process(name: &str) -> bool {
     matches!(name, "rss_mb" | "rss_anon_mb" | "open_files" | "threads")
 }

@@ -38,7 +38,7 @@ pub(crate) const MARK: &str = "VERSION";
 /// Who makes files of keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Writer {
-    /// One watch of all keys, which writes exactly what it hears.
+    /// One watch of all keys, which writes exactly what it receives.
     Watcher,
     Confd,
 }

@@ -116,7 +116,7 @@ impl Site {
         Self { root: root.to_owned(), dice, files: paths, named: 0, written }
     }
 
-    /// Returns the files that a copy must write anew for the last edit, if the version before is to stay whole beside it.
+    /// Returns the files that a copy must write for the last edit, if the previous version is to stay intact beside it.
     pub(crate) fn written(&self) -> &BTreeSet<PathBuf> {
         &self.written
     }

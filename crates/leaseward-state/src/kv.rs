@@ -41,7 +41,7 @@ document! {
         /// The revision minus one.
         changes: i64 = since KEYS,
         compacted: Option<i64> = since KEYS,
-        /// What the records before this position have replaced is freed.
+        /// The versions that the records before this position replaced have been freed.
         swept: Position = since KEYS,
         /// The nodes have had time to derive the results of the transactions up to this revision.
         settled: i64 = since KEYS,

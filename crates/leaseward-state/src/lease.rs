@@ -113,7 +113,7 @@ impl Lease {
 pub(crate) struct Leases {
     all: Table<LeaseName, Arc<Lease>>,
     bounds: Single<LeaseBounds>,
-    /// What each session waits for. Not stored: it follows from the waiters.
+    /// The leases that each session waits for. Not stored: it follows from the waiters.
     waits: OrdMap<SessionId, OrdSet<LeaseName>>,
 }
 

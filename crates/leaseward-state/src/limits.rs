@@ -36,10 +36,10 @@ pub const SERVERS_MAX: usize = 10_000;
 /// Access tokens: they are one record.
 pub const ACCESS_TOKENS_MAX: usize = 1_000;
 
-/// The life of a console link: enough to copy it and to check the node's certificate.
+/// The lifetime of a console link: enough to copy it and to check the node's certificate.
 pub(crate) const SIGN_IN_LINK_MS: u64 = 5 * 60 * 1000;
 
-/// The life of a console sign-in: a working day.
+/// The lifetime of a console sign-in: a working day.
 pub(crate) const SIGN_IN_MS: u64 = 8 * 60 * 60 * 1000;
 
 /// Sign-ins of one token, and its links within [`SIGN_IN_LINK_MS`]. A viewer must not flood the state or the audit log.
@@ -82,17 +82,17 @@ pub const HOOK_MS_MAX: u64 = 60 * 60_000;
 /// Events in the event history, across all objects: two megabytes at 200 bytes each.
 pub const LEDGER_MAX: usize = 10_000;
 
-/// Failures of one server that are remembered, newest last.
+/// Failures of one server that are recorded, newest last.
 pub const FAILURES_KEPT_MAX: usize = 32;
 
 /// Machines in one list of candidates: more than a cluster has.
 pub const NAMES_MAX: usize = 1_000;
 
-/// Losses of one machine that are remembered, newest last.
+/// Losses of one machine that are recorded, newest last.
 pub const LOSSES_KEPT_MAX: usize = 16;
 
-/// Clients of one server that are remembered, to be woken by the next owner of its addresses. At 64 bytes each, two
-/// kilobytes in an entry that is written at most every few seconds.
+/// Clients of one server that are recorded, so that the next owner of its addresses can wake them. At 64 bytes each,
+/// that is two kilobytes in an entry that is written at most every few seconds.
 pub const CLIENTS_KEPT_MAX: usize = 32;
 
 /// Replies kept for late retries; the newest are kept. This covers the two minutes of [`ANSWER_KEPT_MS`] at 1,000

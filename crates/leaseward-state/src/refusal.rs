@@ -16,7 +16,7 @@ pub enum Refusal {
     /// The time to live is outside the allowed range.
     #[error("a TTL of {ttl_ms} ms is outside the allowed range of {min_ms} to {max_ms} ms")]
     Ttl {
-        /// What was asked, in milliseconds.
+        /// The requested TTL, in milliseconds.
         ttl_ms: u64,
         /// The floor, in milliseconds.
         min_ms: u64,
@@ -52,7 +52,7 @@ pub enum Refusal {
     Held {
         /// The lease.
         lease: String,
-        /// Who holds it.
+        /// The current holder.
         holder: String,
         /// Under which token.
         token: FencingToken,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::rules::SafetyRule;
 
-/// Bits of a token that hold the revision; the recovery generation stands above them.
+/// The bits of a token that hold the revision. The recovery generation is in the bits above them.
 ///
 /// 2^48 revisions are nine years at a million commits a second.
 pub(crate) const REVISION_BITS: u32 = 48;
@@ -73,7 +73,7 @@ impl Revision {
     }
 }
 
-/// How often this cluster was restored from a backup. Stands above the revision in every token.
+/// How often this cluster was restored from a backup. It forms the high bits of every token.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Generation(pub u16);
 

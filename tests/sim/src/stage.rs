@@ -62,7 +62,7 @@ pub struct Cast {
     pub clings: bool,
     /// The voters begin with a release that reads one feature level less.
     pub old_release: bool,
-    /// Effects under a lease are on their way for so long at most; zero: nobody sends any.
+    /// The longest delay of an effect under a lease. With zero, clients send none.
     pub effects_take: Duration,
     /// Optional workloads.
     pub workloads: &'static [Workload],
@@ -544,7 +544,7 @@ impl Stage {
         self.rolled_back.push(id);
     }
 
-    /// Has a voter begin anew with an empty disk, in the place of what it was.
+    /// Replaces a voter with a new node on an empty disk.
     pub fn replace(&mut self, id: usize, by: usize) {
         self.crash(id, true);
         let host = Arc::clone(&self.world.machines[id].host);

@@ -134,7 +134,7 @@ async fn run(
     }
 }
 
-/// As the master's own clock in a real voter.
+/// Like the failover controller's clock in a real voter.
 struct MasterClock {
     start: Reading,
     /// A mutant: it says that every grace is over.

@@ -51,7 +51,7 @@ struct Inner {
     fates: VecDeque<Fate>,
     /// When cluster time began, if it passes.
     began: Option<Instant>,
-    /// Everything that a master proposed, with the reply if it was committed.
+    /// Everything that a failover loop proposed, with the reply if it was committed.
     proposed: Vec<(Command, Option<Reply>)>,
     orders: Vec<(MachineName, Order)>,
     instance: u128,
@@ -132,7 +132,7 @@ impl World {
         self.inner().fates.extend(fates);
     }
 
-    /// Starts the loop of this member's master.
+    /// Starts this node's failover loop.
     fn start(&self) -> JoinHandle<()> {
         let clock = SinceNow(Instant::now());
         tokio::spawn(master::run(self.clone(), self.states.subscribe(), self.reign.subscribe(), self.clone(), clock))

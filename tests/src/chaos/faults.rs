@@ -406,7 +406,7 @@ impl<'a> Faults<'a> {
         Ok(None)
     }
 
-    /// Gives a host its power back. Its boot clock begins anew, as any machine's does.
+    /// Restores a host's power. Its boot clock restarts, as any machine's does.
     fn boot(&self, fault: &Fault, host: usize) {
         let mut hosts = self.hosts.borrow_mut();
         hosts.network_mut().set_boot_clock(self.names[host], boot_clock(u64::from(fault.strength), host));

@@ -24,7 +24,7 @@ use super::Scene;
 use crate::history::{History, Record, op};
 use crate::stamps::boot_ns;
 
-/// How long a client waits for the lease before it asks anew.
+/// How long a client waits for the lease before it retries.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// How often a client checks whether its lease is valid.

@@ -51,7 +51,7 @@ pub enum Nemesis {
     DiskStall,
     /// A host's disk acknowledges syncs that it loses with the power.
     LostFsync,
-    /// The wall clock of a host is stepped, by minutes or hours, and back; or it stays so; or goes at another rate besides.
+    /// A host's wall clock is stepped by minutes or hours. It may be corrected later, and may also run at another rate.
     WallClock,
     /// Every agent is told to end and started again, one after the other.
     Restart,

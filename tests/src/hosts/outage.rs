@@ -50,7 +50,7 @@ pub fn quarantined(nodes: &Value, name: &str) -> Option<String> {
 }
 
 impl Hosts {
-    /// Gives a host its power back, and starts its agent. It knows that it has booted: its kernel has another id than before.
+    /// Restores a host's power, and starts its agent with a new boot ID.
     ///
     /// # Panics
     /// If it cannot be given an id.
@@ -108,8 +108,8 @@ impl Hosts {
         assert!(mount.arg(device).arg(&at).status().is_ok_and(|status| status.success()), "{mount:?}");
     }
 
-    /// Starts a host anew whose node takes no part any more, as [LW0603](../docs/errors/LW0603.md) tells an operator: its data directory
-    /// and its config sets are moved away, and it joins under a new id. Everything on it must be dead.
+    /// Replaces a host's quarantined node, as [LW0603](../docs/errors/LW0603.md) tells an operator: its data directory
+    /// and its config sets are moved aside, and it joins under a new ID. Everything on the host must be dead.
     ///
     /// # Panics
     /// If its data cannot be moved.
@@ -156,8 +156,8 @@ impl Hosts {
         signal(self.agents[host].as_ref().expect("its agent runs").id(), what);
     }
 
-    /// Returns the process ids of the living shims of a host. A shim is known by when it started, and a host with a boot clock of its own
-    /// says that otherwise than we would: so it is one if it is on that host.
+    /// Returns the process IDs of a host's live shims. A shim is normally identified by its start time, which differs
+    /// on a host with its own boot clock. So it is enough here that the process is on that host.
     #[must_use]
     pub fn shims(&self, host: usize) -> Vec<u32> {
         let on_it = self.network.processes(self.names[host]);

@@ -1,4 +1,4 @@
-//! Tests that random groups converge after random faults and commands, and that agents hear of every changed order.
+//! Tests that random groups converge after random faults and commands, and that agents receive every changed order.
 
 use leaseward_state::Term;
 use leaseward_state::network::LinkFault;

@@ -1,4 +1,4 @@
-//! Keeps other local users away from locks and directories. Whoever can read a file can also lock it.
+//! Keeps other local users away from locks and directories. Any user who can read a file can also lock it.
 //!
 //! Invariant: a lock file is replaced only while no process of root or of this user holds it.
 

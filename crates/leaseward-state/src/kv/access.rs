@@ -26,7 +26,7 @@ pub struct KeyAccess<'a> {
     read_only: &'a [String],
 }
 
-/// Whose a lease is, as one caller sees it.
+/// The owner of a lease, as one caller sees it.
 #[derive(PartialEq, Eq)]
 enum Ownership {
     Own,

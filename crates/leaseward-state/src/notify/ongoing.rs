@@ -39,7 +39,7 @@ pub(crate) fn raise(state: &mut State, problem: Notification) {
     if state.receivers.all.is_empty() {
         return;
     }
-    // The other kinds come back only after an operator has acted, who must hear that it did not help.
+    // The other kinds come back only after an operator has acted, who must learn that it did not help.
     let repeats_by_itself = matches!(problem.kind, EventKind::TimerFailed | EventKind::MachineLost);
     match announced(state, &key(&problem)) {
         Some(known) if repeats_by_itself => known.folded += 1,

@@ -207,7 +207,7 @@ fn enrol_subject(state: &mut State, subject: &Subject, replace: bool) {
     }
 }
 
-/// Also forgets the machine's keys whose certificates have expired.
+/// Also deletes the machine's keys whose certificates have expired.
 fn add_enrolment(state: &mut State, subject: &Subject) {
     let has_expired = |old: &Enrolment| old.status.is_some_and(|status| status.expires < state.now());
     let expired = state.enrolments().filter(|old| old.subject.name == subject.name && has_expired(old));

@@ -11,7 +11,7 @@ use leaseward_state::{ClusterMillis, Command, Entry, LeaseName, SessionId, State
 const SESSIONS: u64 = 10_000;
 const LEASES_EACH: u64 = 10;
 
-/// One in so many leases has somebody who waits for it.
+/// One in this many leases has a waiter.
 const WAITED_FOR: u64 = 100;
 
 /// Ending the leases may take this many times as long as granting them. A scan for each session takes far longer.

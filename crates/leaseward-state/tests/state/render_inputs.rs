@@ -20,7 +20,7 @@ struct World {
 }
 
 impl World {
-    /// Returns a member in zone a that has said that it has the set.
+    /// Returns a member in zone a that has reported that it has the set.
     fn new(spec: SetSpec) -> Self {
         let (set, machine) = (SetName::new("app").unwrap(), MachineName::new("m1").unwrap());
         let mut world = Self { state: State::default(), set, machine };
@@ -56,7 +56,7 @@ impl World {
         self.done(Command::PutSet { set: self.set.clone(), spec: spec.into(), if_version: None });
     }
 
-    /// Returns the terms that the member hears of now.
+    /// Returns the render inputs that the member receives now.
     fn terms(&self) -> RenderInputs {
         let (set, machine) = (self.state.set(&self.set).unwrap(), self.state.machine(&self.machine).unwrap());
         RenderInputs::of(set.attempt_of(&self.machine), &set.spec, &machine.profile.labels)

@@ -101,7 +101,7 @@ fn nobody_of_the_old_life_believes_and_every_number_goes_on_above_it() {
     assert!(new.revision() > lived_on.revision());
     assert_eq!(new.sessions().count(), 0);
 
-    // The holder may still believe: for a whole time to live nobody gets it.
+    // The holder may still consider the lease valid, so it is not granted for a whole TTL.
     let lease = new.lease(&job).expect("it is closed");
     assert_eq!(lease.state, LeaseState::Delayed { token: before, delay_ms: 3_000 });
     assert!(lease.waiters.is_empty());
@@ -109,19 +109,19 @@ fn nobody_of_the_old_life_believes_and_every_number_goes_on_above_it() {
     let release = Command::Release { lease: job.clone(), token: before };
     assert!(matches!(apply(&mut new, release), Reply::Refused(_)), "an old token opens nothing");
 
-    // The server is lost, and its copy may live on for a whole time to live.
+    // The server is lost, and its instance may live on for a whole TTL.
     let web = new.server(&ServerName::new("web").unwrap()).unwrap();
     let Placement::Expired(expired) = &web.placement else { panic!("{:?}", web.placement) };
     assert_eq!((expired.wait_ms, &expired.fence), (2_000, &None));
 
-    // What a set's members had is a new version; what the old life published after the backup has a smaller number.
+    // The set's content becomes a new version, numbered above any that the old generation published after the backup.
     let app = SetName::new("app").unwrap();
     let (set, gone) = (new.set(&app).unwrap(), lived_on.set(&app).unwrap());
     assert!(set.head > gone.head, "{} and {}", set.head, gone.head);
     assert_eq!(set.newest().unwrap().manifest, Digest([2; 32]));
     assert_eq!(set.versions.keys().copied().collect::<Vec<_>>(), [1, 2, set.head]);
 
-    // A new session and its grant are above everything that the old life can have handed out.
+    // A new session and its grant are above everything that the old generation can have issued.
     let term = Term(1);
     apply(&mut new, Command::EndDelay { lease: job.clone(), token: before, term });
     let session = opened(&mut new, Command::OpenSession { name: "three".into(), ttl_ms: 3_000 });

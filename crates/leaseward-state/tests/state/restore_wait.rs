@@ -1,4 +1,4 @@
-//! Tests that a restored cluster grants no lease that an earlier holder may still believe in.
+//! Tests that a restored cluster grants no lease that an earlier holder may still consider valid.
 
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 

@@ -132,7 +132,7 @@ impl Story {
             .collect())
     }
 
-    /// Many entries that nobody wants to read.
+    /// Applies many entries without printing them.
     fn flood(&mut self, words: &mut Words) -> Outcome {
         for _ in 0..words.next_number("count")? {
             self.apply(parse::client("flood", 1000).into());

@@ -4,7 +4,7 @@ use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::limits::ANSWERS_KEPT_MAX;
 use leaseward_state::{ClusterMillis, Command, Entry, Request, RequestKey, Revision, State, Term, UnixMillis};
 
-/// Applies a request under a key, and returns the revision of its answer: its own, if it was not answered before.
+/// Applies a request under a key, and returns the revision of its reply: its own, unless it is a retry.
 fn ask(state: &mut State, key: u64, named: bool) -> (Revision, bool) {
     let revision = state.revision().next();
     let command = Command::OpenSession { name: "x".into(), ttl_ms: 1 };

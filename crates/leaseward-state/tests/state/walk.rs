@@ -15,7 +15,7 @@ use crate::walk_commands::{Dice, command};
 const SEEDS: u64 = 24;
 const STEPS: u64 = 1_500;
 
-/// What an observer of the events alone believes.
+/// The state as an observer reconstructs it from the events alone.
 #[derive(Default)]
 struct Observer {
     newest: BTreeMap<LeaseName, FencingToken>,

@@ -158,7 +158,7 @@ fn change_token(dice: &mut Dice) -> Command {
     Command::ChangeToken { name, token: dice.chance(60).then(|| Box::new(token)), by: "op".into() }
 }
 
-/// What operators and the master do around servers.
+/// The commands of operators and of the leader about servers.
 fn care(dice: &mut Dice, state: &State, term: Term) -> Command {
     let pause = |dice: &mut Dice| Pause { why: "work".into(), until: dice.chance(50).then(|| state.now()) };
     match dice.below(7) {

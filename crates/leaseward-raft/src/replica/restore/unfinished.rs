@@ -167,7 +167,7 @@ pub fn leave_generation(dir: &Path) -> Result<(), StartError> {
     leave().map_err(failed(dir))
 }
 
-/// An operator who repeats a restore that has finished needs to hear that, and not that the directory is in the way.
+/// If an operator repeats a finished restore, the error must say so, and not that the directory is in the way.
 fn check_not_restored(dir: &Path) -> Result<(), StartError> {
     match Identity::read(dir) {
         Ok(Some(Identity { generation: generation @ 1.., .. })) if !dir.join("wal").exists() => Err(refused(format!(

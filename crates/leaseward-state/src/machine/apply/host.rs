@@ -38,7 +38,7 @@ pub(super) fn identify(state: &mut State, name: &MachineName, incarnation: &Inca
     if incarnation == known {
         host.clone_into(&mut record.host);
     } else if !incarnation.follows(known) {
-        // What is known of a boot outlasts the restarts of its agent.
+        // The facts about a boot outlast the restarts of its agent.
         let is_same = |claim: &mut Claim| claim.incarnation.boot_id == incarnation.boot_id && claim.host == host;
         let earlier = record.claims.extract_if(.., is_same).next();
         let (first, ran_beside) = earlier.map_or((state.revision(), false), |claim| (claim.first, claim.ran_beside));
