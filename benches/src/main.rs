@@ -56,7 +56,8 @@ const FAILOVER: &[(&str, Bench)] = &[
 /// Config sync against rsync, on hosts: a minute or two, and as root.
 const SYNC: &[(&str, Bench)] = &[("sync", |runtime| failover::on_hosts(runtime, sync::sync()))];
 
-/// Thousands of members, ten thousand sessions, on loopback: a minute each. And a soak, which takes as long as it is told.
+/// Thousands of members, ten thousand sessions, on loopback: a minute each. And a soak, which takes as long as it is
+/// told.
 const LONG: &[(&str, Bench)] = &[
     ("members", |runtime| runtime.block_on(members::members())),
     ("load", |runtime| runtime.block_on(load::load())),

@@ -1,8 +1,8 @@
 //! Compares leases and keys in Leaseward, etcd and ZooKeeper (`docs/benchmarks.md` gives the method).
 //!
 //! One system runs at a time, as three nodes on loopback that sync their logs to the same disk. The code in `rows`
-//! measures all of them. They take turns for several rounds, and a ratio compares figures of one round, so that a machine
-//! whose speed drifts cannot fake a gain.
+//! measures all of them. They take turns for several rounds, and a ratio compares figures of one round, so that a
+//! machine whose speed drifts cannot fake a gain.
 
 mod etcd;
 mod kernel;

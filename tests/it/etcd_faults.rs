@@ -1,5 +1,5 @@
-//! The etcd API under overload, across a snapshot, and on a node that cannot serve. The chaos workload `keys` covers the
-//! other faults.
+//! The etcd API under overload, across a snapshot, and on a node that cannot serve. The chaos workload `keys` covers
+//! the other faults.
 
 use std::time::Duration;
 

@@ -3,8 +3,8 @@
 //! `nemesis` derives the schedule from a seed. `faults` injects and heals the faults, using `net` for links, `wall` for
 //! wall clocks, `database` for PostgreSQL and `upgrade` for restarts.
 //! The workloads are `keys`, `registers`, `publishes`, `lockset`, `servers`,
-//! `services`, `timers` and `watchers`. `well` checks recovery, `ends` checks agent exits, [`crate::history`] checks the
-//! history, and `report` prints the result. `peer` runs the lock-set workload against etcd. `tolerated` is a mode
+//! `services`, `timers` and `watchers`. `well` checks recovery, `ends` checks agent exits, [`crate::history`] checks
+//! the history, and `report` prints the result. `peer` runs the lock-set workload against etcd. `tolerated` is a mode
 //! of its own, in which no server may stop. So is `replicas`, which runs PostgreSQL or Redis under Leaseward.
 //!
 //! The schedule depends only on the seed. The history records each fault's target and times. All faults end before

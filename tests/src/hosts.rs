@@ -83,7 +83,8 @@ pub struct Setup {
     pub with_agents: bool,
     /// Whether the cluster keeps its log in PostgreSQL, on a further host.
     pub with_database: bool,
-    /// Whether the agents reach each other and the database through DNS. Needs `wall_clocks`, for an `/etc` of their own.
+    /// Whether the agents reach each other and the database through DNS. Needs `wall_clocks`, for an `/etc` of their
+    /// own.
     pub with_names: bool,
     /// Whether the agents serve the etcd API.
     pub with_etcd: bool,

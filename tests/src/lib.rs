@@ -97,8 +97,8 @@ impl Default for Plan {
 }
 
 impl Plan {
-    /// Sets the shortest TTL for which `docs/reference/tolerated-faults.md` holds on this backend. Use it in a test that
-    /// waits for a TTL to pass. With a shorter one, a busy machine can lose a session that the test needs.
+    /// Sets the shortest TTL for which `docs/reference/tolerated-faults.md` holds on this backend. Use it in a test
+    /// that waits for a TTL to pass. With a shorter one, a busy machine can lose a session that the test needs.
     #[must_use]
     pub fn short_ttl(self) -> Self {
         Self { ttl: self.ttl_min(), ..self }

@@ -93,8 +93,8 @@ impl Postgres {
         writeln!(file, "{lines}").expect("written");
     }
 
-    /// Returns a command of the server's user, whose clients connect as the superuser. `program` is one of PostgreSQL's,
-    /// or an absolute path.
+    /// Returns a command of the server's user, whose clients connect as the superuser. `program` is one of
+    /// PostgreSQL's, or an absolute path.
     #[must_use]
     pub fn command(&self, program: impl AsRef<Path>) -> Command {
         let mut command = Command::new(self.bin.join(program));

@@ -1,7 +1,7 @@
 //! The pace and the deadline of a loop that polls for a condition.
 //!
-//! Several tests share the processors, and each poll costs the test and its cluster some CPU time. So a short wait polls
-//! often, and a long or expensive one rarely.
+//! Several tests share the processors, and each poll costs the test and its cluster some CPU time. So a short wait
+//! polls often, and a long or expensive one rarely.
 
 use std::time::Duration;
 

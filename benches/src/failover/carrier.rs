@@ -1,4 +1,5 @@
-//! Measures the time from a carrier loss on the service network to the first reply from another host, beside keepalived.
+//! Measures the time from a carrier loss on the service network to the first reply from another host, beside
+//! keepalived.
 //!
 //! Leaseward's cluster traffic uses a second link, and it starts the server after the move. keepalived advertises on
 //! the service link, and its server already runs on both hosts.

@@ -115,8 +115,8 @@ impl Etcd {
         etcd
     }
 
-    /// Puts the files that are not as they were put last, and waits until every member has written them. Returns how long it
-    /// took, and how many files etcd does not take.
+    /// Puts the files that are not as they were put last, and waits until every member has written them. Returns how
+    /// long it took, and how many files etcd does not take.
     pub(crate) fn publish(&mut self, hosts: &Hosts, from: &str, source: &Path, mark: &str) -> (Instant, usize) {
         let mut changed = Vec::new();
         let mut refused = 0;

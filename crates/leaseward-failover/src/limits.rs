@@ -78,7 +78,8 @@ pub(crate) const RESTORE_WAIT_TICK: Duration = Duration::from_secs(10);
 /// most this much.
 pub(crate) const PERIOD_TICK: Duration = Duration::from_secs(60);
 
-/// How often the leader advances cluster time while a drain waits. A change of leader delays a deadline by at most this.
+/// How often the leader advances cluster time while a drain waits. A change of leader delays a deadline by at most
+/// this.
 pub(crate) const DRAIN_TICK: Duration = Duration::from_secs(10);
 
 /// Obstacles that a failed drain records by name, which bounds its log entry.

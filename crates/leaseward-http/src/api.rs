@@ -60,7 +60,8 @@ impl Shared {
     }
 }
 
-/// Returns the state that the next command would meet. A new cluster sets its feature level just before its first write.
+/// Returns the state that the next command would meet. A new cluster sets its feature level just before its first
+/// write.
 pub(crate) fn before_next_write(mut state: Arc<State>) -> Arc<State> {
     if state.revision() == Revision(0) {
         let (term, at, elapsed) = (Term(1), state.now(), state.elapsed());

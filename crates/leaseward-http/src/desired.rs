@@ -172,8 +172,8 @@ impl Spec {
         if let Self::Server(file) = self { &file.todo } else { &[] }
     }
 
-    /// Returns the spec as TOML, without its name and without defaults. A spec that breaks a rule for files, as one that
-    /// a program stored can, keeps its defaults.
+    /// Returns the spec as TOML, without its name and without defaults. A spec that breaks a rule for files, as one
+    /// that a program stored can, keeps its defaults.
     ///
     /// # Errors
     /// A [`Problem`] for a value that cannot be serialized.

@@ -26,7 +26,8 @@ pub(crate) fn local(replica: &Replica, state: &State) -> Leasing {
     }
 }
 
-/// Returns the timeout of the read that shows whether there is a leader. It waits for two commits of a working database.
+/// Returns the timeout of the read that shows whether there is a leader. It waits for two commits of a working
+/// database.
 pub(crate) fn status_read_timeout(replica: &Replica) -> std::time::Duration {
     let own = replica.leasing();
     if own.problem.is_some() { STATUS_READ_WITHIN } else { STATUS_READ_WITHIN + 2 * own.commit_allowance }

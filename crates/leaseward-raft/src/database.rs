@@ -93,8 +93,8 @@ pub(crate) enum Write {
 /// Work for the leader.
 enum Job {
     Confirm(Waiter),
-    /// Points `head` at a stored snapshot, with its index and pieces. On another connection, that would conflict with the
-    /// beat under a stricter isolation level.
+    /// Points `head` at a stored snapshot, with its index and pieces. On another connection, that would conflict with
+    /// the beat under a stricter isolation level.
     Snapshot(Head, u64, u64),
     Write(Write, oneshot::Sender<Result<(u64, BatchReplies), NotCommitted>>),
 }

@@ -238,7 +238,8 @@ pub(crate) const COMPARE_DIGESTS_EACH: Duration = Duration::from_secs(1);
 /// Entries whose digests are kept, 16 bytes each: several comparisons' worth at the highest rate of commits.
 pub(crate) const DIGESTS_KEPT: usize = 32_768;
 
-/// Comparisons that must find a difference and no majority before a node suspends service. One slow voter is not enough.
+/// Comparisons that must find a difference and no majority before a node suspends service. One slow voter is not
+/// enough.
 pub(crate) const DISPUTES_MAX: u32 = 5;
 
 /// How long an embedded node waits for sled to close. sled's last flush has no timeout of its own.

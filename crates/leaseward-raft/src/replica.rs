@@ -87,7 +87,8 @@ pub enum Start {
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct StartOptions {
-    /// The node's TLS credentials. Until it is enrolled, and without them, [`Settings::transport`](crate::Settings) applies.
+    /// The node's TLS credentials. Until it is enrolled, and without them, [`Settings::transport`](crate::Settings)
+    /// applies.
     pub tls: Option<Tls>,
     /// With [`Start::Join`]: form a new cluster if every listed node, this one included, has none.
     pub form_cluster: bool,
@@ -99,7 +100,8 @@ pub struct StartOptions {
     pub database: Option<crate::Database>,
     /// Further host names and IP addresses for the certificate that the cluster's CA issues to this node.
     pub certified_hosts: Vec<String>,
-    /// A runtime with one thread, for Raft alone. It must outlive the node. By default, Raft shares the caller's runtime.
+    /// A runtime with one thread, for Raft alone. It must outlive the node. By default, Raft shares the caller's
+    /// runtime.
     pub consensus_runtime: Option<tokio::runtime::Handle>,
 }
 

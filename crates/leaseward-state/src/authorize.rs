@@ -57,8 +57,9 @@ impl State {
         }
     }
 
-    /// Checks that a command acts on no session of another caller, unless `who` has an operator's token. A caller without
-    /// a token is kept only from the sessions of tokens: over plaintext, it may be the member that opened the others.
+    /// Checks that a command acts on no session of another caller, unless `who` has an operator's token. A caller
+    /// without a token is kept only from the sessions of tokens: over plaintext, it may be the member that opened the
+    /// others.
     ///
     /// # Errors
     /// [`Refusal::Denied`].

@@ -16,8 +16,8 @@ impl ClockStep {
         time.0 = time.0.saturating_add(self.to.0).saturating_sub(self.from.0);
     }
 
-    /// Moves the time of a failure that still counts; an older one keeps its date. Returns false if that date would make
-    /// it count again, so that it must be deleted.
+    /// Moves the time of a failure that still counts; an older one keeps its date. Returns false if that date would
+    /// make it count again, so that it must be deleted.
     pub(crate) fn move_failure(self, at: &mut UnixMillis) -> bool {
         if self.from.0.saturating_sub(at.0) > self.window_ms {
             return self.to.0.saturating_sub(at.0) > self.window_ms;

@@ -183,16 +183,16 @@ pub const ENDURANCE: u32 = 28;
 #[doc(hidden)]
 pub const PROBLEMS: u32 = 28;
 
-/// From this level on, followers are checked, a promotion has a lag limit and excludes diverged instances, and a service
-/// whose spec has worked is never halted.
+/// From this level on, followers are checked, a promotion has a lag limit and excludes diverged instances, and a
+/// service whose spec has worked is never halted.
 pub(crate) const WATCHED_REPLICAS: u32 = 28;
 
 /// From this level on, a server may be a systemd unit.
 #[doc(hidden)]
 pub const UNITS: u32 = 28;
 
-/// From this level on, key writes through the HTTP API are audited, and revoking a token ends the key rights of the config
-/// versions that it published.
+/// From this level on, key writes through the HTTP API are audited, and revoking a token ends the key rights of the
+/// config versions that it published.
 #[doc(hidden)]
 pub const AUDITED_KEYS: u32 = 28;
 

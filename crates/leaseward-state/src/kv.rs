@@ -6,9 +6,9 @@
 //! - A lease has a session of its own, and its keys are deleted in the entry that ends that session.
 //! - Keys and their leases write no events, and wake only the subscribers of `Topic::Keys`.
 //!
-//! `spec.rs` defines keys and `txn.rs` transactions. `apply.rs` runs the commands of `command.rs` against the records in
-//! `history.rs`. Its reply holds no values, so `query.rs` derives the full result on the node that serves the client.
-//! `access.rs` decides which keys a token reaches. `poll.rs` serves the library.
+//! `spec.rs` defines keys and `txn.rs` transactions. `apply.rs` runs the commands of `command.rs` against the records
+//! in `history.rs`. Its reply holds no values, so `query.rs` derives the full result on the node that serves the
+//! client. `access.rs` decides which keys a token reaches. `poll.rs` serves the library.
 
 pub(crate) mod access;
 pub(crate) mod apply;

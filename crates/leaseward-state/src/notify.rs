@@ -5,8 +5,8 @@
 //! - It leaves a backlog only after its delivery, or because that backlog is full. Every drop is counted.
 //! - No notification is stored while there is no receiver, so these rules change nothing below feature level 27.
 //!
-//! `spec.rs` defines a receiver, and `notification.rs` what it is sent. `backlog.rs` queues notifications, and `query.rs`
-//! gives the leader the next one. `apply.rs` follows the events, and applies the commands of `command.rs`.
+//! `spec.rs` defines a receiver, and `notification.rs` what it is sent. `backlog.rs` queues notifications, and
+//! `query.rs` gives the leader the next one. `apply.rs` follows the events, and applies the commands of `command.rs`.
 //! `problem.rs` defines a problem, and `ongoing.rs` announces its start and its end.
 
 pub(crate) mod apply;

@@ -14,7 +14,8 @@ use crate::name::MachineName;
 use crate::table::{Single, Table};
 use crate::token::UnixMillis;
 
-/// [`Policy::voters_min`] of a new cluster. [`Policy::default`] has 1: the value of older clusters that never stored a policy.
+/// [`Policy::voters_min`] of a new cluster. [`Policy::default`] has 1: the value of older clusters that never stored a
+/// policy.
 pub const VOTERS_MIN_DEFAULT: u32 = 3;
 
 /// A period without automatic moves or restarts.
@@ -58,8 +59,8 @@ pub struct Policy {
     pub voters_min: u32,
     /// A voter that is unreachable for this many milliseconds is lost.
     pub voter_silence_ms: u64,
-    /// Bytes that all kept versions of all config sets may have together, each version counted whole, whatever it shares
-    /// with others; 0: as many as the disks hold.
+    /// Bytes that all kept versions of all config sets may have together, each version counted whole, whatever it
+    /// shares with others; 0: as many as the disks hold.
     pub config_bytes_max: u64,
     /// Nothing is moved or restarted, and no voter is replaced.
     pub maintenance: Option<Pause>,

@@ -13,7 +13,8 @@
 //! 1. `spec.rs` defines and validates the schedule.
 //! 2. `command.rs` carries the spec, the leader's steps and the workers' reports.
 //! 3. `apply.rs` stores the timer and registers its workers. `apply/changes.rs` ends a paused or replaced schedule.
-//! 4. `apply/runs.rs` advances the schedule, starts an attempt and records its result. `apply/stop.rs` ends a run early.
+//! 4. `apply/runs.rs` advances the schedule, starts an attempt and records its result. `apply/stop.rs` ends a run
+//!    early.
 //! 5. `query.rs` returns the eligible workers and the history.
 
 pub(crate) mod apply;

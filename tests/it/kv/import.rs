@@ -79,7 +79,8 @@ async fn keys_revisions_and_leases_equal_the_source(plan: Plan) {
     fails(&lab, &from, "not empty");
 }
 
-/// Returns the address of a relay to etcd. Before it forwards a connection, it calls `change` with that connection's number.
+/// Returns the address of a relay to etcd. Before it forwards a connection, it calls `change` with that connection's
+/// number.
 async fn relay<F>(etcd: SocketAddr, change: impl Fn(Client, i64) -> F + Send + 'static) -> SocketAddr
 where
     F: Future<Output = ()> + Send,

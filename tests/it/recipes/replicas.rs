@@ -1,7 +1,7 @@
 //! Follows the guides for Redis and PostgreSQL replication, then injects faults while a client writes.
 //!
-//! After each fault, every instance must have every acknowledged write. A probe on each machine also writes to the local
-//! instance, and no two probes may succeed at the same time. The outages are printed; they depend on the load.
+//! After each fault, every instance must have every acknowledged write. A probe on each machine also writes to the
+//! local instance, and no two probes may succeed at the same time. The outages are printed; they depend on the load.
 
 use std::time::Duration;
 

@@ -115,7 +115,8 @@ async fn hold(host: &Arc<Host>, habits: &Habits, judge: &Judge, client: &Client,
     let resumed = tokio::spawn({
         let (host, judge, client, gives) = (Arc::clone(host), judge.clone(), client.clone(), Arc::clone(&gives));
         let (lost, session, ttl, began) = (lease.cancelled(), lease.session(), habits.ttl, Moment::now());
-        // The library stops renewing a lost lease. An agent goes on until its session is over, and that must be safe too.
+        // The library stops renewing a lost lease. An agent goes on until its session is over, and that must be safe
+        // too.
         async move {
             lost.cancelled().await;
             let keeper = Keeper::start(client, session, ttl, began);

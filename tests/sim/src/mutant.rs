@@ -6,9 +6,11 @@ use leaseward_state::internal::SafetyRule;
 /// A rule that is switched off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
-    /// One of the rules of leases, reads, retries, deposed leaders, changes of voters, old disks and upgrades, in the code that ships.
+    /// One of the rules of leases, reads, retries, deposed leaders, changes of voters, old disks and upgrades, in the
+    /// code that ships.
     Lease(Rule),
-    /// A rule of the write path, timers, services, placement, groups, access tokens, keys or restores, in the code that ships.
+    /// A rule of the write path, timers, services, placement, groups, access tokens, keys or restores, in the code that
+    /// ships.
     Capability(SafetyRule),
     /// R7: what a lease guards refuses a smaller token. In the model of a receiver.
     Receiver,

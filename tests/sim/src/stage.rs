@@ -526,7 +526,8 @@ impl Stage {
         self.world.say(&format!("the disk of {} is one of before", host.name()));
     }
 
-    /// Flips a bit in the last byte of `text`, wherever a voter's log holds it. The voter is replaced when the run heals.
+    /// Flips a bit in the last byte of `text`, wherever a voter's log holds it. The voter is replaced when the run
+    /// heals.
     pub fn corrupt_log(&mut self, id: usize, text: &str) {
         let disk = self.world.machines[id].host.disk();
         for name in disk.list().unwrap_or_default() {

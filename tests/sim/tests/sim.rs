@@ -183,8 +183,8 @@ fn each_broken_rule_is_noticed() {
             let output = sim(seed, scenario, Some(rule));
             if !output.status.success() {
                 println!("{rule}: seed {seed} of {scenario}: {}", figures(&output)["violation"]);
-                // It is the rule that was noticed, and nothing else that is wrong with this seed. The first one of each scenario
-                // is played among the seeds that hold.
+                // It is the rule that was noticed, and nothing else that is wrong with this seed. The first one of each
+                // scenario is played among the seeds that hold.
                 let holds = seed == 1 || sim(seed, scenario, None).status.success();
                 return (!holds).then(|| format!("seed {seed} of {scenario} fails without {rule} being broken, too"));
             }

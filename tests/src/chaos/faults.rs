@@ -391,7 +391,8 @@ impl<'a> Faults<'a> {
             }
             Nemesis::Upgrade => return Ok(Some(self.upgrade_all(fault).await)),
             Nemesis::Churn => {
-                // One that was replaced a moment ago has no vote yet, and then the others could not do without this one.
+                // One that was replaced a moment ago has no vote yet, and then the others could not do without this
+                // one.
                 missed_if(!self.until_up(self.names.len(), VOTES_WITHIN).await, "not all of them vote")?;
                 self.hosts.borrow_mut().power_off(host);
                 let is_removed = self.removed(name).await;
@@ -424,7 +425,8 @@ impl<'a> Faults<'a> {
             "not all of them vote: what this one lost, nobody might have",
         )?;
         self.hosts.borrow_mut().disk(host).begin_to_lie();
-        // Its time counts from here: the wait for the voters and the copy of the disk may have taken all that was planned.
+        // Its time counts from here: the wait for the voters and the copy of the disk may have taken all that was
+        // planned.
         self.until_all_have_more(BACK_WITHIN).await;
         sleep(fault.lasting / 2).await;
         self.hosts.borrow_mut().power_off_and_forget(host);

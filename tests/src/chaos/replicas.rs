@@ -1,7 +1,7 @@
 //! Injects faults into PostgreSQL or Redis, run by the shipped hooks and specs, while a client writes.
 //!
-//! `faults` lists the faults and orders them by the seed, `inject` performs them, and `bench` operates the machines. The
-//! harness ends a fault only as the environment would, and never tells Leaseward to repair anything.
+//! `faults` lists the faults and orders them by the seed, `inject` performs them, and `bench` operates the machines.
+//! The harness ends a fault only as the environment would, and never tells Leaseward to repair anything.
 //!
 //! After each fault, and before the next:
 //! - Writes are confirmed again, and the primary has every write that was ever confirmed.

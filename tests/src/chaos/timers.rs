@@ -1,8 +1,9 @@
 //! A timer whose attempts write timestamps, which must not overlap, and whose runs record their IDs, which must be
 //! complete.
 //!
-//! On an overloaded machine, the timer can reach two documented limits: it catches up on only the latest runs, and gives
-//! a run up after its last attempt. Such a run is excused if the timer's history reports it and the limit was reached.
+//! On an overloaded machine, the timer can reach two documented limits: it catches up on only the latest runs, and
+//! gives a run up after its last attempt. Such a run is excused if the timer's history reports it and the limit was
+//! reached.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,7 +1,8 @@
 //! Injects only the faults of `docs/reference/tolerated-faults.md`, and fails at the first stop or lost lease.
 //!
-//! Three hosts reach each other and the database by name. Two of them run a server, which any signal ends, so an agent's
-//! early stop counts too. The third leads whenever the leader is to be lost. A client holds a lease through each host.
+//! Three hosts reach each other and the database by name. Two of them run a server, which any signal ends, so an
+//! agent's early stop counts too. The third leads whenever the leader is to be lost. A client holds a lease through
+//! each host.
 
 mod inject;
 
@@ -189,8 +190,8 @@ async fn first_stop(servers: &[u32]) -> &'static str {
     }
 }
 
-/// Acquires the leases. Returns a sender that orders a burst of writes through a host, and a receiver of lost leases. The
-/// client ends when the sender is dropped.
+/// Acquires the leases. Returns a sender that orders a burst of writes through a host, and a receiver of lost leases.
+/// The client ends when the sender is dropped.
 async fn start_client(hosts: &Hosts, ttl: Duration) -> (mpsc::UnboundedSender<usize>, mpsc::UnboundedReceiver<String>) {
     let ((bursts, mut ordered), (lost, losses)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
     let ((acquired, ready), peers) = (oneshot::channel(), hosts.all_peers());

@@ -22,8 +22,8 @@ pub(super) struct Step {
     pub(super) is_set_right: bool,
 }
 
-/// Returns what a fault does: two minutes to almost five hours, forwards or back; then it is set right, or stays so, or goes up to
-/// five in a hundred faster or slower and is set right.
+/// Returns what a fault does: two minutes to almost five hours, forwards or back; then it is set right, or stays so, or
+/// goes up to five in a hundred faster or slower and is set right.
 pub(super) fn step(fault: &Fault) -> Step {
     let strength = i64::from(fault.strength);
     let (way, steers) = if fault.order[0].is_multiple_of(2) { (1, -1) } else { (-1, 1) };

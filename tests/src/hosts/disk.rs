@@ -105,7 +105,8 @@ impl Disk {
         }
     }
 
-    /// Keeps what the device has now. From now on every sync is acknowledged, and lost with the power ([`Disk::go_back`]).
+    /// Keeps what the device has now. From now on every sync is acknowledged, and lost with the power
+    /// ([`Disk::go_back`]).
     ///
     /// # Panics
     /// If it cannot: it needs a device.

@@ -83,8 +83,8 @@ impl Hosts {
         self.go_back(host);
     }
 
-    /// Takes the power from a host whose disk is honest: what was not synced is gone, but for some pages that a seed chooses. A disk of
-    /// memory keeps everything.
+    /// Takes the power from a host whose disk is honest: what was not synced is gone, but for some pages that a seed
+    /// chooses. A disk of memory keeps everything.
     ///
     /// # Panics
     /// As [`Hosts::power_off_and_forget`].

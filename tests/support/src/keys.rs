@@ -1,4 +1,5 @@
-//! The key-value workload that the simulation and the chaos harness share: its requests, and what clients observe. Pure.
+//! The key-value workload that the simulation and the chaos harness share: its requests, and what clients observe.
+//! Pure.
 //!
 //! The workload is the only writer of a new store. Each transaction puts a unique value, so the watch events show which
 //! requests took effect. Clients compact only what some watcher has received.

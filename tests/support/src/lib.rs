@@ -13,8 +13,8 @@ use std::process::Command;
 /// If set, only skips whose message contains one of its lines are allowed. Lines that start with `#` are comments.
 const ALLOWED: &str = "LEASEWARD_ALLOWED_SKIPS";
 
-/// If set, names a file to which skips are appended. `cargo xtask test` prints it, because nextest hides the output of a
-/// test that passes.
+/// If set, names a file to which skips are appended. `cargo xtask test` prints it, because nextest hides the output of
+/// a test that passes.
 const REPORT: &str = "LEASEWARD_TEST_REPORT";
 
 /// Reports that the running test leaves something out, with the reason as for `format!`.

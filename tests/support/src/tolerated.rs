@@ -165,8 +165,8 @@ pub enum Action {
     Wait(Duration),
 }
 
-/// Returns a schedule with each of `kinds` at least once, at whose end every fault is healed. `random(n)` draws a number
-/// below `n`.
+/// Returns a schedule with each of `kinds` at least once, at whose end every fault is healed. `random(n)` draws a
+/// number below `n`.
 pub fn schedule(ttl: Duration, kinds: &[Kind], random: &mut impl FnMut(u64) -> u64) -> Vec<Action> {
     let (background, mut interruptions): (Vec<Kind>, Vec<Kind>) =
         kinds.iter().partition(|kind| kind.is_background(ttl));

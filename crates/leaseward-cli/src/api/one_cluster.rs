@@ -49,7 +49,8 @@ impl Api {
         Ok(())
     }
 
-    /// Returns a node's cluster and whether it lacks a leader, if it responds. Nodes of earlier releases name no cluster.
+    /// Returns a node's cluster and whether it lacks a leader, if it responds. Nodes of earlier releases name no
+    /// cluster.
     async fn cluster_at<'a>(&self, address: &'a str) -> Option<(&'a str, Option<ClusterId>, bool)> {
         let (link, host) = self.way_to(address);
         let response = link.probe(host).await?;

@@ -234,7 +234,8 @@ pub(crate) async fn recover(
     if !recovered.others.is_empty() {
         note!("never start these nodes with their old data, or two clusters may run: {}", recovered.others.join(", "));
     }
-    // Config sets, the socket and the certificates are found by the path of the data directory, so that must not change.
+    // Config sets, the socket and the certificates are found by the path of the data directory, so that must not
+    // change.
     if let Some(to) = to {
         note!("next: {}", swap_command(from, to, restored.generation));
         note!("then: systemctl start leaseward");

@@ -139,7 +139,8 @@ pub(super) fn unpack(tar: &Path, to: &Path, xattrs: bool, ignore: &Patterns) -> 
     Ok(())
 }
 
-/// Removes the masks of an archive's ACLs from the modes that were unpacked to `to`. Returns the paths that this changed.
+/// Removes the masks of an archive's ACLs from the modes that were unpacked to `to`. Returns the paths that this
+/// changed.
 pub(super) fn narrow_modes(tar: &Path, to: &Path) -> Result<Vec<String>, Diagnostic> {
     let mut acls = BTreeMap::new();
     let read = each_header(decompressed(tar).map_err(failed(tar))?, |named, _, lines| {

@@ -1,6 +1,7 @@
 //! Reads the specs that a cluster has.
 //!
-//! Invariant: only [`Live::fetch_visible`] returns placeholders for hidden values. An `apply` of an export would store them.
+//! Invariant: only [`Live::fetch_visible`] returns placeholders for hidden values. An `apply` of an export would store
+//! them.
 
 use std::collections::BTreeMap;
 

@@ -86,7 +86,8 @@ async fn upload(api: &Api, import: &Route, mut snapshot: Snapshot, etcd: &mut Ga
         send(batch, Vec::new()).await?;
     }
 
-    // The last request deletes the keys whose leases have ended by now. A lease that ends later lasts one more TTL here.
+    // The last request deletes the keys whose leases have ended by now. A lease that ends later lasts one more TTL
+    // here.
     snapshot.catch_up(etcd).await?;
     for leases in snapshot.leases.chunks(BATCH_LEASES_MAX) {
         let (id, ttl) = (leases[0].id.0, leases[0].ttl_seconds);

@@ -1,7 +1,7 @@
 //! Reads the keys of a TOML file from the source of the structs that parse it, and renders them as Markdown.
 //!
-//! A field's doc comment is the key's meaning, and may end with a sentence that starts with `Default:`. The reader relies
-//! on rustfmt's layout. It panics at a field that it cannot describe, so no key is left out.
+//! A field's doc comment is the key's meaning, and may end with a sentence that starts with `Default:`. The reader
+//! relies on rustfmt's layout. It panics at a field that it cannot describe, so no key is left out.
 
 /// A key that holds a value, not a struct.
 pub(super) struct Key {

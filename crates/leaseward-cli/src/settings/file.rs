@@ -29,8 +29,8 @@ pub(crate) fn locate(text: &str, origin: impl Display, mut error: Diagnostic) ->
     error
 }
 
-/// Returns the settings if only `log.level` or entries of `cluster.join` are malformed. An upgrade must not stop an agent
-/// that ran with them.
+/// Returns the settings if only `log.level` or entries of `cluster.join` are malformed. An upgrade must not stop an
+/// agent that ran with them.
 pub(crate) fn tolerate(text: &str) -> Option<Settings> {
     let mut all: toml::Table = text.parse().ok()?;
     let mut take = |section: &str, key: &str| all.get_mut(section)?.as_table_mut()?.remove(key);

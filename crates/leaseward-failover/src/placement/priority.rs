@@ -1,4 +1,5 @@
-//! Computes effective priorities. A server is as important as the most important one that needs it, by `with` or `after`.
+//! Computes effective priorities. A server is as important as the most important one that needs it, by `with` or
+//! `after`.
 //!
 //! Invariant: a server outranks neither its group nor its prerequisites, so displacements form no cycle.
 

@@ -1,6 +1,7 @@
 //! Decides when a service must move for the sake of a companion. `round/companions.rs` starts the companions.
 //!
-//! Invariant: the service moves only to a machine that suits all its companions and has sound links, so it comes to rest.
+//! Invariant: the service moves only to a machine that suits all its companions and has sound links, so it comes to
+//! rest.
 
 use std::time::Duration;
 

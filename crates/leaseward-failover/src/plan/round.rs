@@ -150,7 +150,8 @@ impl<'a> Round<'a> {
     }
 
     /// Leaves a server waiting. The wait may be long, so an elapsed grace period is recorded, and fencing no longer
-    /// looks like the obstacle. That record would end the retries of a fence hook, so a server with one does not get it.
+    /// looks like the obstacle. That record would end the retries of a fence hook, so a server with one does not get
+    /// it.
     fn hold(&mut self, (name, server): Member<'_>, why: String) {
         if let Placement::Expired(old) = &server.placement
             && old.fence.is_none()

@@ -27,7 +27,8 @@ fn guarded(world: &World, name: &str) -> Vec<String> {
     UnitsPoll(machine(name)).respond(&world.state).1.units.into_iter().collect()
 }
 
-/// Applies reports, and returns the resulting starts and stops: `+m1` can run the unit, `-m1` cannot, `!m1` has a stray.
+/// Applies reports, and returns the resulting starts and stops: `+m1` can run the unit, `-m1` cannot, `!m1` has a
+/// stray.
 fn reported(world: &mut World, reports: &str) -> String {
     for (sign, name) in reports.split(' ').map(|word| word.split_at(1)) {
         let session = world.state.machine(&machine(name)).and_then(|it| it.session).expect("it is connected");

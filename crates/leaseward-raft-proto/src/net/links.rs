@@ -97,8 +97,8 @@ impl Links {
         &self.shared.connector
     }
 
-    /// Watches the latest refusal by a node of another cluster or generation, if TLS has verified that node. It holds the
-    /// address that was called, and the reason.
+    /// Watches the latest refusal by a node of another cluster or generation, if TLS has verified that node. It holds
+    /// the address that was called, and the reason.
     #[doc(hidden)]
     #[must_use]
     pub fn verified_refusals(&self) -> watch::Receiver<(String, String)> {

@@ -1,8 +1,8 @@
 //! Bounds the connections of one port, in number and in idle time.
 //!
 //! Invariants: a port uses at most three eighths of the process's file descriptors, so two full ports leave a quarter
-//! for disks and servers. At the limit a new connection replaces an idle one, and last of all one that renews. A request
-//! in progress is cut off only to make room for renewals.
+//! for disks and servers. At the limit a new connection replaces an idle one, and last of all one that renews. A
+//! request in progress is cut off only to make room for renewals.
 
 pub(super) mod lending;
 pub(super) mod shares;

@@ -48,8 +48,8 @@ impl ClusterTime {
         Self { published, anchor: Arc::new(Mutex::new(anchor)) }
     }
 
-    /// Restarts the count from each stamp of another leader, until the node stops. Otherwise this node would add the time
-    /// that such a leader has missed when it takes over, and cut short every period that began meanwhile.
+    /// Restarts the count from each stamp of another leader, until the node stops. Otherwise this node would add the
+    /// time that such a leader has missed when it takes over, and cut short every period that began meanwhile.
     pub(crate) async fn follow(mut self, leadership: watch::Receiver<Option<Term>>) {
         let (mut led, mut seen) = (None, self.published.borrow().state.elapsed());
         while self.published.changed().await.is_ok() {

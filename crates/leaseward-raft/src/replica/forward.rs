@@ -154,7 +154,8 @@ impl Forwarder {
         if needs <= self.view.feature_level() {
             return true;
         }
-        // This node may lag behind. A cluster without a command begins with its leader's level, which is not known here.
+        // This node may lag behind. A cluster without a command begins with its leader's level, which is not known
+        // here.
         let now = self.read().await;
         now.is_ok_and(|now| needs <= now.state.feature_level() || now.state.revision().0 == 0)
     }
@@ -309,8 +310,8 @@ impl Forwarder {
         }
     }
 
-    /// Returns whether the replies since a revision are far from eviction. Writes to keys can be frequent enough to evict
-    /// one within a proposal's time, and a retry would then be applied again.
+    /// Returns whether the replies since a revision are far from eviction. Writes to keys can be frequent enough to
+    /// evict one within a proposal's time, and a retry would then be applied again.
     async fn keeps_replies(&self, since: Revision, deadline: Instant) -> bool {
         let now = self.read_within(deadline.saturating_duration_since(Instant::now())).await;
         now.is_ok_and(|now| now.state.revision().0.saturating_sub(since.0) < ANSWERS_KEPT_MAX as u64 / 2)

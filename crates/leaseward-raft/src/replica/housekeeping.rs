@@ -1,4 +1,5 @@
-//! Periodic maintenance: watches the consensus core, takes and verifies snapshots, purges the log and checks free disk space.
+//! Periodic maintenance: watches the consensus core, takes and verifies snapshots, purges the log and checks free disk
+//! space.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

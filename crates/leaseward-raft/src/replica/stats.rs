@@ -49,7 +49,8 @@ impl Replica {
         self.parts.health.quarantined()
     }
 
-    /// Returns the names, or else the addresses, of the nodes that still call this one with an earlier generation's data.
+    /// Returns the names, or else the addresses, of the nodes that still call this one with an earlier generation's
+    /// data.
     #[doc(hidden)]
     #[must_use]
     pub fn earlier_callers(&self) -> Vec<String> {

@@ -76,7 +76,8 @@ impl StoreWriter {
         (writer, Some(thread.expect("failed to start the state store thread")))
     }
 
-    /// Schedules a write of `state`. `touched` has the keys that changed since the last call; `None` replaces everything.
+    /// Schedules a write of `state`. `touched` has the keys that changed since the last call; `None` replaces
+    /// everything.
     pub(crate) fn update(&self, state: Arc<State>, applied: AppliedTo, touched: Option<Vec<RecordKey>>) {
         let mut inbox = self.0.lock();
         if inbox.pending.is_none() || touched.is_none() {

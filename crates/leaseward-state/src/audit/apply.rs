@@ -47,7 +47,8 @@ pub(crate) fn record_audit(state: &mut State, principal: &Principal, actions: Ve
 }
 
 impl Command {
-    /// Returns what the audit log says about the command. Sessions, leases and reports are not audited, and `key_actions` covers keys.
+    /// Returns what the audit log says about the command. Sessions, leases and reports are not audited, and
+    /// `key_actions` covers keys.
     pub(crate) fn actions(&self) -> Vec<Action> {
         let one = |action: &str, object: String| vec![Action { action: action.to_owned(), object }];
         match self {

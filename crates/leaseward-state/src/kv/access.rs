@@ -1,8 +1,8 @@
 //! Decides which keys and leases an access token reaches.
 //!
 //! Invariants:
-//! - Operators reach every key. `keys:PREFIX` reads and writes those under the prefix, and `keys-read:PREFIX` reads them.
-//!   Other roles reach none: values may be secrets.
+//! - Operators reach every key. `keys:PREFIX` reads and writes those under the prefix, and `keys-read:PREFIX` reads
+//!   them. Other roles reach none: values may be secrets.
 //! - A request is judged by its whole ranges and all its branches, so a refusal reveals no key.
 //! - The token that granted a lease can always use it. A lease decides when its keys are deleted, so another token must
 //!   be able to write all of them, and must share a prefix with the owner.

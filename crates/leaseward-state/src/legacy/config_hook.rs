@@ -1,7 +1,8 @@
-//! Settings of config hooks that are stored as a prefix of their command, because the layout of [`SetHook`] is released.
+//! Settings of config hooks that are stored as a prefix of their command, because the layout of [`SetHook`] is
+//! released.
 //!
-//! Invariant: each prefix is a path below `/dev/null`. An agent of an earlier release fails to execute it and rejects the
-//! version, instead of running the hook as the wrong user or outside its server.
+//! Invariant: each prefix is a path below `/dev/null`. An agent of an earlier release fails to execute it and rejects
+//! the version, instead of running the hook as the wrong user or outside its server.
 
 use std::str::FromStr;
 

@@ -3,8 +3,8 @@
 //! The layouts of [`Hook`] and [`crate::server::Probe`] are released, on disk and on the wire. The prefixes are:
 //! - `/usr/bin/env LEASEWARD_SUCCESS_CODES=0,7` and `/usr/bin/env LEASEWARD_CHECK_CONTEXT=host`. An agent of an earlier
 //!   release can still run such a command.
-//! - `/dev/null/user NAME`, after the success codes. An earlier release fails to execute it, instead of running the hook
-//!   as root.
+//! - `/dev/null/user NAME`, after the success codes. An earlier release fails to execute it, instead of running the
+//!   hook as root.
 
 use crate::server::{CheckContext, Hook};
 

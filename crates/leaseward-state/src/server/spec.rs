@@ -322,7 +322,8 @@ pub struct RestartPolicy {
     pub per_ms: u64,
     /// Waits before the restarts, in milliseconds; the last one repeats.
     pub backoff_ms: Vec<u64>,
-    /// Failures in the whole cluster within `cluster_per_ms`; after them it goes only to untried machines, and then fails.
+    /// Failures in the whole cluster within `cluster_per_ms`; after them it goes only to untried machines, and then
+    /// fails.
     pub cluster: u32,
     /// The window of `cluster`, in milliseconds.
     pub cluster_per_ms: u64,

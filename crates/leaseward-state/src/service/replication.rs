@@ -126,7 +126,8 @@ document! {
         pub fault: Option<String> = since WATCHED_REPLICAS,
         /// The lag that `follow_check` printed last.
         pub lag: Option<u64> = since WATCHED_REPLICAS,
-        /// Whether it became a primary without `activate`. Its position is then the end of what it has from the primary.
+        /// Whether it became a primary without `activate`. Its position is then the end of what it has from the
+        /// primary.
         pub is_diverged: bool = since WATCHED_REPLICAS,
     }
 }

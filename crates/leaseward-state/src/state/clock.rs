@@ -1,7 +1,7 @@
 //! Keeps durations in cluster time, although records hold wall clock stamps.
 //!
-//! An entry whose stamp has advanced by more or less than its cluster time is a *step*. A clock was set, the new leader's
-//! differs, or all nodes were down; the state cannot tell which.
+//! An entry whose stamp has advanced by more or less than its cluster time is a *step*. A clock was set, the new
+//! leader's differs, or all nodes were down; the state cannot tell which.
 //!
 //! Invariants:
 //! - [`State::now`] follows each step, so a wrong stamp does not outlast the wrong clock.

@@ -57,7 +57,8 @@ pub enum TimerCommand {
 
 /// Stops a timer's current run for good, or else cancels its requested run.
 ///
-/// Replies with the revision that started the run's last attempt or requested the run, or with `Done` if there is no run.
+/// Replies with the revision that started the run's last attempt or requested the run, or with `Done` if there is no
+/// run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StopRun {
     /// The timer.

@@ -50,8 +50,8 @@ fn spec() -> ServerSpec {
     ServerSpec::new(["serve"])
 }
 
-/// Sessions 1 and 2, a lease that 1 holds and 2 waits for twice, machine m1 with server web, set app, which 2 follows, one
-/// idle server.
+/// Sessions 1 and 2, a lease that 1 holds and 2 waits for twice, machine m1 with server web, set app, which 2 follows,
+/// one idle server.
 fn whole() -> Records {
     let put = |name| Command::PutServer { server: server(name), spec: Box::new(spec()), if_version: None };
     let publish =

@@ -1,6 +1,7 @@
 //! Checks that a rolling update takes a working instance only after the previous one works again.
 //!
-//! An order does not say why an instance stops, so that comes from the leader's state. Whether it works comes from the model.
+//! An order does not say why an instance stops, so that comes from the leader's state. Whether it works comes from the
+//! model.
 
 use std::collections::BTreeSet;
 

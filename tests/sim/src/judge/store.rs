@@ -2,7 +2,8 @@
 //!
 //! The primary appends writes to its log without pause. A replica acknowledges those that it receives while their
 //! primary is active. A deactivated primary feeds only the replicas that were connected. A log survives a power loss.
-//! A replica that is promoted by hand receives nothing more, and must not become the primary until `follow` has repaired it.
+//! A replica that is promoted by hand receives nothing more, and must not become the primary until `follow` has
+//! repaired it.
 
 use std::collections::BTreeMap;
 

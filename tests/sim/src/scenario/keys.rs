@@ -102,7 +102,8 @@ fn restore(stage: &mut Stage) {
     }
 }
 
-/// The leader loses its followers for twice a lease's TTL. The lease has the rest of its time afterwards, and then ends.
+/// The leader loses its followers for twice a lease's TTL. The lease has the rest of its time afterwards, and then
+/// ends.
 fn outage(stage: &mut Stage) {
     write(stage, KvCommand::Grant { id: 7, ttl: 4 });
     write(stage, KvCommand::Txn(put("lock", "", 7).into()));

@@ -44,7 +44,8 @@ pub(super) fn dies_after_restart(stage: &mut Stage) {
     dies_unheard(stage, &change);
 }
 
-/// Has a follower die for good, and lets time pass until the leader has written the last entry of the change that follows.
+/// Has a follower die for good, and lets time pass until the leader has written the last entry of the change that
+/// follows.
 fn shrink(stage: &mut Stage) -> Option<Shrinking> {
     stage.run_for(SECOND);
     let leader = leader(stage);

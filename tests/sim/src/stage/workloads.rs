@@ -176,7 +176,8 @@ impl Stage {
         self.judge.check_keys(self.world.now);
     }
 
-    /// Sets the voters' wall clocks, because timers are on hold while those disagree. None goes back behind the schedule.
+    /// Sets the voters' wall clocks, because timers are on hold while those disagree. None goes back behind the
+    /// schedule.
     fn agree_on_wall_time(&self) {
         let right = self.world.machines[self.ops()].host.clock_at(ClockKind::Wall, self.world.now).as_millis() as u64;
         let planned = self.leader_state().and_then(|state| state.timers().map(|(_, timer)| timer.planned_at.0).max());

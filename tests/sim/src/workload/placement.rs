@@ -72,7 +72,8 @@ pub(crate) async fn check_standby(
         if is_fit || order.passed != Some(false) {
             failures = 0;
         }
-        // A failure is reported once more after it was recorded. What the leader had planned before is in the log by then.
+        // A failure is reported once more after it was recorded. What the leader had planned before is in the log by
+        // then.
         if order.passed != Some(is_fit) || !is_fit && failures == 0 {
             let (server, failure) = (order.server.clone(), (!is_fit).then(|| "it is unfit".to_owned()));
             let report = ReportStandby { machine: machine.clone(), session, server, epoch: order.epoch, failure };

@@ -104,7 +104,8 @@ pub(crate) fn follower_obstacle(state: &State, server: &ServerName) -> Option<St
     })
 }
 
-/// Moves services off draining machines, and off hosts whose stop waits for that. Call it after the servers are planned.
+/// Moves services off draining machines, and off hosts whose stop waits for that. Call it after the servers are
+/// planned.
 pub(crate) fn drain_services(plan: &mut Plan, state: &State, term: Term) {
     for (name, service) in state.services().filter(|_| state.feature_level() >= REPLICAS) {
         let must_leave = |host: &ServerName| {

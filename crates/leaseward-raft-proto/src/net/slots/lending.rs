@@ -14,8 +14,8 @@ pub(super) static OPEN: AtomicUsize = AtomicUsize::new(0);
 /// Each borrowing port, with its own share.
 static BORROWERS: Mutex<Vec<(Weak<Mutex<Table>>, usize)>> = Mutex::new(Vec::new());
 
-/// Returns the slots of a port that owns a sixteenth of the descriptors, and may borrow up to three quarters. Also returns
-/// its capacity, which is at most `most`.
+/// Returns the slots of a port that owns a sixteenth of the descriptors, and may borrow up to three quarters. Also
+/// returns its capacity, which is at most `most`.
 #[must_use]
 pub fn borrowing_slots(most: usize) -> (Slots, usize) {
     let files = open_files_max();

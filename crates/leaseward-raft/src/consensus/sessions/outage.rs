@@ -1,7 +1,8 @@
 //! Measures for how long the leader has had no quorum, so that key leases do not count that time (rule R6).
 //!
-//! A leader without a quorum refuses every renewal, but keeps its term. A server or a program of the library has stopped
-//! by its own deadline then, so its session should end. An etcd client relies on its lease outlasting the outage instead.
+//! A leader without a quorum refuses every renewal, but keeps its term. A server or a program of the library has
+//! stopped by its own deadline then, so its session should end. An etcd client relies on its lease outlasting the
+//! outage instead.
 //!
 //! Invariant: the extensions of one outage add up to its length, plus at most [`STEP`].
 

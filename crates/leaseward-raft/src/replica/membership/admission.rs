@@ -91,7 +91,8 @@ impl Members {
         if broken(Rule::Recall) {
             return true;
         }
-        // With a database, no commit depends on this node's disk. One round then shows whether it is a running node's copy.
+        // With a database, no commit depends on this node's disk. One round then shows whether it is a running node's
+        // copy.
         let holds_log = weak.upgrade().is_none_or(|this| this.node.database().is_none());
         let Some((me, timing)) = weak.upgrade().map(|this| (this.node.id(), this.node.settings().timing)) else {
             return false;

@@ -128,8 +128,8 @@ impl Unfinished {
         }
     }
 
-    /// Writes the first state of the generation `cluster`, and makes the directory usable. A recovery first moves the files
-    /// of the generation `old` into a subdirectory.
+    /// Writes the first state of the generation `cluster`, and makes the directory usable. A recovery first moves the
+    /// files of the generation `old` into a subdirectory.
     ///
     /// # Errors
     /// [`StartError`]; the command can then be repeated.

@@ -35,8 +35,8 @@ impl PeerServer {
 
     /// Handles a request that the caller is allowed to make. Boxed, so that only this crate compiles the handlers.
     ///
-    /// The future of `dispatch` is as large as its largest handler. Proposals, and the requests that agents keep pending,
-    /// therefore have futures of their own.
+    /// The future of `dispatch` is as large as its largest handler. Proposals, and the requests that agents keep
+    /// pending, therefore have futures of their own.
     pub(crate) fn answer(self: Arc<Self>, from: &Hello, request: RpcRequest) -> BoxedFuture<'_, RpcResponse> {
         if let (Some(node), RpcRequest::Propose(_) | RpcRequest::ReadPoint) = (from.node, &request)
             && let Some(log) = self.view.core().and_then(|core| core.log.raft())

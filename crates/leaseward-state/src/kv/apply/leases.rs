@@ -46,7 +46,8 @@ fn has_room(store: &KvStore, owner: Option<&TokenName>) -> bool {
     count < KEY_LEASES_MAX || owner.is_some() && count < KEY_LEASES_MAX + RESERVED_LEASES && has_few()
 }
 
-/// The entry's revision makes the ID unique in this cluster. The time makes it unlikely that another cluster has used it.
+/// The entry's revision makes the ID unique in this cluster. The time makes it unlikely that another cluster has used
+/// it.
 fn new_id(state: &State) -> Option<i64> {
     let upper_bits = (0x1000 + state.now().0 % 0x6000)..0x8000;
     let mut ids = upper_bits.map(|upper| ((upper << REVISION_BITS) | state.revision().0).cast_signed());

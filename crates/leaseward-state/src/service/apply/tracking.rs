@@ -175,7 +175,8 @@ impl Tracker<'_> {
         }
     }
 
-    /// Applies the current `max_lag`, so that an operator can raise it while a round waits. Drops what a removed key left.
+    /// Applies the current `max_lag`, so that an operator can raise it while a round waits. Drops what a removed key
+    /// left.
     fn limits(&self, record: &mut Replication) {
         let limit = record.reached.zip(self.added.max_lag);
         record.reached = limit.map(|(reached, _)| reached);

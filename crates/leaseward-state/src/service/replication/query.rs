@@ -31,8 +31,8 @@ impl State {
         self.activation(name).map(|at| &at.server).or_else(|| Some(&self.replication(name)?.leaving()?.server))
     }
 
-    /// Returns whether a server's instance has followed the last primary and has not failed its check, or the service has
-    /// no `follow`.
+    /// Returns whether a server's instance has followed the last primary and has not failed its check, or the service
+    /// has no `follow`.
     #[doc(hidden)]
     #[must_use]
     pub fn is_following(&self, name: &ServiceName, server: &ServerName) -> bool {
@@ -102,7 +102,8 @@ impl State {
             && self.service_candidates(&service.spec).iter().any(is_target)
     }
 
-    /// Returns whether a server must keep running, so that the target of a planned move can catch up or the move be undone.
+    /// Returns whether a server must keep running, so that the target of a planned move can catch up or the move be
+    /// undone.
     pub(crate) fn feeds_switchover(&self, server: &ServerName) -> bool {
         self.services
             .replication
@@ -110,8 +111,8 @@ impl State {
             .any(|it| it.leaving().or(it.returning()).is_some_and(|from| from.server == *server))
     }
 
-    /// Keeps the current spec in the orders of a primary's host, if the new one would restart it. Returns whether it did;
-    /// the caller then orders the restart, which waits for a planned move.
+    /// Keeps the current spec in the orders of a primary's host, if the new one would restart it. Returns whether it
+    /// did; the caller then orders the restart, which waits for a planned move.
     pub(crate) fn hold_spec(&mut self, name: &ServerName, new: &ServerSpec) -> bool {
         let server = self.server(name).filter(|it| !it.spec.runs_alike(new) && self.held_spec(name).is_none());
         let Some((server, at)) = server.and_then(|it| Some((it, it.assignment()?))) else { return false };

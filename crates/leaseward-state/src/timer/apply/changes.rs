@@ -1,7 +1,7 @@
 //! Records a pause, a resume or a new schedule until the leader has planned the timer again.
 //!
-//! Invariant: the change itself deletes the next due time, so no later entry starts a run of the old schedule. The state
-//! cannot evaluate a cron expression, so it keeps the old schedule until the leader has counted the skipped runs.
+//! Invariant: the change itself deletes the next due time, so no later entry starts a run of the old schedule. The
+//! state cannot evaluate a cron expression, so it keeps the old schedule until the leader has counted the skipped runs.
 
 use crate::feature::TEMPLATE_INPUTS;
 use crate::limits::TIMER_HISTORY_MAX;

@@ -1,6 +1,7 @@
 //! Stops a run at an operator's request.
 //!
-//! Invariant: a stop never ends the attempt's lease. The job keeps it while it cleans up, so no other run overlaps that.
+//! Invariant: a stop never ends the attempt's lease. The job keeps it while it cleans up, so no other run overlaps
+//! that.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
