@@ -257,7 +257,7 @@ async fn grow_log(lab: &Lab) {
 }
 
 #[tokio::test]
-async fn a_hangup_has_the_settings_read_again_and_ends_nobody() {
+async fn sighup_reloads_the_settings_and_stops_nothing() {
     let mut lab = Lab::start(Plan::default()).await;
     lab.signal_voter(0, Signal::HUP);
     let logs = lab.dir().join("log");

@@ -65,7 +65,7 @@ async fn a_drained_machine_is_empty_and_serves_again_when_it_is_back() {
 }
 
 #[tokio::test]
-async fn a_restart_is_a_new_life_under_a_new_token_on_the_same_machine() {
+async fn restart_starts_a_new_instance_under_a_new_token_on_the_same_machine() {
     let Some(story) = Story::start_on(one_voter(), &[], EVERYWHERE).await else { return };
     let (before, old) = (story.phase("running").await, story.newest().await);
     assert_eq!(story.operate(&["server", "restart", NAME]), 0);
@@ -235,7 +235,7 @@ async fn a_paused_server_is_left_as_it_is() {
 }
 
 #[tokio::test]
-async fn a_fence_hook_proves_what_nobody_else_can() {
+async fn fence_hook_proves_a_death_that_nothing_else_can() {
     let Some(mut story) = Story::planned(one_voter().short_ttl()).await else { return };
     let (switch, told, hook) = (story.path("off"), story.path("told"), story.path("fence.sh"));
     let script = format!(

@@ -233,7 +233,7 @@ async fn an_aged_cluster_tolerates_faults_on_postgres() {
 /// Followers must not keep following a leader whose disk has stalled. Otherwise nothing would be granted or moved for
 /// as long as the disk hangs.
 #[tokio::test]
-async fn a_leader_whose_disk_stands_still_is_replaced_while_it_does() {
+async fn leader_with_a_stalled_disk_is_replaced_during_the_stall() {
     if let Some(missing) = missing() {
         left_out!("needs {missing}");
         return;

@@ -86,7 +86,7 @@ async fn a_server_that_needs_a_first_version_does_not_wait_until_that_has_proven
 }
 
 #[tokio::test]
-async fn a_bad_version_stops_at_its_canary_and_everybody_goes_back_by_himself() {
+async fn bad_version_stops_at_its_canary_and_is_rolled_back_automatically() {
     let lab = lab(&["labels = { role = \"canary\" }".into(), String::new(), String::new()]).await;
     let check = "check.command=[\"sh\", \"-c\", \"! grep -q bad {tree}/app.conf\"]";
     lab.works(&[
@@ -189,7 +189,7 @@ async fn staged_members_switch_together_once_all_have_it() {
 }
 
 #[tokio::test]
-async fn what_a_staged_member_refused_is_shown_until_somebody_acts() {
+async fn rejection_by_a_staged_member_is_shown_until_an_operator_acts() {
     let lab = lab(&[String::new(), String::new()]).await;
     let second = lab.set_dir(1, "app");
     let script =
@@ -223,7 +223,7 @@ async fn what_a_staged_member_refused_is_shown_until_somebody_acts() {
 }
 
 #[tokio::test]
-async fn what_is_changed_by_hand_is_seen_by_everybody_and_put_right_or_made_everybodys() {
+async fn drift_is_reported_and_then_repaired_or_adopted() {
     let lab = lab(&[String::new(), String::new()]).await;
     published(&lab, "app", &[("limits.toml", "max = 1\n"), ("conf.d/a", "a")]);
     lab.until("everybody has it", async |lab| members(lab, "app").await, all_at("applied", 1, 2)).await;
@@ -277,7 +277,7 @@ async fn what_is_changed_by_hand_is_seen_by_everybody_and_put_right_or_made_ever
 }
 
 #[tokio::test]
-async fn many_small_changes_are_one_version_and_nobody_overwrites_another() {
+async fn many_small_changes_are_one_version_and_no_update_is_lost() {
     let lab = lab(&[String::new()]).await;
     let batch = lab.dir().join("batch.ndjson");
     let lines: Vec<String> = (0..2000)

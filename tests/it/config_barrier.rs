@@ -84,7 +84,7 @@ async fn files_of_a_policy_that_was_withdrawn_are_neither_loaded_nor_held_agains
 }
 
 #[tokio::test]
-async fn a_request_to_put_things_right_outlasts_a_policy_that_comes_in_between() {
+async fn resync_request_survives_a_policy_change() {
     let lab = lab(&[String::new()]).await;
     let (gate, checked) = gated_check(&lab);
     published(&lab, "app", &[("mode", "plain")]);
@@ -121,7 +121,7 @@ async fn lost_content_is_reported_until_it_is_published_again() {
 }
 
 #[tokio::test]
-async fn a_set_that_is_made_anew_does_not_pass_for_the_forgotten_one() {
+async fn recreated_set_does_not_pass_for_the_removed_one() {
     let lab = lab(&[String::new()]).await;
     assert_eq!(published(&lab, "app", &[("a", "old")]), 1);
     lab.works(&["config", "rm", "app"]);

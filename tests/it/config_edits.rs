@@ -85,7 +85,7 @@ impl Editor {
 }
 
 #[tokio::test]
-async fn who_edits_a_set_has_it_for_himself_until_he_ends_or_dies() {
+async fn edit_is_exclusive_until_the_editor_exits_or_dies() {
     let lab = lab(0).await;
     lab.works(&["config", "put", "app", "app.conf", "--text", "first\n"]);
     let first = Editor::new(&lab, "first");
@@ -148,7 +148,7 @@ async fn a_blob_is_not_taken_for_a_file_of_another_size() {
 }
 
 #[tokio::test]
-async fn whoever_would_be_surprised_by_a_policy_is_told() {
+async fn surprising_policy_causes_a_warning() {
     let lab = lab(2).await;
     let told = |words: &[&str]| lab.run(&[&["config"], words].concat()).2;
     lab.works(&["config", "put", "app", "app.conf", "--text", "1"]);
@@ -168,7 +168,7 @@ async fn whoever_would_be_surprised_by_a_policy_is_told() {
 }
 
 #[tokio::test]
-async fn an_edit_of_a_set_that_was_forgotten_meanwhile_overwrites_nothing_of_the_next_one() {
+async fn edit_of_a_removed_set_does_not_overwrite_its_successor() {
     let lab = lab(0).await;
     lab.works(&["config", "put", "app", "app.conf", "--text", "old"]);
     let editor = Editor::new(&lab, "late");
@@ -184,7 +184,7 @@ async fn an_edit_of_a_set_that_was_forgotten_meanwhile_overwrites_nothing_of_the
 }
 
 #[tokio::test]
-async fn what_was_changed_by_hand_is_adopted_once_though_the_leader_dies() {
+async fn drift_is_adopted_once_although_the_leader_dies() {
     let mut lab = lab(2).await;
     lab.works(&["config", "policy", "app", "drift=adopt", "scan_each=200ms"]);
     lab.works(&["config", "put", "app", "app.conf", "--text", "first"]);
@@ -233,7 +233,7 @@ async fn what_was_changed_by_hand_is_adopted_once_though_the_leader_dies() {
 }
 
 #[tokio::test]
-async fn adoption_removes_nothing_that_nobody_removed() {
+async fn adoption_removes_only_files_that_were_removed() {
     let lab = lab(2).await;
     lab.works(&["config", "policy", "app", "drift=adopt", "overlays=true", "ignore=[\"*.db\"]"]);
     for path in ["state.db", "@machine=m2/app.conf", "app.conf"] {
@@ -255,7 +255,7 @@ async fn adoption_removes_nothing_that_nobody_removed() {
 }
 
 #[tokio::test]
-async fn a_directory_that_was_emptied_empties_nobody_elses_unless_that_is_meant() {
+async fn emptied_directory_is_adopted_only_on_request() {
     let lab = lab(2).await;
     lab.works(&["config", "policy", "app", "drift=adopt", "ignore=[\"*.pid\"]", "quota=100"]);
     for path in ["app.pid", "app.conf"] {
@@ -295,7 +295,7 @@ async fn a_publisher_that_is_killed_leaves_nothing_of_its_tar_file() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_adopted_keeps_nobody_elses_change_away() {
+async fn unadoptable_drift_does_not_block_that_of_other_members() {
     let lab = lab(2).await;
     lab.works(&["config", "policy", "app", "drift=adopt", "scan_each=200ms"]);
     lab.works(&["config", "put", "app", "app.conf", "--text", "first"]);
@@ -327,7 +327,7 @@ async fn a_member_that_cannot_give_its_files_says_why_whichever_node_is_asked() 
 }
 
 #[tokio::test]
-async fn a_set_or_machine_that_was_forgotten_and_is_there_again_is_spoken_of_again() {
+async fn recreated_set_or_machine_is_reported_again() {
     let lab = lab(2).await;
     lab.works(&["config", "put", "app", "app.conf", "--text", "first"]);
     lab.until("everybody has it", async |lab| members(lab, "app").await, all_at(1, 2)).await;
@@ -347,7 +347,7 @@ async fn a_set_or_machine_that_was_forgotten_and_is_there_again_is_spoken_of_aga
 }
 
 #[tokio::test]
-async fn the_files_of_a_set_that_was_removed_are_put_right_by_nobody() {
+async fn files_of_a_removed_set_are_not_repaired() {
     let lab = lab(1).await;
     lab.works(&["config", "policy", "app", "drift=repair"]);
     lab.works(&["config", "put", "app", "app.conf", "--text", "published"]);
@@ -436,7 +436,7 @@ async fn extended_attributes_go_to_every_member_and_are_drift_when_changed() {
 }
 
 #[tokio::test]
-async fn who_publishes_beyond_what_the_cluster_keeps_is_told_and_nothing_is_published() {
+async fn publish_beyond_the_storage_quota_is_refused() {
     let lab = lab(0).await;
     lab.works(&["policy", "set", "config_bytes_max=20"]);
     lab.works(&["config", "put", "app", "a", "--text", "0123456789"]);

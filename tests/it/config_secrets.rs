@@ -100,7 +100,7 @@ async fn an_edit_shows_nothing_that_only_its_owner_may_read() {
 }
 
 #[tokio::test]
-async fn no_member_gives_away_what_it_opened_though_its_set_was_forgotten() {
+async fn member_never_reveals_decrypted_files_even_of_a_removed_set() {
     let Vault { mut lab, dir: _keys, .. } = Vault::new().await;
     lab.works(&["config", "rm", "vault"]);
     lab.works(&["config", "policy", "vault", "drift=report"]);

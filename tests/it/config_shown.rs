@@ -109,7 +109,7 @@ async fn a_check_whose_agent_was_killed_is_ended_by_the_next_agent() {
 }
 
 #[tokio::test]
-async fn a_set_that_was_forgotten_and_made_anew_is_reported_anew() {
+async fn recreated_set_gets_new_reports() {
     let lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }).await;
     lab.works(&["config", "put", "app", "a", "--text", "one"]);
     lab.until("it has it", async |lab| stands(lab, "app").await, ("applied".into(), 1)).await;

@@ -74,7 +74,7 @@ async fn a_publication_that_hangs_is_left_when_nothing_moves_any_more() {
 }
 
 #[tokio::test]
-async fn who_publishes_fails_when_somebody_brings_back_what_was_there_before() {
+async fn publish_fails_if_its_version_is_rolled_back() {
     let lab = lab(&[String::new()]).await;
     let check = "check.command=[\"sh\", \"-c\", \"grep -q good {tree}/page || sleep 30\"]";
     lab.works(&["config", "policy", "app", check]);

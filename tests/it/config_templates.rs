@@ -48,7 +48,7 @@ fn filler(pid: u32) -> Option<(u32, u64)> {
 }
 
 #[tokio::test]
-async fn a_template_that_nobody_waits_for_any_more_is_given_up() {
+async fn abandoned_render_is_cancelled() {
     let mut lab = lab(&[String::new()]).await;
     lab.works(&["config", "policy", "app", "templates=true"]);
     let agent = lab.agent_pid(0);

@@ -73,7 +73,7 @@ async fn until_one_waits_for_a_turn(lab: &Lab) {
 }
 
 #[tokio::test]
-async fn members_that_refused_a_version_take_turns_for_it_and_one_that_dies_in_its_turn_stops_nobody() {
+async fn members_retry_a_rejected_version_in_turn_and_a_dead_one_blocks_no_other() {
     let checks: Vec<u16> = (0..3).map(|_| free_port()).collect();
     let settings: Vec<String> = checks.iter().map(|port| format!("readiness = \"127.0.0.1:{port}\"")).collect();
     let mut lab = lab(&settings).await;
@@ -398,7 +398,7 @@ async fn a_clone_of_a_member_gets_no_requests_beside_its_original() {
 }
 
 #[tokio::test]
-async fn servers_of_a_drained_machine_stop_when_load_balancers_have_heard_it_and_sessions_have_ended() {
+async fn servers_of_a_drained_machine_stop_after_load_balancers_notice_and_sessions_end() {
     let (checks, service) = (free_port(), std::net::TcpListener::bind("127.0.0.1:0").expect("a port"));
     let address = service.local_addr().expect("an address");
     let serves = format!("readiness = \"127.0.0.1:{checks}\"\nsession_ports = [{}]", address.port());

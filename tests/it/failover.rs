@@ -97,7 +97,7 @@ async fn an_agent_whose_run_directory_was_wiped_vouches_for_nothing() {
 }
 
 #[tokio::test]
-async fn an_agent_that_stands_still_loses_its_server_first() {
+async fn stalled_agent_loses_its_server_first() {
     let Some(story) = Story::start(&["--ignore-term"], "").await else { return };
     let here = story.machine().await;
     let old = story.newest().await;
@@ -171,7 +171,7 @@ async fn a_shim_or_a_server_dies_and_is_started_again_in_place() {
 }
 
 #[tokio::test]
-async fn a_shim_stands_still_and_its_agent_dies() {
+async fn shim_stalls_and_its_agent_dies() {
     let Some(mut story) = Story::start(&["--ignore-term", "--daemon"], "").await else { return };
     let here = story.machine().await;
     let old = story.newest().await;

@@ -66,7 +66,7 @@ async fn the_next_machine_is_ready_before_the_old_ones_time_is_over() {
 }
 
 #[tokio::test]
-async fn a_machine_that_is_heard_again_keeps_its_server_and_nobody_makes_ready_any_more() {
+async fn returning_machine_keeps_its_server_and_the_preparation_ends() {
     let Some(story) = Story::planned(Plan::default()).await else { return };
     // A preparation that would go on for ever, and what it started.
     let hook = story.hook("sleep 100000 & echo $! > $0.pid; wait");

@@ -62,7 +62,7 @@ async fn a_lease_is_held_by_one_until_it_is_given_back(base: Plan) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_waits_and_lost_its_session_meanwhile_waits_on() {
+async fn waiter_that_lost_its_session_keeps_waiting() {
     let lab = Lab::start(Plan::default()).await;
     let first = acquired(&lab, "first").await;
     let waiting = request(&lab, "second");

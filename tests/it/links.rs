@@ -137,7 +137,7 @@ fn word_bytes() -> u64 {
 
 /// One follower and the leader cannot reach each other, in one direction or both. The third node reaches both.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_cut_link_deposes_nobody() {
+async fn one_cut_link_does_not_depose_the_leader() {
     let timing = unhurried();
     let nodes = Nodes::timed(timing).await;
     let leader = nodes.leader(None).await;
@@ -291,7 +291,7 @@ async fn of_two_changes_of_members_on_both_sides_of_a_cut_one_is_made() {
 
 /// Rule R4: the voters record their last acknowledgement to the old leader, so a long election ends no session early.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_dies_with_the_leader_is_ended_no_later_than_if_it_had_lived() {
+async fn session_that_dies_with_the_leader_expires_no_later_than_otherwise() {
     const TTL: Duration = Duration::from_secs(3);
     const SILENCE: Duration = Duration::from_millis(1_000);
     let slow = Timing { election_min: SILENCE, election_max: SILENCE * 6 / 5, ..Timing::default() };
@@ -318,7 +318,7 @@ async fn whoever_dies_with_the_leader_is_ended_no_later_than_if_it_had_lived() {
 
 /// Rule R4: the old leader's own acknowledgement may be the only one that the new leader's voters know of.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_leader_that_votes_for_the_new_one_says_what_it_answered_itself() {
+async fn old_leader_reports_its_own_acknowledgements_with_its_vote() {
     const TTL: Duration = Duration::from_secs(3);
     let mut nodes = Nodes::start().await;
     let old = nodes.leader(None).await;
@@ -386,7 +386,7 @@ async fn quarantined(node: &Replica) -> String {
 
 /// Its peers still have its old connections open, and receive nothing on them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_that_lost_power_takes_part_again_each_time() {
+async fn voter_returns_to_service_after_each_power_loss() {
     let mut nodes = Nodes::start().await;
     let session = open_session(nodes.node(0), 3_600_000).await;
     for round in 0..3 {
@@ -451,7 +451,7 @@ async fn a_copy_beside_its_original_is_recognised_and_the_original_goes_on() {
 
 /// The requester disconnects while the next leader is unreachable.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_handover_that_nobody_waits_for_does_not_silence_the_leader() {
+async fn abandoned_handover_does_not_silence_the_leader() {
     let nodes = Nodes::timed(unhurried()).await;
     let leader = nodes.leader(None).await;
     let target = (leader + 1) % 3;

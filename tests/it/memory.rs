@@ -138,7 +138,7 @@ async fn a_voter_with_much_to_do_and_clients_who_never_listen_has_a_bound() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_voters_are_started_again_everybody_comes_at_once_and_nobody_is_ended() {
+async fn no_session_expires_when_all_clients_reconnect_after_a_full_restart() {
     let mut lab = Lab::start(Plan { log: "warn", ..Plan::default() }).await;
     let tally = Arc::<Tally>::default();
     let mut programs = JoinSet::new();

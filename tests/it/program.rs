@@ -176,7 +176,7 @@ async fn a_program_takes_each_version_that_makes_sense_and_the_monitor_says_so()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_program_cannot_have_is_said_at_once() {
+async fn unwatchable_file_is_refused_at_once() {
     let lab = Lab::start(Plan::default()).await;
     let refused = async |what: &str| match followed(&lab).await {
         Ok(_) => panic!("{what}: it was given"),
@@ -219,7 +219,7 @@ async fn what_a_program_cannot_have_is_said_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_program_gets_what_everybody_has() {
+async fn program_gets_the_version_that_all_members_have() {
     let lab = Lab::start(Plan { machines: 2, ..Plan::default() }).await;
     published(&lab, "max = 1\n", "");
     works(&lab, &["config", "policy", SET, "rollout.canaries=1", "rollout.bake=10m"]);
@@ -277,7 +277,7 @@ async fn a_program_that_is_a_node_itself_follows_as_well() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_in_a_program_ends_when_nobody_holds_anything_of_it_any_more() {
+async fn embedded_node_stops_with_its_last_handle() {
     let data = tempfile::tempdir().expect("a directory");
     let listen = format!("127.0.0.1:{}", free_port()).parse().expect("an address");
     let start = || Cluster::builder().node("host").data_dir(data.path()).listen(listen).fast().start();

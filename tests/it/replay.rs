@@ -71,7 +71,7 @@ async fn old_orders_start_nothing_again() {
 
 /// Every message to and from an agent is duplicated. Reports count once, and orders are carried out once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_said_twice_is_done_once() {
+async fn duplicated_messages_take_effect_once() {
     let Some(mut story) = Story::planned(Plan { relayed: true, ..Plan::default() }.short_ttl()).await else { return };
     story.lab.relays().iter().for_each(|relay| relay.pass_frames(Frames::Twice));
     let settings = format!("{CANDIDATES}\n[restart]\nin_place = 5\nbackoff = [\"0s\"]");

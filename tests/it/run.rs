@@ -124,7 +124,7 @@ async fn its_exit_code_is_the_commands_or_says_why_there_was_none() {
 }
 
 #[tokio::test]
-async fn its_whole_tree_is_dead_before_the_lease_can_be_regranted_if_nobody_answers() {
+async fn whole_tree_is_dead_before_a_regrant_if_no_voter_responds() {
     if !ends_trees() {
         return;
     }

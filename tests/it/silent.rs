@@ -98,7 +98,7 @@ async fn a_stopped_voter_keeps_no_version_from_any_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_whose_packets_are_lost_keeps_no_version_from_a_member_that_hears_no_other_way() {
+async fn voter_whose_packets_are_lost_keeps_no_version_from_a_member_behind_relays() {
     // m1 reaches voters through relays alone.
     let lab = Lab::start(Plan { machines: MACHINES, relayed: true, ..Plan::default() }.short_ttl()).await;
     let cut = async |lab: &Lab, voter: usize| lab.relays()[voter].set(Who::Client, Link::Silent);
@@ -106,7 +106,7 @@ async fn a_voter_whose_packets_are_lost_keeps_no_version_from_a_member_that_hear
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_was_told_of_one_voter_is_heard_by_the_others_when_that_one_is_stopped() {
+async fn member_configured_with_one_voter_uses_the_others_when_it_is_stopped() {
     let mut lab = Lab::start(Plan { machines: 1, ..Plan::default() }).await;
     let settings = lab.dir().join("m1.toml");
     let [known, other, _] = lab.preferred_voters(0);

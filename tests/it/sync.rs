@@ -240,7 +240,7 @@ async fn a_member_that_was_down_catches_up(base: Plan) {
 }
 
 #[tokio::test]
-async fn a_leader_that_dies_while_somebody_publishes_leaves_all_or_nothing() {
+async fn leader_that_dies_during_a_publish_leaves_all_or_nothing() {
     let mut lab = lab(1).await;
     let source = large(&lab, "large", 1);
     let leader = lab.leader().await;
@@ -502,7 +502,7 @@ fn name(set: &str) -> SetName {
 
 /// A publisher reads only what changed. What it read, it published before; but perhaps to another cluster.
 #[tokio::test]
-async fn what_a_publisher_remembers_is_sent_to_a_cluster_that_lacks_it() {
+async fn cached_files_are_sent_to_a_cluster_that_lacks_them() {
     let (one, other) = (Lab::start(Plan::default()).await, Lab::start(Plan { machines: 1, ..Plan::default() }).await);
     let dir = example(&one, "remembered", "1");
     let cache = one.dir().join("cache");

@@ -187,7 +187,7 @@ impl Drop for Copy {
 
 /// As when a virtual machine is cloned, or a disk image is started twice.
 #[tokio::test]
-async fn a_voter_that_was_started_from_the_copy_of_a_disk_beside_the_original_says_so_and_takes_no_part() {
+async fn cloned_voter_beside_its_original_is_quarantined() {
     let mut lab = Lab::start(Plan { voters: 3, ..Plan::default() }).await;
     let leader = lab.leader().await;
     let original = (leader + 1) % 3;

@@ -225,7 +225,7 @@ fn a_watchdog_is_looked_at_and_never_measured() {
 }
 
 #[test]
-fn a_plan_is_told_and_a_budget_ends_it_with_a_result_of_each_attack() {
+fn plan_is_printed_and_a_budget_ends_it_with_a_result_of_each_attack() {
     let stage = &Stage::new(None);
     if !has_namespaces(stage) {
         left_out!("this user gets no namespaces here");

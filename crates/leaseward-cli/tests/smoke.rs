@@ -19,7 +19,7 @@ fn processes_with(text: &str) -> usize {
 }
 
 #[test]
-fn dev_tells_its_story_and_leaves_nothing_behind() {
+fn dev_runs_the_demo_and_leaves_nothing_behind() {
     let home = tempfile::tempdir().expect("a directory");
     let mut demo = Command::new("timeout");
     demo.args(["120", env!("CARGO_BIN_EXE_leaseward"), "dev", "--exit-after-demo"]);

@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_change_needs_something_and_what_nobody_thought_of_needs_an_operator() {
+    fn every_write_needs_a_permission_and_the_default_is_operator() {
         let set = Permission::Publish(SetName::new("app").unwrap());
         for (method, path, expected) in [
             ("GET", "/livez", None),

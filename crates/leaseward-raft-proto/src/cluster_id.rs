@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_goes_with_the_later_life_and_never_back() {
+    fn member_follows_the_later_generation_and_never_goes_back() {
         let first = ClusterId::first(0x0123_4567_89ab_cdef_ffff_1111_2222_3333);
         assert_eq!(first.generation(), Generation(0));
         assert_eq!(ClusterId::of(first.id()), first);

@@ -123,7 +123,7 @@ async fn first_frames_that_are_none_are_cut_off() {
 }
 
 #[tokio::test]
-async fn whoever_means_somebody_else_is_told_so() {
+async fn mismatched_handshake_is_refused_with_its_reason() {
     let node = Node::start().await;
     let hello = node.hello();
     let as_node = |id| Hello { node: Some(id), purpose: Purpose::Control, ..node.hello() };

@@ -406,7 +406,7 @@ fn the_identity_of_a_directory() {
 }
 
 #[test]
-fn what_a_directory_remembers_of_other_nodes() {
+fn stored_peer_acknowledgements() {
     let remembered = StoredPeerAcks { cluster: 0xabcd, acknowledged: [(1, 10), (7, 300)].into() };
     check("remembered", std::slice::from_ref(&remembered));
     let dir = tempfile::tempdir().expect("a directory");

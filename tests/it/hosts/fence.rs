@@ -53,7 +53,7 @@ impl Drop for Bystander {
 /// With the agent and the shim stopped, still no packet leaves after the deadline. Only then does the new instance
 /// start.
 #[tokio::test]
-async fn a_host_on_which_nobody_acts() {
+async fn unattended_host_stops_responding() {
     let Some(hosts) = Hosts::fenced(&[0, 1]).await else { return };
     if hosts.get("/v1/machines/h1").expect("it is shown")["fence"] != "F3" {
         left_out!("no machine earns F3 here");

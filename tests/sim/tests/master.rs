@@ -246,7 +246,7 @@ async fn it_follows_the_state_and_proposes_each_thing_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn its_proposals_carry_the_term_of_its_reign() {
+async fn proposals_carry_the_leaders_term() {
     let world = World::new();
     let _master = world.start();
     world.machine("m1");
@@ -268,7 +268,7 @@ async fn its_proposals_carry_the_term_of_its_reign() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_proposal_that_is_refused_or_lost_is_planned_again_on_what_is_so_now() {
+async fn refused_or_lost_proposal_is_planned_again_from_the_current_state() {
     let world = World::new();
     let _master = world.start();
     world.machine("m1");
@@ -299,7 +299,7 @@ async fn a_proposal_that_is_refused_or_lost_is_planned_again_on_what_is_so_now()
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_stops_with_its_reign_and_another_one_goes_on_anywhere() {
+async fn loop_stops_with_its_leadership_and_a_successor_resumes_at_any_point() {
     let world = World::new();
     let first = world.start();
     world.machine("m1");

@@ -74,7 +74,7 @@ fn all_told(wrong: &[String]) -> String {
 }
 
 #[test]
-fn whatever_fails_says_last_what_replays_it_however_it_ended() {
+fn every_failure_ends_with_its_replay_command() {
     let ended = |wait_status, said: &str| Output {
         status: ExitStatus::from_raw(wait_status),
         stdout: Vec::new(),

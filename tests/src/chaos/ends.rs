@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_agent_said_last_is_found_in_what_is_new_of_its_log() {
+    fn exit_reason_is_found_in_the_new_part_of_the_log() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("h1.log");
         let mut ends = Ends::default();

@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lock_that_everybody_has_loses_elements_unless_the_resource_looks_at_tokens() {
+    async fn broken_lock_loses_elements_unless_the_resource_checks_tokens() {
         assert_eq!(found(false).await, ["exclusive", "lock-set"]);
         assert_eq!(found(true).await, ["exclusive"], "two believe, and the resource loses nothing");
     }

@@ -319,7 +319,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_in_which_nobody_had_two_holders_says_so() {
+    fn run_without_overlapping_holders_reports_no_difference() {
         let row = |service: &str, with_two_holders| Row {
             service: service.to_owned(),
             stalls: 2,

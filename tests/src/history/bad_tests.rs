@@ -70,7 +70,7 @@ fn two_writes_upon_one_version_are_found() {
 }
 
 #[test]
-fn a_value_that_nobody_wrote_is_found() {
+fn value_that_was_never_written_is_found() {
     assert!(!is_linear(&[write((1, 2), None, "a", 1, 10), read((3, 4), 1, "x", 10)]));
 }
 
@@ -209,7 +209,7 @@ fn event(revision: u64, version: u64, value: &str) -> Event {
 }
 
 #[test]
-fn effects_that_clients_were_not_told_are_found() {
+fn effects_that_contradict_responses_are_found() {
     let ledger = [event(10, 1, "a"), event(11, 2, "b"), event(12, 3, "b")];
     let found = |value: &str, outcome, version| {
         once::check(&[Request { value: value.into(), outcome, version }], &ledger).len()
@@ -251,7 +251,7 @@ fn watchers_that_miss_or_repeat_are_found() {
 }
 
 #[test]
-fn a_grant_that_no_watcher_heard_of_is_found() {
+fn grant_that_no_watcher_received_is_found() {
     let told = |events: &[(u64, &str)]| {
         let events: Vec<_> = events
             .iter()

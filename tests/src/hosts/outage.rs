@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_takes_no_part_is_seen_beside_the_one_that_it_replaced() {
+    fn quarantined_node_is_seen_beside_the_one_that_it_replaced() {
         let nodes = json!({ "items": [
             { "id": 1, "name": "h1", "quarantined": null },
             { "id": 2, "name": "h2", "quarantined": "it is opening its data directory (LW0632)" },

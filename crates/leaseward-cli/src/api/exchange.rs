@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_whose_disk_is_full_keeps_nobody_from_the_others() {
+    async fn node_with_a_full_disk_is_skipped() {
         let (full, (well, _)) = (refusing("LW0605").await, alive(Duration::ZERO).await);
         let change = async |api: Api| api.call::<Value>(Method::PUT, "/change", Some(&json!({}))).await;
         change(of(&[&full, &well])).await.expect("the other one takes it");
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn there_is_one_deadline_whoever_is_asked() {
+    async fn all_attempts_share_one_deadline() {
         let timeout = SILENT_AFTER * 3;
         // These nodes pass their probes, so no other node is tried meanwhile.
         let late = declining("LW0505", timeout / 2, true).await;
@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn much_is_not_sent_to_the_next_node_for_a_word_that_is_late() {
+    async fn late_probe_does_not_resend_a_large_request() {
         let ((first, _), (second, asked)) = (dumb(SILENT_AFTER * 3).await, alive(Duration::ZERO).await);
         let much = json!("x".repeat(LARGE_BYTES));
         of(&[&first, &second]).call::<Value>(Method::PUT, "/change", Some(&much)).await.expect("the first one answers");
@@ -523,7 +523,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_is_kept_out_keeps_nobody_from_the_others() {
+    async fn quarantined_node_is_skipped() {
         let kept_out = refusing("LW0603").await;
         let (other, _) = alive(Duration::ZERO).await;
         assert_eq!(of(&[&kept_out, &other]).get::<Value>("/read").await.expect("the other one answers")["read"], true);
@@ -534,7 +534,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_says_that_it_lives_is_waited_for_and_nobody_else_is_asked() {
+    async fn live_node_is_awaited_without_trying_others() {
         let (slow, slow_keys) = alive(QUIET_BEFORE_ASKING + SILENT_AFTER * 2).await;
         let (other, other_keys) = alive(Duration::ZERO).await;
         let api = of(&[&slow, &other]);

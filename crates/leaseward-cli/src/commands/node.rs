@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_is_behind_is_not_believed_that_another_one_does_not_exist() {
+    async fn lagging_node_catches_up_before_a_name_is_reported_missing() {
         assert_eq!(asked("h4").await.expect("it is known after all"), 7);
         assert_eq!(asked("h5").await.expect_err("nobody is called so").code, "LW0404");
     }

@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn where_nobody_knows_more_it_is_said_what_is_usually_done() {
+    fn error_without_a_hint_gets_the_default_one() {
         let bare = Diagnostic::new("LW0807", "a changed").to_string();
         assert_eq!(
             bare,

@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unread_output_blocks_nobody_and_keeps_the_last_line() {
+    fn unread_output_blocks_no_caller_and_keeps_the_last_line() {
         let (queue, (reader, output)) = (Arc::new(Queue::default()), std::io::pipe().unwrap());
         let writer = Arc::clone(&queue);
         std::thread::spawn(move || writer.write_to(output));

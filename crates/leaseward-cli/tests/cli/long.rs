@@ -52,7 +52,7 @@ fn a_list_has_what_is_on_all_of_its_pages() {
 }
 
 #[test]
-fn a_barrier_waits_for_whoever_is_on_the_last_page() {
+fn barrier_waits_for_members_on_the_last_page() {
     let late = members(1).run(&["wait", "config/x=synced", "--timeout", "1s"]);
     assert_eq!(late.status.code(), Some(7), "{}", stderr(&late));
     let all = members(2).run(&["wait", "config/x=synced", "--timeout", "60s"]);
@@ -79,7 +79,7 @@ fn restored(restless: bool) -> Fake {
 }
 
 #[test]
-fn what_happened_is_told_from_the_oldest_that_is_kept() {
+fn events_start_at_the_oldest_that_is_kept() {
     let fake = restored(false);
     for line in [["events", "--timeout=9s"], ["events", "--after=5"]] {
         let told = fake.ended(&line);
@@ -92,7 +92,7 @@ fn what_happened_is_told_from_the_oldest_that_is_kept() {
 }
 
 #[test]
-fn where_nothing_is_kept_long_enough_to_be_told_it_ends_and_says_so() {
+fn events_fails_if_the_history_keeps_being_compacted() {
     let fake = restored(true);
     let told = fake.ended(&["events"]);
     assert!(stderr(&told).contains("error LW0207"), "{}", stderr(&told));

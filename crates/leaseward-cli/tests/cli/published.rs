@@ -101,7 +101,7 @@ fn typed(fake: &Fake, line: &str, answer: &str) -> String {
 }
 
 #[test]
-fn whoever_sits_at_a_terminal_sees_what_changes_and_is_asked() {
+fn publish_at_a_terminal_shows_the_changes_and_prompts() {
     let fake = taking();
     fs::create_dir_all(fake.home.path().join("tree")).expect("made");
     fs::write(fake.home.path().join("tree/a"), "a").expect("written");

@@ -49,7 +49,7 @@ fn the_only_copy_of_a_token_that_may_be_valid_is_kept() {
 }
 
 #[test]
-fn a_lease_that_nobody_holds_yet_is_neither_held_nor_free() {
+fn delayed_lease_is_neither_held_nor_free() {
     let answering = |state: &'static str| {
         Fake::start(move |_, path| match plain(path) {
             "/v1/cluster" => ok(&json!({ "revision": "7" })),
@@ -117,7 +117,7 @@ fn a_changed_server_is_waited_for_until_another_process_runs() {
 }
 
 #[test]
-fn whoever_waited_too_short_for_an_operation_is_not_told_to_ask_for_it_again() {
+fn operation_timeout_does_not_suggest_a_retry() {
     let operation = json!({ "id": "57", "verb": "restart", "subject": "server/pay", "phase": "running", "sentence": "",
                             "steps": [], "asked": "2026-01-01T00:00:00Z" });
     let fake = Fake::start(move |method, path| match (method, plain(path)) {
@@ -206,7 +206,7 @@ fn is_empty(dir: &Path) -> bool {
 }
 
 #[test]
-fn a_node_that_lies_has_nothing_written_where_nobody_said() {
+fn malicious_listing_writes_nothing_outside_the_destination() {
     let file = |path: &str, mode: &str| {
         let digest = leaseward_sync::digest_of(b"evil").to_string();
         json!({ "path": path, "kind": "file", "mode": mode, "size": 4, "digest": digest })
@@ -291,7 +291,7 @@ fn through_trouble(arguments: &[&str], until: &str) -> String {
 }
 
 #[test]
-fn who_watches_goes_on_while_there_is_no_quorum_and_says_so_once() {
+fn watch_survives_a_loss_of_quorum_and_warns_once() {
     let events = through_trouble(&["events", "-f", "--timeout=2s"], "x is free");
     let leases = through_trouble(&["lease", "ls", "-w"], "x ");
     for said in [events, leases] {

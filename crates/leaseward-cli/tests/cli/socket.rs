@@ -73,7 +73,7 @@ fn the_agent_of_this_machine_is_found_by_its_socket() {
 }
 
 #[test]
-fn an_agent_that_is_told_to_stop_beside_no_server_lets_the_watchdog_sleep() {
+fn agent_without_servers_disarms_the_watchdog_when_it_stops() {
     let home = tempfile::tempdir().expect("a directory");
     let (device, settings) = (home.path().join("watchdog"), home.path().join("leaseward.toml"));
     // A file stands in for the device, and records the pets.

@@ -48,7 +48,7 @@ fn stdout(output: &std::process::Output) -> String {
 }
 
 #[test]
-fn whoever_is_not_read_any_more_ends_quietly_and_not_well() {
+fn closed_pipe_ends_the_command_quietly_with_a_failure() {
     let fake = steering(false);
     for line in [
         ["config", "diff", "app", "0", "3"].as_slice(),
@@ -66,7 +66,7 @@ fn whoever_is_not_read_any_more_ends_quietly_and_not_well() {
 }
 
 #[test]
-fn whoever_cannot_write_what_was_asked_for_says_so() {
+fn unwritable_output_is_reported() {
     let full = File::options().write(true).open("/dev/full").expect("a disk without room");
     let output = steering(false).command(&["config", "get", "app"]).stdout(full).output().expect("it starts");
     assert_eq!(output.status.code(), Some(1));
@@ -96,7 +96,7 @@ fn what_was_written_in_an_editor_is_not_lost() {
 }
 
 #[test]
-fn what_somebody_wrote_does_not_steer_the_terminal_and_is_itself_to_programs() {
+fn untrusted_content_is_escaped_on_a_terminal_and_exact_in_a_pipe() {
     let fake = steering(false);
     assert!(stdout(&fake.run(&["events"])).ends_with("refused: \\u{1b}]0;root\\u{7}\n"));
     assert!(stdout(&fake.run(&["events", "-o", "json"])).contains(r"refused: \u001b]0;root\u0007"));

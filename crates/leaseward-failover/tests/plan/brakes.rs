@@ -95,7 +95,7 @@ fn a_server_that_takes_machine_after_machine_down_is_poison() {
 
 /// There was no quorum for a while.
 #[test]
-fn a_moment_in_which_nobody_could_renew_is_held_against_no_server_and_no_machine() {
+fn cluster_wide_outage_counts_against_no_server_or_machine() {
     let mut world = of(&["m1", "m2", "m3", "m4"]);
     world.server("a", |_| ());
     takes_down(&mut world, &["m1", "m2"]);

@@ -45,7 +45,7 @@ fn a_required_label_is_looked_at() {
 }
 
 #[test]
-fn servers_that_must_be_apart_are_apart_whoever_says_so() {
+fn anti_affinity_applies_in_both_directions() {
     let mut world = of(&["m1"]);
     world.server("a", |_| ());
     world.server("b", |spec| spec.apart_from = vec![ServerName::new("a").unwrap()]);
@@ -212,7 +212,7 @@ fn a_drained_machine_is_left_one_by_one() {
 }
 
 #[test]
-fn it_returns_by_itself_only_if_told_and_after_its_time() {
+fn failback_is_automatic_only_if_configured_and_after_its_delay() {
     let mut world = of(&["m1", "m2"]);
     world.server("a", |spec| {
         spec.candidates = machines(&["m1", "m2"]);
@@ -315,7 +315,7 @@ fn in_maintenance_nothing_is_moved_and_stopped_servers_are_still_settled() {
 }
 
 #[test]
-fn an_operators_word_counts_for_a_machine_that_is_gone_only() {
+fn confirm_dead_applies_only_to_a_lost_machine() {
     let mut world = of(&["m2"]);
     world.machine("m1", FenceLevel::F0);
     world.server("a", |spec| spec.candidates = machines(&["m1", "m2"]));
@@ -394,7 +394,7 @@ fn with_a_on_m1() -> World {
 }
 
 #[test]
-fn while_a_machine_is_not_heard_the_next_one_makes_ready_and_then_gets_the_server() {
+fn failover_target_prepares_during_a_suspicion_and_then_gets_the_server() {
     let mut world = with_a_on_m1();
     world.suspect("m1", true);
     check(&mut world, &expect!["m2 makes ready for a\n"]);
@@ -449,7 +449,7 @@ fn a_machine_that_lacks_something_is_the_last_choice_and_one_that_is_ready_the_f
 }
 
 #[test]
-fn nothing_new_goes_to_a_machine_that_is_not_heard_and_nobody_makes_ready_for_what_stays() {
+fn suspected_machine_gets_no_new_server_and_one_that_stays_has_no_failover_target() {
     let mut world = with_a_on_m1();
     world.server("b", |spec| spec.candidates = machines(&["m1"]));
     world.server("c", |spec| {
@@ -479,7 +479,7 @@ fn nothing_new_goes_to_a_machine_that_is_not_heard_and_nobody_makes_ready_for_wh
 }
 
 #[test]
-fn a_change_that_starts_a_server_anew_where_it_is_is_foreseen() {
+fn restart_in_place_after_a_spec_change_is_predicted() {
     let mut world = of(&["m1", "m2"]);
     world.server("a", |_| ());
     settle(&mut world, &["a"]);

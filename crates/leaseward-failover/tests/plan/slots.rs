@@ -174,7 +174,7 @@ fn two_drained_machines_do_not_both_take_the_last_place() {
 }
 
 #[test]
-fn one_that_does_not_get_up_in_its_time_holds_up_nobody_else() {
+fn server_past_its_start_timeout_blocks_no_other_start() {
     let mut world = of(&[]);
     world.machine_with("m1", |profile| profile.start_slots = 1);
     // It waits for the other one.

@@ -29,7 +29,7 @@ fn the_least_loaded_machine_is_taken_and_names_break_ties() {
 }
 
 #[test]
-fn candidates_are_taken_in_their_order_and_nobody_else() {
+fn only_candidates_are_used_and_in_their_order() {
     let mut world = World::default();
     for name in ["m1", "m2", "m3"] {
         world.machine(name, FenceLevel::F2);
@@ -124,7 +124,7 @@ fn the_grace_is_that_of_the_level_under_which_the_copy_was_started() {
 }
 
 #[test]
-fn a_session_that_was_superseded_early_leaves_its_copy_a_whole_time_to_live() {
+fn superseded_session_leaves_its_instance_a_full_ttl() {
     let mut world = World::default();
     world.machine("m1", FenceLevel::F2);
     world.server("a", |_| ());
@@ -143,7 +143,7 @@ fn a_session_that_was_superseded_early_leaves_its_copy_a_whole_time_to_live() {
 }
 
 #[test]
-fn a_new_master_counts_the_grace_anew() {
+fn new_leader_restarts_the_grace_period() {
     let mut world = World::default();
     world.machine("m1", FenceLevel::F2);
     world.machine("m2", FenceLevel::F2);
@@ -308,7 +308,7 @@ fn stopped_while_its_machine_was_lost_it_is_settled_after_the_grace() {
 }
 
 #[test]
-fn a_move_goes_where_it_was_told() {
+fn move_goes_to_its_target() {
     let mut world = World::default();
     for name in ["m1", "m2", "m3"] {
         world.machine(name, FenceLevel::F2);

@@ -41,7 +41,7 @@ fn a_list_goes_on_where_it_stopped() {
 }
 
 #[test]
-fn who_is_too_far_behind_is_told_so() {
+fn reader_behind_compaction_is_notified() {
     let state = state(leaseward_state::limits::LEDGER_MAX as u64 + 5);
     assert_eq!(state.compacted(), Revision(5));
     let compacted = after_revision(&state, &Filter::default(), Revision(4), 1);

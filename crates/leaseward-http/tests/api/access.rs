@@ -134,7 +134,7 @@ async fn what_a_request_commits_is_asked_of_its_roles_whatever_route_it_came_by(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_has_not_heard_of_the_first_token_shows_nothing_without_one() {
+async fn node_that_missed_the_first_token_shows_nothing_without_one() {
     for _ in 0..3 {
         let cluster = Cluster::of(3).await;
         let leader = cluster.leader().await;
@@ -146,7 +146,7 @@ async fn a_node_that_has_not_heard_of_the_first_token_shows_nothing_without_one(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_quorum_who_looks_sees_what_the_node_knows_and_nobody_learns_of_tokens() {
+async fn without_a_quorum_reads_show_local_state_but_no_tokens() {
     let cluster = Cluster::of(3).await;
     for node in [1, 2] {
         cluster.nodes[node].stop().await;

@@ -57,7 +57,7 @@ fn texts<'a>(of: &'a Value, list: &str, key: &str) -> Vec<&'a str> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_look_ahead_says_what_would_move_and_how_long_it_would_take() {
+async fn prediction_shows_what_would_move_and_how_long_it_would_take() {
     let (cluster, _, second, _) = running().await;
     // A move that would happen anyway, such as this failback to m1, is not part of any prediction.
     let back = json!({ "command": ["/usr/bin/back"], "candidates": ["m1", "m2"], "failback": "auto-after 1h" });
@@ -93,7 +93,7 @@ async fn a_look_ahead_says_what_would_move_and_how_long_it_would_take() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failover_is_told_phase_by_phase_against_its_bound() {
+async fn failover_is_reported_phase_by_phase_against_its_bound() {
     let (cluster, first, second, token) = running().await;
     assert_eq!(cluster.get("/v1/servers/pay/history").await.ok(200)["items"], json!([]));
     let node = &cluster.nodes[0];
@@ -187,7 +187,7 @@ async fn without_a_quorum_no_server_counts_as_healthy_for_longer_than_it_may_run
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn how_long_a_server_was_away_without_a_quorum_is_not_said_to_be_known() {
+async fn outage_without_a_quorum_has_an_unknown_length() {
     let (cluster, first, second, token) = running().await;
     let node = &cluster.nodes[0];
     let close = Command::CloseSessions { sessions: vec![first, second], term: node.leading().expect("it leads") };

@@ -336,7 +336,7 @@ async fn the_monitor_shows_every_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_is_asked_to_look_is_behind_for_who_waits_and_stays_in_its_load_balancer() {
+async fn resyncing_member_is_behind_for_waits_but_stays_in_its_load_balancer() {
     let cluster = Cluster::of(1).await;
     cluster.machine("m1").await;
     publish(&cluster, b"max = 1\n", "").await;

@@ -134,7 +134,7 @@ fn policy() -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_write_can_be_tried_without_effect_or_does_not_know_the_word() {
+async fn every_write_supports_dry_run_or_refuses_the_parameter() {
     let (cluster, furniture) = furnished().await;
     let before = cluster.get("/v1/cluster").await.ok(200)["revision"].clone();
     let mut tried = BTreeSet::new();

@@ -94,7 +94,7 @@ async fn a_stream_goes_on_after_the_id_where_it_broke() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_saw_more_than_ever_happened_here_begins_anew() {
+async fn reader_from_before_a_restore_starts_over() {
     let cluster = Cluster::of(1).await;
     let mut stream = Stream::open(&cluster, "?kinds=session", Some("1000000")).await;
     let compacted = stream.next().await;
@@ -146,7 +146,7 @@ async fn a_stream_of_revisions_tells_of_entries_that_are_no_events() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_question_waits_until_something_comes() {
+async fn long_poll_waits_for_an_event() {
     let cluster = Cluster::of(1).await;
     let session = cluster.session("job").await;
     let newest = cluster.get("/v1/events?limit=1").await.ok(200);

@@ -98,7 +98,7 @@ async fn among_nodes_of_an_older_release_it_costs_two_entries() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_wrong_is_said_with_its_code() {
+async fn errors_carry_their_codes() {
     let cluster = Cluster::of(1).await;
     let too_short = cluster.put("/v1/leases/a", json!({ "holder": "h", "ttl": "100ms" })).await.problem(422, "LW0102");
     assert!(too_short["detail"].as_str().unwrap().contains("200"), "{too_short}");
@@ -192,7 +192,7 @@ async fn who_stops_waiting_leaves_the_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_granted_under_a_key_stays_though_somebody_hung_up_for_it_can_be_asked_again() {
+async fn grant_under_an_idempotency_key_survives_a_disconnect() {
     let cluster = Cluster::of(1).await;
     let body = json!({ "holder": "person", "ttl": "1m" });
     let put = |i: u64| {
@@ -217,7 +217,7 @@ async fn what_was_granted_under_a_key_stays_though_somebody_hung_up_for_it_can_b
 /// A caller that waits long retries at a second node with the same key. Once one node has responded, the other sees the
 /// caller disconnect, and may not know of the grant yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_that_one_node_told_of_is_not_taken_back_by_another_one_that_was_asked_too() {
+async fn grant_that_one_node_reported_is_not_withdrawn_by_another() {
     let cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
@@ -251,7 +251,7 @@ async fn a_lease_that_one_node_told_of_is_not_taken_back_by_another_one_that_was
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_revoked_lease_waits_until_its_holder_cannot_believe_in_it() {
+async fn revoked_lease_waits_until_its_holders_validity_ends() {
     let cluster = Cluster::of(1).await;
     let session = cluster.session("job").await;
     let held = cluster.put("/v1/leases/a", json!({ "session": session, "holder": "job" })).await.ok(200);

@@ -10,7 +10,7 @@ fn staleness(answer: &Answer) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_answer_says_how_old_it_is() {
+async fn every_response_reports_its_staleness() {
     let cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     for node in 0..3 {
@@ -34,7 +34,7 @@ async fn every_answer_says_how_old_it_is() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn how_fresh_a_read_must_be_is_said_once_and_with_a_value() {
+async fn consistency_parameters_need_exactly_one_value() {
     let cluster = Cluster::of(1).await;
     for unclear in
         ["consistency", "max_staleness", "max_staleness=1s&max_staleness=9s", "consistency=stale&consistency"]
@@ -78,7 +78,7 @@ async fn a_node_that_is_cut_off_answers_with_503_rather_than_with_something_olde
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_nobody_follows_grows_stale() {
+async fn leader_without_followers_grows_stale() {
     let cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     for node in (0..3).filter(|node| *node != leader) {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::harness::{Cluster, ask};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_is_defined_changed_and_forgotten_by_version() {
+async fn server_is_defined_changed_and_removed_by_version() {
     let cluster = Cluster::of(1).await;
     let file = json!({ "command": ["/usr/bin/pay"], "requires_fence": "F2", "check": { "type": "tcp", "address": "127.0.0.1:80" } });
     let made = cluster.put("/v1/servers/pay-1", file.clone()).await;

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn small_questions_of_all_clients_have_a_bound_too() {
+    fn small_requests_of_all_clients_are_bounded_too() {
         let common = ClientBudget::default();
         // More clients than the shared budget admits.
         let of_each = |_| fill(&Inbox::of_client(common.clone()), SMALL_QUESTION_BYTES_MAX);

@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn clients_leave_room_for_nodes() {
+    async fn clients_leave_connections_for_nodes() {
         let (serve, common) = (Arc::new(Blobs::default()), ClientBudget::of(1));
         let (_first, served) = client(&serve, &common).await;
         let visit = async |hello: &Hello| {
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_was_welcome_and_never_heard_it_is_gone() {
+    async fn client_that_leaves_before_its_welcome_is_reported_gone() {
         let serve = Arc::new(Blobs::default());
         // The hello gets through, but the welcome does not fit: the client disconnects instead of reading it.
         let (mut ours, theirs) = duplex(1);
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_asks_much_waits_in_its_own_socket_and_nobody_else_does() {
+    async fn backpressure_slows_only_the_client_that_causes_it() {
         let serve = Arc::new(Slow { begun: AtomicUsize::new(0), may: Semaphore::new(0) });
         let (kind, common) = (frame::message(HELLO.purpose), ClientBudget::default());
         let (asks, _served) = client(&serve, &common).await;
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_begins_a_question_and_falls_silent_is_cut_off_and_whoever_is_slow_is_not() {
+    async fn stalled_request_is_disconnected_and_a_slow_one_is_not() {
         let serve = Arc::new(Slow { begun: AtomicUsize::new(0), may: Semaphore::new(1) });
         let (kind, common) = (frame::message(HELLO.purpose), ClientBudget::default());
         let question =
@@ -473,7 +473,7 @@ mod tests {
 
     /// The paused clock advances only when every task is idle.
     #[tokio::test(start_paused = true)]
-    async fn whoever_asks_for_much_and_reads_nothing_costs_a_bound_in_bytes() {
+    async fn unread_responses_are_bounded_in_bytes() {
         let serve = Arc::new(Blobs::default());
         let kind = frame::message(HELLO.purpose);
         let (mut ours, served) = client(&serve, &ClientBudget::default()).await;

@@ -70,7 +70,7 @@ mod tests {
     const FRAME: usize = 1 << 20;
 
     #[tokio::test]
-    async fn frames_that_nobody_writes_are_bounded_in_bytes_and_whoever_is_gone_left_nothing() {
+    async fn unwritten_frames_are_bounded_and_a_cancelled_send_queues_nothing() {
         let (outbox, outgoing) = outbox();
         let mut taken = 0;
         while outbox.send(vec![0; FRAME]).now_or_never().is_some() {

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn every_byte_that_comes_in_is_heard() {
+    async fn every_received_byte_is_counted() {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
         let (mut near, far) = tokio::io::duplex(64);
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_says_nothing_is_silent_after_a_second() {
+    async fn unresponsive_peer_is_silent_after_a_second() {
         let after = found(0, async |_| (), nothing).await.unwrap();
         assert_eq!(after, QUIET_BEFORE_ASKING + SILENT_AFTER);
         assert!(after <= Duration::from_secs(1));
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_gives_a_word_is_busy_and_not_silent() {
+    async fn peer_that_responds_to_pings_is_not_silent() {
         let word = async |heard: BytesReceived, _: Duration| {
             sleep(Duration::from_millis(600)).await;
             heard.0.fetch_add(30, Ordering::Relaxed);

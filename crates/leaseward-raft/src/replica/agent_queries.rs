@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_question_is_handed_out_until_it_is_answered() {
+    async fn query_is_redelivered_until_it_has_a_result() {
         let questions = Arc::new(AgentQueries::default());
         let (machine, about) = names();
         let asking = Arc::clone(&questions);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_waits_for_ever_and_nothing_is_left() {
+    async fn queries_and_polls_time_out_and_leave_nothing() {
         let questions = AgentQueries::default();
         let (machine, about) = names();
         assert_eq!(questions.ask(machine.clone(), about.clone()).await, None);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_a_machine_refuses_is_its_answer_and_a_full_node_is_heard_last() {
+    async fn agents_refusal_takes_precedence_over_a_nodes_overload() {
         let failed = |code: &str| Some(AgentQueryResult::Failed { code: code.into(), why: "w".into() });
         let asked = |answers: Vec<Option<AgentQueryResult>>| {
             let mut asked = JoinSet::new();

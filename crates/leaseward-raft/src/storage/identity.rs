@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_that_somebody_left_is_believed_once_its_name_is_durable() {
+    fn existing_identity_is_used_only_once_its_name_is_durable() {
         let dir = tempfile::tempdir().unwrap();
         DataDir::open(dir.path()).unwrap().claim(1, 2, 0).unwrap();
         GOOD.set(0);

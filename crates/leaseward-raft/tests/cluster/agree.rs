@@ -78,7 +78,7 @@ async fn a_session_lives_while_it_is_renewed_and_ends_exactly_when_it_is_not() {
 /// Rule R4: a deadline counts from the voters' last acknowledgement to the old leader, not from the election, and never
 /// ends too early.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_leader_ends_nobody_before_its_time() {
+async fn new_leader_expires_no_session_early() {
     const TTL: Duration = Duration::from_millis(1_000);
     let mut cluster = Cluster::of(3).await;
     for round in 0..5 {
@@ -179,7 +179,7 @@ async fn leadership_is_handed_over_and_a_voter_whose_disk_is_gone_is_replaced() 
 
 /// Otherwise it would keep callers waiting for entries that never arrive, and serve an outdated state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_was_removed_learns_it_and_answers_nobody() {
+async fn removed_node_detects_its_removal_and_refuses_clients() {
     let cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     let (removed, stays) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -219,7 +219,7 @@ async fn entries_that_would_leave_a_hole_or_that_a_later_leader_wrote_are_refuse
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sign_of_life_of_its_leader_makes_the_state_of_a_follower_no_newer() {
+async fn leader_contact_alone_does_not_make_a_followers_state_fresh() {
     let mut cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     let (NodeStatus { term, node, .. }, follower) = (cluster.node(leader).status(), (leader + 1) % 3);

@@ -183,7 +183,7 @@ async fn a_snapshot_that_was_not_installed_to_its_end_is_installed_at_the_next_s
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restored_data_directory_is_recognised_and_takes_no_part() {
+async fn restored_data_directory_is_detected_and_quarantined() {
     let mut cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     let victim = (leader + 1) % 3;
@@ -285,7 +285,7 @@ async fn change(cluster: &Cluster, leader: usize, change: MemberChange, at: usiz
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_without_a_vote_takes_part_though_the_only_voter_that_it_knew_is_gone() {
+async fn non_voter_starts_although_the_only_voter_that_it_knew_is_gone() {
     let mut cluster = Cluster::with(3, unhurried).await;
     let leader = cluster.leader().await;
     let [away, heir] = [1, 2].map(|i| (leader + i) % 3);
@@ -338,7 +338,7 @@ async fn a_leader_that_is_replaced_hands_over_while_it_has_its_vote() {
 
 /// An operator deleted the files that seemed broken. With its empty log, the node would vote for any candidate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_that_has_lost_all_but_its_identity_takes_no_part() {
+async fn voter_that_lost_all_but_its_identity_is_quarantined() {
     // The first node has no join address to query; the second one queries the first.
     for victim in [0, 1] {
         let mut cluster = Cluster::with(3, unhurried).await;
@@ -356,7 +356,7 @@ async fn a_voter_that_has_lost_all_but_its_identity_takes_no_part() {
 
 /// No confirmation round may have run since, and the leader could not replicate to a follower that lost the entry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_remembers_what_a_follower_acknowledged_a_moment_ago() {
+async fn leader_reports_a_followers_latest_acknowledgement() {
     let cluster = Cluster::with(3, unhurried).await;
     let leader = cluster.leader().await;
     let (node, follower) = (cluster.node(leader), (leader + 1) % 3);
@@ -444,7 +444,7 @@ async fn a_leader_that_was_started_again_is_elected_without_an_election_timeout(
 
 /// Followers learn a leader's index even without a confirmation round.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_has_applied_an_entry_remembers_that_its_leader_had_it() {
+async fn follower_that_applied_an_entry_records_that_its_leader_had_it() {
     let cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;

@@ -192,7 +192,7 @@ fn a_power_cut_at_each_single_operation_loses_nothing() {
 
 /// After a process crash, the next process sees the unsynced writes. It relies on them and acknowledges them.
 #[test]
-fn what_a_process_that_died_left_is_durable_before_the_next_one_believes_it() {
+fn unsynced_writes_of_a_dead_process_are_synced_before_use() {
     for death in 0..200 {
         let mut random = SmallRng::seed_from_u64(99);
         let disk = SimDisk::default();

@@ -48,7 +48,7 @@ fn starts(bytes: &[u8]) -> Vec<usize> {
 }
 
 #[test]
-fn rot_in_an_earlier_segment_is_named_wherever_it_is() {
+fn corruption_in_an_earlier_segment_is_located() {
     let (disk, count) = filled();
     assert_eq!(open(&disk, WHOSE).expect("whole"), count);
     let end = disk.bytes(FIRST).iter().rposition(|byte| *byte != 0).expect("not empty");
@@ -67,7 +67,7 @@ fn rot_in_an_earlier_segment_is_named_wherever_it_is() {
 }
 
 #[test]
-fn rot_before_the_last_batch_is_not_taken_for_a_torn_tail() {
+fn corruption_before_the_last_batch_is_not_taken_for_a_torn_tail() {
     let disk = SimDisk::default();
     let (mut wal, _) = Wal::open(Arc::new(disk.clone()), WHOSE, 1 << 16).expect("a log");
     for index in 1..=5 {

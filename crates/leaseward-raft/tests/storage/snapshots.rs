@@ -76,7 +76,7 @@ fn the_largest_record_that_there_can_be_is_read_again() {
 }
 
 #[test]
-fn two_are_kept_and_the_newest_whole_one_is_used() {
+fn two_are_kept_and_the_newest_intact_one_is_used() {
     let dir = tempfile::tempdir().expect("a directory");
     assert_eq!(newest(dir.path()), None);
     let snapshots = Snapshots::open(dir.path(), 5).expect("a directory");

@@ -244,7 +244,7 @@ fn a_half_made_snapshot_of_sleds_own_is_removed() {
 /// After one byte anywhere on the disk is corrupted, the store is complete, is older, or reports the damage.
 /// `LEASEWARD_ROT_ROUNDS` sets the number of rounds.
 #[test]
-fn rot_in_a_store_is_never_served_and_it_can_be_used_again() {
+fn corrupt_store_is_never_served_and_can_be_used_again() {
     let mut random = SmallRng::seed_from_u64(23);
     let dir = tempfile::tempdir().expect("a directory");
     let whole = dir.path().join("whole");

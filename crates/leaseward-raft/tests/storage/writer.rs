@@ -63,7 +63,7 @@ fn after_an_error_of_a_sync_nothing_is_acknowledged_ever_again() {
 
 /// The page cache still shows data whose sync failed, and the kernel does not report the failure again.
 #[test]
-fn what_could_not_be_synced_is_made_durable_by_the_next_process_before_it_believes_it() {
+fn batch_whose_sync_failed_is_made_durable_by_the_next_process() {
     let disk = SimDisk::default();
     let (writer, ..) = start(&disk);
     (1..=5).for_each(|index| drop(write(&writer, index).expect("durable")));

@@ -131,7 +131,7 @@ macro_rules! shared {
 
 /// Which leases a session holds is read off the leases themselves, so they cannot disagree about it.
 #[test]
-fn whoever_holds_or_waits_is_open() {
+fn holders_and_waiters_have_open_sessions() {
     noticed("which has ended", |records| drop(records.remove(&RecordKey::Session(SessionId(1)))));
     noticed("is queued for lease/job, but has ended", |records| {
         drop(records.remove(&RecordKey::Session(SessionId(2))));
@@ -161,7 +161,7 @@ fn tokens_are_of_the_past_and_waiters_in_order() {
 }
 
 #[test]
-fn servers_and_their_leases_tell_one_story() {
+fn servers_and_their_leases_agree() {
     let broken = "server/web and its lease contradict each other";
     let web = || RecordKey::Server(server("web"));
     let web_lease = || RecordKey::Lease(lease("server/web"));

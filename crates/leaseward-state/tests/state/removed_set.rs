@@ -20,7 +20,7 @@ fn apply(state: &mut State, command: Command) -> Revision {
 }
 
 #[test]
-fn its_members_hear_of_it_from_the_level_on_at_which_all_nodes_say_it() {
+fn members_learn_of_a_removal_from_its_feature_level_on() {
     for level in [2, 3] {
         let mut state = State::default();
         apply(&mut state, Command::RaiseFeatureLevel { to: level, term: Term(1) });

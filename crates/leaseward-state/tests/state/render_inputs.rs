@@ -75,7 +75,7 @@ impl World {
 }
 
 #[test]
-fn a_policy_that_makes_other_files_needs_a_new_word_and_a_late_one_does_not_do() {
+fn policy_that_changes_files_needs_a_new_report_and_a_late_one_does_not_count() {
     let usual = SetSpec::default;
     for spec in [
         SetSpec { overlays: true, ..usual() },
@@ -96,7 +96,7 @@ fn a_policy_that_makes_other_files_needs_a_new_word_and_a_late_one_does_not_do()
 }
 
 #[test]
-fn a_policy_that_changes_no_file_or_is_taken_back_before_anybody_heard_needs_none() {
+fn policy_that_changes_no_file_or_is_reverted_in_time_needs_no_report() {
     let mut world = World::new(SetSpec::default());
     world.policy(SetSpec { overlays: true, ..SetSpec::default() });
     world.policy(SetSpec { keep_versions: 3, ..SetSpec::default() });
@@ -113,7 +113,7 @@ fn labels_count_where_files_are_made_from_them() {
 }
 
 #[test]
-fn who_was_asked_to_look_or_was_away_says_it_again() {
+fn member_reports_again_after_a_resync_or_an_absence() {
     let mut world = World::new(SetSpec::default());
     world.done(Command::Resync { set: world.set.clone(), machines: Vec::new() });
     assert_eq!(world.stale(), Some(StaleReason::Resync));
@@ -128,7 +128,7 @@ fn who_was_asked_to_look_or_was_away_says_it_again() {
 }
 
 #[test]
-fn an_agent_of_an_earlier_release_is_taken_at_its_word() {
+fn report_of_an_earlier_release_is_trusted() {
     let mut world = World::new(SetSpec::default());
     let sets = vec![(world.set.clone(), 1, SyncState::Applied)];
     world.done(Command::ReportSync { machine: world.machine.clone(), sets });

@@ -88,7 +88,7 @@ fn old() -> State {
 }
 
 #[test]
-fn nobody_of_the_old_life_believes_and_every_number_goes_on_above_it() {
+fn restore_outwaits_old_holders_and_continues_above_every_number() {
     let (old, job) = (old(), LeaseName::new("job").unwrap());
     let mut lived_on = old.clone();
     for content in 3..100 {
@@ -147,7 +147,7 @@ fn a_set_that_was_made_after_the_backup_does_not_begin_with_its_numbers_again() 
 }
 
 #[test]
-fn a_write_of_the_old_life_that_is_sent_again_is_not_answered_with_an_old_grant() {
+fn retry_from_before_a_restore_does_not_get_its_old_grant() {
     let old = old();
     let mut new = old.anew(UnixMillis(9)).unwrap();
     let key = Some(RequestKey { client: 1, sequence: 0 });
@@ -179,7 +179,7 @@ fn lives_follow_one_another() {
 }
 
 #[test]
-fn an_older_backup_goes_on_above_the_life_that_began_with_a_newer_one() {
+fn older_backup_continues_above_the_generation_of_a_newer_one() {
     let (monday, mut tuesday) = (old(), old());
     opened(&mut tuesday, Command::OpenSession { name: "x".into(), ttl_ms: 3_000 });
     let first = tuesday.anew(UnixMillis(1)).unwrap();

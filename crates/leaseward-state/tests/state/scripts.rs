@@ -57,6 +57,6 @@ stories!(
 
 /// As the documents name it.
 #[test]
-fn whoever_does_not_remember_the_last_run_takes_nothing_over() {
+fn agent_without_a_record_of_the_last_run_takes_nothing_over() {
     run("machine_memory");
 }

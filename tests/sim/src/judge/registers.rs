@@ -204,7 +204,7 @@ mod tests {
         }
     }
     #[test]
-    fn a_voter_that_lacks_at_its_revision_what_somebody_was_told_is_found() {
+    fn voter_that_lacks_an_acknowledged_write_is_found() {
         let judge = Judge::new(Trace::default());
         let (set, content) = (SetName::new("r").unwrap(), Digest([1; 32]));
         judge.publishes(&set, content);

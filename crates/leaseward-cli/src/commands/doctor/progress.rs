@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_is_told_by_what_it_took() {
+    fn remaining_time_is_estimated_from_elapsed_time() {
         let text = |done, seconds| text(done, 1_200, Duration::from_secs(seconds));
         assert_eq!(text(120, 30), "120 of 1200 trials after 30 s, about 5 min left");
         assert_eq!(text(1_200, 300), "1200 of 1200 trials after 5 min, about 0 s left");

@@ -97,7 +97,7 @@ fn writes_that_only_a_diverged_instance_has_need_force() {
 }
 
 #[test]
-fn adopted_data_wins_the_first_round_whoever_promoted_it() {
+fn adopted_data_wins_the_first_round_however_it_was_promoted() {
     let mut scene = Scene::servers();
     scene.define(&["a", "b"], Some(0));
     scene.at("a", 0);

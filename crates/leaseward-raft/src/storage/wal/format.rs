@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_before_a_later_batch_is_rot_and_in_the_last_batch_a_torn_tail() {
+    fn damage_before_a_later_batch_is_corruption_and_in_the_last_batch_a_torn_tail() {
         let whole = segment(&[&["a", "bb"], &["ccc"], &["d", "e"]]);
         let clean = scan(&whole);
         assert_eq!((clean.records.len(), clean.tail), (5, Tail::Clean));

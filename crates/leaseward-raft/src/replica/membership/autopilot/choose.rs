@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_gives_up_his_place_to_one_who_may_not_vote_where_the_rest_would_be_no_quorum() {
+    fn learner_replaces_no_voter_if_the_rest_would_be_no_quorum() {
         for (seen, goes) in [("1 2 3 4sl", true), ("1 2 3? 4sl", false)] {
             let mut seats = seats(seen);
             seats[3].replaces = Some(2);
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_needs_a_majority_that_is_heard_and_stays_within_its_bounds() {
+    fn change_needs_a_reachable_majority_and_stays_within_its_bounds() {
         assert_eq!(says("1 2? 3? 4x 5x", USUAL), "as it is", "one of three is heard");
         assert_eq!(says("1 2 3x", Bounds { min: 3, max: 5 }), "as it is");
         assert_eq!(says("1 2 3x 4s", Bounds { min: 3, max: 5 }), "1 2 4: lost contact with n3, replaced by n4");
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn in_maintenance_nobody_is_replaced_and_new_ones_still_come_in() {
+    fn maintenance_replaces_no_voter_but_still_adds_new_ones() {
         let calm = |text: &str| choose(&seats(text), 1, USUAL, true).map(|choice| choice.voters);
         assert_eq!(calm("1 2 3x 4s"), None);
         assert_eq!(calm("1 2s 3s"), Some(BTreeSet::from([1, 2, 3])));
