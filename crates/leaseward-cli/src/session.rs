@@ -17,10 +17,10 @@ use crate::output::printer::{self, Output, note};
 const EVENTS_WITHIN: Duration = Duration::from_secs(30);
 
 /// The refresh interval for output that changes without events.
-const LOOKED_AT_EACH: Duration = Duration::from_secs(1);
+const REFRESH_EACH: Duration = Duration::from_secs(1);
 
 /// The retry interval while the cluster is unavailable.
-const ASKED_AGAIN_AFTER: Duration = Duration::from_millis(300);
+const RETRY_AFTER: Duration = Duration::from_millis(300);
 
 /// Whether watched output changes only with events, or also between them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,7 +69,7 @@ impl RetryState {
                     note!("Retrying until the cluster responds.");
                     self.0 = Some(error.code);
                 }
-                tokio::time::sleep(ASKED_AGAIN_AFTER).await;
+                tokio::time::sleep(RETRY_AFTER).await;
                 Ok(None)
             }
             Err(error) => Err(error),
@@ -129,7 +129,7 @@ impl Session {
             let Some((after, moves)) = trouble.pass(shown.await).await? else { continue };
             let again = match moves {
                 RefreshMode::WithEvents => EVENTS_WITHIN,
-                RefreshMode::ByItself => LOOKED_AT_EACH,
+                RefreshMode::ByItself => REFRESH_EACH,
             };
             let changed = self.changed_within(after, again).await;
             trouble.pass(changed).await?;
@@ -187,7 +187,7 @@ impl Session {
                     Ok((_, true)) => return Ok(()),
                     Ok((after, false)) => {
                         unanswered = None;
-                        self.changed_within(after, LOOKED_AT_EACH).await.is_ok()
+                        self.changed_within(after, REFRESH_EACH).await.is_ok()
                     }
                     Err(error) if passes(&error) => {
                         unanswered = Some(format!("the cluster is unavailable: {}: {}", error.code, error.what()));
@@ -196,7 +196,7 @@ impl Session {
                     Err(error) => return Err(error),
                 };
                 if !is_calm {
-                    tokio::time::sleep(ASKED_AGAIN_AFTER).await;
+                    tokio::time::sleep(RETRY_AFTER).await;
                 }
             }
         };

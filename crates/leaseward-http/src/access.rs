@@ -71,7 +71,7 @@ pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Ne
         _ => {}
     }
     if !request.method().is_safe()
-        && let Err(fault) = of_no_other_page(request.headers())
+        && let Err(fault) = check_same_origin(request.headers())
     {
         return fault.into_response();
     }
@@ -164,7 +164,7 @@ fn challenge(fault: Fault) -> Response {
 
 /// Refuses a browser's cross-origin request. While the cluster has no tokens, any page in a browser inside the network
 /// could otherwise act with its user's access.
-pub(crate) fn of_no_other_page(headers: &HeaderMap) -> Result<(), Fault> {
+pub(crate) fn check_same_origin(headers: &HeaderMap) -> Result<(), Fault> {
     let said = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let refused = |page: &str| {
         let detail =

@@ -205,7 +205,7 @@ fn print_table(items: &[Value], columns: &[Column], all: bool) {
 
 /// The exit code when standard output is closed, as the shell reports it for SIGPIPE. It is never a success, because
 /// the lost output may have reported a difference.
-const NOBODY_READS: i32 = 141;
+const CLOSED_PIPE: i32 = 141;
 
 /// Prints one line on stdout.
 pub(crate) fn line(text: &str) {
@@ -290,7 +290,7 @@ pub(crate) fn unwritten(error: &io::Error) -> Diagnostic {
 fn written(done: io::Result<()>) {
     let Err(error) = done else { return };
     if error.kind() == io::ErrorKind::BrokenPipe {
-        std::process::exit(NOBODY_READS);
+        std::process::exit(CLOSED_PIPE);
     }
     let diagnostic = unwritten(&error);
     self::error(&diagnostic);

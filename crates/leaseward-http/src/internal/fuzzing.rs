@@ -39,7 +39,7 @@ pub fn request_head(text: &str) -> bool {
         assert_eq!(write.fence.is_some(), has("leaseward-fence"), "a fence is ignored");
         assert_eq!(write.version().is_some(), has("if-match") || has("if-none-match"), "a precondition is ignored");
     }
-    write.is_some() & extracted::<Freshness>(&mut parts).is_some() & access::of_no_other_page(&parts.headers).is_ok()
+    write.is_some() & extracted::<Freshness>(&mut parts).is_some() & access::check_same_origin(&parts.headers).is_ok()
 }
 
 fn extracted<T: FromRequestParts<()>>(parts: &mut Parts) -> Option<T> {

@@ -186,8 +186,8 @@ async fn events(
             None => VecDeque::from([snapshot(&state)]),
         },
     };
-    if is_of_an_earlier_life(&fresh, follow.after, state.revision()) {
-        follow.begin_anew(&state);
+    if is_from_before_restore(&fresh, follow.after, state.revision()) {
+        follow.start_over(&state);
     }
     Ok((UNBUFFERED, Sse::new(lines(follow).take_until(is_behind)).keep_alive(keep_alive)).into_response())
 }
@@ -208,7 +208,7 @@ async fn list(
     let deadline = Instant::now() + params.wait.map(wait).transpose()?.unwrap_or_default();
     let mut published = api.replica.published();
     if let Some(after) = params.after.map(Revision::from)
-        && is_of_an_earlier_life(fresh, after, published.borrow().state.revision())
+        && is_from_before_restore(fresh, after, published.borrow().state.revision())
     {
         return Err(compacted(&published.borrow().state, after));
     }
@@ -258,7 +258,7 @@ pub(super) async fn falls_behind(api: Api, fresh: Freshness) -> Fault {
 }
 
 /// Returns whether a reader resumes at a revision that this cluster has not reached, because it was restored.
-pub(super) fn is_of_an_earlier_life(fresh: &Freshness, after: Revision, newest: Revision) -> bool {
+pub(super) fn is_from_before_restore(fresh: &Freshness, after: Revision, newest: Revision) -> bool {
     // With a stale read, this node may merely be lagging.
     fresh.consistency() != Consistency::Stale && after > newest
 }
@@ -361,13 +361,13 @@ impl EventStream {
                 }
                 self.after = revision;
             }
-            Err(_) => self.begin_anew(state),
+            Err(_) => self.start_over(state),
         }
     }
 
     /// Tells the reader that it cannot resume, and starts again from a snapshot. Either events were compacted, or the
     /// cluster was restored since the reader's revision.
-    fn begin_anew(&mut self, state: &ClusterState) {
+    fn start_over(&mut self, state: &ClusterState) {
         let gone = Compacted { after: self.after.into(), compacted: state.compacted().into() };
         self.waiting.extend([line("compacted", &gone), snapshot(state)]);
         self.after = state.revision();

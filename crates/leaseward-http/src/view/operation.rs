@@ -113,12 +113,12 @@ fn track(
     let (id, before) = (request.revision, Revision(request.revision.0.checked_sub(1)?));
     let mut story = Progress { steps: vec![step(request)], ..Progress::default() };
     // Later events say nothing about a request that changed nothing.
-    let was_so = match asked {
+    let held_before = match asked {
         Action::Start(server) | Action::Move(server, _) => Position::after(state, server, id).is_settled(),
         Action::Stop(server) => Position::after(state, server, id).machine.is_none(),
         Action::Restart(..) | Action::Drain(_) => false,
     };
-    story.end = was_so.then(|| (OperationPhase::Done, String::new()));
+    story.end = held_before.then(|| (OperationPhase::Done, String::new()));
     if let Action::Move(server, _) = asked {
         let own_entry = state.events_after(before)?.take_while(|recorded| recorded.revision == id);
         story.pending = own_entry
@@ -156,7 +156,7 @@ fn track(
         }
     }
     // The goal may have held all along, or been reached without an event of its own.
-    if story.end.is_none() && is_so(state, asked) {
+    if story.end.is_none() && goal_holds(state, asked) {
         story.end = Some((OperationPhase::Done, String::new()));
     }
     if story.pending.iter().any(|server| is_awaited(state, server)) {
@@ -202,7 +202,7 @@ pub(crate) fn runs(state: &State, id: Revision) -> bool {
     }
     let Some(kept) = id.0.checked_sub(1).and_then(|before| state.events_after(Revision(before))) else { return false };
     let asked = kept.take_while(|recorded| recorded.revision == id).find_map(|recorded| Action::of(&recorded.event));
-    asked.is_some_and(|asked| matches!(asked, Action::Drain(_)) || !is_so(state, asked))
+    asked.is_some_and(|asked| matches!(asked, Action::Drain(_)) || !goal_holds(state, asked))
         && find(state, id, None).is_some_and(|operation| operation.phase == OperationPhase::Running)
 }
 
@@ -366,7 +366,7 @@ fn is_off(server: &Server) -> bool {
     server.wanted == Wanted::Stopped || matches!(server.placement, Placement::Failed { .. })
 }
 
-fn is_so(state: &State, asked: Action<'_>) -> bool {
+fn goal_holds(state: &State, asked: Action<'_>) -> bool {
     let placement = |server: &ServerName| state.server(server).map(|found| &found.placement);
     let runs = |server: &ServerName| match placement(server) {
         Some(Placement::Assigned(at)) if matches!(at.status, ServerStatus::Running { .. }) && at.moving.is_none() => {

@@ -163,7 +163,7 @@ impl Connection {
         });
         let mut tasks = vec![reader.abort_handle(), writer.abort_handle()];
         if hello.node.is_some() {
-            tasks.push(tokio::spawn(speak(frames.clone(), kind)).abort_handle());
+            tasks.push(tokio::spawn(send_pings(frames.clone(), kind)).abort_handle());
         }
         let next = AtomicU64::new(1);
         let (retired, address) = (watch::Sender::new(false), address.to_owned());
@@ -237,7 +237,7 @@ impl Connection {
     /// [`CallError::Broken`] or [`CallError::Timeout`]. The node may have received the request.
     pub async fn call(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse, CallError> {
         retry_while_busy(within, |left| async move {
-            let (id, bytes) = self.question(ask)?;
+            let (id, bytes) = self.encode_request(ask)?;
             self.exchange(id, bytes, left).await
         })
         .await
@@ -253,18 +253,18 @@ impl Connection {
     }
 
     async fn call_heard_once(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse, CallError> {
-        let (id, bytes) = self.question(ask)?;
+        let (id, bytes) = self.encode_request(ask)?;
         let sent = bytes.len();
         // The ping's result does not matter: any received byte shows that the peer is alive.
-        let word = |patience| async move { drop(self.call(&RpcRequest::Ping, patience).await) };
+        let ping = |patience| async move { drop(self.call(&RpcRequest::Ping, patience).await) };
         tokio::select! {
             biased;
             answer = self.exchange(id, bytes, within) => answer,
-            () = self.shared.heard.silence(sent, word) => Err(CallError::Silent),
+            () = self.shared.heard.silence(sent, ping) => Err(CallError::Silent),
         }
     }
 
-    fn question(&self, ask: &RpcRequest) -> Result<(u64, Vec<u8>), CallError> {
+    fn encode_request(&self, ask: &RpcRequest) -> Result<(u64, Vec<u8>), CallError> {
         let id = self.shared.next.fetch_add(1, Ordering::Relaxed);
         let bytes = frame::bytes(self.shared.kind, &(id, ask)).map_err(|error| CallError::Broken(error.to_string()))?;
         Ok((id, bytes))
@@ -365,16 +365,16 @@ impl ConnectionGroup {
 }
 
 /// The ID of a request whose response is ignored. Other IDs start at one.
-const NOBODY_WAITS: u64 = 0;
+const IGNORED_RESPONSE_ID: u64 = 0;
 
 /// Sends periodic pings, which show the peer that this process is alive.
-async fn speak(frames: Outbox, kind: crate::codec::Kind) {
-    let word = frame::bytes(kind, &(NOBODY_WAITS, RpcRequest::Ping)).expect("a ping fits in a frame");
+async fn send_pings(frames: Outbox, kind: crate::codec::Kind) {
+    let ping = frame::bytes(kind, &(IGNORED_RESPONSE_ID, RpcRequest::Ping)).expect("a ping fits in a frame");
     let mut each = interval(SPEAK_EACH);
     each.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         each.tick().await;
-        if frames.send(word.clone()).await.is_err() {
+        if frames.send(ping.clone()).await.is_err() {
             return;
         }
     }

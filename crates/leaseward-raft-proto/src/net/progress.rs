@@ -30,9 +30,9 @@ impl BytesReceived {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Completes once nothing has arrived for a while, not even after a ping. `word` sends the ping, and returns on its
+    /// Completes once nothing has arrived for a while, not even after a ping. `ping` sends the ping, and returns on its
     /// response or its timeout. `sent` bytes are queued ahead of it. Cancel safe.
-    pub(crate) async fn silence<F: Future<Output = ()>>(&self, sent: usize, word: impl Fn(Duration) -> F) {
+    pub(crate) async fn silence<F: Future<Output = ()>>(&self, sent: usize, ping: impl Fn(Duration) -> F) {
         let patience = SILENT_AFTER + Duration::from_millis(sent as u64 / SENT_AT_LEAST_PER_MILLI);
         loop {
             let before = self.bytes();
@@ -40,7 +40,7 @@ impl BytesReceived {
             if self.bytes() != before {
                 continue;
             }
-            word(patience).await;
+            ping(patience).await;
             if self.bytes() == before {
                 return;
             }
@@ -98,14 +98,14 @@ mod tests {
 
     const LONG: Duration = Duration::from_secs(60);
 
-    /// Returns after how long silence is detected, while `say` supplies traffic and `word` handles the pings.
+    /// Returns after how long silence is detected, while `say` supplies traffic and `ping` handles the pings.
     async fn found<F: Future<Output = ()>>(
         sent: usize,
         say: impl AsyncFnOnce(&BytesReceived),
-        word: impl Fn(BytesReceived, Duration) -> F,
+        ping: impl Fn(BytesReceived, Duration) -> F,
     ) -> Option<Duration> {
         let (heard, began) = (BytesReceived::default(), Instant::now());
-        let silence = timeout(LONG, heard.silence(sent, |patience| word(heard.clone(), patience)));
+        let silence = timeout(LONG, heard.silence(sent, |patience| ping(heard.clone(), patience)));
         let speaking = async {
             say(&heard).await;
             std::future::pending::<()>().await;
@@ -148,10 +148,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn peer_that_responds_to_pings_is_not_silent() {
-        let word = async |heard: BytesReceived, _: Duration| {
+        let ping = async |heard: BytesReceived, _: Duration| {
             sleep(Duration::from_millis(600)).await;
             heard.0.fetch_add(30, Ordering::Relaxed);
         };
-        assert_eq!(found(0, async |_| (), word).await, None);
+        assert_eq!(found(0, async |_| (), ping).await, None);
     }
 }

@@ -119,29 +119,29 @@ impl Rounds {
         // Ask the other voters whether they have promised a newer vote. The first quorum is enough.
         let (vote, before) = self.own_vote()?;
         let acknowledged = self.memory.as_leader(&self.raft);
-        let ask = RpcRequest::Confirm { vote, acknowledged, renewed: renewed.clone() };
+        let request = RpcRequest::Confirm { vote, acknowledged, renewed: renewed.clone() };
         let others: BTreeSet<NodeId> = before.voters.iter().flatten().copied().filter(|id| *id != self.node).collect();
-        let mut answers: FuturesUnordered<_> = others
+        let mut responses: FuturesUnordered<_> = others
             .iter()
             .filter_map(|id| Some((*id, before.nodes.get(id)?.peer_address.clone())))
             .map(|(id, address)| {
-                let (links, ask) = (self.links.clone(), ask.clone());
+                let (links, request) = (self.links.clone(), request.clone());
                 async move {
-                    let answer = links.call(id, &address, Purpose::Control, &ask, CONFIRM_TIMEOUT).await;
-                    (id, matches!(answer, Ok(RpcResponse::Yes(true))))
+                    let response = links.call(id, &address, Purpose::Control, &request, CONFIRM_TIMEOUT).await;
+                    (id, matches!(response, Ok(RpcResponse::Yes(true))))
                 }
             })
             .collect();
 
         let mut yes = BTreeSet::from([self.node]);
         while !is_quorum(&before, &yes) {
-            let (id, said_yes) = answers.next().await?;
-            if said_yes {
+            let (id, agreed) = responses.next().await?;
+            if agreed {
                 yes.insert(id);
             }
         }
         // Let the remaining requests finish, so that no response is cut off partway on its connection.
-        tokio::spawn(async move { while answers.next().await.is_some() {} });
+        tokio::spawn(async move { while responses.next().await.is_some() {} });
 
         // The vote or the membership may have changed during the round, so check both again.
         let (now, after) = self.own_vote()?;

@@ -60,12 +60,12 @@ impl AckTimes {
             *at = at.max(now);
         }
         if self.named.len() > WORDS_NAMED_MAX {
-            self.forget_older_half();
+            self.untrack_older_half();
         }
     }
 
     /// Stops tracking the older half individually. The time for untracked sessions rises to the latest of theirs.
-    fn forget_older_half(&mut self) {
+    fn untrack_older_half(&mut self) {
         let mut moments: Vec<Duration> = self.named.values().map(|at| at.raw).collect();
         let half = moments.len() / 2;
         let middle = *moments.select_nth_unstable(half).1;
@@ -97,7 +97,7 @@ impl AckTimes {
 #[derive(Debug, Clone)]
 pub struct LastLeaderAck {
     clock: Arc<dyn GrantClock>,
-    words: Arc<Mutex<AckTimes>>,
+    acks: Arc<Mutex<AckTimes>>,
 }
 
 impl Default for LastLeaderAck {
@@ -111,8 +111,8 @@ impl LastLeaderAck {
     /// now. `clock` timestamps later acknowledgements.
     #[must_use]
     pub fn on(clock: Arc<dyn GrantClock>) -> Self {
-        let words = AckTimes::at(clock.now());
-        Self { clock, words: Arc::new(Mutex::new(words)) }
+        let acks = AckTimes::at(clock.now());
+        Self { clock, acks: Arc::new(Mutex::new(acks)) }
     }
 
     /// Records an acknowledgement for these sessions; `None` if there are too many to list.
@@ -121,9 +121,9 @@ impl LastLeaderAck {
         if renewed.is_empty() {
             return;
         }
-        let mut words = self.lock();
+        let mut acks = self.lock();
         let now = self.clock.now();
-        words.give(renewed, now);
+        acks.give(renewed, now);
     }
 
     /// Records the acknowledgement of entries before it is sent. A client that opens a session may consider it valid.
@@ -142,30 +142,30 @@ impl LastLeaderAck {
 
     /// Records an acknowledgement for the sessions that are not tracked individually.
     pub fn give_to_new(&self) {
-        let mut words = self.lock();
-        words.others = words.others.max(self.clock.now());
+        let mut acks = self.lock();
+        acks.others = acks.others.max(self.clock.now());
     }
 
     /// Records an acknowledgement for all sessions.
     pub fn give_to_all(&self) {
-        let mut words = self.lock();
-        *words = AckTimes::at(words.newest().max(self.clock.now()));
+        let mut acks = self.lock();
+        *acks = AckTimes::at(acks.newest().max(self.clock.now()));
     }
 
     /// Returns the ages of the acknowledgements, rounded down.
     #[must_use]
     pub fn ago(&self) -> LeaderAckAges {
-        let words = self.lock();
+        let acks = self.lock();
         let now = self.clock.now();
         let ago = |at: Reading| now.since(at).as_millis() as u64;
         LeaderAckAges {
-            others_ms: ago(words.others),
-            named_ms: words.named.iter().map(|(session, at)| (*session, ago(*at))).collect(),
+            others_ms: ago(acks.others),
+            named_ms: acks.named.iter().map(|(session, at)| (*session, ago(*at))).collect(),
         }
     }
 
     fn lock(&self) -> MutexGuard<'_, AckTimes> {
-        self.words.lock().expect("lock is not poisoned")
+        self.acks.lock().expect("lock is not poisoned")
     }
 }
 
@@ -191,9 +191,9 @@ impl Ballots {
         Self { own, counted: Arc::default() }
     }
 
-    /// Counts a vote that has just arrived, with the ages in `said`. Network delay only makes the resulting times
+    /// Counts a vote that has just arrived, with the ages in `reported`. Network delay only makes the resulting times
     /// later. Must be called after this node has promised its own vote.
-    pub fn count(&self, term: Term, said: &LeaderAckAges) {
+    pub fn count(&self, term: Term, reported: &LeaderAckAges) {
         let mut counted = self.lock();
         if term <= counted.used || counted.newest.as_ref().is_some_and(|(of, _)| *of > term) {
             return;
@@ -202,9 +202,9 @@ impl Ballots {
         // Convert the ages to readings of the local clock. The two nodes' clocks have no common origin.
         let now = self.own.clock.now();
         let before = |ago: u64| now.before(Duration::from_millis(ago));
-        let said = AckTimes {
-            others: before(said.others_ms),
-            named: said.named_ms.iter().map(|(session, ago)| (*session, before(*ago))).collect(),
+        let reported = AckTimes {
+            others: before(reported.others_ms),
+            named: reported.named_ms.iter().map(|(session, ago)| (*session, before(*ago))).collect(),
         };
 
         // Keep the latest time of any voter of this term: a single voter may be all that this quorum shares with the
@@ -214,7 +214,7 @@ impl Ballots {
             _ => AckTimes::default(),
         };
         newest.join(&self.own.lock());
-        newest.join(&said);
+        newest.join(&reported);
         counted.newest = Some((term, newest));
     }
 
@@ -304,18 +304,18 @@ mod tests {
         clock.set(1_000);
         ballots.count(Term(2), &ago(700, &[(ONE, 600), (TWO, 100)]));
         ballots.count(Term(2), &ago(500, &[(ONE, 550)]));
-        let words = ballots.take(Term(2)).expect("counted");
-        assert_eq!(words.of(ONE), at(450), "the second voter's, though others were renewed later");
-        assert_eq!(words.of(TWO), at(900), "only the first voter tracks this session");
-        assert_eq!(words.of(SessionId(3)), at(500), "the second voter's time for untracked sessions");
-        assert_eq!(words.newest(), at(900));
+        let acks = ballots.take(Term(2)).expect("counted");
+        assert_eq!(acks.of(ONE), at(450), "the second voter's, though others were renewed later");
+        assert_eq!(acks.of(TWO), at(900), "only the first voter tracks this session");
+        assert_eq!(acks.of(SessionId(3)), at(500), "the second voter's time for untracked sessions");
+        assert_eq!(acks.newest(), at(900));
 
         let (clock, ballots) = candidate(200);
         clock.set(1_000);
         ballots.count(Term(2), &ago(700, &[(ONE, 600)]));
         ballots.count(Term(2), &ago(100, &[]));
-        let words = ballots.take(Term(2)).expect("counted");
-        assert_eq!(words.of(ONE), at(900), "the second voter may have acknowledged it");
+        let acks = ballots.take(Term(2)).expect("counted");
+        assert_eq!(acks.of(ONE), at(900), "the second voter may have acknowledged it");
     }
 
     #[test]
@@ -370,13 +370,13 @@ mod tests {
             (vec![commands(vec![both])], ago(0, &[(ONE, 500)]), "nor is this one"),
             (vec![commands(vec![open()]), members], ago(0, &[]), "others may confirm from now on"),
         ];
-        for (entries, said, why) in cases {
+        for (entries, reported, why) in cases {
             let (clock, word) = process();
             clock.set(500);
             word.give(Some(&[ONE]));
             clock.set(1_000);
             word.give_for(&entries);
-            assert_eq!(word.ago(), said, "{why}");
+            assert_eq!(word.ago(), reported, "{why}");
         }
     }
 
@@ -405,13 +405,13 @@ mod tests {
             clock.set(1_000 + session.0);
             word.give(Some(&[*session]));
         }
-        let words = word.lock().clone();
-        assert!(words.named.len() <= WORDS_NAMED_MAX / 2 + 1, "{}", words.named.len());
+        let acks = word.lock().clone();
+        assert!(acks.named.len() <= WORDS_NAMED_MAX / 2 + 1, "{}", acks.named.len());
         for session in &all {
-            assert!(words.of(*session).raw >= at(1_000 + session.0).raw, "{session}");
+            assert!(acks.of(*session).raw >= at(1_000 + session.0).raw, "{session}");
         }
         let newest = all[all.len() - 1];
-        assert_eq!(words.of(newest), at(1_000 + newest.0), "the latest sessions stay tracked");
+        assert_eq!(acks.of(newest), at(1_000 + newest.0), "the latest sessions stay tracked");
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::types::Raft;
 /// Waiting for the new leader's own first entry is not enough. A restarted sole voter continues its term without such
 /// an entry, and its log may hold the unapplied end of a session. It must not acknowledge that session's renewals (rule
 /// R2).
-pub(crate) async fn follow(raft: Raft, reign: watch::Sender<Option<Term>>) {
+pub(crate) async fn follow(raft: Raft, leadership: watch::Sender<Option<Term>>) {
     let mut metrics = raft.metrics();
     let mut barrier: Option<(u64, u64)> = None;
     loop {
@@ -34,9 +34,9 @@ pub(crate) async fn follow(raft: Raft, reign: watch::Sender<Option<Term>>) {
                 None
             }
         };
-        reign.send_if_modified(|known| std::mem::replace(known, now) != now);
+        leadership.send_if_modified(|known| std::mem::replace(known, now) != now);
         if metrics.changed().await.is_err() {
-            reign.send_replace(None);
+            leadership.send_replace(None);
             return;
         }
     }

@@ -74,7 +74,7 @@ struct Shared {
     ballots: Ballots,
     published: watch::Receiver<Published>,
     /// The term in which this node leads and has applied the log that it inherited.
-    reign: watch::Receiver<Option<Term>>,
+    leadership: watch::Receiver<Option<Term>>,
     table: Mutex<Table>,
     unconfirmed: Unconfirmed,
     changed: Notify,
@@ -83,7 +83,7 @@ struct Shared {
     resume_slack: OnceLock<Duration>,
     /// The number of attempts to lock the table.
     #[cfg(test)]
-    asked: std::sync::atomic::AtomicU64,
+    lock_attempts: std::sync::atomic::AtomicU64,
 }
 
 #[derive(Default)]
@@ -100,11 +100,11 @@ struct Table {
     due: BTreeSet<(Duration, Due)>,
     closing: BTreeSet<SessionId>,
     /// The sessions that were renewed under this leadership, and whether the last renewal came early in the TTL.
-    heard: BTreeMap<SessionId, bool>,
+    renewed_sessions: BTreeMap<SessionId, bool>,
     backlog: Backlog,
     outage: Outage,
     /// The sessions for which a change of suspicion is being proposed.
-    judging: BTreeSet<SessionId>,
+    pending_suspicions: BTreeSet<SessionId>,
     checks: Checks,
     rivals: Rivals,
 }
@@ -113,7 +113,7 @@ struct Table {
 #[derive(Debug, Clone)]
 struct InheritedRenewals {
     /// Every such renewal was sent before these times.
-    words: AckTimes,
+    acks: AckTimes,
     /// Sessions up to this revision are of earlier terms.
     upto: Revision,
 }
@@ -125,13 +125,13 @@ enum Due {
 }
 
 impl Sessions {
-    /// Starts the timekeeper. It ends with the sender of `reign`.
+    /// Starts the timekeeper. It ends with the sender of `leadership`.
     pub fn start(
         clock: Box<dyn GrantClock>,
         confirmer: Confirmer,
         ballots: Ballots,
         published: watch::Receiver<Published>,
-        reign: watch::Receiver<Option<Term>>,
+        leadership: watch::Receiver<Option<Term>>,
         propose: impl Propose,
     ) -> Self {
         let (table, changed) = (Mutex::default(), Notify::new());
@@ -140,14 +140,14 @@ impl Sessions {
             confirmer,
             ballots,
             published,
-            reign,
+            leadership,
             table,
             unconfirmed: Unconfirmed::default(),
             changed,
             times: RenewalTimes::default(),
             resume_slack: OnceLock::new(),
             #[cfg(test)]
-            asked: Default::default(),
+            lock_attempts: Default::default(),
         });
         tokio::spawn(keep_time(Arc::clone(&shared), propose));
         Self { shared }
@@ -174,14 +174,14 @@ impl Sessions {
         // R2: confirm the leadership in a round that starts after the renewals arrived. An earlier round would not show
         // that this node still led when they were sent.
         let confirmed = if broken(Rule::R2) {
-            (*self.shared.reign.borrow())?
+            (*self.shared.leadership.borrow())?
         } else {
             // R4: a quorum records the acknowledgement for each of these sessions.
             let named = if broken(Rule::R4Names) { &[] } else { renewals };
             self.shared.confirmer.confirm_for(named.iter().map(|renewal| renewal.session).collect()).await?
         };
         // R2: an elected leader may not yet have applied an inherited entry that ends one of these sessions.
-        if *self.shared.reign.borrow() != Some(confirmed) {
+        if *self.shared.leadership.borrow() != Some(confirmed) {
             return None;
         }
 
@@ -256,7 +256,7 @@ fn renew_one(table: &mut Table, state: &State, now: Reading, renewal: &Renewal, 
     // Move the deadline. The time that was left shows whether renewals reach this leader late (R6).
     let ttl = Duration::from_millis(session.ttl_ms);
     let left = if broken(Rule::R3) { None } else { table.set_session(id, now, ttl) }.map(|old| now.until(old));
-    let was_early = table.heard.insert(id, left.is_some_and(|left| left > ttl * 5 / 8));
+    let was_early = table.renewed_sessions.insert(id, left.is_some_and(|left| left > ttl * 5 / 8));
     if let Some(left) = left {
         times.margin.observe(left.as_secs_f64());
         // Some programs always renew late, so a client counts only if its previous renewal was early.
@@ -285,7 +285,7 @@ impl Shared {
 
     fn lock(&self) -> MutexGuard<'_, Table> {
         #[cfg(test)]
-        self.asked.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
+        self.lock_attempts.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
         self.table.lock().expect("lock is not poisoned")
     }
 }
@@ -302,9 +302,9 @@ impl Table {
     fn first_deadline(&self, id: SessionId, now: Reading, ttl: Duration) -> Reading {
         match &self.earlier {
             Some(earlier) if self.is_earlier(id, earlier) || broken(Rule::R4Own) => {
-                let word = if broken(Rule::R4Word) { Reading::default() } else { earlier.words.of(id) };
+                let last_ack = if broken(Rule::R4Word) { Reading::default() } else { earlier.acks.of(id) };
                 let listen = if broken(Rule::R4Listen) { Duration::ZERO } else { (ttl / LISTEN_SHARE).max(LISTEN_MIN) };
-                word.after(ttl).max(now.after(listen))
+                last_ack.after(ttl).max(now.after(listen))
             }
             _ => now.after(ttl),
         }
@@ -325,23 +325,23 @@ impl Table {
         previous
     }
 
-    fn forget_session(&mut self, id: SessionId) {
+    fn remove_session(&mut self, id: SessionId) {
         if let Some((deadline, _)) = self.sessions.remove(&id) {
             self.due.remove(&(deadline.raw, Due::Session(id)));
         }
         self.closing.remove(&id);
-        self.heard.remove(&id);
-        self.judging.remove(&id);
+        self.renewed_sessions.remove(&id);
+        self.pending_suspicions.remove(&id);
         self.checks.cancel(id);
     }
 
     fn set_delay(&mut self, delay: Delay, deadline: Reading) {
-        self.forget_delays(&delay.0);
+        self.remove_delays(&delay.0);
         self.due.insert((deadline.raw, Due::Delay(delay.clone())));
         self.delays.insert(delay, deadline);
     }
 
-    fn forget_delays(&mut self, lease: &LeaseName) {
+    fn remove_delays(&mut self, lease: &LeaseName) {
         let later = self.delays.range((lease.clone(), FencingToken(0))..).map(|(delay, _)| delay);
         let known: Vec<Delay> = later.take_while(|(name, _)| name == lease).cloned().collect();
         for delay in known {
@@ -352,7 +352,7 @@ impl Table {
     }
 
     /// R4: discards the previous leadership's timers. [`Table::follow`] sets new deadlines.
-    fn begin_reign(&mut self, term: Option<Term>, earlier: Option<InheritedRenewals>, now: Reading) {
+    fn begin_leadership(&mut self, term: Option<Term>, earlier: Option<InheritedRenewals>, now: Reading) {
         if broken(Rule::R4) {
             self.term = term;
             return;
@@ -386,12 +386,12 @@ impl Table {
         }
 
         for id in changes.ended {
-            self.forget_session(id);
+            self.remove_session(id);
         }
 
-        // End the old delays before starting new ones: `forget_delays` removes every delay of a lease.
+        // End the old delays before starting new ones: `remove_delays` removes every delay of a lease.
         for lease in changes.resumed {
-            self.forget_delays(&lease);
+            self.remove_delays(&lease);
         }
         for (lease, token, delay_ms) in changes.delayed {
             self.set_delay((lease, token), now.after(Duration::from_millis(delay_ms)));
@@ -472,7 +472,7 @@ impl Table {
 // The timekeeper: each pass updates the table under its lock, then proposes what is due without the lock.
 async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
     let mut published = shared.published.clone();
-    let mut reign = shared.reign.clone();
+    let mut leadership = shared.leadership.clone();
     let mut awake = shared.clock.now();
     // The table of the last term that this node led, and when it last ran.
     let (mut ended, mut led_at) = (None, awake);
@@ -480,7 +480,7 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
     loop {
         // Read the term first, so that the state includes the log that this leadership inherited. Read the clock last,
         // so that no timer starts before its entry was applied.
-        let term = *reign.borrow_and_update();
+        let term = *leadership.borrow_and_update();
         let (state, began) = {
             let published = published.borrow_and_update();
             (Arc::clone(&published.state), published.began)
@@ -493,22 +493,22 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
             // R4: a change of leadership discards the timers, because another leader may have renewed the sessions.
             if table.term != term {
                 let earlier = term.and_then(|term| {
-                    let words = shared.ballots.take(term)?;
+                    let acks = shared.ballots.take(term)?;
                     let (_, upto) = began.filter(|(of, _)| *of == term)?;
-                    Some(InheritedRenewals { words, upto })
+                    Some(InheritedRenewals { acks, upto })
                 });
-                let heard = earlier.as_ref().map(|earlier| now.since(earlier.words.newest()));
+                let last_ack_age = earlier.as_ref().map(|earlier| now.since(earlier.acks.newest()));
                 if let Some(slack) = shared.resume_slack.get().filter(|_| table.term.is_some()) {
                     ended = Some((std::mem::take(&mut *table), *slack));
                 }
-                table.begin_reign(term, earlier, now);
+                table.begin_leadership(term, earlier, now);
                 if let Some((before, slack)) = ended.take_if(|_| term.is_some()) {
                     table.resume(before, now.since(led_at) + slack);
                 }
                 // The time before the takeover is not a stall.
                 awake = now;
                 if let Some(term) = term {
-                    let heard_ms = heard.map(|heard| heard.as_millis() as u64);
+                    let heard_ms = last_ack_age.map(|age| age.as_millis() as u64);
                     info!(%term, sessions = state.sessions().count(), ?heard_ms, "tracking session deadlines");
                 }
             }
@@ -565,9 +565,9 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
             (None, _) => Instant::now() + Duration::from_secs(3600),
         };
         tokio::select! {
-            // A follower has no timers, and learns of the node's end from `reign`.
+            // A follower has no timers, and learns of the node's end from `leadership`.
             changed = published.changed(), if term.is_some() => if changed.is_err() { return },
-            changed = reign.changed() => {
+            changed = leadership.changed() => {
                 if changed.is_err() {
                     return;
                 }
@@ -597,14 +597,14 @@ fn close(shared: &Arc<Shared>, propose: &impl Propose, term: Term, sessions: Vec
     let (shared, propose) = (Arc::clone(shared), propose.clone());
     tokio::spawn(async move {
         let command = Command::CloseSessions { sessions, term };
-        insist(&shared, &propose, term, command).await;
+        propose_until_committed(&shared, &propose, term, command).await;
     });
 }
 
 fn propose_each(shared: &Arc<Shared>, propose: &impl Propose, term: Term, commands: impl Iterator<Item = Command>) {
     for command in commands {
         let (shared, propose) = (Arc::clone(shared), propose.clone());
-        tokio::spawn(async move { insist(&shared, &propose, term, command).await });
+        tokio::spawn(async move { propose_until_committed(&shared, &propose, term, command).await });
     }
 }
 
@@ -612,17 +612,18 @@ fn suspect(shared: &Arc<Shared>, propose: &impl Propose, term: Term, suspicions:
     for Suspicion { machine, session, suspected } in suspicions {
         let (shared, propose) = (Arc::clone(shared), propose.clone());
         tokio::spawn(async move {
-            insist(&shared, &propose, term, Command::Suspect { machine, session, suspected, term }).await;
-            shared.lock().judging.remove(&session);
+            propose_until_committed(&shared, &propose, term, Command::Suspect { machine, session, suspected, term })
+                .await;
+            shared.lock().pending_suspicions.remove(&session);
         });
     }
 }
 
 /// Retries until the command is committed or the leadership ends. A duplicate is harmless, because the command names
 /// the session, token or claim that it applies to.
-async fn insist(shared: &Shared, propose: &impl Propose, term: Term, command: Command) {
-    let is_about_looks = matches!(command, Command::Suspect { .. });
-    while *shared.reign.borrow() == Some(term) {
+async fn propose_until_committed(shared: &Shared, propose: &impl Propose, term: Term, command: Command) {
+    let is_suspicion = matches!(command, Command::Suspect { .. });
+    while *shared.leadership.borrow() == Some(term) {
         match propose.propose_internal(Request::from(command.clone())).await {
             Ok(_) => {
                 shared.changed.notify_one();
@@ -631,7 +632,7 @@ async fn insist(shared: &Shared, propose: &impl Propose, term: Term, command: Co
             Err(error) => {
                 let command = command.name();
                 // There may be thousands of suspicion commands, and no lease depends on them.
-                if is_about_looks {
+                if is_suspicion {
                     debug!(%error, command, "cannot commit an internal command; retrying");
                 } else {
                     warn!(%error, command, "cannot commit an internal command; retrying");

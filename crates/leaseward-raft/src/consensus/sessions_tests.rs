@@ -79,7 +79,7 @@ fn closed(state: &Arc<State>, session: SessionId) -> Arc<State> {
 
 fn reigning(state: &Arc<State>, now: Reading) -> Table {
     let mut table = Table::default();
-    table.begin_reign(Some(Term(1)), None, now);
+    table.begin_leadership(Some(Term(1)), None, now);
     table.follow(state, now);
     table
 }
@@ -109,8 +109,8 @@ fn r4_new_leader_gives_every_session_a_full_ttl() {
     needs(Rule::R4, || {
         let state = opened(3);
         let mut table = reigning(&state, at(0));
-        table.begin_reign(None, None, at(980));
-        table.begin_reign(Some(Term(2)), None, at(990));
+        table.begin_leadership(None, None, at(980));
+        table.begin_leadership(Some(Term(2)), None, at(990));
         table.follow(&state, at(990));
         assert_eq!(table.take_due(at(1_989)).0, []);
         assert_eq!(table.take_due(at(1_990)).0.len(), 3, "all in one entry");
@@ -118,12 +118,12 @@ fn r4_new_leader_gives_every_session_a_full_ttl() {
 }
 
 /// Returns three sessions under a second leadership that began at 990. The last one was opened in the new term.
-fn second_reign(word: Option<u64>) -> Table {
+fn second_leadership(last_ack: Option<u64>) -> Table {
     let state = opened(3);
     let mut table = reigning(&state, at(0));
-    table.begin_reign(None, None, at(980));
-    let earlier = word.map(|word| InheritedRenewals { words: AckTimes::at(at(word)), upto: Revision(2) });
-    table.begin_reign(Some(Term(2)), earlier, at(990));
+    table.begin_leadership(None, None, at(980));
+    let earlier = last_ack.map(|last_ack| InheritedRenewals { acks: AckTimes::at(at(last_ack)), upto: Revision(2) });
+    table.begin_leadership(Some(Term(2)), earlier, at(990));
     table.follow(&state, at(990));
     table
 }
@@ -131,11 +131,11 @@ fn second_reign(word: Option<u64>) -> Table {
 #[test]
 fn r4_deadlines_count_from_the_voters_last_ack() {
     needs(Rule::R4, || {
-        let mut table = second_reign(Some(700));
+        let mut table = second_leadership(Some(700));
         assert_eq!(table.take_due(at(1_700)).0, [ONE, SessionId(2)], "as if their leader had lived on");
     });
     needs(Rule::R4Word, || {
-        let mut table = second_reign(Some(700));
+        let mut table = second_leadership(Some(700));
         assert_eq!(table.take_due(at(1_699)).0, [], "one may have been renewed at 700");
     });
 }
@@ -145,11 +145,11 @@ fn r4_each_deadline_counts_from_its_own_sessions_ack() {
     needs(Rule::R4Word, || {
         let state = opened(2);
         let mut table = reigning(&state, at(0));
-        table.begin_reign(None, None, at(980));
-        let mut words = AckTimes::at(at(0));
-        words.give(&[ONE], at(600));
-        words.give(&[SessionId(2)], at(900));
-        table.begin_reign(Some(Term(2)), Some(InheritedRenewals { words, upto: Revision(2) }), at(990));
+        table.begin_leadership(None, None, at(980));
+        let mut acks = AckTimes::at(at(0));
+        acks.give(&[ONE], at(600));
+        acks.give(&[SessionId(2)], at(900));
+        table.begin_leadership(Some(Term(2)), Some(InheritedRenewals { acks, upto: Revision(2) }), at(990));
         table.follow(&state, at(990));
         assert_eq!(table.take_due(at(1_599)).0, []);
         assert_eq!(table.take_due(at(1_600)).0, [ONE], "later renewals of other sessions do not count");
@@ -161,7 +161,7 @@ fn r4_each_deadline_counts_from_its_own_sessions_ack() {
 #[test]
 fn r4_session_opened_in_the_new_term_gets_a_full_ttl() {
     needs(Rule::R4Own, || {
-        let mut table = second_reign(Some(700));
+        let mut table = second_leadership(Some(700));
         assert_eq!(table.take_due(at(1_989)).0, [ONE, SessionId(2)]);
         assert_eq!(table.take_due(at(1_990)).0, [SessionId(3)]);
     });
@@ -170,7 +170,7 @@ fn r4_session_opened_in_the_new_term_gets_a_full_ttl() {
 #[test]
 fn r4_live_clients_can_renew_after_a_long_election() {
     needs(Rule::R4Listen, || {
-        let mut table = second_reign(Some(0));
+        let mut table = second_leadership(Some(0));
         assert_eq!(table.take_due(at(1_489)).0, []);
         assert_eq!(table.take_due(at(1_490)).0, [ONE, SessionId(2)], "half of the TTL");
     });
@@ -180,8 +180,8 @@ fn r4_live_clients_can_renew_after_a_long_election() {
 fn r4_short_ttl_still_gets_the_minimum_wait() {
     needs(Rule::R4Listen, || {
         let mut table = Table::default();
-        let earlier = InheritedRenewals { words: AckTimes::at(at(0)), upto: Revision(1) };
-        table.begin_reign(Some(Term(2)), Some(earlier), at(990));
+        let earlier = InheritedRenewals { acks: AckTimes::at(at(0)), upto: Revision(1) };
+        table.begin_leadership(Some(Term(2)), Some(earlier), at(990));
         assert_eq!(table.first_deadline(ONE, at(990), ms(200)), at(990 + 250));
     });
 }
@@ -246,7 +246,7 @@ fn timers_follow_the_state() {
     table.set_delay((lease.clone(), FencingToken(2)), at(60));
     assert_eq!(table.delays.len(), 1, "a later delay of a lease replaces the earlier one");
     assert_eq!(table.take_due(at(70)).1, [(lease.clone(), FencingToken(2))]);
-    table.forget_delays(&lease);
+    table.remove_delays(&lease);
     assert_eq!((table.delays.len(), table.due.len()), (0, 1));
 }
 
@@ -296,20 +296,20 @@ fn machine_is_suspected_after_two_missed_renewals_until_it_renews() {
     };
     let suspected = suspect(&mut state, true);
     table.follow(&suspected, at(900));
-    table.judging.clear();
+    table.pending_suspicions.clear();
     assert_eq!(judged(&mut table, 910), [false; 0], "already recorded");
     assert!(is_alive(&renew(&mut table, &suspected, at(950))));
     assert_eq!(judged(&mut table, 951), [false]);
 
     // A new leader gives the session a full TTL, but has received no renewal.
-    table.begin_reign(Some(Term(2)), None, at(1_000));
+    table.begin_leadership(Some(Term(2)), None, at(1_000));
     table.follow(&suspected, at(1_000));
     assert_eq!(judged(&mut table, 1_001), [false; 0]);
     assert!(is_alive(&renew(&mut table, &suspected, at(1_100))));
     assert_eq!(judged(&mut table, 1_101), [false]);
     let trusted = suspect(&mut state, false);
     table.follow(&trusted, at(1_110));
-    table.judging.clear();
+    table.pending_suspicions.clear();
     assert_eq!(judged(&mut table, 1_120), [false; 0]);
     // A closing session is no longer checked for suspicion.
     assert_eq!(table.take_due(at(2_100)).0, [ONE]);
@@ -359,7 +359,7 @@ struct Bench {
     ballots: Ballots,
     rounds: mpsc::Receiver<Waiter>,
     published: watch::Sender<Published>,
-    reign: watch::Sender<Option<Term>>,
+    leadership: watch::Sender<Option<Term>>,
     proposals: mpsc::UnboundedReceiver<Proposal>,
     /// The sessions that the last round covered.
     renewed: Vec<SessionId>,
@@ -371,13 +371,13 @@ impl Bench {
         let (confirmer, rounds) = Confirmer::by_hand();
         let publish = Published { state: opened(sessions), ..Published::default() };
         let (published, states) = watch::channel(publish);
-        let (reign, reigns) = watch::channel(Some(Term(1)));
+        let (leadership, leaderships) = watch::channel(Some(Term(1)));
         let (send, proposals) = mpsc::unbounded_channel();
         let own = LastLeaderAck::on(Arc::new(clock.clone()));
         let ballots = Ballots::of(own);
         let keeping = (Box::new(clock.clone()), ballots.clone());
-        let sessions = Sessions::start(keeping.0, confirmer, keeping.1, states, reigns, HandPropose(send));
-        let bench = Self { sessions, clock, ballots, rounds, published, reign, proposals, renewed: Vec::new() };
+        let sessions = Sessions::start(keeping.0, confirmer, keeping.1, states, leaderships, HandPropose(send));
+        let bench = Self { sessions, clock, ballots, rounds, published, leadership, proposals, renewed: Vec::new() };
         bench.settle().await;
         bench
     }
@@ -419,7 +419,7 @@ fn r2_a_renewal_is_answered_only_after_a_round_of_its_own() {
         assert!(is_alive(&bench.renew(Some(Term(1))).await.expect("confirmed")[0]));
         assert_eq!(bench.renew(None).await, None, "no quorum, no answer");
         assert_eq!(bench.renew(Some(Term(2))).await, None, "confirmed for a different term");
-        bench.reign.send_replace(None);
+        bench.leadership.send_replace(None);
         bench.settle().await;
         assert_eq!(bench.renew(Some(Term(1))).await, None, "the inherited log is not applied yet");
     });
@@ -463,7 +463,7 @@ fn r5_the_end_is_proposed_in_its_own_term_until_it_is_committed() {
         let (again, answer) = bench.proposals.try_recv().expect("a retry");
         assert_eq!(again, command);
         // The leadership ends, so this node's decision is void and it stops retrying.
-        bench.reign.send_replace(None);
+        bench.leadership.send_replace(None);
         answer.send(Err(NotCommitted::NoLeader)).expect("the caller waits");
         bench.settle().await;
         time::advance(CLOSE_RETRY).await;
@@ -480,9 +480,9 @@ fn r5_renewal_sees_a_session_that_ended_while_it_waited_for_the_lock() {
         let (held, holds) = std::sync::mpsc::channel();
         let timekeeper = std::thread::spawn(move || {
             let mut table = shared.lock();
-            let before = shared.asked.load(Ordering::SeqCst);
+            let before = shared.lock_attempts.load(Ordering::SeqCst);
             held.send(()).expect("the test waits");
-            while shared.asked.load(Ordering::SeqCst) == before {
+            while shared.lock_attempts.load(Ordering::SeqCst) == before {
                 std::thread::yield_now();
             }
             let state = closed(&shared.state(), ONE);
@@ -515,9 +515,9 @@ fn r4_reelected_leader_resets_deadlines() {
     needs_paused(Rule::R4, || async {
         let mut bench = Bench::new(1).await;
         bench.pass(0, 900).await;
-        bench.reign.send_replace(None);
+        bench.leadership.send_replace(None);
         bench.settle().await;
-        bench.reign.send_replace(Some(Term(2)));
+        bench.leadership.send_replace(Some(Term(2)));
         bench.settle().await;
         assert_eq!(bench.sessions.remaining()[&ONE], ms(TTL));
         bench.pass(900, 1_880).await;
@@ -533,11 +533,11 @@ fn r4_ack_times_are_used_for_one_leadership() {
     needs_paused(Rule::R4, || async {
         let mut bench = Bench::new(1).await;
         bench.pass(0, 900).await;
-        bench.reign.send_replace(None);
+        bench.leadership.send_replace(None);
         bench.settle().await;
         bench.ballots.count(Term(2), &LeaderAckAges { others_ms: 200, ..LeaderAckAges::default() });
         bench.published.send_modify(|now| now.began = Some((Term(2), Revision(1))));
-        bench.reign.send_replace(Some(Term(2)));
+        bench.leadership.send_replace(Some(Term(2)));
         bench.settle().await;
         assert_eq!(bench.sessions.remaining()[&ONE], ms(800), "one voter acknowledged at 700, this node at 0");
         bench.renew(Some(Term(2))).await.expect("confirmed");
@@ -545,11 +545,11 @@ fn r4_ack_times_are_used_for_one_leadership() {
         // term, the quorum's times apply again, with a minimum of half the TTL.
         bench.clock.set(1_000);
         for (term, left) in [(Term(2), ms(TTL)), (Term(3), ms(TTL / 2))] {
-            bench.reign.send_replace(None);
+            bench.leadership.send_replace(None);
             bench.settle().await;
             bench.ballots.count(term, &LeaderAckAges { others_ms: 700, ..LeaderAckAges::default() });
             bench.published.send_modify(|now| now.began = Some((term, Revision(1))));
-            bench.reign.send_replace(Some(term));
+            bench.leadership.send_replace(Some(term));
             bench.settle().await;
             assert_eq!(bench.sessions.remaining()[&ONE], left, "{term:?}");
         }

@@ -90,7 +90,7 @@ impl StateMachine {
         let state = Arc::new(state);
         let (publish, published) =
             watch::channel(Published { state: Arc::clone(&state), applied: applied.clone(), began: None });
-        let (store, keeper) = StoreWriter::start(store, Arc::clone(&published.borrow().state));
+        let (store, store_thread) = StoreWriter::start(store, Arc::clone(&published.borrow().state));
         let current = Current(Arc::new(Mutex::new(current)));
         let (digest, digests) = (StateDigest::of(&state), DigestHistory::default());
         let machine = Self {
@@ -107,7 +107,7 @@ impl StateMachine {
             current,
         };
         machine.record_digest();
-        (machine, published, keeper)
+        (machine, published, store_thread)
     }
 
     pub(crate) fn digests(&self) -> DigestHistory {
@@ -158,7 +158,7 @@ impl StateMachine {
         }
         self.applied.position = Some(position);
 
-        let answers = match entry.payload {
+        let replies = match entry.payload {
             EntryPayload::Blank => BatchReplies::default(),
             EntryPayload::Membership(membership) => {
                 self.applied.membership = StoredMembership { at: Some(position), membership: (&membership).into() };
@@ -169,7 +169,7 @@ impl StateMachine {
                 // The batch is applied to a clone, so readers keep the previous state until the next one is published.
                 let is_slow = !is_quick_batch(&self.state, &batch);
                 let (term, digest) = (Term(position.term), self.digest);
-                let (state, digest, answers, touched) = if is_slow && !self.applies_inline {
+                let (state, digest, replies, touched) = if is_slow && !self.applies_inline {
                     let before = self.state.clone();
                     off_thread(move || advance(&before, digest, term, batch)).await
                 } else {
@@ -177,12 +177,12 @@ impl StateMachine {
                 };
                 (self.state, self.digest) = (state, digest);
                 changes.extend(touched);
-                answers
+                replies
             }
         };
 
         self.record_digest();
-        answers
+        replies
     }
 }
 
@@ -279,14 +279,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         I: IntoIterator<Item = RaftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let (mut changes, mut answers) = (Vec::new(), Vec::new());
+        let (mut changes, mut replies) = (Vec::new(), Vec::new());
         let next_key_revision = self.state.kv().revision() + 1;
         for entry in entries {
             // A long backlog must not keep the consensus thread from its connections.
-            if !answers.is_empty() && !self.applies_inline {
+            if !replies.is_empty() && !self.applies_inline {
                 tokio::task::yield_now().await;
             }
-            answers.push(self.apply_one(entry, &mut changes).await);
+            replies.push(self.apply_one(entry, &mut changes).await);
         }
 
         // Publish before waking, so that a woken reader finds the change. Both precede the return, after which openraft
@@ -302,7 +302,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
         // The responses do not wait for the store: the log has already made the entries durable.
         self.store.update(state, self.applied.clone(), Some(changes));
-        Ok(answers)
+        Ok(replies)
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
@@ -369,7 +369,7 @@ pub struct Builder {
 
 impl RaftSnapshotBuilder<TypeConfig> for Builder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, Failure> {
-        let mut said = false;
+        let mut has_warned = false;
         let file = loop {
             let (state, applied, snapshots) = (self.state.clone(), self.applied.clone(), self.snapshots.clone());
             match background::blocking(move || snapshots.write(&state, &applied)).await {
@@ -377,7 +377,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
                 // An error would stop the core. Waiting is harmless: the log is retained, and purged once there is
                 // space.
                 Ok(Err(error)) if error.is_for_room() => {
-                    if !std::mem::replace(&mut said, true) {
+                    if !std::mem::replace(&mut has_warned, true) {
                         warn!(%error, "{}: not enough disk space for a snapshot; retrying until space is freed", Code::DiskFull);
                     }
                     sleep(SNAPSHOT_RETRY).await;

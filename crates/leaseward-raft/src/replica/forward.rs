@@ -249,7 +249,7 @@ impl Forwarder {
         let deadline = began + self.node.settings().propose_within;
         let key_bytes = if is_of_keys { size.max(FORWARDED_KEY_BYTES_MIN) as u32 } else { 0 };
         let is_limited = may_forward && self.view.leading().is_none() && !has_priority(&request.command);
-        let _turn = if is_limited { Some(self.turn_to_forward(key_bytes).await?) } else { None };
+        let _turn = if is_limited { Some(self.forwarding_permits(key_bytes).await?) } else { None };
 
         // Once an attempt may have reached the log, every later failure must be reported as an unknown outcome: the
         // entry can still commit.
@@ -318,7 +318,7 @@ impl Forwarder {
     }
 
     /// Waits for a forwarding permit for at most half of a proposal's time, so that the proposal can still finish.
-    async fn turn_to_forward(&self, key_bytes: u32) -> Result<[SemaphorePermit<'_>; 2], NotCommitted> {
+    async fn forwarding_permits(&self, key_bytes: u32) -> Result<[SemaphorePermit<'_>; 2], NotCommitted> {
         let turn =
             async { Some([self.key_bytes.acquire_many(key_bytes).await.ok()?, self.proposals.acquire().await.ok()?]) };
         match timeout(self.node.settings().propose_within / 2, turn).await {

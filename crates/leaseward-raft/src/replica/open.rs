@@ -88,7 +88,7 @@ pub(crate) async fn stores(
             }
             (None, None) => (AppliedTo::default(), State::new(Generation(identity.generation))),
         };
-        let (applied, current) = introduce(identity.node, &own, applied, &state, current, &snapshots)
+        let (applied, current) = fill_in_own_info(identity.node, &own, applied, &state, current, &snapshots)
             .map_err(|error| StartError::Core(error.to_string()))?;
         if state.feature_level() > feature_level {
             return Err(StartError::Refused {
@@ -103,14 +103,14 @@ pub(crate) async fn stores(
         let in_log = in_log.filter(|(index, _)| applied.position.is_none_or(|at| at.index < *index));
         let (membership, membership_as_of) =
             (applied.membership.membership.clone(), applied.position.map_or(0, |at| at.index));
-        let (machine, published, keeper) = StateMachine::new(state, applied, snapshots, current, store);
+        let (machine, published, store_thread) = StateMachine::new(state, applied, snapshots, current, store);
         if !is_kept {
             machine.keep_whole();
         }
-        Ok((Opened { log, machine, membership, membership_as_of }, in_log, installed, published, keeper))
+        Ok((Opened { log, machine, membership, membership_as_of }, in_log, installed, published, store_thread))
     };
     let opened = background::blocking(open).await.map_err(|error| StartError::Core(error.to_string()))?;
-    let (mut opened, in_log, installed, published, keeper) = opened?;
+    let (mut opened, in_log, installed, published, store_thread) = opened?;
     if let Some(position) = installed {
         opened.log.begin_after(position).await.map_err(|error| StartError::Core(error.to_string()))?;
     }
@@ -119,7 +119,7 @@ pub(crate) async fn stores(
     {
         (opened.membership, opened.membership_as_of) = (newer, index);
     }
-    Ok((opened, published, keeper))
+    Ok((opened, published, store_thread))
 }
 
 fn log_disk(dir: &Path) -> io::Result<Arc<dyn Disk>> {
@@ -143,7 +143,7 @@ type Current = Option<(AppliedTo, SnapshotFile)>;
 
 /// Fills in the name and addresses of a restored cluster's only node from its settings, because the restore did not
 /// know them. That needs no log entry: no other node can know the cluster yet.
-fn introduce(
+fn fill_in_own_info(
     node: NodeId,
     own: &NodeInfo,
     mut applied: AppliedTo,

@@ -83,7 +83,7 @@ pub(crate) async fn read_image(
     let snapshots = Snapshots::open(&data.join("snapshots"), identity.cluster).map_err(io)?;
     let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
     let settings = Settings { advertise: String::new(), fatal: Arc::new(|_| ()), ..Settings::new("", dir, nowhere) };
-    let (opened, published, keeper) =
+    let (opened, published, store_thread) =
         open::stores(&settings, data, identity, &snapshots, LastLeaderAck::default()).await?;
     let applied = published.borrow().clone();
     let (position, membership) = (applied.applied.position, opened.membership.clone());
@@ -92,7 +92,7 @@ pub(crate) async fn read_image(
     let close = move || {
         opened.log.writer().close();
         drop(opened);
-        drop(keeper.map(std::thread::JoinHandle::join));
+        drop(store_thread.map(std::thread::JoinHandle::join));
     };
     background::blocking(close).await.ok();
     Ok((Image { cluster: identity.cluster, index, state: state?, membership }, position))

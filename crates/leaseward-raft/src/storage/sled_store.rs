@@ -418,7 +418,7 @@ type Loaded = Option<(AppliedTo, Vec<(RecordKey, Record)>)>;
 
 impl SledStore {
     /// Starts with an empty database, and keeps the damaged one for inspection.
-    fn begin_anew(&mut self) -> io::Result<()> {
+    fn start_empty(&mut self) -> io::Result<()> {
         set_aside(&self.dir)?;
         let anew = Self::with(&self.dir, open_guarded(&self.dir)?);
         // The old database is parked: its threads keep running, on files that have been renamed.
@@ -486,7 +486,7 @@ impl StateStore for SledStore {
             found => return found,
         };
         // A later write to this database would hit the same corruption.
-        self.begin_anew().map_err(|error| Unusable(format!("{why}; cannot create a new store: {error}")))?;
+        self.start_empty().map_err(|error| Unusable(format!("{why}; cannot create a new store: {error}")))?;
         Err(why)
     }
 

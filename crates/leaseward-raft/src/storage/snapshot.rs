@@ -85,7 +85,7 @@ impl Snapshots {
         // The previous process may have died before syncing a snapshot's name, and purging the log relies on it.
         sync_names(dir)?;
         let snapshots = Self { dir: dir.to_owned(), cluster, sync_names };
-        snapshots.forget_half()?;
+        snapshots.remove_partial()?;
         Ok(snapshots)
     }
 
@@ -99,7 +99,7 @@ impl Snapshots {
     }
 
     /// Deletes a partly written snapshot, to free its space.
-    fn forget_half(&self) -> io::Result<()> {
+    fn remove_partial(&self) -> io::Result<()> {
         match fs::remove_file(self.temporary()) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
@@ -113,7 +113,7 @@ impl Snapshots {
     pub fn write(&self, state: &State, applied: &AppliedTo) -> Result<SnapshotFile, SnapshotError> {
         let written = self.write_whole(state, applied);
         if written.is_err() {
-            self.forget_half().ok();
+            self.remove_partial().ok();
         }
         written
     }

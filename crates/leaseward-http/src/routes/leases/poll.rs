@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::api::Api;
 use crate::extract::Freshness;
 use crate::response::Fault;
-use crate::routes::events::{compacted, falls_behind, is_of_an_earlier_life};
+use crate::routes::events::{compacted, falls_behind, is_from_before_restore};
 
 /// Returns the state once the lease has changed after a revision (by default, the current one), or at the deadline.
 pub(super) async fn next_change(
@@ -25,7 +25,7 @@ pub(super) async fn next_change(
     let mut published = api.replica.published();
     let mut state = api.read(fresh).await?;
     let mut after = after.unwrap_or(state.revision());
-    if is_of_an_earlier_life(fresh, after, state.revision()) {
+    if is_from_before_restore(fresh, after, state.revision()) {
         return Err(compacted(&state, after));
     }
     let mut existed = None;

@@ -65,17 +65,17 @@ impl Table {
 
         // Suspicion begins after five eighths of the TTL, and ends only with a recent renewal under this leadership.
         let (silent, limit) = (ttl.saturating_sub(now.until(deadline)), ttl * SUSPECT_EIGHTHS / 8);
-        let is_heard = self.heard.contains_key(&session);
+        let has_renewed = self.renewed_sessions.contains_key(&session);
         // A new leader waits until a renewal has had time to reach it.
-        let missed = is_heard || self.began.is_none_or(|began| now.since(began) >= ttl * (SUSPECT_EIGHTHS - 2) / 8);
-        let suspected = if was_suspected { !(is_heard && silent < ttl / 2) } else { missed && silent >= limit };
+        let missed = has_renewed || self.began.is_none_or(|began| now.since(began) >= ttl * (SUSPECT_EIGHTHS - 2) / 8);
+        let suspected = if was_suspected { !(has_renewed && silent < ttl / 2) } else { missed && silent >= limit };
 
         // Only an unsuspected machine can wait for its next check. The others are checked on every pass.
-        let is_trusted = !was_suspected && !self.judging.contains(&session);
+        let is_trusted = !was_suspected && !self.pending_suspicions.contains(&session);
         self.checks.schedule(session, now.raw + if is_trusted { limit.saturating_sub(silent) } else { Duration::ZERO });
 
-        let may_propose = self.judging.len() < JUDGING_MAX && !self.closing.contains(&session);
-        (suspected != was_suspected && may_propose && self.judging.insert(session)).then(|| Suspicion {
+        let may_propose = self.pending_suspicions.len() < JUDGING_MAX && !self.closing.contains(&session);
+        (suspected != was_suspected && may_propose && self.pending_suspicions.insert(session)).then(|| Suspicion {
             machine: name.clone(),
             session,
             suspected,

@@ -325,12 +325,12 @@ impl Wal {
             })
             .collect();
         segment.end += bytes.len() as u64;
-        self.note(records);
+        self.track_records(records);
         Ok(places)
     }
 
     /// Tracks the values for the next segment's header, and the last index in the current segment.
-    fn note(&mut self, records: &[Record]) {
+    fn track_records(&mut self, records: &[Record]) {
         let own = "a record encoded by this process decodes";
         for record in records {
             match record.kind {
@@ -347,10 +347,10 @@ impl Wal {
         }
     }
 
-    fn start_segment(&mut self, room: u64) -> io::Result<()> {
+    fn start_segment(&mut self, batch_bytes: u64) -> io::Result<()> {
         let sequence = self.segments.last().map_or(1, |segment| segment.sequence + 1);
         let name = segment_name(sequence);
-        let size = self.segment_bytes.max(room + 4096);
+        let size = self.segment_bytes.max(batch_bytes + 4096);
         // A file created here has its own temporary name, so that a concurrent preallocation cannot replace it.
         let prepared = self.disk.open(PREPARED).ok().filter(|file| file.size().is_ok_and(|found| found >= size));
         let (file, from) = match prepared {

@@ -114,7 +114,7 @@ impl Writer {
         let run = move || {
             let mut thread = thread;
             while let Ok(first) = queue.recv() {
-                if !thread.turn(first, || queue.try_recv().ok()) {
+                if !thread.run_jobs(first, || queue.try_recv().ok()) {
                     return;
                 }
             }
@@ -200,7 +200,7 @@ struct Thread {
 
 impl Thread {
     /// Runs a job and those queued behind it, with one sync for all their records. Returns false after [`Job::Stop`].
-    fn turn(&mut self, first: Job, mut more: impl FnMut() -> Option<Job>) -> bool {
+    fn run_jobs(&mut self, first: Job, mut more: impl FnMut() -> Option<Job>) -> bool {
         let mut waiting = Vec::new();
         let (mut stop, mut purge) = (false, false);
         let mut bytes = 0;
@@ -250,7 +250,7 @@ impl Thread {
     ) {
         while let Some(first) = queue.recv().await {
             host.log_written().await;
-            if !self.turn(first, || queue.try_recv().ok()) {
+            if !self.run_jobs(first, || queue.try_recv().ok()) {
                 return;
             }
         }
@@ -259,11 +259,11 @@ impl Thread {
     fn write(&mut self, jobs: Vec<(Vec<Record>, WriteCallback)>) {
         let mut records = Vec::new();
         let mut counts = Vec::with_capacity(jobs.len());
-        let mut thens = Vec::with_capacity(jobs.len());
+        let mut callbacks = Vec::with_capacity(jobs.len());
         for (job, then) in jobs {
             counts.push(job.len());
             records.extend(job);
-            thens.push(then);
+            callbacks.push(then);
         }
         // The lazy record goes last, so that the locations before it line up with the jobs.
         if let Some(lazy) = self.lazy.lock().expect("lock is not poisoned").take() {
@@ -278,13 +278,13 @@ impl Thread {
             Ok(mut places) => {
                 self.stats.syncs.fetch_add(1, Ordering::Relaxed);
                 self.stats.records.fetch_add(records.len() as u64, Ordering::Relaxed);
-                for (then, count) in thens.into_iter().zip(counts) {
+                for (then, count) in callbacks.into_iter().zip(counts) {
                     let rest = places.split_off(count);
                     then(Ok(std::mem::replace(&mut places, rest)));
                 }
             }
             Err(error) => {
-                for then in thens {
+                for then in callbacks {
                     then(Err(io::Error::new(error.kind(), error.to_string())));
                 }
             }
