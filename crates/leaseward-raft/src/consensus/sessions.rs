@@ -540,6 +540,11 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
             // R5: renewals take the same lock. So each one either has moved its deadline by now, or will find its
             // session marked as closing.
             let (sessions, delays) = if term.is_some() { table.take_due(now) } else { Default::default() };
+            debug_assert_eq!(table.term, term, "an expiry carries the term of the timers that caused it");
+            debug_assert!(
+                broken(Rule::R5) || sessions.iter().all(|id| table.closing.contains(id)),
+                "a session is marked as closing before its end is proposed"
+            );
             let suspicions = if term.is_some() { table.judge(now) } else { Vec::new() };
             let rivals = std::mem::take(&mut table.rivals.due);
             // A delayed expiry is checked again at the next tick.

@@ -380,6 +380,9 @@ impl Forwarder {
     }
 
     async fn propose_at(&self, id: NodeId, info: &NodeInfo, request: Request) -> Result<Committed, NotCommitted> {
+        debug_assert!(request.key.is_some(), "a forwarded proposal may be retried, so it has an idempotency key");
+        debug_assert!(!request.command.is_internal(), "the leader's internal commands are never forwarded");
+
         let rpc = RpcRequest::Propose(request);
         match self.call_leader(id, info, &rpc, PROPOSE_COMMITS).await {
             Ok(RpcResponse::Proposed(outcome)) => Outcome::into(outcome),

@@ -85,6 +85,7 @@ pub(crate) fn finish_sessions(state: &mut State, ids: &[SessionId], why: Session
         ended.push(session);
     }
     remove_waiters(state, ids);
+    debug_assert!(ids.iter().all(|id| state.leases.awaited_by(*id).is_none()), "an ended session waits for no lease");
 
     // A capability may take over an orphaned lease. Any other lease is delayed or goes to its next waiter.
     let why = match why {

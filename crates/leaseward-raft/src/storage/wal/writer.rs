@@ -276,6 +276,7 @@ impl Thread {
         // No caller is notified before the sync has ended. The jobs succeed or fail together.
         match self.commit(&records) {
             Ok(mut places) => {
+                debug_assert_eq!(places.len(), records.len(), "each record has one location, in order");
                 self.stats.syncs.fetch_add(1, Ordering::Relaxed);
                 self.stats.records.fetch_add(records.len() as u64, Ordering::Relaxed);
                 for (then, count) in callbacks.into_iter().zip(counts) {
