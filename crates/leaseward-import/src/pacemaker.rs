@@ -1,8 +1,8 @@
 //! Imports a Pacemaker CIB.
 //!
-//! `cib` parses the XML, and `cluster` reads the nodes and the cluster's properties. `primitive` translates each resource,
-//! with the help of `agents`, and `resources` arranges the results as groups and clones do. `relations` then adds the
-//! orders and colocations, and `location` and `placement` turn scores into `candidates`.
+//! `cib` parses the XML, and `cluster` reads the nodes and the cluster's properties. `primitive` translates each
+//! resource, with the help of `agents`, and `resources` arranges the results as groups and clones do. `relations` then
+//! adds the orders and colocations, and `location` and `placement` turn scores into `candidates`.
 
 mod agents;
 mod cib;

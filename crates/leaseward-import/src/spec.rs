@@ -138,7 +138,7 @@ impl Server {
 
 /// Parses an address that can float.
 pub(crate) fn floating_ip(text: &str) -> Option<IpAddr> {
-    let is_usable = |ip: &IpAddr| !ip.is_unspecified() && !ip.is_multicast() && !(ip.is_ipv6() && ip.is_loopback());
+    let is_usable = |ip: &IpAddr| !(ip.is_unspecified() || ip.is_multicast() || ip.is_ipv6() && ip.is_loopback());
     text.parse().ok().filter(is_usable)
 }
 
@@ -170,8 +170,8 @@ impl Names {
         name
     }
 
-    /// A per-machine server owns the names that begin with its own and a dot. Case is ignored, because the folder may be
-    /// checked out on a file system that ignores it.
+    /// A per-machine server owns the names that begin with its own and a dot. Case is ignored, because the folder may
+    /// be checked out on a file system that ignores it.
     fn is_free(&self, name: &str) -> bool {
         let name = name.to_ascii_lowercase();
         let below = format!("{name}.");

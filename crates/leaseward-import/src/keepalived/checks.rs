@@ -74,7 +74,7 @@ fn tests(view: &View<'_>, views: &[View<'_>], ledger: &mut Ledger) -> Vec<Test> 
         match tracker.command.clone() {
             None => ledger.needs_work(id, gaps::NO_PROGRAM),
             Some(command) if judge_weight(tracked, &tracker, view, views, ledger) => {
-                tests.push(Test { id, command, tracker })
+                tests.push(Test { id, command, tracker });
             }
             Some(_) => {}
         }

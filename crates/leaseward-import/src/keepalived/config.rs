@@ -161,7 +161,7 @@ impl Reader<'_> {
         match directive.value() {
             Some("false" | "off" | "no") => self.ledger.not_needed(directive.id, "it is off"),
             _ if !self.has_mail_server => {
-                self.ledger.not_needed(directive.id, "without smtp_server, keepalived sends no mail")
+                self.ledger.not_needed(directive.id, "without smtp_server, keepalived sends no mail");
             }
             _ => self.ledger.needs_work(directive.id, gaps::MAIL),
         }
@@ -203,7 +203,7 @@ impl Reader<'_> {
                     self.ledger.translated(directive.id, "checks that run pgrep");
                 }
                 (TrackerKind::Process, "param_match" | "full_command") => {
-                    self.ledger.translated(directive.id, "pgrep's pattern")
+                    self.ledger.translated(directive.id, "pgrep's pattern");
                 }
                 (TrackerKind::Process, "quorum") if directive.value() == Some("1") => {
                     self.ledger.not_needed(directive.id, "one process is the default");
@@ -219,10 +219,8 @@ impl Reader<'_> {
             }
         }
 
-        if self.config.trackers.contains_key(&key) {
+        if self.config.trackers.entry(key).or_insert(tracker).id != block.id {
             self.duplicate(block);
-        } else {
-            self.config.trackers.insert(key, tracker);
         }
         Ok(())
     }

@@ -76,8 +76,8 @@ fn calls<'a>(view: &View<'a>, is_start: bool, ledger: &mut Ledger) -> Vec<Call<'
 
 /// Returns a hook that runs the scripts in turn.
 ///
-/// The shell drops the step's name, which a hook gets as its last argument. It also ignores failures, as keepalived does:
-/// a failed `post_stop` would keep the address from moving.
+/// The shell drops the step's name, which a hook gets as its last argument. It also ignores failures, as keepalived
+/// does: a failed `post_stop` would keep the address from moving.
 fn hook(calls: &[Call<'_>], ledger: &mut Ledger) -> Option<Hook> {
     let user = calls.first()?.user.clone();
     let mut script = String::new();

@@ -27,7 +27,8 @@ pub(super) fn servers(configs: &[Config], ledger: &mut Ledger) -> Vec<Server> {
         }
         add_addresses(&views, &mut server, ledger);
         if server.vips.is_empty() {
-            // The instance only elects the machine on which the notify scripts run, and a server needs something to run.
+            // The instance only elects the machine on which the notify scripts run, and a server needs something to
+            // run.
             server.command = Some(vec!["/bin/sleep".to_owned(), "infinity".to_owned()]);
         }
         checks::add(&views, &mut server, ledger);
@@ -48,8 +49,8 @@ fn joined(configs: &[Config]) -> Vec<Vec<View<'_>>> {
         Group { machine: usize, index: usize },
     }
 
-    // Each instance gets the number of its server. Machines often call the same instance by different names, so a shared
-    // address also joins two.
+    // Each instance gets the number of its server. Machines often call the same instance by different names, so a
+    // shared address also joins two.
     let (mut numbers, mut first_with) = (Vec::new(), BTreeMap::new());
     for (machine, config) in configs.iter().enumerate() {
         for (own, instance) in config.instances.iter().enumerate() {
@@ -129,7 +130,7 @@ fn add_addresses(views: &[View<'_>], server: &mut Server, ledger: &mut Ledger) {
             match server.vips.get_mut(position) {
                 // If the machines call the interface by different names, each agent finds it by its subnet.
                 Some(vip) => {
-                    vip.interface = vip.interface.take().filter(|name| Some(name) == address.interface.as_ref())
+                    vip.interface = vip.interface.take().filter(|name| Some(name) == address.interface.as_ref());
                 }
                 None => server.vips.push(Vip { ip: address.ip, interface: address.interface.clone() }),
             }

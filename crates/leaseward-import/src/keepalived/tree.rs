@@ -12,7 +12,7 @@ pub(super) struct Directive {
     pub(super) text: String,
     /// At least one word.
     pub(super) words: Vec<String>,
-    pub(super) children: Vec<Directive>,
+    pub(super) children: Vec<Self>,
     has_block: bool,
 }
 

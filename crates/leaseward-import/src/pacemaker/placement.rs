@@ -1,7 +1,8 @@
 //! Turns scores and stickiness into `candidates` and `failback`.
 //!
-//! Pacemaker adds up the scores of colocated resources, and breaks a tie in favour of the node with the fewest resources.
-//! `candidates` is a fixed order, so this module makes the same choice once, as for a cluster in which nothing runs yet.
+//! Pacemaker adds up the scores of colocated resources, and breaks a tie in favour of the node with the fewest
+//! resources. `candidates` is a fixed order, so this module makes the same choice once, as for a cluster in which
+//! nothing runs yet.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

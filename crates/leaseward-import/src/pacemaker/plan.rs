@@ -1,7 +1,7 @@
 //! The servers while they are being translated, and the links between them.
 //!
-//! Invariant: the links are ones that the cluster accepts. `after` and `with` have no cycle, a group is not too large, and
-//! `anti_affinity` does not split a group. A method returns `false` instead of breaking that.
+//! Invariant: the links are ones that the cluster accepts. `after` and `with` have no cycle, a group is not too large,
+//! and `anti_affinity` does not split a group. A method returns `false` instead of breaking that.
 
 use std::collections::{BTreeMap, BTreeSet};
 

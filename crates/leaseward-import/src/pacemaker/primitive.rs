@@ -98,7 +98,7 @@ fn meta_attribute(cib: &mut Cib<'_>, name: &str, Pair { id, value }: Pair<'_>, d
         ("is-managed", _) if flag == Some(false) => ledger.hold(id, gaps::STOPPED, server),
         ("maintenance", _) if flag == Some(true) => ledger.hold(id, gaps::STOPPED, server),
         ("target-role" | "is-managed" | "maintenance", _) => {
-            ledger.not_needed(id, "a server runs once its spec is applied")
+            ledger.not_needed(id, "a server runs once its spec is applied");
         }
 
         ("resource-stickiness", Some(score)) => {
@@ -186,7 +186,7 @@ fn operation(cib: &mut Cib<'_>, id: Id, name: &str, options: &Pairs<'_>, server:
 
     match (name, &mut server.ocf) {
         ("start" | "stop", _) if !server.vips.is_empty() => {
-            cib.ledger.not_needed(id, "the agent moves the address itself")
+            cib.ledger.not_needed(id, "the agent moves the address itself");
         }
         ("start", _) if timeout.is_some() && server.start_timeout.is_none() => {
             server.start_timeout = timeout;
@@ -197,11 +197,11 @@ fn operation(cib: &mut Cib<'_>, id: Id, name: &str, options: &Pairs<'_>, server:
             cib.ledger.translated(id, "`stop_grace`");
         }
         ("monitor", _) if interval.is_none() => {
-            cib.ledger.not_needed(id, "it only sets the timeout of Pacemaker's probe")
+            cib.ledger.not_needed(id, "it only sets the timeout of Pacemaker's probe");
         }
         ("monitor", _) if role == "Stopped" => cib.ledger.needs_work(id, gaps::MONITOR),
         ("monitor", _) if ["Master", "Promoted"].contains(&role) => {
-            cib.ledger.not_needed(id, "no instance is promoted")
+            cib.ledger.not_needed(id, "no instance is promoted");
         }
         ("monitor", Some(ocf)) if ocf.monitor_interval.is_none() => {
             (ocf.monitor_interval, ocf.monitor_timeout) = (interval, timeout);

@@ -38,8 +38,8 @@ fn servers(sets: &[Set<'_>]) -> Vec<usize> {
     sets.iter().flat_map(|set| &set.resources).flat_map(|target| target.servers.clone()).collect()
 }
 
-/// Returns the sets of a constraint, without fence devices. A plain constraint has two: `first` and `then`, or `rsc` and
-/// `with-rsc`.
+/// Returns the sets of a constraint, without fence devices. A plain constraint has two: `first` and `then`, or `rsc`
+/// and `with-rsc`.
 fn sets<'a>(cib: &mut Cib<'a>, plan: &Plan<'a>, constraint: Element<'a>) -> Vec<Set<'a>> {
     let is_started = |role: Option<&str>| role.is_none_or(|role| role.eq_ignore_ascii_case("started"));
     let resolve = |cib: &mut Cib<'a>, names: &[&str]| {
@@ -116,7 +116,8 @@ fn order<'a>(cib: &mut Cib<'a>, plan: &mut Plan<'a>, element: Element<'a>, sets:
         && (all_are("start") || all_are("stop"));
     if !is_expressible {
         // What must wait is the second side of a plain start order. In other cases it may be any resource.
-        let waits = matches!(sets, [_, then] if then.action != "stop" && attribute("then").is_some() && attribute("kind") != Some("Serialize"));
+        let is_directed = attribute("then").is_some() && attribute("kind") != Some("Serialize");
+        let waits = is_directed && matches!(sets, [_, then] if then.action != "stop");
         return plan.hold(cib, id, gaps::LOST_ORDER, &servers(&sets[usize::from(waits)..]));
     }
 

@@ -1,7 +1,7 @@
 //! Walks the resources, and arranges their servers as groups and clones do.
 //!
-//! In a group, addresses and file systems join the server of the next member, because a server adds both before it starts
-//! its program. One that a constraint names keeps its own server, so that the constraint keeps its meaning.
+//! In a group, addresses and file systems join the server of the next member, because a server adds both before it
+//! starts its program. One that a constraint names keeps its own server, so that the constraint keeps its meaning.
 
 use std::collections::BTreeSet;
 
@@ -215,14 +215,14 @@ impl<'a> Walker<'a, '_> {
                 }
                 ("clone-node-max" | "clone-min", Some(0 | 1)) => self.cib.ledger.not_needed(id, "it is the default"),
                 ("clone-max" | "clone-node-max" | "clone-min", _) => {
-                    self.plan.hold(self.cib, id, gaps::CLONE_COUNT, &target.servers)
+                    self.plan.hold(self.cib, id, gaps::CLONE_COUNT, &target.servers);
                 }
                 ("globally-unique" | "ordered", _) if is_on => {
-                    self.plan.hold(self.cib, id, gaps::CLONE_COUNT, &target.servers)
+                    self.plan.hold(self.cib, id, gaps::CLONE_COUNT, &target.servers);
                 }
                 ("notify", _) if is_on && !is_promotable => self.cib.ledger.needs_work(id, gaps::CLONE_NOTIFY),
                 ("interleave", _) => {
-                    self.cib.ledger.not_needed(id, "an instance always waits for the one on its own machine")
+                    self.cib.ledger.not_needed(id, "an instance always waits for the one on its own machine");
                 }
                 (
                     "globally-unique" | "ordered" | "notify" | "promotable" | "promoted-max" | "promoted-node-max"
