@@ -195,7 +195,7 @@ impl Shim {
     /// Reads a client's requests and responds to them. Returns whether to keep the connection.
     fn serve_client(&mut self, client: &mut Client) -> bool {
         let mut some = [0; LINE_BYTES_MAX];
-        let on = match client.stream.read(&mut some) {
+        let mut on = match client.stream.read(&mut some) {
             Ok(0) => false,
             Ok(n) => {
                 client.pending.extend_from_slice(&some[..n]);
@@ -210,14 +210,17 @@ impl Shim {
                 Err(error) => Reply::Refused { why: format!("not understood: {error}") },
             };
             if !send_reply(&client.stream, &reply) {
-                return false;
+                on = false;
+                break;
             }
         }
+
+        on &= client.pending.len() <= LINE_BYTES_MAX;
         if !on && client.starter && self.files.is_none() {
             // Only its starter can extend a command's deadline or receive its exit status.
             self.stop(self.stop_grace);
         }
-        on && client.pending.len() <= LINE_BYTES_MAX
+        on
     }
 
     fn answer(&mut self, request: Request) -> Reply {
