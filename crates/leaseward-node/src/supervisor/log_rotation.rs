@@ -28,14 +28,16 @@ pub(crate) async fn keep(dir: PathBuf) {
     }
 }
 
+/// Returns the first error, but goes on after it: one log that cannot be trimmed must not let the others grow.
 fn trim_all(dir: &Path) -> io::Result<()> {
+    let mut result = Ok(());
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         if path.extension().is_some_and(|extension| extension == "log") {
-            trim(&path)?;
+            result = result.and(trim(&path));
         }
     }
-    Ok(())
+    result
 }
 
 fn trim(path: &Path) -> io::Result<()> {
