@@ -67,15 +67,17 @@ impl SetTask {
             }
 
             // The layout changed, or the path resolves elsewhere. Dropping the old state releases the set's lock.
-            let TaskState { last, live, attempt, is_request_pending, is_out, had_version, served_before, .. } =
+            let TaskState { last, live, attempt, is_request_pending, is_out, turn, had_version, served_before, .. } =
                 std::mem::take(&mut self.now);
-            // The live version stays live, even if the set cannot be reopened.
+            // The live version stays live, even if the set cannot be reopened. A machine that is out of service
+            // keeps its drain slot, or another could leave too.
             self.now = TaskState {
                 last,
                 live,
                 attempt,
                 is_request_pending,
                 is_out,
+                turn,
                 had_version,
                 served_before,
                 ..TaskState::default()
