@@ -379,8 +379,6 @@ impl InPlace {
         }
 
         self.ready = None;
-        // If this is a rollback, the previous version's owner-only files come from these chunks.
-        let held = std::mem::take(&mut self.back);
 
         // Check before clearing the staging directory, so that a refused version leaves a pending journal replayable.
         self.needs(manifest)?;
@@ -388,6 +386,8 @@ impl InPlace {
         let root = self.root()?;
         let stage = root.mkdir(STAGE)?;
 
+        // If this is a rollback, the previous version's owner-only files come from these chunks.
+        let held = std::mem::take(&mut self.back);
         let mut source = |digest| held.chunks.get(&digest).cloned().map_or_else(|| source(digest), Ok);
         let staged = self.stage_into(&root, &stage, version, manifest, &mut source, cache);
         match staged {
@@ -400,6 +400,8 @@ impl InPlace {
                 }
             }
             Err(error) => {
+                // A second attempt at the rollback needs them again, and they may exist nowhere else.
+                self.back = held;
                 self.clear_stage()?;
                 return Err(error);
             }

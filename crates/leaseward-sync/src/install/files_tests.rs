@@ -399,6 +399,8 @@ fn owner_only_file_rolls_back_without_being_copied() {
     let one = private("one");
     place.apply(&mut set, 1, &one).unwrap();
     place.apply(&mut set, 2, &private("two")).unwrap();
+    // A failed staging in between must not drop the only copy.
+    place.apply(&mut set, 3, &(private("missing").0, Chunks::new())).unwrap_err();
     place.apply(&mut set, 3, &(one.0.clone(), Chunks::new())).unwrap();
     assert_eq!(fs::read_to_string(place.dirs.target.join("p")).unwrap(), "one", "from this machine alone");
     assert_eq!(place.cache().digests().len(), 0);
