@@ -65,14 +65,13 @@ impl Applier {
 
         // Check the tree as late as possible: it shares inodes with the live tree, so an edit there changes both.
         self.steps.before(Step::Check)?;
+        // A recent check of the new tree does not cover the live tree's ACLs, which the build has copied.
+        if exists {
+            replaced.check(&self.parent.child(&self.names.live)?)?;
+        }
         let stamps = match expected.look.take().and_then(TreeCheck::if_recent) {
             Some(stamps) => stamps,
-            None => {
-                if exists {
-                    replaced.check(&self.parent.child(&self.names.live)?)?;
-                }
-                check_tree(&root, &manifest, &expected, &self.owners)?
-            }
+            None => check_tree(&root, &manifest, &expected, &self.owners)?,
         };
 
         // Programs' files replace published placeholders only after the check, which would report them as changes.
