@@ -27,8 +27,8 @@ impl ProcessRecord {
     /// survives a power loss.
     pub(super) fn write(state_dir: &Path, command: &mut Command) -> Self {
         let mut random = [0; 16];
-        // Early in boot the kernel may have no randomness. The ID is then all zeros.
-        rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::NONBLOCK).ok();
+        // The ID must be unique, not secret, so this flag avoids the wait for randomness early in boot.
+        rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::INSECURE).ok();
         let note = Self { path: state_dir.join(NAME), run: format!("{:032x}", u128::from_be_bytes(random)) };
         note.save(&note.run);
         command.env(RUN, &note.run);
