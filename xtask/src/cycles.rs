@@ -1,7 +1,8 @@
 //! Finds import cycles between the files of a crate.
 //!
-//! A file depends on the file that defines each item that it names, through any re-exports. A re-export is not itself a
-//! dependency. Neither is a use of a parent module's items, because a module and its children are one unit.
+//! A file depends on the file that defines each item that it names, and on each file that re-exports the item on the
+//! way. The re-export is not a dependency of its own file. Neither is a use of a parent module's items, because a
+//! module and its children are one unit.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -23,7 +24,8 @@ pub(crate) fn find(files: &BTreeMap<String, String>) -> Vec<String> {
     let modules: BTreeMap<_, _> = files.iter().map(|(file, code)| (module_path(file), parse(code))).collect();
     let mut graph = Graph::new();
     for (from, module) in &modules {
-        let targets = module.uses.iter().filter_map(|path| Some((resolve(&modules, from, path, 0)?, *path.last()?)));
+        let found = module.uses.iter().filter_map(|path| Some((resolve(&modules, from, path, 0)?, *path.last()?)));
+        let targets = found.flat_map(|(files, item)| files.into_iter().map(move |to| (to, item)));
         graph.insert(from.clone(), targets.filter(|(to, _)| !from.starts_with(to)).collect());
     }
     let mut reported = BTreeSet::new();
@@ -104,13 +106,14 @@ fn use_tree<'a>(tokens: &mut VecDeque<&'a str>, mut path: Path<'a>) -> Vec<(&'a 
     alias.or(path.last().copied()).map(|name| (name, path)).into_iter().collect()
 }
 
-/// Returns the module that defines `path`, as written in `from`. Returns `None` for an item of another crate.
+/// Returns the modules that re-export `path`, as written in `from`, and then the one that defines it. Returns `None`
+/// for an item of another crate.
 fn resolve<'a>(
     modules: &BTreeMap<Path<'a>, Module<'a>>,
     from: &Path<'a>,
     path: &[&'a str],
     depth: usize,
-) -> Option<Path<'a>> {
+) -> Option<Vec<Path<'a>>> {
     let mut at = from.clone();
     for (index, segment) in path.iter().enumerate() {
         match *segment {
@@ -122,13 +125,16 @@ fn resolve<'a>(
                 return match modules.get(&at)?.imports.get(item) {
                     // `use log::log` names itself.
                     Some(_) if depth > 16 => None,
-                    Some(import) => resolve(modules, &at, &[import, &path[index + 1..]].concat(), depth + 1),
-                    None => (index > 0).then_some(at),
+                    Some(import) => {
+                        let further = resolve(modules, &at, &[import, &path[index + 1..]].concat(), depth + 1)?;
+                        Some([at].into_iter().chain(further).collect())
+                    }
+                    None => (index > 0).then(|| vec![at]),
                 };
             }
         }
     }
-    Some(at)
+    Some(vec![at])
 }
 
 fn shortest_cycle<'a>(graph: &Graph<'a>, start: &Path<'a>) -> Option<Vec<Path<'a>>> {
@@ -159,6 +165,12 @@ mod tests {
         }
         let through_child = [root, ("a.rs", "use x::X;"), ("a/x.rs", "use crate::b::B;"), ("b.rs", "use crate::a::A;")];
         assert_eq!(find(&through_child), ["a -> a::x (X) -> b (B) -> a (A)"]);
+    }
+
+    #[test]
+    fn cycle_through_a_reexport_of_a_child_is_found() {
+        let parent = ("a.rs", "pub use self::x::X; use crate::b::B;");
+        assert_eq!(find(&[parent, ("a/x.rs", ""), ("b.rs", "use crate::a::X;")]), ["a -> b (B) -> a (X)"]);
     }
 
     #[test]

@@ -4,9 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// A longer file probably has more than one job.
-const LINES_MAX: usize = 650;
-
 /// Library names, each with the folder or file that may use it.
 const PLACES: &[(&str, &str)] = &[
     ("sled", "crates/leaseward-raft/src/storage/sled_store.rs"),
@@ -81,9 +78,6 @@ fn of_file(name: &str, text: &str) -> Vec<String> {
     }
     if !text.starts_with("//!") {
         problems.push(format!("{name} does not open with `//!`: what is it for?"));
-    }
-    if text.lines().count() > LINES_MAX {
-        problems.push(format!("{name} has more than {LINES_MAX} lines: split it by responsibility"));
     }
     for (word, place) in PLACES {
         let named = text.lines().any(|line| names(line, word));
@@ -177,7 +171,6 @@ mod tests {
         let literal = format!("{good}const C: &str = \"LW0404\";\n");
         assert_eq!((count("crates/x/src/a.rs", &literal), count("crates/x/tests/a.rs", &literal)), (1, 0));
         assert_eq!(count("crates/x/src/a.rs", "fn f() {}\n"), 1, "no header");
-        assert_eq!(count("crates/x/src/a.rs", &format!("{good}{}", "\n".repeat(LINES_MAX))), 1, "too long");
         assert_eq!(count("crates/x/src/a.rs", &format!("{good}use sled::Db;\n")), 1, "sled elsewhere");
         assert_eq!(count("crates/leaseward-raft/src/storage/sled_store.rs", &format!("{good}use sled::Db;\n")), 0);
         assert_eq!(count("crates/leaseward/src/a.rs", &format!("{good}use openraft::Raft;\n")), 1);

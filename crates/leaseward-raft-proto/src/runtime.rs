@@ -5,6 +5,7 @@
 #[doc(hidden)]
 pub mod background;
 pub mod clock;
+mod clock_kind;
 pub mod disk;
 pub(crate) mod duplex;
 #[doc(hidden)]

@@ -5,5 +5,6 @@ pub(crate) mod encoded_manifest;
 pub mod frame;
 pub mod manifest;
 pub mod patch;
+pub(crate) mod record;
 pub mod secret;
 pub(crate) mod tables;

@@ -1,5 +1,6 @@
 //! Installs a version of a config set on this machine. Each value of the `layout` policy has one module.
 
+mod drift;
 pub(crate) mod files;
 pub(crate) mod takeover;
 pub(crate) mod tree;

@@ -28,12 +28,12 @@ use rustix::fs::Stat;
 
 use crate::error::{Error, Result, at};
 use crate::format::manifest;
+use crate::format::record::Stamp;
 use crate::format::tables::DigestMap;
 use crate::fs::acl::Acl;
 use crate::fs::dir::{Dir, Kind, Parents, kind, link_target, read_piece};
 use crate::fs::listing;
 use crate::fs::{owner, xattr};
-use crate::install::tree::Stamp;
 use crate::limits::{
     CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, CHUNK_BYTES_USUAL, PIECES_CUT_AHEAD, SCAN_FILES_AT_ONCE, SCAN_KEPT_BYTES,
     SEEN_OPENING_BYTES,

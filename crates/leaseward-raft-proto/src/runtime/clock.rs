@@ -3,17 +3,15 @@
 //! Invariant: a deadline has passed only when it has passed on both the raw and the disciplined clock. A stopped
 //! clock only delays an expiry. Lease holders need the opposite bias, and use `leaseward::client::clock`.
 
-mod kind;
-
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::time::{ClockId, clock_gettime};
 
+pub use super::clock_kind::ClockKind;
 #[doc(hidden)]
 pub use ClockKind as Which;
-pub use kind::ClockKind;
 
 /// A moment on both clocks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

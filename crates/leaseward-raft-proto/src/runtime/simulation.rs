@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::runtime::BoxedFuture;
-use crate::runtime::clock::ClockKind;
+use crate::runtime::clock_kind::ClockKind;
 use crate::runtime::disk::Disk;
 use crate::runtime::duplex::Duplex;
 use crate::store::StateStore;

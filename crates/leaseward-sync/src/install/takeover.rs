@@ -18,7 +18,7 @@ use leaseward_state::config::Manifest;
 use leaseward_state::config::spec::Layout;
 use rustix::fs::Stat;
 
-use super::tree::{DriftKind, differs};
+use super::drift::{DriftKind, differs};
 use crate::digest_of;
 use crate::error::{Error, Result, at};
 use crate::format::manifest::encode;

@@ -18,7 +18,6 @@ mod build;
 mod checked;
 #[cfg(feature = "simulation")]
 pub mod decision;
-mod drift;
 mod hand_over;
 mod lock;
 mod plan;
@@ -47,6 +46,7 @@ use self::prelink::PrelinkedTree;
 use self::record::ExpectedTree;
 use self::slot::{Phase, Slots, State, TreeId, root_id};
 use self::step::{Step, Steps};
+use super::drift;
 use crate::error::{Error, Result, Space, at};
 use crate::format::manifest::{check_with, encode};
 use crate::fs::access::LocalAccess;
@@ -62,13 +62,13 @@ use crate::{BlobStore, EncodedManifest, Scanned, digest_of};
 pub use self::build::Applied;
 pub(crate) use self::build::{ChunkBytes, Source};
 pub(crate) use self::checked::copy_ignored;
-pub(crate) use self::drift::differs;
-pub use self::drift::{Drift, DriftKind};
 pub(crate) use self::hand_over::refuse_unmanaged_files;
 pub(crate) use self::lock::Lock;
 pub(crate) use self::preserve::has_published_content;
 pub(crate) use self::record::{Record, Stamp, is_name as is_record};
 pub(crate) use self::retired::{remove_unused, stale_process};
+pub(crate) use super::drift::differs;
+pub use super::drift::{Drift, DriftKind};
 
 /// The directories of one set on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]

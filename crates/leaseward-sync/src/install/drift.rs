@@ -16,8 +16,8 @@ use std::io::ErrorKind;
 use leaseward_state::config::{DriftedPath, Manifest, ManifestNode, Xattrs};
 use rustix::fs::Stat;
 
-use super::record::Stamp;
 use crate::error::{Error, Result};
+use crate::format::record::Stamp;
 use crate::fs::access::has_mode;
 use crate::fs::dir::{Dir, Kind, hash_file, kind, link_target};
 use crate::fs::owner::{Owner, Owners};
