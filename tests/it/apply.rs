@@ -81,7 +81,7 @@ async fn folder_is_validated_ordered_predicted_and_pruned() {
     it.remove("servers/x");
     it.server("y", "per_machine = true");
     it.check("apply --dry-run", 0, &["create service/queue", "db starts on m1", "beside starts on m1"]);
-    it.check("diff", 1, &["update policy", "+brake = \"7s\"", "create set/app"]);
+    it.check("diff", 1, &["update policy", "+brake = \"7s\"", "create config/app"]);
     it.check("apply", 0, &["applied 9 changes", "app is running"]);
     it.check("diff", 0, &[]);
     it.check("apply --prune", 0, &["nothing to change"]);

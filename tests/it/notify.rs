@@ -76,6 +76,13 @@ async fn notifications_arrive_in_order_after_an_outage_and_the_loss_of_the_leade
     site.until("leaseward node transfer-leader --to n2").await;
     site.fails("leaseward timer run job", "LW0390");
     site.until("leaseward status 2>&1 | grep 'receiver ops is failing.*503'").await;
+    for object in ["receiver/ops", "notify/ops"] {
+        let explained = site.works(&format!("leaseward explain {object}"));
+        assert!(
+            explained.contains("ops is FAILING") && explained.contains("503") && !explained.contains("hunter2"),
+            "{explained}"
+        );
+    }
 
     site.kill("n2");
     site.until("test $(leaseward notify get ops -o field=.pending) -ge 2").await;

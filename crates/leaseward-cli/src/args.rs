@@ -47,7 +47,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::builder::FalseyValueParser;
+use clap::builder::{FalseyValueParser, PossibleValue};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use leaseward_http::model::Time;
 
@@ -195,7 +195,14 @@ pub(crate) enum Command {
         file: Vec<PathBuf>,
         /// Print the JSON Schema of this kind of spec, for an editor.
         #[arg(long, value_name = "KIND", conflicts_with = "file")]
-        #[arg(value_parser = ["server", "service", "timer", "set", "notify", "policy"])]
+        #[arg(value_parser = [
+            PossibleValue::new("server"),
+            PossibleValue::new("service"),
+            PossibleValue::new("timer"),
+            PossibleValue::new("config").alias("set"),
+            PossibleValue::new("receiver").alias("notify"),
+            PossibleValue::new("policy"),
+        ])]
         schema: Option<String>,
     },
     /// Show the cluster's event history.
@@ -205,7 +212,8 @@ pub(crate) enum Command {
     #[command(after_help = "Examples:\n  leaseward explain LW0412\n  leaseward explain server/pay-1")]
     Explain {
         /// Error code (such as LW0412) or object: server/NAME, service/NAME, timer/NAME, machine/NAME, lease/NAME,
-        /// node/NAME or config/SET
+        /// node/NAME, receiver/NAME or config/SET
+        #[arg(value_parser = crate::value::object)]
         what: String,
     },
     /// Predict where servers would move, and how long it would take, if machines failed.
@@ -234,6 +242,7 @@ pub(crate) enum Command {
         /// Condition to wait for: server/NAME=PHASE (such as running or stopped), config/SET=synced[@VERSION],
         /// service/NAME=PHASE (such as active), timer/NAME=STATE (scheduled, running, stopping, retrying, waiting or
         /// paused), lease/NAME=free, lease/NAME=held, cluster=healthy, or op/ID for the end of an operation.
+        #[arg(value_parser = crate::value::object)]
         condition: String,
     },
     /// Run a command while holding a lease, and stop it if the lease is lost.
@@ -262,9 +271,10 @@ pub(crate) enum Command {
     /// Define and move services: work that is active in one running server at a time.
     #[command(subcommand, after_help = "Examples:\n  leaseward service ls\n  leaseward service history queue")]
     Service(ServiceCommand),
-    /// Send failovers and failures to a webhook, Slack, Alertmanager or a command.
+    /// Define receivers, which get failovers and failures by webhook, Slack, Alertmanager or a command.
     #[command(
         subcommand,
+        alias = "receiver",
         after_help = "Examples:\n  leaseward notify apply -f alerts.toml\n  leaseward notify test alerts"
     )]
     Notify(NotifyCommand),
@@ -295,8 +305,8 @@ pub(crate) enum Command {
     },
     /// Translate a keepalived or Pacemaker configuration into a spec folder.
     ///
-    /// Needs no cluster, runs nothing and replaces no file. Prints what needs work; -o wide prints every directive. Exits
-    /// with 1 if the folder is written but needs work, and with 2 if nothing is written.
+    /// Needs no cluster, runs nothing and replaces no file. Prints what needs work; -o wide prints every directive.
+    /// Exits with 1 if the folder is written but needs work, and with 2 if nothing is written.
     #[command(
         subcommand,
         after_help = "Examples:\n  \
@@ -412,7 +422,7 @@ pub(crate) struct EventsArguments {
     #[arg(short, long)]
     pub(crate) follow: bool,
     /// Show only events for this object (server/pay-1, lease/x, config/app) or this kind of object (server).
-    #[arg(long = "for", value_name = "OBJECT")]
+    #[arg(long = "for", value_name = "OBJECT", value_parser = crate::value::object)]
     pub(crate) object: Option<String>,
     /// Show only events after this revision.
     #[arg(long)]

@@ -17,6 +17,7 @@ mod config;
 mod demo_server;
 mod desired;
 mod dry_run;
+mod help;
 mod kv;
 mod legacy;
 mod notify;
@@ -119,12 +120,13 @@ fn start() -> ExitCode {
 /// Returns what the command line says, and the environment where it says nothing: a context that is named here is not overruled by
 /// an address that is set there.
 fn arguments() -> Arguments {
-    let matches = output::style::for_help(Arguments::command()).try_get_matches().unwrap_or_else(|error| {
-        let error = output::escape::usage_error(output::password::hide(error));
-        // `exit` ignores a failure to print the help.
-        let has_failed = error.print().is_err_and(|error| error.kind() != std::io::ErrorKind::BrokenPipe);
-        std::process::exit(error.exit_code().max(has_failed.into()))
-    });
+    let matches =
+        output::style::for_help(help::arrange(Arguments::command())).try_get_matches().unwrap_or_else(|error| {
+            let error = output::escape::usage_error(output::password::hide(error));
+            // `exit` ignores a failure to print the help.
+            let has_failed = error.print().is_err_and(|error| error.kind() != std::io::ErrorKind::BrokenPipe);
+            std::process::exit(error.exit_code().max(has_failed.into()))
+        });
     let from = |name| matches.value_source(name);
     let is_overruled =
         from("context") == Some(ValueSource::CommandLine) && from("addr") == Some(ValueSource::EnvVariable);

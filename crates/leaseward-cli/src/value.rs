@@ -83,3 +83,14 @@ pub(crate) fn log_level<'de, D: Deserializer<'de>>(from: D) -> Result<String, D:
     tracing_subscriber::EnvFilter::try_new(&level).map_err(Error::custom)?;
     Ok(level)
 }
+
+/// Reads `KIND/NAME`, or a kind alone. It replaces the kinds that a spec folder's directories suggest with those that
+/// the cluster uses.
+pub(crate) fn object(text: &str) -> Result<String, std::convert::Infallible> {
+    let (kind, rest) = text.split_at(text.find('/').unwrap_or(text.len()));
+    Ok(match kind {
+        "set" => format!("config{rest}"),
+        "notify" => format!("receiver{rest}"),
+        _ => text.to_owned(),
+    })
+}

@@ -131,3 +131,11 @@ fn errors_name_the_line_and_the_key() {
         assert!(why.contains(expected) && !why.contains("hunter2"), "{why}");
     }
 }
+
+#[test]
+fn only_the_kind_of_an_object_is_an_alias() {
+    let names = [("set/app=synced", "config/app=synced"), ("set", "config"), ("notify/set", "receiver/set")];
+    for (typed, meant) in names.into_iter().chain([("lease/set/x", "lease/set/x"), ("settle", "settle")]) {
+        assert_eq!(crate::value::object(typed).as_deref(), Ok(meant));
+    }
+}

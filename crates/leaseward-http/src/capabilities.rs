@@ -25,7 +25,7 @@ use crate::response::Fault;
 use crate::{config, kv, notify, server, service, suggest, timer};
 
 /// Every kind of object that has an explanation.
-const KINDS: &[&str] = &["server", "service", "timer", "machine", "lease", "node", "config"];
+const KINDS: &[&str] = &["server", "service", "timer", "machine", "lease", "node", "config", "receiver"];
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
@@ -52,6 +52,7 @@ pub(crate) async fn explain(
         "service" => service::explain::explain(&name(object)?, &*state.await?),
         "server" => server::explain::explain(&name(object)?, &*state.await?, leader),
         "config" => config::explain::explain(&name(object)?, &*state.await?),
+        "receiver" => notify::explain::explain(&name(object)?, &*state.await?),
         other => return Err(suggest::unknown_word("object kind", other, KINDS).into()),
     };
     found.ok_or_else(|| not_found(kind, object))

@@ -7,6 +7,7 @@
 //!
 //! Invariant: a spec holds secrets, so only an administrator reads or writes it. Other roles see the status.
 
+pub(crate) mod explain;
 pub(crate) mod model;
 pub(crate) mod routes;
 pub(crate) mod spec;

@@ -14,8 +14,8 @@ pub(crate) enum ImportCommand {
             leaseward import keepalived m1.conf m2.conf --to front\n  \
             leaseward import keepalived lb1=m1.conf lb2=m2.conf --to front-lb --dry-run")]
     Keepalived {
-        /// One file for each machine. NAME is the machine's name in the cluster. Default: from the path, as in m1.conf or
-        /// m1/keepalived.conf.
+        /// One file for each machine. NAME is the machine's name in the cluster. Default: from the path, as in m1.conf
+        /// or m1/keepalived.conf.
         #[arg(required = true, value_name = "[NAME=]FILE")]
         files: Vec<PathBuf>,
         #[command(flatten)]

@@ -19,7 +19,7 @@ pub(crate) fn page(what: &str) -> Result<(), Diagnostic> {
         }
         None => Err(Diagnostic::new(Code::NotFound, format!("unknown error code {what}"))
             .hint("error codes look like LW0412 and appear in every error message")
-            .hint("objects look like server/pay-1; other kinds are service, timer, machine, lease, node and config")),
+            .hint("objects look like server/pay-1; `leaseward explain --help` lists the other kinds")),
     }
 }
 

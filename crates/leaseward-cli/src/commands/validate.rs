@@ -12,8 +12,14 @@ use crate::spec_file;
 
 pub(crate) fn run(paths: &[PathBuf], schema: Option<&str>) -> Result<(), Diagnostic> {
     if let Some(word) = schema {
-        // The policy is the only kind without a folder.
-        let kind = Kind::ALL.into_iter().find(|kind| kind.folder().starts_with(word)).unwrap_or(Kind::Policy);
+        let kind = match word {
+            "server" => Kind::Server,
+            "service" => Kind::Service,
+            "timer" => Kind::Timer,
+            "config" | "set" => Kind::Set,
+            "receiver" | "notify" => Kind::Receiver,
+            _ => Kind::Policy,
+        };
         printer::document_line(&format!("{:#}", json_schema(kind)));
     }
     let mut errors: Vec<_> = paths.iter().filter_map(|path| check(path).err()).collect();

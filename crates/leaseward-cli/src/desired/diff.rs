@@ -29,8 +29,9 @@ pub(super) struct Difference {
 }
 
 impl Difference {
+    /// Returns the name that `explain` and the cluster's messages use. Only the JSON has the released `set/NAME`.
     pub(super) fn object(&self) -> String {
-        self.kind.object(&self.name)
+        if self.kind == Kind::Set { format!("config/{}", self.name) } else { self.kind.object(&self.name) }
     }
 
     pub(super) fn action(&self) -> &'static str {
@@ -43,7 +44,7 @@ impl Difference {
 
     pub(super) fn to_json(&self) -> Value {
         let file = self.file.as_ref().map(|file| &file.origin);
-        json!({ "name": self.object(), "action": self.action(), "file": file })
+        json!({ "name": self.kind.object(&self.name), "action": self.action(), "file": file })
     }
 
     /// Returns a unified diff from the cluster to the file, without secrets.

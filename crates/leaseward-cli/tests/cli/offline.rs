@@ -32,15 +32,13 @@ fn every_command_has_help() {
 }
 
 #[test]
-fn help_lists_own_flags_apart_from_global_ones() {
+fn long_help_lists_own_flags_apart_from_global_ones() {
     let flags = |section: &str| -> Vec<String> {
         let lines = section.lines().filter(|line| line.starts_with("  -") || line.starts_with("      --"));
         lines.filter_map(|line| line.split(' ').find(|word| word.starts_with("--"))).map(str::to_owned).collect()
     };
     for (command, expected) in [
-        ("--help", "--help --version"),
         ("run --help", "--lease --ttl --wait --restart --grace --allow-unfenced --help"),
-        ("server move -h", "--to --no-rollback --help"),
         ("server move --help", "--to --no-rollback --help"),
     ] {
         let output = leaseward(&command.split(' ').collect::<Vec<_>>());
@@ -53,6 +51,23 @@ fn help_lists_own_flags_apart_from_global_ones() {
              --no-wait --quiet --verbose --no-color --ascii",
             "{help}"
         );
+    }
+}
+
+#[test]
+fn short_help_omits_global_options_and_top_help_groups_commands() {
+    let help = |words: &[&str]| String::from_utf8_lossy(&leaseward(words).stdout).into_owned();
+    let short = help(&["server", "move", "-h"]);
+    assert!(short.contains("--no-rollback") && short.contains("--output") && !short.contains("--addr"), "{short}");
+    let top = help(&["--help"]);
+    assert!(top.contains("See what is happening:\n  status       Show") && top.contains("--addr"), "{top}");
+}
+
+#[test]
+fn released_and_current_names_of_a_kind_give_the_same_schema() {
+    for names in [["config", "set"], ["receiver", "notify"]] {
+        let [current, released] = names.map(|kind| leaseward(&["validate", "--schema", kind]).stdout);
+        assert!(current == released && current != leaseward(&["validate", "--schema", "policy"]).stdout);
     }
 }
 

@@ -19,14 +19,14 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(object))
 }
 
-/// Explains the status of a server, service, timer, machine, lease, node or config set.
+/// Explains the status of a server, service, timer, machine, lease, node, receiver or config set.
 ///
 /// A node is probed during the request, which also works without a leader. A lease that does not exist is reported as
 /// free.
 #[utoipa::path(
     get, path = "/v1/explain/{kind}/{*name}",
     params(
-        ("kind" = String, Path, description = "server, service, timer, machine, lease, node or config"),
+        ("kind" = String, Path, description = "server, service, timer, machine, lease, node, receiver or config"),
         ("name" = String, Path, description = "May contain slashes")
     ),
     responses((status = 200, body = Explanation))
