@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use leaseward::{Cluster, Lease, LeaseRequest, LostReason};
+use leaseward_test_support::wait::within;
 use leaseward_tests::stamps::boot_ns;
 use leaseward_tests::{Lab, PATIENCE, Plan};
 use reqwest::Method;
@@ -17,10 +18,6 @@ const NAME: &str = "job";
 /// Returns a request of another program: it has a connection of its own.
 fn request(lab: &Lab, owner: &str) -> LeaseRequest {
     Cluster::with_client(lab.client()).lease(NAME).expect("a name").ttl(lab.ttl()).owner(owner)
-}
-
-async fn within<T>(what: &str, work: impl Future<Output = T>) -> T {
-    timeout(PATIENCE, work).await.unwrap_or_else(|_| panic!("never: {what}"))
 }
 
 async fn acquired(lab: &Lab, owner: &str) -> Lease {

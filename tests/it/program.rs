@@ -8,6 +8,7 @@ use leaseward::{Cluster, ConfigWatch, Error};
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::{Revision, SetName};
+use leaseward_test_support::wait::within;
 use leaseward_tests::{Lab, PATIENCE, Plan, free_port};
 use reqwest::Method;
 use serde::Deserialize;
@@ -73,10 +74,6 @@ async fn shown(lab: &Lab) -> Option<Vec<Shown>> {
             .map(|version| (version, program["why"].as_str().unwrap_or_default().into())),
     };
     Some(list["programs"].as_array().map(|all| all.iter().map(shown).collect()).unwrap_or_default())
-}
-
-async fn within<T>(what: &str, work: impl Future<Output = T>) -> T {
-    timeout(PATIENCE, work).await.unwrap_or_else(|_| panic!("never: {what}"))
 }
 
 async fn followed(lab: &Lab) -> leaseward::Result<ConfigWatch<Limits>> {

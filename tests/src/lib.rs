@@ -18,7 +18,6 @@ pub mod relay;
 pub mod site;
 pub mod sockets;
 pub mod stamps;
-mod wait;
 
 // Compiles the Rust blocks of the embedding guide.
 #[cfg(doctest)]
@@ -33,13 +32,13 @@ use std::time::Duration;
 
 pub use leaseward_test_support::ports::{free_address as local, free_port};
 use leaseward_test_support::tolerated::{TTL_LONG, TTL_MIN};
+pub use leaseward_test_support::wait::{Wait, eventually};
 use relay::Relay;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-pub use wait::{Wait, eventually};
 
 /// The timeout of every wait.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const PATIENCE: Duration = leaseward_test_support::wait::TIMEOUT;
 
 /// Settings with which a node needs a snapshot after it has missed about 2 MiB of the log.
 pub const SHORT_LOG: &str = "[storage]\nsnapshot_after_bytes = 1048576\nlog_bytes_kept = 1048576\n";

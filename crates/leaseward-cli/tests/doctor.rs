@@ -16,6 +16,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use leaseward_test_support::left_out;
+use leaseward_test_support::wait::Wait;
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use serde_json::Value;
 use tokio::time::Instant;
@@ -82,11 +83,7 @@ fn running(exe: &Path) -> Vec<String> {
 }
 
 fn wait_for(what: &str, mut is_so: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !is_so() {
-        assert!(begun.elapsed() < PATIENCE, "waited in vain for {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    Wait::within(PATIENCE).block_for(what, || is_so().then_some(()));
 }
 
 /// Runs a scenario as the current user and, if that is root, also as an unprivileged one.

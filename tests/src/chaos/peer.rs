@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
+use leaseward_test_support::wait::until;
 use serde_json::{Value, json};
 use tokio::task::LocalSet;
 use tokio::time::{Instant, sleep};
@@ -303,14 +304,6 @@ async fn leader(service: Service, hosts: &Hosts) -> usize {
         }
         assert!(Instant::now() < deadline, "never: somebody leads");
         sleep(Duration::from_millis(100)).await;
-    }
-}
-
-async fn until(what: &str, holds: impl Fn() -> bool) {
-    let deadline = Instant::now() + 2 * SOON;
-    while !holds() {
-        assert!(Instant::now() < deadline, "never: {what}");
-        sleep(Duration::from_millis(20)).await;
     }
 }
 

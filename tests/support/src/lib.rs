@@ -1,9 +1,10 @@
-//! What the tests of every crate share: reporting a skip, finding system programs and free ports, the tolerated faults,
-//! and the key-value workload.
+//! What the tests of every crate share: reporting a skip, waiting for a condition, finding system programs and free
+//! ports, the tolerated faults, and the key-value workload.
 
 pub mod keys;
 pub mod ports;
 pub mod tolerated;
+pub mod wait;
 
 use std::ffi::OsStr;
 use std::fs::File;

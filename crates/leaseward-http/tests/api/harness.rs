@@ -19,10 +19,11 @@ use leaseward_state::server::FenceLevel;
 use leaseward_state::session::Incarnation;
 use leaseward_state::{Command, MachineName, Reply, SessionId, SetName};
 use leaseward_test_support::ports::free_address;
+pub(crate) use leaseward_test_support::wait::until as eventually;
 use reqwest::{Method, RequestBuilder, StatusCode};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
@@ -300,12 +301,4 @@ pub(crate) async fn ask(request: RequestBuilder) -> Answer {
 
 fn voters(node: &Replica) -> usize {
     node.status().membership.voters.first().map_or(0, std::collections::BTreeSet::len)
-}
-
-pub(crate) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !holds() {
-        assert!(start.elapsed() < PATIENCE, "never: {what}");
-        sleep(Duration::from_millis(5)).await;
-    }
 }

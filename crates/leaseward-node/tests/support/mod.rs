@@ -15,6 +15,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 use leaseward_node::BootInstant;
+use leaseward_test_support::wait::Wait;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
@@ -30,15 +31,8 @@ pub(crate) fn is_root() -> bool {
 }
 
 /// Polls `found` every millisecond, until it returns a value.
-pub(crate) fn wait_for<T>(what: &str, bound: Duration, mut found: impl FnMut() -> Option<T>) -> T {
-    let until = BootInstant::now() + bound;
-    loop {
-        if let Some(found) = found() {
-            return found;
-        }
-        assert!(BootInstant::now() < until, "waited {bound:?} in vain for {what}");
-        std::thread::sleep(Duration::from_millis(1));
-    }
+pub(crate) fn wait_for<T>(what: &str, bound: Duration, found: impl FnMut() -> Option<T>) -> T {
+    Wait::within(bound).every(Duration::from_millis(1)).block_for(what, found)
 }
 
 /// The directory of one test, and the user that its processes run as.

@@ -12,6 +12,7 @@ use leaseward_state::command::Acquire;
 use leaseward_state::propose::Propose;
 use leaseward_state::server::ServerSpec;
 use leaseward_state::{Command, LeaseName, Reply, Request, ServerName, SessionId};
+pub(crate) use leaseward_test_support::wait::until as eventually;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
@@ -100,14 +101,6 @@ impl Cluster {
 
 pub(crate) fn voters(node: &Replica) -> usize {
     node.status().membership.voters.first().map_or(0, std::collections::BTreeSet::len)
-}
-
-pub(crate) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !holds() {
-        assert!(start.elapsed() < PATIENCE, "never: {what}");
-        sleep(Duration::from_millis(5)).await;
-    }
 }
 
 pub(crate) fn open(ttl_ms: u64) -> Request {

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
+use leaseward_test_support::wait::block_until;
 use tempfile::TempDir;
-use tokio::time::Instant;
 
 use super::{Agent, leaseward};
 
@@ -52,7 +52,7 @@ impl Node {
     }
 
     fn notified(&self, wanted: &str) {
-        wait_until(wanted, || {
+        block_until(wanted, || {
             let mut message = [0; 256];
             let length = self.notifications.recv(&mut message).expect("a notification");
             message[..length] == *wanted.as_bytes()
@@ -85,19 +85,11 @@ impl Node {
         );
         fs::write(self.path(&format!("{name}.toml")), spec).expect("written");
         self.ok(&format!("server apply -f {name}.toml"));
-        wait_until("the server starts", || !self.log(name).is_empty());
+        block_until("the server starts", || !self.log(name).is_empty());
     }
 
     fn log(&self, name: &str) -> String {
         fs::read_to_string(self.path(name)).unwrap_or_default().trim().replace('\n', " ")
-    }
-}
-
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !condition() {
-        assert!(began.elapsed() < WITHIN, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(20));
     }
 }
 
@@ -108,7 +100,7 @@ fn voter_and_member() -> (Node, Node) {
     voter.notified("READY=1\nSTATUS=Running");
     voter.ok("node ls");
     let member = Node::start("m2", "member", &[&voter.peer]);
-    wait_until("the member registers", || voter.run("machine get m2").status.success());
+    block_until("the member registers", || voter.run("machine get m2").status.success());
     (voter, member)
 }
 
@@ -122,15 +114,15 @@ fn member_hands_over_its_servers_and_takes_them_again_after_a_restart() {
     voter.ok("token create root --role admin --to root.token");
     std::thread::scope(|scope| {
         scope.spawn(|| member.ok(HAND_OVER));
-        wait_until("the server moves", || voter.log("moves").ends_with("m1"));
+        block_until("the server moves", || voter.log("moves").ends_with("m1"));
         assert_eq!(voter.log("stays"), "m2", "a slow stop delays no other server");
     });
     assert_eq!(voter.log("moves"), "m2 pre_stop term post_stop m1");
     assert_eq!(voter.log("stays"), "m2 pre_stop term post_stop");
-    wait_until("the weightless server moves", || voter.log("light").contains("m1"));
+    block_until("the weightless server moves", || voter.log("light").contains("m1"));
     member.ok(HAND_OVER);
     member.restart();
-    wait_until("the server returns", || voter.log("stays") == "m2 pre_stop term post_stop m2");
+    block_until("the server returns", || voter.log("stays") == "m2 pre_stop term post_stop m2");
     let environment = voter.log("moves.env");
     assert!(environment.contains("LEASEWARD_STEP"), "{environment}");
     assert!(!environment.contains("NOTIFY_SOCKET") && !environment.contains("WATCHDOG_"), "{environment}");
@@ -143,10 +135,10 @@ fn hand_over_stops_dependents_first() {
     voter.apply("web", "after = ['db']\nwith = 'db'", 1);
     std::thread::scope(|scope| {
         scope.spawn(|| member.ok(HAND_OVER));
-        wait_until("db begins to stop", || voter.log("db") != "m2");
+        block_until("db begins to stop", || voter.log("db") != "m2");
         assert!(voter.log("web").starts_with("m2 pre_stop term post_stop"));
     });
-    wait_until("the group moves", || voter.log("web") == "m2 pre_stop term post_stop m1");
+    block_until("the group moves", || voter.log("web") == "m2 pre_stop term post_stop m1");
     assert_eq!(voter.log("db"), "m2 pre_stop term post_stop m1");
 }
 
@@ -165,10 +157,10 @@ fn hand_over_moves_a_primary_before_it_stops_the_host() {
     fs::write(voter.path("role.toml"), spec).expect("written");
     voter.ok("service apply -f role.toml");
     voter.apply("address", "with = 'service/role'", 0);
-    wait_until("b follows", || voter.ok("service get role").contains("follows the primary"));
+    block_until("b follows", || voter.ok("service get role").contains("follows the primary"));
 
     member.ok(HAND_OVER);
-    wait_until("the address moves", || voter.log("address") == "m2 pre_stop term post_stop m1");
+    block_until("the address moves", || voter.log("address") == "m2 pre_stop term post_stop m1");
     let steps = voter.log("a");
     assert!(steps.starts_with("m2 on-a off-a") && steps.contains("on-b") && steps.contains("term"), "{steps}");
 }

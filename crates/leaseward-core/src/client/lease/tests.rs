@@ -9,6 +9,7 @@ use leaseward_raft_proto::net::transport::Transport;
 use leaseward_raft_proto::net::wire::{Hello, Outcome, Renewed, RpcRequest, RpcResponse, Welcome};
 use leaseward_state::lease::Grant;
 use leaseward_state::{FencingToken, LeaseName, Reply, Revision, SessionId, UnixMillis};
+use leaseward_test_support::wait::until;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
@@ -102,15 +103,6 @@ async fn start() -> (Arc<Node>, Cluster) {
 
 async fn acquire(cluster: &Cluster, ttl: Duration) -> Lease {
     cluster.lease("job").unwrap().ttl(ttl).try_acquire().await.unwrap().unwrap()
-}
-
-async fn until(what: &str, condition: impl Fn() -> bool) {
-    let met = async {
-        while !condition() {
-            sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(30 * SECOND, met).await.expect(what);
 }
 
 #[tokio::test]
