@@ -12,18 +12,20 @@ use serde_json::Value;
 /// Each of our crates with the ones that it may import.
 const FLOORS: &[(&str, &[&str])] = &[
     ("leaseward-state", &[]),
-    ("leaseward-raft-proto", &["leaseward-state"]),
-    ("leaseward-postgres", &["leaseward-state"]),
-    ("leaseward-raft", &["leaseward-state", "leaseward-raft-proto", "leaseward-postgres"]),
+    ("leaseward-os", &[]),
+    ("leaseward-raft-proto", &["leaseward-state", "leaseward-os"]),
+    ("leaseward-postgres", &["leaseward-state", "leaseward-os"]),
+    ("leaseward-raft", &["leaseward-state", "leaseward-os", "leaseward-raft-proto", "leaseward-postgres"]),
     ("leaseward-failover", &["leaseward-state"]),
-    ("leaseward-node", &["leaseward-state"]),
-    ("leaseward-sync", &["leaseward-state"]),
+    ("leaseward-node", &["leaseward-state", "leaseward-os"]),
+    ("leaseward-sync", &["leaseward-state", "leaseward-os"]),
     ("leaseward-import", &["leaseward-state"]),
     ("leaseward-etcd", &["leaseward-state", "leaseward-raft"]),
     (
         "leaseward-core",
         &[
             "leaseward-state",
+            "leaseward-os",
             "leaseward-raft-proto",
             "leaseward-raft",
             "leaseward-failover",
@@ -43,6 +45,7 @@ const FLOORS: &[(&str, &[&str])] = &[
             "leaseward-http",
             "leaseward-etcd",
             "leaseward-import",
+            "leaseward-os",
             "leaseward-state",
             "leaseward-raft",
             "leaseward-failover",

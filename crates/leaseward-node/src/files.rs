@@ -10,10 +10,11 @@
 //! lease grant itself rejects old tokens.
 
 use std::fs;
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use leaseward_os::internal::{Durability, Replacement};
 use leaseward_state::name::ServerName;
 use leaseward_state::server::Exit;
 use leaseward_state::token::FencingToken;
@@ -193,12 +194,8 @@ fn fnv1a(text: &str) -> u64 {
 pub(crate) fn write<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     let mut text = serde_json::to_vec(value)?;
     text.push(b'\n');
-    let new = path.with_added_extension("new");
-    stall::may_block(|| {
-        let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-        file.write_all(&text)?;
-        fs::rename(&new, path)
-    })
+    let new = Replacement::new(path, Durability::Volatile).through(path.with_added_extension("new")).mode(0o600);
+    stall::may_block(|| new.write(&text))
 }
 
 /// As [`write`], but the file survives a power cut.
@@ -283,6 +280,8 @@ pub fn live_shims(run_dir: &Path) -> Vec<u32> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
+
     use super::*;
 
     #[test]

@@ -22,10 +22,10 @@ use std::fs::File;
 use std::io::Write;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use leaseward_os::internal::{Account, clean_command};
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Hook, HookStep};
 use tokio::process::{Child, Command};
@@ -34,7 +34,6 @@ use tracing::warn;
 
 use crate::files;
 use crate::limits::{BEGINNING_MAX, HOOK_LEFTOVER_DELAY, LOG_BYTES_MAX};
-use crate::os::account::Account;
 use crate::os::clock::BootInstant;
 use crate::os::env_file;
 use crate::os::kernel;
@@ -322,10 +321,8 @@ impl Program {
             // `pre_start` may be what creates the file. The server's own start reports an unreadable one.
             let mut from_file = env_file::read(env_file.as_deref()).unwrap_or_default();
             from_file.retain(|name, _| !(name.starts_with("LEASEWARD_") && environment.contains_key(name)));
-            let (program, arguments) = argv.split_first().ok_or(std::io::ErrorKind::InvalidInput)?;
-            let mut command = Command::new(program);
-            command.args(arguments).env_clear().envs(account.variables).envs(environment).envs(from_file);
-            command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+            let mut command = Command::from(clean_command(&argv, &account)?);
+            command.envs(environment).envs(from_file).stdout(log.try_clone()?).stderr(log);
             kernel::lead_a_session(&mut command, entrance, account.credentials, &directory)?;
             kernel::begin_before(&mut command, until);
             Ok(command)

@@ -1,6 +1,5 @@
 //! Thin wrappers around Linux: clocks, processes, cgroups, resource limits and the hardware watchdog.
 
-pub(crate) mod account;
 pub(crate) mod cgroup;
 pub mod clock;
 pub(crate) mod disk;

@@ -7,16 +7,15 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::process::ExitStatus;
 
+use leaseward_os::internal::{Account, Tail, clean_command};
 use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
 use tokio::process::Command;
 
 use crate::limits::HOOK_TAIL_BYTES;
-use crate::os::account::Account;
 use crate::os::kernel;
 use crate::os::spawn::{UnclaimedChild, spawn};
-use crate::shim::DEFAULT_PATH;
 
 /// Runs a command in `/`, with `variables` added to a clean environment. Returns its status and the end of its output.
 /// Cancel safe.
@@ -34,29 +33,24 @@ pub async fn run_piped(
     let (reader, writer) = io::pipe()?;
     let mut reader = Receiver::from_owned_fd(reader.into())?;
     let make = move || {
-        let (program, arguments) = argv.split_first().ok_or(io::ErrorKind::InvalidInput)?;
         let account = Account::of(None).map_err(io::Error::other)?;
-        let mut command = Command::new(program);
-        command.args(arguments).env_clear().env("PATH", DEFAULT_PATH).envs(account.variables).envs(variables);
-        command.stdin(stdin).stdout(writer.try_clone()?).stderr(writer);
+        let mut command = Command::from(clean_command(&argv, &account)?);
+        command.envs(variables).stdin(stdin).stdout(writer.try_clone()?).stderr(writer);
         kernel::lead_a_session(&mut command, None, None, "/")?;
         Ok(command)
     };
     let mut guard = UnclaimedChild(None);
     let child = guard.0.insert(spawn((), make).await?);
-    let (mut tail, mut buffer) = (Vec::new(), vec![0; 1 << 16]);
-    let mut keep = |bytes: &[u8]| {
-        tail.extend_from_slice(bytes);
-        tail.drain(..tail.len().saturating_sub(HOOK_TAIL_BYTES));
-    };
+
+    let (mut tail, mut buffer) = (Tail::new(HOOK_TAIL_BYTES), vec![0; 1 << 16]);
     // A background process, such as a mailer, may hold the pipe open after the command has exited.
     let status = loop {
         tokio::select! {
             status = child.wait() => break status?,
-            Ok(length @ 1..) = reader.read(&mut buffer) => keep(&buffer[..length]),
+            Ok(length @ 1..) = reader.read(&mut buffer) => tail.push(&buffer[..length]),
         }
     };
     let length = rustix::io::read(&reader, &mut buffer[..]).unwrap_or(0);
-    keep(&buffer[..length]);
-    Ok((status, String::from_utf8_lossy(&tail).into_owned()))
+    tail.push(&buffer[..length]);
+    Ok((status, String::from_utf8_lossy(tail.bytes()).into_owned()))
 }

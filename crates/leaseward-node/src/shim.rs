@@ -43,7 +43,8 @@ use crate::shim::protocol::{Order, PassedFd, Reply};
 
 pub use entry::main;
 
-pub(crate) use exec::{DEFAULT_PATH, environment, marks};
+pub(crate) use exec::{environment, marks};
+pub(crate) use leaseward_os::internal::DEFAULT_PATH;
 
 /// The connection to the process that started the shim, with the standard input that it passed, if any.
 pub(super) struct Channel {

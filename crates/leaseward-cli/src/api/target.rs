@@ -8,6 +8,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use leaseward_os::internal::{Durability, Replacement};
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::tls::tokens::Secret;
@@ -96,10 +97,7 @@ impl Contexts {
             std::fs::create_dir_all(dir).map_err(|error| failed(error.to_string()))?;
         }
         let text = toml::to_string_pretty(self).map_err(|error| failed(error.to_string()))?;
-        let temporary = path.with_extension("tmp");
-        std::fs::write(&temporary, text)
-            .and_then(|()| std::fs::rename(&temporary, &path))
-            .map_err(|error| failed(error.to_string()))
+        Replacement::new(&path, Durability::Whole).write(text.as_bytes()).map_err(|error| failed(error.to_string()))
     }
 }
 

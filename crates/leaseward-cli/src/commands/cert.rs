@@ -3,14 +3,15 @@
 //! Invariant: a CA's private key is never printed, and never sent in plaintext to another machine.
 
 use std::fs;
-use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt as _, fchown};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
 use leaseward_http::model::{
     CertificateRecord, InitCa, OwnCa, RenewCertificates, RequireTls, RevokeCertificate, RotateCa, TlsStatus,
 };
+use leaseward_os::internal::{Durability, Replacement};
 use leaseward_raft::tls::Signer;
 use leaseward_raft::tls::internal::lacks_root;
 use leaseward_state::Code;
@@ -101,14 +102,11 @@ fn save_ca(file: &Path, pem: &str) -> Result<(), Diagnostic> {
         if old.as_ref().is_some_and(|old| !old.is_file()) {
             return Err(io::Error::other("it is not a regular file"));
         }
-        let mut new = fs::File::create_new(temporary.path())?;
+        let mut new = Replacement::new(&target, Durability::Whole).through(temporary.path());
         if let Some(old) = &old {
-            fchown(&new, Some(old.uid()), Some(old.gid()))?;
-            new.set_permissions(old.permissions())?;
+            new = new.owner(old.uid(), old.gid()).mode(old.mode());
         }
-        new.write_all(pem.as_bytes())?;
-        new.sync_all()?;
-        fs::rename(temporary.path(), &target)
+        new.write(pem.as_bytes())
     };
     write().map_err(|error| {
         Diagnostic::new(Code::LocalFile, format!("cannot write {}: {error}", file.display()))

@@ -6,12 +6,13 @@
 //! - A file that already means the same keeps its text, and so its comments.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, Permissions};
-use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::fs::{self, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use leaseward_http::internal::{Kind, Spec};
+use leaseward_os::internal::{Durability, Replacement};
 use leaseward_state::Code;
 use leaseward_state::text::counted;
 use serde_json::json;
@@ -123,11 +124,8 @@ fn perform(path: &Path, action: &Action) -> Result<(), Diagnostic> {
 
 fn replace(path: &Path, temporary: &Path, text: &str) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    let mut file = File::options().write(true).create_new(true).mode(PRIVATE).open(temporary)?;
-    file.write_all(text.as_bytes())?;
     // A policy that a power loss leaves empty would be valid, and would reset every key.
-    file.sync_all()?;
-    fs::rename(temporary, path)
+    Replacement::new(path, Durability::Whole).through(temporary).mode(PRIVATE).write(text.as_bytes())
 }
 
 fn failed(path: &Path) -> impl FnOnce(io::Error) -> Diagnostic + '_ {

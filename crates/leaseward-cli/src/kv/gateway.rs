@@ -12,11 +12,11 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::{Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use leaseward::BoxError;
+use leaseward_os::internal::{Trust, client_builder, read_certificates};
 use leaseward_state::Code;
 use reqwest::{Body, Url};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -153,23 +153,11 @@ fn unusable(file: &Path, why: impl Display) -> Diagnostic {
 }
 
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Diagnostic> {
-    let all: Vec<_> =
-        CertificateDer::pem_file_iter(file).and_then(Iterator::collect).map_err(|why| unusable(file, why))?;
-    if all.is_empty() { Err(unusable(file, "it holds no certificate")) } else { Ok(all) }
+    read_certificates(file).map_err(|why| unusable(file, why))
 }
 
 fn connector(arguments: &ImportArguments) -> Result<TlsConnector, Diagnostic> {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(match &arguments.from_ca {
-        Some(file) => certificates(file)?,
-        None => rustls_native_certs::load_native_certs().certs,
-    });
-    #[allow(deprecated, reason = "the alternative to ring, aws-lc, is not in the build")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .expect("ring supports the default versions")
-        .with_root_certificates(roots);
+    let builder = client_builder(Trust::new(arguments.from_ca.as_deref().map(certificates).transpose()?));
     let config = match (&arguments.from_cert, &arguments.from_key) {
         (Some(chain), Some(key)) => {
             let key = PrivateKeyDer::from_pem_file(key).map_err(|why| unusable(key, why))?;

@@ -4,6 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
+use leaseward_os::internal::{Durability, Replacement};
 use leaseward_state::MachineName;
 use tracing::{debug, warn};
 
@@ -67,12 +68,7 @@ impl AddressBook {
 
     async fn write(&mut self, nodes: &[String]) {
         let (path, text) = (self.path.clone(), format!("{}\n{}\n", self.join.join(","), nodes.join("\n")));
-        let write = move || {
-            let next = path.with_extension("tmp");
-            std::fs::write(&next, text)?;
-            std::fs::File::open(&next)?.sync_all()?;
-            std::fs::rename(next, path)
-        };
+        let write = move || Replacement::new(&path, Durability::Whole).write(text.as_bytes());
         match tokio::task::spawn_blocking(write).await {
             Ok(Ok(())) => self.nodes = nodes.to_vec(),
             failed => debug!(path = %self.path.display(), ?failed, "cannot save the node addresses"),

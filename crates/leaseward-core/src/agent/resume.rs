@@ -5,12 +5,13 @@
 //! - The saved TTL is never longer than the session's.
 //! - The supervisor's lock restricts the directory to one process.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs::{self};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use leaseward_os::internal::{Durability, Replacement};
 use leaseward_raft::runtime::random;
 use leaseward_state::session::Incarnation;
 use leaseward_state::{MachineName, SessionId};
@@ -139,12 +140,7 @@ impl SessionFile {
     }
 
     fn write(&self, saved: &SavedSession) -> io::Result<()> {
-        let temporary = self.path.with_extension("tmp");
-        let mut file = File::create(&temporary)?;
-        file.write_all(&serde_json::to_vec(saved).map_err(io::Error::other)?)?;
-        file.sync_all()?;
-        fs::rename(temporary, &self.path)?;
-        self.path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+        Replacement::new(&self.path, Durability::Durable).write(&serde_json::to_vec(saved)?)
     }
 }
 

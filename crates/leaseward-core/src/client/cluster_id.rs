@@ -4,12 +4,13 @@
 //! A cluster restored next to the running one therefore takes over its members once, without flapping. An agent
 //! persists the pin across restarts.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use leaseward_os::internal::{Durability, Replacement};
 use leaseward_raft_proto::cluster_id::{ClusterId, ClusterRelation};
 use leaseward_raft_proto::net::connection::CallError;
 use leaseward_state::Code;
@@ -120,17 +121,7 @@ impl ClusterPin {
 
 /// Replaces the file atomically.
 fn write(file: &Path, cluster: u128) -> io::Result<()> {
-    let temporary = file.with_extension("tmp");
-    let mut out = File::create(&temporary)?;
-    out.write_all(format!("{cluster:032x}\n").as_bytes())?;
-    out.sync_all()?;
-    fs::rename(&temporary, file)?;
-    sync_names(file)
-}
-
-/// Syncs a file's directory, which makes all names in it durable.
-fn sync_names(file: &Path) -> io::Result<()> {
-    file.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+    Replacement::new(file, Durability::Durable).write(format!("{cluster:032x}\n").as_bytes())
 }
 
 #[cfg(test)]

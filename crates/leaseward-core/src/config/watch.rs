@@ -18,6 +18,7 @@ pub(crate) mod reporter;
 use std::fmt;
 use std::sync::Arc;
 
+use leaseward_os::internal::Backoff;
 use leaseward_raft_proto::net::wire::{SetView, VersionOrder};
 use leaseward_state::config::program::{ProgramReport, RejectedVersion};
 use leaseward_state::config::{Digest, check_path};
@@ -275,7 +276,7 @@ async fn first_value<T: DeserializeOwned>(
     order: VersionOrder,
 ) -> Result<Result<(Digest, T), (&'static str, String)>> {
     let deadline = Instant::now() + WRITE_WITHIN;
-    let mut pause = CONFIG_RETRY.0;
+    let mut backoff = Backoff::new(CONFIG_RETRY.0, CONFIG_RETRY.1);
     loop {
         let fetched = match follow.find(view, order.manifest).await {
             Ok(FileLookup::Unusable(code, why)) => return Ok(Err((code, why))),
@@ -289,10 +290,9 @@ async fn first_value<T: DeserializeOwned>(
                     .map(|value| (digest, value))
                     .map_err(|why| (Code::UnreadableConfig.as_str(), why)));
             }
-            Err(error) if Instant::now() + pause >= deadline => return Err(error),
-            Err(_) => sleep(pause).await,
+            Err(error) if Instant::now() + backoff.delay() >= deadline => return Err(error),
+            Err(_) => sleep(backoff.fail()).await,
         }
-        pause = (pause * 2).min(CONFIG_RETRY.1);
     }
 }
 

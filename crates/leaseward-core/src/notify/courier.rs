@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_os::internal::Backoff;
 use leaseward_state::Revision;
 use leaseward_state::feature::PROBLEMS;
 use leaseward_state::internal::notify::{
@@ -22,6 +23,8 @@ use crate::limits::{
     ALERT_RESEND_EACH, DELIVERY_ERROR_EACH, DELIVERY_RETRY_MAX, DELIVERY_RETRY_MIN, REFUSALS_BEFORE_OVERTAKING,
 };
 use crate::webhook::Undelivered;
+
+const FIRST_RETRY: Backoff = Backoff::new(DELIVERY_RETRY_MIN, DELIVERY_RETRY_MAX);
 
 /// The deliveries to one receiver, under one spec and in one term. The methods return `None` if the node stops.
 pub(super) struct Courier {
@@ -43,7 +46,7 @@ impl Courier {
     }
 
     pub(super) async fn run(mut self) -> Option<()> {
-        let (mut pause, mut refusals, mut resend_at) = (DELIVERY_RETRY_MIN, 0, Instant::now() + ALERT_RESEND_EACH);
+        let (mut backoff, mut refusals, mut resend_at) = (FIRST_RETRY, 0, Instant::now() + ALERT_RESEND_EACH);
         loop {
             let waiting = timeout_at(resend_at, self.leader.until(|state| state.next_delivery(&self.name))).await;
             // A successor may already have sent later notifications.
@@ -65,7 +68,7 @@ impl Courier {
                 outcome = (self.leader.send)(delivery.clone()).await;
                 if is_refusal(&outcome) {
                     self.drop_refused(&delivery).await?;
-                    (pause, refusals) = (DELIVERY_RETRY_MIN, 0);
+                    (backoff, refusals) = (FIRST_RETRY, 0);
                     continue;
                 }
                 self.overtaker = (0, false);
@@ -73,10 +76,9 @@ impl Courier {
 
             self.record(&delivery, outcome.as_ref().err()).await?;
             match outcome {
-                Ok(()) => (pause, refusals) = (DELIVERY_RETRY_MIN, 0),
+                Ok(()) => (backoff, refusals) = (FIRST_RETRY, 0),
                 Err(failure) => {
-                    sleep(pause.max(failure.retry_after)).await;
-                    pause = (pause * 2).min(DELIVERY_RETRY_MAX);
+                    sleep(backoff.fail().max(failure.retry_after)).await;
                 }
             }
         }

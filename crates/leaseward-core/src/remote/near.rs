@@ -9,6 +9,7 @@ use std::io;
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use leaseward_os::internal::Backoff;
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::transport::{Duplex, Transport};
 use leaseward_state::{Code, MachineName};
@@ -83,7 +84,7 @@ impl SshTunnel {
     /// As [`SshTunnel::run`], with the remote machine's credentials. TLS ends here, and ssh protects the rest of the
     /// way.
     pub async fn run_with(self, client: Client, connector: Connector, stop: CancellationToken) {
-        let mut pause = SSH_AGAIN.0;
+        let mut backoff = Backoff::new(SSH_AGAIN.0, SSH_AGAIN.1);
         let mut last = String::new();
         loop {
             let began = Instant::now();
@@ -92,7 +93,7 @@ impl SshTunnel {
                 () = stop.cancelled() => return,
             };
             if began.elapsed() > SSH_AGAIN.1 * 2 {
-                pause = SSH_AGAIN.0;
+                backoff.reset();
             }
             // While another process manages the machine, every attempt fails alike, so a repeat is no warning.
             if why == last {
@@ -102,10 +103,9 @@ impl SshTunnel {
             }
             last = why;
             tokio::select! {
-                () = sleep(rest_of(pause, began.elapsed())) => {}
+                () = sleep(rest_of(backoff.fail(), began.elapsed())) => {}
                 () = stop.cancelled() => return,
             }
-            pause = (pause * 2).min(SSH_AGAIN.1);
         }
     }
 

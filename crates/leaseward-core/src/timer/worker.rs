@@ -8,6 +8,7 @@ use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
+use leaseward_os::internal::Backoff;
 use leaseward_raft_proto::net::wire::timer::{TimerQuery, TimerResponse};
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
 use leaseward_raft_proto::runtime::BoxedFuture;
@@ -82,7 +83,7 @@ async fn open(client: &Client, command: Command, ttl: Duration) -> Keeper {
 /// Repeats a command until it is applied. Returns when the last try was sent, and the reply unless the command's
 /// session has ended.
 pub(super) async fn deliver(client: &Client, command: Command) -> (Moment, Option<Reply>) {
-    let (mut pause, mut has_warned) = (RETRY_AFTER.0, false);
+    let (mut backoff, mut has_warned) = (Backoff::new(RETRY_AFTER.0, RETRY_AFTER.1), false);
     loop {
         let (sent, request) = (Moment::now(), command.name());
         match client.write(command.clone()).await {
@@ -93,8 +94,7 @@ pub(super) async fn deliver(client: &Client, command: Command) -> (Moment, Optio
             }
             Err(error) => warn!(%error, request, "the cluster refused a timer worker's request; retrying"),
         }
-        sleep(pause).await;
-        pause = (pause * 2).min(RETRY_AFTER.1);
+        sleep(backoff.fail()).await;
     }
 }
 
@@ -156,8 +156,8 @@ impl Worker<'_> {
     }
 
     async fn orders(&self, known: Revision) -> (Revision, Vec<(TimerName, Run)>) {
-        let (request, mut pause) =
-            (RpcRequest::Timers(TimerQuery::Orders(self.keeper.session(), known)), RETRY_AFTER.0);
+        let request = RpcRequest::Timers(TimerQuery::Orders(self.keeper.session(), known));
+        let mut backoff = Backoff::new(RETRY_AFTER.0, RETRY_AFTER.1);
         loop {
             let turn = self.client.turn();
             let overdue = async {
@@ -181,8 +181,7 @@ impl Worker<'_> {
                 () = overdue => debug!("node has not delivered new timer runs; trying another"),
             }
             self.client.rotate(turn).await;
-            sleep(pause).await;
-            pause = (pause * 2).min(RETRY_AFTER.1);
+            sleep(backoff.fail()).await;
         }
     }
 

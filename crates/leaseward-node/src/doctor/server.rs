@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use leaseward_os::internal::find_user;
 use leaseward_state::server::{CheckContext, FenceLevel, FloatingAddress, HookStep, Mount, Probe, Reload, ServerSpec};
 use nix::unistd::User;
 use rustix::thread::CapabilitySet;
@@ -62,7 +63,7 @@ pub fn fence(spec: &ServerSpec, level: FenceLevel) -> Finding {
 
 fn user(name: &str, found: &mut Vec<Finding>) -> Option<User> {
     const NAME: &str = "user";
-    let (user, own) = (User::from_name(name), nix::unistd::geteuid());
+    let (user, own) = (find_user(name), nix::unistd::geteuid());
     found.push(match &user {
         Ok(Some(user)) if own.is_root() || user.uid == own => ok(NAME, format!("{name} has UID {}", user.uid)),
         Ok(Some(_)) => bad(

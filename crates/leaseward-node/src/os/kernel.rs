@@ -11,13 +11,13 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use leaseward_os::internal::Credentials;
 use nix::sys::signal::Signal;
 use nix::unistd::ForkResult;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use crate::limits::REAL_TIME_PRIORITY;
-use crate::os::account::Credentials;
 use crate::os::clock::BootInstant;
 
 /// The exit code of a child whose code panicked.

@@ -14,20 +14,17 @@ use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
 
+use leaseward_os::internal::{Account, Credentials, DEFAULT_PATH};
 use leaseward_state::server::ServerSpec;
 use nix::fcntl::OFlag;
 use nix::sys::signal::{SigSet, SigmaskHow};
 use nix::unistd::Pid;
 use rustix::fs::{Mode, OFlags};
 
-use crate::os::account::{Account, Credentials};
 use crate::os::env_file;
 use crate::os::file_limit;
 use crate::os::kernel;
 use crate::shim::protocol::{Order, StartFailure, Work};
-
-/// The `PATH` of a server whose spec sets none.
-pub(crate) const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// A program with its environment, user and limits, prepared before the fork.
 #[derive(Clone, Default)]

@@ -12,6 +12,7 @@
 use std::io;
 use std::time::Duration;
 
+use leaseward_os::internal::Backoff;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
@@ -26,7 +27,7 @@ pub(super) const OPTION: &str = "--unfenced";
 
 /// Kills every descendant of this subreaper, and records the proof. Blocks for as long as one of them lives.
 pub(super) fn kill_descendants(files: Option<&Files>) {
-    let mut pause = Duration::from_millis(1);
+    let mut backoff = Backoff::new(Duration::from_millis(1), UNFENCED_POLL);
     loop {
         match waitpid(None, Some(WaitPidFlag::WNOHANG | WaitPidFlag::__WALL)) {
             Err(Errno::ECHILD) => break,
@@ -35,10 +36,9 @@ pub(super) fn kill_descendants(files: Option<&Files>) {
                 for child in children() {
                     let _ = (killpg(child, Signal::SIGKILL), kill(child, Signal::SIGKILL));
                 }
-                std::thread::sleep(pause);
-                pause = (pause * 2).min(UNFENCED_POLL);
+                std::thread::sleep(backoff.fail());
             }
-            Ok(_) => pause = Duration::from_millis(1),
+            Ok(_) => backoff.reset(),
         }
     }
     if let Some(Err(error)) = files.map(clear) {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_os::internal::Backoff;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Certificate, Exit, ServerOptions, ServerSpec};
 use leaseward_state::token::FencingToken;
@@ -135,7 +136,7 @@ pub(super) enum State {
         conclusion: Conclusion,
         /// The last failure of the teardown.
         stuck: Option<Failure>,
-        pause: Duration,
+        backoff: Backoff,
     },
     /// Dead and torn down, with the state for the state file, if that is known.
     Over(Option<NodeManagerState>),

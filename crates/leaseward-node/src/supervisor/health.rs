@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_os::internal::Backoff;
 use leaseward_state::server::{HealthCheck, Probe, ServerKind, ServerSpec};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -114,7 +115,7 @@ pub(super) async fn watch(plan: Plan, mut prober: Prober, mut notify: impl Async
     let mut tracker = HealthTracker::new(&check, plan.is_warming_up.then_some(plan.start_timeout));
     let interval = Duration::from_millis(check.interval_ms.max(1));
     // A starting server is checked more often, so that it does not wait an interval to become ready.
-    let mut pause = STARTING_PAUSE.min(interval);
+    let mut backoff = Backoff::new((STARTING_PAUSE * 2).min(interval), interval);
     loop {
         let result = prober.probe(&check).await;
         let verdict = match tracker.record(result.clone(), began.elapsed()) {
@@ -122,7 +123,7 @@ pub(super) async fn watch(plan: Plan, mut prober: Prober, mut notify: impl Async
             verdict => verdict,
         };
         notify(Notice::Checked(result, verdict)).await;
-        pause = if tracker.ready || !plan.is_warming_up { interval } else { (pause * 2).min(interval) };
+        let pause = if tracker.ready || !plan.is_warming_up { interval } else { backoff.fail() };
         if let Ok(pid) = timeout(pause, prober.main_replaced()).await {
             notify(Notice::MainProcess(pid)).await;
         }

@@ -10,8 +10,8 @@ use std::process::Stdio;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use leaseward_os::internal::{Account, clean_command, kill_group};
 use leaseward_state::server::{CheckContext, HealthCheck, Probe, ServerKind, ServerSpec};
-use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::process::Command;
@@ -19,11 +19,10 @@ use tokio::sync::{Mutex, Semaphore};
 use tracing::warn;
 
 use crate::limits::{BEGINNING_MAX, PID_FILE_POLL, STATUS_LINE_BYTES_MAX};
-use crate::os::account::Account;
 use crate::os::family;
 use crate::os::kernel;
 use crate::os::process::ProcessId;
-use crate::os::spawn::{group, spawn};
+use crate::os::spawn::spawn;
 use crate::shim::context::{Call, CallError, Context, Exec, ExecOutput};
 use crate::shim::protocol::Order;
 use crate::shim::{environment, ocf};
@@ -267,12 +266,12 @@ pub(crate) fn status(line: &str) -> Option<u16> {
 }
 
 /// Kills a check's process group when the check ends or is cancelled.
-struct Group(Option<Pid>);
+struct Group(Option<u32>);
 
 impl Drop for Group {
     fn drop(&mut self) {
         if let Some(leader) = self.0 {
-            let _ = kill_process_group(leader, Signal::KILL);
+            kill_group(leader);
         }
     }
 }
@@ -282,18 +281,16 @@ async fn run_on_host(command: &[String], scene: &Arc<HostContext>, pid: u32) -> 
     let Ok(turn) = Arc::clone(&scene.beginning).try_acquire_owned() else {
         return Err(format!("{program}: earlier checks are blocked on the executable or on {}", scene.directory()));
     };
-    let (arguments, scene) = (command[1..].to_vec(), Arc::clone(scene));
-    let name = program.clone();
+    let (argv, scene) = (command.to_vec(), Arc::clone(scene));
     let begun = spawn(turn, move || {
-        let mut command = Command::new(name);
         let login = scene.login().map_err(io::Error::other)?;
-        command.args(arguments).env_clear().envs(&login.variables).env("LEASEWARD_PID", pid.to_string());
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        let mut command = Command::from(clean_command(&argv, login)?);
+        command.env("LEASEWARD_PID", pid.to_string()).stdout(Stdio::null()).stderr(Stdio::null());
         kernel::lead_a_session(&mut command, None, login.credentials.clone(), scene.directory())?;
         Ok(command)
     });
     let mut child = begun.await.map_err(|e| format!("run {program}: {e}"))?;
-    let group = Group(group(&child));
+    let group = Group(child.id());
     let ended = child.wait().await;
     drop(group);
     match ended {

@@ -7,11 +7,10 @@
 //! - A file on one of the server's own mounts is written only while that is mounted. Directories are not created.
 
 use std::fmt;
-use std::fs;
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io;
 use std::path::{Path, PathBuf};
 
+use leaseward_os::internal::{Durability, Replacement};
 use leaseward_state::server::ServerSpec;
 use tokio::sync::watch;
 use tracing::warn;
@@ -110,16 +109,13 @@ fn write(path: &Path, mounts: &[PathBuf], line: Line) -> io::Result<()> {
             return Ok(());
         }
     }
-    let new = path.with_added_extension("new");
-    // The server's user may own the directory, and have put a symbolic link or a FIFO there.
-    let _ = fs::remove_file(&new);
-    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o644).open(&new)?;
-    file.write_all(line.to_string().as_bytes())?;
-    fs::rename(&new, path)
+    Replacement::new(path, Durability::Volatile).mode(0o644).write(line.to_string().as_bytes())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -7,11 +7,12 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use leaseward_os::internal::{Durability, Replacement};
 use leaseward_state::internal::UnitStatus;
 use tracing::info;
 
@@ -128,17 +129,14 @@ impl UnitGuards {
             }
             _ => {}
         }
-        let (directory, new) = (self.units.join(format!("{unit}.d")), path.with_added_extension("new"));
+        let directory = self.units.join(format!("{unit}.d"));
         if !directory.is_dir() {
             fs::create_dir(&directory)?;
             fs::set_permissions(&directory, fs::Permissions::from_mode(0o755))?;
         }
-        let mut file = File::create(&new)?;
-        file.set_permissions(fs::Permissions::from_mode(0o644))?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&new, &path)?;
-        [&directory, &self.units].into_iter().try_for_each(|parent| File::open(parent)?.sync_all())?;
+        Replacement::new(&path, Durability::Durable).mode(0o644).write(text.as_bytes())?;
+        // The drop-in's directory may be new too.
+        File::open(&self.units)?.sync_all()?;
         Ok(true)
     }
 

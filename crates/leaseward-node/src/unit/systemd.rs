@@ -4,16 +4,13 @@
 
 use std::fs::File;
 use std::io::{Read, Seek};
-use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use leaseward_os::internal::exits_within;
 use leaseward_state::server::Exit;
-use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::fs::{MemfdFlags, memfd_create};
-use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use crate::os::output::with_output;
 
@@ -44,12 +41,7 @@ pub(crate) fn call(name: &str, arguments: &[&str], timeout: Duration) -> Result<
     command.stdout(stdout.try_clone().map_err(failed)?).stderr(stderr.try_clone().map_err(failed)?);
     let mut child = command.spawn().map_err(failed)?;
 
-    let has_exited = pidfd_open(Pid::from_child(&child), PidfdFlags::empty()).is_ok_and(|process| {
-        let timeout = PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX);
-        let mut results =
-            std::iter::repeat_with(|| poll(&mut [PollFd::new(process.as_fd(), PollFlags::POLLIN)], timeout));
-        results.find(|result| *result != Err(Errno::EINTR)) == Some(Ok(1))
-    });
+    let has_exited = exits_within(&mut child, timeout).map_err(failed)?;
     if !has_exited {
         let _ = child.kill();
     }

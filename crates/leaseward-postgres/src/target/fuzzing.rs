@@ -1,12 +1,12 @@
 //! Fuzzing entry points. They read no file or environment variable, and open no connection.
 
+use leaseward_os::internal::parse_addresses;
 use rustls::pki_types::CertificateDer;
 
 use super::Target;
 use super::certificate::{self, Expiry};
 use super::environment::Environment;
 use super::password::look_up;
-use super::resolver::parse_cache;
 use super::url::with_option;
 
 /// Returns whether `text` is a connection string. Panics if printing or extending it changes its meaning.
@@ -36,7 +36,7 @@ pub fn fuzz_host_names(text: &str) -> bool {
     if let Some((name, host)) = matched {
         assert_eq!(name.matches('.').count(), host.matches('.').count(), "a wildcard spans several labels");
     }
-    parse_cache(text).flat_map(|(_, addresses)| addresses).count() > 0 || matched.is_some()
+    parse_addresses::<std::net::IpAddr>(text).values().any(|addresses| !addresses.is_empty()) || matched.is_some()
 }
 
 /// Reads the names and the expiry of a database's certificate, with a trusted `ca`. Both are DER.

@@ -3,17 +3,16 @@
 use std::fmt::Display;
 use std::sync::{Arc, Mutex};
 
+use leaseward_os::internal::{Trust, read_certificates};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::client::verify_server_name;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
-use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme, SupportedProtocolVersion,
-};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, SignatureScheme, SupportedProtocolVersion};
 use tokio_postgres::config::SslMode;
 use tokio_postgres_rustls::MakeRustlsConnect;
 
@@ -65,13 +64,7 @@ fn unusable(file: &str, why: impl Display) -> DatabaseError {
 }
 
 fn certificates(file: &str) -> Result<Vec<CertificateDer<'static>>, DatabaseError> {
-    let all: Vec<_> =
-        CertificateDer::pem_file_iter(file).and_then(Iterator::collect).map_err(|why| unusable(file, why))?;
-    if all.is_empty() {
-        Err(unusable(file, "it holds no PEM certificate; `openssl x509 -inform der` converts one"))
-    } else {
-        Ok(all)
-    }
+    read_certificates(file.as_ref()).map_err(|why| unusable(file, why))
 }
 
 /// Reads no file unless the connection `may_use_tls`.
@@ -86,8 +79,8 @@ pub(super) fn connector(
     let (root, chain) = (option("sslrootcert"), option("sslcert").map(certificates).transpose()?);
     let checks_name = option("sslmode") == Some("verify-full") || root == Some("system");
     let trusted = match root.filter(|file| *file != "system") {
-        Some(file) => Some(certificates(file)?),
-        None => checks_name.then(|| rustls_native_certs::load_native_certs().certs),
+        Some(file) => Some(Trust::new(Some(certificates(file)?))),
+        None => checks_name.then(|| Trust::new(None)),
     };
     let verifier = Verifier {
         checks_key: trusted.is_some() || options.get("channel_binding") == Some("require"),
@@ -127,7 +120,7 @@ fn refused(why: impl Display) -> rustls::Error {
 #[derive(Debug)]
 struct Verifier {
     /// Without certificates to trust, TLS only encrypts.
-    trusted: Option<Vec<CertificateDer<'static>>>,
+    trusted: Option<Trust>,
     checks_name: bool,
     /// Whether anything relies on the server's certificate.
     checks_key: bool,
@@ -155,17 +148,16 @@ impl Verifier {
             return Err(refused("X.509 version 1 is not supported; reissue it with a subjectAltName extension"));
         }
         let Some(trusted) = &self.trusted else { return Ok(None) };
-        let (parsed, mut roots) = (ParsedCertificate::try_from(own)?, RootCertStore::empty());
+        let parsed = ParsedCertificate::try_from(own)?;
         let fields = fields.ok_or(CertificateError::BadEncoding)?;
         // A self-signed certificate is pinned by naming it as the root.
-        if !trusted.iter().any(|root| root == own) {
+        if !trusted.pins(own) {
             if fields.is_ca() {
                 return Err(refused(
                     "it has CA:TRUE; put this certificate itself in sslrootcert, or reissue it with CA:FALSE",
                 ));
             }
-            roots.add_parsable_certificates(trusted.iter().cloned());
-            match verify_server_cert_signed_by_trust_anchor(&parsed, &roots, issuers, now, self.algorithms.all) {
+            match trusted.verify_chain(&parsed, issuers, now) {
                 Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
                     return Err(refused(format_args!(
                         "its issuer {} is not trusted; name the CA in sslrootcert",
@@ -176,7 +168,7 @@ impl Verifier {
             }
         }
         let [sent, cas] =
-            [issuers, &trusted[..]].map(|all| all.iter().filter_map(certificate::parse).collect::<Vec<_>>());
+            [issuers, trusted.certificates()].map(|all| all.iter().filter_map(certificate::parse).collect::<Vec<_>>());
         if self.checks_name && verify_server_name(&parsed, name).is_err() {
             let host = name.to_str();
             let names = certificate::names(&fields, &host);

@@ -2,11 +2,11 @@
 //!
 //! Invariants: each file is replaced atomically and durably, and a private key is never readable by other users.
 
-use std::fs::{self, File, Permissions};
-use std::io::{self, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::fs::{self};
+use std::io;
 use std::path::{Path, PathBuf};
 
+use leaseward_os::internal::{Durability, Replacement};
 use leaseward_state::tls::{Authority, Trust};
 
 use super::error::failed;
@@ -153,18 +153,12 @@ fn remove(path: &Path) -> Result<(), TlsError> {
 }
 
 fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<(), TlsError> {
-    let temporary = path.with_extension("tmp");
-    remove(&temporary)?;
     let replace = || {
         let path = std::path::absolute(path)?;
         let dir = path.parent().unwrap_or(&path);
         let created = dir.ancestors().take_while(|dir| !dir.exists()).count();
         fs::create_dir_all(dir)?;
-        let mut file = File::options().write(true).create_new(true).mode(mode).open(&temporary)?;
-        file.set_permissions(Permissions::from_mode(mode))?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&temporary, &path)?;
+        Replacement::new(&path, Durability::Whole).through(path.with_extension("tmp")).mode(mode).write(bytes)?;
         dir.ancestors().take(created + 1).try_for_each(sync_names)
     };
     replace().map_err(|error| failed("write", path, &error))

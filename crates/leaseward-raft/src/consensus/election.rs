@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use leaseward_os::internal::Backoff;
 use leaseward_state::internal::SafetyRule;
 use openraft::ServerState;
 use tokio::sync::futures::Notified;
@@ -344,17 +345,16 @@ impl Elections {
     /// Marks the leader as lost whenever it accepts no connection. The pre-vote shows whether the other voters agree.
     async fn watch(&self, leader: Option<&(NodeId, String)>) {
         let Some((leader, address)) = leader else { return std::future::pending().await };
-        let mut pause = RECHECK_FIRST;
+        let mut backoff = Backoff::new(RECHECK_FIRST, RECHECK_LAST);
         loop {
             if let Ok(connection) = self.links.connection(*leader, address, Purpose::Control).await {
                 connection.closed().await;
                 debug!(leader, "the connection to the leader broke");
-                pause = RECHECK_FIRST;
+                backoff.reset();
             } else {
                 // Repeated, because an append that was still in progress clears the mark.
                 self.heard.lost_leader();
-                sleep(pause).await;
-                pause = (pause * 2).min(RECHECK_LAST);
+                sleep(backoff.fail()).await;
             }
         }
     }

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use leaseward_os::internal::Backoff;
 use leaseward_state::internal::{CodedError, is_key_traffic};
 use leaseward_state::limits::ANSWERS_KEPT_MAX;
 use leaseward_state::propose::{Committed, NotCommitted, Propose};
@@ -256,7 +257,7 @@ impl Forwarder {
         let mut maybe_appended = false;
         let unconfirmed = self.unconfirmed();
         tokio::pin!(unconfirmed);
-        let mut pause = PAUSE_FIRST;
+        let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_LAST);
         loop {
             if let Err(why) = self.check_not_quarantined() {
                 // The node may have been removed since an earlier attempt.
@@ -297,7 +298,7 @@ impl Forwarder {
 
             // Only the node that received the request retries it, and only while the stored reply would stop a
             // duplicate.
-            if !may_forward || !self.next_try(asked, &mut pause, deadline).await {
+            if !may_forward || !self.next_try(asked, &mut backoff, deadline).await {
                 return Err(if maybe_appended { NotCommitted::Unknown } else { NotCommitted::NoLeader });
             }
             if maybe_appended
@@ -469,7 +470,7 @@ impl Forwarder {
     /// Waits before a retry, until the leader is no longer `asked`. If a leader was asked, waits at most `pause`.
     /// Otherwise it does not poll, because thousands of requests may wait while a node starts. Returns whether there is
     /// time for another attempt.
-    async fn next_try(&self, asked: Option<NodeId>, pause: &mut Duration, deadline: Instant) -> bool {
+    async fn next_try(&self, asked: Option<NodeId>, backoff: &mut Backoff, deadline: Instant) -> bool {
         let another = async {
             self.health.started_or_quarantined().await;
             if let Some(core) = self.view.core() {
@@ -477,11 +478,11 @@ impl Forwarder {
             }
         };
         let until = match asked {
-            Some(_) => deadline.min(Instant::now() + *pause),
+            Some(_) => deadline.min(Instant::now() + backoff.delay()),
             None => deadline,
         };
         timeout_at(until, another).await.ok();
-        *pause = (*pause * 2).min(PAUSE_LAST);
+        backoff.fail();
         Instant::now() < deadline
     }
 
@@ -530,7 +531,7 @@ impl Forwarder {
     /// The last attempt starts `within` this time, and may exceed it by `allowance`.
     async fn read_with_retries(&self, within: Duration, allowance: Duration) -> Result<Published, NotCommitted> {
         let deadline = Instant::now() + within;
-        let mut pause = PAUSE_FIRST;
+        let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_LAST);
         loop {
             self.check_not_quarantined()?;
             let asked = self.view.leader().map(|(id, _)| id);
@@ -549,7 +550,7 @@ impl Forwarder {
                     () = self.disk_stalled(), if asked != Some(self.node.id()) => return Err(NotCommitted::NoLeader),
                 }
             }
-            if !self.next_try(asked, &mut pause, deadline).await {
+            if !self.next_try(asked, &mut backoff, deadline).await {
                 return Err(NotCommitted::NoLeader);
             }
         }

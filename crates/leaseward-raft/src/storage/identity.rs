@@ -7,10 +7,11 @@
 //! - An interrupted bootstrap resumes at the next start, and a cluster is never bootstrapped twice.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use leaseward_os::internal::{Durability, Replacement};
 use leaseward_state::Code;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
@@ -321,11 +322,7 @@ pub(crate) fn write_durably(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<
 
 /// The same, but does not sync the directory.
 fn write(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let temporary = dir.join(format!("{name}.tmp"));
-    let mut file = File::create(&temporary)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&temporary, dir.join(name))
+    Replacement::new(&dir.join(name), Durability::Whole).write(bytes)
 }
 
 #[cfg(test)]

@@ -12,8 +12,8 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
+use leaseward_os::internal::Credentials;
 use nix::libc;
-use nix::unistd::{Gid, Uid, setgid, setgroups, setuid};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -57,8 +57,8 @@ pub(crate) fn release_free_memory() {
 }
 
 /// Makes a command run with these IDs. The standard library cannot set supplementary groups.
-pub(crate) fn run_as(command: &mut Command, user: Uid, group: Gid, groups: Vec<Gid>) {
-    let switch = move || Ok(setgroups(&groups).and_then(|()| setgid(group)).and_then(|()| setuid(user))?);
+pub(crate) fn run_as(command: &mut Command, credentials: Credentials) {
+    let switch = move || Ok(credentials.assume()?);
     // SAFETY: the closure only makes system calls, and does not allocate.
     unsafe { command.pre_exec(switch) };
 }

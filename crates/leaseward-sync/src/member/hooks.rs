@@ -8,26 +8,29 @@
 //! - In that namespace an overlay discards the check's writes, because unchanged files share inodes with the live tree.
 //! - If the agent crashes, the next agent kills the orphaned hook.
 
-mod account;
 pub(crate) mod left;
 mod shield;
 mod survivors;
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::fchown;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
+use leaseward_os::internal::{Account, Tail, clean_command, exits_within, kill_group, one_line};
 use leaseward_state::config::hook::HookAction;
 use leaseward_state::config::spec::SetHook;
 use leaseward_state::internal::{join_hook_output, split_hook_output};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::Pid;
 
 pub(crate) use left::kill_orphaned_hook;
 
+use crate::fs::kernel;
 use crate::limits::{AWAITED_LOOK_EACH, OUTPUT_BYTES_MAX, SAID_WITHIN};
 use crate::member::servers::{ServerReload, Servers};
 
@@ -97,24 +100,20 @@ impl Run<'_> {
         let tree = self.tree.display().to_string();
         let names_tree = self.names_tree();
         let HookAction { argv, user, .. } = self.action();
-        let (program, arguments) = argv.split_first().ok_or("the hook's command is empty")?;
+        let program = argv.first().ok_or("the hook's command is empty")?;
 
-        let mut command = Command::new(program);
-        command
-            .args(arguments)
-            .current_dir("/")
-            .env_clear()
-            .env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
-            .env("LEASEWARD_TREE", &tree)
-            .env("LEASEWARD_TARGET", self.target)
-            .envs(&self.environment)
-            .stdin(Stdio::null());
-        use std::os::unix::process::CommandExt as _;
-        command.process_group(0);
+        let account = Account::of(user.as_deref())?;
+        let mut command = clean_command(&argv, &account).map_err(|error| error.to_string())?;
+        command.env("LEASEWARD_TREE", &tree).env("LEASEWARD_TARGET", self.target).envs(&self.environment);
+        command.current_dir("/").process_group(0);
 
         let (output, write) = std::io::pipe().map_err(|error| error.to_string())?;
         let errors = write.try_clone().map_err(|error| error.to_string())?;
-        account::apply(&mut command, user.as_deref(), &write)?;
+        if let Some(credentials) = account.credentials {
+            // Opening /dev/stdout checks the owner of the pipe.
+            fchown(&write, Some(credentials.uid.as_raw()), None).map_err(|error| format!("{program}: {error}"))?;
+            kernel::run_as(&mut command, credentials);
+        }
         let mark = survivors::Mark::new(&mut command);
         command.stdout(write).stderr(errors);
 
@@ -211,36 +210,21 @@ fn wait(
     is_awaited: &dyn Fn() -> bool,
     note: &left::ProcessRecord,
 ) -> Result<bool, String> {
-    let group = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-    if let Some(leader) = group {
-        note.is(leader);
-    }
-
-    let (ended, waiting) = mpsc::channel();
-    let waiter = std::thread::spawn(move || {
-        let status = child.wait();
-        // After a timeout, the receiver no longer waits for this.
-        ended.send(()).ok();
-        status
-    });
+    note.is(Pid::from_child(&child));
 
     let (mut left, mut in_time, mut is_cancelled) = (within, false, false);
     while !(left.is_zero() || in_time || is_cancelled) {
         let step = left.min(AWAITED_LOOK_EACH);
         left -= step;
-        in_time = waiting.recv_timeout(step).is_ok();
+        in_time = exits_within(&mut child, step).map_err(|error| error.to_string())?;
         is_cancelled = !in_time && !is_awaited();
     }
 
     // Kill the whole group before reporting, so that no child of the hook outlives the failure.
-    if !in_time && let Some(group) = group {
-        // The hook may have just exited.
-        let _ = kill_process_group(group, Signal::KILL);
+    if !in_time {
+        kill_group(child.id());
     }
-    let status = waiter
-        .join()
-        .map_err(|_| "the thread waiting for the hook panicked".to_owned())?
-        .map_err(|error| error.to_string())?;
+    let status = child.wait().map_err(|error| error.to_string())?;
     match (in_time, status.code()) {
         _ if is_cancelled => Ok(false),
         (false, _) => Err(format!("timed out after {} ms and was killed", within.as_millis())),
@@ -252,22 +236,19 @@ fn wait(
 
 /// The end of a hook's output. A thread collects it until the pipe closes.
 struct OutputTail {
-    tail: Arc<Mutex<Vec<u8>>>,
+    tail: Arc<Mutex<Tail>>,
     /// Carries no message. It disconnects when the pipe closes.
     open: mpsc::Receiver<()>,
 }
 
 impl OutputTail {
     fn by(mut output: impl std::io::Read + Send + 'static) -> Self {
-        let (tail, (is_open, open)) = (Arc::new(Mutex::new(Vec::new())), mpsc::channel());
+        let (tail, (is_open, open)) = (Arc::new(Mutex::new(Tail::new(OUTPUT_BYTES_MAX))), mpsc::channel());
         let kept = Arc::clone(&tail);
         std::thread::spawn(move || {
             let (_is_open, mut some) = (is_open, [0; 4096]);
             while let Ok(count @ 1..) = output.read(&mut some) {
-                let mut kept = kept.lock().unwrap_or_else(PoisonError::into_inner);
-                kept.extend_from_slice(&some[..count]);
-                let surplus = kept.len().saturating_sub(OUTPUT_BYTES_MAX);
-                kept.drain(..surplus);
+                kept.lock().unwrap_or_else(PoisonError::into_inner).push(&some[..count]);
             }
         });
         Self { tail, open }
@@ -277,9 +258,7 @@ impl OutputTail {
     /// may hold it open.
     fn last(self) -> String {
         self.open.recv_timeout(SAID_WITHIN).ok();
-        let tail = self.tail.lock().unwrap_or_else(PoisonError::into_inner);
-        let text = String::from_utf8_lossy(&tail);
-        text.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" | ")
+        one_line(self.tail.lock().unwrap_or_else(PoisonError::into_inner).bytes())
     }
 }
 

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use leaseward_os::internal::Backoff;
 use leaseward_state::config::render_inputs::RenderInputs;
 use leaseward_state::config::spec::{DrainRule, SetHook, SetSpec};
 use leaseward_state::config::{Digest, SyncState};
@@ -184,7 +185,7 @@ impl SetTask {
 
     /// Reconciles the set until the sender of the wanted state is dropped.
     async fn follow(&mut self) {
-        let mut pause = RETRY_FIRST;
+        let mut retry = Backoff::new(RETRY_FIRST, RETRY_LONGEST);
         // The last operator request that was fully handled. The first value seen in this run is not a request.
         let mut answered = None;
         loop {
@@ -227,7 +228,7 @@ impl SetTask {
 
                 match outcome {
                     Ok(Outcome::Superseded) => {
-                        pause = RETRY_FIRST;
+                        retry.reset();
                         // A dropped sender means that the member is stopping.
                         if self.wanted.has_changed().is_err() {
                             return;
@@ -253,7 +254,7 @@ impl SetTask {
                     }
                     Ok(Outcome::NotRepaired(why)) => {
                         tracing::debug!(set = %self.set, why, "drift not repaired; retrying");
-                        again = Some(pause);
+                        again = Some(retry.delay());
                     }
                     Ok(Outcome::Failed(failure)) | Err(failure) => {
                         self.now.has_failed = true;
@@ -277,16 +278,20 @@ impl SetTask {
                             |failure: &Failure| matches!(failure, Failure::Local(error) if !error.is_repairable());
                         let for_ever = lasts(&failure) && outdated.as_ref().is_none_or(lasts);
                         // Free the cache's memory for other sets during a long wait.
-                        if for_ever || pause > HELD_FOR {
+                        if for_ever || retry.delay() > HELD_FOR {
                             self.spill().await;
                         }
-                        again = (!for_ever).then_some(pause);
+                        again = (!for_ever).then_some(retry.delay());
                     }
                 }
             }
 
             // Sleep until the next retry, a scan, or a change of the wanted state or the inputs.
-            pause = if again.is_some() { (pause * 2).min(RETRY_LONGEST) } else { RETRY_FIRST };
+            if again.is_some() {
+                retry.fail();
+            } else {
+                retry.reset();
+            }
             let again = again.map(|pause| Instant::now() + pause.max(self.drain_backoff().unwrap_or_default()));
 
             loop {
@@ -294,12 +299,12 @@ impl SetTask {
                 match self.wait(want.as_ref(), again, next_look).await {
                     WakeReason::Again => break,
                     WakeReason::Changed => {
-                        pause = RETRY_FIRST;
+                        retry.reset();
                         self.now.stays.clear_rejection();
                         break;
                     }
                     WakeReason::Inputs => {
-                        pause = RETRY_FIRST;
+                        retry.reset();
                         break;
                     }
                     WakeReason::Ended => return,

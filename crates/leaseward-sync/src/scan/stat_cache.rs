@@ -6,15 +6,16 @@
 //! - If the cache is missing or corrupt, every file is read.
 
 use std::collections::HashMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
+use leaseward_os::internal::{Durability, Replacement};
 use leaseward_state::config::ManifestNode;
 use rustix::fs::Stat;
 
 use crate::EncodedManifest;
 use crate::error::{Result, at};
-use crate::install::tree::{Record, Stamp};
+use crate::format::record::{Record, Stamp};
 use crate::limits::SEEN_FILES_MAX;
 
 /// The cached scan of one directory.
@@ -80,11 +81,11 @@ pub(crate) fn remember(path: &Path, manifest: &Arc<EncodedManifest>, looked: &[S
         std::fs::create_dir_all(above).map_err(at("create directory", above))?;
     }
     // Several publishers may run at once.
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(format!(".{}", std::process::id()));
-    let temporary = PathBuf::from(temporary);
-    std::fs::write(&temporary, record.encode()).map_err(at("write", &temporary))?;
-    std::fs::rename(&temporary, path).map_err(at("rename a temporary file to", path))?;
+    let temporary = path.with_added_extension(std::process::id().to_string());
+    Replacement::new(path, Durability::Volatile)
+        .through(temporary)
+        .write(&record.encode())
+        .map_err(at("write", path))?;
     path.parent().map_or(Ok(()), forget_oldest)
 }
 

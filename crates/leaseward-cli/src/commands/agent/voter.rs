@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward::internal::OwnNode;
+use leaseward_os::internal::Backoff;
 use leaseward_raft::Replica;
 use leaseward_raft::storage::identity::Identity;
 use leaseward_raft::tls::Tls;
@@ -127,7 +128,7 @@ pub(super) fn has_identity(settings: &Settings) -> bool {
 }
 
 async fn keep_running(shared: Arc<Shared>) {
-    let (mut ports, mut refusals, mut pause) = (None, Refusals::default(), RETRY_FIRST);
+    let (mut ports, mut refusals, mut backoff) = (None, Refusals::default(), Backoff::new(RETRY_FIRST, RETRY_MAX));
     let mut had_identity = false;
     while !shared.stop.is_cancelled() {
         let began = Instant::now();
@@ -145,9 +146,10 @@ async fn keep_running(shared: Arc<Shared>) {
         }
 
         // A large state that fails soon after it opens must not keep a processor busy.
-        pause = if began.elapsed() > STEADY_AFTER + opened_in { RETRY_FIRST } else { pause };
-        sleep(pause + (opened_in * 2).min(RETRY_MAX)).await;
-        pause = (pause * 2).min(RETRY_MAX);
+        if began.elapsed() > STEADY_AFTER + opened_in {
+            backoff.reset();
+        }
+        sleep(backoff.fail() + (opened_in * 2).min(RETRY_MAX)).await;
     }
 }
 

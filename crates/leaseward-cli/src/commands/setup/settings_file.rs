@@ -1,10 +1,11 @@
 //! Completes a settings file from the flags of `init` and `join`, and keeps its existing values and comments.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::{self};
+use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use leaseward_os::internal::{Durability, Replacement};
 use leaseward_raft::replica::restore::check_finished;
 use leaseward_raft::storage::identity::Identity;
 use leaseward_raft::tls::tokens::Secret;
@@ -146,29 +147,20 @@ impl SettingsFile {
         }
         let write = || {
             let path = fs::canonicalize(&self.path).or_else(|_| std::path::absolute(&self.path))?;
-            let (dir, temporary) = (path.parent().unwrap_or(&path), path.with_added_extension("tmp"));
-            fs::create_dir_all(dir)?;
-            let mut file = File::create(&temporary)?;
-            fs::metadata(&path).map_or(Ok(()), |old| file.set_permissions(old.permissions()))?;
-            write!(file, "{}", self.document)?;
-            file.sync_all()?;
-            fs::rename(temporary, &path)?;
-            File::open(dir)?.sync_all()
+            fs::create_dir_all(path.parent().unwrap_or(&path))?;
+            let mut new = Replacement::new(&path, Durability::Durable);
+            if let Ok(old) = fs::metadata(&path) {
+                new = new.mode(old.permissions().mode());
+            }
+            new.write(self.document.to_string().as_bytes())
         };
         if self.has_changes() { write().map_err(|error| failed("write", &self.path, &error)) } else { Ok(()) }
     }
 }
 
 fn save_secret(path: &Path, secret: &Secret) -> io::Result<()> {
-    let (dir, temporary) = (path.parent().unwrap_or(path), path.with_added_extension("tmp"));
-    fs::create_dir_all(dir)?;
-    // An existing file would keep its mode.
-    fs::remove_file(&temporary).ok();
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
-    writeln!(file, "{}", secret.0)?;
-    file.sync_all()?;
-    fs::rename(temporary, path)?;
-    File::open(dir)?.sync_all()
+    fs::create_dir_all(path.parent().unwrap_or(path))?;
+    Replacement::new(path, Durability::Durable).mode(0o600).write(format!("{}\n", secret.0).as_bytes())
 }
 
 /// Returns the ID of the cluster whose data this machine has.

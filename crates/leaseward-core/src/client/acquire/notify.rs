@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use leaseward_os::internal::Backoff;
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::Code;
 use tokio::time::sleep;
@@ -17,7 +18,7 @@ use crate::limits::VIEW_WITHIN;
 /// Returns only if the cluster no longer accepts the client's access token.
 pub(super) async fn renew_when_granted(client: &Client, keeper: &Keeper) -> Error {
     let poll_each = (keeper.ttl() / 16).clamp(Duration::from_millis(20), Duration::from_millis(250));
-    let (mut negotiator, mut pause) = (Negotiator::default(), Duration::from_millis(2));
+    let (mut negotiator, mut backoff) = (Negotiator::default(), Backoff::new(Duration::from_millis(2), poll_each));
     loop {
         let is_decided = tokio::select! {
             biased;
@@ -32,8 +33,7 @@ pub(super) async fn renew_when_granted(client: &Client, keeper: &Keeper) -> Erro
             Ok(Some(false)) => {}
             // A follower can apply the grant just before the leader does.
             Ok(Some(true)) => {
-                sleep(pause).await;
-                pause = (pause * 2).min(poll_each);
+                sleep(backoff.fail()).await;
             }
         }
     }

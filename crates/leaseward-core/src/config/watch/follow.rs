@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_os::internal::Backoff;
 use leaseward_raft_proto::net::connection::CallError;
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse, SetView};
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestNode};
@@ -93,7 +94,7 @@ impl FileFollower {
     /// [`Error::Failed`] if the cluster rejects this client.
     pub(crate) async fn next_view(&self) -> Result<SetView> {
         let ask = RpcRequest::Set { set: self.set.clone(), known: Some(self.known) };
-        let mut pause = CONFIG_RETRY.0;
+        let mut backoff = Backoff::new(CONFIG_RETRY.0, CONFIG_RETRY.1);
         loop {
             let turn = self.client.turn();
             let answer = tokio::select! {
@@ -107,7 +108,7 @@ impl FileFollower {
                         return Ok(view);
                     }
                     if view.revision <= self.known {
-                        pause = CONFIG_RETRY.0;
+                        backoff.reset();
                         continue;
                     }
                     debug!(set = %self.set, "voter is behind and still has the deleted set");
@@ -128,8 +129,7 @@ impl FileFollower {
                 }
                 Err(error) => debug!(set = %self.set, %error, "failed to poll for config versions"),
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(CONFIG_RETRY.1);
+            sleep(backoff.fail()).await;
         }
     }
 

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use leaseward_os::internal::Backoff;
 use leaseward_raft_proto::net::wire::SetView;
 use leaseward_state::Revision;
 use leaseward_state::config::Digest;
@@ -72,7 +73,7 @@ impl Prefetcher {
 }
 
 async fn prefetch(mut follow: FileFollower, publish: watch::Sender<Latest>) {
-    let mut pause = CONFIG_RETRY.0;
+    let mut backoff = Backoff::new(CONFIG_RETRY.0, CONFIG_RETRY.1);
     loop {
         let view = match follow.next_view().await {
             Ok(view) => view,
@@ -87,15 +88,15 @@ async fn prefetch(mut follow: FileFollower, publish: watch::Sender<Latest>) {
             Ok(arrived) => {
                 follow.done(&view);
                 publish.send_replace(Latest { arrived, refused: None });
-                pause = CONFIG_RETRY.0;
+                backoff.reset();
             }
             Err(error) => {
                 debug!(set = %follow.set(), %error, "failed to fetch a config version; retrying");
-                sleep(pause).await;
-                if pause >= CONFIG_RETRY.1 {
+                let delay = backoff.fail();
+                sleep(delay).await;
+                if delay >= CONFIG_RETRY.1 {
                     warn!(set = %follow.set(), %error, "still cannot fetch a config version; retrying");
                 }
-                pause = (pause * 2).min(CONFIG_RETRY.1);
             }
         }
     }

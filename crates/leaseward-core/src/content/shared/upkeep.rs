@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_os::internal::Backoff;
 use leaseward_raft::postgres::Reign;
 use leaseward_state::config::Digest;
 use leaseward_sync::DigestSet;
@@ -51,21 +52,21 @@ impl Upkeep {
         self.content.replica.ready().await;
         let period = COLLECT_EACH.min(self.content.kept_for / 2);
         let probe = PROBE_EACH.min(period);
-        let mut backoff = probe;
+        let mut backoff = Backoff::new(probe, period);
         loop {
             if let Err(error) = self.audit().await {
                 let is_outage = matches!(error, Error::Unavailable(_) | Error::Unknown);
                 // The log reports outages, and at the first failure this node may still be building its versions.
-                if backoff == probe || is_outage {
+                if backoff.delay() == probe || is_outage {
                     debug!(%error, "cannot check the config content in the database; retrying");
                 } else {
                     warn!(%error, "cannot repair or collect the config content in the database; retrying");
                 }
-                sleep(if is_outage { backoff.min(OUTAGE_BACKOFF_MAX) } else { backoff }).await;
-                backoff = period.min(backoff * 2);
+                let delay = backoff.fail();
+                sleep(if is_outage { delay.min(OUTAGE_BACKOFF_MAX) } else { delay }).await;
                 continue;
             }
-            backoff = probe;
+            backoff.reset();
             let due = Instant::now() + period;
             loop {
                 sleep(probe).await;

@@ -7,11 +7,11 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use leaseward_os::internal::{Durability, Replacement};
 use leaseward_state::{FencingToken, ServerName};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -105,13 +105,8 @@ fn save(path: &Path, value: &impl Serialize) -> io::Result<()> {
 }
 
 fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
-    let temporary = path.with_extension("tmp");
     // Environments may hold secrets.
-    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-    file.write_all(&serde_json::to_vec(value)?)?;
-    file.sync_all()?;
-    fs::rename(temporary, path)?;
-    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+    Replacement::new(path, Durability::Durable).mode(0o600).write(&serde_json::to_vec(value)?)
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_node::internal::run_piped;
+use leaseward_os::internal::Backoff;
 use leaseward_raft::Replica;
 use leaseward_raft::runtime::background::detached;
 use leaseward_raft::runtime::clock::wall_millis;
@@ -239,13 +240,12 @@ async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send 
 /// Spaces out the attempts at work that keeps failing.
 struct Attempts {
     next: Instant,
-    pause: Duration,
-    pauses: (Duration, Duration),
+    backoff: Backoff,
 }
 
 impl Attempts {
     fn after(wait: Duration, first_pause: Duration, every: Duration) -> Self {
-        Self { next: Instant::now() + wait, pause: first_pause, pauses: (first_pause, every.min(RETRY_MAX)) }
+        Self { next: Instant::now() + wait, backoff: Backoff::new(first_pause, every.min(RETRY_MAX)) }
     }
 
     fn is_time(&self) -> bool {
@@ -254,11 +254,10 @@ impl Attempts {
 
     /// Returns the cause of a failure.
     fn ended(&mut self, outcome: Result<(), String>) -> Option<String> {
-        let (first, longest) = self.pauses;
         if outcome.is_err() {
-            (self.next, self.pause) = (Instant::now() + self.pause, (self.pause * 2).min(longest));
+            self.next = Instant::now() + self.backoff.fail();
         } else {
-            self.pause = first;
+            self.backoff.reset();
         }
         outcome.err()
     }

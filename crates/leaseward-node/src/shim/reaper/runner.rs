@@ -6,6 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::rc::Rc;
 
+use leaseward_os::internal::Account;
 use leaseward_state::server::Exit;
 use leaseward_state::token::FencingToken;
 use nix::fcntl::OFlag;
@@ -18,7 +19,6 @@ use serde::Serialize;
 use super::pid_file::current_main;
 use super::{Reaper, exit_of};
 use crate::limits::{EXEC_OUTPUT_BYTES_MAX, ORDER_BYTES_MAX};
-use crate::os::account::Account;
 use crate::os::clock::BootInstant;
 use crate::os::kernel;
 use crate::shim::context::{Call, Exec, ExecOutput};

@@ -7,12 +7,13 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_os::internal::{Durability, Replacement};
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Certificate, Exit, ServerSpec};
 use serde::de::IgnoredAny;
@@ -281,11 +282,7 @@ fn forget_torn_records(run_dir: &Path, boot_id: &str) -> io::Result<()> {
         }
     }
 
-    let new = path.with_extension("new");
-    let mut file = File::create(&new)?;
-    file.write_all(boot_id.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&new, &path)
+    Replacement::new(&path, Durability::Whole).through(path.with_extension("new")).write(boot_id.as_bytes())
 }
 
 /// Returns the error for a record without which the state of a server is unknown.

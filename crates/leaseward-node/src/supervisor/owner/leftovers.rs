@@ -8,6 +8,7 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use leaseward_os::internal::Backoff;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{error, info};
@@ -62,14 +63,13 @@ impl Owner {
         let warning = format!("the OCF resource of {server} may still be active after the reboot: {why}");
         all.send_modify(|all| drop(all.insert(record.clone(), warning)));
         self.tasks.spawn(async move {
-            let mut pause = STUCK_PAUSE;
+            let mut backoff = Backoff::new(STUCK_PAUSE, STUCK_PAUSE_MAX);
             loop {
-                sleep(pause).await;
+                sleep(backoff.fail()).await;
                 // Without the probe, which may be what hangs.
                 if leftover.stop(Cleanup::AfterKill).await.is_ok() {
                     break;
                 }
-                pause = (pause * 2).min(STUCK_PAUSE_MAX);
             }
             info!(server, "the OCF resource of the earlier boot is stopped");
             all.send_modify(|all| drop(all.remove(&record)));

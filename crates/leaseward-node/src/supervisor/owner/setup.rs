@@ -8,6 +8,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use leaseward_os::internal::Backoff;
 use leaseward_state::Code;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Announce, FenceLevel, HookStep, ServerSpec};
@@ -49,7 +50,7 @@ impl Owner {
             self.conclude(server, conclusion);
             return;
         }
-        entry.state = State::Ending { conclusion, stuck: None, pause: STUCK_PAUSE };
+        entry.state = State::Ending { conclusion, stuck: None, backoff: Backoff::new(STUCK_PAUSE, STUCK_PAUSE_MAX) };
         self.start_teardown(server);
     }
 
@@ -77,12 +78,13 @@ impl Owner {
     /// Retries a stuck teardown with the hook of a newer spec.
     pub(super) fn correct(&mut self, server: &ServerName, token: FencingToken, newer: &ServerSpec) {
         let Some(entry) = self.entries.get_mut(server).filter(|entry| entry.token == token) else { return };
-        let State::Ending { stuck: Some(stuck), pause, .. } = &mut entry.state else { return };
+        let State::Ending { stuck: Some(stuck), backoff, .. } = &mut entry.state else { return };
         let record = resources::record(&Files::of(&self.config.run_dir, server.as_str()));
         let spec = corrected(&entry.spec, newer, stuck, record.ok().flatten().and_then(|record| record.failed_setup));
         if spec != entry.spec && resources::check(&spec).is_ok() {
             info!(%server, %token, "retrying the teardown with the corrected spec");
-            (entry.spec, *pause) = (spec, STUCK_PAUSE);
+            entry.spec = spec;
+            backoff.reset();
             entry.corrected.notify_one();
         }
     }
@@ -91,7 +93,7 @@ impl Owner {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
-        let State::Ending { stuck, pause, .. } = &mut entry.state else {
+        let State::Ending { stuck, backoff, .. } = &mut entry.state else {
             return;
         };
         // The cluster takes no status for an instance whose lease has ended, so the machine reports it.
@@ -117,8 +119,7 @@ impl Owner {
             return;
         };
 
-        let wait = *pause;
-        *pause = (wait * 2).min(STUCK_PAUSE_MAX);
+        let wait = backoff.fail();
         let news = stuck.as_ref() != Some(&failure);
         *stuck = Some(failure.clone());
         if news {
