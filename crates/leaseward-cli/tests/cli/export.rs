@@ -69,6 +69,8 @@ fn every_key_survives_the_canonical_form() {
         "Pause.until",
         "Policy.maintenance",
         "Policy.version",
+        // A spec that has it is never stored.
+        "ServerFile.todo",
     ];
     assert_eq!(unset, status, "give each new key a value other than its default in every-key.txt");
 }
