@@ -5,11 +5,11 @@ use std::time::Duration;
 use leaseward::{Cluster, Lease, LeaseRequest, LostReason};
 use leaseward_test_support::wait::within;
 use leaseward_tests::stamps::boot_ns;
-use leaseward_tests::{Lab, PATIENCE, Plan};
+use leaseward_tests::{Lab, Plan};
 use reqwest::Method;
 use rustix::process::Signal;
 use serde_json::Value;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use crate::backends::on_both_backends;
 

@@ -236,7 +236,7 @@ async fn config_hooks_run_as_their_user() {
     let site = site().await;
     let script = "echo as $USER $HOME $(id -G) $(cat {tree}/a) >/dev/stdout; exit 1";
     site.works(&format!(r#"leaseward config policy app 'check.command=["sh","-c","{script}"]' check.user=absent"#));
-    site.fails("leaseward config put app a --text 1", "user absent does not exist");
+    site.fails("leaseward config put app a --text 1", "there is no user `absent`");
     site.works("chmod a+x . n1 n1/agent; leaseward config policy app check.user=daemon");
     let expected = if is_root() { site.works("echo as daemon ~daemon $(id -G daemon) two") } else { "as root".into() };
     site.fails("leaseward config put app a --text two", &expected);

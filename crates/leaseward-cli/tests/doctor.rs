@@ -19,7 +19,6 @@ use leaseward_test_support::left_out;
 use leaseward_test_support::wait::Wait;
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use serde_json::Value;
-use tokio::time::Instant;
 
 /// The timeout of every wait.
 const PATIENCE: Duration = Duration::from_secs(120);
