@@ -69,9 +69,13 @@ impl Story {
     }
 
     async fn with_control_script() -> Option<Self> {
+        Self::with_control_script_and_ttl(2 * TTL_MS).await
+    }
+
+    async fn with_control_script_and_ttl(ttl_ms: u64) -> Option<Self> {
         let mut story = Self::start().await?;
         story.host.with_control_script();
-        story.manage_by_script();
+        story.manage_by_script_with("near", ttl_ms);
         story.connected(2).await;
         Some(story)
     }
@@ -81,8 +85,12 @@ impl Story {
     }
 
     fn manage_by_script_as(&mut self, name: &str) {
+        self.manage_by_script_with(name, 2 * TTL_MS);
+    }
+
+    fn manage_by_script_with(&mut self, name: &str, ttl_ms: u64) {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../config/hooks/control");
-        let lines = format!("control = \"{}\"\nlease_ttl = \"{}ms\"\npoll = \"200ms\"", script.display(), 2 * TTL_MS);
+        let lines = format!("control = \"{}\"\nlease_ttl = \"{ttl_ms}ms\"\npoll = \"200ms\"", script.display());
         self.host.manage_as(name, &self.lab, &lines);
     }
 
@@ -207,7 +215,9 @@ async fn a_connection_that_is_back_in_time_costs_nothing() {
 
 #[tokio::test]
 async fn a_control_script_starts_stops_and_restarts_through_a_noisy_login() {
-    let Some(mut story) = Story::with_control_script().await else { return };
+    // A new gateway needs several logins before it renews, and each takes a second or more on a busy machine.
+    let ttl_ms = 2 * LONG_TTL_MS;
+    let Some(mut story) = Story::with_control_script_and_ttl(ttl_ms).await else { return };
     let far = story.far().await;
     assert_eq!((&far["fence"], &far["labels"]["manager"]), (&"F0".into(), &"ssh".into()), "{far}");
     eventually("somebody is warned", async || story.host.said().contains("LW0377")).await;
@@ -223,8 +233,8 @@ async fn a_control_script_starts_stops_and_restarts_through_a_noisy_login() {
 
     // A manager that is started again goes on with it.
     story.host.kill_near();
-    story.manage_by_script();
-    story.lives_beyond(&second, boot_ns() + 2 * TTL_MS * MS).await;
+    story.manage_by_script_with("near", ttl_ms);
+    story.lives_beyond(&second, boot_ns() + ttl_ms * MS).await;
     assert_eq!(story.runs_on("far").await["token"], first["token"]);
 
     story.operate(&["server", "stop", "pay"]);
