@@ -45,8 +45,8 @@ impl Applier {
         Ok(found)
     }
 
-    /// Compares the live tree with its record. With `anew`, discards the stamps first, so that every file is hashed.
-    fn look(&mut self, anew: bool) -> Result<Vec<Drift>> {
+    /// Compares the live tree with its record. With `rehash`, discards the stamps first, so every file is hashed.
+    fn look(&mut self, rehash: bool) -> Result<Vec<Drift>> {
         let Some(live) = self.slots.state().live else { return Ok(Vec::new()) };
         if let Some(drift) = self.target_is_no_directory()? {
             return Ok(vec![drift]);
@@ -62,7 +62,7 @@ impl Applier {
         let root = self.parent.child(&self.names.live)?;
         let manifest = Arc::clone(&record.manifest);
         let stamps = &mut Arc::make_mut(&mut record).stamps;
-        if anew {
+        if rehash {
             stamps.fill(Stamp::default());
         }
         let found = drift::compare(&root, &manifest, &self.ignore, &self.owners, Some(stamps));
