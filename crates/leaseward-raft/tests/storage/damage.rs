@@ -116,6 +116,29 @@ fn reseal(bytes: &mut [u8], start: usize) {
 }
 
 #[test]
+fn refused_segment_with_a_torn_tail_is_left_unchanged() {
+    let other_node = WalIdentity { node: 4, ..WHOSE };
+    for (identity, format, expected) in [(other_node, 1, "Foreign"), (WHOSE, 2, "Newer")] {
+        let disk = SimDisk::default();
+        let (mut wal, _) = Wal::open(Arc::new(disk.clone()), WHOSE, SEGMENT).expect("a log");
+        let entry = Entry { position: LogPosition { term: 1, node: 1, index: 1 }, payload: Payload::Blank };
+        wal.commit(&[Record::new(RecordKind::Entry, codec::encode(&entry))]).expect("written");
+
+        // Set the segment's format, and break the checksum of its last record.
+        let mut bytes = disk.bytes(FIRST);
+        let last = starts(&bytes)[1];
+        bytes[HEAD_BYTES] = format;
+        reseal(&mut bytes, 0);
+        bytes[last + HEAD_BYTES + 2] ^= 1;
+        disk.put(FIRST, bytes.clone());
+
+        let refusal = format!("{:?}", open(&disk, identity));
+        assert!(refusal.starts_with(&format!("Err({expected}")), "{refusal}");
+        assert_eq!(disk.bytes(FIRST), bytes, "{expected}");
+    }
+}
+
+#[test]
 fn records_and_segments_of_a_newer_version_stop_the_node() {
     let (disk, _) = filled();
     let whole = disk.bytes(FIRST);

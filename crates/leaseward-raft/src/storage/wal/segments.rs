@@ -178,23 +178,29 @@ impl Wal {
         let found = scan(&bytes);
 
         // Only the last segment can end in a torn write: each earlier one was synced before the next was started.
-        match found.tail {
-            Tail::Clean => {}
+        let is_torn = match found.tail {
+            Tail::Clean => false,
             Tail::Newer => return Err(WalError::Newer(name.to_owned())),
-            Tail::Torn if last => {
-                warn!(
-                    segment = name,
-                    at = found.end,
-                    "truncating a torn write at the end of the log; it was never acknowledged"
-                );
-                let zeros = vec![0; bytes.len() - found.end];
-                file.write_at(&zeros, found.end as u64)?;
-            }
+            Tail::Torn if last => true,
             Tail::Torn | Tail::Rotten => {
                 return Err(WalError::Rotten { segment: name.to_owned(), offset: found.end as u64 });
             }
-        }
+        };
 
+        // Check the header before any repair. A segment of another node is not ours to change, and the records of a
+        // newer format can look like a torn write.
+        let head = found.records.first().map(|head| self.read_head(name, &bytes[head.payload.clone()], first));
+        let head = head.transpose()?;
+
+        if is_torn {
+            warn!(
+                segment = name,
+                at = found.end,
+                "truncating a torn write at the end of the log; it was never acknowledged"
+            );
+            let zeros = vec![0; bytes.len() - found.end];
+            file.write_at(&zeros, found.end as u64)?;
+        }
         if let (Some(newest), true) = (found.records.last(), last) {
             // The previous process may have died before this batch was synced, or because the sync failed. In that case
             // the page cache still shows data that the kernel will never write. So rewrite and sync the batch before
@@ -205,7 +211,7 @@ impl Wal {
             file.sync()?;
         }
 
-        let Some((head, records)) = found.records.split_first() else {
+        let Some(head) = head else {
             if last {
                 // A crash came between renaming the segment and writing its header.
                 self.disk.remove(name)?;
@@ -216,9 +222,6 @@ impl Wal {
             }
             return Err(WalError::Hole(format!("{name} is empty")));
         };
-        let head: Head = codec::decode("segment head", &bytes[head.payload.clone()])
-            .map_err(|_| WalError::Newer(name.to_owned()))?;
-        self.check_head(name, &head, first)?;
         if first {
             self.vote = head.vote;
             self.committed = head.committed;
@@ -228,7 +231,7 @@ impl Wal {
         // Replay the records on top of the header's values.
         let mut segment =
             Segment { name: name.to_owned(), sequence: head.sequence, file, end: found.end as u64, last_index: 0 };
-        for record in records {
+        for record in &found.records[1..] {
             self.next_batch = record.batch + 1;
             let payload = &bytes[record.payload.clone()];
             let damaged = |_| WalError::Rotten { segment: name.to_owned(), offset: record.payload.start as u64 };
@@ -266,7 +269,9 @@ impl Wal {
         Ok(())
     }
 
-    fn check_head(&self, name: &str, head: &Head, first: bool) -> Result<(), WalError> {
+    /// Decodes a segment's header, and checks that the segment is ours and follows the previous one.
+    fn read_head(&self, name: &str, payload: &[u8], first: bool) -> Result<Head, WalError> {
+        let head: Head = codec::decode("segment head", payload).map_err(|_| WalError::Newer(name.to_owned()))?;
         if head.format > FORMAT {
             return Err(WalError::Newer(name.to_owned()));
         }
@@ -285,7 +290,7 @@ impl Wal {
         if !first && expected != Some(head.sequence) {
             return Err(WalError::Hole(format!("the segment before {name} is missing")));
         }
-        Ok(())
+        Ok(head)
     }
 
     /// Writes one batch and makes it durable. Returns the location of each record's payload.
