@@ -378,7 +378,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let living = listener.local_addr().unwrap().to_string();
         let serving = tokio::spawn(listener::run(listener, Arc::new(Rich)));
-        let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
+        let gone = leaseward_test_support::ports::free_address().to_string();
         let source = FromVoters::of(&Client::new(vec![gone, living], Transport::PlainLoopback));
         let began = Instant::now();
         // Each of the voters is tried first once.

@@ -345,7 +345,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_node_whose_log_writer_hangs_is_not_responsive() {
         let dir = tempfile::tempdir().unwrap();
-        let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let address = leaseward_test_support::ports::free_address();
         let settings = crate::Settings { free_bytes_min: 0, ..crate::Settings::new("n1", dir.path(), address) };
         let node = Replica::start(settings, crate::Start::Bootstrap).await.unwrap();
         let ((release, released), (hang, hangs)) = (std::sync::mpsc::channel::<()>(), tokio::sync::oneshot::channel());

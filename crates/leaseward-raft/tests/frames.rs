@@ -26,7 +26,7 @@ struct Node {
 impl Node {
     async fn start() -> Self {
         let dir = tempfile::tempdir().expect("a directory");
-        let address = std::net::TcpListener::bind("127.0.0.1:0").expect("free").local_addr().expect("an address");
+        let address = leaseward_test_support::ports::free_address();
         let settings = Settings {
             timing: Timing::fast(),
             free_bytes_min: 0,

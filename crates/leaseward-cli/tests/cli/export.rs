@@ -9,6 +9,7 @@ use std::process::{Child, Command, Stdio};
 
 use leaseward_http::internal::{Kind, Spec};
 use leaseward_http::model::Policy;
+use leaseward_test_support::ports::free_address;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -108,8 +109,7 @@ fn command(home: &Path, line: &str) -> Command {
 impl Voter {
     fn start() -> Self {
         let home = tempfile::tempdir().expect("a directory");
-        let ports = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
-        let ([api, peers], dir) = (ports.map(|port| port.local_addr().expect("bound")), home.path().display());
+        let (api, peers, dir) = (free_address(), free_address(), home.path().display());
         let settings = format!(
             "machine.enabled = false\n[node]\nname = 'n1'\nlisten = '{api}'\npeer_listen = '{peers}'\n\
              data = '{dir}/data'\nsocket = '{dir}/api'"

@@ -3,12 +3,12 @@
 mod service;
 
 use std::fs;
-use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
+use leaseward_test_support::ports::free_address;
 use tokio::time::Instant;
 
 struct Agent(Child);
@@ -30,18 +30,15 @@ fn leaseward(home: &Path) -> Command {
 fn the_agent_of_this_machine_is_found_by_its_socket() {
     let home = tempfile::tempdir().expect("a directory");
     let (socket, settings) = (home.path().join("run/agent.sock"), home.path().join("leaseward.toml"));
-    let ports: Vec<TcpListener> = (0..2).map(|_| TcpListener::bind("127.0.0.1:0").expect("a free port")).collect();
-    let at = |i: usize| ports[i].local_addr().expect("bound");
     let text = format!(
         "[node]\nname = \"solo\"\nlisten = \"{}\"\npeer_listen = \"{}\"\nsocket = \"{}\"\ndata = \"{}\"\n[machine]\nenabled \
          = false\n",
-        at(0),
-        at(1),
+        free_address(),
+        free_address(),
         socket.display(),
         home.path().join("data").display()
     );
     fs::write(&settings, text).expect("written");
-    drop(ports);
     // A dead agent's socket does not block the start.
     fs::create_dir_all(socket.parent().expect("it has one")).expect("made");
     drop(std::os::unix::net::UnixListener::bind(&socket).expect("bound"));

@@ -1,7 +1,6 @@
 //! Runs the program in a scratch directory, with a one-node cluster and optionally with system calls refused.
 
 use std::ffi::{c_int, c_ulong};
-use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -9,6 +8,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::{fs, io};
 
 use leaseward_test_support::left_out;
+use leaseward_test_support::ports::free_address;
 use rustix::io::Errno;
 
 use crate::{text, wait_for};
@@ -33,8 +33,7 @@ impl Sandbox {
     /// Writes the settings `node.toml`, with `machine` as its `[machine]` section.
     pub(crate) fn new(machine: &str) -> Self {
         let dir = tempfile::Builder::new().prefix("lw").tempdir().expect("a directory");
-        let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
-        let [api, peer] = listeners.map(|listener| listener.local_addr().expect("an address").to_string());
+        let (api, peer) = (free_address().to_string(), free_address());
         let settings = format!(
             "[node]\nname = 'm1'\nlisten = '{api}'\npeer_listen = '{peer}'\ndata = '@/data'\n[machine]\n{machine}"
         );

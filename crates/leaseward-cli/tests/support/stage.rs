@@ -4,13 +4,13 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
-use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
+use leaseward_test_support::ports::free_address;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::time::Instant;
@@ -151,19 +151,16 @@ impl Stage {
         put("etc/app/limits.toml", "max_sessions = 500\n");
         let script = put("nightly.sh", "#!/bin/sh\necho nightly under token $LEASEWARD_TOKEN\n");
         fs::set_permissions(script, fs::Permissions::from_mode(0o755)).expect("executable");
-        let ports: Vec<TcpListener> = (0..2).map(|_| TcpListener::bind("127.0.0.1:0").expect("a free port")).collect();
-        let at = |i: usize| ports[i].local_addr().expect("bound");
         put(
             "leaseward.toml",
             &format!(
                 "[node]\nname = \"solo\"\nlisten = \"{}\"\npeer_listen = \"{}\"\ndata = \"{}\"\n[machine]\nenabled = \
                  false\n",
-                at(0),
-                at(1),
+                free_address(),
+                free_address(),
                 work.join("solo").display()
             ),
         );
-        drop(ports);
         let mut dev = shell(home.path(), "exec leaseward dev --no-demo").spawn().expect("it starts");
         let stdout = dev.stdout.take().expect("piped");
         let (send, said) = channel();

@@ -129,7 +129,7 @@ async fn a_hung_server_is_killed_and_restarted_in_place() {
 async fn other_checks_tcp_and_a_command_that_hangs() {
     let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = std::net::TcpListener::bind(leaseward_test_support::ports::free_address()).unwrap();
     let mut tcp = shell("exec sleep 60");
     let probe = Probe::Tcp(listener.local_addr().unwrap().to_string());
     tcp.check = Some(HealthCheck { probe, interval_ms: 10, timeout_ms: 1_000, misses: 1 });

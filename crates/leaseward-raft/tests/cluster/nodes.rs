@@ -1,7 +1,7 @@
 //! The nodes and requests that the cluster tests share.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -12,17 +12,18 @@ use leaseward_state::command::Acquire;
 use leaseward_state::propose::Propose;
 use leaseward_state::server::ServerSpec;
 use leaseward_state::{Command, LeaseName, Reply, Request, ServerName, SessionId};
+use leaseward_test_support::ports::free_port;
 pub(crate) use leaseward_test_support::wait::until as eventually;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Returns a port on a unique loopback address. On 127.0.0.1, another test could get the port before the node binds it.
+/// Returns a reserved port on a loopback address that no other node of this test has.
 pub(crate) fn free_address() -> SocketAddr {
     static NEXT: AtomicU32 = AtomicU32::new(1);
     let own = Ipv4Addr::from_bits(Ipv4Addr::LOCALHOST.to_bits() + NEXT.fetch_add(1, Ordering::Relaxed));
-    TcpListener::bind((own, 0)).expect("a free port").local_addr().expect("an address")
+    SocketAddr::from((own, free_port()))
 }
 
 pub(crate) struct Cluster {

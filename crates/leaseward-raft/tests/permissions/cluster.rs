@@ -1,7 +1,6 @@
 //! A one-node cluster that requires TLS, with credentials for every kind of caller.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use leaseward_raft::net::connection::{CallError, Connection};
@@ -52,10 +51,7 @@ pub(super) fn join_token(role: MachineRole) -> JoinToken {
 
 impl Cluster {
     pub(super) async fn start() -> Self {
-        // With an address of its own, no other test can take the port in between.
-        static NEXT: AtomicU8 = AtomicU8::new(1);
-        let ip = std::net::Ipv4Addr::new(127, 0, 40, NEXT.fetch_add(1, Ordering::Relaxed));
-        let listen = std::net::TcpListener::bind((ip, 0)).and_then(|socket| socket.local_addr()).expect("a port");
+        let listen = leaseward_test_support::ports::free_address();
         let dir = tempfile::tempdir().expect("a directory");
         let tls = Tls::open(TlsFiles::in_dir(dir.path().join("n1")), false).expect("no files yet");
         let mut options = StartOptions::default();

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
+use leaseward_test_support::ports::free_address;
 use leaseward_test_support::wait::block_until;
 use tempfile::TempDir;
 
@@ -24,8 +25,7 @@ struct Node {
 impl Node {
     fn start(name: &str, role: &str, join: &[&str]) -> Self {
         let home = tempfile::tempdir().expect("a directory");
-        let ports = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
-        let [api, peer] = ports.map(|port| port.local_addr().expect("bound").to_string());
+        let (api, peer) = (free_address(), free_address().to_string());
         let dir = home.path().display();
         let settings = format!(
             "[node]\nname = '{name}'\nrole = '{role}'\nlisten = '{api}'\npeer_listen = '{peer}'\ndata = '{dir}/data'\n\
