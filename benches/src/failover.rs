@@ -97,7 +97,7 @@ struct Stamping {
 
 /// A server's description besides its name.
 #[derive(Default)]
-struct Wish<'a> {
+struct ServerOptions<'a> {
     /// This address follows it: so many places after the first floating one.
     address: Option<u8>,
     /// It greets, as only one server on a host can.
@@ -121,20 +121,20 @@ impl Scene {
     }
 
     /// Defines a server and waits until it runs.
-    async fn add(&mut self, name: &str, wish: &Wish<'_>) {
+    async fn add(&mut self, name: &str, options: &ServerOptions<'_>) {
         let stamps = Stamps::at(&self.hosts.dir().join(format!("{name}.stamps")));
         let copy = self.hosts.dir().join(format!("{name}.program"));
         let execs = Watched::copy(&victim(), &copy).expect("the program can be watched");
         let (victim, path, port) = (copy.to_string_lossy(), stamps.path().to_string_lossy(), PORT.to_string());
         let greeting = ["--greet", &port];
-        let greeting = if wish.greets { &greeting[..] } else { &[] };
+        let greeting = if options.greets { &greeting[..] } else { &[] };
         let command = [&[&*victim, "stamp", &*path], greeting].concat();
-        let vips = wish.address.map(|place| format!("vips = [{{ ip = \"{}\" }}]\n", self.address(place)));
+        let vips = options.address.map(|place| format!("vips = [{{ ip = \"{}\" }}]\n", self.address(place)));
         let text = format!(
             "command = {:?}\nstop_grace = \"500ms\"\ncandidates = {HOSTS:?}\n{}[restart]\ncluster = 1000\n{}\n",
             command,
             vips.unwrap_or_default(),
-            wish.settings,
+            options.settings,
         );
         let file = self.hosts.dir().join(format!("{name}.toml"));
         fs::write(&file, text).expect("the file is written");

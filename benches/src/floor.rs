@@ -95,7 +95,7 @@ pub(crate) fn change(source: &Path, written: &BTreeSet<PathBuf>, disks: &[PathBu
         io::Result::Ok(rustix::fs::syncfs(File::open(dir)?)?)
     };
     let began = Instant::now();
-    look_at_each(source)?;
+    check_each(source)?;
     std::thread::scope(|scope| {
         let copying: Vec<_> = dirs.iter().map(|dir| scope.spawn(|| copy(dir))).collect();
         copying.into_iter().try_for_each(|member| member.join().expect("it does not panic"))
@@ -103,11 +103,11 @@ pub(crate) fn change(source: &Path, written: &BTreeSet<PathBuf>, disks: &[PathBu
     Ok(began.elapsed())
 }
 
-fn look_at_each(dir: &Path) -> io::Result<()> {
+fn check_each(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if entry.metadata()?.is_dir() {
-            look_at_each(&entry.path())?;
+            check_each(&entry.path())?;
         }
     }
     Ok(())

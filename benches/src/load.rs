@@ -41,7 +41,7 @@ const TTL: Duration = Duration::from_secs(10);
 const WATCHERS: usize = 2_000;
 
 /// Clients that request long responses and never read one.
-const DEAF: usize = 50;
+const NON_READERS: usize = 50;
 
 /// How long everything goes on before the leader is killed.
 const SPAN: Duration = Duration::from_secs(15);
@@ -61,7 +61,7 @@ const GOODPUT_FAR_MIN: f64 = 0.05;
 
 /// What a voter may ever have in memory, in mebibytes. 250 is usual, 930 was seen far beyond capacity.
 const MEMORY_MAX: u64 = 1_536;
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_MAX: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
 struct Tally {
@@ -104,8 +104,8 @@ pub(crate) async fn load() -> Value {
         watchers.spawn(watch(http.clone(), url, Arc::clone(&tally)));
     }
     let mut deaf = Vec::new();
-    for number in 0..DEAF {
-        deaf.push(ask_and_never_listen(&lab, number % 3).await);
+    for number in 0..NON_READERS {
+        deaf.push(request_without_reading(&lab, number % 3).await);
     }
     let seen = notify(&lab, &tally).await;
     let renewed_before = tally.renewed.load(Ordering::Relaxed);
@@ -166,7 +166,7 @@ pub(crate) async fn load() -> Value {
         must(held >= Some(wanted), format!("voter {voter} knows of {held:?} leases afterwards, of {wanted}"));
     }
     json!({
-        "sessions": sessions, "leases": wanted, "watchers": WATCHERS, "deaf_clients": DEAF,
+        "sessions": sessions, "leases": wanted, "watchers": WATCHERS, "deaf_clients": NON_READERS,
         "granted_per_second": (wanted as f64 / filled.as_secs_f64()).round(),
         "renewals_per_second": renewed.round(), "renewal_question": micros(took),
         "watchers_told_within_ms": seen.as_millis() as u64,
@@ -212,7 +212,7 @@ async fn notify(lab: &Lab, tally: &Tally) -> Duration {
         Ok(Reply::Session(session)) => session,
         other => panic!("{other:?}"),
     };
-    let give_up = Instant::now() + PATIENCE;
+    let give_up = Instant::now() + WAIT_MAX;
     let mut number = 0;
     loop {
         assert!(Instant::now() < give_up, "not every watcher was told");
@@ -236,7 +236,7 @@ async fn notify(lab: &Lab, tally: &Tally) -> Duration {
 }
 
 /// Asks for all leases again and again on one connection, and reads nothing.
-async fn ask_and_never_listen(lab: &Lab, voter: usize) -> Option<TcpStream> {
+async fn request_without_reading(lab: &Lab, voter: usize) -> Option<TcpStream> {
     let mut stream = TcpStream::connect(lab.api(voter)).await.ok()?;
     let question = "GET /v1/leases?limit=1000&consistency=stale HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(200);
     timeout(Duration::from_secs(1), stream.write_all(question.as_bytes())).await.ok();
@@ -244,9 +244,9 @@ async fn ask_and_never_listen(lab: &Lab, voter: usize) -> Option<TcpStream> {
 }
 
 async fn until(what: &str, holds: impl Fn() -> bool) {
-    let give_up = Instant::now() + PATIENCE;
+    let give_up = Instant::now() + WAIT_MAX;
     while !holds() {
-        assert!(Instant::now() < give_up, "{what}: not within {PATIENCE:?}");
+        assert!(Instant::now() < give_up, "{what}: not within {WAIT_MAX:?}");
         sleep(Duration::from_millis(5)).await;
     }
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use leaseward::client::{Client, balance};
 use leaseward_raft::net::transport::Transport;
 use leaseward_state::MachineName;
-use leaseward_tests::{Lab, PATIENCE, Plan, sockets};
+use leaseward_tests::{Lab, Plan, WAIT_MAX, sockets};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -78,7 +78,7 @@ pub(crate) async fn members() -> Value {
         }
         until_opened(count).await;
     };
-    let opened = timeout(PATIENCE * 4 + ttl, join).await.is_ok();
+    let opened = timeout(WAIT_MAX * 4 + ttl, join).await.is_ok();
     let opening_ms = began.elapsed().as_millis() as u64;
 
     sleep(REST / 2).await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use leaseward_tests::aged::{Age, create_keys, rewrite_keys};
 use leaseward_tests::etcd::{Client, Etcd};
-use leaseward_tests::{Lab, PATIENCE, Plan};
+use leaseward_tests::{Lab, Plan, WAIT_MAX};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -58,7 +58,7 @@ impl Trials {
     /// Waits for the first linearizable read of a node that has just been started.
     async fn measure(&mut self, began: Instant, pid: u32, address: SocketAddr) {
         while async { Client::connect(address).await?.get("/old/00000000").await }.await.is_err() {
-            assert!(began.elapsed() < 3 * PATIENCE, "the node does not serve");
+            assert!(began.elapsed() < 3 * WAIT_MAX, "the node does not serve");
             sleep(Duration::from_millis(20)).await;
         }
         self.serves_ms.push(began.elapsed().as_millis() as f64);
@@ -92,7 +92,7 @@ async fn leaseward(keys: usize) -> Value {
         let (before, began) = (resumed(), Instant::now());
         lab.start_voter(NODE);
         while resumed() == before {
-            assert!(began.elapsed() < PATIENCE, "the agent does not resume its session");
+            assert!(began.elapsed() < WAIT_MAX, "the agent does not resume its session");
             sleep(Duration::from_millis(2)).await;
         }
         renews_ms.push(began.elapsed().as_millis() as f64);

@@ -10,7 +10,7 @@ use leaseward::types::{Renewal, Renewed};
 use leaseward_state::command::Acquire;
 use leaseward_state::limits::SESSIONS_MAX;
 use leaseward_state::{Command, LeaseName, Reply, Revision, SessionId};
-use leaseward_tests::{Lab, PATIENCE, eventually};
+use leaseward_tests::{Lab, WAIT_MAX, eventually};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -100,7 +100,7 @@ async fn mass_expiry(lock_delay: Duration) -> Value {
         renewals.extend(sessions.into_iter().map(|session| Renewal { session, known: Revision(session.0) }));
         // One request gives all sessions the same deadline.
         renewed = Instant::now();
-        let results = client.renew(renewals.clone(), PATIENCE).await.expect("a response").expect("a leader");
+        let results = client.renew(renewals.clone(), WAIT_MAX).await.expect("a response").expect("a leader");
         let alive = results.iter().filter(|result| matches!(result, Renewed::Alive { .. })).count();
         assert_eq!(alive, renewals.len(), "sessions expired during the setup");
     }

@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use leaseward_tests::hosts::outage::Timing;
 use leaseward_tests::hosts::{CLIENT, HOSTS, Hosts, Setup};
-use leaseward_tests::{PATIENCE, binary};
+use leaseward_tests::{WAIT_MAX, binary};
 use serde_json::{Map, Value, json};
 use tokio::task::yield_now;
 use tokio::time::Instant;
@@ -51,7 +51,7 @@ const THEIRS: &str = "rsync";
 const AFTERWARDS: Duration = Duration::from_millis(700);
 
 /// The interval between checks whether a version is live everywhere. The checks compete with the sync for processors.
-const LOOKED_EACH: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// How long the cards are watched while nothing is done.
 const IDLE: Duration = Duration::from_secs(5);
@@ -251,8 +251,8 @@ impl Race {
         publish();
         let marks: Vec<PathBuf> = HOSTS.iter().map(|host| self.tree(host, set).join("VERSION")).collect();
         while !marks.iter().all(|path| fs::read_to_string(path).is_ok_and(|found| found == mark)) {
-            assert!(began.elapsed() < PATIENCE, "{set} does not arrive");
-            std::thread::sleep(LOOKED_EACH);
+            assert!(began.elapsed() < WAIT_MAX, "{set} does not arrive");
+            std::thread::sleep(POLL_INTERVAL);
         }
         self.cost(began, before)
     }

@@ -9,7 +9,7 @@ use leaseward::client::Client;
 use leaseward_raft::net::wire::{Renewal, Renewed};
 use leaseward_state::command::Acquire;
 use leaseward_state::{Command, Reply, Revision};
-use leaseward_tests::PATIENCE;
+use leaseward_tests::WAIT_MAX;
 use leaseward_tests::site::Site;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -75,7 +75,7 @@ async fn rates(tls: bool) -> [f64; 2] {
     }
     let renewing = timed(clients.iter().cloned().map(|(client, session)| async move {
         for _ in 0..RENEWALS_EACH {
-            let renewed = client.renew(vec![Renewal { session, known: Revision(session.0) }], PATIENCE).await;
+            let renewed = client.renew(vec![Renewal { session, known: Revision(session.0) }], WAIT_MAX).await;
             assert!(matches!(renewed.expect("a response").as_deref(), Some([Renewed::Alive { .. }])));
         }
     }))

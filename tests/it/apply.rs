@@ -7,7 +7,7 @@ use leaseward_tests::{Lab, Plan, eventually};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::story::Story;
+use crate::scenario::Scenario;
 
 const SERVICE: &str = "activate = ['true']\ndeactivate = ['true']";
 const TIMER: &str = "every = '1h'\ncommand = ['true']";
@@ -20,7 +20,7 @@ struct Folder {
 
 impl Folder {
     async fn new() -> Option<Self> {
-        let lab = Story::planned(Plan { voters: 1, ..Plan::default() }).await?.lab;
+        let lab = Scenario::planned(Plan { voters: 1, ..Plan::default() }).await?.lab;
         let path = lab.dir().join("cluster").display().to_string();
         for kind in ["servers", "services", "timers", "sets", "notify"] {
             fs::create_dir_all(format!("{path}/{kind}")).expect("created");

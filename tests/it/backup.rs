@@ -7,7 +7,7 @@ use std::process::Output;
 use std::time::Duration;
 
 use leaseward::{Cluster, Lease};
-use leaseward_tests::{Lab, PATIENCE, Plan};
+use leaseward_tests::{Lab, Plan, WAIT_MAX};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -56,7 +56,7 @@ async fn on_disk(lab: &Lab, machine: usize, what: &str) {
 async fn held(lab: &Lab, owner: &str) -> Lease {
     works(lab, &["lease", "resume"]);
     let request = Cluster::with_client(lab.client()).lease("job").expect("a name").ttl(TTL).owner(owner);
-    timeout(PATIENCE, request.acquire()).await.expect("in time").expect("it is granted")
+    timeout(WAIT_MAX, request.acquire()).await.expect("in time").expect("it is granted")
 }
 
 async fn running(lab: &Lab) -> u64 {
@@ -156,7 +156,7 @@ async fn a_cluster_that_lost_every_disk_goes_on_from_its_backup() {
     );
 
     // No holder from the old generation considers its lease valid, and its tokens are refused.
-    let lost = timeout(PATIENCE, second.lost()).await.expect("it is told");
+    let lost = timeout(WAIT_MAX, second.lost()).await.expect("it is told");
     println!("the old holder: {lost}");
     let third = held(&lab, "third").await;
     assert!(third.token() > second.token(), "{} after {}", third.token(), second.token());

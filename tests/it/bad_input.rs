@@ -8,7 +8,7 @@ use leaseward_raft::net::frame::{self, HELLO};
 use leaseward_raft::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse, Welcome};
 use leaseward_test_support::left_out;
 use leaseward_tests::stamps::boot_ns;
-use leaseward_tests::{Lab, PATIENCE, Plan, binary, eventually, is_root, signal};
+use leaseward_tests::{Lab, Plan, WAIT_MAX, binary, eventually, is_root, signal};
 use reqwest::Method;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -17,7 +17,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::story::{Story, TTL};
+use crate::scenario::{Scenario, TTL};
 
 /// The offset of the length in a frame's header. The format precedes it.
 const LENGTH_AT: usize = 4;
@@ -43,7 +43,7 @@ async fn connect(lab: &Lab) -> TcpStream {
 /// Returns the bytes that the other side sends until it closes the connection.
 async fn until_closed(stream: &mut TcpStream) -> Vec<u8> {
     let mut said = Vec::new();
-    let closed = timeout(PATIENCE, stream.read_to_end(&mut said)).await;
+    let closed = timeout(WAIT_MAX, stream.read_to_end(&mut said)).await;
     // A reset is a way to close it, too.
     let _either_way = closed.expect("the voter keeps a connection that makes no sense");
     said
@@ -363,40 +363,40 @@ fn relocate(from: &Path, to: &Path) {
 #[tokio::test]
 async fn a_machine_with_a_full_disk_keeps_what_runs_and_what_it_cannot_start_goes_elsewhere() {
     let Some(small) = Small::mount(16) else { return };
-    let Some(mut story) = Story::lab().await else { return };
-    story.lab.kill_machine(0);
+    let Some(mut scenario) = Scenario::lab().await else { return };
+    scenario.lab.kill_machine(0);
     for part in ["m1", "run/m1"] {
-        relocate(&story.path(part), &small.path().join(part.replace('/', "-")));
+        relocate(&scenario.path(part), &small.path().join(part.replace('/', "-")));
     }
     // The copied directory does not resume the old session.
     let connected = async |lab: &Lab| lab.status().await?["machines"]["connected"].as_u64();
-    story.lab.until("the old session has ended", connected, 2).await;
-    story.lab.start_machine(0);
-    story.lab.until("all machines are connected", connected, 3).await;
-    story.apply(&[], "candidates = [\"m1\", \"m2\", \"m3\"]\n[restart]\nbackoff = [\"0s\"]");
-    let old = story.next_life(0).await;
-    assert_eq!(story.machine().await, 0);
+    scenario.lab.until("the old session has ended", connected, 2).await;
+    scenario.lab.start_machine(0);
+    scenario.lab.until("all machines are connected", connected, 3).await;
+    scenario.apply(&[], "candidates = [\"m1\", \"m2\", \"m3\"]\n[restart]\nbackoff = [\"0s\"]");
+    let old = scenario.next_instance(0).await;
+    assert_eq!(scenario.machine().await, 0);
 
     small.fill();
     let full = boot_ns();
-    story.lives_beyond(&old, full + 2 * TTL.as_nanos() as u64).await;
+    scenario.lives_beyond(&old, full + 2 * TTL.as_nanos() as u64).await;
     // The space that its exit frees is enough for a restart in place; otherwise it moves.
-    let pid = story.server().await["pid"].as_u64().expect("a process") as u32;
+    let pid = scenario.server().await["pid"].as_u64().expect("a process") as u32;
     signal(pid, Signal::KILL);
-    story.other_life(&old).await;
+    scenario.other_instance(&old).await;
     // A new server avoids the machine, or fails there if the disk is not reported yet.
-    let other = story.path("other.toml");
+    let other = scenario.path("other.toml");
     fs::write(&other, "command = [\"sleep\", \"100000\"]\ncandidates = [\"m1\", \"m2\"]\n").expect("written");
-    assert_eq!(story.operate(&["server", "apply", "-f", other.to_str().expect("text")]), 0);
-    let server: Value = story.lab.get("/v1/servers/other").await.expect("it is shown");
+    assert_eq!(scenario.operate(&["server", "apply", "-f", other.to_str().expect("text")]), 0);
+    let server: Value = scenario.lab.get("/v1/servers/other").await.expect("it is shown");
     assert_eq!(server["machine"], "m2", "{server}");
     let warns = async |lab: &Lab| Some(lab.status().await?["warnings"].to_string().contains("m1 may be unable"));
-    story.lab.until("status warns of the disk", warns, true).await;
+    scenario.lab.until("status warns of the disk", warns, true).await;
 
     // With free space again, the machine is eligible like any other.
     small.free();
-    let third = story.path("third.toml");
+    let third = scenario.path("third.toml");
     fs::write(&third, "command = [\"sleep\", \"100000\"]\ncandidates = [\"m1\"]\n").expect("written");
-    assert_eq!(story.operate(&["server", "apply", "-f", third.to_str().expect("text")]), 0);
-    assert!(story.stamps.exclusive().len() >= 2);
+    assert_eq!(scenario.operate(&["server", "apply", "-f", third.to_str().expect("text")]), 0);
+    assert!(scenario.stamps.exclusive().len() >= 2);
 }

@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use leaseward_sync::limits::RENDERED_BYTES_MAX;
-use leaseward_tests::{Lab, PATIENCE, Plan};
+use leaseward_tests::{Lab, Plan, WAIT_MAX};
 use rand::RngCore as _;
 
 /// The size of the large, incompressible file.
@@ -174,7 +174,7 @@ async fn a_member_gives_back_the_memory_that_large_edits_took() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let given_back = tokio::time::timeout(PATIENCE, given_back).await;
+    let given_back = tokio::time::timeout(WAIT_MAX, given_back).await;
     println!("the agent had {before} MiB, and has {}", anonymous(lab.agent_pid(0)));
     given_back.expect("it is given back");
 }

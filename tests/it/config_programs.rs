@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use leaseward_test_support::left_out;
-use leaseward_tests::{Lab, PATIENCE, eventually, free_port, is_root};
+use leaseward_tests::{Lab, WAIT_MAX, eventually, free_port, is_root};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
@@ -93,7 +93,7 @@ async fn answered(port: u16) -> Result<(String, String), String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.map_err(failed)?;
     stream.write_all(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.map_err(failed)?;
     let mut answer = String::new();
-    let read = timeout(PATIENCE, stream.read_to_string(&mut answer)).await;
+    let read = timeout(WAIT_MAX, stream.read_to_string(&mut answer)).await;
     read.map_err(|_| "no answer".to_owned())?.map_err(failed)?;
     match answer.split_once("\r\n\r\n") {
         Some((head, body)) if head.starts_with("HTTP/1.1 200") => Ok((head.to_owned(), body.to_owned())),
@@ -105,7 +105,7 @@ async fn answered(port: u16) -> Result<(String, String), String> {
 pub(crate) async fn checked(port: u16) -> String {
     let mut answer = String::new();
     if let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)).await {
-        timeout(PATIENCE, stream.read_to_string(&mut answer)).await.ok();
+        timeout(WAIT_MAX, stream.read_to_string(&mut answer)).await.ok();
     }
     if answer == "up\n" { "ready up\n".to_owned() } else { answer }
 }

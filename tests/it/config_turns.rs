@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use leaseward::Lease;
-use leaseward_tests::{Lab, PATIENCE, binary, eventually, free_port};
+use leaseward_tests::{Lab, WAIT_MAX, binary, eventually, free_port};
 use tokio::time::{Instant, timeout};
 
 use crate::config::{all_at, lab, members, published};
@@ -59,7 +59,7 @@ async fn turn(lab: &Lab, number: u32) -> Lease {
     cluster
         .lease(format!("config-drain/{number}"))
         .expect("a name")
-        .acquire_timeout(PATIENCE)
+        .acquire_timeout(WAIT_MAX)
         .await
         .expect("it is free")
 }
@@ -155,7 +155,7 @@ async fn a_machine_that_loses_its_turn_comes_back_and_a_reload_that_is_done_agai
     lab.signal_agent(0, rustix::process::Signal::STOP);
     let stopped = Instant::now();
     let cluster = leaseward::Cluster::with_client(lab.client());
-    let of_another = cluster.lease("config-drain/0").expect("a name").acquire_timeout(PATIENCE).await.expect("it ends");
+    let of_another = cluster.lease("config-drain/0").expect("a name").acquire_timeout(WAIT_MAX).await.expect("it ends");
     assert!(stopped.elapsed() > Duration::from_secs(10), "its load balancers may still stay away from it");
     lab.signal_agent(0, rustix::process::Signal::CONT);
     says("ready up\n").await;

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::backends::on_both_backends;
 use crate::browser::Browser;
-use crate::story::Story;
+use crate::scenario::Scenario;
 
 /// What the file of each secret says.
 const SECRET: &str = "hunter2-and-more";
@@ -68,11 +68,11 @@ const WORDS: &str = r#"Promise.all([import("/console/words.js"), import("/consol
 }).catch((error) => String(error))"#;
 
 /// Starts one voter and three machines, and opens the console.
-async fn start() -> Option<(Story, Browser)> {
-    let story = Story::planned(Plan { voters: 1, ..Plan::default() }.short_ttl()).await?;
-    let mut browser = Browser::start(&format!("http://{}/", story.lab.api(0)))?;
-    browser.until(&story.lab, &["Recent events"]).await;
-    Some((story, browser))
+async fn start() -> Option<(Scenario, Browser)> {
+    let scenario = Scenario::planned(Plan { voters: 1, ..Plan::default() }.short_ttl()).await?;
+    let mut browser = Browser::start(&format!("http://{}/", scenario.lab.api(0)))?;
+    browser.until(&scenario.lab, &["Recent events"]).await;
+    Some((scenario, browser))
 }
 
 async fn define(lab: &Lab, path: &str, body: Value) {

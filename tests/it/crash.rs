@@ -21,7 +21,7 @@ use leaseward_state::command::{Acquire, PublishSet};
 use leaseward_state::config::Manifest;
 use leaseward_state::propose::Committed;
 use leaseward_state::{Command, FencingToken, Reply, SessionId};
-use leaseward_tests::{Lab, PATIENCE, Plan, binary, eventually};
+use leaseward_tests::{Lab, Plan, WAIT_MAX, binary, eventually};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
@@ -71,7 +71,7 @@ impl Writer {
 
     /// Returns the reply, or `None` if the outcome is unknown.
     async fn write(&mut self, command: Command) -> Option<Reply> {
-        match self.client.write_within(command, PATIENCE / 6).await {
+        match self.client.write_within(command, WAIT_MAX / 6).await {
             Ok(Committed { revision, reply }) => {
                 assert!(revision.0 > self.newest, "revision {revision} came after {}", self.newest);
                 self.newest = revision.0;
@@ -337,7 +337,7 @@ async fn no_acknowledged_write_is_lost() {
         leaseward_sync::format::manifest::encode(&Manifest::default()),
     )]);
     for voter in 0..3 {
-        lab.client_of(voter).ask(&empty, leaseward_tests::PATIENCE).await.expect("it is stored");
+        lab.client_of(voter).ask(&empty, leaseward_tests::WAIT_MAX).await.expect("it is stored");
     }
     let mut random = SmallRng::seed_from_u64(seed);
     let shared = Shared::default();

@@ -8,7 +8,7 @@ use leaseward_state::internal::kv::KvCommand;
 use leaseward_tests::etcd::{Client, Status, Stream, pb};
 use leaseward_tests::key_load::KeyLoad;
 use leaseward_tests::site::Site;
-use leaseward_tests::{Lab, PATIENCE, Plan, SHORT_LOG, eventually, free_port, is_slow_run, snapshots_installed};
+use leaseward_tests::{Lab, Plan, SHORT_LOG, WAIT_MAX, eventually, free_port, is_slow_run, snapshots_installed};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
@@ -43,7 +43,7 @@ async fn overload_has_bounded_memory_and_ends_no_session(base: Plan) {
     };
     let before = lab.until_some("the agent has a session", session).await;
     let cluster = Cluster::with_client(lab.client_of(leader));
-    let lease = cluster.lease("held").expect("a name").ttl(ttl).acquire_timeout(PATIENCE).await.expect("a lease");
+    let lease = cluster.lease("held").expect("a name").ttl(ttl).acquire_timeout(WAIT_MAX).await.expect("a lease");
 
     let overload = async {
         let load = KeyLoad::start(lab.etcd(leader));
@@ -93,7 +93,7 @@ async fn open_watch_continues_through_a_snapshot(base: Plan) {
         }
         lab.signal_voter(follower, Signal::CONT);
         while next <= last {
-            let response = timeout(PATIENCE, watch.next()).await.expect("the watcher wakes").expect("a response");
+            let response = timeout(WAIT_MAX, watch.next()).await.expect("the watcher wakes").expect("a response");
             assert!(!response.canceled, "{response:?}");
             for event in response.events {
                 assert_eq!(event.kv.expect("a key").mod_revision, next);
@@ -127,7 +127,7 @@ async fn node_that_cannot_serve_closes_its_connections() {
     // Cut off: only what it has already confirmed is served.
     let mut watch = watch_on(&lab, node).await;
     others.iter().for_each(|other| lab.signal_voter(*other, Signal::STOP));
-    assert_eq!(timeout(PATIENCE, watch.next()).await.expect("the stream ends").unwrap_err().code, Status::BROKEN);
+    assert_eq!(timeout(WAIT_MAX, watch.next()).await.expect("the stream ends").unwrap_err().code, Status::BROKEN);
     let http = reqwest::Client::builder().no_proxy().build().unwrap();
     let post = || http.post(format!("http://{}/v3/kv/put", lab.etcd(node))).body(r#"{"key":"eA=="}"#);
     let (patient, strict) = tokio::join!(post().send(), post().header("Grpc-Metadata-hasleader", "true").send());
@@ -149,7 +149,7 @@ async fn node_that_cannot_serve_closes_its_connections() {
     // Removed.
     let mut watch = watch_on(&lab, node).await;
     lab.works(&["node", "rm", &format!("n{}", node + 1)]);
-    assert_eq!(timeout(PATIENCE, watch.next()).await.expect("the stream ends").unwrap_err().code, Status::BROKEN);
+    assert_eq!(timeout(WAIT_MAX, watch.next()).await.expect("the stream ends").unwrap_err().code, Status::BROKEN);
     eventually("it accepts no client", async || reads(&lab).await.is_err_and(|it| it.code == Status::BROKEN)).await;
 }
 

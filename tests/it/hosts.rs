@@ -16,12 +16,12 @@ use leaseward_tests::hosts::probe::{Answer, Probe, greeting};
 use leaseward_tests::hosts::watch::Watch;
 use leaseward_tests::hosts::{CLIENT, HOSTS, Hosts};
 use leaseward_tests::stamps::{Stamps, boot_ns};
-use leaseward_tests::{PATIENCE, eventually, signal};
+use leaseward_tests::{WAIT_MAX, eventually, signal};
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::sleep;
 
-use crate::story::{TTL, token_of, victim};
+use crate::scenario::{TTL, token_of, victim};
 
 /// The name of every server here.
 const NAME: &str = "pay";
@@ -74,15 +74,15 @@ impl Floating {
     }
 
     async fn start_timed(options: &[&str], timing: Timing) -> Option<Self> {
-        let mut story = Self::timed(timing).await?;
-        story.hosts.must(&["server", "apply", "-f", &story.file(options)]);
-        let to = [story.hosts.floating(), story.hosts.floating_v6()].map(|ip| SocketAddr::new(ip, PORT));
-        story.probes = to.into_iter().map(|to| story.hosts.probe(to)).collect();
-        let answer = story.answered_after(0).await;
+        let mut scenario = Self::timed(timing).await?;
+        scenario.hosts.must(&["server", "apply", "-f", &scenario.file(options)]);
+        let to = [scenario.hosts.floating(), scenario.hosts.floating_v6()].map(|ip| SocketAddr::new(ip, PORT));
+        scenario.probes = to.into_iter().map(|to| scenario.hosts.probe(to)).collect();
+        let answer = scenario.answered_after(0).await;
         assert_eq!(answer.machine, HOSTS[0], "its first candidate");
-        let steady = async |_: &Hosts| story.probes.iter().all(|probe| probe.answers().len() >= STEADY);
-        story.hosts.until("it answers steadily", steady).await;
-        Some(story)
+        let steady = async |_: &Hosts| scenario.probes.iter().all(|probe| probe.answers().len() >= STEADY);
+        scenario.hosts.until("it answers steadily", steady).await;
+        Some(scenario)
     }
 
     /// Writes the server's file, and returns where it is.
@@ -141,9 +141,9 @@ impl Floating {
     /// Returns the connection of a client that then stays idle.
     fn idle_client(&self) -> TcpStream {
         let to = SocketAddr::new(self.hosts.floating(), PORT);
-        let stream = self.hosts.network().within(CLIENT, || TcpStream::connect_timeout(&to, PATIENCE));
+        let stream = self.hosts.network().within(CLIENT, || TcpStream::connect_timeout(&to, WAIT_MAX));
         let stream = stream.expect("it is there");
-        greeting(&stream, PATIENCE).expect("it greets");
+        greeting(&stream, WAIT_MAX).expect("it greets");
         stream
     }
 }
@@ -161,20 +161,20 @@ fn one_owner_at_a_time(watches: [Watch; 2]) {
 /// A host loses power, and its addresses move.
 #[tokio::test]
 async fn a_host_without_power() {
-    let Some(mut story) = Floating::start(&[]).await else { return };
-    let old = story.token();
-    let (mut talker, mut idler) = (story.idle_client(), story.idle_client());
+    let Some(mut scenario) = Floating::start(&[]).await else { return };
+    let old = scenario.token();
+    let (mut talker, mut idler) = (scenario.idle_client(), scenario.idle_client());
     let connected = boot_ns();
     // The harder case: the leader dies too.
-    story.hosts.lead(0).await;
-    story.answered_since(connected + CLIENTS_KNOWN_AFTER.as_nanos() as u64).await;
+    scenario.hosts.lead(0).await;
+    scenario.answered_since(connected + CLIENTS_KNOWN_AFTER.as_nanos() as u64).await;
     let off = boot_ns();
-    story.hosts.power_off(0);
-    let answer = story.answered_after(old).await;
+    scenario.hosts.power_off(0);
+    let answer = scenario.answered_after(old).await;
     assert_eq!(answer.machine, HOSTS[1]);
-    story.check_gaps("power loss", off, BACK_WITHIN);
-    story.only_on(1);
-    assert_eq!(story.stamps.exclusive().len(), 2);
+    scenario.check_gaps("power loss", off, BACK_WITHIN);
+    scenario.only_on(1);
+    assert_eq!(scenario.stamps.exclusive().len(), 2);
 
     // A client that waits for the dead host's server is woken, and reset by the new owner. So is a client that keeps
     // sending.
@@ -192,80 +192,80 @@ async fn a_host_without_power() {
 /// host considers its lease valid for too long. [`a_host_without_its_agent`] covers the kernel alone.
 #[tokio::test]
 async fn a_host_without_its_cable() {
-    let Some(mut story) = Floating::start(&["--ignore-term"]).await else { return };
-    let old = story.token();
-    story.hosts.lead(0).await;
+    let Some(mut scenario) = Floating::start(&["--ignore-term"]).await else { return };
+    let old = scenario.token();
+    scenario.hosts.lead(0).await;
     let cut = boot_ns();
-    story.hosts.cut_off(0);
-    let addresses = [story.hosts.floating(), story.hosts.floating_v6()];
+    scenario.hosts.cut_off(0);
+    let addresses = [scenario.hosts.floating(), scenario.hosts.floating_v6()];
     let still_there = |hosts: &Hosts| addresses.iter().any(|ip| hosts.network().has(HOSTS[0], *ip));
-    assert!(still_there(&story.hosts), "its time was not over");
-    story.hosts.until("its addresses are gone", async |hosts| !still_there(hosts)).await;
+    assert!(still_there(&scenario.hosts), "its time was not over");
+    scenario.hosts.until("its addresses are gone", async |hosts| !still_there(hosts)).await;
     let gone = Duration::from_nanos(boot_ns() - cut);
     println!("cable pulled: its addresses were gone after {gone:?}");
     assert!(gone <= TTL + ADDRESS_GONE_WITHIN, "gone only after {gone:?}");
 
-    assert_eq!(story.answered_after(old).await.machine, HOSTS[1]);
-    story.check_gaps("cable pulled", cut, BACK_WITHIN);
-    let lives = story.stamps.exclusive();
+    assert_eq!(scenario.answered_after(old).await.machine, HOSTS[1]);
+    scenario.check_gaps("cable pulled", cut, BACK_WITHIN);
+    let lives = scenario.stamps.exclusive();
     assert!(lives[0].last > cut, "it should have run on for a while");
     assert!(lives[0].last < cut + TTL.as_nanos() as u64, "it outlived its deadline");
 
-    story.hosts.plug_in(0);
-    story.hosts.until_connected(3).await;
+    scenario.hosts.plug_in(0);
+    scenario.hosts.until_connected(3).await;
     let healed = boot_ns();
-    story.answered_since(healed + TTL.as_nanos() as u64).await;
-    story.only_on(1);
-    assert_eq!(story.stamps.exclusive().len(), 2, "the one that came back moved something");
-    story.check_gaps("plugged in again", healed, NO_GAP);
+    scenario.answered_since(healed + TTL.as_nanos() as u64).await;
+    scenario.only_on(1);
+    assert_eq!(scenario.stamps.exclusive().len(), 2, "the one that came back moved something");
+    scenario.check_gaps("plugged in again", healed, NO_GAP);
 }
 
 /// A link flaps, each time for less than a TTL. The kernel takes longer to use it again, so its host is sometimes lost.
 #[tokio::test]
 async fn a_host_whose_cable_comes_and_goes() {
-    let Some(mut story) = Floating::start(&["--ignore-term"]).await else { return };
+    let Some(mut scenario) = Floating::start(&["--ignore-term"]).await else { return };
     // After a third loss it would come back as cordoned, not as connected.
-    story.hosts.must(&["policy", "set", "quarantine_losses=0"]);
+    scenario.hosts.must(&["policy", "set", "quarantine_losses=0"]);
     // The host votes but does not lead, because a node that returns with a newer term would depose the leader.
-    story.hosts.lead(2).await;
+    scenario.hosts.lead(2).await;
     let term = |hosts: &Hosts| hosts.cluster().map(|cluster| cluster["term"].clone());
-    let before = term(&story.hosts);
+    let before = term(&scenario.hosts);
     let began = boot_ns();
     while boot_ns() < began + FLAPS_FOR.as_nanos() as u64 {
-        story.hosts.cut_off(0);
+        scenario.hosts.cut_off(0);
         sleep(TTL / 5).await;
-        story.hosts.plug_in(0);
+        scenario.hosts.plug_in(0);
         sleep(TTL / 3).await;
     }
-    story.hosts.until_connected(3).await;
+    scenario.hosts.until_connected(3).await;
     let steady = boot_ns();
-    story.answered_since(steady + TTL.as_nanos() as u64).await;
-    let lives = story.stamps.exclusive();
+    scenario.answered_since(steady + TTL.as_nanos() as u64).await;
+    let lives = scenario.stamps.exclusive();
     println!("a cable that comes and goes for {FLAPS_FOR:?}: {} lives", lives.len());
-    assert_eq!(term(&story.hosts), before, "the leader was deposed");
-    let machine = story.hosts.phase(NAME, "running").await["machine"].clone();
+    assert_eq!(term(&scenario.hosts), before, "the leader was deposed");
+    let machine = scenario.hosts.phase(NAME, "running").await["machine"].clone();
     let host = HOSTS.iter().position(|name| machine == *name).expect("one of ours");
-    story.only_on(host);
-    assert_eq!(story.stamps.exclusive().len(), lives.len(), "it goes on moving");
+    scenario.only_on(host);
+    assert_eq!(scenario.stamps.exclusive().len(), lives.len(), "it goes on moving");
 }
 
 /// Nothing on a host executes while its clock keeps running, as in a suspend. It wakes up and takes nothing back.
 #[tokio::test]
 async fn a_host_that_sleeps() {
-    let Some(story) = Floating::start(&["--ignore-term"]).await else { return };
-    let old = story.token();
-    story.hosts.lead(2).await;
+    let Some(scenario) = Floating::start(&["--ignore-term"]).await else { return };
+    let old = scenario.token();
+    scenario.hosts.lead(2).await;
     let asleep = boot_ns();
-    let on_it = story.hosts.network().processes(HOSTS[0]);
+    let on_it = scenario.hosts.network().processes(HOSTS[0]);
     on_it.iter().for_each(|pid| signal(*pid, Signal::STOP));
-    assert_eq!(story.answered_after(old).await.machine, HOSTS[1]);
-    story.check_gaps("asleep", asleep, BACK_WITHIN);
+    assert_eq!(scenario.answered_after(old).await.machine, HOSTS[1]);
+    scenario.check_gaps("asleep", asleep, BACK_WITHIN);
     on_it.iter().for_each(|pid| signal(*pid, Signal::CONT));
     let woke = boot_ns();
-    story.hosts.until_connected(3).await;
-    story.answered_since(woke + TTL.as_nanos() as u64).await;
-    story.only_on(1);
-    let lives = story.stamps.exclusive();
+    scenario.hosts.until_connected(3).await;
+    scenario.answered_since(woke + TTL.as_nanos() as u64).await;
+    scenario.only_on(1);
+    let lives = scenario.stamps.exclusive();
     assert_eq!(lives.len(), 2, "the sleeper moved something: {lives:?}");
     assert!(lives[0].last < woke, "it executed after it woke up");
 }
@@ -273,12 +273,12 @@ async fn a_host_that_sleeps() {
 /// An operator moves the server, and connected clients notice.
 #[tokio::test]
 async fn a_planned_move() {
-    let Some(story) = Floating::start(&[]).await else { return };
-    let old = story.token();
-    let mut client = story.idle_client();
-    let watches = story.watch();
+    let Some(scenario) = Floating::start(&[]).await else { return };
+    let old = scenario.token();
+    let mut client = scenario.idle_client();
+    let watches = scenario.watch();
     let asked = boot_ns();
-    story.hosts.must(&["server", "move", NAME, "--to", HOSTS[1]]);
+    scenario.hosts.must(&["server", "move", NAME, "--to", HOSTS[1]]);
     let moved = boot_ns();
     client.set_read_timeout(Some(NOTICED_WITHIN)).expect("a timeout");
     match client.read(&mut [0]) {
@@ -287,15 +287,15 @@ async fn a_planned_move() {
     }
     let noticed = Duration::from_nanos(boot_ns().saturating_sub(moved));
     println!("planned move: an idle client knew {noticed:?} after it at the latest");
-    assert_eq!(story.answered_after(old).await.machine, HOSTS[1]);
-    story.check_gaps("planned move", asked, Duration::from_secs(2));
+    assert_eq!(scenario.answered_after(old).await.machine, HOSTS[1]);
+    scenario.check_gaps("planned move", asked, Duration::from_secs(2));
     one_owner_at_a_time(watches);
-    story.only_on(1);
-    assert_eq!(story.stamps.exclusive().len(), 2);
+    scenario.only_on(1);
+    assert_eq!(scenario.stamps.exclusive().len(), 2);
 
-    story.hosts.must(&["server", "stop", NAME]);
-    for address in [story.hosts.floating(), story.hosts.floating_v6()] {
-        assert_eq!(story.hosts.who_has(address), [0; 0], "{address} outlived its server");
+    scenario.hosts.must(&["server", "stop", NAME]);
+    for address in [scenario.hosts.floating(), scenario.hosts.floating_v6()] {
+        assert_eq!(scenario.hosts.who_has(address), [0; 0], "{address} outlived its server");
     }
 }
 
@@ -303,18 +303,18 @@ async fn a_planned_move() {
 #[tokio::test]
 async fn restarted_agent_keeps_its_server_and_addresses() {
     let timing = Timing { ttl: "10s".into(), ..Timing::default() };
-    let Some(mut story) = Floating::start_timed(&[], timing).await else { return };
-    let before = story.hosts.phase(NAME, "running").await;
-    story.hosts.lead(2).await;
+    let Some(mut scenario) = Floating::start_timed(&[], timing).await else { return };
+    let before = scenario.hosts.phase(NAME, "running").await;
+    scenario.hosts.lead(2).await;
     let killed = boot_ns();
-    story.hosts.kill_agent(0);
-    story.hosts.start_agent(0);
-    story.answered_since(killed + Duration::from_secs(11).as_nanos() as u64).await;
-    story.check_gaps("agent killed and restarted", killed, NO_GAP);
-    let now = story.hosts.phase(NAME, "running").await;
+    scenario.hosts.kill_agent(0);
+    scenario.hosts.start_agent(0);
+    scenario.answered_since(killed + Duration::from_secs(11).as_nanos() as u64).await;
+    scenario.check_gaps("agent killed and restarted", killed, NO_GAP);
+    let now = scenario.hosts.phase(NAME, "running").await;
     assert_eq!((&now["pid"], &now["token"], &now["machine"]), (&before["pid"], &before["token"], &before["machine"]));
-    assert_eq!(story.stamps.exclusive().len(), 1, "it was started again");
-    story.only_on(0);
+    assert_eq!(scenario.stamps.exclusive().len(), 1, "it was started again");
+    scenario.only_on(0);
 }
 
 /// The server moves, and the host's kernel removes the addresses by itself.
@@ -322,62 +322,62 @@ async fn restarted_agent_keeps_its_server_and_addresses() {
 /// The shim survives, and would stop the server in time without a kernel timer. `fence.rs` also stops the shim.
 #[tokio::test]
 async fn a_host_without_its_agent() {
-    let Some(mut story) = Floating::start(&[]).await else { return };
-    let before = story.hosts.phase(NAME, "running").await;
-    story.hosts.lead(2).await;
-    let watches = story.watch();
+    let Some(mut scenario) = Floating::start(&[]).await else { return };
+    let before = scenario.hosts.phase(NAME, "running").await;
+    scenario.hosts.lead(2).await;
+    let watches = scenario.watch();
     let killed = boot_ns();
-    story.hosts.kill_agent(0);
-    assert_eq!(story.answered_after(token_of(&before)).await.machine, HOSTS[1]);
-    story.check_gaps("agent killed for good", killed, BACK_WITHIN);
+    scenario.hosts.kill_agent(0);
+    assert_eq!(scenario.answered_after(token_of(&before)).await.machine, HOSTS[1]);
+    scenario.check_gaps("agent killed for good", killed, BACK_WITHIN);
     one_owner_at_a_time(watches);
-    let lives = story.stamps.exclusive();
+    let lives = scenario.stamps.exclusive();
     assert_eq!(lives.len(), 2, "{lives:?}");
     assert!(lives[0].last > killed, "it should have outlived its agent");
     assert!(lives[0].last < killed + TTL.as_nanos() as u64, "it outlived its deadline");
-    story.only_on(1);
+    scenario.only_on(1);
 }
 
 /// Another host already has the address: the server is not started, and that host is named.
 #[tokio::test]
 async fn a_stranger_with_the_address() {
-    let Some(mut story) = Floating::hosts().await else { return };
-    story.hosts.add_host("stranger");
-    let address = story.hosts.floating();
-    story.hosts.network().add_address("stranger", address);
-    let mac = story.hosts.network().mac("stranger");
-    story.hosts.must(&["server", "apply", "-f", &story.file(&[]), "--no-wait"]);
+    let Some(mut scenario) = Floating::hosts().await else { return };
+    scenario.hosts.add_host("stranger");
+    let address = scenario.hosts.floating();
+    scenario.hosts.network().add_address("stranger", address);
+    let mac = scenario.hosts.network().mac("stranger");
+    scenario.hosts.must(&["server", "apply", "-f", &scenario.file(&[]), "--no-wait"]);
     let failed = async |hosts: &Hosts| {
         let server: Value = hosts.get(&format!("/v1/servers/{NAME}"))?;
         server["failures"].to_string().contains("LW0350").then_some(server)
     };
-    let server = story.hosts.until_some("a start fails", failed).await;
+    let server = scenario.hosts.until_some("a start fails", failed).await;
     assert!(server["failures"].to_string().contains(&mac), "the holder {mac} is not named: {}", server["failures"]);
-    let explained = story.hosts.must(&["explain", &format!("server/{NAME}"), "-o", "json"]);
+    let explained = scenario.hosts.must(&["explain", &format!("server/{NAME}"), "-o", "json"]);
     assert!(explained.contains("LW0350") && explained.contains(&mac), "{explained}");
-    assert_eq!(story.hosts.who_has(address), [0; 0]);
-    assert_eq!(story.stamps.lives(), [], "it was executed without its address");
+    assert_eq!(scenario.hosts.who_has(address), [0; 0]);
+    assert_eq!(scenario.stamps.lives(), [], "it was executed without its address");
 
-    story.hosts.network().remove_address("stranger", address);
-    story.hosts.must(&["server", "start", NAME]);
-    eventually("it runs", async || story.stamps.newest().is_some()).await;
-    let host = story.hosts.phase(NAME, "running").await["machine"].clone();
+    scenario.hosts.network().remove_address("stranger", address);
+    scenario.hosts.must(&["server", "start", NAME]);
+    eventually("it runs", async || scenario.stamps.newest().is_some()).await;
+    let host = scenario.hosts.phase(NAME, "running").await["machine"].clone();
     let host = HOSTS.iter().position(|name| host == *name).expect("one of ours");
-    story.only_on(host);
+    scenario.only_on(host);
 }
 
 /// A former owner's kernel is slow to take the address away: the start waits for that.
 #[tokio::test]
 async fn a_former_owner_that_lags_behind() {
-    let Some(mut story) = Floating::hosts().await else { return };
-    story.hosts.add_host("former");
-    story.hosts.network().lend_address("former", story.hosts.floating(), 1);
+    let Some(mut scenario) = Floating::hosts().await else { return };
+    scenario.hosts.add_host("former");
+    scenario.hosts.network().lend_address("former", scenario.hosts.floating(), 1);
     let asked = boot_ns();
-    story.hosts.must(&["server", "apply", "-f", &story.file(&[])]);
+    scenario.hosts.must(&["server", "apply", "-f", &scenario.file(&[])]);
     let took = Duration::from_nanos(boot_ns() - asked);
     println!("a former owner lags behind: it runs after {took:?}");
-    let server = story.hosts.phase(NAME, "running").await;
+    let server = scenario.hosts.phase(NAME, "running").await;
     assert_eq!((&server["machine"], &server["failures"]), (&HOSTS[0].into(), &Value::Array(Vec::new())), "{server}");
     assert!(took >= Duration::from_secs(1), "it should have waited: {took:?}");
-    story.only_on(0);
+    scenario.only_on(0);
 }

@@ -4,7 +4,7 @@ use leaseward_raft::net::connection::Connection;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest};
 use leaseward_state::SessionId;
-use leaseward_tests::{Lab, PATIENCE, Plan, binary};
+use leaseward_tests::{Lab, Plan, WAIT_MAX, binary};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -32,14 +32,14 @@ async fn watches_leave_room_for_renewals_on_both_ports() {
     for _ in 0..FILES / 2 {
         streams.push(http.get(url("events")).header("Accept", "text/event-stream").send().await.expect("a response"));
         let watcher = Connection::open(Transport::PlainLoopback, &peer, &hello).await.expect("admitted");
-        polls.spawn(async move { watcher.call(&RpcRequest::AwaitGrant(SessionId(u64::MAX)), PATIENCE).await });
+        polls.spawn(async move { watcher.call(&RpcRequest::AwaitGrant(SessionId(u64::MAX)), WAIT_MAX).await });
     }
     let refused = streams.iter().find(|response| response.status() == 503).expect("a refusal");
     assert_eq!(refused.headers()["retry-after"], "1");
 
     let renewal = http.post(url("leases:renew")).json(&serde_json::json!({ "sessions": [] }));
     assert_eq!(renewal.send().await.expect("a response").status(), 200);
-    lab.client().renew(Vec::new(), PATIENCE).await.expect("the peer port responds");
+    lab.client().renew(Vec::new(), WAIT_MAX).await.expect("the peer port responds");
 
     // The renewal closed a stream. With another in its place, the CLI must retry until there is room.
     streams.push(http.get(url("events")).header("Accept", "text/event-stream").send().await.expect("a response"));
@@ -82,12 +82,12 @@ async fn idle_connections_are_capped_and_time_out_on_both_ports() {
             client.closed().await;
         }
     };
-    timeout(PATIENCE, all_closed).await.expect("every idle connection is closed");
+    timeout(WAIT_MAX, all_closed).await.expect("every idle connection is closed");
     lab.works(&["lease", "acquire", "after-timeout"]);
     let mut seen = Vec::new();
     while !String::from_utf8_lossy(&seen).contains("after-timeout") {
         assert_ne!(
-            timeout(PATIENCE, events.read_buf(&mut seen)).await.expect("in time").expect("read"),
+            timeout(WAIT_MAX, events.read_buf(&mut seen)).await.expect("in time").expect("read"),
             0,
             "the stream was closed"
         );

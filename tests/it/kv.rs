@@ -8,13 +8,13 @@ use leaseward_state::access::OUTPUT_FOLLOWS;
 use leaseward_state::internal::kv::KvCommand;
 use leaseward_test_support::left_out;
 use leaseward_tests::site::Site;
-use leaseward_tests::{Lab, PATIENCE, Plan};
+use leaseward_tests::{Lab, Plan, WAIT_MAX};
 use tokio::time::timeout;
 
 use crate::backends::on_both_backends;
 
 async fn next(watch: &mut KeyWatch) -> leaseward::Result<KeyChange> {
-    timeout(PATIENCE, watch.changed()).await.expect("the watch reports in time")
+    timeout(WAIT_MAX, watch.changed()).await.expect("the watch reports in time")
 }
 
 on_both_backends!(swaps_apply_once_and_a_watch_sees_each_across_a_leader_kill);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use leaseward::{Cluster, Lease, LostReason};
-use leaseward_tests::{Lab, PATIENCE, Plan};
+use leaseward_tests::{Lab, Plan, WAIT_MAX};
 use reqwest::Method;
 use rustix::process::Signal;
 use serde_json::json;
@@ -18,7 +18,7 @@ async fn one_voter() -> Lab {
 
 async fn acquire(lab: &Lab) -> Lease {
     let request = Cluster::with_client(lab.client()).lease("job").expect("a name");
-    request.ttl(TTL).stop_budget(TTL / 2).acquire_timeout(PATIENCE).await.expect("granted")
+    request.ttl(TTL).stop_budget(TTL / 2).acquire_timeout(WAIT_MAX).await.expect("granted")
 }
 
 fn assert_expired(lease: &Lease) {
@@ -42,7 +42,7 @@ async fn lost_lease_stays_lost_and_goes_to_the_next_holder() {
     let lab = one_voter().await;
     let lease = acquire(&lab).await;
     lab.signal_voter(0, Signal::STOP);
-    timeout(PATIENCE, lease.lost()).await.expect("it is lost");
+    timeout(WAIT_MAX, lease.lost()).await.expect("it is lost");
     lab.signal_voter(0, Signal::CONT);
     assert_expired(&lease);
     assert!(acquire(&lab).await.token() > lease.token());

@@ -138,8 +138,8 @@ async fn a_lease_outlives_its_leader(base: Plan) {
     lease.release().await.expect("it is given back");
 }
 
-on_both_backends!(whoever_waits_longest_is_next);
-async fn whoever_waits_longest_is_next(base: Plan) {
+on_both_backends!(longest_waiter_is_next);
+async fn longest_waiter_is_next(base: Plan) {
     let lab = Lab::start(base).await;
     let mut holder = acquired(&lab, "w0").await;
     let mut waiters = Vec::new();

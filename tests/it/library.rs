@@ -10,7 +10,7 @@ mod singleton;
 use std::time::Duration;
 
 use leaseward::Cluster;
-use leaseward_tests::{PATIENCE, eventually};
+use leaseward_tests::{WAIT_MAX, eventually};
 use tempfile::TempDir;
 
 /// A TTL that no test outlasts: neither an expiry nor a scheduled renewal can be what makes it pass.
@@ -24,7 +24,7 @@ async fn embedded() -> (TempDir, Cluster) {
 }
 
 async fn soon<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, work).await.expect("it finishes in time")
+    tokio::time::timeout(WAIT_MAX, work).await.expect("it finishes in time")
 }
 
 /// Waits until the lease `job` has this many waiters.

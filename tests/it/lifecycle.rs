@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use leaseward::{Builder, Cluster, LeaseRequest};
-use leaseward_tests::{PATIENCE, eventually, free_port};
+use leaseward_tests::{WAIT_MAX, eventually, free_port};
 use tempfile::TempDir;
 
 /// A request for a lease that cannot expire during a test.
@@ -19,7 +19,7 @@ fn job(cluster: &Cluster) -> LeaseRequest {
 }
 
 async fn within<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, future).await.expect("timed out")
+    tokio::time::timeout(WAIT_MAX, future).await.expect("timed out")
 }
 
 async fn commits(cluster: &Cluster) {

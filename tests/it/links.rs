@@ -17,7 +17,7 @@ use leaseward_state::propose::{NotCommitted, Propose};
 use leaseward_state::server::ServerSpec;
 use leaseward_state::{Command, LeaseName, Reply, Revision, ServerName, SessionId};
 use leaseward_tests::relay::Link;
-use leaseward_tests::{PATIENCE, eventually};
+use leaseward_tests::{WAIT_MAX, eventually};
 use tokio::time::{Instant, timeout};
 
 use self::nodes::{Nodes, local};
@@ -98,7 +98,7 @@ async fn a_snapshot_that_is_interrupted_goes_on_from_where_it_was() {
     let size = snapshot_bytes(&nodes, leader);
     assert!(size > 6 * SNAPSHOT_PIECE_BYTES as u64, "{size} bytes are too few to interrupt");
 
-    let relay = |nodes: &Nodes| nodes.relays[behind].asked_in_bulk();
+    let relay = |nodes: &Nodes| nodes.relays[behind].bulk_request_bytes();
     let before = relay(&nodes);
     nodes.relays[behind].break_bulk_after(Some(before + size / 3));
     nodes.start_node(behind).await;
@@ -225,7 +225,7 @@ async fn a_leader_that_is_cut_off_grants_nothing_while_the_others_go_on() {
         let mut published = nodes.node(new).published();
         let token = |state: &leaseward_state::State| state.token(&lease("x"));
         let granted = published.wait_for(|now| token(&now.state).is_some_and(|token| token != first.token));
-        let second = timeout(PATIENCE, granted).await.expect("in time").expect("it goes on").state.clone();
+        let second = timeout(WAIT_MAX, granted).await.expect("in time").expect("it goes on").state.clone();
         let granted_after = renewed_at.elapsed();
         println!("{link:?}: elected {elected_after:?}, granted {granted_after:?} after the last renewal");
         assert!(granted_after >= TTL, "granted {granted_after:?} after the last renewal: its holder has {TTL:?}");
@@ -309,7 +309,7 @@ async fn session_that_dies_with_the_leader_expires_no_later_than_otherwise() {
     assert!(elected >= SILENCE * 9 / 10, "elected after {elected:?}: too soon to tell anything");
     let mut published = nodes.node(new).published();
     let over = published.wait_for(|now| now.state.session(session).is_none());
-    drop(timeout(PATIENCE, over).await.expect("in time").expect("it goes on"));
+    drop(timeout(WAIT_MAX, over).await.expect("in time").expect("it goes on"));
     let ended = sent.elapsed();
     println!("elected {elected:?}, ended {ended:?} after its last renewal");
     assert!(ended >= TTL.mul_f64(0.999 / 1.001), "it ended {ended:?} after its last renewal: its holder has {TTL:?}");
@@ -344,7 +344,7 @@ async fn old_leader_reports_its_own_acknowledgements_with_its_vote() {
     let elected = sent.elapsed();
     let mut published = nodes.node(new).published();
     let over = published.wait_for(|now| now.state.session(session).is_none());
-    drop(timeout(PATIENCE, over).await.expect("in time").expect("it goes on"));
+    drop(timeout(WAIT_MAX, over).await.expect("in time").expect("it goes on"));
     let ended = sent.elapsed();
     println!("opened {:?} before, elected {elected:?}, ended {ended:?} after its renewal", sent - opened);
     assert!(ended >= TTL.mul_f64(0.999 / 1.001), "it ended {ended:?} after its renewal: its holder has {TTL:?}");
@@ -370,7 +370,7 @@ impl Nodes {
                 why = quarantined(node) => panic!("n{i} is out: {why}"),
             }
         };
-        timeout(PATIENCE, part).await.expect("it takes part");
+        timeout(WAIT_MAX, part).await.expect("it takes part");
         began.elapsed()
     }
 }
@@ -430,7 +430,7 @@ async fn a_copy_beside_its_original_is_recognised_and_the_original_goes_on() {
     assert_eq!(copy.node(), nodes.node(victim).node());
     let why = tokio::select! {
         () = copy.ready() => panic!("a copy takes part beside its original"),
-        why = timeout(PATIENCE, quarantined(&copy)) => why.expect("it is refused"),
+        why = timeout(WAIT_MAX, quarantined(&copy)) => why.expect("it is refused"),
     };
     println!("refused: {why}");
     assert!(why.contains("another process is already running as node"), "{why}");
@@ -505,12 +505,12 @@ async fn a_leader_that_comes_back_by_a_snapshot_can_commit_when_it_leads_again()
         is_gone && nodes.node(new).status().snapshot_index > last + 20
     })
     .await;
-    let before = nodes.relays[old].asked_in_bulk();
+    let before = nodes.relays[old].bulk_request_bytes();
     others.for_each(|other| nodes.both(old, other, Link::Open));
     let newest = nodes.node(new).status().last_index;
     eventually("the old one has everything", async || nodes.node(old).status().applied_index >= newest).await;
     // Log entries do not use the bulk connection. The number of servers in the snapshot varies.
-    let passed = nodes.relays[old].asked_in_bulk() - before;
+    let passed = nodes.relays[old].bulk_request_bytes() - before;
     assert!(passed > 100_000, "it came by its log, so this shows nothing: {passed} bytes");
     for outcome in alone {
         assert!(outcome.await.expect("no panic").is_err(), "a leader without a quorum committed");

@@ -11,7 +11,7 @@ use leaseward_raft::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest};
 use leaseward_state::server::ServerSpec;
 use leaseward_state::{Command, MachineName, ServerName, SessionId};
 use leaseward_tests::site::Site;
-use leaseward_tests::{Lab, PATIENCE, Plan, eventually, owns_machine};
+use leaseward_tests::{Lab, Plan, WAIT_MAX, eventually, owns_machine};
 use reqwest::{Method, RequestBuilder};
 use serde_json::json;
 
@@ -84,7 +84,7 @@ async fn other_user_may_only_read_and_hold_leases() {
         }
         let join = RpcRequest::Join { info: Default::default(), replace: false, feature_level: u32::MAX };
         for ask in [join, RpcRequest::Questions { machine: MachineName::new("m1").expect("a name") }] {
-            assert_eq!(client.ask(&ask, PATIENCE).await.expect_err("refused").code(), "LW0403");
+            assert_eq!(client.ask(&ask, WAIT_MAX).await.expect_err("refused").code(), "LW0403");
         }
         let hello = Hello { protocol: PROTOCOL, cluster: None, node: Some(9), instance: 1, purpose: Purpose::Control };
         let as_node = Connection::open(Transport::PlainLoopback, &lab.peer(0).to_string(), &hello).await;

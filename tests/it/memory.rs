@@ -20,7 +20,7 @@ use leaseward_raft::net::wire::{Renewal, Renewed};
 use leaseward_state::command::Acquire;
 use leaseward_state::limits::LEDGER_MAX;
 use leaseward_state::{Command, LeaseName, Reply, Revision, SessionId};
-use leaseward_tests::{Lab, PATIENCE, Plan, eventually};
+use leaseward_tests::{Lab, Plan, WAIT_MAX, eventually};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
@@ -46,10 +46,10 @@ const HERD_TTL: Duration = Duration::from_secs(6);
 const WATCHERS: usize = 300;
 
 /// Clients that request all events, and as many that request long lists. They never read a response.
-const DEAF: usize = 60;
+const NON_READERS: usize = 60;
 
 /// The receive buffer of those clients, in bytes. It is small, so that the unread data stays with the voter.
-const DEAF_BUFFER: u32 = 4_096;
+const UNREAD_BUFFER: u32 = 4_096;
 
 /// The limit on a voter's anonymous memory, in MiB. 95 to 120 is usual. It reaches 320 if streams are buffered for
 /// clients that do not read, and if the store writes half a second of changes at once (less on a busy machine).
@@ -88,14 +88,14 @@ async fn a_voter_with_much_to_do_and_clients_who_never_listen_has_a_bound() {
     let memory = Memory::watch((0..3).map(|voter| lab.voter_pid(voter)).collect(), MEMORY_MAX);
 
     let mut silent = Vec::new();
-    for number in 0..DEAF {
+    for number in 0..NON_READERS {
         let lists = "GET /v1/leases?limit=1000&consistency=stale HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(200);
-        silent.push(Deaf::ask(lab.api(number % 3), &lists).await);
+        silent.push(NonReader::ask(lab.api(number % 3), &lists).await);
     }
     let events = "GET /v1/events HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n";
     let mut late = Vec::new();
-    for number in 0..DEAF {
-        late.push(Deaf::ask(lab.api(number % 3), events).await);
+    for number in 0..NON_READERS {
+        late.push(NonReader::ask(lab.api(number % 3), events).await);
     }
     let http = reqwest::Client::builder().no_proxy().build().expect("a client");
     let mut watchers = JoinSet::new();
@@ -122,8 +122,8 @@ async fn a_voter_with_much_to_do_and_clients_who_never_listen_has_a_bound() {
     // reads can fall behind too.
     let told = async || tally.told.load(Ordering::Relaxed) == WATCHERS as u64;
     eventually("watchers are told", told).await;
-    for (number, deaf) in late.into_iter().enumerate() {
-        timeout(PATIENCE, deaf.hears_what_it_missed())
+    for (number, non_reader) in late.into_iter().enumerate() {
+        timeout(WAIT_MAX, non_reader.read_missed_events())
             .await
             .unwrap_or_else(|_| panic!("{number} was not told that events are gone"));
     }
@@ -238,7 +238,7 @@ impl Program {
     }
 
     async fn write(&self, command: Command) -> Reply {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + WAIT_MAX;
         loop {
             match self.client.write(command.clone()).await {
                 Ok(reply) => return reply,
@@ -298,12 +298,12 @@ async fn watch(http: reqwest::Client, url: String, tally: Arc<Tally>) {
 }
 
 /// A client that sends requests and reads no responses.
-struct Deaf(TcpStream);
+struct NonReader(TcpStream);
 
-impl Deaf {
+impl NonReader {
     async fn ask(api: SocketAddr, question: &str) -> Self {
         let socket = TcpSocket::new_v4().expect("a socket");
-        socket.set_recv_buffer_size(DEAF_BUFFER).expect("a small buffer");
+        socket.set_recv_buffer_size(UNREAD_BUFFER).expect("a small buffer");
         let mut stream = socket.connect(api).await.expect("it is heard");
         // The node soon stops reading from such a client, too.
         timeout(Duration::from_millis(200), stream.write_all(question.as_bytes())).await.ok();
@@ -311,7 +311,7 @@ impl Deaf {
     }
 
     /// Resumes reading: first the buffered events, then the compaction notice, then the new starting revision.
-    async fn hears_what_it_missed(self) {
+    async fn read_missed_events(self) {
         let mut lines = BufReader::new(self.0).lines();
         let mut gone = false;
         loop {

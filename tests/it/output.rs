@@ -6,7 +6,7 @@ use std::process::Output;
 use leaseward_tests::Lab;
 use serde_json::Value;
 
-use crate::story::Story;
+use crate::scenario::Scenario;
 
 const COMMAND: &str = "command = [\"sh\", \"-c\", \"for i in 1 2 3 4; do echo line $i of $LEASEWARD_MACHINE; done; \
                        exec sleep 100000\"]\n";
@@ -29,52 +29,52 @@ async fn machine(lab: &Lab) -> Option<String> {
 
 #[tokio::test]
 async fn what_a_server_printed_is_asked_of_any_node() {
-    let Some(mut story) = Story::lab().await else { return };
-    let file = story.path("talker.toml");
+    let Some(mut scenario) = Scenario::lab().await else { return };
+    let file = scenario.path("talker.toml");
     fs::write(&file, format!("candidates = [\"m2\", \"m3\", \"m1\"]\n{COMMAND}")).expect("written");
-    let applied = story.lab.cli(&["server", "apply", "-f", file.to_str().expect("text")]);
+    let applied = scenario.lab.cli(&["server", "apply", "-f", file.to_str().expect("text")]);
     assert!(applied.status.success(), "{}", said(&applied).1);
-    assert_eq!(machine(&story.lab).await.as_deref(), Some("m2"));
+    assert_eq!(machine(&scenario.lab).await.as_deref(), Some("m2"));
     for voter in 0..3 {
         assert_eq!(
-            said(&logs(&story.lab, voter, &["--lines", "2"])).0,
+            said(&logs(&scenario.lab, voter, &["--lines", "2"])).0,
             "line 3 of m2\nline 4 of m2\n",
             "n{}",
             voter + 1
         );
     }
-    let (nothing, why) = said(&logs(&story.lab, 0, &["--machine", "m1"]));
+    let (nothing, why) = said(&logs(&scenario.lab, 0, &["--machine", "m1"]));
     assert!(nothing.is_empty() && why.contains("LW0404") && why.contains("has no logs on m1"), "{why}");
-    let (nothing, why) = said(&logs(&story.lab, 0, &["--machine", "m9"]));
+    let (nothing, why) = said(&logs(&scenario.lab, 0, &["--machine", "m9"]));
     assert!(nothing.is_empty() && why.contains("LW0404") && why.contains("machine/m9"), "{why}");
 
     // The node that its agent used is gone, so the agent uses another.
-    let dead = story.lab.preferred_voters(1)[0];
-    story.lab.kill_voter(dead);
-    story.lab.leader().await;
+    let dead = scenario.lab.preferred_voters(1)[0];
+    scenario.lab.kill_voter(dead);
+    scenario.lab.leader().await;
     let asked = (dead + 1) % 3;
-    assert_eq!(said(&logs(&story.lab, asked, &["--lines", "1"])).0, "line 4 of m2\n");
-    story.lab.start_voter(dead);
+    assert_eq!(said(&logs(&scenario.lab, asked, &["--lines", "1"])).0, "line 4 of m2\n");
+    scenario.lab.start_voter(dead);
 
     // The machine dies. The cluster notices only after a while.
-    story.lab.kill_machine(1);
-    let refusal = logs(&story.lab, asked, &["--machine", "m2"]);
+    scenario.lab.kill_machine(1);
+    let refusal = logs(&scenario.lab, asked, &["--machine", "m2"]);
     let (nothing, why) = said(&refusal);
     println!("{why}");
     assert!(nothing.is_empty() && !refusal.status.success(), "{why}");
     assert!(why.contains("LW0346") && why.contains("cannot read the logs of talker from m2"), "{why}");
     let elsewhere = async |lab: &Lab| machine(lab).await.filter(|machine| machine != "m2");
-    assert_eq!(story.lab.until_some("it runs elsewhere", elsewhere).await, "m3");
-    let (nothing, why) = said(&logs(&story.lab, asked, &["--machine", "m2"]));
+    assert_eq!(scenario.lab.until_some("it runs elsewhere", elsewhere).await, "m3");
+    let (nothing, why) = said(&logs(&scenario.lab, asked, &["--machine", "m2"]));
     assert!(nothing.is_empty() && why.contains("LW0346") && why.contains("not connected"), "{why}");
-    assert_eq!(said(&logs(&story.lab, asked, &["--lines", "1"])).0, "line 4 of m3\n");
+    assert_eq!(said(&logs(&scenario.lab, asked, &["--lines", "1"])).0, "line 4 of m3\n");
 
     // The server is stopped, and its logs remain.
-    assert_eq!(story.operate(&["server", "stop", "talker"]), 0);
-    assert_eq!(said(&logs(&story.lab, asked, &["--lines", "1"])).0, "line 4 of m3\n");
-    story.lab.start_machine(1);
+    assert_eq!(scenario.operate(&["server", "stop", "talker"]), 0);
+    assert_eq!(said(&logs(&scenario.lab, asked, &["--lines", "1"])).0, "line 4 of m3\n");
+    scenario.lab.start_machine(1);
     let back = async |lab: &Lab| {
         (said(&logs(lab, asked, &["--machine", "m2", "--lines", "1"])).0 == "line 4 of m2\n").then_some(())
     };
-    story.lab.until_some("m2 says what it printed there", back).await;
+    scenario.lab.until_some("m2 says what it printed there", back).await;
 }

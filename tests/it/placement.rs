@@ -4,11 +4,11 @@ use std::fs;
 
 use leaseward_tests::{Lab, Plan, eventually};
 
-use crate::story::Story;
+use crate::scenario::Scenario;
 
 async fn lab(settings: [&str; 3]) -> Option<Lab> {
     let plan = Plan { voters: 1, machine_settings: settings.map(str::to_owned).into(), ..Plan::default() };
-    Some(Story::planned(plan.short_ttl()).await?.lab)
+    Some(Scenario::planned(plan.short_ttl()).await?.lab)
 }
 
 /// Applies a server that records each of its starts.

@@ -19,7 +19,7 @@ use leaseward::{Error, LeaseName};
 use leaseward_state::command::Acquire;
 use leaseward_state::{Command, FencingToken, Reply};
 use leaseward_test_support::{left_out, system_command};
-use leaseward_tests::{Lab, PATIENCE, Plan, eventually, is_root};
+use leaseward_tests::{Lab, Plan, WAIT_MAX, eventually, is_root};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use rustix::process::Signal;
@@ -118,7 +118,7 @@ impl Acknowledged {
 async fn writer(client: Client, who: u64, noted: Acknowledged) {
     let open = Command::OpenSession { name: "power".into(), ttl_ms: TTL_MS };
     let session = loop {
-        match client.write_within(open.clone(), PATIENCE / 6).await {
+        match client.write_within(open.clone(), WAIT_MAX / 6).await {
             Ok(committed) => match committed.reply {
                 Reply::Session(session) => break session,
                 other => panic!("a strange answer: {other:?}"),
@@ -136,7 +136,7 @@ async fn writer(client: Client, who: u64, noted: Acknowledged) {
         let name = lease.to_string();
         let (holder, meta) = (who.to_string(), BTreeMap::new());
         let acquire = Acquire { lease, session, holder, wait: false, priority: 0, lock_delay_ms: 0, meta };
-        match client.write_within(Command::Acquire(acquire), PATIENCE / 6).await {
+        match client.write_within(Command::Acquire(acquire), WAIT_MAX / 6).await {
             Ok(committed) => match committed.reply {
                 Reply::Granted { grant, .. } => {
                     noted.tokens.lock().expect("no holder of this lock panics").insert(name, grant.token);

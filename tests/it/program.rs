@@ -9,7 +9,7 @@ use leaseward_raft::net::transport::Transport;
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::{Revision, SetName};
 use leaseward_test_support::wait::within;
-use leaseward_tests::{Lab, PATIENCE, Plan, free_port};
+use leaseward_tests::{Lab, Plan, WAIT_MAX, free_port};
 use reqwest::Method;
 use serde::Deserialize;
 use serde_json::Value;
@@ -319,6 +319,6 @@ async fn a_program_that_never_waits_for_long_gets_its_versions_and_no_node_tells
     (1..3).for_each(|voter| lab.kill_voter(voter));
     let client = Client::new(vec![lab.peer(0).to_string()], Transport::PlainLoopback);
     let ask = RpcRequest::Set { set: SetName::new(SET).expect("a name"), known: Some(Revision(u64::MAX)) };
-    let answer = client.ask_once(&ask, PATIENCE).await;
+    let answer = client.ask_once(&ask, WAIT_MAX).await;
     assert!(matches!(answer, Ok(RpcResponse::Failed { .. })), "it says that nothing is new: {answer:?}");
 }

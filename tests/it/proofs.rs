@@ -3,7 +3,7 @@
 use std::fs;
 
 use leaseward::{Agent, AgentConfig, Cluster, MachineName};
-use leaseward_tests::{Lab, PATIENCE, Plan, binary, eventually, free_port};
+use leaseward_tests::{Lab, Plan, WAIT_MAX, binary, eventually, free_port};
 use serde_json::{Value, json};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -34,7 +34,7 @@ async fn file_as_a_watchdog_earns_nothing() {
     let (name, file) = (MachineName::new("m1").expect("a name"), dir.path().join("watchdog"));
     fs::write(&file, "").expect("written");
     let mut config = AgentConfig::new(name.clone(), dir.path().join("m1"), binary());
-    config.watchdog = Some((file, PATIENCE));
+    config.watchdog = Some((file, WAIT_MAX));
     let (agent, adopted) = Agent::open(config, cluster.client().clone()).await.expect("it opens");
     tokio::spawn(agent.run(adopted, Default::default()));
     let published = cluster.voter().expect("embedded").replica().published();

@@ -10,7 +10,7 @@ use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNo
 use leaseward_state::{Command, SetName};
 use leaseward_sync::digest_of;
 use leaseward_sync::format::manifest;
-use leaseward_tests::{Lab, PATIENCE, Plan};
+use leaseward_tests::{Lab, Plan, WAIT_MAX};
 use serde_json::{Value, json};
 
 fn publish(set: &str, manifest: Digest, delta: Option<InlineDelta>) -> Command {
@@ -20,7 +20,7 @@ fn publish(set: &str, manifest: Digest, delta: Option<InlineDelta>) -> Command {
 
 async fn store(lab: &Lab, bytes: &[u8]) -> Digest {
     lab.client_of(0)
-        .ask(&RpcRequest::PutBlobs(vec![(digest_of(bytes), bytes.to_vec())]), PATIENCE)
+        .ask(&RpcRequest::PutBlobs(vec![(digest_of(bytes), bytes.to_vec())]), WAIT_MAX)
         .await
         .expect("stored");
     digest_of(bytes)

@@ -12,7 +12,7 @@ use leaseward_tests::{Lab, Plan};
 
 use serde_json::Value;
 
-use crate::story::{NAME, Story, TTL, machine_of};
+use crate::scenario::{NAME, Scenario, TTL, machine_of};
 
 const CANDIDATES: &str = "candidates = [\"m1\", \"m2\", \"m3\"]";
 
@@ -28,83 +28,87 @@ async fn all_are_connected(lab: &Lab) {
 /// without its records, including the proof that the old instance is dead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_orders_start_nothing_again() {
-    let Some(mut story) = Story::planned(Plan { relayed: true, ..Plan::default() }.short_ttl()).await else { return };
-    story.apply(&["--ignore-term", "--daemon"], CANDIDATES);
-    let old = story.next_life(0).await;
-    assert_eq!(story.machine().await, 0, "the one behind the relays");
-    assert_eq!(story.operate(&["server", "move", NAME, "--to", "m2"]), 0);
-    let new = story.next_life(old.token).await;
+    let Some(mut scenario) = Scenario::planned(Plan { relayed: true, ..Plan::default() }.short_ttl()).await else {
+        return;
+    };
+    scenario.apply(&["--ignore-term", "--daemon"], CANDIDATES);
+    let old = scenario.next_instance(0).await;
+    assert_eq!(scenario.machine().await, 0, "the one behind the relays");
+    assert_eq!(scenario.operate(&["server", "move", NAME, "--to", "m2"]), 0);
+    let new = scenario.next_instance(old.token).await;
 
     // Each relay replays every recorded order to run the server, and omits the later order to stop it.
     let m1 = MachineName::new("m1").expect("a name");
-    let mut heard: Vec<_> = story.lab.relays().iter().flat_map(|relay| relay.heard(&m1)).collect();
+    let mut heard: Vec<_> = scenario.lab.relays().iter().flat_map(|relay| relay.heard(&m1)).collect();
     heard.retain(|view| view.orders.iter().any(|order| matches!(order.action, Action::Run { .. })));
     let is_old = |order: &Order| order.token.0 == old.token;
     assert!(heard.iter().all(|view| view.orders.iter().all(is_old)), "{heard:?}");
     assert!(!heard.is_empty(), "the old order did not pass here");
-    for relay in story.lab.relays() {
+    for relay in scenario.lab.relays() {
         relay.hear(&m1, heard.clone());
         relay.pass_frames(Frames::OldOrders);
     }
     let replayed = |lab: &Lab| lab.relays().iter().map(|relay| relay.replayed(&m1)).sum::<usize>();
-    story.lab.kill_agent(0);
+    scenario.lab.kill_agent(0);
     // As after a reboot. Otherwise its own proof that this instance is dead would be enough.
-    fs::remove_dir_all(story.path("run/m1")).expect("removed");
-    story.lab.start_machine(0);
+    fs::remove_dir_all(scenario.path("run/m1")).expect("removed");
+    scenario.lab.start_machine(0);
     let told = boot_ns();
     let often = async |lab: &Lab| (replayed(lab) >= 3 * heard.len()).then_some(());
-    story.lab.until_some("the old orders are told again and again", often).await;
-    story.lives_beyond(&new, told + LONG).await;
-    println!("{} old answers, of {} views", replayed(&story.lab), heard.len());
-    assert_eq!(story.stamps.exclusive().len(), 2, "an old order started something");
-    assert_eq!(story.machine().await, 1);
+    scenario.lab.until_some("the old orders are told again and again", often).await;
+    scenario.lives_beyond(&new, told + LONG).await;
+    println!("{} old answers, of {} views", replayed(&scenario.lab), heard.len());
+    assert_eq!(scenario.stamps.exclusive().len(), 2, "an old order started something");
+    assert_eq!(scenario.machine().await, 1);
 
     // It receives current orders again: it carries out the next one, and none of those from in between.
-    story.lab.relays().iter().for_each(|relay| relay.pass_frames(Frames::Once));
-    all_are_connected(&story.lab).await;
-    assert_eq!(story.operate(&["server", "move", NAME, "--to", "m1"]), 0);
-    let third = story.next_life(new.token).await;
-    assert_eq!(story.machine().await, 0);
-    story.lives_beyond(&third, third.first + TTL.as_nanos() as u64).await;
-    assert_eq!(story.stamps.exclusive().len(), 3);
+    scenario.lab.relays().iter().for_each(|relay| relay.pass_frames(Frames::Once));
+    all_are_connected(&scenario.lab).await;
+    assert_eq!(scenario.operate(&["server", "move", NAME, "--to", "m1"]), 0);
+    let third = scenario.next_instance(new.token).await;
+    assert_eq!(scenario.machine().await, 0);
+    scenario.lives_beyond(&third, third.first + TTL.as_nanos() as u64).await;
+    assert_eq!(scenario.stamps.exclusive().len(), 3);
 }
 
 /// Every message to and from an agent is duplicated. Reports count once, and orders are carried out once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn duplicated_messages_take_effect_once() {
-    let Some(mut story) = Story::planned(Plan { relayed: true, ..Plan::default() }.short_ttl()).await else { return };
-    story.lab.relays().iter().for_each(|relay| relay.pass_frames(Frames::Twice));
+    let Some(mut scenario) = Scenario::planned(Plan { relayed: true, ..Plan::default() }.short_ttl()).await else {
+        return;
+    };
+    scenario.lab.relays().iter().for_each(|relay| relay.pass_frames(Frames::Twice));
     let settings = format!("{CANDIDATES}\n[restart]\nin_place = 5\nbackoff = [\"0s\"]");
-    story.apply(&["--ignore-term"], &settings);
-    let first = story.next_life(0).await;
-    assert_eq!(story.machine().await, 0, "the one behind the relays");
+    scenario.apply(&["--ignore-term"], &settings);
+    let first = scenario.next_instance(0).await;
+    assert_eq!(scenario.machine().await, 0, "the one behind the relays");
 
     // A crash is counted once.
-    let pid = story.phase("running").await["pid"].as_u64().expect("a process") as u32;
+    let pid = scenario.phase("running").await["pid"].as_u64().expect("a process") as u32;
     leaseward_tests::signal(pid, rustix::process::Signal::KILL);
-    let second = story.other_life(&first).await;
+    let second = scenario.other_instance(&first).await;
     // The server executes again before the cluster knows of the crash.
     let crashed = async |lab: &Lab| {
         let server: Value = lab.get(&format!("/v1/servers/{NAME}")).await?;
         server["failures"].as_array().is_some_and(|failures| !failures.is_empty()).then_some(server)
     };
-    let server = story.lab.until_some("its crash is known", crashed).await;
+    let server = scenario.lab.until_some("its crash is known", crashed).await;
     assert_eq!(server["failures"].as_array().map(Vec::len), Some(1), "{server}");
 
-    assert_eq!(story.operate(&["server", "restart", NAME]), 0);
-    let third = story.next_life(second.token).await;
-    assert_eq!(story.operate(&["server", "move", NAME, "--to", "m2"]), 0);
-    let fourth = story.next_life(third.token).await;
-    assert_eq!(story.operate(&["server", "move", NAME, "--to", "m1"]), 0);
-    let fifth = story.next_life(fourth.token).await;
-    story.lab.kill_agent(0);
-    let sixth = story.next_life(fifth.token).await;
-    story.lab.start_machine(0);
-    all_are_connected(&story.lab).await;
-    story.lives_beyond(&sixth, sixth.first + TTL.as_nanos() as u64).await;
-    let lives = story.stamps.exclusive();
+    assert_eq!(scenario.operate(&["server", "restart", NAME]), 0);
+    let third = scenario.next_instance(second.token).await;
+    assert_eq!(scenario.operate(&["server", "move", NAME, "--to", "m2"]), 0);
+    let fourth = scenario.next_instance(third.token).await;
+    assert_eq!(scenario.operate(&["server", "move", NAME, "--to", "m1"]), 0);
+    let fifth = scenario.next_instance(fourth.token).await;
+    scenario.lab.kill_agent(0);
+    let sixth = scenario.next_instance(fifth.token).await;
+    scenario.lab.start_machine(0);
+    all_are_connected(&scenario.lab).await;
+    scenario.lives_beyond(&sixth, sixth.first + TTL.as_nanos() as u64).await;
+    let lives = scenario.stamps.exclusive();
     assert_eq!(lives.len(), 6, "{lives:?}");
-    let server = story.phase("running").await;
+    let server = scenario.phase("running").await;
     assert_eq!(server["token"].as_str().and_then(|token| token.parse().ok()), Some(sixth.token));
 }
 
@@ -112,27 +116,27 @@ async fn duplicated_messages_take_effect_once() {
 /// arrives.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_start_whose_grant_comes_after_the_stop_starts_nothing() {
-    let Some(story) = Story::planned(Plan { relayed: true, ..Plan::default() }.short_ttl()).await else { return };
-    story.apply(&["--ignore-term"], &CANDIDATES.replace("\"m1\", ", ""));
-    let mut last = story.next_life(0).await;
-    story.lab.relays().iter().for_each(|relay| relay.pass_frames(Frames::LateGrants));
+    let Some(scenario) = Scenario::planned(Plan { relayed: true, ..Plan::default() }.short_ttl()).await else { return };
+    scenario.apply(&["--ignore-term"], &CANDIDATES.replace("\"m1\", ", ""));
+    let mut last = scenario.next_instance(0).await;
+    scenario.lab.relays().iter().for_each(|relay| relay.pass_frames(Frames::LateGrants));
     let mut overtaken = 0;
     for round in 1..=4 {
-        let before = machine_of(&story.phase("running").await);
-        story.apply(&["--ignore-term"], CANDIDATES);
-        let moves = |to: &str| story.lab.cli(&["server", "move", NAME, "--to", to, "--yes", "--no-wait"]);
+        let before = machine_of(&scenario.phase("running").await);
+        scenario.apply(&["--ignore-term"], CANDIDATES);
+        let moves = |to: &str| scenario.lab.cli(&["server", "move", NAME, "--to", to, "--yes", "--no-wait"]);
         assert!(moves("m1").status.success());
         let given = async |lab: &Lab| {
             let server: Value = lab.get(&format!("/v1/servers/{NAME}")).await?;
             (server["machine"] == "m1").then(|| server["token"].as_str()?.parse::<u64>().ok())?
         };
-        let token = story.lab.until_some("it is given to the machine behind the relays", given).await;
+        let token = scenario.lab.until_some("it is given to the machine behind the relays", given).await;
         let back = format!("m{}", before + 1);
         assert!(moves(&back).status.success());
-        last = story.next_life(last.token.max(token)).await;
+        last = scenario.next_instance(last.token.max(token)).await;
         // All messages in flight arrive.
-        story.lives_beyond(&last, last.first + TTL.as_nanos() as u64).await;
-        let lives = story.stamps.exclusive();
+        scenario.lives_beyond(&last, last.first + TTL.as_nanos() as u64).await;
+        let lives = scenario.stamps.exclusive();
         let started = lives.iter().any(|life| life.token == token);
         println!("round {round}: token {token} {}", if started { "was executed" } else { "was overtaken" });
         overtaken += u32::from(!started);

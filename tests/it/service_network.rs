@@ -9,7 +9,7 @@ use leaseward_tests::hosts::outage::Timing;
 use leaseward_tests::hosts::service::{FLOATING, FLOATING_V6};
 use leaseward_tests::hosts::{CLIENT, HOSTS, Hosts, Setup, is_installed};
 
-use crate::story::victim;
+use crate::scenario::victim;
 
 async fn hosts(fenced: &'static [usize]) -> Option<Hosts> {
     let timing = Timing { profile: "default", ttl: "5s".into() };

@@ -28,14 +28,14 @@ const LONG_TTL_MS: u64 = 12_000;
 /// A server that may run on a machine of level F0, and fails over only once it is proven dead.
 const FOR_EVER: &str = "manager = \"ssh\"\nrequires_fence = \"F0\"\ngrace = \"1h\"";
 
-struct Story {
+struct Scenario {
     // Dropped first: its servers stamp below the lab's directory.
     host: Host,
     lab: Lab,
     stamps: Stamps,
 }
 
-impl Story {
+impl Scenario {
     /// Starts three voters, an ordinary machine `m1`, and a machine `far` that is not managed yet.
     async fn start() -> Option<Self> {
         Self::with(Host::start().await?).await
@@ -57,15 +57,15 @@ impl Story {
     }
 
     async fn with_our_program_on(host: Host, ttl_ms: u64) -> Option<Self> {
-        let mut story = Self::with(host).await?;
-        story.host.with_our_program(ttl_ms);
-        story.host.manage(&story.lab, "");
-        story.connected(2).await;
-        if story.far().await["fence"] == "F0" {
+        let mut scenario = Self::with(host).await?;
+        scenario.host.with_our_program(ttl_ms);
+        scenario.host.manage(&scenario.lab, "");
+        scenario.connected(2).await;
+        if scenario.far().await["fence"] == "F0" {
             left_out!("this system has no PID namespaces for us, so no server can be fenced");
             return None;
         }
-        Some(story)
+        Some(scenario)
     }
 
     async fn with_control_script() -> Option<Self> {
@@ -73,11 +73,11 @@ impl Story {
     }
 
     async fn with_control_script_and_ttl(ttl_ms: u64) -> Option<Self> {
-        let mut story = Self::start().await?;
-        story.host.with_control_script();
-        story.manage_by_script_with("near", ttl_ms);
-        story.connected(2).await;
-        Some(story)
+        let mut scenario = Self::start().await?;
+        scenario.host.with_control_script();
+        scenario.manage_by_script_with("near", ttl_ms);
+        scenario.connected(2).await;
+        Some(scenario)
     }
 
     fn manage_by_script(&mut self) {
@@ -133,7 +133,7 @@ impl Story {
         self.lab.until_some(&format!("it runs on {machine}"), look).await
     }
 
-    async fn life_after(&self, token: u64) -> Life {
+    async fn instance_after(&self, token: u64) -> Life {
         self.lab.until_some("it lives under a new token", async |_| self.stamps.after(token)).await
     }
 
@@ -150,34 +150,34 @@ impl Story {
 
 #[tokio::test]
 async fn a_server_moves_away_from_the_far_machine_and_back() {
-    let Some(story) = Story::with_our_program().await else { return };
-    story.apply(&[], "");
-    story.runs_on("far").await;
-    let far = story.far().await;
+    let Some(scenario) = Scenario::with_our_program().await else { return };
+    scenario.apply(&[], "");
+    scenario.runs_on("far").await;
+    let far = scenario.far().await;
     assert_eq!(far["labels"]["manager"], "ssh", "{far}");
-    story.operate(&["server", "move", "pay", "--to", "m1"]);
-    story.runs_on("m1").await;
-    story.operate(&["server", "move", "pay", "--to", "far"]);
-    story.runs_on("far").await;
-    assert_eq!(story.stamps.exclusive().len(), 3);
+    scenario.operate(&["server", "move", "pay", "--to", "m1"]);
+    scenario.runs_on("m1").await;
+    scenario.operate(&["server", "move", "pay", "--to", "far"]);
+    scenario.runs_on("far").await;
+    assert_eq!(scenario.stamps.exclusive().len(), 3);
 }
 
 #[tokio::test]
 async fn ssh_is_cut_and_the_server_is_dead_before_it_runs_elsewhere() {
     for (what, silent) in [(Signal::KILL, false), (Signal::STOP, true)] {
-        let Some(story) = Story::with_our_program().await else { return };
-        story.apply(&["--ignore-term", "--daemon"], "");
-        story.runs_on("far").await;
-        let old = story.life_after(0).await;
-        story.host.close();
+        let Some(scenario) = Scenario::with_our_program().await else { return };
+        scenario.apply(&["--ignore-term", "--daemon"], "");
+        scenario.runs_on("far").await;
+        let old = scenario.instance_after(0).await;
+        scenario.host.close();
         let cut = boot_ns();
-        story.host.signal_ssh(what);
-        let new = story.life_after(old.token).await;
+        scenario.host.signal_ssh(what);
+        let new = scenario.instance_after(old.token).await;
         let took = Duration::from_nanos(new.first - cut);
         println!("ssh cut (silent: {silent}): back after {took:?}");
         assert!(took < Duration::from_millis(TTL_MS) + GRACE_AND_START, "back only after {took:?}");
-        story.runs_on("m1").await;
-        let lives = story.stamps.exclusive();
+        scenario.runs_on("m1").await;
+        let lives = scenario.stamps.exclusive();
         assert!(lives[0].last < cut + TTL_MS * MS, "it outlived its deadline: {lives:?}, cut at {cut}");
         // If killed, no process is left to stop the server before its deadline. If silent, its agent stops it a stop
         // budget earlier.
@@ -186,158 +186,158 @@ async fn ssh_is_cut_and_the_server_is_dead_before_it_runs_elsewhere() {
         assert_eq!(lives[0].processes, 2, "its daemon never stamped: {lives:?}");
 
         // Reached again, it starts nothing by itself.
-        story.host.open();
-        story.connected(2).await;
-        story.lives_beyond(&new, boot_ns() + TTL_MS * MS).await;
-        assert_eq!(story.stamps.exclusive().len(), 2, "the one that came back moved something");
+        scenario.host.open();
+        scenario.connected(2).await;
+        scenario.lives_beyond(&new, boot_ns() + TTL_MS * MS).await;
+        assert_eq!(scenario.stamps.exclusive().len(), 2, "the one that came back moved something");
     }
 }
 
 #[tokio::test]
 async fn a_connection_that_is_back_in_time_costs_nothing() {
-    let Some(mut story) = Story::with_long_ttl().await else { return };
-    story.apply(&[], "");
-    let before = story.runs_on("far").await;
-    let life = story.life_after(0).await;
+    let Some(mut scenario) = Scenario::with_long_ttl().await else { return };
+    scenario.apply(&[], "");
+    let before = scenario.runs_on("far").await;
+    let life = scenario.instance_after(0).await;
     for kills_near in [false, true] {
         if kills_near {
-            story.host.kill_near();
-            story.host.manage(&story.lab, "");
+            scenario.host.kill_near();
+            scenario.host.manage(&scenario.lab, "");
         } else {
-            story.host.signal_ssh(Signal::KILL);
+            scenario.host.signal_ssh(Signal::KILL);
         }
-        story.lives_beyond(&life, boot_ns() + LONG_TTL_MS * MS).await;
-        let now = story.runs_on("far").await;
+        scenario.lives_beyond(&life, boot_ns() + LONG_TTL_MS * MS).await;
+        let now = scenario.runs_on("far").await;
         assert_eq!((&now["pid"], &now["token"]), (&before["pid"], &before["token"]));
     }
-    assert_eq!(story.stamps.exclusive().len(), 1, "it was started again");
+    assert_eq!(scenario.stamps.exclusive().len(), 1, "it was started again");
 }
 
 #[tokio::test]
 async fn a_control_script_starts_stops_and_restarts_through_a_noisy_login() {
     // A new gateway needs several logins before it renews, and each takes a second or more on a busy machine.
     let ttl_ms = 2 * LONG_TTL_MS;
-    let Some(mut story) = Story::with_control_script_and_ttl(ttl_ms).await else { return };
-    let far = story.far().await;
+    let Some(mut scenario) = Scenario::with_control_script_and_ttl(ttl_ms).await else { return };
+    let far = scenario.far().await;
     assert_eq!((&far["fence"], &far["labels"]["manager"]), (&"F0".into(), &"ssh".into()), "{far}");
-    eventually("somebody is warned", async || story.host.said().contains("LW0377")).await;
-    story.apply(&[], &format!("{FOR_EVER}\n[restart]\nin_place = 2\nbackoff = [\"0s\"]"));
-    let first = story.runs_on("far").await;
-    let life = story.life_after(0).await;
+    eventually("somebody is warned", async || scenario.host.said().contains("LW0377")).await;
+    scenario.apply(&[], &format!("{FOR_EVER}\n[restart]\nin_place = 2\nbackoff = [\"0s\"]"));
+    let first = scenario.runs_on("far").await;
+    let life = scenario.instance_after(0).await;
 
-    signal(pid_of(&story), Signal::KILL);
-    let again = async |_: &Lab| story.stamps.newest().filter(|newest| newest.first > life.first);
-    let second = story.lab.until_some("it lives again", again).await;
+    signal(pid_of(&scenario), Signal::KILL);
+    let again = async |_: &Lab| scenario.stamps.newest().filter(|newest| newest.first > life.first);
+    let second = scenario.lab.until_some("it lives again", again).await;
     assert_eq!(second.token, life.token, "restarted in place");
-    assert_eq!(story.runs_on("far").await["token"], first["token"]);
+    assert_eq!(scenario.runs_on("far").await["token"], first["token"]);
 
     // A manager that is started again goes on with it.
-    story.host.kill_near();
-    story.manage_by_script_with("near", ttl_ms);
-    story.lives_beyond(&second, boot_ns() + ttl_ms * MS).await;
-    assert_eq!(story.runs_on("far").await["token"], first["token"]);
+    scenario.host.kill_near();
+    scenario.manage_by_script_with("near", ttl_ms);
+    scenario.lives_beyond(&second, boot_ns() + ttl_ms * MS).await;
+    assert_eq!(scenario.runs_on("far").await["token"], first["token"]);
 
-    story.operate(&["server", "stop", "pay"]);
-    let stopped = story.stamps.newest().expect("it lived");
-    story.operate(&["server", "start", "pay"]);
-    let third = story.life_after(stopped.token).await;
-    story.operate(&["server", "move", "pay", "--to", "m1"]);
-    story.life_after(third.token).await;
-    story.runs_on("m1").await;
-    assert_eq!(story.stamps.exclusive().len(), 4);
+    scenario.operate(&["server", "stop", "pay"]);
+    let stopped = scenario.stamps.newest().expect("it lived");
+    scenario.operate(&["server", "start", "pay"]);
+    let third = scenario.instance_after(stopped.token).await;
+    scenario.operate(&["server", "move", "pay", "--to", "m1"]);
+    scenario.instance_after(third.token).await;
+    scenario.runs_on("m1").await;
+    assert_eq!(scenario.stamps.exclusive().len(), 4);
 }
 
 #[tokio::test]
 async fn control_script_stops_a_server_that_it_finds_through_the_environment() {
-    let Some(mut story) = Story::with_control_script().await else { return };
-    story.apply(&[], &format!("{FOR_EVER}\n[env]\nCONTROL_DIR = {:?}", story.lab.dir().join("control")));
-    story.runs_on("far").await;
-    let old = story.life_after(0).await;
+    let Some(mut scenario) = Scenario::with_control_script().await else { return };
+    scenario.apply(&[], &format!("{FOR_EVER}\n[env]\nCONTROL_DIR = {:?}", scenario.lab.dir().join("control")));
+    scenario.runs_on("far").await;
+    let old = scenario.instance_after(0).await;
     // The next gateway process sees only the order to stop, which carries no spec.
-    story.host.kill_near();
-    story.operate(&["server", "move", "pay", "--to", "m1", "--no-wait"]);
-    story.manage_by_script();
-    let new = story.life_after(old.token).await;
-    story.lives_beyond(&new, new.first + 300 * MS).await;
-    assert_eq!(story.stamps.exclusive().len(), 2);
+    scenario.host.kill_near();
+    scenario.operate(&["server", "move", "pay", "--to", "m1", "--no-wait"]);
+    scenario.manage_by_script();
+    let new = scenario.instance_after(old.token).await;
+    scenario.lives_beyond(&new, new.first + 300 * MS).await;
+    assert_eq!(scenario.stamps.exclusive().len(), 2);
 }
 
 #[tokio::test]
 async fn a_server_that_ends_too_often_leaves_its_control_script() {
-    let Some(story) = Story::with_control_script().await else { return };
-    story.apply(&[], &format!("{FOR_EVER}\n[restart]\nin_place = 0"));
-    story.runs_on("far").await;
-    let old = story.life_after(0).await;
-    signal(pid_of(&story), Signal::KILL);
-    let new = story.life_after(old.token).await;
-    story.lives_beyond(&new, new.first + TTL_MS * MS).await;
-    assert_eq!(story.stamps.exclusive().len(), 2, "it was started again under the token that was given back");
-    let server: Value = story.lab.get("/v1/servers/pay").await.expect("it is shown");
+    let Some(scenario) = Scenario::with_control_script().await else { return };
+    scenario.apply(&[], &format!("{FOR_EVER}\n[restart]\nin_place = 0"));
+    scenario.runs_on("far").await;
+    let old = scenario.instance_after(0).await;
+    signal(pid_of(&scenario), Signal::KILL);
+    let new = scenario.instance_after(old.token).await;
+    scenario.lives_beyond(&new, new.first + TTL_MS * MS).await;
+    assert_eq!(scenario.stamps.exclusive().len(), 2, "it was started again under the token that was given back");
+    let server: Value = scenario.lab.get("/v1/servers/pay").await.expect("it is shown");
     assert_eq!(server["failures"][0]["machine"], "far", "{server}");
 }
 
 #[tokio::test]
 async fn a_control_script_that_is_cut_off_proves_nothing() {
-    let Some(story) = Story::with_control_script().await else { return };
-    story.apply(&[], FOR_EVER);
-    story.runs_on("far").await;
-    let old = story.life_after(0).await;
-    story.host.close();
-    story.operate(&["server", "stop", "pay", "--no-wait"]);
-    story.connected(1).await;
+    let Some(scenario) = Scenario::with_control_script().await else { return };
+    scenario.apply(&[], FOR_EVER);
+    scenario.runs_on("far").await;
+    let old = scenario.instance_after(0).await;
+    scenario.host.close();
+    scenario.operate(&["server", "stop", "pay", "--no-wait"]);
+    scenario.connected(1).await;
     // Nothing has stopped the instance, so the server must not run elsewhere, however long that takes.
-    story.lives_beyond(&old, boot_ns() + 2 * TTL_MS * MS).await;
-    let server: Value = story.lab.get("/v1/servers/pay").await.expect("it is shown");
+    scenario.lives_beyond(&old, boot_ns() + 2 * TTL_MS * MS).await;
+    let server: Value = scenario.lab.get("/v1/servers/pay").await.expect("it is shown");
     assert!(server["phase"] != "running" && server["phase"] != "stopped", "nobody knows that: {server}");
-    assert_eq!(story.stamps.exclusive().len(), 1);
-    story.operate(&["server", "start", "pay", "--no-wait"]);
+    assert_eq!(scenario.stamps.exclusive().len(), 1);
+    scenario.operate(&["server", "start", "pay", "--no-wait"]);
 
     // Once reachable again, its script stops the instance and reports that. Only then is the server started again.
-    story.host.open();
-    let second = story.life_after(old.token).await;
-    story.runs_on("far").await;
-    assert_eq!(story.stamps.exclusive().len(), 2);
+    scenario.host.open();
+    let second = scenario.instance_after(old.token).await;
+    scenario.runs_on("far").await;
+    assert_eq!(scenario.stamps.exclusive().len(), 2);
 
     // An operator who has switched the machine off can end that wait. Here the test kills the instance itself.
-    story.host.close();
-    story.connected(1).await;
-    signal(pid_of(&story), Signal::KILL);
-    story.apply(&[], "manager = \"ssh\"\nrequires_fence = \"F0\"\ngrace = \"100ms\"");
-    let third = story.life_after(second.token).await;
-    story.runs_on("m1").await;
-    story.host.open();
-    story.connected(2).await;
-    story.lives_beyond(&third, boot_ns() + TTL_MS * MS).await;
-    assert_eq!(story.stamps.exclusive().len(), 3, "the one that came back moved something");
+    scenario.host.close();
+    scenario.connected(1).await;
+    signal(pid_of(&scenario), Signal::KILL);
+    scenario.apply(&[], "manager = \"ssh\"\nrequires_fence = \"F0\"\ngrace = \"100ms\"");
+    let third = scenario.instance_after(second.token).await;
+    scenario.runs_on("m1").await;
+    scenario.host.open();
+    scenario.connected(2).await;
+    scenario.lives_beyond(&third, boot_ns() + TTL_MS * MS).await;
+    assert_eq!(scenario.stamps.exclusive().len(), 3, "the one that came back moved something");
 }
 
 /// Returns the process id that the control script wrote down.
-fn pid_of(story: &Story) -> u32 {
-    let text = std::fs::read_to_string(story.host.path("control/pay.pid")).expect("written down");
+fn pid_of(scenario: &Scenario) -> u32 {
+    let text = std::fs::read_to_string(scenario.host.path("control/pay.pid")).expect("written down");
     text.trim().parse().expect("a number")
 }
 
 #[tokio::test]
 async fn bad_answers_have_codes_and_break_nothing() {
-    let Some(mut story) = Story::start().await else { return };
-    story.host.login("exit 3");
-    story.host.manage(&story.lab, "");
+    let Some(mut scenario) = Scenario::start().await else { return };
+    scenario.host.login("exit 3");
+    scenario.host.manage(&scenario.lab, "");
     let said = async |code: &str, words: &str| {
-        let heard = || story.host.said().lines().any(|line| line.contains(code) && line.contains(words));
+        let heard = || scenario.host.said().lines().any(|line| line.contains(code) && line.contains(words));
         eventually(&format!("{code} {words}"), async || heard()).await;
     };
     said("LW0370", "exited with 3").await;
-    story.host.login("while :; do echo fortune; done");
+    scenario.host.login("while :; do echo fortune; done");
     said("LW0370", "65536 bytes").await;
     let sentinel = "echo -----LEASEWARD STREAM 1-----";
-    story.host.login(&format!("{sentinel}\nprintf 'GET / HTTP/1.1\\n\\n'; cat"));
+    scenario.host.login(&format!("{sentinel}\nprintf 'GET / HTTP/1.1\\n\\n'; cat"));
     said("LW0372", "ssh tunnel frame of").await;
-    story.host.login(&format!("{sentinel}\nprintf '\\007\\0\\0\\0\\0\\0\\0\\0\\0{{}}'; exec sleep 60"));
+    scenario.host.login(&format!("{sentinel}\nprintf '\\007\\0\\0\\0\\0\\0\\0\\0\\0{{}}'; exec sleep 60"));
     said("LW0371", "ssh tunnel timed out").await;
     // After all that, a machine that works is taken.
-    story.host.with_our_program(TTL_MS);
-    story.connected(2).await;
-    assert!(story.host.near_lives());
+    scenario.host.with_our_program(TTL_MS);
+    scenario.connected(2).await;
+    assert!(scenario.host.near_lives());
 }
 
 #[tokio::test]

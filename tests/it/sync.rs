@@ -10,7 +10,7 @@ use std::process::{Child, Output, Stdio};
 use leaseward_state::command::PublishSet;
 use leaseward_state::config::{Chunk, Manifest, ManifestEntry, ManifestNode};
 use leaseward_state::{Command, SetName};
-use leaseward_tests::{Lab, PATIENCE, Plan};
+use leaseward_tests::{Lab, Plan, WAIT_MAX};
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use serde_json::{Value, json};
 
@@ -394,14 +394,14 @@ fn heavy(root: &Path, seed: u64) {
 async fn put_blob(lab: &Lab, voter: usize, digest: &str, bytes: Vec<u8>) -> u16 {
     let url = format!("http://{}/v1/blobs/{digest}", lab.api(voter));
     let client = reqwest::Client::builder().no_proxy().build().expect("a plain client");
-    let sent = client.put(url).body(bytes).timeout(PATIENCE).send().await.expect("an answer");
+    let sent = client.put(url).body(bytes).timeout(WAIT_MAX).send().await.expect("an answer");
     sent.status().as_u16()
 }
 
 async fn post_at(lab: &Lab, voter: usize, path: &str, body: &Value) -> (u16, Value) {
     let url = format!("http://{}{path}", lab.api(voter));
     let client = reqwest::Client::builder().no_proxy().build().expect("a plain client");
-    let answer = client.post(url).json(body).timeout(PATIENCE).send().await.expect("an answer");
+    let answer = client.post(url).json(body).timeout(WAIT_MAX).send().await.expect("an answer");
     (answer.status().as_u16(), answer.json().await.expect("JSON"))
 }
 

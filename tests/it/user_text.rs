@@ -228,7 +228,7 @@ fn check_messages_and_data(site: &Site) {
 }
 
 async fn check_event_stream(site: &Site) {
-    let client = reqwest::Client::builder().no_proxy().timeout(leaseward_tests::PATIENCE).build().expect("a client");
+    let client = reqwest::Client::builder().no_proxy().timeout(leaseward_tests::WAIT_MAX).build().expect("a client");
     let request = client.get(format!("http://{}/v1/events?after=1", site.api("n1")));
     let mut response = request.header("accept", "text/event-stream").send().await.expect("a response");
     let mut stream = Vec::new();

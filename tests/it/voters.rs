@@ -12,7 +12,7 @@ use leaseward_tests::{Lab, Plan, binary, eventually, free_port};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::story::{GRACE_AND_START, NAME, Story, TTL, after};
+use crate::scenario::{GRACE_AND_START, NAME, Scenario, TTL, after};
 use crate::sync::Blocked;
 
 /// The shortest silence after which a voter is lost.
@@ -83,44 +83,44 @@ fn set_policy(lab: &Lab, pairs: &[&str]) {
 
 #[tokio::test]
 async fn five_nodes_that_are_lost_one_after_another_shrink_to_one_and_grow_again() {
-    let Some(mut story) = Story::planned(Plan { voters: 5, ..Plan::default() }).await else { return };
-    set_policy(&story.lab, &[SILENCE, "voters_min=1"]);
-    story.apply(&[], "");
-    let server = story.next_life(0).await;
-    let mut tokens = vec![commit(&story.lab, "lease-0").await];
+    let Some(mut scenario) = Scenario::planned(Plan { voters: 5, ..Plan::default() }).await else { return };
+    set_policy(&scenario.lab, &[SILENCE, "voters_min=1"]);
+    scenario.apply(&[], "");
+    let server = scenario.next_instance(0).await;
+    let mut tokens = vec![commit(&scenario.lab, "lease-0").await];
 
     let mut lost = BTreeSet::new();
-    let mut left = voters(&story.lab, 5, &lost).await;
+    let mut left = voters(&scenario.lab, 5, &lost).await;
     for expected in [3, 3, 1, 1] {
         // Kill the leader, repeatedly. With two nodes left only one votes, and the cluster depends on it, so kill the
         // other one then.
-        let leader = story.lab.leader().await;
+        let leader = scenario.lab.leader().await;
         let victim = match left.len() {
             1 => (0..5).find(|node| !lost.contains(node) && !left.contains(node)).expect("one stands by"),
             _ => leader,
         };
-        story.lab.kill_voter(victim);
+        scenario.lab.kill_voter(victim);
         lost.insert(victim);
-        left = voters(&story.lab, expected, &lost).await;
-        tokens.push(commit(&story.lab, &format!("lease-{}", lost.len())).await);
+        left = voters(&scenario.lab, expected, &lost).await;
+        tokens.push(commit(&scenario.lab, &format!("lease-{}", lost.len())).await);
         println!("without {lost:?}: {left:?} vote");
     }
     assert!(tokens.is_sorted() && tokens.len() == 5, "tokens only grow: {tokens:?}");
 
     // Wait until the clients of the last lost node have found the remaining one. Searching among four starting nodes
     // would take longer than this short TTL.
-    story.lives_beyond(&server, boot_ns() + story.lab.ttl().as_nanos() as u64).await;
+    scenario.lives_beyond(&server, boot_ns() + scenario.lab.ttl().as_nanos() as u64).await;
     for node in lost {
-        story.lab.start_voter(node);
+        scenario.lab.start_voter(node);
     }
-    voters(&story.lab, 5, &BTreeSet::new()).await;
+    voters(&scenario.lab, 5, &BTreeSet::new()).await;
     for (i, granted) in tokens.iter().enumerate() {
-        assert_eq!(token(&story.lab, &format!("lease-{i}")).await, Some(*granted), "acknowledged, and lost");
+        assert_eq!(token(&scenario.lab, &format!("lease-{i}")).await, Some(*granted), "acknowledged, and lost");
     }
     // No running server was affected.
-    story.lives_beyond(&server, boot_ns()).await;
-    assert_eq!(story.stamps.exclusive().len(), 1, "the server was moved");
-    let events = story.lab.cli(&["events", "--for", "cluster"]);
+    scenario.lives_beyond(&server, boot_ns()).await;
+    assert_eq!(scenario.stamps.exclusive().len(), 1, "the server was moved");
+    let events = scenario.lab.cli(&["events", "--for", "cluster"]);
     let events = String::from_utf8_lossy(&events.stdout).into_owned();
     assert!(events.contains("lost contact with"), "the ledger says why: {events}");
     assert!(events.contains("no replacement is available"), "{events}");
@@ -239,11 +239,11 @@ async fn two_machines_and_a_witness_are_three_voters() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn of_an_even_split_one_side_goes_on_and_the_others_servers_are_dead_before() {
     let plan = Plan { voters: 4, relayed: true, ..Plan::default() }.short_ttl();
-    let Some(story) = Story::planned(plan).await else { return };
-    let lab = &story.lab;
-    story.apply(&["--ignore-term", "--daemon"], "candidates = [\"m1\", \"m2\", \"m3\"]");
-    let old = story.next_life(0).await;
-    assert_eq!(story.machine().await, 0, "the one behind the relays");
+    let Some(scenario) = Scenario::planned(plan).await else { return };
+    let lab = &scenario.lab;
+    scenario.apply(&["--ignore-term", "--daemon"], "candidates = [\"m1\", \"m2\", \"m3\"]");
+    let old = scenario.next_instance(0).await;
+    assert_eq!(scenario.machine().await, 0, "the one behind the relays");
 
     // The leader and the standby on one side, with the server's machine; two voters on the other.
     let voting = voters(lab, 3, &BTreeSet::new()).await;
@@ -267,9 +267,9 @@ async fn of_an_even_split_one_side_goes_on_and_the_others_servers_are_dead_befor
     };
     let cut = boot_ns();
     split(Link::Silent);
-    let new = story.next_life(old.token).await;
+    let new = scenario.next_instance(old.token).await;
     after("an even split", cut, &new, 2 * TTL + GRACE_AND_START);
-    let lives = story.stamps.exclusive();
+    let lives = scenario.stamps.exclusive();
     assert!(lives[0].last > cut && lives[0].processes == 2, "it ran on for a while, daemon included: {lives:?}");
 
     // The other side commits nothing.
@@ -284,8 +284,8 @@ async fn of_an_even_split_one_side_goes_on_and_the_others_servers_are_dead_befor
     split(Link::Open);
     voters(lab, 3, &BTreeSet::new()).await;
     let healed = boot_ns();
-    story.lives_beyond(&new, healed + TTL.as_nanos() as u64).await;
-    assert_eq!(story.stamps.exclusive().len(), 2, "the ones that came back moved {NAME}");
+    scenario.lives_beyond(&new, healed + TTL.as_nanos() as u64).await;
+    assert_eq!(scenario.stamps.exclusive().len(), 2, "the ones that came back moved {NAME}");
     assert!(Duration::from_nanos(healed - cut) > TTL);
 }
 

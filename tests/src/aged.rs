@@ -44,7 +44,7 @@ impl Age {
     /// Writes all of it through one node without TLS.
     ///
     /// # Panics
-    /// If the cluster refuses a write for longer than [`crate::PATIENCE`], or a history is not full afterwards.
+    /// If the cluster refuses a write for longer than [`crate::WAIT_MAX`], or a history is not full afterwards.
     pub async fn apply(self, api: SocketAddr, peer: &str, etcd: SocketAddr) {
         let http = reqwest::Client::builder().no_proxy().build().expect("a client");
         let put = async |path: &str, body: Value| {

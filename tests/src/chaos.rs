@@ -14,12 +14,12 @@
 mod clients;
 mod database;
 mod ends;
-mod eye;
 mod faults;
 mod keys;
 mod lockset;
 pub mod nemesis;
 mod net;
+mod observer;
 pub mod peer;
 mod publishes;
 mod registers;

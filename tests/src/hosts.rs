@@ -58,7 +58,7 @@ const API_PORT: u16 = 7420;
 const ETCD_PORT: u16 = 2379;
 
 /// The timeout of one request to the API.
-const LOOK: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How hosts are set up.
 #[derive(Debug, Clone)]
@@ -145,7 +145,7 @@ impl Hosts {
     /// Starts the hosts, and waits until they form one cluster. Reports a skip without root.
     ///
     /// # Panics
-    /// If they are no cluster within [`crate::PATIENCE`]; the logs of all agents are printed then.
+    /// If they are no cluster within [`crate::WAIT_MAX`]; the logs of all agents are printed then.
     pub async fn start() -> Option<Self> {
         Self::timed(Timing::default()).await
     }
@@ -537,7 +537,8 @@ impl Hosts {
         self.network.within(CLIENT, || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
             runtime.block_on(async {
-                let http = reqwest::Client::builder().no_proxy().timeout(LOOK).build().expect("a plain client");
+                let http =
+                    reqwest::Client::builder().no_proxy().timeout(REQUEST_TIMEOUT).build().expect("a plain client");
                 let response = http.get(url).send().await.ok()?;
                 if response.status() == StatusCode::OK { response.text().await.ok() } else { None }
             })
@@ -591,7 +592,7 @@ impl Hosts {
     /// Waits until a condition holds.
     ///
     /// # Panics
-    /// If it is not within [`crate::PATIENCE`].
+    /// If it is not within [`crate::WAIT_MAX`].
     pub async fn until(&self, what: &str, holds: impl AsyncFn(&Self) -> bool) {
         self.until_some(what, async |hosts| holds(hosts).await.then_some(())).await;
     }
@@ -599,7 +600,7 @@ impl Hosts {
     /// Waits until `look` returns something.
     ///
     /// # Panics
-    /// If it does not within [`crate::PATIENCE`], with what the cluster says of itself then.
+    /// If it does not within [`crate::WAIT_MAX`], with what the cluster says of itself then.
     pub async fn until_some<T>(&self, what: &str, look: impl AsyncFn(&Self) -> Option<T>) -> T {
         let mut wait = Wait::start();
         loop {

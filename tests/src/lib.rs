@@ -4,7 +4,6 @@
 //! for conditions with a timeout, never for a fixed time.
 
 pub mod aged;
-mod asking;
 pub mod chaos;
 pub mod etcd;
 pub mod execs;
@@ -15,6 +14,7 @@ pub mod postgres;
 pub mod processes;
 pub mod recipes;
 pub mod relay;
+mod requests;
 pub mod site;
 pub mod sockets;
 pub mod stamps;
@@ -38,7 +38,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 /// The timeout of every wait.
-pub const PATIENCE: Duration = leaseward_test_support::wait::TIMEOUT;
+pub const WAIT_MAX: Duration = leaseward_test_support::wait::TIMEOUT;
 
 /// Settings with which a node needs a snapshot after it has missed about 2 MiB of the log.
 pub const SHORT_LOG: &str = "[storage]\nsnapshot_after_bytes = 1048576\nlog_bytes_kept = 1048576\n";
@@ -181,7 +181,7 @@ impl Lab {
     /// Starts a lab, and waits until it is one cluster.
     ///
     /// # Panics
-    /// If it is not within [`PATIENCE`]; the logs of all processes are printed then.
+    /// If it is not within [`WAIT_MAX`]; the logs of all processes are printed then.
     pub async fn start(plan: Plan) -> Self {
         assert!(plan.ttl >= plan.ttl_min(), "a TTL of {:?} is outside the tolerated faults", plan.ttl);
         // Short: the sockets below it have short names.
@@ -379,7 +379,7 @@ impl Lab {
         self.signal_agent(i, Signal::TERM);
         let mut child = self.machines[i].child.take().expect("it runs");
         let ended = tokio::task::spawn_blocking(move || child.wait());
-        tokio::time::timeout(PATIENCE, ended)
+        tokio::time::timeout(WAIT_MAX, ended)
             .await
             .expect("it stops")
             .expect("nobody panics")

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
-use crate::{PATIENCE, free_port, is_root, signal};
+use crate::{WAIT_MAX, free_port, is_root, signal};
 
 /// The password of the role `app`, which owns the database `postgres` and is no superuser.
 pub const PASSWORD: &str = "tr0ub4dor-secret";
@@ -114,7 +114,7 @@ impl Postgres {
 
     /// Starts the server, and waits until it accepts connections.
     pub async fn start(&mut self) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_MAX;
         while self.server.is_none() || self.connect().await.is_none() {
             assert!(Instant::now() < deadline, "PostgreSQL does not start");
             // It exits while processes of a killed server are left.

@@ -184,7 +184,7 @@ impl Relay {
 
     /// Returns how many request bytes have passed on all bulk connections.
     #[must_use]
-    pub fn asked_in_bulk(&self) -> u64 {
+    pub fn bulk_request_bytes(&self) -> u64 {
         self.shared.in_bulk()
     }
 }

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::clients::changed;
 use super::keepalived::vrrp;
-use super::{Effort, PORT, Scene, Wish, between, left_out, progress};
+use super::{Effort, PORT, Scene, ServerOptions, between, left_out, progress};
 use crate::figures::{at_share, millis};
 
 const GOAL_MS: f64 = 1_000.0;
@@ -24,7 +24,7 @@ pub(crate) async fn carrier_loss() -> Value {
     let Some(mut scene) = Scene::start(&effort).await else { return left_out("needs root") };
     scene.hosts.network().add_service_network();
     let settings = &format!("[[vips]]\nip = {FLOATING:?}");
-    scene.add("web", &Wish { address: None, greets: true, settings }).await;
+    scene.add("web", &ServerOptions { address: None, greets: true, settings }).await;
     let (to, mut gaps) = (SocketAddr::new(FLOATING.parse().expect("an address"), PORT), Vec::new());
     for trial in 0..effort.trials {
         scene.until_whole().await;

@@ -6,7 +6,7 @@ use std::io::{ErrorKind, Read};
 use std::net::TcpStream;
 use std::thread::JoinHandle;
 
-use leaseward_tests::PATIENCE;
+use leaseward_tests::WAIT_MAX;
 use leaseward_tests::hosts::knock::Knocks;
 use leaseward_tests::hosts::monitor::Monitor;
 use leaseward_tests::hosts::probe::{Answer, greeting};
@@ -14,7 +14,7 @@ use leaseward_tests::hosts::{CLIENT, HOSTS};
 use leaseward_tests::stamps::boot_ns;
 use serde_json::{Value, json};
 
-use super::{Effort, Scene, Wish, between, left_out, progress};
+use super::{Effort, Scene, ServerOptions, between, left_out, progress};
 use crate::figures::{at_share, millis};
 
 /// From the address's arrival on its new host to a client's first response.
@@ -46,7 +46,7 @@ pub(super) struct Noticed {
 /// Starts hosts with one server whose clients are looked at; `None` without root.
 pub(super) async fn scene(effort: &Effort) -> Option<Scene> {
     let mut scene = Scene::start(effort).await?;
-    scene.add(NAME, &Wish { address: Some(0), greets: true, ..Wish::default() }).await;
+    scene.add(NAME, &ServerOptions { address: Some(0), greets: true, ..ServerOptions::default() }).await;
     Some(scene)
 }
 
@@ -124,8 +124,8 @@ impl Watching {
     /// Starts to look, and waits until the server is known to work and to have clients.
     async fn start(scene: &Scene) -> Self {
         let (network, to) = (scene.hosts.network(), scene.greeter());
-        let mut idle = network.within(CLIENT, || TcpStream::connect_timeout(&to, PATIENCE)).expect("it is there");
-        greeting(&idle, PATIENCE).expect("it greets");
+        let mut idle = network.within(CLIENT, || TcpStream::connect_timeout(&to, WAIT_MAX)).expect("it is there");
+        greeting(&idle, WAIT_MAX).expect("it greets");
         let connected = boot_ns();
         let idle = std::thread::spawn(move || {
             let error = idle.read(&mut [0]).err().map(|error| error.kind());

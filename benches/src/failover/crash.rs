@@ -11,7 +11,7 @@ use leaseward_tests::stamps::boot_ns;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{Effort, Scene, Wish, between, left_out, progress};
+use super::{Effort, Scene, ServerOptions, between, left_out, progress};
 use crate::figures::{at_share, millis};
 
 /// Half of them are back within so many milliseconds.
@@ -23,7 +23,7 @@ const RESTART: &str = "in_place = 100000\nbackoff = [\"0s\"]";
 pub(crate) async fn crash_in_place() -> Value {
     let effort = Effort::wanted(50);
     let Some(mut scene) = Scene::start(&effort).await else { return left_out("needs root") };
-    scene.add("crashing", &Wish { settings: RESTART, ..Wish::default() }).await;
+    scene.add("crashing", &ServerOptions { settings: RESTART, ..ServerOptions::default() }).await;
     let (mut took, mut to_stamp, mut overlaps) = (Vec::new(), Vec::new(), 0);
     let mut dead = 0;
     for trial in 0..effort.trials {

@@ -10,7 +10,7 @@ use leaseward_tests::stamps::boot_ns;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Value, json};
 
-use super::{Effort, Renewals, Scene, Wish, between, left_out, progress};
+use super::{Effort, Renewals, Scene, ServerOptions, between, left_out, progress};
 use crate::figures::{at_share, millis};
 use crate::floor;
 
@@ -57,7 +57,7 @@ async fn measure(what: &str, leads: bool) -> Value {
     let Some(mut scene) = Scene::start(&effort).await else { return left_out("needs root") };
     for place in 0..SERVERS {
         let address = (place >= SERVERS / 2).then_some(place as u8);
-        scene.add(&format!("s{place}"), &Wish { address, ..Wish::default() }).await;
+        scene.add(&format!("s{place}"), &ServerOptions { address, ..ServerOptions::default() }).await;
     }
     let mut found = Found::default();
     for trial in 0..effort.trials {

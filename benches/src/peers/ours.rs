@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use leaseward::Cluster;
 use leaseward::types::{Command, Renewal, Renewed, Reply, Revision, SessionId};
 use leaseward_http::model;
-use leaseward_tests::{Lab, PATIENCE, Plan};
+use leaseward_tests::{Lab, Plan, WAIT_MAX};
 
 use super::etcd::Session;
 use super::system::{Client, OUTSTANDING, System};
@@ -86,7 +86,7 @@ impl Client for Library {
     }
 
     async fn renew((cluster, renewals): &mut Self::Renewer) -> Result<()> {
-        let results = cluster.client().renew(renewals.clone(), PATIENCE).await?.ok_or("no confirmed leader")?;
+        let results = cluster.client().renew(renewals.clone(), WAIT_MAX).await?.ok_or("no confirmed leader")?;
         all_renewed(results.iter().filter(|result| matches!(result, Renewed::Alive { .. })).count())
     }
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use leaseward_tests::PATIENCE;
+use leaseward_tests::WAIT_MAX;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -64,7 +64,7 @@ pub(super) async fn measure<S: System>(name: &str, workload: &Workload) -> Resul
         } else {
             S::start().await?
         };
-        let limit = (workload.warm_up + workload.span) * 10 + PATIENCE * (2 + workload.trials);
+        let limit = (workload.warm_up + workload.span) * 10 + WAIT_MAX * (2 + workload.trials);
         let ran = timeout(limit, run(&mut system, name, group, workload, &mut figures)).await;
         ran.unwrap_or_else(|_| Err(format!("timed out after {limit:?}").into()))
             .inspect_err(|_| system.print_logs())?;
@@ -132,7 +132,7 @@ async fn ready<S: System>(system: &S) -> Result<usize> {
         try_join_all((0..NODES).map(|node| S::Client::write(system.address(node)))).await?;
         Ok(leader.ok_or("no node is the leader")?)
     };
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_MAX;
     loop {
         match timeout(Duration::from_secs(2), probe()).await.unwrap_or_else(|late| Err(late.into())) {
             Ok(leader) => return Ok(leader),
@@ -206,7 +206,7 @@ async fn leader_kills<S: System>(system: &mut S, trials: u32) -> Result<Value> {
         let survivors: Vec<_> = (0..NODES).filter(|node| *node != leader).map(|node| system.address(node)).collect();
         let began = Instant::now();
         system.kill(leader);
-        let written = timeout(PATIENCE, first_write::<S::Client>(&survivors)).await;
+        let written = timeout(WAIT_MAX, first_write::<S::Client>(&survivors)).await;
         written.map_err(|_| "no write succeeded after the leader was killed")?;
         took.push(began.elapsed().as_secs_f64() * 1e3);
         if trial < trials {

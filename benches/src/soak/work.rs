@@ -30,7 +30,7 @@ use crate::members::{self, Member};
 const TTL: Duration = Duration::from_secs(10);
 
 /// The timeout of every request, including elections and restarts.
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// Leases for which holders contend.
 const NAMES: u32 = 16;
@@ -93,7 +93,7 @@ impl World {
 
     async fn open(&self, client: &Client, ttl: Duration) -> Option<SessionId> {
         let open = Command::OpenSession { name: "soak".into(), ttl_ms: ttl.as_millis() as u64 };
-        match client.write_within(open, PATIENCE).await.map(|committed| committed.reply) {
+        match client.write_within(open, WAIT_MAX).await.map(|committed| committed.reply) {
             Ok(Reply::Session(session)) => return Some(session),
             Ok(other) => self.tally.unexpected(format!("open a session: {other:?}")),
             Err(error) => self.tally.unexpected(format!("open a session: {error}")),
@@ -104,14 +104,14 @@ impl World {
     /// Tries one node after another, with one idempotency key, until one returns something other than a transient
     /// error.
     async fn post(&self, path: &str, key: &str, body: &Value) -> Option<Value> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + WAIT_MAX;
         let mut last = String::new();
         for api in self.apis.iter().cycle() {
             if Instant::now() > until {
                 break;
             }
             let request = self.http.post(format!("http://{api}{path}")).header("Idempotency-Key", key).json(body);
-            match request.timeout(PATIENCE / 2).send().await {
+            match request.timeout(WAIT_MAX / 2).send().await {
                 Ok(answer) if answer.status().is_success() => match answer.json().await {
                     Ok(body) => return Some(body),
                     Err(error) => last = error.to_string(),
@@ -354,7 +354,7 @@ pub(super) async fn publish(
 
 /// Runs the CLI until it succeeds, as a script would while there is no leader.
 async fn say(world: &World, what: &str, command: impl Fn() -> Program) {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + WAIT_MAX;
     loop {
         let mut command = command();
         let done: std::io::Result<Output> =
@@ -386,7 +386,7 @@ pub(super) async fn join(world: World, mut random: SmallRng, number: usize) {
         let member = Member::new(name.clone(), client.another(), Arc::clone(&world.tally.members));
         timeout(between(&mut random, 4_000, 20_000), member.run()).await.ok();
         // Once its session has expired.
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + WAIT_MAX;
         loop {
             match client.write(Command::RemoveMachine { machine: name.clone() }).await {
                 Ok(_) => break world.tally.did("members_joined_and_left"),

@@ -13,12 +13,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use leaseward_state::config::Digest;
 use leaseward_sync::digest_of;
-use leaseward_tests::PATIENCE;
+use leaseward_tests::WAIT_MAX;
 use leaseward_tests::hosts::{HOSTS, Hosts};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::{LOOKED_EACH, confd, is_installed};
+use super::{POLL_INTERVAL, confd, is_installed};
 
 const CLIENTS: u16 = 2379;
 const PEERS: u16 = 2380;
@@ -148,7 +148,7 @@ fn until_written<'a>(dir: &Path, files: impl Iterator<Item = (&'a str, &'a [u8])
     for (path, bytes) in files {
         while !fs::read(dir.join(path)).is_ok_and(|found| found == bytes) {
             assert!(began.elapsed() < BROUGHT_WITHIN, "etcd does not bring {path}");
-            std::thread::sleep(LOOKED_EACH);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }
@@ -186,7 +186,7 @@ async fn until_healthy(url: &str) {
         {
             return;
         }
-        assert!(begun.elapsed() < PATIENCE, "etcd does not come up");
+        assert!(begun.elapsed() < WAIT_MAX, "etcd does not come up");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

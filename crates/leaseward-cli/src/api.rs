@@ -264,15 +264,15 @@ impl Api {
     /// As [`Api::post_bytes`], with a preference that the node may ignore.
     pub(crate) async fn post_preferring(
         &self,
-        wish: Option<&str>,
+        preference: Option<&str>,
         route: impl Into<Route>,
         bytes: Bytes,
     ) -> Result<Vec<u8>, Diagnostic> {
         if self.dry_run.is_some() {
             return Ok(Vec::new());
         }
-        let fill = |request: reqwest::RequestBuilder| match wish {
-            Some(wish) => request.header("Prefer", wish).body(bytes.clone()),
+        let fill = |request: reqwest::RequestBuilder| match preference {
+            Some(preference) => request.header("Prefer", preference).body(bytes.clone()),
             None => request.body(bytes.clone()),
         };
         self.exchange_with_retries(&Method::POST, route.into().as_str(), &fill).await

@@ -102,10 +102,10 @@ pub(crate) fn set_level(level: &str) {
 /// of each attempt to reach a dead peer that it failed, some eighty times a second. We say once that a node is not heard,
 /// and what ends the core comes from the core.
 fn directives(level: &str) -> String {
-    let asked_for = ["debug", "trace", "openraft"].iter().any(|word| level.contains(word));
-    let replication = if asked_for { "warn" } else { "off" };
+    let query_parameter = ["debug", "trace", "openraft"].iter().any(|word| level.contains(word));
+    let replication = if query_parameter { "warn" } else { "off" };
     let repetitions: String = REPETITIONS.iter().map(|target| format!("{target}={replication},")).collect();
-    let core = if asked_for { String::new() } else { format!("{STALE_MESSAGES}=error,") };
+    let core = if query_parameter { String::new() } else { format!("{STALE_MESSAGES}=error,") };
     format!("openraft=warn,{repetitions}{core}sled=warn,{level}")
 }
 
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn replication_is_silent_unless_somebody_asks() {
+    fn replication_is_logged_only_on_request() {
         for level in ["info", "warn", "error,leaseward_raft=info"] {
             assert_eq!(directives(level).matches("=off").count(), 2, "{level}");
         }

@@ -21,7 +21,7 @@ use rustix::process::{Pid, Signal, geteuid, kill_process};
 use serde_json::Value;
 
 /// The timeout of every wait.
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// The ID of the unprivileged user `nobody`.
 const NOBODY: u32 = 65_534;
@@ -82,17 +82,17 @@ fn running(exe: &Path) -> Vec<String> {
 }
 
 fn wait_for(what: &str, mut is_so: impl FnMut() -> bool) {
-    Wait::within(PATIENCE).block_for(what, || is_so().then_some(()));
+    Wait::within(WAIT_MAX).block_for(what, || is_so().then_some(()));
 }
 
 /// Runs a scenario as the current user and, if that is root, also as an unprivileged one.
-fn as_each(story: impl Fn(&Stage, bool)) {
+fn as_each(scenario: impl Fn(&Stage, bool)) {
     if geteuid().is_root() {
-        story(&Stage::new(None), true);
-        story(&Stage::new(Some(NOBODY)), false);
+        scenario(&Stage::new(None), true);
+        scenario(&Stage::new(Some(NOBODY)), false);
     } else {
         left_out!("what root gets");
-        story(&Stage::new(None), false);
+        scenario(&Stage::new(None), false);
     }
 }
 

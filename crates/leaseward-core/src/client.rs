@@ -250,17 +250,17 @@ impl Client {
     /// # Errors
     /// [`CallError`] if connecting or the call fails. After a failed call, the client switches to the next node.
     pub async fn ask_once(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse, CallError> {
-        self.ask_in_turn(ask, within).await.map(|(answer, _)| answer)
+        self.request_in_turn(ask, within).await.map(|(answer, _)| answer)
     }
 
     /// As [`Client::ask_once`], and also returns the turn in which the request was sent.
-    async fn ask_in_turn(&self, ask: &RpcRequest, within: Duration) -> Result<(RpcResponse, usize), CallError> {
+    async fn request_in_turn(&self, ask: &RpcRequest, within: Duration) -> Result<(RpcResponse, usize), CallError> {
         let connection = self.connection().await?;
-        self.ask_on(&connection, ask, within).await
+        self.request_on(&connection, ask, within).await
     }
 
-    /// As [`Client::ask_in_turn`], on the connection that [`Client::connection`] has just returned.
-    pub(crate) async fn ask_on(
+    /// As [`Client::request_in_turn`], on the connection that [`Client::connection`] has just returned.
+    pub(crate) async fn request_on(
         &self,
         connection: &Connection,
         ask: &RpcRequest,
@@ -280,9 +280,9 @@ impl Client {
         answer.map(|answer| (answer, turn))
     }
 
-    /// As [`Client::ask_in_turn`], but gives up on an unresponsive node after about a second, however long the timeout
+    /// As [`Client::request_in_turn`], but gives up on an unresponsive node after about a second, however long the timeout
     /// for a slow response is. Not for long polls. Cancel safe.
-    pub(crate) async fn ask_heard(
+    pub(crate) async fn request_if_responsive(
         &self,
         ask: &RpcRequest,
         within: Duration,
@@ -290,14 +290,14 @@ impl Client {
         // On a shared connection, renewals detect a silent node. Pings from thousands of agents would swamp a slow one.
         if self.owner().is_some() {
             let connection = timeout(within, self.connection()).await.map_err(|_| CallError::Silent)??;
-            return self.ask_on(&connection, ask, within).await;
+            return self.request_on(&connection, ask, within).await;
         }
-        self.ask_heard_while(ask, within, within, |_| true).await
+        self.request_while_responsive(ask, within, within, |_| true).await
     }
 
-    /// As [`Client::ask_heard`], but gives up when `goes_on` returns false. It is called at intervals of `each`, with
+    /// As [`Client::request_if_responsive`], but gives up when `goes_on` returns false. It is called at intervals of `each`, with
     /// the number of bytes received since the last call.
-    pub(crate) async fn ask_heard_while(
+    pub(crate) async fn request_while_responsive(
         &self,
         ask: &RpcRequest,
         within: Duration,
@@ -344,7 +344,7 @@ impl Client {
         let deadline = Instant::now() + within.min(crate::limits::TIMEOUT_MAX);
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            let answer = match timeout(left, self.ask_in_turn(ask, left.min(ATTEMPT.max(within / 4)))).await {
+            let answer = match timeout(left, self.request_in_turn(ask, left.min(ATTEMPT.max(within / 4)))).await {
                 Ok(answer) => answer,
                 Err(_) => Err(CallError::Timeout),
             };
@@ -400,7 +400,7 @@ impl Client {
         let mut nothing_done = Error::Unavailable("no leader".into());
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            match self.ask_heard(&ask, left).await {
+            match self.request_if_responsive(&ask, left).await {
                 Ok((RpcResponse::Proposed(outcome), turn)) => match Outcome::into(outcome) {
                     Ok(committed) => return refused_or(committed),
                     Err(NotCommitted::Unknown) => {
@@ -439,7 +439,7 @@ impl Client {
     /// # Errors
     /// [`CallError`] if the connection fails, `within` elapses, or the node does not serve renewals.
     pub async fn renew(&self, renewals: Vec<Renewal>, within: Duration) -> Result<Option<Vec<Renewed>>, CallError> {
-        match self.ask_in_turn(&RpcRequest::Renew(renewals), within).await? {
+        match self.request_in_turn(&RpcRequest::Renew(renewals), within).await? {
             (RpcResponse::Renewed(renewed), turn) => {
                 if renewed.is_none() {
                     self.rotate(turn).await;
@@ -472,7 +472,7 @@ impl Client {
     pub async fn blob(&self, digest: Digest) -> Result<Vec<u8>> {
         let mut last = Error::Failed { code: Code::ContentMissing.into(), why: format!("no node has blob {digest}") };
         for _ in 0..2 * self.addresses().len().max(1) {
-            match self.ask_heard(&RpcRequest::GetBlob(digest), Duration::from_secs(10)).await {
+            match self.request_if_responsive(&RpcRequest::GetBlob(digest), Duration::from_secs(10)).await {
                 Ok((RpcResponse::Blob(Some(bytes)), _)) => return Ok(bytes),
                 Ok((_, turn)) => {
                     self.rotate(turn).await;

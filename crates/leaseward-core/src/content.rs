@@ -220,7 +220,7 @@ pub struct QuorumContent {
     held: Arc<DurableRevision>,
     prepared: Arc<Prepared>,
     room: Arc<DiskFullBackoff>,
-    patience: Arc<FetchTimeout>,
+    time_limit: Arc<FetchTimeout>,
     backlogs: Arc<Backlogs>,
     outgoing: Arc<OutgoingTransfers>,
     arrivals: Arrivals,
@@ -250,7 +250,7 @@ impl QuorumContent {
             held: Arc::default(),
             prepared: Arc::default(),
             room: Arc::default(),
-            patience: Arc::default(),
+            time_limit: Arc::default(),
             backlogs: Arc::default(),
             outgoing: Arc::default(),
             made_up_to: Arc::default(),
@@ -486,12 +486,12 @@ impl QuorumContent {
             while !here.is_empty() {
                 let _asked = match asked {
                     FetchScope::All => self.arrivals.ask(&here),
-                    FetchScope::NotPushed => self.arrivals.ask_unless_pushed(&mut here).await,
+                    FetchScope::NotPushed => self.arrivals.request_unless_pushed(&mut here).await,
                 };
                 if here.is_empty() {
                     break;
                 }
-                let Ok(RpcResponse::Frames { frames, lacking }) = self.ask_for_frames(*id, &here).await else {
+                let Ok(RpcResponse::Frames { frames, lacking }) = self.request_frames(*id, &here).await else {
                     break;
                 };
                 let wanted: BTreeSet<Digest> = here.iter().copied().collect();

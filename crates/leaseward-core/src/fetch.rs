@@ -93,7 +93,8 @@ impl Voter {
             }
             std::mem::take(&mut is_first) || flows && !next.iter().any(|other| other.may_be_quick())
         };
-        let answer = self.client.ask_heard_while(ask, FLOWING_WITHIN, each, goes_on).await.map(|(answer, _)| answer);
+        let answer =
+            self.client.request_while_responsive(ask, FLOWING_WITHIN, each, goes_on).await.map(|(answer, _)| answer);
         self.is_gone.store(matches!(answer, Err(CallError::Broken(_))), Ordering::Relaxed);
         match &answer {
             Ok(_) => *self.silence() = None,
@@ -259,7 +260,7 @@ impl Source for FromVoters {
 
     fn fetch_many<'a>(&'a self, digests: &'a [Digest], turn: usize) -> FetchingMany<'a> {
         Box::pin(async move {
-            let (mut said, mut answers) = (BTreeMap::new(), 0);
+            let (mut failures, mut answers) = (BTreeMap::new(), 0);
             let (voters, ask) = (self.voters(turn), RpcRequest::GetFrames(digests.to_vec()));
             for (at, voter) in voters.iter().enumerate() {
                 let why = match voter.ask(&ask, self.blobs_within, &voters[at + 1..]).await {
@@ -276,12 +277,12 @@ impl Source for FromVoters {
                     }
                     Err(error) => error.to_string(),
                 };
-                said.insert(voter.address.clone(), why);
+                failures.insert(voter.address.clone(), why);
             }
             let digest = digests.first().copied().unwrap_or(Digest([0; 32]));
-            let is_answered = answers * 2 > said.len();
-            let said: Vec<String> = said.iter().map(|(voter, why)| format!("{voter}: {why}")).collect();
-            let why = if said.is_empty() { "no voter is known".to_owned() } else { said.join("; ") };
+            let is_answered = answers * 2 > failures.len();
+            let failures: Vec<String> = failures.iter().map(|(voter, why)| format!("{voter}: {why}")).collect();
+            let why = if failures.is_empty() { "no voter is known".to_owned() } else { failures.join("; ") };
             Err(FetchError { digest, why, is_answered })
         })
     }
@@ -485,13 +486,13 @@ mod tests {
             addresses.push(link.local_addr().unwrap().to_string());
             tokio::spawn(async move {
                 while let Ok((near, _)) = link.accept().await {
-                    let (mut asked, mut told) = near.into_split();
+                    let (mut asked, mut writer) = near.into_split();
                     let (mut says, mut hears) = TcpStream::connect(address).await.unwrap().into_split();
                     tokio::spawn(async move { tokio::io::copy(&mut asked, &mut hears).await });
                     tokio::spawn(async move {
                         let mut some = [0; LARGE_BYTES / 64];
                         while let Ok(count @ 1..) = says.read(&mut some).await
-                            && told.write_all(&some[..count]).await.is_ok()
+                            && writer.write_all(&some[..count]).await.is_ok()
                         {
                             // Even a zero sleep would take a timer tick.
                             if !takes.is_zero() {

@@ -32,7 +32,7 @@ pub fn end_drains(plan: &mut Plan, state: &State, idle: Duration, term: Term) {
     // Cluster time advances only with entries, and an idle cluster has none.
     match tick.map(|tick| tick.saturating_sub(idle)) {
         Some(left) if left.is_zero() => plan.commands.push(Command::EndPauses { term }),
-        Some(left) => plan.look_again(left),
+        Some(left) => plan.schedule_round(left),
         None => {}
     }
 }

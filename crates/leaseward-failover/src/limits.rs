@@ -32,7 +32,7 @@ pub const QUARANTINED_PERCENT_MAX: usize = 25;
 pub const FORESEEN_ROUNDS_MAX: usize = 1_000;
 
 /// Waiting servers above which a dry run starts them all in one round.
-pub(crate) const FORESEEN_QUEUE_MAX: usize = 32;
+pub(crate) const DRY_RUN_QUEUE_MAX: usize = 32;
 
 /// How long another machine must have been better before a server leaves an unusable link. A failed switch takes all
 /// links, and their reports arrive one by one.

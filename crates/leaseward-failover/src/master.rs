@@ -81,7 +81,7 @@ pub async fn run(
             if tick.take_if(|due| *due <= now).is_some() {
                 planned.commands.push(Command::EndPauses { term });
             }
-            tick.inspect(|due| planned.look_again(*due - now));
+            tick.inspect(|due| planned.schedule_round(*due - now));
             match state
                 .standby_wait()
                 .into_iter()
@@ -90,11 +90,11 @@ pub async fn run(
                 .map(|left| left.saturating_sub(idle.unwrap_or_default()))
             {
                 Some(left) if left.is_zero() => planned.commands.push(Command::EndPauses { term }),
-                Some(left) => planned.look_again(left),
+                Some(left) => planned.schedule_round(left),
                 None => {}
             }
             match idle {
-                Some(idle) if idle < PERIOD_TICK => planned.look_again(PERIOD_TICK - idle),
+                Some(idle) if idle < PERIOD_TICK => planned.schedule_round(PERIOD_TICK - idle),
                 Some(_) if state.has_running_periods() => planned.commands.push(Command::EndPauses { term }),
                 _ => {}
             }

@@ -72,14 +72,14 @@ pub struct Plan {
 }
 
 impl Plan {
-    pub(crate) fn look_again(&mut self, after: Duration) {
+    pub(crate) fn schedule_round(&mut self, after: Duration) {
         self.again = Some(self.again.map_or(after, |again| again.min(after)));
     }
 
     /// Schedules another round for the next start timeout, which no state change announces.
-    fn look_when_one_is_late(&mut self, load: &Load) {
+    fn schedule_start_timeout(&mut self, load: &Load) {
         if let Some(left) = load.until_next_is_late() {
-            self.look_again(left);
+            self.schedule_round(left);
         }
     }
 }

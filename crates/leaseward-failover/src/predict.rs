@@ -20,7 +20,7 @@ use leaseward_state::server::{Cause, Certificate, Exit, Placement, Server, Serve
 use leaseward_state::service::{ServiceAction, ServiceReport};
 use leaseward_state::{Command, Entry, Event, MachineName, Reply, ServerName, ServiceName, State, Term};
 
-use crate::limits::{FORESEEN_QUEUE_MAX, FORESEEN_ROUNDS_MAX};
+use crate::limits::{DRY_RUN_QUEUE_MAX, FORESEEN_ROUNDS_MAX};
 use crate::obstacle::Obstacles;
 use crate::plan::instances::steps_without_waits;
 use crate::plan::service::next_step;
@@ -151,7 +151,7 @@ impl DryRun {
     /// planner visit every server once for each few that it places.
     fn has_long_queue(&self) -> bool {
         let is_queued = |server: &Server| server.wanted == Wanted::Running && server.assignment().is_none();
-        self.state.servers().filter(|(_, server)| is_queued(server)).count() > FORESEEN_QUEUE_MAX
+        self.state.servers().filter(|(_, server)| is_queued(server)).count() > DRY_RUN_QUEUE_MAX
     }
 
     /// Returns the servers that the change leaves on a machine which violates their rules, with the reasons.

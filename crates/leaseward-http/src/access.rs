@@ -165,15 +165,15 @@ fn challenge(fault: Fault) -> Response {
 /// Refuses a browser's cross-origin request. While the cluster has no tokens, any page in a browser inside the network
 /// could otherwise act with its user's access.
 pub(crate) fn check_same_origin(headers: &HeaderMap) -> Result<(), Fault> {
-    let said = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    let header_text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let refused = |page: &str| {
         let detail =
             format!("cross-origin request from {page} refused: only the console served at this address is allowed");
         Err(problem::of(Code::PermissionDenied, detail).into())
     };
-    match said("sec-fetch-site") {
+    match header_text("sec-fetch-site") {
         Some("same-origin" | "none") => return Ok(()),
-        Some(_) => return refused(said("origin").unwrap_or("another page")),
+        Some(_) => return refused(header_text("origin").unwrap_or("another page")),
         // Browsers omit this header on unencrypted connections.
         None => {}
     }
@@ -181,7 +181,7 @@ pub(crate) fn check_same_origin(headers: &HeaderMap) -> Result<(), Fault> {
     let origin = origin.to_str().unwrap_or("an invalid origin");
     let site = origin.split_once("://").map(|(_, site)| site);
     // A page cannot set `X-Forwarded-Host` without a CORS preflight, which this API never grants.
-    let here = [said("host"), said("x-forwarded-host")];
+    let here = [header_text("host"), header_text("x-forwarded-host")];
     if site.is_some_and(|site| here.into_iter().flatten().any(|host| host.eq_ignore_ascii_case(site))) {
         return Ok(());
     }

@@ -236,7 +236,7 @@ impl Api {
 
     /// Returns the leader's name, unless it has been silent for too long. Without a quorum no successor is elected, so
     /// the last known leader would otherwise be reported forever.
-    pub(crate) fn leader_heard(&self) -> Option<String> {
+    pub(crate) fn reachable_leader(&self) -> Option<String> {
         self.leader_name().filter(|_| self.replica.heard_leader_ago().is_none_or(|ago| ago < LEADER_SILENT_MAX))
     }
 

@@ -54,10 +54,10 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
             let detail = format!("the body must be application/json, not {given}");
             return Err(problem::of(Code::MediaType, detail).into());
         }
-        let told = request.extensions().get::<BodyHash>().cloned();
+        let body_hash = request.extensions().get::<BodyHash>().cloned();
         let bytes = bytes(Bytes::from_request(request, state).await)?;
-        if let Some(BodyHash(told)) = told {
-            told.set(blake3::hash(&bytes)).ok();
+        if let Some(BodyHash(body_hash)) = body_hash {
+            body_hash.set(blake3::hash(&bytes)).ok();
         }
         decode(&bytes).map(Self)
     }
@@ -218,7 +218,7 @@ pub(crate) struct Freshness {
 impl Freshness {
     pub(crate) fn consistency(&self) -> Consistency {
         match (self.consistency, self.max_staleness) {
-            (Some(said), _) => said,
+            (Some(stated), _) => stated,
             (None, Some(_)) => Consistency::Stale,
             (None, None) => Consistency::default(),
         }
@@ -241,12 +241,12 @@ impl Freshness {
         let Some(most) = self.max_staleness.filter(|_| self.consistency() == Consistency::Stale) else {
             return Ok(());
         };
-        let said = match as_of.map(|as_of| as_of.elapsed()) {
+        let stated = match as_of.map(|as_of| as_of.elapsed()) {
             Some(age) if age <= std::time::Duration::from(most) => return Ok(()),
             Some(age) => format!("this node's state was last known to be current {} ago", Duration::from(age)),
             None => "this node has had no contact with a leader yet".to_owned(),
         };
-        Err(problem::of(Code::TooStale, format!("{said}; `max_staleness` is {most}")).into())
+        Err(problem::of(Code::TooStale, format!("{stated}; `max_staleness` is {most}")).into())
     }
 
     pub(crate) fn note(&self, as_of: AsOf) {
@@ -294,7 +294,7 @@ pub(crate) struct Write {
     /// A hash of the idempotency key, which [`Write::key`] combines with the query, the body and the caller.
     client: Option<u128>,
     query: String,
-    told: BodyHash,
+    body_hash: BodyHash,
     /// Whether the request asks only for a prediction.
     pub(crate) dry_run: bool,
     /// The caller, if access control applies.
@@ -324,15 +324,15 @@ impl<S: Send + Sync> FromRequestParts<S> for Write {
         };
         let if_version = if_version(headers)?;
         let caller = parts.extensions.get::<Caller>().cloned();
-        let told = BodyHash::default();
-        parts.extensions.insert(told.clone());
+        let body_hash = BodyHash::default();
+        parts.extensions.insert(body_hash.clone());
         let (client, query) = (client.transpose()?, query.to_owned());
         Ok(Self {
             fence: fence.transpose()?,
             if_version,
             client,
             query,
-            told,
+            body_hash,
             dry_run,
             caller,
             source: Source::of(&parts.extensions),
@@ -347,14 +347,14 @@ impl Write {
     }
 
     /// Returns the version that a new one must follow, from the body or the headers.
-    pub(crate) fn parent(&self, said: Option<u64>) -> Result<Option<u64>, Fault> {
-        match (said, self.if_version) {
-            (Some(said), Some(tag)) if said != tag => Err(problem::of(
+    pub(crate) fn parent(&self, stated: Option<u64>) -> Result<Option<u64>, Fault> {
+        match (stated, self.if_version) {
+            (Some(stated), Some(tag)) if stated != tag => Err(problem::of(
                 Code::Invalid,
-                format!("`parent` is {said}, but the precondition header requires version {tag}"),
+                format!("`parent` is {stated}, but the precondition header requires version {tag}"),
             )
             .into()),
-            (said, tag) => Ok(said.or(tag)),
+            (stated, tag) => Ok(stated.or(tag)),
         }
     }
 
@@ -389,12 +389,12 @@ impl Write {
         let client = if level == BODIES_NOT_COUNTED {
             named
         } else {
-            let told = self.told.0.get().map(blake3::Hash::to_hex);
+            let body_hash = self.body_hash.0.get().map(blake3::Hash::to_hex);
             let caller = self.caller.as_ref().map(Caller::name);
             // A request without a query has the same key at these levels too, so a retry matches across an upgrade.
             let is_plain = self.query.is_empty() || OLD_KEYS.contains(&level);
             let named = if is_plain { named } else { client(&[&named.to_string(), &self.query]) };
-            client(&[&named.to_string(), told.as_deref().unwrap_or_default(), caller.unwrap_or_default()])
+            client(&[&named.to_string(), body_hash.as_deref().unwrap_or_default(), caller.unwrap_or_default()])
         };
         Some(RequestKey { client, sequence: step })
     }

@@ -129,7 +129,7 @@ async fn exchange(stream: Box<dyn Duplex>, source: Source, slot: Slot, server: A
     let service = service_fn(|mut request: Request<Incoming>| {
         let (in_progress, traffic) = (slot.request(), traffic(request.uri().path()));
         if traffic.is_some_and(|traffic| !traffic.claim(&slot)) {
-            request.extensions_mut().insert(middleware::NoRoom);
+            request.extensions_mut().insert(middleware::OverCapacity);
         }
         let is_deferrable = traffic == Some(Traffic::Deferrable);
         is_throttled.store(is_deferrable, Ordering::Relaxed);

@@ -21,7 +21,7 @@ use std::path::Path;
 
 use crate::input::{ImportError, SPLIT, Source};
 use crate::limits::{MACHINE_NAME_BYTES_MAX, MACHINES_MAX, OBJECTS_MAX};
-use crate::report::{Import, Ledger};
+use crate::report::{Directives, Import};
 use crate::spec::valid_name;
 
 /// One machine's `keepalived.conf`.
@@ -64,7 +64,7 @@ pub fn machine_name(path: &Path) -> Option<String> {
 pub fn import_keepalived(machines: &[Machine], includes: &mut dyn Includes) -> Result<Import, ImportError> {
     let names = check_names(machines)?;
 
-    let mut ledger = Ledger::default();
+    let mut ledger = Directives::default();
     let mut configs = Vec::new();
     for machine in machines {
         let lines = lines::read(machine, &names, includes, &mut ledger)?;

@@ -155,12 +155,12 @@ struct Entry {
 
 /// The directives of an import, and their judgements.
 #[derive(Default)]
-pub(crate) struct Ledger {
+pub(crate) struct Directives {
     entries: Vec<Entry>,
     notes: Vec<String>,
 }
 
-impl Ledger {
+impl Directives {
     pub(crate) fn add(&mut self, place: &Place, directive: &str, parent: Option<Id>) -> Id {
         self.entries.push(Entry {
             place: place.clone(),

@@ -12,20 +12,20 @@ use leaseward_state::token::FencingToken;
 use tokio::time::{interval, timeout};
 
 /// The timeout of one test step, on a slow machine.
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// Starts a victim, extends it, stops it, and shows the certificate.
-pub(crate) fn story(dir: &str) {
+pub(crate) fn lifecycle(dir: &str) {
     run(async {
         let (supervisor, _, mut events) = Supervisor::open(config(Path::new(dir))).await.expect("open");
         let stamps = format!("{dir}/stamps-0");
-        let deadline = BootInstant::now() + PATIENCE;
+        let deadline = BootInstant::now() + WAIT_MAX;
         let spec = spec([me().to_str().expect("UTF-8"), "attack", "victim", &stamps]);
         let order = StartOrder { server: server(0), spec, token: FencingToken(7), deadline, clients: Vec::new() };
         supervisor.start(order).await.expect("start");
-        let event = timeout(PATIENCE, events.recv()).await.expect("in time").expect("an event");
+        let event = timeout(WAIT_MAX, events.recv()).await.expect("in time").expect("an event");
         assert!(matches!(event.what, NodeEventKind::Started { .. }), "{event:?}");
-        supervisor.extend(&server(0), FencingToken(7), deadline + PATIENCE).await.expect("extend");
+        supervisor.extend(&server(0), FencingToken(7), deadline + WAIT_MAX).await.expect("extend");
         // Once the victim writes timestamps, it ignores SIGTERM.
         while std::fs::read(&stamps).unwrap_or_default().len() < 40 {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -33,7 +33,7 @@ pub(crate) fn story(dir: &str) {
         let grace = Duration::from_millis(100);
         let name = server(0);
         let stop = supervisor.stop(&name, FencingToken(7), StopMode::Graceful { grace });
-        let certificate = timeout(PATIENCE, stop).await.expect("in time").expect("stop");
+        let certificate = timeout(WAIT_MAX, stop).await.expect("in time").expect("stop");
         println!("level {}", leaseward_node::fence::level(true));
         println!("certificate {} {}", certificate.token, certificate.exit);
     });
@@ -64,7 +64,7 @@ pub(crate) fn serve(dir: &str, ttl_ms: &str) {
 pub(crate) fn run_guarded(command: &[&str]) -> ExitCode {
     let mut code = 0;
     run(async {
-        let mut order = guard_order(command, BootInstant::now() + PATIENCE);
+        let mut order = guard_order(command, BootInstant::now() + WAIT_MAX);
         order.environment.push(("GREETING".into(), "hello".into()));
         let guarded = Guarded::spawn(order).await.expect("spawn");
         code = match guarded.wait().await.expect("wait").exit {
@@ -116,9 +116,9 @@ fn guard_order(command: &[&str], deadline: BootInstant) -> GuardOrder {
     }
 }
 
-fn run(story: impl Future<Output = ()>) {
+fn run(scenario: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    runtime.expect("a runtime").block_on(story);
+    runtime.expect("a runtime").block_on(scenario);
 }
 
 fn me() -> PathBuf {

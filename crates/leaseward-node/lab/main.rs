@@ -21,7 +21,7 @@ fn main() -> ExitCode {
     let rest: Vec<String> = rest.into_iter().map(|a| a.into_string().expect("test arguments are UTF-8")).collect();
     let rest: Vec<&str> = rest.iter().map(String::as_str).collect();
     match (mode.to_str().unwrap_or_default(), rest.as_slice()) {
-        ("story", [dir]) => agent::story(dir),
+        ("lifecycle", [dir]) => agent::lifecycle(dir),
         ("serve", [dir]) => agent::serve(dir, "20000"),
         ("serve", [dir, ttl_ms]) => agent::serve(dir, ttl_ms),
         ("guard", [dir, ttl_ms]) => agent::guard(dir, ttl_ms),

@@ -22,7 +22,7 @@ use leaseward_state::token::FencingToken;
 use leaseward_test_support::{left_out, system_command};
 use net::{LINK, Net, Player};
 use rustix::process::Signal;
-use support::{PATIENCE, is_root};
+use support::{WAIT_MAX, is_root};
 
 const V4: &str = "10.9.0.100";
 const V6: &str = "fd09::100";
@@ -259,9 +259,9 @@ fn a_claim_goes_no_further_after_its_release() {
         tickle: false,
         network_fence: false,
     };
-    let story = async {
-        let until = BootInstant::now() + PATIENCE;
-        let mut claim = Box::pin(addresses.claim(&server, FencingToken(8), &address, until, PATIENCE));
+    let scenario = async {
+        let until = BootInstant::now() + WAIT_MAX;
+        let mut claim = Box::pin(addresses.claim(&server, FencingToken(8), &address, until, WAIT_MAX));
         // By then the claim has found the holder, and waits for it to go.
         let met = tokio::time::timeout(Duration::from_millis(200), &mut claim).await;
         assert!(met.is_err(), "{met:?}");
@@ -269,7 +269,7 @@ fn a_claim_goes_no_further_after_its_release() {
         a.must("release pay-1");
         claim.await.unwrap_err().code()
     };
-    let run = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(story);
+    let run = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(scenario);
     assert_eq!(stage.net.within("b", run), "LW0356");
     assert!(stage.net.shown("b", V4).is_none() && is_empty(&stage.records("b")));
 }
@@ -349,7 +349,7 @@ fn loopback_address_needs_no_probe() {
     let _echo = stage.net.echo("a", "127.0.0.77");
     let answer = stage.net.within("a", || {
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(WAIT_MAX)).unwrap();
         socket.send_to(b"you?", "127.0.0.77:7").unwrap();
         socket.recv_from(&mut [0; 8]).unwrap().1
     });

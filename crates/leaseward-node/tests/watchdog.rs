@@ -11,7 +11,7 @@ use std::time::Duration;
 use leaseward_node::{BootInstant, Error, Supervisor, Watchdog};
 use leaseward_state::server::{Hook, HookStep, ServerSpec};
 use support::node::{config, order, spec};
-use support::{PATIENCE, Stage};
+use support::{Stage, WAIT_MAX};
 
 /// The shortest timeout that a device accepts.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -51,7 +51,7 @@ async fn watchdog_gets_keepalives_and_is_disarmed_when_no_server_remains() {
     drop(supervisor);
     let begun = tokio::time::Instant::now();
     while pets(&device).last() != Some(&b'V') {
-        assert!(begun.elapsed() < PATIENCE, "it does not sleep");
+        assert!(begun.elapsed() < WAIT_MAX, "it does not sleep");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
@@ -76,7 +76,7 @@ async fn watchdog_gets_no_keepalive_while_an_expired_servers_resources_remain() 
 
     let begun = tokio::time::Instant::now();
     while is_petted(&device).await {
-        assert!(begun.elapsed() < PATIENCE, "it is petted for ever");
+        assert!(begun.elapsed() < WAIT_MAX, "it is petted for ever");
     }
     // An agent that starts now must not send a keepalive either, by opening the device.
     assert!(supervisor.overdue().await.expect("it is there").is_some());
@@ -89,19 +89,19 @@ async fn watchdog_gets_no_keepalive_while_an_expired_servers_resources_remain() 
     };
     let begun = tokio::time::Instant::now();
     while supervisor.overdue().await.expect("it is there").is_none() {
-        assert!(begun.elapsed() < PATIENCE, "the next agent does not see it");
+        assert!(begun.elapsed() < WAIT_MAX, "the next agent does not see it");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     fs::write(&go, b"").expect("written");
     let begun = tokio::time::Instant::now();
     while supervisor.overdue().await.expect("it is there").is_some() {
-        assert!(begun.elapsed() < PATIENCE, "it is never over");
+        assert!(begun.elapsed() < WAIT_MAX, "it is never over");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     supervisor.guard(Watchdog::open(&device, TIMEOUT).expect("opened")).await.expect("it is there");
     let begun = tokio::time::Instant::now();
     while !is_petted(&device).await {
-        assert!(begun.elapsed() < PATIENCE, "it is never petted again");
+        assert!(begun.elapsed() < WAIT_MAX, "it is never petted again");
     }
 }
 
@@ -118,7 +118,7 @@ async fn agent_that_exits_with_a_running_server_leaves_the_watchdog_armed() {
     drop(supervisor);
     let begun = tokio::time::Instant::now();
     while is_petted(&device).await {
-        assert!(begun.elapsed() < PATIENCE, "somebody pets it");
+        assert!(begun.elapsed() < WAIT_MAX, "somebody pets it");
     }
     assert_ne!(pets(&device).last(), Some(&b'V'), "the machine is to be reset");
 }

@@ -57,14 +57,14 @@ fn beat(timing: Timing) -> Duration {
 }
 
 /// The timeout of a statement, apart from the [`allowance`] for its commit.
-pub(crate) fn patience(timing: Timing) -> Duration {
+pub(crate) fn query_timeout(timing: Timing) -> Duration {
     timing.election_max.max(DISK_WAIT_MIN)
 }
 
 /// Returns how long after the end of an outage renewals succeed again, at worst: an attempt that began just before
 /// times out, and a node then watches the beat for an election timeout.
 pub(crate) fn resumes_within(database: &Database, timing: Timing, allowance: Duration) -> Duration {
-    database.connects_within().max(patience(timing) + allowance)
+    database.connects_within().max(query_timeout(timing) + allowance)
         + timing.election_max
         + 2 * beat(timing)
         + RESUME_MARGIN
@@ -162,7 +162,7 @@ impl DatabaseLog {
 
     /// Returns the timeout of a statement that waits for this many commits. It ends the leader's term.
     fn statement_timeout(&self, commits: u32) -> Duration {
-        patience(self.node.settings.timing) + commits * self.allowance()
+        query_timeout(self.node.settings.timing) + commits * self.allowance()
     }
 
     fn submit(&self, job: Job) -> bool {

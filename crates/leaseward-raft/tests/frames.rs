@@ -15,7 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_MAX: Duration = Duration::from_secs(20);
 
 struct Node {
     replica: Replica,
@@ -34,7 +34,7 @@ impl Node {
             ..Settings::new("n", dir.path(), address)
         };
         let replica = Replica::start(settings, Start::Bootstrap).await.expect("it starts");
-        timeout(PATIENCE, replica.ready()).await.expect("it is ready");
+        timeout(WAIT_MAX, replica.ready()).await.expect("it is ready");
         let node = Self { replica, address, _dir: dir };
         node.is_unharmed().await;
         node
@@ -84,7 +84,7 @@ impl Node {
                 tokio::task::yield_now().await;
             }
         };
-        let committed = timeout(PATIENCE, proposed).await.expect("it commits");
+        let committed = timeout(WAIT_MAX, proposed).await.expect("it commits");
         assert!(matches!(committed.reply, Reply::Session(_)));
     }
 }
@@ -92,7 +92,7 @@ impl Node {
 async fn ends(stream: &mut TcpStream, what: &str) {
     let mut rest = Vec::new();
     // The connection is closed, or reset if the node had unread bytes.
-    timeout(PATIENCE, stream.read_to_end(&mut rest)).await.unwrap_or_else(|_| panic!("{what}: still open")).ok();
+    timeout(WAIT_MAX, stream.read_to_end(&mut rest)).await.unwrap_or_else(|_| panic!("{what}: still open")).ok();
     assert!(rest.is_empty(), "{what}: it said {rest:?}");
 }
 
@@ -148,7 +148,7 @@ async fn mismatched_handshake_is_refused_with_its_reason() {
     let second = Hello { instance: 10, ..as_node(77) };
     let began = Instant::now();
     while node.refusal(&second).await != "LW0603" {
-        assert!(began.elapsed() < PATIENCE, "a clone is never refused");
+        assert!(began.elapsed() < WAIT_MAX, "a clone is never refused");
         let ping = frame::bytes(frame::message(Purpose::Control), &(0_u64, RpcRequest::Ping)).expect("it fits");
         first.write_all(&ping).await.expect("it is still listened to");
     }

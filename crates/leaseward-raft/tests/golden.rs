@@ -293,7 +293,7 @@ fn the_wire() {
         Purpose::Control, Purpose::Bulk, Purpose::Client);
     check("hello", &samples::hellos());
     check_enum!("welcome", samples::welcomes(), Welcome: Welcome::Welcome { .. }, Welcome::Refused { .. });
-    check_enum!("ask", samples::tls::all_asks(), RpcRequest:
+    check_enum!("ask", samples::tls::all_requests(), RpcRequest:
         RpcRequest::Append { .. }, RpcRequest::Vote { .. }, RpcRequest::PreVote { .. }, RpcRequest::Confirm { .. },
         RpcRequest::Recall { .. }, RpcRequest::SnapshotBegin { .. }, RpcRequest::SnapshotPiece { .. },
         RpcRequest::SnapshotEnd { .. }, RpcRequest::TakeOver { .. }, RpcRequest::Propose(_), RpcRequest::Renew(_),

@@ -60,11 +60,11 @@ impl Digest {
         }
         let (mut out, mut seen) = ([0; 32], 0);
         for (byte, pair) in out.iter_mut().zip(bytes.chunks_exact(2)) {
-            let (high, low) = (HALVES[usize::from(pair[0])], HALVES[usize::from(pair[1])]);
+            let (high, low) = (HEX_VALUES[usize::from(pair[0])], HEX_VALUES[usize::from(pair[1])]);
             seen |= high | low;
             *byte = high << 4 | low;
         }
-        (seen < NO_HALF).then_some(Self(out))
+        (seen < NOT_HEX).then_some(Self(out))
     }
 
     /// Returns the canonical form: lower-case hexadecimal digits.
@@ -84,13 +84,13 @@ impl fmt::Display for Digest {
     }
 }
 
-/// Marks a byte in [`HALVES`] that is not a hexadecimal digit.
-const NO_HALF: u8 = 16;
+/// Marks a byte in [`HEX_VALUES`] that is not a hexadecimal digit.
+const NOT_HEX: u8 = 16;
 
 /// The value of each byte as a hexadecimal digit, in either case. The table avoids a branch per digit, because every
 /// member parses the manifest, which has a digest for each file and chunk.
-const HALVES: [u8; 256] = {
-    let (mut halves, mut half) = ([NO_HALF; 256], 0);
+const HEX_VALUES: [u8; 256] = {
+    let (mut halves, mut half) = ([NOT_HEX; 256], 0);
     while half < 16 {
         halves[b"0123456789abcdef"[half] as usize] = half as u8;
         halves[b"0123456789ABCDEF"[half] as usize] = half as u8;

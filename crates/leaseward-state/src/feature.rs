@@ -22,7 +22,7 @@ pub(crate) const LIVE_IS_GOOD: u32 = 2;
 
 /// From this level on, members are notified when their set is removed. In earlier releases, they kept repairing its
 /// files until the next unrelated change.
-pub(crate) const REMOVALS_ARE_HEARD: u32 = 3;
+pub(crate) const REMOVALS_ARE_NOTIFIED: u32 = 3;
 
 /// From this level on, an agent that restarts within its session updates the machine's labels, capacity and fence
 /// level. Earlier releases kept the profile from the session's first agent.
@@ -30,7 +30,7 @@ pub(crate) const PROFILES_FOLLOW: u32 = 4;
 
 /// From this level on, a failover target is notified when it is no longer needed, even if another machine got the
 /// server. In earlier releases, it stayed prepared until the next unrelated change.
-pub(crate) const HEIRS_ARE_TOLD: u32 = 4;
+pub(crate) const TARGETS_ARE_NOTIFIED: u32 = 4;
 
 /// From this level on, starting a stopped server clears its failures, as starting a failed server always did. Earlier
 /// releases kept them, so an old crash could keep a server off its preferred machine.

@@ -15,8 +15,8 @@ pub(crate) fn are_allowed(most: usize, name: &str) -> bool {
     let mut command = Command::new("sh");
     command.args(["-c", &script]).arg(std::env::current_exe().expect("test binary")).arg(name).env(MARK, "1");
     let output = command.output().expect("a shell");
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
-    assert!(said.contains("1 passed"), "no test is called {name}: {said}");
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{printed}{}", String::from_utf8_lossy(&output.stderr));
+    assert!(printed.contains("1 passed"), "no test is called {name}: {printed}");
     false
 }

@@ -97,8 +97,8 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
     // stages nothing, so it is not waited for.
     let refuses = |member: &&Member<'_>| {
         let has = rollout.kept.get(member.name).copied().unwrap_or(rollout.base);
-        let said = state.sync(name, member.name).map(|sync| &sync.state);
-        matches!(said, Some(SyncState::Rejected { version, .. }) if [has, rollout.version].contains(version))
+        let reported = state.sync(name, member.name).map(|sync| &sync.state);
+        matches!(reported, Some(SyncState::Rejected { version, .. }) if [has, rollout.version].contains(version))
     };
     let reachable = || members.all.iter().filter(|member| member.connected && !refuses(member));
     if rule.staged && rollout.released.is_empty() && reachable().any(|member| member.progress == MemberProgress::On) {
@@ -238,12 +238,12 @@ fn out_for_others(state: &State, name: &SetName, set: &ConfigSet) -> BTreeSet<Ma
 /// reports do not change it.
 fn refused(state: &State, name: &SetName, failed: &BTreeSet<MachineName>) -> String {
     let names: Vec<&str> = failed.iter().map(MachineName::as_str).take(5).collect();
-    let said = failed.iter().find_map(|machine| match &state.sync(name, machine)?.state {
+    let reported = failed.iter().find_map(|machine| match &state.sync(name, machine)?.state {
         SyncState::Rejected { why, .. } => Some(why.chars().take(REASON_CHARS).collect::<String>()),
         _ => None,
     });
-    let said = said.map_or_else(String::new, |why| format!(" ({why})"));
-    format!("refused by {} of its members: {}{said}", failed.len(), names.join(", "))
+    let reported = reported.map_or_else(String::new, |why| format!(" ({why})"));
+    format!("refused by {} of its members: {}{reported}", failed.len(), names.join(", "))
 }
 
 struct Member<'a> {

@@ -421,8 +421,8 @@ fn every_rule_finishes_in_any_order_of_reports() {
         let mut cluster = Cluster::new(&machines, rule);
         let mut over = false;
         for turn in 0..200 {
-            let said = cluster.step(1_000);
-            if said == "over" {
+            let decided = cluster.step(1_000);
+            if decided == "over" {
                 over = true;
                 break;
             }

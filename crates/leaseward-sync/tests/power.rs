@@ -28,7 +28,7 @@ const CUTS: u64 = 25;
 const DEVICE_BYTES: u64 = 96 << 20;
 
 /// The timeout for anything that must happen.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// An unmanaged file, for the files layout.
 const OTHERS: &str = "others.conf";
@@ -121,7 +121,7 @@ fn stop(child: &Child) {
     };
     let tasks = format!("/proc/{}/task", child.id());
     while !fs::read_dir(&tasks).unwrap().all(|task| is_stopped(&task.unwrap().path())) {
-        assert!(since.elapsed() < PATIENCE, "it does not stop");
+        assert!(since.elapsed() < WAIT_MAX, "it does not stop");
         std::thread::yield_now();
     }
 }

@@ -8,7 +8,7 @@ use leaseward::Cluster;
 use leaseward_test_support::left_out;
 use leaseward_tests::postgres::Postgres;
 use leaseward_tests::site::Site;
-use leaseward_tests::{Lab, PATIENCE, Plan, binary, local};
+use leaseward_tests::{Lab, Plan, WAIT_MAX, binary, local};
 use serde_json::Value;
 
 use super::{etcd_call, field, output};
@@ -38,7 +38,7 @@ async fn from_6acb461_no_server_restarts() {
     let lease = Cluster::with_client(lab.client())
         .lease("job")
         .expect("a name")
-        .ttl(PATIENCE / 6)
+        .ttl(WAIT_MAX / 6)
         .acquire()
         .await
         .expect("granted");
@@ -75,7 +75,7 @@ async fn from_6acb461_no_server_restarts() {
     // The released shim outlives the deadline that its own agent set.
     let mut standing = lease.standing();
     let renewals = standing.borrow().renewals;
-    tokio::time::timeout(PATIENCE, standing.wait_for(|now| now.renewals > renewals + 4))
+    tokio::time::timeout(WAIT_MAX, standing.wait_for(|now| now.renewals > renewals + 4))
         .await
         .expect("in time")
         .expect("renewed");
@@ -207,7 +207,7 @@ async fn upgrade_site(release: &str, database: &str, nodes: &[&str]) {
     let mut later = if release == "c21254e2" { None } else { Some(LaterWorkload::start(&mut site).await) };
     site.works(WORKLOAD);
     let program = site.program("program", "holder:job").await;
-    let lease = program.lease("job").expect("a name").ttl(PATIENCE / 4).acquire().await.expect("granted");
+    let lease = program.lease("job").expect("a name").ttl(WAIT_MAX / 4).acquire().await.expect("granted");
     let instances = "leaseward server get web -o field=.pid; leaseward service get queue -o field=.token";
     let before = site.works(instances);
     let mut check = async |site: &Site, step: &str| {

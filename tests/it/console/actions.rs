@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{define, publish, sign_in, start};
 use crate::browser::Browser;
-use crate::story::Story;
+use crate::scenario::Scenario;
 
 /// Opens an action's dialog, checks its plan and confirms it. Returns the text of the result.
 async fn act(lab: &Lab, browser: &mut Browser, button: &str, plan: &[&str], outcome: &str) -> String {
@@ -36,17 +36,17 @@ async fn field(lab: &Lab, path: &str, key: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_are_moved_stopped_started_and_drained_only_as_confirmed() {
-    let Some((story, mut browser)) = start().await else { return };
-    let (lab, browser) = (&story.lab, &mut browser);
-    story.apply(&[], "candidates = ['m1', 'm2', 'm3']");
+    let Some((scenario, mut browser)) = start().await else { return };
+    let (lab, browser) = (&scenario.lab, &mut browser);
+    scenario.apply(&[], "candidates = ['m1', 'm2', 'm3']");
     browser.open("#/server/pay");
 
-    let token = story.server().await["token"].clone();
+    let token = scenario.server().await["token"].clone();
     browser.click(lab, "Move server/pay").await;
     browser.until(lab, &["⚠ Destructive", "pay moves from m1 to m2", "leaseward server move pay --to m2"]).await;
     browser.pictures("dialog");
     browser.click(lab, "close").await;
-    assert_eq!(story.phase("running").await["token"], token, "a plan changes nothing");
+    assert_eq!(scenario.phase("running").await["token"], token, "a plan changes nothing");
 
     // Another operator acts between the plan and its confirmation.
     browser.click(lab, "Move server/pay").await;
@@ -54,22 +54,22 @@ async fn servers_are_moved_stopped_started_and_drained_only_as_confirmed() {
     lab.works(&["server", "move", "pay", "--to", "m3"]);
     browser.click(lab, "confirm").await;
     browser.until(lab, &["The plan has changed", "pay moves from m3 to m2"]).await;
-    assert_eq!(story.machine().await, 2);
+    assert_eq!(scenario.machine().await, 2);
     assert!(confirm(lab, browser, "● done").await.contains("pay on m2: running"));
 
     act(lab, browser, "Fail back server/pay", &["pay moves from m2 to m1"], "● done").await;
-    assert_eq!(story.machine().await, 0);
-    let token = story.server().await["token"].clone();
+    assert_eq!(scenario.machine().await, 0);
+    let token = scenario.server().await["token"].clone();
     act(lab, browser, "Restart server/pay", &["⚠ Destructive", "pay restarts on m1"], "● done").await;
-    assert_ne!(story.phase("running").await["token"], token);
+    assert_ne!(scenario.phase("running").await["token"], token);
     act(lab, browser, "Stop server/pay", &["⚠ Destructive", "pay stops on m1"], "● done").await;
-    assert_eq!(story.server().await["phase"], "stopped");
+    assert_eq!(scenario.server().await["phase"], "stopped");
     let started = act(lab, browser, "Start server/pay", &["pay starts on m1"], "● done").await;
     assert!(!started.contains("Destructive"), "{started}");
 
     browser.open("#/machine/m1");
     act(lab, browser, "Drain machine/m1", &["pay moves from m1 to m2"], "● done").await;
-    assert_eq!(story.machine().await, 1);
+    assert_eq!(scenario.machine().await, 1);
     browser.open("#/server/pay");
     browser.click(lab, "Move server/pay").await;
     browser.until(lab, &["Nothing was done. LW0413", "m1 is not eligible"]).await;
@@ -91,7 +91,7 @@ async fn servers_are_moved_stopped_started_and_drained_only_as_confirmed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_timer_runs_once_even_if_the_response_is_lost() {
-    let Some((Story { lab, .. }, mut browser)) = start().await else { return };
+    let Some((Scenario { lab, .. }, mut browser)) = start().await else { return };
     define(
         &lab,
         "timers/job",
@@ -165,8 +165,8 @@ async fn only_a_publisher_of_the_set_can_roll_it_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_shown_run_or_rollout_is_stopped_resumed_or_aborted() {
-    let Some((story, mut browser)) = start().await else { return };
-    let (lab, browser) = (&story.lab, &mut browser);
+    let Some((scenario, mut browser)) = start().await else { return };
+    let (lab, browser) = (&scenario.lab, &mut browser);
     define(lab, "timers/job", json!({ "every": "1s", "command": ["sleep", "1000"] })).await;
     let run_after = async |earlier: &str| {
         let other = async |lab: &Lab| {

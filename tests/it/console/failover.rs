@@ -18,12 +18,12 @@ fn millis(value: &Value) -> f64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failover_is_drawn_to_scale_and_its_link_outlives_the_history() {
-    let Some((mut story, mut browser)) = start().await else { return };
-    story.apply(&[], "candidates = ['m1', 'm2']");
+    let Some((mut scenario, mut browser)) = start().await else { return };
+    scenario.apply(&[], "candidates = ['m1', 'm2']");
     browser.open("#/failover");
-    browser.until(&story.lab, &["no interruption"]).await;
-    story.lab.kill_machine(0);
-    let lab = &story.lab;
+    browser.until(&scenario.lab, &["no interruption"]).await;
+    scenario.lab.kill_machine(0);
+    let lab = &scenario.lab;
     browser.until(lab, &["Latest: pay", "● recovered", "machine lost", "m1 → m2"]).await;
     browser.pictures("failover");
 
@@ -43,8 +43,8 @@ async fn a_failover_is_drawn_to_scale_and_its_link_outlives_the_history() {
     let link = browser.evaluate("document.querySelector('[data-key=permanent]').hash").as_str().unwrap().to_owned();
 
     // No candidate is left, and the operator gives up.
-    story.lab.kill_machine(1);
-    let lab = &story.lab;
+    scenario.lab.kill_machine(1);
+    let lab = &scenario.lab;
     browser.open("#/failover");
     browser.until(lab, &["✖ ongoing"]).await;
     lab.works(&["server", "stop", "pay", "--no-wait"]);
@@ -55,7 +55,7 @@ async fn a_failover_is_drawn_to_scale_and_its_link_outlives_the_history() {
     browser.assert_no_errors(&[]);
 
     // A cluster that does not have the incident draws it from the link.
-    drop((browser, story));
+    drop((browser, scenario));
     let (other, mut browser) = start().await.unwrap();
     browser.open(&link);
     browser.until(&other.lab, &["Failover of pay", "the copy in the link"]).await;

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::{define, publish, sign_in, start};
 use crate::browser::Browser;
-use crate::story::Story;
+use crate::scenario::Scenario;
 
 const HOSTILE: &str = "<img src=x>\nforged\u{202e}\u{1b}[2J";
 const ESCAPED: &str = r"<img src=x>\nforged\u{202e}\u{1b}[2J";
@@ -24,7 +24,7 @@ fn servers_are(names: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_page_shows_its_objects_with_failures_first() {
-    let Some((Story { lab, .. }, mut browser)) = start().await else { return };
+    let Some((Scenario { lab, .. }, mut browser)) = start().await else { return };
     let web = json!({ "command": ["sh", "-c", "echo \"port $((40 * 2)) $0\" | tr '\\n' ' '; echo; exec sleep 1000", HOSTILE], "candidates": ["m1", "m2"] });
     define(&lab, "servers/web-2", web).await;
     let broken =

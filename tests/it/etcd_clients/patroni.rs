@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use leaseward_tests::etcd::Etcd;
 use leaseward_tests::site::Site;
-use leaseward_tests::{PATIENCE, eventually, free_port, is_root, is_slow_run, signal};
+use leaseward_tests::{WAIT_MAX, eventually, free_port, is_root, is_slow_run, signal};
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::{NoTls, SimpleQueryMessage};
@@ -104,7 +104,7 @@ postgresql:
     }
 
     async fn until(&self, sql: &str, expected: &str) {
-        let deadline = Instant::now() + PATIENCE + TTL;
+        let deadline = Instant::now() + WAIT_MAX + TTL;
         while self.sql(sql).await.as_deref() != Some(expected) {
             assert!(Instant::now() < deadline, "{}: {sql} never returned {expected}", self.name);
             sleep(Duration::from_millis(200)).await;

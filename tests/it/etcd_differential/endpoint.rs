@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use leaseward_tests::etcd::pb::{self, Message};
 use leaseward_tests::etcd::{Client, Status, Stream};
-use leaseward_tests::{PATIENCE, eventually};
+use leaseward_tests::{WAIT_MAX, eventually};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -127,7 +127,7 @@ impl Endpoint {
                 }
             }
         });
-        timeout(PATIENCE, response).await.unwrap_or_else(|_| panic!("no response to {method:?} {request}"))
+        timeout(WAIT_MAX, response).await.unwrap_or_else(|_| panic!("no response to {method:?} {request}"))
     }
 
     /// Opens a watch stream, sends the requests and closes the sending side.

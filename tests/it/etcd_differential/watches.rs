@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use leaseward_tests::PATIENCE;
+use leaseward_tests::WAIT_MAX;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -72,7 +72,7 @@ impl Watches {
     }
 
     async fn receive(&mut self) {
-        let Ok(mut response) = timeout(PATIENCE, self.responses.next()).await else {
+        let Ok(mut response) = timeout(WAIT_MAX, self.responses.next()).await else {
             panic!("the watches {} stopped after {}", json!(self.requests), json!([self.created, self.received]));
         };
         if response["created"] == true {

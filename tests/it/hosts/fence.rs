@@ -17,7 +17,7 @@ use leaseward_tests::stamps::{Stamps, boot_ns};
 use rustix::process::Signal;
 
 use super::{BACK_WITHIN, Floating, NAME, NO_GAP};
-use crate::story::{TTL, victim};
+use crate::scenario::{TTL, victim};
 
 const REQUIRED: &str = "requires_fence = \"F3\"\n";
 
@@ -60,25 +60,25 @@ async fn unattended_host_stops_responding() {
         return;
     }
     let stamps = Stamps::at(&hosts.dir().join("stamps"));
-    let mut story = Floating { hosts, stamps, probes: Vec::new() };
-    let file = story.file(&[]);
+    let mut scenario = Floating { hosts, stamps, probes: Vec::new() };
+    let file = scenario.file(&[]);
     fs::write(&file, fs::read_to_string(&file).expect("written") + REQUIRED).expect("written");
-    story.hosts.must(&["server", "apply", "-f", &file]);
-    let addresses = [story.hosts.floating(), story.hosts.floating_v6()];
-    let probes = |port| addresses.map(|ip| story.hosts.probe(SocketAddr::new(ip, port)));
-    let (servers, _bystander) = (probes(super::PORT), Bystander::on(&story.hosts, 0));
+    scenario.hosts.must(&["server", "apply", "-f", &file]);
+    let addresses = [scenario.hosts.floating(), scenario.hosts.floating_v6()];
+    let probes = |port| addresses.map(|ip| scenario.hosts.probe(SocketAddr::new(ip, port)));
+    let (servers, _bystander) = (probes(super::PORT), Bystander::on(&scenario.hosts, 0));
     let beside = probes(BESIDE);
-    story.probes = servers.into();
-    let old = story.answered_after(0).await;
+    scenario.probes = servers.into();
+    let old = scenario.answered_after(0).await;
     assert_eq!(old.machine, HOSTS[0], "its first candidate");
-    story.hosts.lead(0).await;
+    scenario.hosts.lead(0).await;
     let lead = boot_ns();
     eventually("the bystander answers", async || beside.iter().all(|probe| probe.newest(lead).is_some())).await;
 
-    story.hosts.signal_all(0, Signal::STOP);
+    scenario.hosts.signal_all(0, Signal::STOP);
     let stopped = boot_ns();
     // Takes the second line of the fence away: only nft is left.
-    addresses.iter().for_each(|ip| story.hosts.network().keep_address(HOSTS[0], *ip));
+    addresses.iter().for_each(|ip| scenario.hosts.network().keep_address(HOSTS[0], *ip));
     let closed = stopped + (TTL + GRACE).as_nanos() as u64;
     eventually("the deadline is over", async || boot_ns() > closed + SILENT_FOR.as_nanos() as u64).await;
     let last = |probe: &Probe| probe.newest(stopped).expect("it should have answered until the deadline").at;
@@ -88,27 +88,27 @@ async fn unattended_host_stops_responding() {
         assert!(last(probe) <= closed, "the old host answered {after:?} after its agent stopped");
     }
 
-    assert_eq!(story.answered_after(old.token).await.machine, HOSTS[1]);
-    story.check_gaps("nobody acts", stopped, BACK_WITHIN);
-    let lives = story.stamps.exclusive();
+    assert_eq!(scenario.answered_after(old.token).await.machine, HOSTS[1]);
+    scenario.check_gaps("nobody acts", stopped, BACK_WITHIN);
+    let lives = scenario.stamps.exclusive();
     assert_eq!(lives.len(), 2, "{lives:?}");
     assert!(lives[0].last < stopped + TTL.as_nanos() as u64, "it outlived its deadline");
     assert!(
         beside.iter().all(|probe| last(probe) < lives[1].first),
         "the new copy began before the old host was silent"
     );
-    assert!(addresses.iter().all(|ip| story.hosts.network().has(HOSTS[0], *ip)), "it is the packets that stop");
+    assert!(addresses.iter().all(|ip| scenario.hosts.network().has(HOSTS[0], *ip)), "it is the packets that stop");
 
     // Awake again it gives them up, and takes nothing back.
-    story.hosts.signal_all(0, Signal::CONT);
-    story
+    scenario.hosts.signal_all(0, Signal::CONT);
+    scenario
         .hosts
         .until("its addresses are gone", async |hosts| addresses.iter().all(|ip| hosts.who_has(*ip) == [1]))
         .await;
     let awake = boot_ns();
-    story.answered_since(awake + TTL.as_nanos() as u64).await;
-    assert_eq!(story.stamps.exclusive().len(), 2, "the one that woke up moved something");
-    story.check_gaps("awake again", awake, NO_GAP);
+    scenario.answered_since(awake + TTL.as_nanos() as u64).await;
+    assert_eq!(scenario.stamps.exclusive().len(), 2, "the one that woke up moved something");
+    scenario.check_gaps("awake again", awake, NO_GAP);
 }
 
 /// A server that requires the fence is not placed on a machine without one, and `explain` says why.
@@ -123,22 +123,22 @@ async fn hosts_without_a_fence() {
     }
     assert_eq!([has(&hosts, HOSTS[0]), has(&hosts, HOSTS[1])], ["F2", "F2"]);
     let stamps = Stamps::at(&hosts.dir().join("stamps"));
-    let story = Floating { hosts, stamps, probes: Vec::new() };
-    let file = story.file(&[]);
+    let scenario = Floating { hosts, stamps, probes: Vec::new() };
+    let file = scenario.file(&[]);
     let text = fs::read_to_string(&file).expect("written") + REQUIRED;
     let two = text.replace(&format!("{HOSTS:?}"), &format!("{:?}", &HOSTS[..2]));
     assert_ne!(two, text);
     fs::write(&file, two).expect("written");
     // Without that flag the spec is refused, because no candidate could ever run it.
-    story.hosts.must(&["server", "apply", "-f", &file, "--no-wait", "--force"]);
+    scenario.hosts.must(&["server", "apply", "-f", &file, "--no-wait", "--force"]);
     let reason = "its fence level is F2; F3 is required";
     let explained = |hosts: &Hosts| hosts.must(&["explain", &format!("server/{NAME}"), "-o", "json"]);
-    story.hosts.until("both say why", async |hosts| explained(hosts).matches(reason).count() == 2).await;
-    assert_eq!(story.stamps.lives(), [], "it runs without what it requires");
+    scenario.hosts.until("both say why", async |hosts| explained(hosts).matches(reason).count() == 2).await;
+    assert_eq!(scenario.stamps.lives(), [], "it runs without what it requires");
 
     fs::write(&file, &text).expect("written");
-    story.hosts.must(&["server", "apply", "-f", &file]);
-    assert_eq!(story.hosts.phase(NAME, "running").await["machine"], HOSTS[2], "the last of its candidates");
-    assert_eq!(story.stamps.exclusive().len(), 1);
-    assert_eq!(explained(&story.hosts).matches(reason).count(), 2);
+    scenario.hosts.must(&["server", "apply", "-f", &file]);
+    assert_eq!(scenario.hosts.phase(NAME, "running").await["machine"], HOSTS[2], "the last of its candidates");
+    assert_eq!(scenario.stamps.exclusive().len(), 1);
+    assert_eq!(explained(&scenario.hosts).matches(reason).count(), 2);
 }

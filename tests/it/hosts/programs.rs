@@ -18,7 +18,7 @@ use leaseward_tests::{eventually, is_root, signal};
 use rustix::process::Signal;
 
 use super::BACK_WITHIN;
-use crate::story::{TTL, token_of, victim};
+use crate::scenario::{TTL, token_of, victim};
 
 /// A database must sync every file and then recover. Its client must start too, and waits for half a second at most.
 const DATABASE_BACK_WITHIN: Duration = Duration::from_millis(BACK_WITHIN.as_millis() as u64 + 3_000);

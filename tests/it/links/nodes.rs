@@ -6,7 +6,7 @@ use std::sync::Arc;
 use leaseward_raft::{Replica, Settings, Start, Timing};
 use leaseward_state::propose::Propose as _;
 use leaseward_tests::relay::{Link, Relay, Who};
-use leaseward_tests::{PATIENCE, eventually, free_port};
+use leaseward_tests::{WAIT_MAX, eventually, free_port};
 use tempfile::TempDir;
 
 pub(super) fn local() -> SocketAddr {
@@ -55,7 +55,7 @@ impl Nodes {
             snapshot_after_bytes: 512 << 10,
             log_bytes_kept: 64 << 10,
             free_bytes_min: 0,
-            propose_within: PATIENCE,
+            propose_within: WAIT_MAX,
             fatal: Arc::new(|why| panic!("{why}")),
             ..Settings::new(format!("n{i}"), self.dir.path().join(format!("n{i}")), self.listen[i])
         }

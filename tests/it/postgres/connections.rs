@@ -10,7 +10,7 @@ use leaseward_raft::postgres::internal::{certificate_expiry, survey};
 use leaseward_state::Code;
 use leaseward_test_support::left_out;
 use leaseward_tests::postgres::{PASSWORD, Postgres};
-use leaseward_tests::{PATIENCE, eventually, free_port, signal};
+use leaseward_tests::{WAIT_MAX, eventually, free_port, signal};
 
 fn database(options: &str) -> Database {
     Database::new(&format!("user=app dbname=postgres connect_timeout=30 {options}")).expect("valid")
@@ -18,7 +18,7 @@ fn database(options: &str) -> Database {
 
 /// Connects and writes.
 async fn attempt(database: Database) -> Result<(), Code> {
-    Tables::new(database, PATIENCE).create_schema().await.map_err(|error| {
+    Tables::new(database, WAIT_MAX).create_schema().await.map_err(|error| {
         println!("{error}");
         assert!(!format!("{error:?}").contains(PASSWORD));
         error.code()
@@ -47,7 +47,7 @@ async fn the_primary_is_found_behind_silent_dead_and_standby_hosts() {
 }
 
 async fn warns(database: &Database, text: &str) -> bool {
-    survey(&mut Tables::new(database.clone(), PATIENCE)).await.expect("surveyed").concat().contains(text)
+    survey(&mut Tables::new(database.clone(), WAIT_MAX)).await.expect("surveyed").concat().contains(text)
 }
 
 #[tokio::test]
@@ -58,13 +58,13 @@ async fn aurora_is_named_as_unsupported() {
     postgres.sql("CREATE FUNCTION aurora_version() RETURNS int AS 'SELECT 15' LANGUAGE sql").await;
     assert!(warns(&database, "Aurora").await);
     postgres.sql("REVOKE ALL ON FUNCTION pg_current_wal_lsn FROM PUBLIC").await;
-    assert!(Tables::new(database, PATIENCE).create_schema().await.unwrap_err().to_string().contains("Aurora"));
+    assert!(Tables::new(database, WAIT_MAX).create_schema().await.unwrap_err().to_string().contains("Aurora"));
 }
 
 #[tokio::test]
 async fn an_idle_connection_that_went_silent_is_replaced() {
     let Some(postgres) = Postgres::new().await else { return };
-    let mut tables = Tables::new(Database::new(&format!("{}?connect_timeout=5", postgres.url())).unwrap(), PATIENCE);
+    let mut tables = Tables::new(Database::new(&format!("{}?connect_timeout=5", postgres.url())).unwrap(), WAIT_MAX);
     tables.create_schema().await.unwrap();
     let process = postgres.sql("SELECT pid FROM pg_stat_activity WHERE usename = 'app'").await;
     signal(process.parse().unwrap(), rustix::process::Signal::STOP);
@@ -181,7 +181,7 @@ async fn each_sslmode_verifies_what_it_promises() {
     serve("old", "1.3", scram).await;
     check("require", true).await;
     // Newer releases of OpenSSL create version 3.
-    if let Err(error) = Tables::new(verified, PATIENCE).head().await {
+    if let Err(error) = Tables::new(verified, WAIT_MAX).head().await {
         assert!(error.to_string().contains("version 1"), "{error}");
     }
 }

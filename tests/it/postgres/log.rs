@@ -11,7 +11,7 @@ use leaseward_raft::{Database, Replica, Settings, Start, StartOptions};
 use leaseward_state::Command;
 use leaseward_test_support::left_out;
 use leaseward_tests::postgres::{PASSWORD, Postgres};
-use leaseward_tests::{Lab, PATIENCE, Plan, eventually, free_port};
+use leaseward_tests::{Lab, Plan, WAIT_MAX, eventually, free_port};
 use tokio::time::Instant;
 
 pub(super) fn pair(leasing: String) -> Plan {
@@ -45,7 +45,7 @@ async fn leadership_is_transferred_or_taken_over() {
     let Some(postgres) = Postgres::new().await else { return };
     let mut lab = Lab::start(pair(postgres.leasing())).await;
     let before = lab.leader().await;
-    lab.client().ask(&RpcRequest::Members(MemberChange::Transfer(None)), PATIENCE).await.unwrap();
+    lab.client().ask(&RpcRequest::Members(MemberChange::Transfer(None)), WAIT_MAX).await.unwrap();
     assert_ne!(lab.leader().await, before);
     kill_each_leader(&mut lab).await;
 }
@@ -120,7 +120,7 @@ async fn renewals_add_no_writes() {
     let renewal = leaseward_raft::net::wire::Renewal { session, known: leaseward_state::Revision(0) };
     let (began, before) = (Instant::now(), number(&postgres, "beat FROM leaseward.head").await);
     for _ in 0..20 {
-        join_all((0..20).map(|_| client.renew(vec![renewal.clone()], PATIENCE))).await;
+        join_all((0..20).map(|_| client.renew(vec![renewal.clone()], WAIT_MAX))).await;
     }
     let writes = number(&postgres, "beat FROM leaseward.head").await - before;
     assert!(u128::from(writes) <= began.elapsed().as_millis() / 100 + 5, "{writes} writes in {:?}", began.elapsed());
@@ -142,7 +142,7 @@ async fn a_copy_of_a_running_node_is_quarantined() {
     options.database = Some(Database::new(&postgres.url()).unwrap());
     let start = Start::Join { addresses: vec![lab.peer(0).to_string()], replace: false };
     let copy = Replica::start_with(Settings::new("n2", copy, nowhere), start, options).await.unwrap();
-    let why = tokio::time::timeout(PATIENCE, copy.ready_or_kept_out()).await.unwrap().unwrap_err();
+    let why = tokio::time::timeout(WAIT_MAX, copy.ready_or_kept_out()).await.unwrap().unwrap_err();
     assert!(why.contains("copied data directory"), "{why}");
     copy.stop().await;
 }

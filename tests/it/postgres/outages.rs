@@ -6,22 +6,23 @@ use leaseward_raft::net::wire::{Renewal, Renewed};
 use leaseward_state::{Command, Reply, Revision};
 use leaseward_tests::postgres::Postgres;
 use leaseward_tests::stamps::boot_ns;
-use leaseward_tests::{Lab, PATIENCE, Plan, eventually};
+use leaseward_tests::{Lab, Plan, WAIT_MAX, eventually};
 use rustix::process::Signal;
 use tokio::time::sleep;
 
 use super::log::{pair, request};
-use crate::story::Story;
+use crate::scenario::Scenario;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restart_that_takes_the_survived_outage_stops_nothing() {
     let Some(mut postgres) = Postgres::new().await else { return };
-    let Some(story) = Story::planned(Plan { ttl: Duration::from_secs(11), ..pair(postgres.leasing()) }).await else {
+    let Some(scenario) = Scenario::planned(Plan { ttl: Duration::from_secs(11), ..pair(postgres.leasing()) }).await
+    else {
         return;
     };
-    story.apply(&[], "");
-    let life = story.newest().await;
-    let survived = story
+    scenario.apply(&[], "");
+    let life = scenario.newest().await;
+    let survived = scenario
         .lab
         .until_some("the figure", async |lab| lab.status().await?["leasing"]["survived_outage_ms"].as_u64())
         .await;
@@ -30,42 +31,45 @@ async fn a_restart_that_takes_the_survived_outage_stops_nothing() {
     let stopped = boot_ns();
     sleep(Duration::from_millis(survived)).await;
     postgres.start().await;
-    story.lives_beyond(&life, stopped + 11_000_000_000).await;
-    assert_eq!(story.stamps.exclusive().len(), 1);
+    scenario.lives_beyond(&life, stopped + 11_000_000_000).await;
+    assert_eq!(scenario.stamps.exclusive().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_long_outage_stops_servers_in_time_and_they_return() {
     let Some(mut postgres) = Postgres::new().await else { return };
-    let Some(story) = Story::planned(pair(postgres.leasing())).await else { return };
-    story.apply(&["--ignore-term"], "");
-    let life = story.newest().await;
+    let Some(scenario) = Scenario::planned(pair(postgres.leasing())).await else { return };
+    scenario.apply(&["--ignore-term"], "");
+    let life = scenario.newest().await;
     postgres.kill();
-    let deadline = boot_ns() + story.lab.ttl().as_nanos() as u64;
-    eventually("the server stops", async || story.stamps.age() > Some(Duration::from_secs(1)) && boot_ns() > deadline)
-        .await;
+    let deadline = boot_ns() + scenario.lab.ttl().as_nanos() as u64;
+    eventually("the server stops", async || {
+        scenario.stamps.age() > Some(Duration::from_secs(1)) && boot_ns() > deadline
+    })
+    .await;
     postgres.start().await;
-    story.other_life(&life).await;
-    assert!(story.stamps.exclusive()[0].last < deadline);
+    scenario.other_instance(&life).await;
+    assert!(scenario.stamps.exclusive()[0].last < deadline);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commits_of_a_tenth_of_the_ttl_stop_nothing() {
     let Some(postgres) = Postgres::new().await else { return };
-    let Some(story) = Story::planned(Plan { ttl: Duration::from_secs(15), ..pair(postgres.leasing()) }).await else {
+    let Some(scenario) = Scenario::planned(Plan { ttl: Duration::from_secs(15), ..pair(postgres.leasing()) }).await
+    else {
         return;
     };
-    story.apply(&[], "");
-    let life = story.newest().await;
+    scenario.apply(&[], "");
+    let life = scenario.newest().await;
     let slow =
         "CREATE FUNCTION slow() RETURNS trigger AS 'BEGIN PERFORM pg_sleep(1.5); RETURN NULL; END' LANGUAGE plpgsql;
         CREATE CONSTRAINT TRIGGER slow AFTER UPDATE ON leaseward.head INITIALLY DEFERRED
         FOR EACH ROW EXECUTE FUNCTION slow()";
     postgres.sql(slow).await;
     let slowed = boot_ns();
-    request(&story.lab, "written").acquire().await.unwrap().release().await.unwrap();
-    story.lives_beyond(&life, slowed + 16_000_000_000).await;
-    assert_eq!(story.stamps.exclusive().len(), 1);
+    request(&scenario.lab, "written").acquire().await.unwrap().release().await.unwrap();
+    scenario.lives_beyond(&life, slowed + 16_000_000_000).await;
+    assert_eq!(scenario.stamps.exclusive().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -89,7 +93,7 @@ async fn a_frozen_database_neither_renews_nor_expires_a_session() {
     let lab = Lab::start(Plan { machines: 1, ttl: Duration::from_secs(40), ..pair(postgres.leasing()) }).await;
     let (client, open) = (lab.client(), Command::OpenSession { name: "idle".into(), ttl_ms: 4_000 });
     let Reply::Session(session) = client.write(open).await.unwrap() else { panic!("no session") };
-    let renew = async || client.renew(vec![Renewal { session, known: Revision(0) }], PATIENCE).await.ok().flatten();
+    let renew = async || client.renew(vec![Renewal { session, known: Revision(0) }], WAIT_MAX).await.ok().flatten();
     postgres.signal(Signal::STOP);
     let until = boot_ns() + 5_000_000_000;
     while boot_ns() < until {

@@ -11,12 +11,12 @@ use leaseward_raft::net::connection::Connection;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::net::wire::{Hello, NodeStatus, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use leaseward_tests::postgres::Postgres;
-use leaseward_tests::{Lab, PATIENCE, Plan, eventually};
+use leaseward_tests::{Lab, Plan, WAIT_MAX, eventually};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::story::Story;
+use crate::scenario::Scenario;
 
 /// The lowest limits that admit the TTL of the machines, so that a recovery waits briefly.
 fn leasing(postgres: &Postgres) -> String {
@@ -34,7 +34,7 @@ async fn grant(lab: &Lab, name: &str) -> FencingToken {
 async fn status(lab: &Lab, voter: usize) -> Option<NodeStatus> {
     let hello = Hello { protocol: PROTOCOL, cluster: None, node: None, instance: 1, purpose: Purpose::Client };
     let connection = Connection::open(Transport::PlainLoopback, &lab.peer(voter).to_string(), &hello).await.ok()?;
-    let RpcResponse::Status(status) = connection.call(&RpcRequest::Status, PATIENCE).await.ok()? else { return None };
+    let RpcResponse::Status(status) = connection.call(&RpcRequest::Status, WAIT_MAX).await.ok()? else { return None };
     Some(*status)
 }
 
@@ -102,24 +102,24 @@ async fn replace(postgres: &mut Postgres, mut by: Postgres) {
 
 /// Loses an acknowledged grant, a server's placement and a config version to `damage`, and recovers.
 async fn survives(postgres: &mut Postgres, damage: impl AsyncFnOnce(&mut Postgres, Postgres, &mut Lab)) {
-    let Some(mut story) = Story::planned(pair(postgres)).await else { return };
+    let Some(mut scenario) = Scenario::planned(pair(postgres)).await else { return };
     let copy = postgres.copy(false);
     postgres.run("pg_dump", &["--clean", "--schema=leaseward", "--file=full.sql"]);
     postgres.run("pg_dump", &["--data-only", "--schema=leaseward", "--file=data.sql"]);
-    story.apply(&[], "");
-    story.lab.works(&["config", "put", "app", "a", "--text", "kept", "--no-wait"]);
-    story.next_life(0).await;
-    let lost = grant(&story.lab, "lost").await;
+    scenario.apply(&[], "");
+    scenario.lab.works(&["config", "put", "app", "a", "--text", "kept", "--no-wait"]);
+    scenario.next_instance(0).await;
+    let lost = grant(&scenario.lab, "lost").await;
 
-    damage(postgres, copy, &mut story.lab).await;
-    stays_halted(&mut story.lab, &[0, 1]).await;
-    let old = story.newest().await;
-    let report = recover_pair(&mut story.lab).await;
+    damage(postgres, copy, &mut scenario.lab).await;
+    stays_halted(&mut scenario.lab, &[0, 1]).await;
+    let old = scenario.newest().await;
+    let report = recover_pair(&mut scenario.lab).await;
     assert_eq!((&report["generation"], report.get("missing"), report.get("paused")), (&json!(1), None, None));
-    assert!(grant(&story.lab, "next").await > lost);
-    assert_eq!(story.lab.works(&["config", "get", "app", "a"]).trim(), "kept");
-    story.next_life(old.token).await;
-    story.stamps.exclusive();
+    assert!(grant(&scenario.lab, "next").await > lost);
+    assert_eq!(scenario.lab.works(&["config", "get", "app", "a"]).trim(), "kept");
+    scenario.next_instance(old.token).await;
+    scenario.stamps.exclusive();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use leaseward_raft::Database;
 use leaseward_raft::postgres::{Head, Reign, Tables};
 use leaseward_tests::postgres::Postgres;
-use leaseward_tests::{PATIENCE, eventually};
+use leaseward_tests::{WAIT_MAX, eventually};
 
 fn tables(postgres: &Postgres, within: Duration) -> Tables {
     Tables::new(Database::new(&format!("{}?connect_timeout=30", postgres.url())).expect("valid"), within)
@@ -17,7 +17,7 @@ async fn head(tables: &mut Tables) -> Head {
 
 /// Creates a log that ends at index 1, led by node 1.
 async fn led(postgres: &Postgres) -> (Tables, Reign) {
-    let mut tables = tables(postgres, PATIENCE);
+    let mut tables = tables(postgres, WAIT_MAX);
     tables.create_schema().await.expect("created");
     assert_eq!(tables.install(7, 1, 0, None).await, Ok(true));
     let seen = head(&mut tables).await;
@@ -28,7 +28,7 @@ async fn led(postgres: &Postgres) -> (Tables, Reign) {
 #[tokio::test]
 async fn of_an_append_and_a_takeover_exactly_one_wins() {
     let Some(postgres) = Postgres::new().await else { return };
-    let ((mut leader, _), mut rival) = (led(&postgres).await, tables(&postgres, PATIENCE));
+    let ((mut leader, _), mut rival) = (led(&postgres).await, tables(&postgres, WAIT_MAX));
     for node in 2..100 {
         let seen = head(&mut rival).await;
         let (appended, won) =
@@ -79,7 +79,7 @@ async fn no_write_succeeds_without_the_synchronous_standby() {
     postgres.start().await;
     postgres.sql("CHECKPOINT").await;
 
-    let mut leader = tables(&postgres, PATIENCE);
+    let mut leader = tables(&postgres, WAIT_MAX);
     let cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND usename = 'app'";
     let cancelled = eventually("the commit waits", async || postgres.sql(cancel).await == "t");
     let (appended, ()) = tokio::join!(leader.append(reign, 1, b"x"), cancelled);
@@ -100,7 +100,7 @@ async fn a_leader_with_lower_limits_does_not_shorten_the_recovery_wait() {
     let Some(postgres) = Postgres::new().await else { return };
     let (seen, mut database) = (head(&mut led(&postgres).await.0).await, Database::new(&postgres.url()).unwrap());
     database.max_ttl = Duration::from_secs(1);
-    let mut tables = Tables::new(database, PATIENCE);
+    let mut tables = Tables::new(database, WAIT_MAX);
     tables.take_over(&seen, 2, false).await.unwrap().unwrap();
     assert_eq!(head(&mut tables).await.recovery_wait, Duration::from_secs(120));
 }

@@ -237,11 +237,11 @@ impl Host {
 
     /// Returns the near end's log.
     pub(super) fn said(&self) -> String {
-        self.said_by("near")
+        self.log_of("near")
     }
 
     /// Returns the log of the near end with this name.
-    pub(super) fn said_by(&self, name: &str) -> String {
+    pub(super) fn log_of(&self, name: &str) -> String {
         fs::read_to_string(self.path(&format!("{name}.log"))).unwrap_or_default()
     }
 
@@ -273,7 +273,7 @@ impl Host {
 impl Drop for Host {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.near.iter().for_each(|near| println!("--- {}\n{}", near.name, self.said_by(&near.name)));
+            self.near.iter().for_each(|near| println!("--- {}\n{}", near.name, self.log_of(&near.name)));
             println!("--- sshd\n{}", fs::read_to_string(self.path("sshd.log")).unwrap_or_default());
         }
         while !self.near.is_empty() {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use leaseward::testing::TestCluster;
 use leaseward::timer::{HistoryEntry, Outcome};
-use leaseward_tests::{PATIENCE, eventually};
+use leaseward_tests::{WAIT_MAX, eventually};
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 
@@ -52,7 +52,7 @@ async fn isolated_stopped_or_killed_worker_drops_its_attempt_before_the_retry() 
     eventually("the timer exists", async || cluster.node(0).timers().await.is_ok_and(|all| all.len() == 1)).await;
     let (id, mut earlier) = (cluster.node(0).timer("job").trigger().await.unwrap(), None);
     for fault in 0..4 {
-        let (node, run, is_alone) = timeout(PATIENCE, runs.recv()).await.unwrap().unwrap();
+        let (node, run, is_alone) = timeout(WAIT_MAX, runs.recv()).await.unwrap().unwrap();
         assert!(is_alone && run.id == id, "{run:?}");
         assert!(earlier.replace(run.clone()).is_none_or(|old| old.token < run.token && old.check().is_err()));
         cluster.heal();
@@ -70,7 +70,7 @@ async fn isolated_stopped_or_killed_worker_drops_its_attempt_before_the_retry() 
 #[tokio::test]
 async fn stopped_run_drops_its_handler_and_is_not_retried() {
     let (cluster, (sender, mut runs)) = (TestCluster::start(1).await.unwrap(), mpsc::unbounded_channel());
-    let timer = cluster.node(0).timer("job").ttl(PATIENCE).cron(RARELY).retries(3);
+    let timer = cluster.node(0).timer("job").ttl(WAIT_MAX).cron(RARELY).retries(3);
     let handler = timer.clone().spawn(move |run| {
         sender.send(run).ok();
         pending()
@@ -78,7 +78,7 @@ async fn stopped_run_drops_its_handler_and_is_not_retried() {
     let _handler = handler.await.unwrap();
     for count in 1..=2 {
         timer.trigger().await.unwrap();
-        let run = timeout(PATIENCE, runs.recv()).await.unwrap().unwrap();
+        let run = timeout(WAIT_MAX, runs.recv()).await.unwrap().unwrap();
         assert!(timer.stop_run().await.unwrap());
         eventually("the attempt ended", async || timer.history().await.unwrap().len() == count).await;
         assert!(run.check().is_err() && !timer.stop_run().await.unwrap());
@@ -88,7 +88,7 @@ async fn stopped_run_drops_its_handler_and_is_not_retried() {
 #[tokio::test]
 async fn error_panic_and_timeout_are_recorded_and_retried() {
     let cluster = TestCluster::start(1).await.unwrap();
-    let timer = cluster.node(0).timer("job").ttl(PATIENCE);
+    let timer = cluster.node(0).timer("job").ttl(WAIT_MAX);
     assert_eq!(timer.clone().spawn(|_| pending()).await.unwrap_err().code(), "LW0404");
     assert_eq!(timer.clone().every(Duration::MAX).spawn(|_| pending()).await.unwrap_err().code(), "LW0101");
     let request = timer.clone().cron(RARELY).retries(3).retry_delay(Duration::ZERO).timeout(Duration::from_secs(1));

@@ -251,11 +251,11 @@ impl Agent {
         self.host.say(&format!("killed {server} under {token}"));
         let certificate =
             Certificate { token, boot_id: self.boot_id.clone(), proven_at_boottime_ns: 0, exit: Exit::Signal(9) };
-        self.tell_end(server, token, ServerReport::Dead { certificate, failure: None });
+        self.report_end(server, token, ServerReport::Dead { certificate, failure: None });
     }
 
     /// Reports the end of an instance. Nothing starts under its token afterwards, even in a later process of this boot.
-    fn tell_end(&mut self, server: &ServerName, token: FencingToken, report: ServerReport) {
+    fn report_end(&mut self, server: &ServerName, token: FencingToken, report: ServerReport) {
         self.ended.insert(server.clone(), token);
         self.judge.retire(self.host.id(), self.host.boots(), server, token);
         self.reports.try_send(Command::ReportServer { server: server.clone(), token, report }).ok();
@@ -386,13 +386,13 @@ impl Agent {
                 (action, Some((number, token))) => {
                     if matches!(action, Action::Stop { .. }) && token == order.token {
                         self.judge.check_stop(self.host.now(), self.host.id(), &order.server, token);
-                        self.judge.told_to_stop(self.host.id(), &order.server);
+                        self.judge.record_stop_order(self.host.id(), &order.server);
                     }
                     self.running.remove(&order.server);
                     self.kill(&order.server, number, token).await;
                 }
                 // A start that is under way is overtaken.
-                (_, None) => self.tell_end(&order.server, order.token, ServerReport::Absent),
+                (_, None) => self.report_end(&order.server, order.token, ServerReport::Absent),
             }
         }
         let ordered = |server: &ServerName, token| {
@@ -435,7 +435,7 @@ impl Agent {
         if self.judge.retired(host, boot, &server).is_some_and(|retired| token <= retired) && !forgets {
             self.judge.count("starts that came too late");
             if is_last {
-                self.tell_end(&server, token, ServerReport::Absent);
+                self.report_end(&server, token, ServerReport::Absent);
             }
             return;
         }

@@ -4,9 +4,9 @@
 //! pass, even while it is stalled. A server executes from its start until it is killed or its kernel timer fires, which
 //! may be late by up to its fence's grace period.
 
-mod believers;
 mod executions;
 mod groups;
+mod holders;
 mod keys;
 mod notifications;
 mod placement;
@@ -28,8 +28,8 @@ use leaseward_state::config::Digest;
 use crate::clocks::At;
 use crate::trace::Trace;
 
-pub use believers::{Hold, Write};
 pub use executions::{Found, Shim};
+pub use holders::{Hold, Write};
 pub use registers::Answered;
 pub(crate) use store::{ADDRESS, STORE, StoreFaults};
 

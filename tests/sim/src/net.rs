@@ -28,7 +28,7 @@ pub use stream::{Listener, Stream, connect, listen};
 const AGAIN: At = 200 * MS;
 
 /// The interval at which streams are checked for timeouts.
-const LOOK_EACH: At = 250 * MS;
+const POLL_INTERVAL: At = 250 * MS;
 
 /// The network. Clones share it.
 #[derive(Clone)]
@@ -200,7 +200,7 @@ impl Net {
                 let Some(Reverse((_, _, event))) = inner.events.pop() else { break };
                 inner.happen(event, now, &mut wakers);
             }
-            if now >= inner.looked + LOOK_EACH {
+            if now >= inner.looked + POLL_INTERVAL {
                 inner.looked = now;
                 inner.look(now);
             }

@@ -223,7 +223,7 @@ impl Stage {
     }
 
     /// Checks that no node has data that its release cannot read.
-    fn look_at_releases(&self) {
+    fn check_releases(&self) {
         let levels = self.levels.lock().expect("no holder of this lock panics");
         let replicas = self.replicas.lock().expect("no holder of this lock panics");
         for (id, replica) in &*replicas {
@@ -344,7 +344,7 @@ impl Stage {
     pub fn step(&mut self) {
         self.world.step();
         let now = self.world.now;
-        self.look_at_panics();
+        self.check_panics();
         for id in 0..self.world.machines.len() {
             if let Some(why) = self.world.machines[id].host.take_death() {
                 let host = Arc::clone(&self.world.machines[id].host);
@@ -383,7 +383,7 @@ impl Stage {
     }
 
     /// Checks for panics. A restart would otherwise hide them.
-    pub fn look_at_panics(&self) {
+    pub fn check_panics(&self) {
         if let Some(what) = panics::take() {
             self.judge.violated(self.world.now, &format!("something panicked: {what}"));
         }
@@ -392,9 +392,9 @@ impl Stage {
     fn look(&mut self) {
         let now = self.world.now;
         self.judge.let_writes_arrive(now);
-        self.judge.look_at_believers(now);
-        self.judge.look_at_executions(now);
-        self.look_at_workloads();
+        self.judge.check_holders(now);
+        self.judge.check_executions(now);
+        self.check_workloads();
         for id in self.agents() {
             if let Some(what) = self.world.machines[id].host.misread() {
                 self.judge.violated(now, &what);
@@ -412,15 +412,15 @@ impl Stage {
         if now.is_multiple_of(100 * MS) {
             if let Some(replica) = self.leader().and_then(|id| self.replica(id)) {
                 let state = Arc::clone(&replica.published().borrow().state);
-                self.judge.look_at_contents(now, &state);
-                self.judge.look_at_guarded(now, &state);
+                self.judge.check_contents(now, &state);
+                self.judge.check_guarded(now, &state);
             }
             if self.cast.old_release {
-                self.look_at_releases();
+                self.check_releases();
             }
             for (id, replica) in replicas {
                 let state = Arc::clone(&replica.published().borrow().state);
-                self.judge.look_at_replica(now, id, &state);
+                self.judge.check_replica(now, id, &state);
                 if let Some(why) = replica.status().quarantined
                     && (self.rolled_back.is_empty() || !why.contains("no quorum confirms"))
                     && !self.rolled_back.contains(&id)

@@ -68,7 +68,7 @@ fn holds(seed: u64, scenario: &str, sums: &[&Mutex<Sums>]) -> Option<String> {
 }
 
 /// Puts together what went wrong, so that the last lines say what replays it, run by run.
-fn all_told(wrong: &[String]) -> String {
+fn describe_failures(wrong: &[String]) -> String {
     let again = wrong.iter().filter_map(|told| told.lines().last());
     format!("{}\n\n{} failed:\n{}", wrong.join("\n\n"), wrong.len(), again.collect::<Vec<_>>().join("\n"))
 }
@@ -89,7 +89,7 @@ fn every_failure_ends_with_its_replay_command() {
     ];
     let wrong: Vec<String> =
         runs.iter().map(|(seed, scenario, output, _)| told(*seed, scenario, None, output)).collect();
-    let all = all_told(&wrong);
+    let all = describe_failures(&wrong);
     let last: Vec<&str> = all.lines().rev().take(runs.len()).collect();
     for (i, (seed, scenario, _, why)) in runs.iter().enumerate() {
         let replay = format!("cargo xtask sim --seed {seed} --scenario {scenario} --trace");
@@ -162,7 +162,7 @@ fn these_seeds_hold_and_a_few_new_ones() {
     });
     let (all, known) = (all.into_inner().expect("no panic"), known.into_inner().expect("no panic"));
     say(&format!("simulated: {}", all.figures(began.elapsed().as_secs_f64())));
-    assert!(wrong.is_empty(), "{}", all_told(&wrong));
+    assert!(wrong.is_empty(), "{}", describe_failures(&wrong));
     let never: Vec<&&str> = FAULTS.iter().filter(|kind| known.counted(kind) == 0).collect();
     assert!(never.is_empty(), "of these faults the seeds that are always played have none: {never:?}");
 }

@@ -85,7 +85,7 @@ impl Ends {
     }
 
     /// Checks the exit of an agent that was told to stop. One that was still starting dies of the signal itself.
-    pub(super) fn hear_out(&mut self, hosts: &mut Hosts, host: usize) {
+    pub(super) fn check_exit(&mut self, hosts: &mut Hosts, host: usize) {
         // 7 is a stop that timed out, as it may on a stalled disk.
         let is_wrong = |status: &ExitStatus| {
             !matches!(status.code(), Some(0 | 7)) && status.signal() != Some(Signal::TERM.as_raw())

@@ -15,9 +15,9 @@ use tokio::sync::RwLock;
 use tokio::time::{Instant, interval, sleep, sleep_until, timeout_at};
 
 use super::ends::Ends;
-use super::eye::Eye;
 use super::nemesis::{Fault, Nemesis, Target};
 use super::net::{Line, Lines};
+use super::observer::Observer;
 use super::upgrade::Upgraded;
 use super::{OTHER_CLIENT, boot_clock, database, wall};
 use crate::history::{History, Record, op};
@@ -45,7 +45,7 @@ const REMOVED_WITHIN: Duration = Duration::from_secs(40);
 const FREE_WITHIN: Duration = Duration::from_secs(10);
 
 /// The interval at which agents are checked for unprompted exits.
-const LOOK_EACH: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What every host sends when links are narrow, in kilobits a second.
 const NARROW: u32 = 1_000;
@@ -55,7 +55,7 @@ pub(super) struct Faults<'a> {
     /// Never borrowed across an await.
     pub(super) hosts: RefCell<&'a mut Hosts>,
     pub(super) names: Vec<&'static str>,
-    pub(super) eye: Eye,
+    pub(super) observer: Observer,
     history: History,
     began: Instant,
     /// To the hosts, and what is wrong with them.
@@ -80,9 +80,9 @@ pub(super) struct Faults<'a> {
 
 impl<'a> Faults<'a> {
     pub(super) fn new(hosts: &'a mut Hosts, history: History) -> Self {
-        let (names, eye) = (hosts.names().to_vec(), Eye::open(hosts));
+        let (names, observer) = (hosts.names().to_vec(), Observer::open(hosts));
         Self {
-            eye,
+            observer,
             hosts: RefCell::new(hosts),
             names,
             history,
@@ -107,7 +107,7 @@ impl<'a> Faults<'a> {
         let end = began + lasting;
         let mut late = Duration::ZERO;
         let mut running = FuturesUnordered::new();
-        let mut look = interval(LOOK_EACH);
+        let mut look = interval(POLL_INTERVAL);
         let mut left: VecDeque<(Duration, &Fault)> = faults.iter().map(|fault| (fault.after, fault)).collect();
         let last = left.back().map_or(Duration::ZERO, |(after, _)| *after);
         let (mut came, mut again) = (HashSet::new(), HashSet::new());
@@ -183,7 +183,7 @@ impl<'a> Faults<'a> {
         if meets_whole_host(fault.nemesis) {
             self.ends.borrow_mut().breaks(host, fault.nemesis);
         }
-        let came = self.break_and_mend(fault, host, Instant::now() + fault.lasting).await;
+        let came = self.inject_and_heal(fault, host, Instant::now() + fault.lasting).await;
         self.ends.borrow_mut().mends(host, fault.nemesis);
         if meets_whole_host(fault.nemesis) {
             self.taken.borrow_mut().remove(&host);
@@ -230,7 +230,7 @@ impl<'a> Faults<'a> {
     }
 
     async fn leader(&self) -> Option<usize> {
-        let cluster = self.eye.cluster(&self.names).await?;
+        let cluster = self.observer.cluster(&self.names).await?;
         let name = cluster["leader"].as_str()?;
         self.names.iter().position(|known| *known == name)
     }
@@ -278,7 +278,7 @@ impl<'a> Faults<'a> {
     }
 
     /// Injects a fault, and heals it on schedule. Returns its description, or why it had no effect.
-    async fn break_and_mend(&self, fault: &Fault, host: usize, until: Instant) -> Result<Option<String>, Missed> {
+    async fn inject_and_heal(&self, fault: &Fault, host: usize, until: Instant) -> Result<Option<String>, Missed> {
         let name = self.names[host];
         match fault.nemesis {
             Nemesis::Partition
@@ -465,7 +465,7 @@ impl<'a> Faults<'a> {
     /// that.
     async fn clock_of_agent(&self, host: usize) -> Option<f64> {
         loop {
-            let pages = self.eye.pages("/metrics").await;
+            let pages = self.observer.pages("/metrics").await;
             if let Some((_, page)) = pages.iter().find(|(asked, _)| *asked == host) {
                 return wall::ahead(page);
             }
@@ -499,7 +499,7 @@ impl<'a> Faults<'a> {
 
     /// Returns why a node is out of service, as the others report it.
     async fn quarantined(&self, host: usize) -> Option<String> {
-        let shown = self.eye.ask("/v1/nodes").await;
+        let shown = self.observer.ask("/v1/nodes").await;
         let others = shown.iter().filter(|(asked, _)| *asked != host);
         others.filter_map(|(_, nodes)| quarantined(nodes, self.names[host])).next()
     }
@@ -519,7 +519,7 @@ impl<'a> Faults<'a> {
     /// Waits until every host has applied more than any has now, or for so long.
     async fn until_all_have_more(&self, within: Duration) {
         let revisions = async || -> Vec<u64> {
-            let shown = self.eye.ask("/v1/cluster").await;
+            let shown = self.observer.ask("/v1/cluster").await;
             shown.iter().filter_map(|(_, cluster)| cluster["revision"].as_str()?.parse().ok()).collect()
         };
         let (deadline, before) = (Instant::now() + within, revisions().await.into_iter().max());
@@ -538,7 +538,7 @@ impl<'a> Faults<'a> {
             let up = voters.iter().filter(|voter| voter["up"] == true).count();
             cluster["leader"].is_string().then_some(up)
         };
-        self.eye.cluster(&self.names).await.as_ref().and_then(up).unwrap_or(0)
+        self.observer.cluster(&self.names).await.as_ref().and_then(up).unwrap_or(0)
     }
 
     /// Removes a node permanently, as an operator would after losing its disk. Returns false on timeout.

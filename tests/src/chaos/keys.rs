@@ -205,8 +205,8 @@ impl Worker {
         let progress = pb::WatchRequest { progress_request: Some(pb::WatchProgressRequest {}), ..Default::default() };
         let mut advanced = Instant::now();
         loop {
-            let patience = Duration::from_secs(if roams || self.scene.is_over() { 2 } else { 15 });
-            if self.is_done(*after) || advanced.elapsed() > patience || roams && self.random.gen_ratio(1, 20) {
+            let time_limit = Duration::from_secs(if roams || self.scene.is_over() { 2 } else { 15 });
+            if self.is_done(*after) || advanced.elapsed() > time_limit || roams && self.random.gen_ratio(1, 20) {
                 return None;
             }
             if self.random.gen_ratio(1, 4) {

@@ -25,10 +25,10 @@ use crate::history::{History, Record, op};
 use crate::stamps::boot_ns;
 
 /// How long a client waits for the lease before it retries.
-const PATIENCE: Duration = Duration::from_secs(5);
+const WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// How often a client checks whether its lease is valid.
-const LOOK_EACH: Duration = Duration::from_millis(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(3);
 
 /// What a client keeps back of its validity for the write itself.
 const TO_WRITE: Duration = Duration::from_millis(20);
@@ -206,7 +206,7 @@ impl Worker {
         let owner = format!("{}-{}", self.host, self.client);
         let lease = format!("lock-set/{}", self.name);
         while !self.is_over.load(Ordering::Relaxed) {
-            let Some(held) = service.acquire(&lease, &owner, PATIENCE).await else {
+            let Some(held) = service.acquire(&lease, &owner, WAIT_MAX).await else {
                 sleep(Duration::from_millis(50)).await;
                 continue;
             };
@@ -250,7 +250,7 @@ impl Worker {
                 self.history.add(refused(record, "the lease was lost"));
                 return;
             }
-            sleep(LOOK_EACH).await;
+            sleep(POLL_INTERVAL).await;
         }
         elements.push(element);
         let is_believed = belief.looks(held, TO_WRITE);

@@ -18,7 +18,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::eye::Eye;
+use super::observer::Observer;
 use crate::hosts::Hosts;
 use crate::stamps::Stamps;
 use crate::victim;
@@ -41,7 +41,7 @@ impl Ticker {
         let spec = json!({ "every": "1s", "misfire": "run-all", "retries": 10, "command": command });
         hosts.must(&["api", "PUT", &format!("/v1/timers/{NAME}"), &spec.to_string()]);
         let (publish, excused) = watch::channel(BTreeSet::new());
-        tokio::spawn(follow_history(Eye::open(hosts), publish));
+        tokio::spawn(follow_history(Observer::open(hosts), publish));
         Self { stamps, completed, excused }
     }
 
@@ -63,9 +63,9 @@ impl Ticker {
 }
 
 /// Collects the excused runs while the ticker exists. The history reaches back at least 12 s.
-async fn follow_history(eye: Eye, all: watch::Sender<BTreeSet<u64>>) {
+async fn follow_history(observer: Observer, all: watch::Sender<BTreeSet<u64>>) {
     while !all.is_closed() {
-        for (_, page) in eye.pages(&format!("/v1/timers/{NAME}/history")).await {
+        for (_, page) in observer.pages(&format!("/v1/timers/{NAME}/history")).await {
             let entries = serde_json::from_str::<TimerHistory>(&page).map(|history| history.items).unwrap_or_default();
             let runs = entries.iter().filter_map(|entry| excused(entry, wall_millis() / 1_000)).flatten();
             all.send_modify(|all| all.extend(runs));

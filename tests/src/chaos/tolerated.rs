@@ -28,7 +28,7 @@ use self::inject::Injector;
 use crate::aged::Age;
 use crate::hosts::outage::Timing;
 use crate::hosts::{CLIENT, HOSTS, Hosts, Setup};
-use crate::{PATIENCE, owns_machine};
+use crate::{WAIT_MAX, owns_machine};
 
 /// The host without a server.
 const SPARE: usize = 2;
@@ -199,7 +199,7 @@ async fn start_client(hosts: &Hosts, ttl: Duration) -> (mpsc::UnboundedSender<us
     let work = async move {
         for (host, name) in HOSTS.into_iter().enumerate() {
             let (cluster, lost) = (Cluster::with_client(client(host)), lost.clone());
-            let lease = cluster.lease(name).expect("a name").ttl(ttl).acquire_timeout(PATIENCE).await.expect("a lease");
+            let lease = cluster.lease(name).expect("a name").ttl(ttl).acquire_timeout(WAIT_MAX).await.expect("a lease");
             tokio::spawn(async move {
                 lost.send(lease.lost().await.to_string()).ok();
                 drop(cluster);

@@ -105,7 +105,7 @@ impl Faults<'_> {
         if timeout(ENDS_WITHIN, ends).await.is_err() {
             self.ends.borrow_mut().accuse(format!("{} did not end when it was told to", self.names[host]));
         }
-        self.ends.borrow_mut().hear_out(&mut self.hosts.borrow_mut(), host);
+        self.ends.borrow_mut().check_exit(&mut self.hosts.borrow_mut(), host);
         self.hosts.borrow_mut().kill_agent(host);
         self.hosts.borrow_mut().start_agent(host);
         self.in_hand.borrow_mut().remove(&host);
@@ -115,7 +115,7 @@ impl Faults<'_> {
     /// Returns the highest feature level to which any node knows that the cluster was raised; 0 if those events are
     /// gone.
     async fn feature_level(&self) -> u64 {
-        let told = self.eye.ask(LEVELS).await;
+        let told = self.observer.ask(LEVELS).await;
         told.iter().map(|(_, events)| raised_to(events)).max().unwrap_or(0)
     }
 }

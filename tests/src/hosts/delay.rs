@@ -33,7 +33,7 @@ const QUEUED_BYTES_MAX: usize = 4 << 20;
 const FRAME_BYTES_MAX: usize = 70_000;
 
 /// How often the thread checks whether it should stop.
-const LOOK_EACH: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long frames take, in each direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -179,7 +179,7 @@ fn carry(mut ends: [File; 2], latency: Latency, is_over: &AtomicBool, carried: &
             }
         }
         let next = ways.iter().filter_map(Way::next).min().unwrap_or(u64::MAX);
-        let wait = Duration::from_nanos(next.saturating_sub(boot_ns())).min(LOOK_EACH);
+        let wait = Duration::from_nanos(next.saturating_sub(boot_ns())).min(POLL_INTERVAL);
         let wait = Timespec { tv_sec: 0, tv_nsec: i64::from(wait.subsec_nanos()) };
         let mut polled = ends.each_ref().map(|end| PollFd::from_borrowed_fd(end.as_fd(), PollFlags::IN));
         poll(&mut polled, Some(&wait)).ok();

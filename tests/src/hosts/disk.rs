@@ -22,7 +22,7 @@ use rand::{Rng, SeedableRng};
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate, statvfs};
 use tokio::time::Instant;
 
-use crate::{PATIENCE, owns_machine};
+use crate::{WAIT_MAX, owns_machine};
 
 /// The file that takes all free space while a disk is full.
 const FILLER: &str = "filler";
@@ -140,10 +140,10 @@ impl Disk {
     /// Rolls back to the saved content, and returns the new device. No other mount of it may remain.
     ///
     /// # Panics
-    /// If it stays in use for longer than [`PATIENCE`].
+    /// If it stays in use for longer than [`WAIT_MAX`].
     pub fn go_back(&mut self) -> String {
         let (image, kept) = (self.image.clone().expect("it is a device"), self.kept.take().expect("it lies"));
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_MAX;
         // A reader may still have it open.
         while !Command::new("umount").arg(&self.at).stderr(Stdio::null()).status().is_ok_and(|status| status.success())
         {
@@ -248,7 +248,7 @@ mod tests {
         let written = |name| fs::read(at.join(name)).unwrap().chunks(page).filter(|page| page[0] == 1).count();
         fs::write(at.join("synced"), vec![1; pages * page]).unwrap();
         File::open(at.join("synced")).unwrap().sync_all().unwrap();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_MAX;
         // The kernel may write all of it back at any moment, and does so when the machine has many dirty pages.
         loop {
             fs::write(at.join("log"), vec![0; pages * page]).unwrap();

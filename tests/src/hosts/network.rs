@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::clock::ahead;
 use super::monitor::Monitor;
 use super::watch::Watch;
-use crate::{PATIENCE, end_child, signal};
+use crate::{WAIT_MAX, end_child, signal};
 
 /// Every host's one interface.
 pub(super) const LINK: &str = "eth0";
@@ -87,7 +87,7 @@ impl Network {
         ip(&["-n", &space, "link", "set", LINK, "up"]);
         ip(&["-n", &space, "addr", "add", &format!("{}/24", self.v4(place)), "dev", LINK]);
         ip(&["-n", &space, "addr", "add", &format!("{}/64", self.v6(place)), "dev", LINK, "nodad"]);
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_MAX;
         while !self.is_mounted(name, at) {
             assert!(Instant::now() < deadline, "never: host {name} has its directory");
             std::thread::sleep(Duration::from_millis(2));
@@ -269,7 +269,7 @@ impl Network {
     /// # Panics
     /// If something cannot be killed.
     pub fn kill_all(&self, host: &str) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_MAX;
         let mut killed = Vec::new();
         loop {
             // A process leaves the list with its main thread, but its other threads keep its ports and locks.

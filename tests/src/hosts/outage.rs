@@ -11,7 +11,7 @@ use std::process::{Command, ExitStatus, Stdio};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::{API_PORT, CLIENT, Hosts, LOOK};
+use super::{API_PORT, CLIENT, Hosts, REQUEST_TIMEOUT};
 use crate::signal;
 use crate::stamps::boot_ns;
 
@@ -133,7 +133,7 @@ impl Hosts {
     /// Stops the agent of a host with SIGTERM, and sets the TTL of its next start.
     pub(crate) async fn stop_agent(&mut self, host: usize, next_ttl: std::time::Duration) {
         self.signal_agent(host, Signal::TERM);
-        let deadline = tokio::time::Instant::now() + crate::PATIENCE;
+        let deadline = tokio::time::Instant::now() + crate::WAIT_MAX;
         while self.agent_lives(host) {
             assert!(tokio::time::Instant::now() < deadline, "the agent of {} does not stop", self.names[host]);
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
@@ -175,8 +175,8 @@ impl Hosts {
     pub fn ask(&self, host: usize, path: &str) -> Option<TimedResponse> {
         let to = SocketAddr::new(self.network.v4(1 + host as u8), API_PORT);
         self.network.within(CLIENT, || {
-            let mut stream = TcpStream::connect_timeout(&to, LOOK).ok()?;
-            stream.set_read_timeout(Some(LOOK)).ok()?;
+            let mut stream = TcpStream::connect_timeout(&to, REQUEST_TIMEOUT).ok()?;
+            stream.set_read_timeout(Some(REQUEST_TIMEOUT)).ok()?;
             let asked = boot_ns();
             write!(stream, "GET {path} HTTP/1.0\r\nHost: {to}\r\n\r\n").ok()?;
             let mut text = String::new();

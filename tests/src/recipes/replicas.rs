@@ -77,10 +77,10 @@ pub struct Replicas {
 }
 
 impl Replicas {
-    /// Starts the clients, which reconnect when a write takes longer than `patience`.
-    pub fn new(site: Machines, recipe: Recipe, patience: Duration) -> Self {
-        let client = Writer::start(&site.network, "client", recipe.ip, recipe.port, patience);
-        let probes = MACHINES.map(|machine| Writer::start(&site.network, machine, LOCAL, recipe.port, patience));
+    /// Starts the clients, which reconnect when a write takes longer than `time_limit`.
+    pub fn new(site: Machines, recipe: Recipe, time_limit: Duration) -> Self {
+        let client = Writer::start(&site.network, "client", recipe.ip, recipe.port, time_limit);
+        let probes = MACHINES.map(|machine| Writer::start(&site.network, machine, LOCAL, recipe.port, time_limit));
         Self { recipe, client, probes, site }
     }
 

@@ -47,8 +47,8 @@ struct Shared {
 }
 
 impl Writer {
-    /// A connection to an address that has moved is silent, so the writer gives it up after `patience`.
-    pub(super) fn start(network: &Network, host: &str, ip: &'static str, port: u16, patience: Duration) -> Self {
+    /// A connection to an address that has moved is silent, so the writer gives it up after `time_limit`.
+    pub(super) fn start(network: &Network, host: &str, ip: &'static str, port: u16, time_limit: Duration) -> Self {
         let writer = Self(Arc::default());
         let shared = Arc::downgrade(&writer.0);
         let work = async move {
@@ -64,7 +64,7 @@ impl Writer {
                 }
                 let Some(open) = &mut connection else { continue };
                 let sent = Instant::now();
-                match timeout(patience, open.write(number, ip == LOCAL)).await {
+                match timeout(time_limit, open.write(number, ip == LOCAL)).await {
                     Ok(Some(true)) => {
                         let write = Write { number, sent, acknowledged: Instant::now() };
                         shared.writes.lock().expect("not poisoned").push(write);

@@ -36,7 +36,7 @@ const SENT_AT_LEAST: u64 = 16 << 10;
 /// The result of one attempt on one node.
 enum Outcome {
     /// The node responded.
-    Said(Result<Vec<u8>, Diagnostic>),
+    Final(Result<Vec<u8>, Diagnostic>),
     /// The node served a read from its local state, because it has no leader.
     Leaderless(Vec<u8>),
     /// The node refused without acting, and another one may accept.
@@ -83,17 +83,17 @@ impl Api {
                     Some((turn, outcome)) = asked.next() => {
                         let is_open = local.is_some() || changes && !(unsettled.is_empty() && asked.is_empty());
                         last = match outcome {
-                            Outcome::Said(Err(why)) if self.socket_may_serve(&why) => {
+                            Outcome::Final(Err(why)) if self.socket_may_serve(&why) => {
                                 declined.get_or_insert(why);
                                 last
                             }
-                            Outcome::Said(Err(why)) if is_open && !settles(&why.code) => {
+                            Outcome::Final(Err(why)) if is_open && !settles(&why.code) => {
                                 if why.code == Code::OutcomeUnknown {
                                     unsettled.push(self.target.api[turn].as_str());
                                 }
                                 why
                             }
-                            Outcome::Said(answer) => {
+                            Outcome::Final(answer) => {
                                 self.first.store(turn, Ordering::Relaxed);
                                 return answer;
                             }
@@ -193,7 +193,7 @@ impl Api {
         if status.is_success() {
             let wants_fresh = *method == Method::GET && path.starts_with("/v1/") && !path.contains("consistency=stale");
             let is_local = wants_fresh && self.seeks_leader() && lacks_leader(&response);
-            return if is_local { Outcome::Leaderless(bytes) } else { Outcome::Said(Ok(bytes)) };
+            return if is_local { Outcome::Leaderless(bytes) } else { Outcome::Final(Ok(bytes)) };
         }
         let mut why = problem(status, &bytes);
         if why.code == Code::Unavailable && *method == Method::GET {
@@ -202,8 +202,8 @@ impl Api {
         match Code::parse(&why.code) {
             // The other nodes' disks may have space.
             _ if is_of_one_node(&why.code) || why.code == Code::DiskFull => Outcome::Declined(why),
-            Some(Code::OutcomeUnknown) if changes(method, path) => Outcome::Said(Err(unknown(path, why.what()))),
-            _ => Outcome::Said(Err(why)),
+            Some(Code::OutcomeUnknown) if changes(method, path) => Outcome::Final(Err(unknown(path, why.what()))),
+            _ => Outcome::Final(Err(why)),
         }
     }
 }
@@ -262,30 +262,30 @@ pub(super) fn share(left: Duration, others: usize) -> Duration {
     (QUIET_BEFORE_ASKING + SILENT_AFTER).min(left / all)
 }
 
-/// Completes once a node with a pending request has failed its liveness probe for `patience`. While it passes the
+/// Completes once a node with a pending request has failed its liveness probe for `time_limit`. While it passes the
 /// probe, it may take any time to respond. With `seeks_leader`, it must also not be cut off.
-pub(super) async fn silent(http: &Link, host: &str, patience: Duration, seeks_leader: bool) {
-    let quiet = QUIET_BEFORE_ASKING.min(patience / 3);
+pub(super) async fn silent(http: &Link, host: &str, time_limit: Duration, seeks_leader: bool) {
+    let quiet = QUIET_BEFORE_ASKING.min(time_limit / 3);
     loop {
         tokio::time::sleep(quiet).await;
-        if !matches!(timeout(patience - quiet, http.probe(host)).await, Ok(Some(probe)) if !(seeks_leader && is_cut_off(&probe)))
+        if !matches!(timeout(time_limit - quiet, http.probe(host)).await, Ok(Some(probe)) if !(seeks_leader && is_cut_off(&probe)))
         {
             return;
         }
     }
 }
 
-/// As [`silent`], on a saturated link: lost probes are repeated until none has succeeded for `patience`.
-async fn unheard(http: &Link, host: &str, patience: Duration) {
+/// As [`silent`], on a saturated link: lost probes are repeated until none has succeeded for `time_limit`.
+async fn unheard(http: &Link, host: &str, time_limit: Duration) {
     let heard = || async {
         loop {
-            tokio::time::sleep(QUIET_BEFORE_ASKING.min(patience / 3)).await;
+            tokio::time::sleep(QUIET_BEFORE_ASKING.min(time_limit / 3)).await;
             if http.probe(host).await.is_some() {
                 break;
             }
         }
     };
-    while timeout(patience, heard()).await.is_ok() {}
+    while timeout(time_limit, heard()).await.is_ok() {}
 }
 
 /// Returns how many bytes a request sends.
@@ -315,7 +315,7 @@ mod tests {
     use super::*;
     use crate::api::target::Target;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const WAIT_MAX: Duration = Duration::from_secs(20);
 
     /// Returns the address of a node whose process is stopped: the kernel accepts connections, but nothing reads them.
     async fn stopped() -> (TcpListener, String) {
@@ -349,7 +349,7 @@ mod tests {
             axum::Json(json!({ "read": true }))
         };
         let word = async move || {
-            sleep(if lives { Duration::ZERO } else { PATIENCE }).await;
+            sleep(if lives { Duration::ZERO } else { WAIT_MAX }).await;
             "ok"
         };
         let router = Router::new().route("/livez", get(word)).route("/read", get(read)).route("/change", put(change));
@@ -374,7 +374,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
         let word = async move || {
-            sleep(if lives { Duration::ZERO } else { PATIENCE }).await;
+            sleep(if lives { Duration::ZERO } else { WAIT_MAX }).await;
             "ok"
         };
         let router =
@@ -422,7 +422,7 @@ mod tests {
     }
 
     fn of(addresses: &[&String]) -> Api {
-        within(addresses, PATIENCE)
+        within(addresses, WAIT_MAX)
     }
 
     fn within(addresses: &[&String], timeout: Duration) -> Api {
@@ -455,7 +455,7 @@ mod tests {
         let timeout = SILENT_AFTER * 3;
         // These nodes pass their probes, so no other node is tried meanwhile.
         let late = declining("LW0505", timeout / 2, true).await;
-        let (slow, _) = alive(PATIENCE).await;
+        let (slow, _) = alive(WAIT_MAX).await;
         let (_silent, silent) = stopped().await;
         for addresses in [[&late, &slow, &silent], [&slow, &late, &silent], [&silent, &late, &slow]] {
             let began = Instant::now();
@@ -467,11 +467,11 @@ mod tests {
 
     #[tokio::test]
     async fn much_that_is_sent_may_take_longer_as_long_as_its_node_lives() {
-        let (patience, much) = (SILENT_AFTER * 3, json!("x".repeat(16 * LARGE_BYTES)));
+        let (time_limit, much) = (SILENT_AFTER * 3, json!("x".repeat(16 * LARGE_BYTES)));
         let change = async |node: String, body: &Value| {
-            within(&[&node], patience).call::<Value>(Method::PUT, "/change", Some(body)).await.is_ok()
+            within(&[&node], time_limit).call::<Value>(Method::PUT, "/change", Some(body)).await.is_ok()
         };
-        let takes = patience * 3;
+        let takes = time_limit * 3;
         let done = tokio::join!(
             change(alive(takes).await.0, &much),
             change(dumb(takes).await.0, &much),
@@ -546,7 +546,7 @@ mod tests {
     #[tokio::test]
     async fn a_change_that_is_sent_to_two_nodes_has_one_key_and_the_first_answer_counts() {
         let (first, first_keys) = dumb(Duration::from_secs(2)).await;
-        let (second, second_keys) = alive(PATIENCE).await;
+        let (second, second_keys) = alive(WAIT_MAX).await;
         let api = of(&[&first, &second]);
         let done: Value = api.call(Method::PUT, "/change", Some(&json!({}))).await.expect("the first one answers late");
         assert_eq!(done["done"], true);
@@ -555,7 +555,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn where_all_are_silent_the_patience_of_the_caller_counts() {
+    async fn callers_timeout_applies_if_every_node_is_silent() {
         let (_listener, silent) = stopped().await;
         let mut api = of(&[&silent, &silent]);
         api.target.timeout = Duration::from_secs(3);

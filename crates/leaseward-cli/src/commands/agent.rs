@@ -81,8 +81,8 @@ pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<
     umask(umask(no_writes) | no_writes);
 
     // Before a watchdog is opened, because the default action of a signal would then reset the machine.
-    let (told, heard, mut tasks) = (CancellationToken::new(), stopped(), JoinSet::new());
-    let tell = told.clone();
+    let (stop_requested, heard, mut tasks) = (CancellationToken::new(), stopped(), JoinSet::new());
+    let tell = stop_requested.clone();
     tasks.spawn(async move {
         heard.await;
         tell.cancel();
@@ -98,14 +98,14 @@ pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<
     let voter = (settings.node.role != Role::Member)
         .then(|| LocalVoter::start(settings.clone(), tls.clone(), own_node.clone(), stop.clone()));
     if let Some(voter) = voter.as_ref().filter(|_| is_new) {
-        let Some(started) = told.run_until_cancelled(voter.first_run()).await else { return Ok(()) };
+        let Some(started) = stop_requested.run_until_cancelled(voter.first_run()).await else { return Ok(()) };
         started.map_err(|failure| failure.error)?;
     }
 
     let (mut running, mut handle, mut stays) = (None, None, Stays::Never);
     if settings.is_machine() {
         let Machine { agent, adopted, has_peers, upkeep } =
-            open_machine(&settings, &tls, voter.as_ref(), own_node, &told).await?;
+            open_machine(&settings, &tls, voter.as_ref(), own_node, &stop_requested).await?;
         stays = Stays::of(!adopted.is_empty(), has_peers);
         handle = Some(agent.handle());
         running = Some((tokio::spawn(agent.run(adopted, stop.clone())), upkeep));
@@ -114,7 +114,7 @@ pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<
 
     let mut outcome = Ok(());
     if let Some(voter) = &voter
-        && let Some(Err(failure)) = told.run_until_cancelled(voter.first_run()).await
+        && let Some(Err(failure)) = stop_requested.run_until_cancelled(voter.first_run()).await
     {
         match stays.after(&failure) {
             true => voter::report(&failure),
@@ -125,11 +125,11 @@ pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<
         // Without servers to keep, the daemon leaves the voter's restart to its service manager.
         match voter.as_ref().filter(|_| running.is_none()) {
             Some(voter) => {
-                if let Some(failure) = told.run_until_cancelled(voter.failure()).await {
+                if let Some(failure) = stop_requested.run_until_cancelled(voter.failure()).await {
                     return Err(failure.error.hint("repair the cause, then start the agent again").exit(EXIT_FATAL));
                 }
             }
-            None => told.cancelled().await,
+            None => stop_requested.cancelled().await,
         }
         info!("shutting down; servers keep running until their lease deadlines");
     }
@@ -179,10 +179,10 @@ async fn open_machine(
     tls: &Tls,
     voter: Option<&LocalVoter>,
     own_node: OwnNode,
-    told: &CancellationToken,
+    stop_requested: &CancellationToken,
 ) -> Result<Machine, Diagnostic> {
     let late = async {
-        told.cancelled().await;
+        stop_requested.cancelled().await;
         sleep(AGENT_STOPS_WITHIN).await;
     };
     let opened = tokio::select! {

@@ -45,8 +45,8 @@ pub(crate) async fn run(arguments: DevArguments) -> Result<(), Diagnostic> {
     let (roles, machines) = (roles(cluster::voters_among(nodes), nodes), counted(nodes, "machine"));
     show!("leaseward dev: {roles} and {machines}, one process each; state in {}", dir.display());
     let mut cluster = DevCluster::new(dir, nodes, arguments.port, arguments.etcd)?;
-    let told = tokio::select! {
-        told = tell(&mut cluster, &arguments, began) => told,
+    let outcome = tokio::select! {
+        outcome = tell(&mut cluster, &arguments, began) => outcome,
         () = interrupted => {
             show!("stopping …");
             Ok(())
@@ -57,7 +57,7 @@ pub(crate) async fn run(arguments: DevArguments) -> Result<(), Diagnostic> {
     if !keep {
         cluster.remove();
     }
-    told
+    outcome
 }
 
 async fn tell(cluster: &mut DevCluster, arguments: &DevArguments, began: Instant) -> Result<(), Diagnostic> {

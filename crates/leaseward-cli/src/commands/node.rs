@@ -16,7 +16,7 @@ use crate::output::printer::{self, Column, column, field, note, wide};
 use crate::session::Session;
 
 /// The interval between checks whether a node is gone.
-const LOOKED_EACH: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) fn columns() -> Vec<Column> {
     vec![
@@ -130,7 +130,7 @@ async fn replace(session: &Session, node: &str, with: &str, force: bool) -> Resu
             if api.nodes().await?.iter().all(|known| known.id != old) {
                 return Ok::<_, Diagnostic>(());
             }
-            sleep(LOOKED_EACH).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
     let within = if session.global.no_wait { Duration::ZERO } else { session.global.timeout };

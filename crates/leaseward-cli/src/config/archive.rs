@@ -437,11 +437,13 @@ fn each_header(mut tar: impl Read, mut tell: impl FnMut(EntryMetadata, tar::Entr
                 _ => lines = extensions(&bytes)?,
             }
         } else if !kind.is_pax_global_extensions() {
-            let said = |what: &[u8]| lines.iter().rfind(|(keyword, _)| keyword == what).map(|(_, value)| value.clone());
-            size = said(b"size").and_then(|text| String::from_utf8(text).ok()?.parse().ok()).unwrap_or(size);
-            let path = long_path.take().or_else(|| said(b"path")).unwrap_or_else(|| header.path_bytes().into_owned());
+            let extended =
+                |what: &[u8]| lines.iter().rfind(|(keyword, _)| keyword == what).map(|(_, value)| value.clone());
+            size = extended(b"size").and_then(|text| String::from_utf8(text).ok()?.parse().ok()).unwrap_or(size);
+            let path =
+                long_path.take().or_else(|| extended(b"path")).unwrap_or_else(|| header.path_bytes().into_owned());
             let link =
-                long_link.take().or_else(|| said(b"linkpath")).or_else(|| header.link_name_bytes().map(Vec::from));
+                long_link.take().or_else(|| extended(b"linkpath")).or_else(|| header.link_name_bytes().map(Vec::from));
             tell(
                 EntryMetadata { path, link, size: (!kind.is_gnu_sparse()).then_some(size) },
                 kind,
@@ -456,7 +458,7 @@ fn each_header(mut tar: impl Read, mut tell: impl FnMut(EntryMetadata, tar::Entr
 /// Parses the records of an extended header.
 fn extensions(mut bytes: &[u8]) -> io::Result<Lines> {
     let bad = || std::io::Error::new(std::io::ErrorKind::InvalidData, "an extended header is damaged");
-    let mut said = Vec::new();
+    let mut extended = Vec::new();
     while !bytes.is_empty() {
         // A record is its total length, a space, `keyword=value` and a line break.
         let blank = bytes.iter().position(|byte| *byte == b' ').ok_or_else(bad)?;
@@ -464,10 +466,10 @@ fn extensions(mut bytes: &[u8]) -> io::Result<Lines> {
             std::str::from_utf8(&bytes[..blank]).ok().and_then(|text| text.parse().ok()).ok_or_else(bad)?;
         let line = bytes.get(blank + 1..length).and_then(|line| line.strip_suffix(b"\n")).ok_or_else(bad)?;
         let equals = line.iter().position(|byte| *byte == b'=').ok_or_else(bad)?;
-        said.push((line[..equals].to_vec(), line[equals + 1..].to_vec()));
+        extended.push((line[..equals].to_vec(), line[equals + 1..].to_vec()));
         bytes = &bytes[length..];
     }
-    Ok(said)
+    Ok(extended)
 }
 
 /// Returns the path that an entry is unpacked to, or `None` if it is skipped.

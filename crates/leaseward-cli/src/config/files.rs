@@ -127,7 +127,7 @@ pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<()
         let is_replaced = |change: &&FileChange| {
             change.remove
                 || change.blob.is_some()
-                || [&change.content, &change.base64, &change.target].iter().any(|said| said.is_some())
+                || [&change.content, &change.base64, &change.target].iter().any(|value| value.is_some())
         };
         let replaced: Vec<_> = changes.iter().filter(is_replaced).map(|change| change.path.as_str()).collect();
         check_single_key(session, &set, &key, &replaced).await?;

@@ -17,13 +17,13 @@ use crate::output::printer::{self, Column, Output, column, field, note, wide};
 use crate::session::{RefreshMode, Session};
 
 pub(super) async fn run(session: &Session, set: &str) -> Result<(), Diagnostic> {
-    let said = RefCell::new(PrintedStatuses::default());
+    let printed = RefCell::new(PrintedStatuses::default());
     session
         .show_moving(|| async {
             let mut members: MemberSyncList = session.api.list(Route::set(set)?.then("members")).await?;
             let moves = members.items.iter().any(is_in_progress);
             if session.output == Output::JsonLines {
-                members.items.retain(|member| said.borrow_mut().has_changed(member));
+                members.items.retain(|member| printed.borrow_mut().has_changed(member));
             }
             show(session, set, &members)?;
             Ok(if moves { RefreshMode::ByItself } else { RefreshMode::WithEvents })
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn each_status_change_is_printed_once() {
-        let mut said = PrintedStatuses::default();
+        let mut printed = PrintedStatuses::default();
         let fetches = |done, eta| member(json!({ "phase": "fetching", "done": done, "total": 9, "eta": eta }));
         for (member, has_changed) in [
             (member(json!({})), true),
@@ -193,7 +193,7 @@ mod tests {
             (runs("2s"), false),
             (member(json!({})), true),
         ] {
-            assert_eq!(said.has_changed(&member), has_changed, "{member:?}");
+            assert_eq!(printed.has_changed(&member), has_changed, "{member:?}");
         }
         assert!(
             is_in_progress(&runs("1s")) && is_in_progress(&fetches(1, "8s")) && !is_in_progress(&member(json!({})))

@@ -40,13 +40,13 @@ pub(super) async fn confirm(
         Err(error) => return Err(error),
     };
     let now = if version == 0 { Vec::new() } else { listing(session, set, version).await?.entries };
-    let mut told = plan_lines(set, version, &changes(&now, next), policy);
+    let mut summary = plan_lines(set, version, &changes(&now, next), policy);
     if let Some(members) = absent(session.api.list::<MemberSyncList>(Route::set(set)?.then("members")).await)? {
-        told.extend(edits_lost(&members.items));
+        summary.extend(edits_lost(&members.items));
     }
     // The prompt prints the last line.
-    let last = told.pop().unwrap_or_default();
-    told.iter().for_each(|line| note!("{line}"));
+    let last = summary.pop().unwrap_or_default();
+    summary.iter().for_each(|line| note!("{line}"));
     if is_dry_run {
         note!("{last}");
         return Ok(());

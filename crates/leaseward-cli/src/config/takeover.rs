@@ -135,16 +135,16 @@ impl Member<'_> {
     }
 
     async fn plan(&self, takeover: &Takeover, dir: &Path) -> Result<TakeoverPlan, Diagnostic> {
-        let mut patience = self.session.global.timeout;
+        let mut time_limit = self.session.global.timeout;
         // A resync also repairs the drift of a live version, which the operator has not approved yet.
         if self.session.api.is_dry_run() || self.status().await?.applied > 0 {
             progress!("waiting for the next attempt of {}", self.machine);
-            patience = patience.saturating_add(leaseward_sync::limits::RETRY_LONGEST);
+            time_limit = time_limit.saturating_add(leaseward_sync::limits::RETRY_LONGEST);
         } else {
             self.retry().await?;
         }
         let began = Instant::now();
-        while began.elapsed() < patience {
+        while began.elapsed() < time_limit {
             if let Some(plan) = takeover.plan().map_err(refused)? {
                 return Ok(plan);
             }

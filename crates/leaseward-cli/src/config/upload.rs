@@ -183,13 +183,13 @@ impl PreparedPublish {
         let (batches, bytes) = self.batches(whole);
         // A small upload does not justify the extra request, and may fit in the log entry.
         let is_first = bytes > PLAIN_BYTES_MAX && matches!(newest(api, &self.set).await, Ok(None));
-        let wish = is_first.then(|| format!("forward={}", self.set));
+        let preference = is_first.then(|| format!("forward={}", self.set));
         let pack = form(bytes, || api.is_near());
         for batch in batches {
             if sending.len() >= BATCHES_AT_ONCE {
                 joined(sending.join_next().await)?;
             }
-            sending.spawn(send(api.clone(), Arc::clone(&self.scanned), batch, pack, wish.clone()));
+            sending.spawn(send(api.clone(), Arc::clone(&self.scanned), batch, pack, preference.clone()));
         }
         while let Some(sent) = sending.join_next().await {
             joined(Some(sent))?;
@@ -286,7 +286,7 @@ async fn send(
     scanned: Arc<Scanned>,
     batch: Vec<Digest>,
     pack: Pack,
-    wish: Option<String>,
+    preference: Option<String>,
 ) -> Result<(), Diagnostic> {
     let packed = move || {
         let most = batch.iter().map(|digest| size(&scanned, *digest) as usize + frame::JOINED_BYTES_MORE);
@@ -296,7 +296,7 @@ async fn send(
         }
         Ok(frames.into())
     };
-    api.post_preferring(wish.as_deref(), "/v1/blobs", blocking(packed).await?).await.map(drop)
+    api.post_preferring(preference.as_deref(), "/v1/blobs", blocking(packed).await?).await.map(drop)
 }
 
 /// Returns the uncompressed bytes of a chunk or of the manifest.
@@ -449,8 +449,8 @@ mod tests {
 
     #[tokio::test]
     async fn publish_survives_node_failure_between_upload_and_commit() {
-        let said = Arc::default();
-        let nodes = vec![node(true, Arc::clone(&said)).await, node(false, Arc::clone(&said)).await];
+        let received = Arc::default();
+        let nodes = vec![node(true, Arc::clone(&received)).await, node(false, Arc::clone(&received)).await];
         let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("a"), "a").expect("written");
         let api = Api::new(&Target { api: nodes, timeout: Duration::from_secs(10), ..Target::default() });
@@ -459,16 +459,16 @@ mod tests {
         prepared.send(&api).await.expect("it is sent to the first one");
         let version = prepared.commit(&api, None, String::new(), String::new()).await.expect("it is published");
         assert_eq!(version.version, 1);
-        let said = said.lock().expect("no panic");
-        let asked: Vec<bool> = said.iter().map(|(goes, _)| *goes).collect();
+        let received = received.lock().expect("no panic");
+        let asked: Vec<bool> = received.iter().map(|(goes, _)| *goes).collect();
         assert_eq!(asked, [true, false, false], "the second one lacks it at first");
-        assert!(said.iter().all(|(_, key)| *key == said[0].1), "it would be another version");
+        assert!(received.iter().all(|(_, key)| *key == received[0].1), "it would be another version");
     }
 
     #[tokio::test]
     async fn a_node_that_takes_no_patches_is_sent_whole_blobs() {
-        let said = Arc::default();
-        let nodes = vec![node(false, Arc::clone(&said)).await];
+        let received = Arc::default();
+        let nodes = vec![node(false, Arc::clone(&received)).await];
         let api = Api::new(&Target { api: nodes, timeout: Duration::from_secs(10), ..Target::default() });
         let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("a"), "edited").expect("written");
@@ -482,6 +482,6 @@ mod tests {
         prepared.edited = vec![Part { old: vec![digest_of(b"before")], new }];
         prepared.send(&api).await.expect("it is sent");
         prepared.commit(&api, None, String::new(), String::new()).await.expect("it is published");
-        assert_eq!(said.lock().expect("no panic").len(), 1, "it had everything at once");
+        assert_eq!(received.lock().expect("no panic").len(), 1, "it had everything at once");
     }
 }

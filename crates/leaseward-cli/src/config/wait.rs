@@ -70,7 +70,7 @@ pub(super) async fn everywhere(session: &Session, set: &str, version: u64) -> Re
     specs.warn_about_reload(set, &policy);
     let session = &session.extended(async { specs.rollout_step_time(&policy) }).await;
     let (reporter, spread) = (RefCell::new(ProgressReporter::default()), RefCell::new(RolloutState::GoesOn));
-    let (moved, patience) = (Cell::new(Instant::now()), Cell::new(session.global.timeout));
+    let (moved, time_limit) = (Cell::new(Instant::now()), Cell::new(session.global.timeout));
     let next = Cell::new(Instant::now());
     let look = async || {
         sleep_until(next.get()).await;
@@ -80,17 +80,17 @@ pub(super) async fn everywhere(session: &Session, set: &str, version: u64) -> Re
             if reporter.borrow_mut().report(members, version, newest) {
                 moved.set(Instant::now());
             }
-            patience.set(session.global.timeout.saturating_add(time_to_sync(members)));
+            time_limit.set(session.global.timeout.saturating_add(time_to_sync(members)));
         });
         *spread.borrow_mut() = now.await?;
         Ok(*spread.borrow() != RolloutState::GoesOn)
     };
     let what = format!("members to apply {set} v{version}; the version remains published");
-    let mut left = patience.get();
+    let mut left = time_limit.get();
     loop {
         match session.until_within(left, &what, look).await {
-            Err(late) if late.code == Code::TimedOut && moved.get().elapsed() < patience.get() => {
-                left = patience.get().saturating_sub(moved.get().elapsed());
+            Err(late) if late.code == Code::TimedOut && moved.get().elapsed() < time_limit.get() => {
+                left = time_limit.get().saturating_sub(moved.get().elapsed());
             }
             Err(mut late) if late.code == Code::TimedOut => {
                 let found = session.api.get::<ConfigSet>(Route::set(set)?).await.ok();
@@ -332,8 +332,8 @@ mod tests {
 
     #[test]
     fn report_about_an_older_version_is_ignored() {
-        let of = |applied: u64, said: &str, about: u64| {
-            let member = json!({ "machine": "m1", "connected": true, "applied": applied, "phase": said, "version": about, "at": null });
+        let of = |applied: u64, reported: &str, about: u64| {
+            let member = json!({ "machine": "m1", "connected": true, "applied": applied, "phase": reported, "version": about, "at": null });
             phase(&serde_json::from_value(member).unwrap(), 2, 2)
         };
         assert_eq!((of(1, "applied", 1), of(1, "rejected", 1)), (SyncPhase::Behind, SyncPhase::Behind));

@@ -175,8 +175,8 @@ mod tests {
             bare,
             "error LW0807: a changed\n  do    try again once the files stop changing\n  more  leaseward explain LW0807"
         );
-        let said = Diagnostic::new("LW0807", "a changed").hint("stop the writer").to_string();
-        assert!(said.contains("do    stop the writer") && !said.contains("try again"), "{said}");
+        let rendered = Diagnostic::new("LW0807", "a changed").hint("stop the writer").to_string();
+        assert!(rendered.contains("do    stop the writer") && !rendered.contains("try again"), "{rendered}");
         for code in ["LW0600", "LW0701", "LW0804"] {
             assert!(Diagnostic::new(code, "x").to_string().contains("\n  do    "), "{code}");
         }

@@ -48,10 +48,10 @@ pub(crate) fn write(lines: &[u8]) {
     }
 }
 
-/// Waits until the queue is empty, or until one write has taken longer than `patience`.
-pub(crate) fn flush(patience: Duration) {
+/// Waits until the queue is empty, or until one write has taken longer than `time_limit`.
+pub(crate) fn flush(time_limit: Duration) {
     if let Some(queue) = QUEUE.get() {
-        queue.flush(patience);
+        queue.flush(time_limit);
     }
 }
 
@@ -114,11 +114,11 @@ impl Queue {
         }
     }
 
-    fn flush(&self, patience: Duration) {
+    fn flush(&self, time_limit: Duration) {
         let (began, mut state) = (Instant::now(), self.lock());
         while !state.lines.is_empty() || state.writing_since.is_some() {
             let waited = state.writing_since.map_or(Duration::ZERO, |since| since.elapsed());
-            let Some(left) = patience.checked_sub(waited).filter(|_| began.elapsed() < FLUSH_MAX) else { return };
+            let Some(left) = time_limit.checked_sub(waited).filter(|_| began.elapsed() < FLUSH_MAX) else { return };
             state = self.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
         }
     }

@@ -55,7 +55,7 @@ pub(crate) async fn start(
 
 /// Waits for the end of an operation and shows its steps on stderr.
 pub(crate) async fn follow(session: &Session, id: u64) -> Result<(), Diagnostic> {
-    let (mut shown, mut last, mut told) = (0, None::<Operation>, BTreeSet::new());
+    let (mut shown, mut last, mut printed) = (0, None::<Operation>, BTreeSet::new());
     let ended = session
         .until(&format!("operation {id}"), async || {
             let operation: Operation = match session.api.get(Route::from("/v1/operations").then(id)).await {
@@ -73,7 +73,7 @@ pub(crate) async fn follow(session: &Session, id: u64) -> Result<(), Diagnostic>
             shown = operation.steps.len();
             for wait in &operation.waits {
                 let text = describe_wait(&wait.server, &wait.why);
-                if told.insert(text.clone()) {
+                if printed.insert(text.clone()) {
                     progress!("  {text}");
                 }
             }

@@ -20,7 +20,7 @@ use crate::session::Session;
 const LOG_LINES: u32 = 20;
 
 /// The longest interval between two checks.
-const LOOK_EACH: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Servers and services, by name.
 #[derive(Debug, Clone, Default)]
@@ -162,7 +162,7 @@ pub(crate) async fn wait_until_steady(
             up_since.extend(since.map(|since| (object, since)));
         }
         match left {
-            Some(left) if !left.is_zero() => sleep(left.min(LOOK_EACH)).await,
+            Some(left) if !left.is_zero() => sleep(left.min(POLL_INTERVAL)).await,
             _ => return Ok(left.is_some()),
         }
     };

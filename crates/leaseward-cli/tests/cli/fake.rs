@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
 /// The timeout of every wait.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// A status and a body.
 pub(crate) type Answer = (u16, Vec<u8>);
@@ -86,7 +86,7 @@ impl Fake {
         let pid = Pid::from_child(&child);
         let (tells, told) = channel();
         std::thread::spawn(move || tells.send(child.wait_with_output()));
-        let Ok(output) = told.recv_timeout(PATIENCE) else {
+        let Ok(output) = told.recv_timeout(WAIT_MAX) else {
             kill_process(pid, Signal::KILL).ok();
             panic!("{arguments:?} never ends");
         };

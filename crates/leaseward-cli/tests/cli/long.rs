@@ -5,14 +5,14 @@ use serde_json::{Value, json};
 use crate::fake::{Answer, Fake, ok, refusal, stderr};
 
 /// Returns the value of a query parameter.
-fn asked_for<'a>(path: &'a str, word: &str) -> Option<&'a str> {
+fn query_parameter<'a>(path: &'a str, word: &str) -> Option<&'a str> {
     let query = path.split_once('?')?.1;
     query.split('&').find_map(|pair| pair.split_once('=').filter(|(key, _)| *key == word).map(|(_, value)| value))
 }
 
 /// A page of a list that is given two at a time.
 fn paged(path: &str, all: &[Value], rest: &Value) -> Answer {
-    let from: usize = asked_for(path, "page").map_or(0, |page| page.parse().expect("a page that was named"));
+    let from: usize = query_parameter(path, "page").map_or(0, |page| page.parse().expect("a page that was named"));
     let mut page = rest.clone();
     page["items"] = all.iter().skip(from).take(2).cloned().collect();
     page["next_page"] = if from + 2 < all.len() { json!((from + 2).to_string()) } else { Value::Null };
@@ -65,7 +65,7 @@ fn restored(restless: bool) -> Fake {
     const ANEW: u64 = 900_000;
     Fake::start(move |_, path| match path.split('?').next().unwrap_or_default() {
         "/v1/cluster" => ok(&json!({ "revision": (ANEW + 5_000).to_string() })),
-        "/v1/events" => match asked_for(path, "after").map(|after| after.parse::<u64>().expect("a number")) {
+        "/v1/events" => match query_parameter(path, "after").map(|after| after.parse::<u64>().expect("a number")) {
             Some(after) if restless || after < ANEW => refusal(410, "LW0207", "these events are gone"),
             _ => {
                 let event = json!({ "revision": (ANEW + 1).to_string(), "part": 0, "at": "2026-01-01T00:00:00Z",

@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::fake::{Answer, Fake, PATIENCE, lease, ok, refusal, set, stderr, version};
+use crate::fake::{Answer, Fake, WAIT_MAX, lease, ok, refusal, set, stderr, version};
 
 /// Returns what of the path comes before its query.
 fn plain(path: &str) -> &str {
@@ -66,8 +66,8 @@ fn delayed_lease_is_neither_held_nor_free() {
         ("", "lease/x=free", 0),
         ("", "lease/x=held", 7),
     ] {
-        let patience = if code == 0 { "60s" } else { "500ms" };
-        let output = answering(state).run(&["wait", condition, "--timeout", patience]);
+        let time_limit = if code == 0 { "60s" } else { "500ms" };
+        let output = answering(state).run(&["wait", condition, "--timeout", time_limit]);
         assert_eq!(output.status.code(), Some(code), "{state}, {condition}: {}", stderr(&output));
     }
 }
@@ -280,8 +280,8 @@ fn through_trouble(arguments: &[&str], until: &str) -> String {
     let began = Instant::now();
     std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| tells.send(line)));
     let mut seen = 0;
-    while seen < 2 && began.elapsed() < PATIENCE {
-        let Ok(line) = told.recv_timeout(PATIENCE) else { break };
+    while seen < 2 && began.elapsed() < WAIT_MAX {
+        let Ok(line) = told.recv_timeout(WAIT_MAX) else { break };
         seen += usize::from(line.contains(until));
     }
     child.kill().ok();

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use tokio::time::Instant;
 
 /// The timeout of every wait.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(60);
 
 const PAY: &str = "candidates = [\"m1\", \"m2\"]\ncommand = [\"sh\", \"-c\", \"echo hello; exec sleep 100000\"]\n";
 
@@ -114,7 +114,7 @@ fn first_line(stdout: impl Read + Send + 'static, is_it: impl Fn(&str) -> bool +
             }
         }
     });
-    found.recv_timeout(PATIENCE).ok()
+    found.recv_timeout(WAIT_MAX).ok()
 }
 
 fn interrupt(child: &mut Child) {
@@ -123,7 +123,7 @@ fn interrupt(child: &mut Child) {
     }
     let begun = Instant::now();
     while child.try_wait().ok().flatten().is_none() {
-        if begun.elapsed() > PATIENCE {
+        if begun.elapsed() > WAIT_MAX {
             child.kill().ok();
         }
         std::thread::sleep(Duration::from_millis(10));
@@ -181,7 +181,7 @@ impl Stage {
 
     /// Runs a command line as a user would type it.
     pub(crate) fn run(&self, line: &str) -> Output {
-        let limited = format!("exec timeout {} sh -c '{}'", PATIENCE.as_secs(), line.replace('\'', "'\\''"));
+        let limited = format!("exec timeout {} sh -c '{}'", WAIT_MAX.as_secs(), line.replace('\'', "'\\''"));
         let began = Instant::now();
         let output = shell(self.home.path(), &limited).output().expect("it starts");
         println!("{:.1} s: {line:?}", began.elapsed().as_secs_f64());

@@ -52,7 +52,7 @@ pub(crate) async fn open(
     refused: impl Fn(bool),
 ) -> (SessionId, Moment) {
     let sent = Moment::now();
-    let (mut pause, mut said, mut identified) = (AGAIN, String::new(), None::<Instant>);
+    let (mut pause, mut last_logged, mut identified) = (AGAIN, String::new(), None::<Instant>);
     loop {
         let attempt = async {
             if let Some(command) = identification.filter(|_| identified.is_none_or(|at| at.elapsed() > IDENTIFY_EACH)) {
@@ -68,11 +68,11 @@ pub(crate) async fn open(
             Ok(other) => format!("unexpected response: {other:?}"),
             Err(error) => error.to_string(),
         };
-        if said == why {
+        if last_logged == why {
             debug!(why, "still cannot open a session; retrying");
         } else {
             warn!(why, "cannot open a session; retrying");
-            said = why;
+            last_logged = why;
         }
         sleep(pause).await;
         pause = (pause * 5 / 4).min(AGAIN_MAX);

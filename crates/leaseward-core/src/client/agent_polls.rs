@@ -67,7 +67,7 @@ impl Client {
         let turn = self.turn();
         let read = async {
             let connection = negotiator.connection(self).await?;
-            accepted(self.ask_on(&connection, &RpcRequest::Poll(poll.into()), ATTEMPT).await?.0)
+            accepted(self.request_on(&connection, &RpcRequest::Poll(poll.into()), ATTEMPT).await?.0)
         };
         match read.await {
             Ok(RpcResponse::Polled(bytes)) => {
@@ -107,7 +107,7 @@ impl Client {
 
     async fn poll_orders_on(&self, connection: Connection, request: &RpcRequest) -> Result<RpcResponse, CallError> {
         let before = connection.bytes_heard();
-        let response = self.ask_on(&connection, request, Duration::from_secs(12)).await;
+        let response = self.request_on(&connection, request, Duration::from_secs(12)).await;
         // Also after a failure: a view that made a renewal time out must not do so again.
         if connection.bytes_heard() - before > SHARED_BYTES_MAX as u64 {
             self.detour(self.turn());
@@ -125,7 +125,7 @@ impl Client {
     /// [`CallError`], also if the node runs an earlier release.
     pub(crate) async fn is_drained(&self, machine: &MachineName, known: bool) -> Result<bool, CallError> {
         let ask = RpcRequest::Drained { machine: machine.clone(), known };
-        match self.ask_in_turn(&ask, Duration::from_secs(12)).await? {
+        match self.request_in_turn(&ask, Duration::from_secs(12)).await? {
             (RpcResponse::Yes(drained), _) => Ok(drained),
             (other, turn) => {
                 self.rotate(turn).await;
@@ -144,7 +144,7 @@ impl Client {
         within: Duration,
     ) -> Result<Option<(AgentQuery, Connection)>, CallError> {
         let connection = self.connection().await?;
-        match self.ask_on(&connection, &RpcRequest::Questions { machine: machine.clone() }, within).await? {
+        match self.request_on(&connection, &RpcRequest::Questions { machine: machine.clone() }, within).await? {
             (RpcResponse::Question(question), _) => Ok(question.map(|question| (question, connection))),
             (other, turn) => {
                 self.rotate(turn).await;
@@ -174,7 +174,7 @@ impl Client {
     }
 
     /// Returns whether the connected node responds in time. If not, the next request goes to another node.
-    pub(crate) async fn is_heard(&self, within: Duration) -> bool {
+    pub(crate) async fn is_responsive(&self, within: Duration) -> bool {
         self.ask_once(&RpcRequest::Ping, within).await.is_ok()
     }
 }

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 /// The shortest interval between two warnings that another cluster responds.
-const TOLD_EACH: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The cluster and generation that a client is bound to. Clones share it.
 #[derive(Debug, Clone, Default)]
@@ -32,7 +32,7 @@ struct Inner {
     /// The ID was read from the file, so the client connects without comparing its addresses.
     is_remembered: bool,
     /// When the last warning about another cluster was logged.
-    told: Option<Instant>,
+    warned_at: Option<Instant>,
 }
 
 impl ClusterPin {
@@ -100,14 +100,14 @@ impl ClusterPin {
                     return Err(CallError::Broken(format!("failed to persist the cluster ID: {error}")));
                 }
                 inner.cluster = Some(cluster);
-                inner.told = None;
+                inner.warned_at = None;
                 return Ok(());
             }
             Some(ClusterRelation::Earlier) => "the node belongs to a generation from before the cluster was restored",
             Some(ClusterRelation::Foreign) => "the node belongs to another cluster",
         };
-        if inner.told.is_none_or(|told| told.elapsed() >= TOLD_EACH) {
-            inner.told = Some(Instant::now());
+        if inner.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {
+            inner.warned_at = Some(Instant::now());
             warn!(cluster = format!("{cluster:032x}"), "{}: {why}", Code::ForeignCluster);
         }
         Err(CallError::Broken(format!("{}: {why}", Code::ForeignCluster)))

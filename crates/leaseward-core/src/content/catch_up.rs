@@ -150,7 +150,7 @@ impl QuorumContent {
                         continue;
                     }
                     if let Some((.., before)) = kept.last().filter(|(of, ..)| of == name && version.delta.is_none()) {
-                        self.ask_for_delta(&mut givers, name, *before, version.manifest).await;
+                        self.request_delta(&mut givers, name, *before, version.manifest).await;
                     }
                     let base = version.delta.as_ref().and_then(|delta| set.versions.get(&delta.base));
                     let base = base.map(|base| (name.clone(), base.number, base.manifest));
@@ -207,7 +207,7 @@ impl QuorumContent {
     /// Requests the delta from `base`, which is complete here, to a version that was committed without this voter, and
     /// applies it. If that fails, the caller fetches the blobs. An unresponsive voter is removed from `givers`, so that
     /// it costs one timeout even if many versions were missed.
-    async fn ask_for_delta(&self, givers: &mut Vec<NodeId>, set: &SetName, base: Digest, next: Digest) {
+    async fn request_delta(&self, givers: &mut Vec<NodeId>, set: &SetName, base: Digest, next: Digest) {
         let _wanted = self.arrivals.want(&[next]);
         let _asked = self.arrivals.ask(&self.arrivals.wait_for_pushes(vec![next]).await);
         // Wait for a pushed delta that may be being applied.

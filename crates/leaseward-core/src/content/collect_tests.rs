@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::tests::{has, put};
 use super::*;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// Three voters that run no background work on their content.
 pub(super) struct Voters {
@@ -43,7 +43,7 @@ impl Voters {
         for _ in 0..count {
             voters.join(&blobs).await;
         }
-        timeout(PATIENCE, voters.all_vote()).await.expect("all of them vote");
+        timeout(WAIT_MAX, voters.all_vote()).await.expect("all of them vote");
         voters
     }
 
@@ -237,10 +237,10 @@ async fn voter_that_returns_unrequested_blobs_blocks_no_fetch() {
     let wanted = put(&voters.contents[2].store, "only the third one has it");
     let content = &voters.contents[0];
     // Each of the other voters is tried first once.
-    let left = timeout(PATIENCE, content.fetch(wanted.to_vec())).await.expect("it asks for ever").unwrap();
+    let left = timeout(WAIT_MAX, content.fetch(wanted.to_vec())).await.expect("it asks for ever").unwrap();
     assert_eq!(left, []);
     let nowhere = Digest([9; 32]);
-    let left = timeout(PATIENCE, content.fetch(vec![nowhere])).await.expect("it asks for ever").unwrap();
+    let left = timeout(WAIT_MAX, content.fetch(vec![nowhere])).await.expect("it asks for ever").unwrap();
     assert_eq!(left, [nowhere]);
     let other = leaseward_sync::digest_of(b"nobody asked for it");
     assert_eq!(content.lacking(&[other]).await, [other], "what nobody asked for is kept");
@@ -334,7 +334,7 @@ async fn forwarded_blobs_arrive_before_the_commit_while_a_voter_is_down() {
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        timeout(PATIENCE, arrived).await.expect("it is forwarded");
+        timeout(WAIT_MAX, arrived).await.expect("it is forwarded");
         voters.contents[0].make_quorum(&blobs).await.unwrap();
         assert_eq!(voters.contents[2].store.missing(&blobs), [], "durable by the commit");
     }
@@ -382,7 +382,7 @@ async fn short_history_never_builds_on_a_version_that_a_quorum_cannot_rebuild() 
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        timeout(PATIENCE, held).await.expect("two of three hold everything");
+        timeout(WAIT_MAX, held).await.expect("two of three hold everything");
         assert!(publish(&voters, text).await, "v{text}");
     }
     catching.iter().for_each(tokio::task::JoinHandle::abort);
@@ -435,7 +435,7 @@ async fn nodes_get_their_votes_while_versions_come_all_the_time() {
     tokio::select! {
         () = publishing => {}
         // A node that was briefly unresponsive must wait ten seconds for its promotion.
-        voted = timeout(PATIENCE * 2, voters.all_vote()) => voted.expect("all of them vote"),
+        voted = timeout(WAIT_MAX * 2, voters.all_vote()) => voted.expect("all of them vote"),
     }
     println!("they vote after {number} versions");
     following.iter().for_each(tokio::task::JoinHandle::abort);

@@ -95,21 +95,21 @@ impl QuorumContent {
         if needed <= self.held.by(&own.membership) {
             return true;
         }
-        let mut said = BTreeMap::from([(own.node, own.content_complete)]);
+        let mut reported = BTreeMap::from([(own.node, own.content_complete)]);
         let mut asking = JoinSet::new();
         for id in self.others() {
             let replica = self.replica.clone();
             asking.spawn(async move { (id, replica.ask(id, Purpose::Bulk, &RpcRequest::Status, ATTEMPT).await) });
         }
         loop {
-            let held = held_by_quorum(&own.membership, &said);
+            let held = held_by_quorum(&own.membership, &reported);
             if held >= needed {
                 self.held.note(&own.membership, held);
                 return true;
             }
             match asking.join_next().await {
                 None => return false,
-                Some(Ok((id, Ok(RpcResponse::Status(status))))) => drop(said.insert(id, status.content_complete)),
+                Some(Ok((id, Ok(RpcResponse::Status(status))))) => drop(reported.insert(id, status.content_complete)),
                 Some(_) => {}
             }
         }
@@ -131,12 +131,12 @@ fn anchor<'a>(versions: impl DoubleEndedIterator<Item = &'a Version>, keep: u32)
 }
 
 /// Returns the highest revision up to which a quorum holds all content.
-fn held_by_quorum(membership: &Membership, said: &BTreeMap<NodeId, Revision>) -> Revision {
+fn held_by_quorum(membership: &Membership, reported: &BTreeMap<NodeId, Revision>) -> Revision {
     let holds = |held: &Revision| {
-        let yes: BTreeSet<NodeId> = said.iter().filter(|(_, other)| *other >= held).map(|(id, _)| *id).collect();
+        let yes: BTreeSet<NodeId> = reported.iter().filter(|(_, other)| *other >= held).map(|(id, _)| *id).collect();
         is_quorum(membership, &yes)
     };
-    said.values().copied().filter(holds).max().unwrap_or_default()
+    reported.values().copied().filter(holds).max().unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -195,8 +195,8 @@ mod tests {
     fn durable_revision_is_the_highest_that_a_majority_reports() {
         let voters = vec![BTreeSet::from([1, 2, 3])];
         let membership = Membership { voters, nodes: BTreeMap::new() };
-        let held = |said: &[(NodeId, u64)]| {
-            held_by_quorum(&membership, &said.iter().map(|(id, held)| (*id, Revision(*held))).collect()).0
+        let held = |reported: &[(NodeId, u64)]| {
+            held_by_quorum(&membership, &reported.iter().map(|(id, held)| (*id, Revision(*held))).collect()).0
         };
         assert_eq!(held(&[(1, 50)]), 0, "one is no quorum");
         assert_eq!(held(&[(1, 50), (2, 30)]), 30);

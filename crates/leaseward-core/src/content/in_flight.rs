@@ -165,7 +165,7 @@ impl Arrivals {
     }
 
     /// As [`Arrivals::ask`], after removing the blobs that are present or being pushed from `digests`.
-    pub(super) async fn ask_unless_pushed(&self, digests: &mut Vec<Digest>) -> Claim {
+    pub(super) async fn request_unless_pushed(&self, digests: &mut Vec<Digest>) -> Claim {
         *digests = self.lacking(std::mem::take(digests)).await;
         let mut coming = self.coming();
         digests.retain(|digest| !coming.pushes_any(&[*digest]));
@@ -285,7 +285,7 @@ mod tests {
         let busy = giving(&arrivals, 2);
         giving(&arrivals, 1).expect(&[a]).await;
         let mut asked = vec![a, b];
-        arrivals.ask_unless_pushed(&mut asked).await;
+        arrivals.request_unless_pushed(&mut asked).await;
         assert_eq!(asked, [b]);
         assert_eq!(seconds(arrivals.wait_for_pushes(vec![a])).await, GIVER_QUIET_MAX.as_secs());
         busy.expect(&[a, b]).await;

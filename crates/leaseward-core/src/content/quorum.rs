@@ -133,8 +133,8 @@ impl QuorumContent {
         }
         has_quorum.store(true, Ordering::Relaxed);
         let rest = async { while under_way.join_next().await.is_some() {} };
-        let patience = (began.elapsed() / 2).max(Duration::from_millis(50));
-        if timeout(patience, rest).await.is_err() {
+        let time_limit = (began.elapsed() / 2).max(Duration::from_millis(50));
+        if timeout(time_limit, rest).await.is_err() {
             tokio::spawn(async move { while under_way.join_next().await.is_some() {} });
         }
         Ok(())
@@ -144,7 +144,7 @@ impl QuorumContent {
     pub(super) async fn voters_lack(&self, digest: Digest) -> bool {
         let mut lacking = BTreeSet::from([self.replica.node()]);
         for id in self.others() {
-            if matches!(self.ask_for_frames(id, &[digest]).await, Ok(RpcResponse::Frames { frames, .. }) if frames.is_empty())
+            if matches!(self.request_frames(id, &[digest]).await, Ok(RpcResponse::Frames { frames, .. }) if frames.is_empty())
             {
                 lacking.insert(id);
             }

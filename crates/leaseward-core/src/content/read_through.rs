@@ -27,7 +27,7 @@ impl QuorumContent {
             return Ok(frames);
         }
         for id in self.others().into_iter().chain(self.other_non_voters()) {
-            let Ok(RpcResponse::Frames { mut frames, .. }) = self.ask_for_frames(id, asked).await else {
+            let Ok(RpcResponse::Frames { mut frames, .. }) = self.request_frames(id, asked).await else {
                 continue;
             };
             let mut left: DigestSet = asked.iter().copied().collect();

@@ -45,9 +45,9 @@ fn is_large(frames: &Frames) -> bool {
 
 impl QuorumContent {
     /// Asks another node for blobs in their stored form.
-    pub(super) async fn ask_for_frames(&self, id: NodeId, digests: &[Digest]) -> Result<RpcResponse, CallError> {
+    pub(super) async fn request_frames(&self, id: NodeId, digests: &[Digest]) -> Result<RpcResponse, CallError> {
         let ask = RpcRequest::GetFrames(digests.to_vec());
-        self.patience.with(|within| self.replica.ask(id, Purpose::Bulk, &ask, within)).await
+        self.time_limit.with(|within| self.replica.ask(id, Purpose::Bulk, &ask, within)).await
     }
 }
 
@@ -59,12 +59,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn timeout_grows_on_a_slow_link_and_resets_on_a_fast_one() {
-        let patience = FetchTimeout::default();
+        let time_limit = FetchTimeout::default();
         let comes = async |takes, bytes| {
             let answer =
                 RpcResponse::Frames { frames: vec![(Digest([0; 32]), vec![0; bytes].into())], lacking: Vec::new() };
             let ask = async |within| timeout(within, sleep(takes)).await.map(|()| answer).or(Err(CallError::Timeout));
-            patience.with(ask).await.is_ok()
+            time_limit.with(ask).await.is_ok()
         };
         let slow = async || comes(PEER_WITHIN * 3, FRAMES_BYTES_MAX).await;
         assert_eq!([slow().await, slow().await, slow().await], [false, false, true]);

@@ -83,7 +83,8 @@ impl Survey {
             let (replica, leads) = (replica.clone(), leader == Some(id));
             let votes = votes(&membership.voters, id);
             probes.spawn(async move {
-                let response = if id == replica.node() { own_response(&replica) } else { ask_node(&replica, id).await };
+                let response =
+                    if id == replica.node() { own_response(&replica) } else { query_node(&replica, id).await };
                 SurveyedNode { id, info, leads, votes: votes || leads, lag: None, response }
             });
         }
@@ -133,7 +134,7 @@ async fn ask(replica: &Replica, node: NodeId, request: RpcRequest) -> Option<Res
     timeout(4 * SURVEY_WITHIN, replica.ask(node, Purpose::Control, &request, SURVEY_WITHIN)).await.ok()
 }
 
-async fn ask_node(replica: &Replica, node: NodeId) -> NodeResponse {
+async fn query_node(replica: &Replica, node: NodeId) -> NodeResponse {
     let began = Instant::now();
     let status = match ask(replica, node, RpcRequest::Status).await {
         Some(Ok(RpcResponse::Status(status))) => *status,

@@ -57,7 +57,7 @@ async fn connect(accept: &mpsc::Sender<Accepted<DuplexStream>>, voter: u8) -> Du
 }
 
 /// Sends raw frames to a local end. Returns why it closed, and the frames that it sent, without pings.
-async fn told(frames: &[u8]) -> (CloseReason, Vec<Frame>) {
+async fn receive(frames: &[u8]) -> (CloseReason, Vec<Frame>) {
     let (near, far) = duplex(1_000_000);
     let near = tokio::spawn(carry(stream(near), no_connections(), Some(Echo), SILENCE));
     let (mut read, mut write) = split(far);
@@ -138,7 +138,7 @@ async fn late_frames_are_ignored_and_a_silent_stream_times_out() {
         Frame::Close { channel: 7 },
         Frame::Open { channel: 8, voter: 9 },
     ];
-    let (over, answers) = told(&late.iter().flat_map(Frame::encode).collect::<Vec<_>>()).await;
+    let (over, answers) = receive(&late.iter().flat_map(Frame::encode).collect::<Vec<_>>()).await;
     assert_eq!(over, CloseReason::Silent(SILENCE));
     assert_eq!(answers, [Frame::Close { channel: 8 }]);
 }
@@ -147,20 +147,20 @@ async fn late_frames_are_ignored_and_a_silent_stream_times_out() {
 async fn protocol_violation_ends_the_stream() {
     let open = Frame::Open { channel: 1, voter: 9 };
     let rules = CloseReason::Broken(Broken::Rules(1));
-    assert_eq!(told(&[open.encode(), open.encode()].concat()).await.0, rules, "opened twice");
-    assert_eq!(told(&[0xff; 4]).await.0, CloseReason::Broken(Broken::Length(u32::MAX)));
-    assert_eq!(told(&Frame::Hello(Vec::new()).encode()).await.0, CloseReason::Broken(Broken::Rules(0)));
+    assert_eq!(receive(&[open.encode(), open.encode()].concat()).await.0, rules, "opened twice");
+    assert_eq!(receive(&[0xff; 4]).await.0, CloseReason::Broken(Broken::Length(u32::MAX)));
+    assert_eq!(receive(&Frame::Hello(Vec::new()).encode()).await.0, CloseReason::Broken(Broken::Rules(0)));
     let credit = Frame::Credit { channel: 1, bytes: 1 };
-    assert_eq!(told(&[open.encode(), credit.encode()].concat()).await.0, rules, "more than was sent");
+    assert_eq!(receive(&[open.encode(), credit.encode()].concat()).await.0, rules, "more than was sent");
     let mut flood = open.encode();
     for _ in 0..=WINDOW_BYTES / PIECE_BYTES_MAX {
         flood.extend(Frame::Data { channel: 1, bytes: vec![0; PIECE_BYTES_MAX] }.encode());
     }
-    assert_eq!(told(&flood).await.0, rules, "more than its window");
+    assert_eq!(receive(&flood).await.0, rules, "more than its window");
     let many = (0..=u32::try_from(CARRIED_MAX).expect("few"))
         .flat_map(|channel| Frame::Open { channel, voter: 0 }.encode())
         .collect::<Vec<_>>();
-    assert_eq!(told(&many).await.0, CloseReason::Broken(Broken::Rules(64)));
+    assert_eq!(receive(&many).await.0, CloseReason::Broken(Broken::Rules(64)));
 
     // The remote end refuses to open connections.
     let (near, far) = duplex(1_000);

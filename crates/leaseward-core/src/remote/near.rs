@@ -197,9 +197,9 @@ async fn failed(code: Code, why: &str, mut child: Child, words: tokio::task::Joi
         Ok(Ok(status)) => describe_exit(status),
         Ok(Err(_)) | Err(_) => String::new(),
     };
-    let said = timeout(Duration::from_millis(500), words).await.ok().and_then(Result::ok).unwrap_or_default();
-    let said = if said.is_empty() { said } else { format!("; ssh stderr: {said}") };
-    code.message(format!("{why}{exit}{said}"))
+    let stderr_text = timeout(Duration::from_millis(500), words).await.ok().and_then(Result::ok).unwrap_or_default();
+    let stderr_text = if stderr_text.is_empty() { stderr_text } else { format!("; ssh stderr: {stderr_text}") };
+    code.message(format!("{why}{exit}{stderr_text}"))
 }
 
 /// Describes the exit of ssh. Code 255 is its own failure; any other code is the remote command's.

@@ -47,7 +47,7 @@ pub(crate) async fn until_needed(client: Client, machine: &MachineName) {
     let mut negotiator = Negotiator::default();
     loop {
         let poll =
-            async { client.ask_on(&negotiator.connection(&client).await.ok()?, &request, POLL_WITHIN).await.ok() };
+            async { client.request_on(&negotiator.connection(&client).await.ok()?, &request, POLL_WITHIN).await.ok() };
         match poll.await {
             Some((RpcResponse::Timers(TimerResponse::Needed(true)), _)) => return,
             Some((RpcResponse::Timers(_), _)) => {}

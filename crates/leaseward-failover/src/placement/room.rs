@@ -18,7 +18,7 @@ use super::priority::Priorities;
 use super::{Load, Member, Unfit, awaits_set, members, preferred, should_run};
 
 /// A machine, and what must leave it.
-pub(crate) struct Room<'a> {
+pub(crate) struct Displacement<'a> {
     pub(crate) machine: MachineName,
     /// Each with its next machine, if it has one. Empty if enough servers are leaving already.
     pub(crate) victims: Vec<(Member<'a>, Option<&'a MachineName>)>,
@@ -61,7 +61,7 @@ type Victim<'t, 'a> = (&'t Tenant<'a>, bool);
 type Selector<'a> = (&'a [MachineName], &'a BTreeMap<String, String>);
 
 /// The searches of one round.
-pub(crate) struct RoomSearch<'a> {
+pub(crate) struct DisplacementSearch<'a> {
     state: &'a State,
     pub(crate) priorities: Priorities<'a>,
     /// The servers that this round has sent away, each with the machine that it leaves.
@@ -107,7 +107,7 @@ fn cost(victims: &[Victim<'_, '_>]) -> Cost {
     (stopped, highest, victims.iter().map(|(tenant, _)| tenant.members.len()).sum())
 }
 
-impl<'a> RoomSearch<'a> {
+impl<'a> DisplacementSearch<'a> {
     pub(crate) fn new(state: &'a State) -> Self {
         let (departed, occupancies, pools) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         Self { state, priorities: Priorities::new(state), departed, occupancies, pools }
@@ -124,7 +124,12 @@ impl<'a> RoomSearch<'a> {
     }
 
     /// Returns the cheapest room on one of `machines`, whose order breaks ties. `load` is the same afterwards.
-    pub(crate) fn find(&mut self, load: &mut Load, claim: Claim<'_>, machines: &[MachineName]) -> Option<Room<'a>> {
+    pub(crate) fn find(
+        &mut self,
+        load: &mut Load,
+        claim: Claim<'_>,
+        machines: &[MachineName],
+    ) -> Option<Displacement<'a>> {
         let mut estimates = Vec::new();
         for machine in machines {
             let occupancy = self.occupancy(load, machine);
@@ -132,7 +137,7 @@ impl<'a> RoomSearch<'a> {
             estimates.extend(estimate.map(|estimate| (estimate, machine)));
         }
         estimates.sort_by_key(|(estimate, _)| *estimate);
-        let mut best: Option<(Cost, Room<'a>)> = None;
+        let mut best: Option<(Cost, Displacement<'a>)> = None;
         for (estimate, machine) in estimates {
             if best.as_ref().is_some_and(|(cost, _)| *cost <= estimate) {
                 break;
@@ -143,7 +148,7 @@ impl<'a> RoomSearch<'a> {
     }
 
     /// Chooses the victims on one machine, and their destinations. They may compete for the same free capacity.
-    fn clear(&mut self, load: &mut Load, claim: Claim<'_>, machine: &MachineName) -> Option<(Cost, Room<'a>)> {
+    fn clear(&mut self, load: &mut Load, claim: Claim<'_>, machine: &MachineName) -> Option<(Cost, Displacement<'a>)> {
         let (occupancy, mut stranded) = (self.occupancy(load, machine), Vec::new());
         loop {
             let mut chosen = select(self.state, load, claim, machine, &occupancy, &stranded)?;
@@ -164,7 +169,7 @@ impl<'a> RoomSearch<'a> {
             }
             if stranded.len() == known {
                 let leaving = occupancy.leaving.iter().map(|(name, _)| *name).collect();
-                return Some((cost(&chosen), Room { machine: machine.clone(), victims, leaving }));
+                return Some((cost(&chosen), Displacement { machine: machine.clone(), victims, leaving }));
             }
         }
     }

@@ -37,7 +37,7 @@ impl InstancePlanner {
                 let since = before.get(set.name).filter(|(seen, _)| *seen == changed).map_or(now, |(_, since)| *since);
                 self.0.insert(set.name.clone(), (changed, since));
                 if now < since + INSTANCE_SOAK {
-                    plan.look_again(since + INSTANCE_SOAK - now);
+                    plan.schedule_round(since + INSTANCE_SOAK - now);
                     continue;
                 }
             }

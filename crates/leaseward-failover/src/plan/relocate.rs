@@ -72,7 +72,7 @@ pub(super) fn ends(state: &State, observed: &LeaderObservations, plan: &mut Plan
     let Some(next) = all.min() else { return };
     match next.0.checked_sub(observed.wall.0).filter(|left| *left > 0) {
         // Below feature level 23, this is the wall clock, which can be set.
-        Some(left) => plan.look_again(Duration::from_millis(left).min(CLOCK_AGAIN)),
+        Some(left) => plan.schedule_round(Duration::from_millis(left).min(CLOCK_AGAIN)),
         None => plan.commands.push(Command::EndPauses { term }),
     }
 }

@@ -20,7 +20,7 @@ use leaseward_state::{Command, MachineName, ServerName, State, Term};
 
 use super::group::{self, Verdict};
 use super::{Fenced, LeaderObservations, Plan, backoff, brake, cause, exhausted, fenced, nowhere, poison, retry};
-use crate::placement::room::RoomSearch;
+use crate::placement::room::DisplacementSearch;
 use crate::placement::{Load, Member, Unfit, awaits_set, check_joining, home, is_nowhere, should_run, standby};
 
 pub(super) struct Round<'a> {
@@ -31,7 +31,7 @@ pub(super) struct Round<'a> {
     pub(super) brake: Option<(String, Duration)>,
     pub(super) load: Load,
     pub(super) plan: Plan,
-    rooms: RoomSearch<'a>,
+    rooms: DisplacementSearch<'a>,
     /// The servers for which earlier rounds made room.
     claimants: BTreeSet<&'a ServerName>,
     /// The result of each search for room, by the first member of the group.
@@ -48,7 +48,7 @@ impl<'a> Round<'a> {
         plan: Plan,
     ) -> Self {
         let (load, brake) = (Load::at(state, observed.wall), brake(state, observed, now));
-        let (rooms, misplaced) = (RoomSearch::new(state), state.misplacements());
+        let (rooms, misplaced) = (DisplacementSearch::new(state), state.misplacements());
         let (claimants, awaited_rooms) = (BTreeSet::new(), BTreeMap::new());
         let mut round =
             Self { state, observed, now, term, brake, load, plan, rooms, claimants, awaited_rooms, misplaced };
@@ -101,7 +101,7 @@ impl<'a> Round<'a> {
         for &(name, server) in members {
             self.order_stop((name, server));
             if let Some(why) = held.as_ref().filter(|_| should_run(server)) {
-                self.plan.look_when_one_is_late(&self.load);
+                self.plan.schedule_start_timeout(&self.load);
                 self.hold((name, server), why.clone());
             } else {
                 self.unassigned((name, server), &mut home);
@@ -190,7 +190,7 @@ impl<'a> Round<'a> {
             return Err(format!("paused: {}", pause.why));
         }
         if let (Some((why, left)), Some(_)) = (&self.brake, expired) {
-            self.plan.look_again(*left);
+            self.plan.schedule_round(*left);
             return Err(why.clone());
         }
         if let Some(why) =
@@ -200,7 +200,7 @@ impl<'a> Round<'a> {
             return Ok(());
         }
         self.await_related(name)?;
-        self.await_room((name, server), home.as_ref())?;
+        self.await_capacity((name, server), home.as_ref())?;
         let machine = self.pick((name, server), home.as_ref())?;
         if let Some(member) = state.group_blocker(name, &machine) {
             return Err(format!("waiting for {member} in its group to stop"));
@@ -262,7 +262,7 @@ impl<'a> Round<'a> {
     }
 
     /// Fails while other servers make room for this one, or while its group moves on to an untried machine.
-    fn await_room(&mut self, member: Member<'_>, home: Option<&MachineName>) -> Result<(), String> {
+    fn await_capacity(&mut self, member: Member<'_>, home: Option<&MachineName>) -> Result<(), String> {
         let state = self.state;
         let must_move_on = home.is_some_and(|home| retry::barred(state, &[member]).contains(home));
         let is_kept_out = |to| check_joining(state, &self.load, member, to).is_err_and(|why| why.is_lasting());
@@ -272,7 +272,7 @@ impl<'a> Round<'a> {
             displace::make_room(self, member).map_or(Ok(()), Err)?;
         }
         if must_move_on {
-            self.plan.look_when_one_is_late(&self.load);
+            self.plan.schedule_start_timeout(&self.load);
             return Err("waiting for its group to move to a machine that it has not tried".into());
         }
         Ok(())
@@ -284,7 +284,7 @@ impl<'a> Round<'a> {
         match fenced(self.state, self.observed, self.now, name, expired) {
             Fenced::Yes(proof) => Ok(Some(proof)),
             Fenced::In(left) => {
-                self.plan.look_again(left);
+                self.plan.schedule_round(left);
                 Err(format!("waiting for the grace period: {} ms left", left.as_millis()))
             }
             Fenced::Never => {
@@ -300,20 +300,20 @@ impl<'a> Round<'a> {
         let awaits = best.is_some_and(|machine| awaits_set(self.state, &server.spec, machine));
         let most = self.state.policy().concurrent_starts;
         if most > 0 && self.load.starting_besides(name, awaits) >= most {
-            self.plan.look_when_one_is_late(&self.load);
+            self.plan.schedule_start_timeout(&self.load);
             return Err(format!("the limit of {most} concurrent starts has been reached"));
         }
         if let Some(home) = home {
             return match check_joining(self.state, &self.load, (name, server), home) {
                 Err(rejection) if !matches!(rejection.why, Unfit::FailedThere(_)) => {
-                    self.plan.look_when_one_is_late(&self.load);
+                    self.plan.schedule_start_timeout(&self.load);
                     Err(format!("its group runs on {home}: {rejection}"))
                 }
                 _ => Ok(home.clone()),
             };
         }
         if ranking.choice.unfit.values().any(|why| matches!(why, Unfit::Busy(_))) {
-            self.plan.look_when_one_is_late(&self.load);
+            self.plan.schedule_start_timeout(&self.load);
         }
         standby::awaited(self.state, (name, server), &ranking.choice).map_or(Ok(()), Err)?;
         // A server waits for a machine that was chosen for it. One that only had to leave takes any.
@@ -337,7 +337,7 @@ impl<'a> Round<'a> {
         if left.is_zero() {
             return Ok(());
         }
-        self.plan.look_again(left);
+        self.plan.schedule_round(left);
         Err(format!("it keeps failing: backing off for {} ms before trying {machine}", delay.as_millis()))
     }
 }

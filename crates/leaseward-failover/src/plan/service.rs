@@ -47,7 +47,7 @@ impl ServicePlanner {
                     }
                     plan.commands.push(command);
                 }
-                left => plan.look_again(left),
+                left => plan.schedule_round(left),
             }
         }
     }
@@ -208,7 +208,7 @@ pub(super) fn fence_hosts(plan: &mut Plan, state: &State, observed: &LeaderObser
         }
         match (fenced(state, observed, now, name, expired), brake(state, observed, now)) {
             (Fenced::Never, _) => {}
-            (Fenced::In(left), _) | (_, Some((_, left))) => plan.look_again(left),
+            (Fenced::In(left), _) | (_, Some((_, left))) => plan.schedule_round(left),
             (Fenced::Yes(proof), None) => {
                 plan.commands.push(Command::ProveDead { server: name.clone(), token: expired.token, proof, term });
             }

@@ -4,7 +4,7 @@ use expect_test::expect;
 use leaseward_state::machine::Cordon;
 use leaseward_state::server::Wanted;
 
-use crate::care::{check, of, settle};
+use crate::constraints::{check, of, settle};
 use crate::world::{World, machines, ms};
 
 /// Loses machine after machine, each soon after server `a` was placed there.

@@ -2,9 +2,9 @@
 
 mod backoff;
 mod brakes;
-mod care;
 mod clock_steps;
 mod companions;
+mod constraints;
 mod displacement;
 mod drains;
 mod groups;
@@ -17,10 +17,10 @@ mod replicas;
 mod retries;
 mod revision;
 mod run;
-mod sane;
+mod scenarios;
 mod services;
 mod slots;
 mod standby;
-mod stories;
 mod units;
+mod validation;
 mod world;

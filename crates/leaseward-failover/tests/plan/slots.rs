@@ -6,7 +6,7 @@ use leaseward_state::config::{DriftedPath, SyncState};
 use leaseward_state::server::{Failback, Wanted};
 use leaseward_state::{Command, SetName, Term};
 
-use crate::care::{check, of, settle};
+use crate::constraints::{check, of, settle};
 use crate::world::{machine, machines, server};
 
 #[test]

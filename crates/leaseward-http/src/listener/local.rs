@@ -44,7 +44,7 @@ async fn accept(listener: &mut UnixListener, own: u32) -> (UnixStream, u32) {
     loop {
         let (stream, _) = Listener::accept(listener).await;
         match stream.peer_cred() {
-            Ok(peer) if may_ask(peer.uid(), own) => return (stream, peer.uid()),
+            Ok(peer) if is_allowed(peer.uid(), own) => return (stream, peer.uid()),
             Ok(peer) => warn!(
                 uid = peer.uid(),
                 "refused a local socket connection: the user is neither root nor the agent's user"
@@ -54,7 +54,7 @@ async fn accept(listener: &mut UnixListener, own: u32) -> (UnixStream, u32) {
     }
 }
 
-fn may_ask(peer: u32, own: u32) -> bool {
+fn is_allowed(peer: u32, own: u32) -> bool {
     peer == 0 || peer == own
 }
 
@@ -64,7 +64,7 @@ mod tests {
 
     #[test]
     fn root_and_the_owner_may_ask() {
-        assert!(may_ask(0, 107) && may_ask(107, 107) && may_ask(0, 0));
-        assert!(!may_ask(1_000, 107) && !may_ask(107, 0));
+        assert!(is_allowed(0, 107) && is_allowed(107, 107) && is_allowed(0, 0));
+        assert!(!is_allowed(1_000, 107) && !is_allowed(107, 0));
     }
 }

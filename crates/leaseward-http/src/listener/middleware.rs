@@ -35,7 +35,7 @@ const TIMEOUT: &str = "leaseward-timeout-ms";
 
 /// Marks a request that must be refused, because the remaining connections are reserved for renewals.
 #[derive(Clone)]
-pub(super) struct NoRoom;
+pub(super) struct OverCapacity;
 
 pub(crate) async fn no_route(request: Request) -> Fault {
     problem::of(Code::NoSuchRoute, format!("there is no route {}", request.uri().path())).into()
@@ -56,7 +56,7 @@ pub(crate) async fn finish(State(api): State<Api>, mut request: Request, next: N
     request.extensions_mut().insert(noted.clone());
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let route = request.extensions().get::<MatchedPath>().cloned();
-    let has_room = request.extensions().get::<NoRoom>().is_none();
+    let has_room = request.extensions().get::<OverCapacity>().is_none();
     let mut response = match deadline(&request) {
         _ if !has_room => {
             let why = "this node has too many API connections; the remaining ones are reserved for renewals";

@@ -49,7 +49,7 @@ async fn status(
         }
     };
     let (state, survey) = tokio::join!(read, Survey::take(&api.replica));
-    let has_leader = state.is_some() || (stale && !has_stopped && api.leader_heard().is_some());
+    let has_leader = state.is_some() || (stale && !has_stopped && api.reachable_leader().is_some());
     let (state, replica) = (state.unwrap_or(here), &api.replica);
     let leasing = Leasing { node_problems: nodes::database_problems(&survey), ..leasing::local(replica, &state) };
     let lost_versions = &api.content.lost_versions();

@@ -167,7 +167,7 @@ async fn events(
                 problem::of(Code::Invalid, "`revisions` cannot be combined with `kinds`, `prefix` or `after`").into()
             );
         }
-        let moves = RevisionStream { published, each: wait(each)?.max(REVISIONS_EACH_MIN), said: None };
+        let moves = RevisionStream { published, each: wait(each)?.max(REVISIONS_EACH_MIN), last_sent: None };
         return Ok(
             (UNBUFFERED, Sse::new(revisions(moves).take_until(is_behind)).keep_alive(keep_alive)).into_response()
         );
@@ -379,20 +379,20 @@ struct RevisionStream {
     published: watch::Receiver<Published>,
     each: std::time::Duration,
     /// The revision that was sent last, and when.
-    said: Option<(Revision, Instant)>,
+    last_sent: Option<(Revision, Instant)>,
 }
 
 fn revisions(moves: RevisionStream) -> impl Stream<Item = Result<Line, Infallible>> {
     stream::unfold(moves, |mut moves| async move {
-        if let Some((_, at)) = moves.said {
+        if let Some((_, at)) = moves.last_sent {
             sleep_until(at + moves.each).await;
         }
         loop {
             let revision = moves.published.borrow_and_update().state.revision();
-            if moves.said.is_none_or(|(said, _)| said != revision) {
-                moves.said = Some((revision, Instant::now()));
-                let said = line("revision", &Snapshot { revision: revision.into() });
-                return Some((Ok(said.id(revision.to_string())), moves));
+            if moves.last_sent.is_none_or(|(last_sent, _)| last_sent != revision) {
+                moves.last_sent = Some((revision, Instant::now()));
+                let last_sent = line("revision", &Snapshot { revision: revision.into() });
+                return Some((Ok(last_sent.id(revision.to_string())), moves));
             }
             moves.published.changed().await.ok()?;
         }

@@ -46,7 +46,7 @@ async fn readyz(State(api): State<Api>) -> Result<String, Fault> {
     if let Some(why) = api.replica.status().quarantined {
         return Err(problem::of(Code::Quarantined, why).into());
     }
-    let leader = api.leader_heard().ok_or_else(|| unavailable("this node has no contact with a leader"))?;
+    let leader = api.reachable_leader().ok_or_else(|| unavailable("this node has no contact with a leader"))?;
     if api.replica.is_disk_full() {
         return Err(problem::of(Code::DiskFull, "this node's disk is nearly full").into());
     }
@@ -119,9 +119,9 @@ async fn server(
         let lasts = Duration::from_millis(session.map_or(0, |session| session.ttl_ms));
         let age = fresh.as_of().map(|as_of| as_of.elapsed());
         if age.is_none_or(|age| age > lasts) {
-            let said = age
+            let when = age
                 .map_or_else(|| "an unknown time ago".to_owned(), |age| format!("{} ago", model::Duration::from(age)));
-            let why = format!("this node last saw {server} running {said}; its lease may have expired since");
+            let why = format!("this node last saw {server} running {when}; its lease may have expired since");
             let mut late = problem::of(Code::TooStale, why);
             "try another node: this one has no contact with a leader".clone_into(&mut late.hint);
             return Err(late.into());
@@ -137,7 +137,7 @@ async fn server(
 /// Returns metrics in the Prometheus text format.
 #[utoipa::path(get, path = "/metrics", responses((status = 200, body = String, content_type = "text/plain")))]
 async fn metrics(State(api): State<Api>, Params(NoParams {}): Params<NoParams>) -> Result<Response, Fault> {
-    let (survey, leader) = (Survey::take(&api.replica).await, api.leader_heard());
+    let (survey, leader) = (Survey::take(&api.replica).await, api.reachable_leader());
     let clock_offset_ms = stats(&survey, leader.as_deref()).get(&api.shared.name).and_then(|own| own.clock_offset_ms);
     let peers = Peers { nodes: nodes(&survey), survey, has_leader: leader.is_some(), clock_offset_ms };
     let page = api.shared.metrics.render(api.replica.clone(), peers, api.content.lost_versions()).await;

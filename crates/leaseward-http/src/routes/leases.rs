@@ -118,24 +118,24 @@ async fn acquire(
 ) -> Result<At<Response>, Fault> {
     let lease: LeaseName = name(&lease)?;
     write.without_version()?;
-    let patience = body.wait.map(wait).transpose()?.filter(|wait| !wait.is_zero());
+    let time_limit = body.wait.map(wait).transpose()?.filter(|wait| !wait.is_zero());
     let ttl_ms = body.ttl.map_or(TTL_MS_USUAL, model::Duration::millis);
     let begun = Instant::now();
 
     // Propose in a separate task. If the client disconnects meanwhile, the task still produces the claim, and dropping
     // it withdraws the acquire.
-    let claim = Claim::make(api.clone(), write, lease, body, ttl_ms, patience.is_some());
+    let claim = Claim::make(api.clone(), write, lease, body, ttl_ms, time_limit.is_some());
     let mut claim = tokio::spawn(claim).await.map_err(|error| problem::of(Code::Internal, error.to_string()))??;
 
     let outcome = match claim.queued {
-        true => claim.wait(begun + patience.unwrap_or_default(), ttl_ms).await,
+        true => claim.wait(begun + time_limit.unwrap_or_default(), ttl_ms).await,
         false => Ok(()),
     };
     let granted = match outcome {
         Ok(()) => claim.granted(begun),
         Err(mut fault) => {
             if let Fault::Problem(problem) = &mut fault {
-                problem.waited = patience.map(|_| begun.elapsed().into());
+                problem.waited = time_limit.map(|_| begun.elapsed().into());
             }
             Err(fault)
         }

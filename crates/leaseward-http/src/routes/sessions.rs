@@ -30,7 +30,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 /// Returns the remaining time of sessions for a read. A follower asks the leader.
 pub(super) async fn remaining(api: &Api, fresh: &Freshness, sessions: Vec<SessionId>) -> view::Remaining {
     let within = match fresh.consistency() {
-        Consistency::Stale if api.leader_heard().is_none() => return view::Remaining::new(),
+        Consistency::Stale if api.reachable_leader().is_none() => return view::Remaining::new(),
         Consistency::Stale => STALE_REMAINING_WITHIN,
         Consistency::Linearizable | Consistency::Leader => REMAINING_WITHIN,
     };

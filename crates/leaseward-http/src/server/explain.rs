@@ -79,7 +79,7 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
             Some(why) if leader.is_some() && state.pause_of(server).is_none() && !choice.fit.is_empty() => {
                 explanation.because(why);
             }
-            Some(why) if has_room_dispute(state, name) => explanation.because(why),
+            Some(why) if has_displacement(state, name) => explanation.because(why),
             _ => unplaced(&mut explanation, choice, leader),
         },
         Placement::Expired(expired) => {
@@ -147,7 +147,7 @@ fn planned_cause(state: &State, name: &ServerName, cause: Cause) -> Option<Strin
 }
 
 /// Returns whether a server has lost its machine to another one, or is about to take another's.
-fn has_room_dispute(state: &State, name: &ServerName) -> bool {
+fn has_displacement(state: &State, name: &ServerName) -> bool {
     state.preempted_by(name).is_some() || state.room_claims().any(|(claimant, _)| claimant == name)
 }
 

@@ -14,7 +14,7 @@ use crate::model::Problem;
 use crate::problem;
 
 /// A spec without `candidates` may match thousands of machines.
-const ASKED_MAX: usize = 32;
+const QUERIED_MACHINES_MAX: usize = 32;
 
 /// What the candidates know of a server's unit.
 #[derive(Default)]
@@ -45,7 +45,7 @@ pub(crate) async fn survey(
         state.machines().filter(|(it, known)| state.selects(spec, it) && !known.profile.may_have_control_script());
     let candidates: Vec<_> = candidates.collect();
     let query = &AgentQueryKind::Unit(unit.clone());
-    let asks = candidates.iter().take(ASKED_MAX).map(async |(machine, known)| match known.session {
+    let asks = candidates.iter().take(QUERIED_MACHINES_MAX).map(async |(machine, known)| match known.session {
         Some(_) => api.replica.told((*machine).clone(), query.clone()).await,
         None => None,
     });
@@ -53,7 +53,7 @@ pub(crate) async fn survey(
 
     let is_known = unit_of(state, name) == Some(&unit);
     let mut survey = Survey { server: name.to_string(), unit, is_known, ..Survey::default() };
-    survey.may_run = candidates.len() > ASKED_MAX;
+    survey.may_run = candidates.len() > QUERIED_MACHINES_MAX;
     for ((machine, _), answer) in candidates.into_iter().zip(answers) {
         survey.add(machine, answer);
     }

@@ -111,17 +111,17 @@ fn track(
     obstacles: Option<&Obstacles<'_>>,
 ) -> Option<Operation> {
     let (id, before) = (request.revision, Revision(request.revision.0.checked_sub(1)?));
-    let mut story = Progress { steps: vec![step(request)], ..Progress::default() };
+    let mut progress = Progress { steps: vec![step(request)], ..Progress::default() };
     // Later events say nothing about a request that changed nothing.
     let held_before = match asked {
         Action::Start(server) | Action::Move(server, _) => Position::after(state, server, id).is_settled(),
         Action::Stop(server) => Position::after(state, server, id).machine.is_none(),
         Action::Restart(..) | Action::Drain(_) => false,
     };
-    story.end = held_before.then(|| (OperationPhase::Done, String::new()));
+    progress.end = held_before.then(|| (OperationPhase::Done, String::new()));
     if let Action::Move(server, _) = asked {
         let own_entry = state.events_after(before)?.take_while(|recorded| recorded.revision == id);
-        story.pending = own_entry
+        progress.pending = own_entry
             .filter_map(|recorded| match &recorded.event {
                 Event::ServerMoving { server: other, cause: Cause::Grouped, .. } if other != server => {
                     Some(other.clone())
@@ -135,36 +135,37 @@ fn track(
         _ => None,
     };
     for recorded in state.events_after(id)?.take_while(|it| outcome.is_none_or(|(ended, _)| it.revision < ended)) {
-        if story.end.as_ref().is_some_and(|(phase, _)| *phase != OperationPhase::Done || story.pending.is_empty()) {
+        if progress.end.as_ref().is_some_and(|(phase, _)| *phase != OperationPhase::Done || progress.pending.is_empty())
+        {
             break;
         }
-        story.of_pending(recorded);
+        progress.of_pending(recorded);
         match asked.server() {
-            _ if story.end.is_some() => {}
-            Some(server) => story.of_server(state, asked, server, id, recorded),
-            None => story.of_drain(state, asked, recorded),
+            _ if progress.end.is_some() => {}
+            Some(server) => progress.of_server(state, asked, server, id, recorded),
+            None => progress.of_drain(state, asked, recorded),
         }
     }
-    if let Some((ended, outcome)) = outcome.filter(|_| story.end.is_none()) {
-        story.pending.clear();
-        story.end = Some((OperationPhase::Done, String::new()));
+    if let Some((ended, outcome)) = outcome.filter(|_| progress.end.is_none()) {
+        progress.pending.clear();
+        progress.end = Some((OperationPhase::Done, String::new()));
         if let Some((obstacles, cordoned)) =
             outcome.obstacles.as_ref().zip(state.events_after(Revision(ended.0 - 1))?.next())
         {
-            story
+            progress
                 .ends(cordoned, (OperationPhase::Failed, format!("the deadline passed while waiting for {obstacles}")));
         }
     }
     // The goal may have held all along, or been reached without an event of its own.
-    if story.end.is_none() && goal_holds(state, asked) {
-        story.end = Some((OperationPhase::Done, String::new()));
+    if progress.end.is_none() && goal_holds(state, asked) {
+        progress.end = Some((OperationPhase::Done, String::new()));
     }
-    if story.pending.iter().any(|server| is_awaited(state, server)) {
-        story.end.take_if(|(phase, _)| *phase == OperationPhase::Done);
-        story.end_at = story.end_at.filter(|_| story.end.is_some());
+    if progress.pending.iter().any(|server| is_awaited(state, server)) {
+        progress.end.take_if(|(phase, _)| *phase == OperationPhase::Done);
+        progress.end_at = progress.end_at.filter(|_| progress.end.is_some());
     }
-    let (phase, why) = story.end.unwrap_or((OperationPhase::Running, String::new()));
-    let ended = (phase != OperationPhase::Running).then_some(story.end_at.unwrap_or(request.at));
+    let (phase, why) = progress.end.unwrap_or((OperationPhase::Running, String::new()));
+    let ended = (phase != OperationPhase::Running).then_some(progress.end_at.unwrap_or(request.at));
     let mut goals = vec![asked.goal(state)];
     if let Action::Drain(machine) = asked {
         goals.extend(running_timers(state, machine).map(|(timer, _)| format!("timer {timer} has finished")));
@@ -187,11 +188,11 @@ fn track(
         },
         asked: request.at.into(),
         ended: ended.map(Into::into),
-        out_of_service: between(story.break_began, story.worked_at),
-        steps: story.steps,
+        out_of_service: between(progress.break_began, progress.worked_at),
+        steps: progress.steps,
         waits: obstacles
             .filter(|_| ended.is_none())
-            .map_or_else(Vec::new, |it| waits(state, it, asked, &story.pending)),
+            .map_or_else(Vec::new, |it| waits(state, it, asked, &progress.pending)),
     })
 }
 

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::configs;
-use crate::harness::{Answer, Cluster, PATIENCE, ask, eventually};
+use crate::harness::{Answer, Cluster, WAIT_MAX, ask, eventually};
 
 fn bearer(request: RequestBuilder, name: &str) -> RequestBuilder {
     request.bearer_auth(spell(&TokenName::new(name).unwrap(), &secret(name)))
@@ -196,7 +196,7 @@ async fn no_page_but_our_own_has_a_browser_change_anything() {
 /// Reads a stream until it ends.
 async fn to_end(stream: &mut reqwest::Response) {
     let end = async { while stream.chunk().await.expect("it ends in order").is_some() {} };
-    timeout(PATIENCE, end).await.expect("it ends");
+    timeout(WAIT_MAX, end).await.expect("it ends");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

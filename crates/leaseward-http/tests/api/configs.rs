@@ -18,7 +18,7 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use crate::harness::{Cluster, PATIENCE, ask};
+use crate::harness::{Cluster, WAIT_MAX, ask};
 
 fn tree(content: &[u8]) -> (Manifest, Vec<Vec<u8>>) {
     let pieces: Vec<Vec<u8>> = content.chunks(4).map(<[u8]>::to_vec).collect();
@@ -221,7 +221,7 @@ async fn versions_are_listed_read_and_rolled_back() {
     let request = "GET /v1/configs/app/versions/1/files/conf.d/../../etc HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
     raw.write_all(request.as_bytes()).await.unwrap();
     let mut text = String::new();
-    timeout(PATIENCE, raw.read_to_string(&mut text)).await.expect("in time").unwrap();
+    timeout(WAIT_MAX, raw.read_to_string(&mut text)).await.expect("in time").unwrap();
     assert!(text.starts_with("HTTP/1.1 422") && text.contains("LW0106"), "{text}");
 
     let manifest = listing["version"]["manifest"].clone();

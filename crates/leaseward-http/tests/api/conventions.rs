@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 use crate::harness::{Answer, Cluster, ask};
 
 /// A valid write: its method, path and body.
-type Asked = (&'static str, String, Option<Value>);
+type ValidWrite = (&'static str, String, Option<Value>);
 
 /// Every route that writes, each with a request that makes sense after [`furnished`].
-fn writes(Furniture { session, token, manifest }: &Furniture) -> Vec<Asked> {
+fn writes(Furniture { session, token, manifest }: &Furniture) -> Vec<ValidWrite> {
     let spec = json!({ "command": ["/bin/true"] });
     let digest = "0".repeat(64);
     let ask = |method, path: &str, body| (method, path.to_owned(), body);
@@ -203,7 +203,7 @@ async fn furnished() -> (Cluster, Furniture) {
     (cluster, Furniture { session, token, manifest })
 }
 
-async fn send(cluster: &Cluster, (method, path, body): &Asked, headers: &[(&'static str, &str)]) -> Answer {
+async fn send(cluster: &Cluster, (method, path, body): &ValidWrite, headers: &[(&'static str, &str)]) -> Answer {
     let mut request = cluster.request(method, path);
     for (name, value) in headers {
         request = request.header(*name, *value);
@@ -227,7 +227,7 @@ fn no_write_is_left_out_here() {
     let asked = writes(&Furniture { session: named(), token: named(), manifest: named() });
     for (path, item) in document["paths"].as_object().unwrap() {
         for method in item.as_object().unwrap().keys().filter(|method| *method != "get") {
-            let matches = |(asked, url, _): &&Asked| {
+            let matches = |(asked, url, _): &&ValidWrite| {
                 let url = url.split('?').next().unwrap_or_default();
                 asked.to_lowercase() == **method
                     && url.split('/').count() == path.split('/').count()

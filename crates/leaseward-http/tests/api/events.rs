@@ -4,7 +4,7 @@ use leaseward_http::limits::STREAM_LOOK_EACH;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
-use crate::harness::{Cluster, PATIENCE, ask};
+use crate::harness::{Cluster, WAIT_MAX, ask};
 
 /// A stream, read event by event.
 struct Stream {
@@ -26,14 +26,14 @@ impl Stream {
         if let Some(last) = last {
             request = request.header("last-event-id", last);
         }
-        let answer = timeout(PATIENCE, request.send()).await.expect("in time").unwrap();
+        let answer = timeout(WAIT_MAX, request.send()).await.expect("in time").unwrap();
         assert_eq!(answer.headers()["content-type"], "text/event-stream");
         Self { answer, read: String::new() }
     }
 
     async fn next(&mut self) -> Line {
         // One timeout for the whole event, because keepalive comments never stop.
-        timeout(PATIENCE, self.read()).await.expect("in time")
+        timeout(WAIT_MAX, self.read()).await.expect("in time")
     }
 
     async fn read(&mut self) -> Line {
@@ -158,7 +158,7 @@ async fn long_poll_waits_for_an_event() {
     let path = format!("/v1/events?kinds=lease&after={revision}&wait=20s");
     let waiting = tokio::spawn(ask(cluster.request("GET", &path)));
     cluster.put("/v1/leases/a", json!({ "session": session, "holder": "h" })).await.ok(200);
-    let found = timeout(PATIENCE, waiting).await.expect("in time").unwrap().ok(200);
+    let found = timeout(WAIT_MAX, waiting).await.expect("in time").unwrap().ok(200);
     assert_eq!(found["items"][0]["subject"], "a");
 
     let unknown = cluster.get("/v1/events?kinds=leases").await.problem(422, "LW0101");
@@ -191,7 +191,7 @@ async fn a_node_that_is_cut_off_does_not_pass_for_a_cluster_in_which_nothing_hap
     let whatever_it_knows = streams.pop().unwrap();
     for stream in streams {
         assert_eq!(stream.status(), 200);
-        timeout(PATIENCE, stream.text()).await.expect("it ends").unwrap();
+        timeout(WAIT_MAX, stream.text()).await.expect("it ends").unwrap();
     }
     timeout(2 * STREAM_LOOK_EACH, whatever_it_knows.text()).await.expect_err("it goes on");
     let metrics = at("/metrics").send().await.unwrap().text().await.unwrap();

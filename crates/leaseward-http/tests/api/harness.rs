@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// A content store in memory that counts as a quorum.
 #[derive(Default)]
@@ -209,7 +209,7 @@ impl Cluster {
         let all_in = |node: &Replica| voters(node) == odd && node.status().membership.nodes.len() == count;
         eventually("an odd number votes", || cluster.nodes.iter().all(all_in)).await;
         for node in &cluster.nodes {
-            timeout(PATIENCE, node.ready()).await.expect("it takes part");
+            timeout(WAIT_MAX, node.ready()).await.expect("it takes part");
         }
         cluster.leader().await;
         cluster
@@ -289,13 +289,13 @@ impl Cluster {
 }
 
 pub(crate) async fn ask(request: RequestBuilder) -> Answer {
-    let answer = timeout(PATIENCE, request.send()).await.expect("in time").expect("an answer");
+    let answer = timeout(WAIT_MAX, request.send()).await.expect("in time").expect("an answer");
     let (status, headers) = (answer.status(), answer.headers().clone());
     assert!(headers.contains_key("leaseward-revision"), "{headers:?}");
     assert!(headers.contains_key("leaseward-leader"), "{headers:?}");
     assert!(headers.contains_key("leaseward-staleness-ms"), "{headers:?}");
     assert!(headers.contains_key("leaseward-served-by"), "{headers:?}");
-    let text = timeout(PATIENCE, answer.text()).await.expect("in time").expect("a body");
+    let text = timeout(WAIT_MAX, answer.text()).await.expect("in time").expect("a body");
     Answer { status, headers, text }
 }
 

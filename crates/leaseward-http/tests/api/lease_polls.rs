@@ -5,14 +5,14 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::{Instant, timeout};
 
-use crate::harness::{Answer, Cluster, PATIENCE, ask};
+use crate::harness::{Answer, Cluster, WAIT_MAX, ask};
 
 const JOB: &str = "/v1/leases/batch/job";
 
 /// Polls at the last node, and fails unless the poll returns long before its `wait`.
 async fn poll(cluster: &Cluster, previous: &Answer) -> Answer {
     let path = format!("{JOB}?wait=10m&after={}", previous.header("leaseward-revision"));
-    timeout(PATIENCE, ask(cluster.request_at(cluster.nodes.len() - 1, "GET", &path))).await.expect("a change")
+    timeout(WAIT_MAX, ask(cluster.request_at(cluster.nodes.len() - 1, "GET", &path))).await.expect("a change")
 }
 
 /// Checks that a poll blocks through an unrelated write, and returns its response to `change`.

@@ -8,7 +8,7 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use crate::harness::{Cluster, PATIENCE, ask, eventually};
+use crate::harness::{Cluster, WAIT_MAX, ask, eventually};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_is_taken_seen_renewed_and_given_back() {
@@ -133,7 +133,7 @@ async fn errors_carry_their_codes() {
     let mut raw = tokio::net::TcpStream::connect(cluster.address(0)).await.unwrap();
     raw.write_all(b"GET /v1/leases/a/../b HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").await.unwrap();
     let mut text = String::new();
-    timeout(PATIENCE, raw.read_to_string(&mut text)).await.expect("in time").unwrap();
+    timeout(WAIT_MAX, raw.read_to_string(&mut text)).await.expect("in time").unwrap();
     assert!(text.starts_with("HTTP/1.1 422") && text.contains("LW0101"), "{text}");
 }
 
@@ -158,7 +158,7 @@ async fn a_waiter_gets_the_lease_the_moment_it_is_released() {
 
     let token = held["token"].as_str().unwrap();
     cluster.delete(&format!("/v1/leases/a?token={token}")).await.ok(204);
-    let granted = timeout(PATIENCE, waiting).await.expect("in time").unwrap().ok(200);
+    let granted = timeout(WAIT_MAX, waiting).await.expect("in time").unwrap().ok(200);
     assert_eq!(granted["holder"], "second");
     let number = |lease: &serde_json::Value| lease["token"].as_str().unwrap().parse::<u64>().unwrap();
     assert!(number(&granted) > number(&held), "tokens grow");

@@ -3,7 +3,6 @@
 #![expect(clippy::unwrap_used, reason = "a test may stop at any surprise")]
 
 mod access;
-mod care;
 mod configs;
 mod conventions;
 mod document;
@@ -16,4 +15,5 @@ mod nodes;
 mod operations;
 mod reads;
 mod reference;
+mod server_operations;
 mod servers;

@@ -3,7 +3,7 @@
 use serde_json::json;
 use tokio::time::{Duration, Instant, sleep};
 
-use crate::harness::{Answer, Cluster, PATIENCE, ask};
+use crate::harness::{Answer, Cluster, WAIT_MAX, ask};
 
 fn staleness(answer: &Answer) -> u64 {
     answer.header("leaseward-staleness-ms").parse().unwrap_or_else(|_| panic!("{answer:?}"))
@@ -56,7 +56,7 @@ async fn a_node_that_is_cut_off_answers_with_503_rather_than_with_something_olde
     let stopped = Instant::now();
     cluster.nodes[leader].stop().await;
     cluster.nodes[other].stop().await;
-    while stopped.elapsed() < PATIENCE {
+    while stopped.elapsed() < WAIT_MAX {
         let answer = read("300ms").await;
         if answer.status == 503 {
             break;
@@ -85,7 +85,7 @@ async fn leader_without_followers_grows_stale() {
         cluster.nodes[node].stop().await;
     }
     let stopped = Instant::now();
-    while stopped.elapsed() < PATIENCE {
+    while stopped.elapsed() < WAIT_MAX {
         let answer = ask(cluster.request_at(leader, "GET", "/v1/leases?max_staleness=400ms")).await;
         if answer.status == 503 {
             answer.problem(503, "LW0505");

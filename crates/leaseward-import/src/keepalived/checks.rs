@@ -7,7 +7,7 @@ use super::config::{Config, OWNER, Tracked, Tracker, TrackerKind};
 use super::view::{View, report_differences};
 use super::{command, gaps};
 use crate::limits::TEXT_BYTES_MAX;
-use crate::report::{Id, Ledger};
+use crate::report::{Directives, Id};
 use crate::spec::{Check, Millis, Restart, Server, StandbyCheck};
 
 /// One test that a machine must pass.
@@ -18,7 +18,7 @@ struct Test {
     tracker: Tracker,
 }
 
-pub(super) fn add(views: &[View<'_>], server: &mut Server, ledger: &mut Ledger) {
+pub(super) fn add(views: &[View<'_>], server: &mut Server, ledger: &mut Directives) {
     let mut lists: Vec<_> = views.iter().map(|view| tests(view, views, ledger)).collect();
     report_differences(&lists, |test| (test.id, (test.command.clone(), test.tracker.user.clone())), ledger);
 
@@ -41,7 +41,7 @@ pub(super) fn add(views: &[View<'_>], server: &mut Server, ledger: &mut Ledger) 
 }
 
 /// Returns the tests of one machine.
-fn tests(view: &View<'_>, views: &[View<'_>], ledger: &mut Ledger) -> Vec<Test> {
+fn tests(view: &View<'_>, views: &[View<'_>], ledger: &mut Directives) -> Vec<Test> {
     // The agent already watches the links of the addresses.
     let is_watched = |name: &str| {
         view.instances.iter().flat_map(|it| &it.addresses).any(|address| address.interface.as_deref() == Some(name))
@@ -94,7 +94,7 @@ fn judge_weight(
     tracker: &Tracker,
     view: &View<'_>,
     views: &[View<'_>],
-    ledger: &mut Ledger,
+    ledger: &mut Directives,
 ) -> bool {
     let weight = tracked.weight.unwrap_or(tracker.weight);
     if weight.is_reversed {
@@ -130,7 +130,7 @@ fn link_check(interface: &str) -> Vec<String> {
 }
 
 /// Writes one check that passes if all tests do.
-fn combine(tests: &[Test], server: &mut Server, ledger: &mut Ledger) {
+fn combine(tests: &[Test], server: &mut Server, ledger: &mut Directives) {
     let command = match tests {
         [only] => only.command.clone(),
         _ => {
@@ -179,7 +179,7 @@ fn searches_command_lines(argv: &[String]) -> bool {
 }
 
 /// Settles the trackers that no instance uses.
-pub(super) fn report_unused(config: &Config, ledger: &mut Ledger) {
+pub(super) fn report_unused(config: &Config, ledger: &mut Directives) {
     let blocks = config.instances.iter().map(|it| &it.block).chain(config.groups.iter().map(|it| &it.block));
     let used: std::collections::BTreeSet<_> = blocks.flat_map(|it| &it.tracked).map(|it| (it.kind, &it.name)).collect();
     for (_, tracker) in config.trackers.iter().filter(|((kind, name), _)| !used.contains(&(*kind, name))) {

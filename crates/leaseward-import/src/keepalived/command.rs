@@ -5,10 +5,10 @@
 
 use super::gaps;
 use super::tree::Directive;
-use crate::report::Ledger;
+use crate::report::Directives;
 
 /// Returns the arguments of a directive's command, and the words after the command. The program has an absolute path.
-pub(super) fn read(directive: &Directive, ledger: &mut Ledger) -> (Option<Vec<String>>, Vec<String>) {
+pub(super) fn read(directive: &Directive, ledger: &mut Directives) -> (Option<Vec<String>>, Vec<String>) {
     let mut words = split(&directive.text, false).unwrap_or_default().into_iter().skip(1);
     let argv = words.next().and_then(|command| split(&command, true)).unwrap_or_default();
     let rest = words.collect();

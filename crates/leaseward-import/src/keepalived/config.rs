@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use super::tree::Directive;
 use super::{command, gaps, keywords};
 use crate::input::{CORRECT, ImportError, RENDER, is_placeholder};
-use crate::report::{Id, Ledger};
+use crate::report::{Directives, Id};
 use crate::spec::{floating_ip, is_interface};
 
 /// The priority of a machine that owns the addresses. It always preempts, and keepalived ignores its weights.
@@ -121,7 +121,7 @@ pub(super) struct Group {
     pub(super) uses_weights: bool,
 }
 
-pub(super) fn read(machine: String, directives: &[Directive], ledger: &mut Ledger) -> Result<Config, ImportError> {
+pub(super) fn read(machine: String, directives: &[Directive], ledger: &mut Directives) -> Result<Config, ImportError> {
     let has_mail_server = directives.iter().flat_map(|it| &it.children).any(|it| it.keyword() == "smtp_server");
     let mut reader = Reader { ledger, has_mail_server, config: Config { machine, ..Config::default() } };
     // A sync group usually comes before its instances.
@@ -140,7 +140,7 @@ pub(super) fn read(machine: String, directives: &[Directive], ledger: &mut Ledge
 }
 
 struct Reader<'a> {
-    ledger: &'a mut Ledger,
+    ledger: &'a mut Directives,
     has_mail_server: bool,
     config: Config,
 }

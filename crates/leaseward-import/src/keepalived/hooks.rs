@@ -6,7 +6,7 @@ use super::config::{Event, Notify};
 use super::view::{View, report_differences};
 use super::{command, gaps};
 use crate::limits::TEXT_BYTES_MAX;
-use crate::report::Ledger;
+use crate::report::Directives;
 use crate::spec::{Hook, Server};
 
 /// Parts of a command that suggest that it promotes a database or mounts a disk.
@@ -21,7 +21,7 @@ struct Call<'a> {
     user: Option<String>,
 }
 
-pub(super) fn add(views: &[View<'_>], server: &mut Server, ledger: &mut Ledger) {
+pub(super) fn add(views: &[View<'_>], server: &mut Server, ledger: &mut Directives) {
     for (step, is_start) in [("post_start", true), ("post_stop", false)] {
         let lists: Vec<_> = views.iter().map(|view| calls(view, is_start, ledger)).collect();
         report_differences(&lists, |call| (call.notify.id, (call.notify.command.clone(), call.user.clone())), ledger);
@@ -46,7 +46,7 @@ pub(super) fn add(views: &[View<'_>], server: &mut Server, ledger: &mut Ledger) 
 }
 
 /// Returns the scripts that one machine runs when it takes the addresses, or else when it gives them up.
-fn calls<'a>(view: &View<'a>, is_start: bool, ledger: &mut Ledger) -> Vec<Call<'a>> {
+fn calls<'a>(view: &View<'a>, is_start: bool, ledger: &mut Directives) -> Vec<Call<'a>> {
     let mut calls = Vec::new();
     for (index, block) in view.blocks().enumerate() {
         let call = |notify: &'a Notify, added| Call { notify, added, user: view.user(notify.user.as_ref()) };
@@ -78,7 +78,7 @@ fn calls<'a>(view: &View<'a>, is_start: bool, ledger: &mut Ledger) -> Vec<Call<'
 ///
 /// The shell drops the step's name, which a hook gets as its last argument. It also ignores failures, as keepalived
 /// does: a failed `post_stop` would keep the address from moving.
-fn hook(calls: &[Call<'_>], ledger: &mut Ledger) -> Option<Hook> {
+fn hook(calls: &[Call<'_>], ledger: &mut Directives) -> Option<Hook> {
     let user = calls.first()?.user.clone();
     let mut script = String::new();
     for Call { notify, added, user: own } in calls {

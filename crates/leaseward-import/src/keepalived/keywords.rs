@@ -2,7 +2,7 @@
 
 use super::gaps;
 use super::tree::Directive;
-use crate::report::{Gap, Ledger};
+use crate::report::{Directives, Gap};
 
 /// Each entry has keywords, separated by spaces. A final `*` matches any end.
 type Table<T> = &'static [(&'static str, T)];
@@ -65,7 +65,7 @@ fn find<T: Copy>(table: Table<T>, keyword: &str) -> Option<T> {
 }
 
 /// Judges a directive and its block. An unknown keyword is left to the ledger, which reports it.
-pub(super) fn judge(directive: &Directive, ledger: &mut Ledger) {
+pub(super) fn judge(directive: &Directive, ledger: &mut Directives) {
     let (id, keyword) = (directive.id, directive.keyword());
     if let Some(gap) = find(GAPS, keyword) {
         let is_empty_block = directive.children.is_empty() && directive.words.len() == 1;

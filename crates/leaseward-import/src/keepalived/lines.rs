@@ -10,7 +10,7 @@ use leaseward_state::text::counted;
 use super::{Includes, Machine, gaps};
 use crate::input::{CORRECT, ImportError, RENDER, SPLIT, Source, has_template_markup};
 use crate::limits::{DEPTH_MAX, INCLUDES_MAX, INPUT_BYTES_MAX, LINE_BYTES_MAX, LINES_MAX};
-use crate::report::{Ledger, Place};
+use crate::report::{Directives, Place};
 
 /// A line that has directives or braces.
 pub(super) struct Line {
@@ -34,7 +34,7 @@ pub(super) fn read(
     machine: &Machine,
     machines: &BTreeSet<&str>,
     includes: &mut dyn Includes,
-    ledger: &mut Ledger,
+    ledger: &mut Directives,
 ) -> Result<Vec<Line>, ImportError> {
     let name = machine.name.clone().unwrap_or_default();
     let definitions =
@@ -49,7 +49,7 @@ struct Reader<'a> {
     machine: &'a Machine,
     machines: &'a BTreeSet<&'a str>,
     includes: &'a mut dyn Includes,
-    ledger: &'a mut Ledger,
+    ledger: &'a mut Directives,
     /// A value of several lines has newlines.
     definitions: BTreeMap<String, String>,
     lines: Vec<Line>,

@@ -9,10 +9,10 @@ use std::net::IpAddr;
 use super::config::{Address, Config, Instance};
 use super::view::{View, report_differences};
 use super::{checks, gaps, hooks};
-use crate::report::Ledger;
+use crate::report::Directives;
 use crate::spec::{Millis, Names, Server, Vip};
 
-pub(super) fn servers(configs: &[Config], ledger: &mut Ledger) -> Vec<Server> {
+pub(super) fn servers(configs: &[Config], ledger: &mut Directives) -> Vec<Server> {
     let mut names = Names::default();
     let mut servers = Vec::new();
     for views in joined(configs) {
@@ -91,7 +91,7 @@ fn joined(configs: &[Config]) -> Vec<Vec<View<'_>>> {
 }
 
 /// Sets `candidates` and `failback`.
-fn place(views: &[View<'_>], server: &mut Server, ledger: &mut Ledger) {
+fn place(views: &[View<'_>], server: &mut Server, ledger: &mut Directives) {
     server.candidates = views.iter().map(|view| view.config.machine.clone()).collect();
     match views {
         [only] => ledger.needs_work(only.instances[0].block.id, gaps::ALONE),
@@ -119,7 +119,7 @@ fn place(views: &[View<'_>], server: &mut Server, ledger: &mut Ledger) {
     }
 }
 
-fn add_addresses(views: &[View<'_>], server: &mut Server, ledger: &mut Ledger) {
+fn add_addresses(views: &[View<'_>], server: &mut Server, ledger: &mut Directives) {
     let mut positions = BTreeMap::new();
     for view in views {
         if view.instances.len() > view.groups.first().map_or(1, |group| group.members.len()) {

@@ -3,7 +3,7 @@
 use super::lines::{Line, has_password};
 use crate::input::{CORRECT, ImportError};
 use crate::limits::DEPTH_MAX;
-use crate::report::{Id, Ledger};
+use crate::report::{Directives, Id};
 
 /// A keyword with its values, and its block if it has one.
 pub(super) struct Directive {
@@ -31,7 +31,7 @@ const NAMED: [&str; 6] =
     ["vrrp_instance", "vrrp_sync_group", "vrrp_script", "vrrp_track_process", "vrrp_track_file", "track_file"];
 
 /// Returns the top-level directives, and registers all directives in the ledger.
-pub(super) fn parse(lines: Vec<Line>, ledger: &mut Ledger) -> Result<Vec<Directive>, ImportError> {
+pub(super) fn parse(lines: Vec<Line>, ledger: &mut Directives) -> Result<Vec<Directive>, ImportError> {
     // The directives whose blocks are open, each with its earlier siblings.
     let mut open: Vec<(Directive, Vec<Directive>)> = Vec::new();
     let mut current: Vec<Directive> = Vec::new();

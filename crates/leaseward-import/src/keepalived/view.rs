@@ -2,7 +2,7 @@
 
 use super::config::{Block, Config, Group, Instance};
 use super::gaps;
-use crate::report::{Id, Ledger};
+use crate::report::{Directives, Id};
 
 /// The instances and sync groups of one machine that become one server. There is at least one instance.
 pub(super) struct View<'a> {
@@ -33,7 +33,7 @@ impl<'a> View<'a> {
 }
 
 /// Reports each item that some machine lacks. There is one list for each machine.
-pub(super) fn report_differences<T, K: Ord>(lists: &[Vec<T>], key: impl Fn(&T) -> (Id, K), ledger: &mut Ledger) {
+pub(super) fn report_differences<T, K: Ord>(lists: &[Vec<T>], key: impl Fn(&T) -> (Id, K), ledger: &mut Directives) {
     let keys = |list: &Vec<T>| list.iter().map(|item| key(item).1).collect::<std::collections::BTreeSet<_>>();
     let sets: Vec<_> = lists.iter().map(keys).collect();
     for (id, key) in lists.iter().flatten().map(&key) {

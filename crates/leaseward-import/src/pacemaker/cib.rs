@@ -9,7 +9,7 @@ use roxmltree::{Document, Error, Node, NodeId, ParsingOptions};
 use super::{gaps, values};
 use crate::input::{CORRECT, ImportError, RENDER, SPLIT, has_template_markup};
 use crate::limits::{DEPTH_MAX, STEPS_MAX, XML_NODES_MAX};
-use crate::report::{Gap, Id, Import, Ledger, Place};
+use crate::report::{Directives, Gap, Id, Import, Place};
 use crate::spec::Server;
 
 pub(super) type Element<'a> = Node<'a, 'a>;
@@ -100,7 +100,7 @@ pub(super) struct Cib<'a> {
     by_id: HashMap<&'a str, Element<'a>>,
     entries: HashMap<NodeId, Id>,
     steps: Cell<usize>,
-    pub(super) ledger: Ledger,
+    pub(super) ledger: Directives,
 }
 
 impl<'a> Cib<'a> {
@@ -110,7 +110,7 @@ impl<'a> Cib<'a> {
         let configuration = configuration
             .ok_or_else(|| ImportError::new(path, None, "the XML has no `configuration` element", EXPORT))?;
         let (by_id, entries) = (HashMap::new(), HashMap::new());
-        let mut cib = Self { path, configuration, by_id, entries, steps: Cell::new(0), ledger: Ledger::default() };
+        let mut cib = Self { path, configuration, by_id, entries, steps: Cell::new(0), ledger: Directives::default() };
 
         let newlines: Vec<_> = document.input_text().match_indices('\n').map(|(at, _)| at).collect();
         cib.register(root, None, &Place { file: path.into(), line: 0 }, &newlines, 0)?;

@@ -26,7 +26,7 @@ impl Addresses {
     /// adds it. Then announces it, unless the announcement waits for the server to be ready. Takes 90 ms if the address
     /// is free.
     ///
-    /// After a conflict the probe is repeated for up to `patience`, because a former owner's address may outlive its
+    /// After a conflict the probe is repeated for up to `time_limit`, because a former owner's address may outlive its
     /// deadline by a second. If the server already holds the address, it is extended and announced again.
     ///
     /// If the call is cancelled, the address may remain assigned, with its record and its lifetime.
@@ -41,7 +41,7 @@ impl Addresses {
         token: FencingToken,
         address: &FloatingAddress,
         until: BootInstant,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<(), AddressError> {
         let ip = parse(address)?;
         let releases = self.releases(server);
@@ -59,7 +59,7 @@ impl Addresses {
         let is_new = here.is_none();
         let link = match here {
             Some(link) => link,
-            None => self.probe_until_free(address, ip, until, patience).await?,
+            None => self.probe_until_free(address, ip, until, time_limit).await?,
         };
 
         // Record the address before adding it, so that the next agent finds it if this one dies.
@@ -163,9 +163,9 @@ impl Addresses {
         address: &FloatingAddress,
         ip: IpAddr,
         until: BootInstant,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<Link, AddressError> {
-        let retry_until = until.min(BootInstant::now() + patience);
+        let retry_until = until.min(BootInstant::now() + time_limit);
         loop {
             if self.was_free(ip) {
                 return self.place(address, ip).await;

@@ -192,9 +192,9 @@ mod tests {
         let head = |operation| format!("ffffffffffff02000000000a08060001080006040{operation:03x}02000000000a");
         let zero = "000000000000";
         assert_eq!(hex(&probe(OWN, ip("10.9.0.100"))), format!("{}00000000{zero}0a090064", head(1)));
-        let told: Vec<String> = announcements(OWN, ip("10.9.0.100")).iter().map(|frame| hex(frame)).collect();
-        assert_eq!(told[0], format!("{}0a090064{zero}0a090064", head(1)));
-        assert_eq!(told[1], format!("{}0a09006402000000000a0a090064", head(2)));
+        let announced: Vec<String> = announcements(OWN, ip("10.9.0.100")).iter().map(|frame| hex(frame)).collect();
+        assert_eq!(announced[0], format!("{}0a090064{zero}0a090064", head(1)));
+        assert_eq!(announced[1], format!("{}0a09006402000000000a0a090064", head(2)));
     }
 
     #[test]
@@ -228,12 +228,12 @@ mod tests {
         let (four, six) = (ip("10.9.0.100"), ip("fd09::100"));
         for address in [four, six] {
             assert_eq!(holder(&probe(OWN, address), address), None, "a probe claims nothing");
-            for told in announcements(OWN, address) {
-                assert_eq!(holder(&told, address), Some(OWN));
-                assert_eq!(holder(&told, if address == four { ip("10.9.0.101") } else { ip("fd09::101") }), None);
-                for length in 0..told.len() - 14 {
+            for announced in announcements(OWN, address) {
+                assert_eq!(holder(&announced, address), Some(OWN));
+                assert_eq!(holder(&announced, if address == four { ip("10.9.0.101") } else { ip("fd09::101") }), None);
+                for length in 0..announced.len() - 14 {
                     // A truncated frame may name no holder, but must not cause a panic.
-                    let _ = holder(&told[..length], address);
+                    let _ = holder(&announced[..length], address);
                 }
             }
         }

@@ -47,7 +47,7 @@ pub(super) struct Guard {
     log: OwnedFd,
     process: Child,
     socket: UnixStream,
-    told: GuardUpdate,
+    update: GuardUpdate,
 }
 
 impl Guard {
@@ -56,27 +56,27 @@ impl Guard {
         Self::start(program.clone(), GuardUpdate { tree: tree.clone(), ends }, log)
     }
 
-    fn start(program: Program, told: GuardUpdate, log: OwnedFd) -> io::Result<Self> {
+    fn start(program: Program, update: GuardUpdate, log: OwnedFd) -> io::Result<Self> {
         let (ours, theirs) = UnixStream::pair()?;
         ours.set_nonblocking(true)?;
         // Send the deadline before the guard starts, so that the guard has it even if the agent is killed in between.
-        send_update(&ours, &told)?;
+        send_update(&ours, &update)?;
         let mut command = Command::new(&program.exe);
         command.args(&program.arguments).arg(GUARDS_A_HOOK).env_clear().current_dir("/");
         command.stdin(Stdio::from(OwnedFd::from(theirs))).stdout(Stdio::null()).stderr(Stdio::from(log.try_clone()?));
-        Ok(Self { process: command.spawn()?, socket: ours, told, program, log })
+        Ok(Self { process: command.spawn()?, socket: ours, update, program, log })
     }
 
     /// Sends the guard the hook's leader process.
     pub(super) fn set_tree(&mut self, tree: &Tree) {
-        self.told.tree = tree.clone();
+        self.update.tree = tree.clone();
         self.retell();
     }
 
     /// Sends the guard a new deadline.
     pub(super) fn moves(&mut self, ends: BootInstant) {
-        if self.told.ends != ends {
-            self.told.ends = ends;
+        if self.update.ends != ends {
+            self.update.ends = ends;
             self.retell();
         }
     }
@@ -88,7 +88,7 @@ impl Guard {
 
     /// Starts a replacement guard for the same hook.
     pub(super) fn replace(self) -> io::Result<Self> {
-        Self::start(self.program, self.told, self.log)
+        Self::start(self.program, self.update, self.log)
     }
 
     /// Kills the guard, after its hook has ended.
@@ -99,14 +99,14 @@ impl Guard {
 
     fn retell(&mut self) {
         // A failure means that the guard has died. It is replaced, and the new one gets the update.
-        if let Err(error) = send_update(&self.socket, &self.told) {
+        if let Err(error) = send_update(&self.socket, &self.update) {
             tracing::debug!(%error, "failed to update the hook's timeout guard");
         }
     }
 }
 
-fn send_update(mut socket: &UnixStream, told: &GuardUpdate) -> io::Result<()> {
-    let mut line = serde_json::to_vec(told)?;
+fn send_update(mut socket: &UnixStream, update: &GuardUpdate) -> io::Result<()> {
+    let mut line = serde_json::to_vec(update)?;
     line.push(b'\n');
     socket.write_all(&line)
 }
@@ -117,13 +117,13 @@ pub(crate) fn serve() -> Result<(), String> {
     let _ = nix::unistd::setsid();
     let stdin = io::stdin().as_fd().try_clone_to_owned().map_err(|e| format!("use standard input: {e}"))?;
     let mut guard = GuardLoop::at(stdin.into()).map_err(|e| format!("create a timer: {e}"))?;
-    let Some(told) = guard.wait_for_deadline().map_err(|e| format!("wait for the hook's deadline: {e}"))? else {
+    let Some(update) = guard.wait_for_deadline().map_err(|e| format!("wait for the hook's deadline: {e}"))? else {
         return Ok(());
     };
     if !guard.is_connected {
         eprintln!("leaseward: hook timed out after the agent exited; killing the hook");
     }
-    told.tree.kill_now()
+    update.tree.kill_now()
 }
 
 /// The state of the guard process.
@@ -133,14 +133,14 @@ struct GuardLoop {
     is_connected: bool,
     pending: Vec<u8>,
     timer: OwnedFd,
-    told: Option<GuardUpdate>,
+    update: Option<GuardUpdate>,
 }
 
 impl GuardLoop {
     fn at(agent: UnixStream) -> io::Result<Self> {
         agent.set_nonblocking(true)?;
         let timer = rustix::time::timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?;
-        Ok(Self { agent, is_connected: true, pending: Vec::new(), timer, told: None })
+        Ok(Self { agent, is_connected: true, pending: Vec::new(), timer, update: None })
     }
 
     /// Waits for the deadline, and returns the last update. Returns `None` if there is nothing to kill.
@@ -149,17 +149,17 @@ impl GuardLoop {
             if self.is_connected {
                 self.read_updates()?;
             }
-            let is_time = self.told.as_ref().is_some_and(|told| told.ends <= BootInstant::now());
+            let is_time = self.update.as_ref().is_some_and(|update| update.ends <= BootInstant::now());
             // A live agent dismisses the guard when the hook ends, so the guard checks only at the deadline or without
             // one.
-            if (is_time || !self.is_connected) && self.told.as_ref().is_none_or(|told| !told.tree.may_run()) {
+            if (is_time || !self.is_connected) && self.update.as_ref().is_none_or(|update| !update.tree.may_run()) {
                 return Ok(None);
             }
             if is_time {
-                return Ok(self.told.take());
+                return Ok(self.update.take());
             }
             let hook =
-                self.told.as_ref().and_then(|told| told.tree.leader?.open().ok()?).filter(|_| !self.is_connected);
+                self.update.as_ref().and_then(|update| update.tree.leader?.open().ok()?).filter(|_| !self.is_connected);
             let agent = self.is_connected.then(|| self.agent.as_fd());
             let all = [Some(self.timer.as_fd()), agent, hook.as_ref().map(AsFd::as_fd)];
             let mut look: Vec<_> = all.into_iter().flatten().map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
@@ -185,9 +185,9 @@ impl GuardLoop {
             }
             break;
         }
-        let Some(told) = GuardUpdate::take_last(&mut self.pending)? else { return Ok(()) };
-        self.arm(told.ends)?;
-        self.told = Some(told);
+        let Some(update) = GuardUpdate::take_last(&mut self.pending)? else { return Ok(()) };
+        self.arm(update.ends)?;
+        self.update = Some(update);
         Ok(())
     }
 

@@ -35,15 +35,15 @@ pub(crate) async fn spawn(
     held: impl Send + 'static,
     make: impl FnOnce() -> io::Result<Command> + Send + 'static,
 ) -> io::Result<Child> {
-    let (tell, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     let runtime = Handle::current();
     std::thread::Builder::new().name("start".to_owned()).spawn(move || {
         let _entered = runtime.enter();
         let begun = make().and_then(|mut command| command.spawn()).map(|child| UnclaimedChild(Some(child)));
         drop(held);
-        let _ = tell.send(begun);
+        let _ = sender.send(begun);
     })?;
-    let mut newborn = told.await.map_err(io::Error::other)??;
+    let mut newborn = receiver.await.map_err(io::Error::other)??;
     newborn.0.take().ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 

@@ -50,8 +50,8 @@ impl ServerResources {
         let patient_until = BootInstant::now() + ADDRESS_PATIENCE;
         loop {
             let deadline = *until.borrow();
-            let patience = patient_until.saturating_since(BootInstant::now());
-            let claim = self.addresses.claim(server, self.order.token, &address, deadline, patience);
+            let time_limit = patient_until.saturating_since(BootInstant::now());
+            let claim = self.addresses.claim(server, self.order.token, &address, deadline, time_limit);
             let mut until = until.clone();
             let cancelled = until.wait_for(|at| *at == BootInstant(0));
             let claimed = tokio::select! {

@@ -222,8 +222,8 @@ fn stuck_at(at: &Path, why: String) -> Failure {
 
 async fn holders_of(point: &Path) -> String {
     let point = point.to_owned();
-    let said = tokio::task::spawn_blocking(move || holders(&point)).await.unwrap_or_default();
-    if said.is_empty() { "found no process using the mount".to_owned() } else { said }
+    let held_by = tokio::task::spawn_blocking(move || holders(&point)).await.unwrap_or_default();
+    if held_by.is_empty() { "found no process using the mount".to_owned() } else { held_by }
 }
 
 fn mount_command(mount: &Mount) -> Vec<String> {

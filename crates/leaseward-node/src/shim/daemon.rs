@@ -31,7 +31,7 @@ pub(super) fn forking(reaper: &mut Reaper<'_>, launcher: Pid, pid_file: Option<S
     reaper.main = None;
     if reaper.is_stopping {
         // The daemon may already be running, and only its launcher has received the stop request.
-        ask_to_stop(reaper);
+        request_stop(reaper);
     } else if exit != Exit::Code(0) {
         reaper.explain(format!("the command that starts the daemon failed with {exit}"), false);
         return Ok(exit);
@@ -57,7 +57,7 @@ pub(super) fn forking(reaper: &mut Reaper<'_>, launcher: Pid, pid_file: Option<S
         }
         match reaper.next(pid_file.as_ref().map(|_| PID_FILE_POLL))? {
             Event::Exited(_, last) if handover_until.is_none() => exit = last,
-            Event::Stop => ask_to_stop(reaper),
+            Event::Stop => request_stop(reaper),
             Event::Exited(..) | Event::Idle => {}
         }
     }
@@ -89,13 +89,13 @@ fn wait_for(reaper: &mut Reaper<'_>, main: Pid) -> Result<Exit, Killed> {
     loop {
         match reaper.next(None)? {
             Event::Exited(pid, exit) if pid == main => return Ok(exit),
-            Event::Stop => ask_to_stop(reaper),
+            Event::Stop => request_stop(reaper),
             Event::Exited(..) | Event::Idle => {}
         }
     }
 }
 
-fn ask_to_stop(reaper: &Reaper<'_>) {
+fn request_stop(reaper: &Reaper<'_>) {
     let (mut main, spec) = (current_main(reaper), reaper.server.spec());
     let named = spec.and_then(|spec| spec.options().stop_signal?.to_string().parse().ok());
     let mut signal = Some(named.unwrap_or(Signal::SIGTERM));

@@ -300,8 +300,8 @@ pub(crate) async fn wait_for_exit(
     let proven = crate::BootInstant::now();
 
     // The proof is complete. The shim is awaited only for the exit status, and to free the server's lock.
-    let told = timeout(SHIM_LINGER, over).await.ok().and_then(Result::ok);
-    if told.is_none()
+    let reported = timeout(SHIM_LINGER, over).await.ok().and_then(Result::ok);
+    if reported.is_none()
         && let Some(shim) = shim
         && timeout(SHIM_LINGER, shim.ended()).await.is_err()
     {
@@ -311,7 +311,7 @@ pub(crate) async fn wait_for_exit(
     }
 
     let recorded = || files.and_then(|files| files.exit_of(status.init, &status.boot_id)).map(|record| record.exit);
-    let exit = told.or_else(recorded).unwrap_or(Exit::Unseen);
+    let exit = reported.or_else(recorded).unwrap_or(Exit::Unseen);
     if let Some(files) = files {
         files.forget_live();
     }

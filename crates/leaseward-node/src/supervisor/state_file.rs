@@ -69,7 +69,7 @@ type StateUpdate = (PathBuf, Vec<PathBuf>, Line);
 impl StateFile {
     /// Must be called inside the runtime.
     pub(crate) fn new() -> Self {
-        let (told, mut wanted) = watch::channel(None::<StateUpdate>);
+        let (update, mut wanted) = watch::channel(None::<StateUpdate>);
         tokio::spawn(async move {
             while wanted.changed().await.is_ok() {
                 let Some((path, mounts, line)) = wanted.borrow_and_update().clone() else { continue };
@@ -80,7 +80,7 @@ impl StateFile {
                 }
             }
         });
-        Self(told)
+        Self(update)
     }
 
     /// Queues a line for writing, unless it equals the previous one.
@@ -89,10 +89,10 @@ impl StateFile {
         let path = PathBuf::from(path);
         let mounts: Vec<_> = spec.mounts.iter().map(|mount| PathBuf::from(&mount.at)).collect();
         let mounts = mounts.into_iter().filter(|at| path.starts_with(at)).collect();
-        let told = Some((path, mounts, line));
+        let update = Some((path, mounts, line));
         self.0.send_if_modified(|last| {
-            let news = *last != told;
-            *last = told;
+            let news = *last != update;
+            *last = update;
             news
         });
     }

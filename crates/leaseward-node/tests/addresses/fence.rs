@@ -10,7 +10,7 @@ use leaseward_test_support::left_out;
 use rustix::process::Signal;
 
 use super::net::LINK;
-use super::support::{PATIENCE, wait_for};
+use super::support::{WAIT_MAX, wait_for};
 use super::{IN_VAIN, Stage, V4, V6, is_empty, ms};
 
 #[test]
@@ -62,7 +62,7 @@ fn a_network_fence_closes_by_itself() {
         stage.net.echo("b", ip)
     });
     let burst_over = BootInstant::now() + Duration::from_millis(1_600);
-    wait_for("the successor's burst", PATIENCE, || (BootInstant::now() > burst_over).then_some(()));
+    wait_for("the successor's burst", WAIT_MAX, || (BootInstant::now() > burst_over).then_some(()));
     a.signal(Signal::CONT);
     a.must("probe 10.9.0.99");
     for (ip, client, _) in &ips {
@@ -93,8 +93,8 @@ fn clients_of_the_former_owner_are_woken() {
         a.must(&format!("claim pay-1 {ip} - 60000 0"));
         let echo = stage.net.echo("a", ip);
         let at = SocketAddr::new(ip.parse().unwrap(), 7);
-        let mut stream = stage.net.within("c", || TcpStream::connect_timeout(&at, PATIENCE).unwrap());
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        let mut stream = stage.net.within("c", || TcpStream::connect_timeout(&at, WAIT_MAX).unwrap());
+        stream.set_read_timeout(Some(WAIT_MAX)).unwrap();
         stream.write_all(b"you?").unwrap();
         stream.read_exact(&mut [0; 4]).unwrap();
         (ip, stream, echo)
@@ -114,10 +114,10 @@ fn clients_of_the_former_owner_are_woken() {
 
         let woken = BootInstant::now();
         b.must(&format!("claim pay-1 {ip} tickle 60000 0"));
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(WAIT_MAX)).unwrap();
         assert_eq!(stream.read(&mut [0; 4]).unwrap_err().kind(), ErrorKind::ConnectionReset);
         println!("{ip}: reset {:.1} ms after the claim", ms(woken, BootInstant::now()));
         assert!(BootInstant::now() < woken + IN_VAIN);
     }
-    wait_for("no connection", PATIENCE, || b.must(&format!("connections {V4}")).is_empty().then_some(()));
+    wait_for("no connection", WAIT_MAX, || b.must(&format!("connections {V4}")).is_empty().then_some(()));
 }

@@ -14,7 +14,7 @@ use leaseward_test_support::system_command;
 use nix::sched::{CloneFlags, setns};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::support::{PATIENCE, wait_for};
+use super::support::{WAIT_MAX, wait_for};
 
 /// Every machine's own interface.
 pub(crate) const LINK: &str = "eth0";
@@ -163,7 +163,7 @@ impl Player {
     }
 
     pub(crate) fn hear(&self) -> String {
-        self.lines.recv_timeout(PATIENCE).expect("an answer in time")
+        self.lines.recv_timeout(WAIT_MAX).expect("an answer in time")
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
@@ -213,7 +213,7 @@ impl Client {
     }
 
     pub(crate) fn wait_for_answer(&self, since: BootInstant) -> BootInstant {
-        wait_for("an answer", PATIENCE, || self.answered_since(since))
+        wait_for("an answer", WAIT_MAX, || self.answered_since(since))
     }
 
     pub(crate) fn last_before(&self, end: BootInstant) -> BootInstant {

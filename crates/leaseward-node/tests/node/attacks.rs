@@ -14,7 +14,7 @@ use leaseward_state::server::FenceLevel;
 use leaseward_test_support::left_out;
 use rustix::process::Signal;
 
-use crate::support::{NOBODY, PATIENCE, Stage, is_root, open, signal, wait_for_end};
+use crate::support::{NOBODY, Stage, WAIT_MAX, is_root, open, signal, wait_for_end};
 
 /// Selects a shim that has no kernel timer, and relies on its own loop.
 const MUTANT: &str = "--mutant-without-kernel-timer";
@@ -81,7 +81,7 @@ fn a_shim_without_the_kernels_timer_lets_its_server_survive() {
     player.wait_until_ready();
     stage.stamps_of_all(0);
     signal(player.pid(), Signal::STOP);
-    let status = stage.ask_shim("pay-0");
+    let status = stage.shim_status("pay-0");
     let process = open(status.init);
     signal(status.shim, Signal::STOP);
     let after = status.deadline.saturating_since(BootInstant::now()) + Duration::from_millis(200);
@@ -89,7 +89,7 @@ fn a_shim_without_the_kernels_timer_lets_its_server_survive() {
     assert!(stage.survivors(0) >= 3);
     // Once it is continued, its own loop ends it.
     signal(status.shim, Signal::CONT);
-    wait_for_end(&process, PATIENCE).expect("the mutant's own guard");
+    wait_for_end(&process, WAIT_MAX).expect("the mutant's own guard");
     assert_eq!(stage.survivors(0), 0);
     player.kill();
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use leaseward_node::BootInstant;
 use rustix::process::Signal;
 
-use crate::support::{PATIENCE, Player, Stage, is_root, open, signal, wait_for, wait_for_end};
+use crate::support::{Player, Stage, WAIT_MAX, is_root, open, signal, wait_for, wait_for_end};
 
 /// The victim's main process, found by its parents: caller, shim, init, victim.
 fn init_of(player: &Player) -> u32 {
@@ -24,7 +24,7 @@ fn init_of(player: &Player) -> u32 {
             children.split_ascii_whitespace().next()?.parse::<u32>().ok()
         })
     };
-    wait_for("shim and init", PATIENCE, || child(shim()?))
+    wait_for("shim and init", WAIT_MAX, || child(shim()?))
 }
 
 #[test]
@@ -38,7 +38,7 @@ fn whatever_happens_to_the_caller_the_command_dies_with_its_lease() {
         signal(player.pid(), attack);
         let text = std::fs::read_to_string(stage.path().join("deadline")).unwrap();
         let deadline = BootInstant(text.parse().unwrap());
-        wait_for_end(&process, PATIENCE).expect("the kernel's proof");
+        wait_for_end(&process, WAIT_MAX).expect("the kernel's proof");
         assert_eq!(stage.survivors(0), 0, "{attack:?}");
         let last = stage.stamps(0).into_iter().max().unwrap();
         let epsilon = (last as f64 - deadline.0 as f64) / 1e6;

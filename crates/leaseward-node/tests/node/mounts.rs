@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use crate::support::around::{Ground, at_steps, hook, lines, mounted, run, tmpfs};
 use crate::support::node::{TOKEN, next, order, pay, shell, supervise, words};
-use crate::support::{PATIENCE, Stage, is_root, lives, open, signal, wait_for, wait_for_end};
+use crate::support::{Stage, WAIT_MAX, is_root, lives, open, signal, wait_for, wait_for_end};
 
 /// A process whose working directory keeps a mount busy. Killed when dropped.
 struct Squatter(Child);
@@ -105,7 +105,7 @@ async fn a_busy_mount_keeps_the_stop_waiting_and_its_holder_is_named() {
     while !matches!(next(&mut events).await.1, NodeEventKind::Stuck { why, .. } if why.contains("still mounted")) {}
     supervisor.correct(pay(), TOKEN, sleeper(&at)).await;
     drop(squatter);
-    timeout(PATIENCE, stop).await.unwrap().unwrap();
+    timeout(WAIT_MAX, stop).await.unwrap().unwrap();
     assert_eq!(mounted(&at), Vec::<String>::new());
     assert_eq!(exited(&mut events).await, Exit::Signal(9));
 }
@@ -151,16 +151,16 @@ async fn a_disk_goes_with_its_server_although_later_servers_copied_its_mount() {
     let (supervisor, _, mut events) = supervise(&stage).await;
     supervisor.start(order(script(&format!("echo kept > {at}/file; echo up; exec sleep 60")))).await.unwrap();
     words(&mut events, "ready").await;
-    wait_for("its file", PATIENCE, || (lines(format!("{at}/file").as_ref()) == ["kept"]).then_some(()));
+    wait_for("its file", WAIT_MAX, || (lines(format!("{at}/file").as_ref()) == ["kept"]).then_some(()));
     // Its mount namespace is a copy that is made now.
     let other = ServerName::new("other").unwrap();
     supervisor.start(StartOrder { server: other.clone(), ..order(shell("exec sleep 60")) }).await.unwrap();
-    timeout(PATIENCE, supervisor.stop(&pay(), TOKEN, StopMode::Force)).await.unwrap().unwrap();
+    timeout(WAIT_MAX, supervisor.stop(&pay(), TOKEN, StopMode::Force)).await.unwrap().unwrap();
     let table = |pid: u32| std::fs::read_to_string(format!("/proc/{pid}/mountinfo")).unwrap();
     let status = supervisor.status().await.unwrap();
     let pid = status.iter().find(|status| status.server == other).unwrap().pid.unwrap();
     assert!(lives(pid) && !table(pid).contains(&at) && mounted(&at).is_empty(), "{}", table(pid));
-    wait_for("its loop device", PATIENCE, || {
+    wait_for("its loop device", WAIT_MAX, || {
         let attached = run("losetup", &["-j", image]);
         attached.is_empty().then_some(())
     });
@@ -191,25 +191,25 @@ async fn a_mount_whose_device_lost_its_name_is_unmounted_all_the_same() {
     std::fs::create_dir(stage.path().join("ground/origin")).unwrap();
     let (at, origin, moved) = (ground.at("data"), ground.at("origin"), ground.at("moved"));
     let (supervisor, _, mut events) = supervise(&stage).await;
-    let mut story = async |device: &str, options: &[&str], lose: &dyn Fn()| {
+    let mut scenario = async |device: &str, options: &[&str], lose: &dyn Fn()| {
         let options = options.iter().map(|&option| option.to_owned()).collect();
         let mount = Mount { device: device.to_owned(), at: at.clone(), fs_type: String::new(), options };
         let spec = ServerSpec { mounts: vec![mount], ..shell("exec sleep 60") };
         supervisor.start(order(spec)).await.unwrap();
         assert_eq!(mounted(&at).len(), 1);
         lose();
-        timeout(PATIENCE, supervisor.stop(&pay(), TOKEN, StopMode::Force)).await.unwrap().unwrap();
+        timeout(WAIT_MAX, supervisor.stop(&pay(), TOKEN, StopMode::Force)).await.unwrap().unwrap();
         assert_eq!((mounted(&at), exited(&mut events).await), (vec![], Exit::Signal(9)), "{device}");
     };
-    story(&origin, &["bind"], &|| std::fs::rename(&origin, &moved).unwrap()).await;
+    scenario(&origin, &["bind"], &|| std::fs::rename(&origin, &moved).unwrap()).await;
 
     let Some(disk) = Loop::new(&stage) else { return };
     let link = stage.path().join("by-id");
     let device = link.to_str().unwrap();
     std::os::unix::fs::symlink(&disk.0, &link).unwrap();
-    story(device, &[], &|| std::fs::remove_file(&link).unwrap()).await;
+    scenario(device, &[], &|| std::fs::remove_file(&link).unwrap()).await;
     std::os::unix::fs::symlink(&disk.0, &link).unwrap();
-    story(device, &[], &|| {
+    scenario(device, &[], &|| {
         std::fs::remove_file(&link).unwrap();
         std::os::unix::fs::symlink("/dev/null", &link).unwrap();
     })
@@ -245,7 +245,7 @@ async fn a_mount_that_was_moved_with_its_directory_is_unmounted_where_it_stands(
         };
         assert!(why.contains(&now_at), "{why}");
         drop(squatter);
-        timeout(PATIENCE, stop).await.unwrap().unwrap();
+        timeout(WAIT_MAX, stop).await.unwrap().unwrap();
         assert_eq!((mounted(&now_at), mounted(&at).len()), (vec![], usize::from(foreign)));
         exited(&mut events).await;
         std::fs::remove_dir_all(&moved).unwrap();
@@ -284,7 +284,7 @@ async fn unrecorded_mount_that_may_be_the_servers_keeps_the_stop_waiting() {
         };
         assert!(why.contains(&format!("may be {origin}")) && mounted(&at).len() == 1, "{why}");
         run("umount", &[&at]);
-        timeout(PATIENCE, stop).await.unwrap().unwrap();
+        timeout(WAIT_MAX, stop).await.unwrap().unwrap();
         exited(&mut events).await;
         std::fs::remove_dir(&moved).unwrap();
     }
@@ -314,7 +314,7 @@ async fn mount_hooks_are_verified_against_the_mount_table() {
     assert!(timeout(Duration::from_millis(400), &mut stop).await.is_err(), "the hook was believed");
     assert_eq!(words(&mut events, "stuck at unmount").await.len(), 3);
     std::fs::remove_file(&lazy).unwrap();
-    timeout(PATIENCE, stop).await.unwrap().unwrap();
+    timeout(WAIT_MAX, stop).await.unwrap().unwrap();
     assert_eq!(mounted(&at), Vec::<String>::new());
 }
 
@@ -338,7 +338,7 @@ async fn successor_of_an_agent_killed_at_any_time_completes_the_teardown() {
     // The agent dies while the server runs. The server is adopted with its resources, and `post_start` is not repeated.
     let mut agent = play(&spec);
     agent.wait_until_ready();
-    wait_for("post_start to be on record", PATIENCE, || {
+    wait_for("post_start to be on record", WAIT_MAX, || {
         let record = std::fs::read(stage.path().join("run/pay-0.around")).ok()?;
         (serde_json::from_slice::<serde_json::Value>(&record).ok()?["greeted"] == true).then_some(())
     });
@@ -355,11 +355,11 @@ async fn successor_of_an_agent_killed_at_any_time_completes_the_teardown() {
     // No agent saw the server exit. The exit is reported after the teardown, and not before.
     let mut agent = play(&spec);
     agent.wait_until_ready();
-    let shim = stage.ask_shim("pay-0");
+    let shim = stage.shim_status("pay-0");
     let init = open(shim.init);
     agent.kill();
     signal(shim.shim, Signal::KILL);
-    wait_for_end(&init, PATIENCE).expect("its end");
+    wait_for_end(&init, WAIT_MAX).expect("its end");
     let squatter = Squatter::at(&at);
     let (supervisor, adopted, mut events) = supervise(&stage).await;
     assert!(adopted.is_empty());
@@ -381,8 +381,8 @@ async fn successor_of_an_agent_killed_at_any_time_completes_the_teardown() {
         let _ = std::fs::remove_file(&pids);
         spec.hooks.insert(step, hook(&script, 60_000));
         let mut agent = play(&spec);
-        let pid = wait_for("the hook", PATIENCE, || lines(&pids).first().map(|pid| pid.parse().unwrap()));
-        wait_for("its record", PATIENCE, || stage.path().join("run/pay-0.hook").exists().then_some(()));
+        let pid = wait_for("the hook", WAIT_MAX, || lines(&pids).first().map(|pid| pid.parse().unwrap()));
+        wait_for("its record", WAIT_MAX, || stage.path().join("run/pay-0.hook").exists().then_some(()));
         agent.kill();
         assert!(lives(pid) && mounted(&at).len() == 1);
         let (supervisor, adopted, mut events) = supervise(&stage).await;
@@ -424,7 +424,7 @@ async fn stop_waits_for<F: FnOnce()>(reason: &str, keep: impl FnOnce(&str, Strin
     };
     assert!(why.contains(reason) && !stop.is_finished(), "{why}");
     release();
-    timeout(PATIENCE, stop).await.unwrap().unwrap().unwrap();
+    timeout(WAIT_MAX, stop).await.unwrap().unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -460,7 +460,7 @@ async fn mount_point_behind_symbolic_links_is_mounted_and_unmounted() {
     for at in ["first", "first/"] {
         supervisor.start(order(sleeper(&ground.at(at)))).await.unwrap();
         assert_eq!(mounted(&ground.at("real")).len(), 1);
-        timeout(PATIENCE, supervisor.stop(&pay(), TOKEN, StopMode::Force)).await.unwrap().unwrap();
+        timeout(WAIT_MAX, supervisor.stop(&pay(), TOKEN, StopMode::Force)).await.unwrap().unwrap();
         assert_eq!(mounted(&ground.at("real")).len(), 0);
     }
 }

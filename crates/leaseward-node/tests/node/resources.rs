@@ -10,9 +10,9 @@ use tokio::time::timeout;
 
 use crate::support::around::{Ground, at_steps, hook, lines, mounted, tmpfs};
 use crate::support::node::{TOKEN, log_line, next, order, pay, shell, supervise, words};
-use crate::support::{PATIENCE, Stage, is_root, lives, wait_for};
+use crate::support::{Stage, WAIT_MAX, is_root, lives, wait_for};
 
-const GRACEFUL: StopMode = StopMode::Graceful { grace: PATIENCE };
+const GRACEFUL: StopMode = StopMode::Graceful { grace: WAIT_MAX };
 
 #[tokio::test]
 async fn steps_run_in_order_and_a_restart_keeps_the_resources() {
@@ -53,9 +53,9 @@ async fn steps_run_in_order_and_a_restart_keeps_the_resources() {
     let started = supervisor.start(order(spec)).await.unwrap();
     std::fs::write(stage.path().join("pid"), started.pid.to_string()).unwrap();
     assert_eq!(words(&mut events, "ready").await, ["0: started", "0: ready"]);
-    let says = |line: &str| wait_for(line, PATIENCE, || (lines(&state) == [line]).then_some(()));
+    let says = |line: &str| wait_for(line, WAIT_MAX, || (lines(&state) == [line]).then_some(()));
     says("RUNNING:Y:N");
-    wait_for("the server", PATIENCE, || lines(&steps).iter().any(|line| line == "run 2").then_some(()));
+    wait_for("the server", WAIT_MAX, || lines(&steps).iter().any(|line| line == "run 2").then_some(()));
     // The mounts survive the restart: nothing is mounted again.
     std::fs::write(format!("{inner}/kept"), "").unwrap();
     std::fs::write(format!("{inner}/crash"), "").unwrap();
@@ -63,7 +63,7 @@ async fn steps_run_in_order_and_a_restart_keeps_the_resources() {
     assert!(std::fs::exists(format!("{inner}/kept")).unwrap());
     let pid = supervisor.status().await.unwrap()[0].pid.unwrap();
     std::fs::write(stage.path().join("pid"), pid.to_string()).unwrap();
-    wait_for("the server", PATIENCE, || {
+    wait_for("the server", WAIT_MAX, || {
         (lines(&steps).iter().filter(|line| *line == "run 2").count() == 2).then_some(())
     });
     supervisor.stop(&pay(), TOKEN, GRACEFUL).await.unwrap();
@@ -172,7 +172,7 @@ async fn a_start_that_fails_half_way_is_undone_and_says_why() {
     assert_eq!((error.code(), error.is_retryable()), ("LW0360", false));
     assert_eq!((mounted(&at), lines(&steps)), (vec![], vec!["pre_start".to_owned(), "post_stop".to_owned()]));
     let failed = || (lines(&state) == ["FAILED_NOT_RESTARTABLE:N:Y"]).then_some(());
-    wait_for("the state file", PATIENCE, failed);
+    wait_for("the state file", WAIT_MAX, failed);
 
     // A failed mount also rolls back the earlier ones.
     spec.hooks.clear();
@@ -229,7 +229,7 @@ async fn a_hook_that_hangs_is_killed_with_all_that_it_started() {
     };
     let (started, extended) = tokio::join!(starting, extend);
     assert!(started.is_ok() && extended.is_ok(), "{started:?} {extended:?}");
-    assert!(stage.ask_shim("pay-0").deadline > BootInstant::now() + Duration::from_secs(30));
+    assert!(stage.shim_status("pay-0").deadline > BootInstant::now() + Duration::from_secs(30));
     supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap();
     words(&mut events, "signal 9").await;
 
@@ -244,7 +244,7 @@ async fn a_hook_that_hangs_is_killed_with_all_that_it_started() {
         }
         supervisor.stop(&pay(), TOKEN, GRACEFUL).await
     };
-    let (started, stopped) = timeout(PATIENCE, async { tokio::join!(starting, stop) }).await.unwrap();
+    let (started, stopped) = timeout(WAIT_MAX, async { tokio::join!(starting, stop) }).await.unwrap();
     assert!(matches!(started, Err(Error::Stopping { .. })) && stopped.is_ok(), "{started:?} {stopped:?}");
 }
 
@@ -270,7 +270,7 @@ async fn a_stop_is_not_over_before_its_hook_is_done() {
     let again = supervisor.start(order(spec)).await;
     assert!(matches!(again, Err(Error::Stopping { .. })), "{again:?}");
     std::fs::write(&mended, "").unwrap();
-    let certificate = timeout(PATIENCE, stop).await.unwrap().unwrap();
+    let certificate = timeout(WAIT_MAX, stop).await.unwrap().unwrap();
     assert_eq!((certificate.exit, lines(&done).len()), (Exit::Signal(15), 1));
     assert_eq!(words(&mut events, "signal 15").await, ["0: signal 15"]);
 }
@@ -330,7 +330,7 @@ async fn limits_are_enforced_or_the_server_is_not_started() {
     }
     let fork =
         || supervisor.logs(&pay(), 100).unwrap_or_default().iter().any(|line| line.contains("fork")).then_some(());
-    wait_for("the fork that is refused", PATIENCE, fork);
+    wait_for("the fork that is refused", WAIT_MAX, fork);
     assert!(!supervisor.logs(&pay(), 100).unwrap().contains(&"forked all".to_owned()));
     // A shell that cannot fork ends.
     words(&mut events, "exit 2").await;
@@ -410,7 +410,7 @@ async fn output_needs_no_agent() {
     agent.wait_until_ready();
     agent.kill();
     std::fs::remove_file(stage.path().join("spec.json")).unwrap();
-    wait_for("the output", PATIENCE, || {
+    wait_for("the output", WAIT_MAX, || {
         let log = std::fs::read_to_string(stage.path().join("log/pay-0.log")).ok()?;
         (log.contains("server done") && log.contains("daemon done")).then_some(())
     });
@@ -434,6 +434,6 @@ async fn correction_interrupts_a_hanging_teardown_hook() {
         supervisor.correct(pay(), TOKEN, with("true", "/")).await;
         pid
     };
-    let (started, pid) = tokio::join!(timeout(PATIENCE, supervisor.start(order(with(hangs, "/missing")))), operator);
+    let (started, pid) = tokio::join!(timeout(WAIT_MAX, supervisor.start(order(with(hangs, "/missing")))), operator);
     assert!(started.unwrap().is_err() && !lives(pid) && supervisor.stuck().await.is_empty());
 }

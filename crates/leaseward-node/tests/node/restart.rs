@@ -12,7 +12,7 @@ use tokio::sync::mpsc::Receiver;
 use tokio::sync::watch::Sender;
 
 use crate::support::node::{TOKEN, log_line, next, order, pay, shell, spec, supervise, words};
-use crate::support::{PATIENCE, Stage, lives, wait_for};
+use crate::support::{Stage, WAIT_MAX, lives, wait_for};
 
 #[tokio::test]
 async fn a_crashing_server_is_restarted_within_its_budget_and_then_given_up() {
@@ -97,7 +97,7 @@ async fn stopping_server_need_not_pass_its_check_and_gets_its_grace_period() {
     let script = "trap 'sleep 0.5; exit 5' TERM; echo it listens; while :; do sleep 0.01; done";
     let (supervisor, _events, set) = well(&stage, script).await;
     log_line(&supervisor, "it listens").await;
-    let (server, stop) = (pay(), StopMode::Graceful { grace: PATIENCE });
+    let (server, stop) = (pay(), StopMode::Graceful { grace: WAIT_MAX });
     let closes = async { set.send_replace("503 Busy") };
     let (certificate, _) = tokio::join!(supervisor.stop(&server, TOKEN, stop), closes);
     assert_eq!(certificate.unwrap().exit, Exit::Code(5));
@@ -154,7 +154,7 @@ async fn other_checks_tcp_and_a_command_that_hangs() {
     let words = words(&mut events, "gave up").await;
     assert!(words.iter().any(|word| word.ends_with("unhealthy")), "{words:?}");
     let pid: u32 = std::fs::read_to_string(&mark).unwrap().trim().parse().unwrap();
-    wait_for("the check's child to die", PATIENCE, || (!lives(pid)).then_some(()));
+    wait_for("the check's child to die", WAIT_MAX, || (!lives(pid)).then_some(()));
 }
 
 #[tokio::test]

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use crate::support::around::hook;
 use crate::support::node::{TOKEN, config, later, log_line, order, pay, shell, spec, supervise, words};
-use crate::support::{NOBODY, PATIENCE, Stage, is_root, lives, open, signal, wait_for, wait_for_end};
+use crate::support::{NOBODY, Stage, WAIT_MAX, is_root, lives, open, signal, wait_for, wait_for_end};
 
 #[tokio::test]
 async fn a_stopped_server_leaves_a_certificate_and_no_process() {
@@ -35,18 +35,18 @@ async fn a_stopped_server_leaves_a_certificate_and_no_process() {
     let again = supervisor.start(order(stubborn)).await.unwrap();
     assert_eq!(again, Started { already: true, ..started });
 
-    let status = stage.ask_shim("pay-0");
+    let status = stage.shim_status("pay-0");
     assert_eq!(status.server, started.pid);
     let before = BootInstant::now();
     let stop = StopMode::Graceful { grace: Duration::from_millis(200) };
-    let certificate = timeout(PATIENCE, supervisor.stop(&pay(), TOKEN, stop)).await.unwrap().unwrap();
+    let certificate = timeout(WAIT_MAX, supervisor.stop(&pay(), TOKEN, stop)).await.unwrap().unwrap();
     assert_eq!(stage.survivors(0), 0);
     assert!(!lives(status.init) && !lives(started.pid));
     assert_eq!((certificate.token, certificate.exit), (TOKEN, Exit::Signal(9)));
     assert_eq!(certificate.boot_id, boot_id().unwrap());
     assert!(certificate.proven_at_boottime_ns > (before + Duration::from_millis(200)).0);
     assert!(certificate.proven_at_boottime_ns < BootInstant::now().0);
-    wait_for("the shim's end", PATIENCE, || (!lives(status.shim)).then_some(()));
+    wait_for("the shim's end", WAIT_MAX, || (!lives(status.shim)).then_some(()));
     // A repeated stop returns the same certificate. No instance exists under another token.
     assert_eq!(supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap(), certificate);
     let other = supervisor.stop(&pay(), FencingToken(8), StopMode::Force).await;
@@ -67,12 +67,12 @@ async fn a_server_that_prints_without_end_does_not_fill_the_disk() {
     let log = stage.path().join("log").join("pay-0.log");
     let used = || std::fs::metadata(&log).map_or(0, |meta| meta.blocks() * 512);
     let is_printed = || supervisor.logs(&pay(), 1).unwrap_or_default() == ["last line"];
-    wait_for("everything is printed", PATIENCE, || is_printed().then_some(()));
+    wait_for("everything is printed", WAIT_MAX, || is_printed().then_some(()));
     // How much remains depends on when the log was trimmed.
-    wait_for("the oldest of it goes", PATIENCE, || (used() <= LOG_BYTES_MAX).then_some(()));
+    wait_for("the oldest of it goes", WAIT_MAX, || (used() <= LOG_BYTES_MAX).then_some(()));
     assert!(is_printed(), "what is new is there");
     let stop = StopMode::Force;
-    timeout(PATIENCE, supervisor.stop(&pay(), TOKEN, stop)).await.unwrap().unwrap();
+    timeout(WAIT_MAX, supervisor.stop(&pay(), TOKEN, stop)).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -140,7 +140,7 @@ async fn spec_change_that_needs_no_restart_applies_at_once() {
     assert_eq!(supervisor.status().await.unwrap()[0].pid, Some(started.pid), "for that it is started again");
     supervisor.revise(&pay(), TOKEN, spec).await.unwrap();
     assert_eq!(words(&mut events, "unhealthy").await, ["0: unhealthy"]);
-    timeout(PATIENCE, supervisor.stop(&pay(), TOKEN, StopMode::Force)).await.expect("its hook is the new one").unwrap();
+    timeout(WAIT_MAX, supervisor.stop(&pay(), TOKEN, StopMode::Force)).await.expect("its hook is the new one").unwrap();
     assert_eq!(std::fs::read_to_string(&told).unwrap(), "mended\n");
 }
 
@@ -164,12 +164,12 @@ async fn old_tokens_passed_deadlines_and_second_copies_are_refused() {
     }
 
     // Deadlines only move forward, and not beyond the maximum.
-    let deadline = stage.ask_shim("pay-0").deadline;
+    let deadline = stage.shim_status("pay-0").deadline;
     supervisor.extend(&pay(), TOKEN, BootInstant(1)).await.unwrap();
-    assert_eq!(stage.ask_shim("pay-0").deadline, deadline);
+    assert_eq!(stage.shim_status("pay-0").deadline, deadline);
     let further = deadline + Duration::from_secs(5);
     supervisor.extend(&pay(), TOKEN, further).await.unwrap();
-    assert_eq!(stage.ask_shim("pay-0").deadline, further);
+    assert_eq!(stage.shim_status("pay-0").deadline, further);
     let far = supervisor.extend(&pay(), TOKEN, BootInstant::now() + Duration::from_secs(1_000_000)).await;
     assert!(matches!(far, Err(Error::Refused { .. })), "{far:?}");
     let other = supervisor.extend(&pay(), FencingToken(8), further).await;
@@ -204,7 +204,7 @@ async fn retired_token_never_starts_again() {
     // A running server continues until it exits, and is not started again afterwards.
     let next = FencingToken(8);
     supervisor.start(StartOrder { token: next, ..order(run()) }).await.unwrap();
-    let event = timeout(PATIENCE, events.recv()).await.unwrap().unwrap();
+    let event = timeout(WAIT_MAX, events.recv()).await.unwrap().unwrap();
     assert_eq!(event.token, next);
     supervisor.retire(&pay(), TOKEN).await.unwrap();
     // A caller that received the exit of an earlier run learns that this one is in progress, and may start it again.
@@ -212,7 +212,7 @@ async fn retired_token_never_starts_again() {
     supervisor.stop(&pay(), next, StopMode::Force).await.unwrap();
     supervisor.start(StartOrder { token: next, ..order(run()) }).await.unwrap();
     supervisor.retire(&pay(), next).await.unwrap();
-    assert!(lives(stage.ask_shim("pay-0").server));
+    assert!(lives(stage.shim_status("pay-0").server));
     supervisor.stop(&pay(), next, StopMode::Force).await.unwrap();
     let again = supervisor.start(StartOrder { token: next, ..order(run()) }).await;
     assert!(matches!(again, Err(Error::Retired { .. })), "{again:?}");
@@ -234,9 +234,9 @@ async fn server_under_a_token_that_is_not_held_is_not_extended() {
     for held in [[].into(), [(pay(), FencingToken(8))].into(), [(ServerName::new("x").unwrap(), TOKEN)].into()] {
         assert_eq!(supervisor.extend_all(held, later()).await.unwrap().len(), 0);
     }
-    assert_eq!(stage.ask_shim("pay-0").deadline, deadline);
+    assert_eq!(stage.shim_status("pay-0").deadline, deadline);
     assert_eq!(supervisor.extend_all([(pay(), TOKEN)].into(), later()).await.unwrap().len(), 1);
-    assert!(stage.ask_shim("pay-0").deadline > deadline);
+    assert!(stage.shim_status("pay-0").deadline > deadline);
     supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap();
 }
 
@@ -246,7 +246,7 @@ async fn shim_refuses_foreign_requests_and_survives_malformed_ones() {
     let stage = Stage::new(None);
     let (supervisor, _, _events) = supervise(&stage).await;
     supervisor.start(order(shell("exec sleep 60"))).await.unwrap();
-    let deadline = stage.ask_shim("pay-0").deadline;
+    let deadline = stage.shim_status("pay-0").deadline;
     let connect = || std::os::unix::net::UnixStream::connect(stage.path().join("run/pay-0.sock")).unwrap();
     let mut talk = BufReader::new(connect());
     let (boot, at) = (boot_id().unwrap(), (deadline + Duration::from_secs(9)).0);
@@ -265,7 +265,7 @@ async fn shim_refuses_foreign_requests_and_survives_malformed_ones() {
     // Too long a line, and more clients than it keeps.
     let _ = connect().write_all(&[b'x'; 100_000]);
     let crowd: Vec<_> = (0..40).map(|_| connect()).collect();
-    assert_eq!(stage.ask_shim("pay-0").deadline, deadline);
+    assert_eq!(stage.shim_status("pay-0").deadline, deadline);
     drop(crowd);
     supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap();
 }
@@ -275,7 +275,7 @@ async fn graceful_stop_uses_the_servers_own_method() {
     let stage = Stage::new(None);
     let (supervisor, _, _events) = supervise(&stage).await;
     let script = "trap 'exit 5' TERM; trap 'exit 6' USR1; echo up; while :; do sleep 0.01; done";
-    let stop = StopMode::Graceful { grace: PATIENCE };
+    let stop = StopMode::Graceful { grace: WAIT_MAX };
     supervisor.start(order(shell(script))).await.unwrap();
     log_line(&supervisor, "up").await;
     assert_eq!(supervisor.stop(&pay(), TOKEN, stop).await.unwrap().exit, Exit::Code(5));
@@ -285,7 +285,7 @@ async fn graceful_stop_uses_the_servers_own_method() {
     let token = FencingToken(8);
     supervisor.start(StartOrder { token, ..order(own_way) }).await.unwrap();
     let up = || supervisor.logs(&pay(), 100).unwrap().iter().filter(|line| *line == "up").count() == 2;
-    wait_for("the second start's line", PATIENCE, || up().then_some(()));
+    wait_for("the second start's line", WAIT_MAX, || up().then_some(()));
     assert_eq!(supervisor.stop(&pay(), token, stop).await.unwrap().exit, Exit::Code(6));
     assert_eq!(log_line(&supervisor, "asked").await, "asked by 8");
 }
@@ -296,22 +296,22 @@ async fn shims_may_die_or_stop_and_the_proof_still_comes() {
     let (supervisor, _, mut events) = supervise(&stage).await;
     supervisor.start(order(shell("exec sleep 60"))).await.unwrap();
     words(&mut events, "ready").await;
-    signal(stage.ask_shim("pay-0").shim, Signal::KILL);
+    signal(stage.shim_status("pay-0").shim, Signal::KILL);
     let expected = ["0: killed with its shim, again in 0", "1: started", "1: ready"];
     assert_eq!(words(&mut events, "ready").await, expected);
 
     // A stopped shim acknowledges nothing, and is not needed to stop its server.
-    let status = stage.ask_shim("pay-0");
+    let status = stage.shim_status("pay-0");
     signal(status.shim, Signal::STOP);
     let extended = supervisor.extend_all([(pay(), TOKEN)].into(), later()).await.unwrap();
     assert!(matches!(extended.as_slice(), [(_, Err(Error::Unacked { .. }))]), "{extended:?}");
-    let (pay, stop) = (pay(), StopMode::Graceful { grace: PATIENCE });
-    timeout(PATIENCE / 2, supervisor.stop(&pay, TOKEN, stop)).await.expect("in time").unwrap();
+    let (pay, stop) = (pay(), StopMode::Graceful { grace: WAIT_MAX });
+    timeout(WAIT_MAX / 2, supervisor.stop(&pay, TOKEN, stop)).await.expect("in time").unwrap();
     assert!(!lives(status.init) && !lives(status.shim));
     // Init is not needed either. A stopped init passes on no request, and is killed after the grace period.
     let again = supervisor.start(order(shell("exec sleep 60"))).await.unwrap();
     assert_eq!((again.attempt, again.already), (2, false));
-    signal(stage.ask_shim("pay-0").init, Signal::STOP);
+    signal(stage.shim_status("pay-0").init, Signal::STOP);
     let stop = StopMode::Graceful { grace: Duration::from_millis(50) };
     assert_eq!(supervisor.stop(&pay, TOKEN, stop).await.unwrap().exit, Exit::Signal(9));
     // Nothing is left that would block the next instance.
@@ -326,20 +326,20 @@ async fn new_agent_adopts_live_servers_and_proves_the_others_dead() {
     let mut agent = stage.play(&["attack", "agent", stage.path().to_str().unwrap(), "3", "5000", "5000", "full"]);
     agent.wait_until_ready();
     (0..3).for_each(|n| drop(stage.stamps_of_all(n)));
-    let statuses: Vec<_> = (0..3).map(|n| stage.ask_shim(&format!("pay-{n}"))).collect();
+    let statuses: Vec<_> = (0..3).map(|n| stage.shim_status(&format!("pay-{n}"))).collect();
     agent.kill();
     // While there is no agent, one shim is killed and one server ends.
     let processes = statuses.iter().map(|status| open(status.init)).collect::<Vec<_>>();
     signal(statuses[1].shim, Signal::KILL);
     signal(statuses[2].init, Signal::KILL);
-    assert!(processes[1..].iter().all(|process| wait_for_end(process, PATIENCE).is_some()));
+    assert!(processes[1..].iter().all(|process| wait_for_end(process, WAIT_MAX).is_some()));
 
     let (supervisor, adopted, mut events) = supervise(&stage).await;
     let [adopted] = adopted.as_slice() else { panic!("{adopted:?}") };
     assert_eq!((&adopted.server, adopted.token, adopted.pid), (&pay(), TOKEN, statuses[0].server));
     let mut ends = Vec::new();
     while ends.len() < 2 {
-        let event = timeout(PATIENCE, events.recv()).await.unwrap().unwrap();
+        let event = timeout(WAIT_MAX, events.recv()).await.unwrap().unwrap();
         if let NodeEventKind::Exited { exit, restarts_in: None, .. } = event.what {
             ends.push((event.server.to_string(), exit));
         }
@@ -349,7 +349,7 @@ async fn new_agent_adopts_live_servers_and_proves_the_others_dead() {
     assert_eq!((one.as_str(), two.as_str()), ("pay-1", "pay-2"));
     // The adopted one is extended beyond what its old agent gave it, and stopped like any other.
     supervisor.extend(&pay(), TOKEN, later()).await.unwrap();
-    assert!(stage.ask_shim("pay-0").deadline > adopted.deadline);
+    assert!(stage.shim_status("pay-0").deadline > adopted.deadline);
     supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap();
     assert_eq!(stage.survivors(0), 0);
     assert!(!Path::new(&stage.path().join("run/pay-0.live")).exists());
@@ -369,10 +369,10 @@ async fn a_server_runs_as_the_user_it_names() {
     log_line(&supervisor, "done").await;
     assert!(log_line(&supervisor, "ids").await.starts_with(&format!("ids {NOBODY} ")));
     // Running as another user does not protect the server, because init keeps the shim's credentials.
-    let status = stage.ask_shim("pay-0");
+    let status = stage.shim_status("pay-0");
     let process = open(status.init);
     signal(status.shim, Signal::KILL);
-    wait_for_end(&process, PATIENCE).expect("its end");
+    wait_for_end(&process, WAIT_MAX).expect("its end");
     assert!(!lives(status.server));
     supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap();
 }
@@ -385,9 +385,9 @@ fn an_ordinary_user_gets_the_same_from_a_user_namespace() {
         left_out!("this machine grants ordinary users no user namespaces");
         return;
     }
-    let mut story = stage.play(&["story", stage.path().to_str().unwrap()]);
-    assert_eq!(story.line(), "level F1");
-    assert_eq!(story.line(), "certificate 7 signal 9");
+    let mut scenario = stage.play(&["lifecycle", stage.path().to_str().unwrap()]);
+    assert_eq!(scenario.line(), "level F1");
+    assert_eq!(scenario.line(), "certificate 7 signal 9");
     assert_eq!(stage.survivors(0), 0);
     if is_root() {
         assert_eq!(Stage::new(None).play(&["level"]).line(), "F2");
@@ -412,17 +412,17 @@ async fn spare_shims_are_used_but_not_required() {
     let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
     let spare = || waiting_shims(&stage);
-    wait_for("shims that wait", PATIENCE, || (spare().len() == SPARE_SHIMS).then_some(()));
+    wait_for("shims that wait", WAIT_MAX, || (spare().len() == SPARE_SHIMS).then_some(()));
 
     // One spare is taken, and then shows its server's name.
     let before = spare();
     let server = shell("echo path $PATH; exec sleep 1000");
     let _started = supervisor.start(order(server.clone())).await.unwrap();
-    let shim = stage.ask_shim("pay-0").shim;
+    let shim = stage.shim_status("pay-0").shim;
     assert!(before.contains(&shim), "{shim} is none of {before:?}");
     let line = std::fs::read_to_string(format!("/proc/{shim}/cmdline")).unwrap();
     assert_eq!(line.trim_end_matches('\0').rsplit('\0').next().map(str::trim), Some("pay-0"), "{line:?}");
-    wait_for("another one", PATIENCE, || (spare().len() == SPARE_SHIMS).then_some(()));
+    wait_for("another one", WAIT_MAX, || (spare().len() == SPARE_SHIMS).then_some(()));
     supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap();
     assert_eq!(words(&mut events, "signal 9").await.last().map(String::as_str), Some("0: signal 9"));
 
@@ -431,12 +431,12 @@ async fn spare_shims_are_used_but_not_required() {
         signal(pid, Signal::KILL);
     }
     let _started = supervisor.start(order(server)).await.unwrap();
-    wait_for("others", PATIENCE, || (spare().len() == SPARE_SHIMS).then_some(()));
+    wait_for("others", WAIT_MAX, || (spare().len() == SPARE_SHIMS).then_some(()));
 
     // The spares exit with the supervisor, but the server does not.
-    let shim = stage.ask_shim("pay-0").shim;
+    let shim = stage.shim_status("pay-0").shim;
     drop((supervisor, events));
-    wait_for("their end", PATIENCE, || spare().is_empty().then_some(()));
+    wait_for("their end", WAIT_MAX, || spare().is_empty().then_some(()));
     assert!(lives(shim));
     signal(shim, Signal::KILL);
 }

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use crate::support::around::{at_steps, lines};
 use crate::support::node::{TOKEN, later, order, pay, shell, supervise, words};
-use crate::support::{PATIENCE, Stage, lives, signal, wait_for};
+use crate::support::{Stage, WAIT_MAX, lives, signal, wait_for};
 
 #[tokio::test]
 async fn records_torn_by_a_power_cut_block_no_start() {
@@ -32,7 +32,7 @@ async fn records_torn_by_a_power_cut_block_no_start() {
     at_steps(&mut spec, &[HookStep::PostStop], "true");
     let (supervisor, ..) = supervise(&stage).await;
     supervisor.start(order(spec)).await.unwrap();
-    timeout(PATIENCE, supervisor.stop(&pay(), TOKEN, StopMode::Force)).await.expect("it is given up").unwrap();
+    timeout(WAIT_MAX, supervisor.stop(&pay(), TOKEN, StopMode::Force)).await.expect("it is given up").unwrap();
     // The records of this boot are all kept.
     drop(supervisor);
     let (supervisor, ..) = supervise(&stage).await;
@@ -55,7 +55,7 @@ async fn full_disk_does_not_block_a_teardown() {
     for name in ["pay-0.around.new", "pay-0.hook.new"] {
         fs::create_dir(stage.path().join("run").join(name)).unwrap();
     }
-    timeout(PATIENCE, supervisor.stop(&pay(), TOKEN, StopMode::Force)).await.expect("it is given up").unwrap();
+    timeout(WAIT_MAX, supervisor.stop(&pay(), TOKEN, StopMode::Force)).await.expect("it is given up").unwrap();
     assert_eq!(lines(&done), ["x"], "its hook is run, and once");
 }
 
@@ -66,7 +66,7 @@ async fn shim_starts_nothing_if_its_agent_died_first() {
     let (supervisor, _, mut events) = supervise(&stage).await;
     supervisor.start(order(shell(&format!("echo x >> {}; exec sleep 60", began.display())))).await.unwrap();
     words(&mut events, "ready").await;
-    wait_for("the server's line", PATIENCE, || (lines(&began).len() == 1).then_some(()));
+    wait_for("the server's line", WAIT_MAX, || (lines(&began).len() == 1).then_some(()));
     // Keep the shim's order, to send it to other shims.
     let live = fs::read(stage.path().join("run/pay-0.live")).unwrap();
     let mut told: serde_json::Value = serde_json::from_slice(&live).unwrap();
@@ -94,7 +94,7 @@ async fn shim_starts_nothing_if_its_agent_died_first() {
     assert!(!fs::exists(format!("/proc/{init}")).unwrap(), "its init is in the way of the next start");
 
     let (_ours, mut shim) = start_a_shim(true);
-    wait_for("the line of a server whose agent stays", PATIENCE, || (lines(&began).len() == 2).then_some(()));
+    wait_for("the line of a server whose agent stays", WAIT_MAX, || (lines(&began).len() == 2).then_some(()));
     shim.kill().unwrap();
     shim.wait().unwrap();
 }
@@ -126,7 +126,7 @@ async fn a_hook_ends_with_its_lease_whatever_became_of_its_agent() {
         let mut ttl = Duration::from_secs(1);
         while !is_ended_in_time(&gone, ttl).await {
             ttl *= 2;
-            assert!(ttl < PATIENCE, "this machine is too busy to try it");
+            assert!(ttl < WAIT_MAX, "this machine is too busy to try it");
         }
     }
 }
@@ -144,7 +144,7 @@ async fn is_ended_in_time(gone: &Gone, ttl: Duration) -> bool {
     let ends = BootInstant::now() + ttl;
     let mut agent = stage.play(&["serve", stage.path().to_str().unwrap(), &ttl.as_millis().to_string()]);
     let look = || Some((lines(&pids), guard_of(agent.pid())?)).filter(|(pids, _)| pids.len() == 2);
-    let (hook, guard) = wait_for("the hook and its guard, or the end of its time", PATIENCE, || match look() {
+    let (hook, guard) = wait_for("the hook and its guard, or the end of its time", WAIT_MAX, || match look() {
         None if BootInstant::now() > ends => Some((Vec::new(), 0)),
         found => found,
     });
@@ -155,7 +155,7 @@ async fn is_ended_in_time(gone: &Gone, ttl: Duration) -> bool {
     if *gone == Gone::GuardThenAgent {
         signal(guard, Signal::KILL);
         let is_new = |other: &u32| *other != guard;
-        let other = wait_for("another guard", PATIENCE, || match guard_of(agent.pid()).filter(is_new) {
+        let other = wait_for("another guard", WAIT_MAX, || match guard_of(agent.pid()).filter(is_new) {
             None if BootInstant::now() > ends => Some(0),
             found => found,
         });
@@ -174,7 +174,7 @@ async fn is_ended_in_time(gone: &Gone, ttl: Duration) -> bool {
         tokio::time::sleep(ttl * 3 / 2).await;
         assert!(!was_in_time || !over(), "this test would notice nothing");
     } else {
-        wait_for(&format!("the end of the hook: {gone:?}"), PATIENCE, || over().then_some(()));
+        wait_for(&format!("the end of the hook: {gone:?}"), WAIT_MAX, || over().then_some(()));
     }
     hook.iter().for_each(|pid| signal(*pid, Signal::KILL));
     agent.kill();

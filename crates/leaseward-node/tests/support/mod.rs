@@ -21,7 +21,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 
 /// The timeout of any test step, on a slow machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// The ID of the unprivileged user.
 pub(crate) const NOBODY: u32 = 65_534;
@@ -74,7 +74,7 @@ impl Stage {
 
     /// Returns the timestamps of a victim's parts, once each has written one.
     pub(crate) fn stamps_of_all(&self, n: usize) -> Vec<u64> {
-        wait_for("all processes of the test server", PATIENCE, || {
+        wait_for("all processes of the test server", WAIT_MAX, || {
             let stamps = self.stamps(n);
             (stamps.len() == 5 && stamps.iter().all(|at| *at > 0)).then_some(stamps)
         })
@@ -93,10 +93,10 @@ impl Stage {
     }
 
     /// Requests the status of a server's shim.
-    pub(crate) fn ask_shim(&self, server: &str) -> ShimStatus {
+    pub(crate) fn shim_status(&self, server: &str) -> ShimStatus {
         let path = self.path().join(format!("run/{server}.sock"));
         let mut stream = UnixStream::connect(path).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(WAIT_MAX)).unwrap();
         stream.write_all(b"\"status\"\n").unwrap();
         let mut line = String::new();
         BufReader::new(stream).read_line(&mut line).unwrap();

@@ -9,7 +9,7 @@ use leaseward_state::token::FencingToken;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::timeout;
 
-use super::{PATIENCE, Stage};
+use super::{Stage, WAIT_MAX};
 
 pub(crate) const TOKEN: FencingToken = FencingToken(7);
 
@@ -63,7 +63,7 @@ pub(crate) async fn supervise(stage: &Stage) -> (Supervisor, Vec<Adopted>, Recei
 }
 
 pub(crate) async fn next(events: &mut Receiver<NodeEvent>) -> (u32, NodeEventKind) {
-    let event = timeout(PATIENCE, events.recv()).await.expect("an event in time").expect("a supervisor");
+    let event = timeout(WAIT_MAX, events.recv()).await.expect("an event in time").expect("a supervisor");
     assert_eq!((&event.server, event.token), (&pay(), TOKEN));
     (event.attempt, event.what)
 }
@@ -105,5 +105,5 @@ pub(crate) async fn log_line(supervisor: &Supervisor, start: &str) -> String {
             }
         }
     };
-    timeout(PATIENCE, find).await.expect("the line in time")
+    timeout(WAIT_MAX, find).await.expect("the line in time")
 }

@@ -249,14 +249,14 @@ impl Connection {
     /// # Errors
     /// As [`Connection::call`], and [`CallError::Silent`].
     pub async fn call_heard(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse, CallError> {
-        retry_while_busy(within, |left| self.call_heard_once(ask, left)).await
+        retry_while_busy(within, |left| self.call_responsive_once(ask, left)).await
     }
 
-    async fn call_heard_once(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse, CallError> {
+    async fn call_responsive_once(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse, CallError> {
         let (id, bytes) = self.encode_request(ask)?;
         let sent = bytes.len();
         // The ping's result does not matter: any received byte shows that the peer is alive.
-        let ping = |patience| async move { drop(self.call(&RpcRequest::Ping, patience).await) };
+        let ping = |time_limit| async move { drop(self.call(&RpcRequest::Ping, time_limit).await) };
         tokio::select! {
             biased;
             answer = self.exchange(id, bytes, within) => answer,

@@ -88,20 +88,20 @@ pub async fn head(stream: &mut (impl AsyncRead + Unpin), kind: Kind) -> Result<H
 /// Reads the payload that follows the header. Not cancel safe.
 ///
 /// # Errors
-/// As [`read`]; also if no byte arrives for longer than `patience`.
+/// As [`read`]; also if no byte arrives for longer than `stall_timeout`.
 pub async fn body<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
     kind: Kind,
     head: Head,
-    patience: Option<Duration>,
+    stall_timeout: Option<Duration>,
 ) -> Result<T, FrameError> {
     // Memory grows only as bytes arrive.
     let mut payload = Vec::with_capacity(head.size.min(64 << 10));
     let mut stream = stream.take(head.size as u64);
     while payload.len() < head.size {
         let more = stream.read_buf(&mut payload);
-        let read = match patience {
-            Some(patience) => timeout(patience, more).await.map_err(io::Error::from)??,
+        let read = match stall_timeout {
+            Some(stall_timeout) => timeout(stall_timeout, more).await.map_err(io::Error::from)??,
             None => more.await?,
         };
         if read == 0 {

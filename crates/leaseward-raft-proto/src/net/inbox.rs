@@ -98,7 +98,7 @@ impl Inbox {
     }
 
     /// Returns for how long a sender may stall within a request before it is disconnected.
-    pub(crate) fn patience(&self) -> Option<Duration> {
+    pub(crate) fn stall_timeout(&self) -> Option<Duration> {
         self.common.is_some().then_some(QUESTION_STALLED_MAX)
     }
 }

@@ -245,12 +245,12 @@ async fn exchange<S: Serve>(
         let head = frame::head(&mut read, kind).await?;
         let in_progress = slot.request();
         let room = inbox.room(head.size).await;
-        let (id, ask): (u64, RpcRequest) = frame::body(&mut read, kind, head, inbox.patience()).await?;
+        let (id, ask): (u64, RpcRequest) = frame::body(&mut read, kind, head, inbox.stall_timeout()).await?;
         if !serve.still_admits(&caller) {
             // A node that forwarded its own removal still waits for the result.
             drop(answers);
-            let patience = if hello.node.is_some() { HELLO_TIMEOUT } else { Duration::ZERO };
-            timeout(patience, async { while tasks.join_next().await.is_some() {} }).await.ok();
+            let stall_timeout = if hello.node.is_some() { HELLO_TIMEOUT } else { Duration::ZERO };
+            timeout(stall_timeout, async { while tasks.join_next().await.is_some() {} }).await.ok();
             return Ok(());
         }
         if !serve.hears(&hello) {

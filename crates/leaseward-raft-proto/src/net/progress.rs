@@ -33,14 +33,14 @@ impl BytesReceived {
     /// Completes once nothing has arrived for a while, not even after a ping. `ping` sends the ping, and returns on its
     /// response or its timeout. `sent` bytes are queued ahead of it. Cancel safe.
     pub(crate) async fn silence<F: Future<Output = ()>>(&self, sent: usize, ping: impl Fn(Duration) -> F) {
-        let patience = SILENT_AFTER + Duration::from_millis(sent as u64 / SENT_AT_LEAST_PER_MILLI);
+        let time_limit = SILENT_AFTER + Duration::from_millis(sent as u64 / SENT_AT_LEAST_PER_MILLI);
         loop {
             let before = self.bytes();
             sleep(QUIET_BEFORE_ASKING).await;
             if self.bytes() != before {
                 continue;
             }
-            ping(patience).await;
+            ping(time_limit).await;
             if self.bytes() == before {
                 return;
             }
@@ -105,7 +105,7 @@ mod tests {
         ping: impl Fn(BytesReceived, Duration) -> F,
     ) -> Option<Duration> {
         let (heard, began) = (BytesReceived::default(), Instant::now());
-        let silence = timeout(LONG, heard.silence(sent, |patience| ping(heard.clone(), patience)));
+        let silence = timeout(LONG, heard.silence(sent, |time_limit| ping(heard.clone(), time_limit)));
         let speaking = async {
             say(&heard).await;
             std::future::pending::<()>().await;
@@ -116,8 +116,8 @@ mod tests {
         }
     }
 
-    async fn nothing(_: BytesReceived, patience: Duration) {
-        sleep(patience).await;
+    async fn nothing(_: BytesReceived, time_limit: Duration) {
+        sleep(time_limit).await;
     }
 
     #[tokio::test(start_paused = true)]

@@ -47,7 +47,7 @@ pub(crate) struct Rounds {
     pub(crate) raft: Raft,
     pub(crate) log: LogStore,
     /// A disk that stalls for longer than this counts as failed.
-    pub(crate) patience: Duration,
+    pub(crate) time_limit: Duration,
     pub(crate) links: Links,
     pub(crate) memory: Arc<PeerTracker>,
 }
@@ -112,7 +112,7 @@ fn renewed_by(waiting: &[Waiter]) -> Option<Vec<SessionId>> {
 impl Rounds {
     async fn round(&self, renewed: Option<Vec<SessionId>>) -> Option<Term> {
         // A leader that cannot commit must stop confirming, so that its followers elect another.
-        if self.log.waits_for_disk() > self.patience {
+        if self.log.waits_for_disk() > self.time_limit {
             return None;
         }
 

@@ -117,7 +117,7 @@ impl LeaderContact {
     }
 
     /// Records that this node granted a pre-vote.
-    fn said_yes(&self) {
+    fn record_pre_vote(&self) {
         self.lock().yes_to_other = Some(Instant::now());
     }
 
@@ -184,8 +184,8 @@ impl Elections {
         let is_own_leader = candidate.is_some() && candidate == metrics.current_leader && term > metrics.current_term;
         if metrics.state == ServerState::Leader {
             // A leader that a quorum still follows is no reason for an election.
-            let patience = self.timing.election_min.as_millis() as u64;
-            if metrics.millis_since_quorum_ack.is_some_and(|millis| millis < patience) {
+            let time_limit = self.timing.election_min.as_millis() as u64;
+            if metrics.millis_since_quorum_ack.is_some_and(|millis| millis < time_limit) {
                 return false;
             }
         } else if !is_own_leader && !self.has_lost_leader() {
@@ -193,7 +193,7 @@ impl Elections {
         }
         let up_to_date = last >= self.log.last();
         if up_to_date {
-            self.heard.said_yes();
+            self.heard.record_pre_vote();
         }
         up_to_date
     }
@@ -209,7 +209,7 @@ impl Elections {
         watcher.spawn(self.clone().watch_connection());
         let (mut tries, mut needs_longer) = (0, false);
         loop {
-            let patience = random::between(self.timing.election_min, self.timing.election_max);
+            let time_limit = random::between(self.timing.election_min, self.timing.election_max);
             let Some((votes, membership)) = self.standing() else { return };
             if !votes {
                 tries = 0;
@@ -217,7 +217,7 @@ impl Elections {
                 self.wait(self.timing.heartbeat).await;
                 continue;
             }
-            let left = patience.saturating_sub(self.heard.silence(self.started));
+            let left = time_limit.saturating_sub(self.heard.silence(self.started));
             if !self.heard.is_lost() && !left.is_zero() {
                 tries = 0;
                 self.wait(left).await;

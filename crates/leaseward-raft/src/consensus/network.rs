@@ -142,7 +142,7 @@ impl Peer {
             tokio::spawn(async move { links.call(node, &address, Purpose::Control, &beat, within).await.ok() });
         } else {
             let is_search = previous.is_some() && self.agreed != previous.map(|previous| (vote, previous));
-            let way = FollowerRoute { links, node, address, patience: within.max(APPENDED_WITHIN) };
+            let way = FollowerRoute { links, node, address, time_limit: within.max(APPENDED_WITHIN) };
             let (sync, pace) = (self.network.sync.clone(), self.network.pace.clone());
             let asked = tokio::spawn(async move {
                 let sent = Instant::now();
@@ -203,8 +203,8 @@ impl Peer {
         // The core's metrics may not yet show the entry that it has just written.
         let is_own = (at.term, at.node) == (vote.term, vote.node);
         let votes_now = || {
-            let votes = |said: &watch::Receiver<RaftMetrics<_, _>>| {
-                said.borrow().membership_config.voter_ids().any(|id| id == self.node)
+            let votes = |reported: &watch::Receiver<RaftMetrics<_, _>>| {
+                reported.borrow().membership_config.voter_ids().any(|id| id == self.node)
             };
             self.network.metrics.get().is_some_and(votes)
         };
@@ -222,12 +222,12 @@ struct FollowerRoute {
     links: Links,
     node: NodeId,
     address: String,
-    patience: Duration,
+    time_limit: Duration,
 }
 
 impl FollowerRoute {
     async fn call(&self, ask: &RpcRequest) -> Result<RpcResponse, CallError> {
-        self.links.call(self.node, &self.address, Purpose::Control, ask, self.patience).await
+        self.links.call(self.node, &self.address, Purpose::Control, ask, self.time_limit).await
     }
 
     /// Probes whether the follower already has these entries or would reject them. Returns the response if they need
@@ -519,8 +519,9 @@ mod tests {
             let entries = |indices: std::ops::RangeInclusive<u64>| {
                 indices.map(|index| Entry { position: at(index), payload: Payload::Blank }).collect()
             };
-            let said = peer.append(vote, Some(at(500)), entries(501..=1_000), None, within).await.expect("a response");
-            assert_eq!(said, (RpcResponse::Appended(answer), Some(at(about))), "up to {upto}");
+            let reported =
+                peer.append(vote, Some(at(500)), entries(501..=1_000), None, within).await.expect("a response");
+            assert_eq!(reported, (RpcResponse::Appended(answer), Some(at(about))), "up to {upto}");
             assert_eq!(has.entries.load(Ordering::Relaxed), sent, "up to {upto}");
             // Entries that follow a known match are sent without a probe.
             if about > 500 {
@@ -538,8 +539,8 @@ mod tests {
         let mut peer = peer(Links::new(Transport::PlainLoopback, 1, 1, 9), address).await;
         let at = |index| LogPosition { term: 3, node: 1, index };
         let upto = |index| AppendEntriesResponse::PartialSuccess(Some(at(index).into()));
-        let (core, said) = watch::channel(RaftMetrics::new_initial(1));
-        peer.network.metrics.get_or_init(|| said);
+        let (core, reported) = watch::channel(RaftMetrics::new_initial(1));
+        peer.network.metrics.get_or_init(|| reported);
         // The follower is node 2. Entry 8 sets `voters`, and the leader's core reports `now` as the current voters.
         for (voters, now, term, first, committed, answer) in [
             ([1, 3, 4], 2, 3, 7, 7, upto(7)),
@@ -550,7 +551,9 @@ mod tests {
             ([1, 3, 4], 2, 4, 8, 7, AppendEntriesResponse::Success),
         ] {
             let now = openraft::Membership::new(vec![[1, now, 4].into()], ());
-            core.send_modify(|said| said.membership_config = Arc::new(openraft::StoredMembership::new(None, now)));
+            core.send_modify(|reported| {
+                reported.membership_config = Arc::new(openraft::StoredMembership::new(None, now));
+            });
             let nodes = (1..=4).map(|id| (id, NodeInfo::default())).collect();
             let members = Payload::Membership(Membership { voters: vec![voters.into()], nodes });
             let entries = [(7, Payload::Blank), (8, members)].into_iter().filter(|(index, _)| *index >= first);
@@ -560,8 +563,8 @@ mod tests {
                 entries: entries.map(|(index, payload)| Entry { position: at(index), payload }.into()).collect(),
                 leader_commit: Some(at(committed).into()),
             };
-            let said = peer.append_entries(request, RPCOption::new(Duration::from_secs(8))).await;
-            assert_eq!(said.expect("a response"), answer, "{voters:?} {term} {first} {committed}");
+            let reported = peer.append_entries(request, RPCOption::new(Duration::from_secs(8))).await;
+            assert_eq!(reported.expect("a response"), answer, "{voters:?} {term} {first} {committed}");
         }
     }
 }

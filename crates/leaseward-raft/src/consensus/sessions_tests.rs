@@ -20,20 +20,20 @@ use crate::net::wire::LeaderAckAges;
 use crate::rules::break_rule;
 
 /// Checks that a scenario passes, and that it fails when the rule is disabled.
-fn needs(rule: Rule, story: impl Fn()) {
-    story();
+fn needs(rule: Rule, scenario: impl Fn()) {
+    scenario();
     break_rule(Some(rule));
-    let caught = catch_unwind(AssertUnwindSafe(&story)).is_err();
+    let caught = catch_unwind(AssertUnwindSafe(&scenario)).is_err();
     break_rule(None);
     assert!(caught, "the test did not detect that {rule:?} is broken");
 }
 
 /// As [`needs`], for a scenario on a paused clock.
-fn needs_paused<F: Future<Output = ()>>(rule: Rule, story: impl Fn() -> F) {
+fn needs_paused<F: Future<Output = ()>>(rule: Rule, scenario: impl Fn() -> F) {
     needs(rule, || {
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime");
-        runtime.block_on(story());
+        runtime.block_on(scenario());
     });
 }
 

@@ -399,7 +399,7 @@ mod tests {
     #[tokio::test]
     async fn snapshot_waits_for_disk_space() {
         let dir = tempfile::tempdir().expect("a directory");
-        let snapshots = Snapshots::open(dir.path(), 5).expect("opened").without_room_once();
+        let snapshots = Snapshots::open(dir.path(), 5).expect("opened").full_disk_once();
         let mut builder = Builder {
             state: Arc::default(),
             applied: at(3),

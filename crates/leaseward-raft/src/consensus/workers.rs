@@ -85,15 +85,15 @@ mod tests {
         let workers = Workers::of(Executors::new(runtime.handle().clone()).consensus);
         let (release, released) = std::sync::mpsc::channel::<()>();
         runtime.spawn(async move { released.recv() });
-        let (limit, patience) = (Duration::from_millis(10), Duration::from_secs(60));
+        let (limit, time_limit) = (Duration::from_millis(10), Duration::from_secs(60));
 
         timeout(limit, workers.responsive()).await.unwrap_err();
         sleep(limit).await;
         timeout(limit, workers.unless_stuck(limit)).await.unwrap_err();
 
         drop(release);
-        timeout(patience, workers.unless_stuck(limit)).await.unwrap();
-        timeout(patience, workers.responsive()).await.unwrap();
+        timeout(time_limit, workers.unless_stuck(limit)).await.unwrap();
+        timeout(time_limit, workers.responsive()).await.unwrap();
         runtime.shutdown_background();
     }
 }

@@ -14,7 +14,7 @@ use tracing::info;
 
 use super::catch_up::{Fault, catch_up};
 use super::verify::Objection;
-use super::{DatabaseLog, beat, leader, patience};
+use super::{DatabaseLog, beat, leader, query_timeout};
 use crate::runtime::random;
 
 /// How often a node retries after an error that a person must fix.
@@ -25,13 +25,14 @@ pub(super) async fn run(log: &Arc<DatabaseLog>) {
     let (mut resumes, mut is_starting) = (None, true);
     loop {
         // A new connection, which may lead to another host.
-        let mut tables = Tables::new(log.node.database.clone(), patience(timing));
+        let mut tables = Tables::new(log.node.database.clone(), query_timeout(timing));
         let outcome = match follow(log, &mut tables, resumes, std::mem::take(&mut is_starting)).await {
             Ok((reign, last_index)) => {
                 let began = Instant::now();
                 let outcome = leader::lead(log, &mut tables, reign, last_index).await;
                 // A leader that keeps failing must not keep the others from taking over.
-                resumes = Some(reign).filter(|_| began.elapsed() > 2 * patience(timing) + log.statement_timeout(2));
+                resumes =
+                    Some(reign).filter(|_| began.elapsed() > 2 * query_timeout(timing) + log.statement_timeout(2));
                 outcome
             }
             Err(fault) => Err(fault),

@@ -9,7 +9,7 @@ use leaseward_postgres::Reign;
 use openraft::ServerState;
 use tokio::time::{sleep, timeout};
 
-use super::{DatabaseLog, beat, patience};
+use super::{DatabaseLog, beat, query_timeout};
 use crate::net::wire::{Appended, Purpose, RpcRequest, RpcResponse};
 use crate::stored::{Entry, LogPosition, Vote};
 use crate::types::NodeId;
@@ -45,7 +45,7 @@ async fn feed(log: &DatabaseLog, reign: Reign, node: NodeId, address: &str) {
         let committed = log.applier.applied();
         let entries = previous.map(|at| log.applier.after(at)).unwrap_or_default();
         let request = RpcRequest::Append { vote, previous, entries, committed };
-        match log.node.links.call(node, address, Purpose::Control, &request, patience(timing)).await {
+        match log.node.links.call(node, address, Purpose::Control, &request, query_timeout(timing)).await {
             Ok(RpcResponse::Appended(Appended::Partial(applied))) if applied != previous || applied == committed => {
                 previous = applied;
                 positions(log, |positions| _ = positions.insert(node, applied.map(Into::into)));

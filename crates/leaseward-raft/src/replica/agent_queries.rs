@@ -96,11 +96,11 @@ impl AgentQueries {
     }
 
     /// Delivers a result to its caller, if the query is still pending.
-    pub(crate) fn answered(&self, id: u128, told: AgentQueryResult) {
+    pub(crate) fn answered(&self, id: u128, result: AgentQueryResult) {
         if let Some(waiting) = self.waiting().remove(&id)
             && let Some(answer) = waiting.answer
         {
-            answer.send(told).ok();
+            answer.send(result).ok();
         }
     }
 }
@@ -123,8 +123,8 @@ pub(crate) async fn first(mut asked: JoinSet<Option<AgentQueryResult>>) -> Optio
     while let Ok(Some(answer)) = timeout_at(until, asked.join_next()).await {
         match answer {
             // Another node may not be overloaded.
-            Ok(Some(told)) if is_of_node(&told) => full = Some(told),
-            Ok(Some(told)) => return Some(told),
+            Ok(Some(result)) if is_of_node(&result) => full = Some(result),
+            Ok(Some(result)) => return Some(result),
             Ok(None) | Err(_) => {}
         }
     }
@@ -132,8 +132,8 @@ pub(crate) async fn first(mut asked: JoinSet<Option<AgentQueryResult>>) -> Optio
 }
 
 /// Returns whether a result is a node's own overload error, and so does not come from the agent.
-fn is_of_node(told: &AgentQueryResult) -> bool {
-    matches!(told, AgentQueryResult::Failed { code, .. } if *code == FULL)
+fn is_of_node(result: &AgentQueryResult) -> bool {
+    matches!(result, AgentQueryResult::Failed { code, .. } if *code == FULL)
 }
 
 #[cfg(test)]

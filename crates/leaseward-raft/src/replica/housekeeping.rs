@@ -98,7 +98,7 @@ pub(crate) async fn run(
             }
         }
         let least = node.settings().snapshot_after_bytes;
-        if is_due(behind, least, last_bytes, |more| health.disk().has_room_for(last_bytes + more)) {
+        if is_due(behind, least, last_bytes, |more| health.disk().has_space_for(last_bytes + more)) {
             behind = 0;
             raft.trigger().snapshot().await.ok();
         }

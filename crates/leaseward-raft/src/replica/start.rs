@@ -254,7 +254,7 @@ async fn start_core(
     let sessions =
         Sessions::start(Box::new(clock), confirmer.clone(), ballots, view.published(), leadership.clone(), internal);
     if node.database().is_some() {
-        sessions.resume_after_own_term(crate::database::patience(node.settings().timing));
+        sessions.resume_after_own_term(crate::database::query_timeout(node.settings().timing));
     }
     if bootstrap {
         node.spawn(finish_bootstrap(Arc::downgrade(node), leadership.clone()));

@@ -77,7 +77,7 @@ pub(super) fn set_aside(dir: &Path) -> io::Result<()> {
 }
 
 /// A crash inside sled's own recovery leaves a file that its next recovery trusts and fails on.
-pub(super) fn remove_half_snapshots(dir: &Path) -> io::Result<()> {
+pub(super) fn remove_partial_snapshots(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name();

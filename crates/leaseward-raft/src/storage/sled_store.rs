@@ -30,7 +30,7 @@ use crate::limits::{
     STORE_BATCH_BYTES, STORE_BATCH_RECORDS, STORE_MEASURE_EACH,
 };
 use crate::runtime::background;
-use crate::storage::sled_files::{self, Waste, remove_half_snapshots, set_aside};
+use crate::storage::sled_files::{self, Waste, remove_partial_snapshots, set_aside};
 use crate::storage::store::{AppliedTo, Change, StateStore, Unusable};
 
 const STORED: Kind = Kind { name: "state record", code: 0x20, version: 1, max: STORED_BYTES_MAX };
@@ -127,7 +127,7 @@ impl SledStore {
     /// and moving the store aside at every start would only fill it further.
     pub fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
-        remove_half_snapshots(dir)?;
+        remove_partial_snapshots(dir)?;
         sled_files::remove_copies(dir);
         if let Some((_, db)) = file_id(dir).and_then(|file| parked().remove(&file)) {
             return Ok(Self::with(dir, db));

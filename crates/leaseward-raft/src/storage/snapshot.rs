@@ -300,7 +300,7 @@ fn read_envelope(from: &mut impl Read, kind: Kind) -> Result<Vec<u8>, SnapshotEr
 #[cfg(test)]
 impl Snapshots {
     /// Makes the next write fail with a full disk, and later ones succeed.
-    pub(crate) fn without_room_once(self) -> Self {
+    pub(crate) fn full_disk_once(self) -> Self {
         use std::sync::atomic::{AtomicBool, Ordering};
         static FULL: AtomicBool = AtomicBool::new(true);
         let sync_names = |dir: &Path| match FULL.swap(false, Ordering::Relaxed) {

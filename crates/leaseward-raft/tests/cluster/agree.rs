@@ -10,7 +10,7 @@ use leaseward_state::propose::Propose;
 use leaseward_state::{LeaseName, Reply, Request, RequestKey, Revision};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::nodes::{Cluster, PATIENCE, acquire, eventually, free_address, open, open_session};
+use crate::nodes::{Cluster, WAIT_MAX, acquire, eventually, free_address, open, open_session};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_nodes_agree_and_a_follower_forwards() {
@@ -40,7 +40,7 @@ async fn a_request_in_flight_while_the_leader_dies_is_applied_exactly_once() {
         };
         let began = Instant::now();
         cluster.stop(leader).await;
-        let committed = timeout(PATIENCE, in_flight).await.expect("in time").expect("no panic").expect("committed");
+        let committed = timeout(WAIT_MAX, in_flight).await.expect("in time").expect("no panic").expect("committed");
         println!("answered {:?} after the leader's death", began.elapsed());
         let again = node.propose(request).await.expect("committed");
         assert_eq!(again, committed, "the same request is the same answer, under the same revision");
@@ -48,7 +48,7 @@ async fn a_request_in_flight_while_the_leader_dies_is_applied_exactly_once() {
         assert_eq!(after, before + 1, "applied once");
         cluster.start(leader).await;
         let back = cluster.node(leader).clone();
-        timeout(PATIENCE, back.ready()).await.expect("it comes back");
+        timeout(WAIT_MAX, back.ready()).await.expect("it comes back");
     }
 }
 
@@ -68,7 +68,7 @@ async fn a_session_lives_while_it_is_renewed_and_ends_exactly_when_it_is_not() {
     let sent = Instant::now();
     node.renew(vec![renewal.clone()]).await.expect("it leads");
     let mut published = node.published();
-    timeout(PATIENCE, published.wait_for(|p| p.state.session(session).is_none())).await.expect("it ends").expect("on");
+    timeout(WAIT_MAX, published.wait_for(|p| p.state.session(session).is_none())).await.expect("it ends").expect("on");
     let lived = sent.elapsed();
     assert!(lived >= TTL, "it ended {lived:?} after its last renewal, before its time");
     println!("overshoot {:?}", lived - TTL);
@@ -105,7 +105,7 @@ async fn new_leader_expires_no_session_early() {
         let next = cluster.leader().await;
         let mut published = cluster.node(next).published();
         let over = published.wait_for(|p| p.state.session(session).is_none());
-        timeout(PATIENCE, over).await.expect("it ends").expect("on");
+        timeout(WAIT_MAX, over).await.expect("it ends").expect("on");
         let (lived, listened) = (sent.elapsed(), died.elapsed());
         println!("round {round}: it ended {lived:?} after its renewal, {listened:?} after the leader's end");
         // The holder's validity under rule R1.
@@ -127,7 +127,7 @@ async fn leadership_is_handed_over_while_others_write_without_a_pause() {
     let leader = cluster.leader().await;
     let node = cluster.node(leader);
     let writer = async |_| {
-        while timeout(PATIENCE, node.propose(open(60_000))).await.is_ok() {}
+        while timeout(WAIT_MAX, node.propose(open(60_000))).await.is_ok() {}
     };
     let writers = join_all((0..32).map(writer));
     let handed_over = async {
@@ -136,7 +136,7 @@ async fn leadership_is_handed_over_while_others_write_without_a_pause() {
     };
     tokio::select! {
         _ = writers => unreachable!("they write on"),
-        answer = timeout(PATIENCE, handed_over) => assert_eq!(answer.expect("in time"), RpcResponse::Done),
+        answer = timeout(WAIT_MAX, handed_over) => assert_eq!(answer.expect("in time"), RpcResponse::Done),
     }
 }
 

@@ -8,7 +8,7 @@ use leaseward_state::Reply;
 use leaseward_state::propose::Propose;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::nodes::{Cluster, PATIENCE, acquire, eventually, free_address, open, open_session, put_server, voters};
+use crate::nodes::{Cluster, WAIT_MAX, acquire, eventually, free_address, open, open_session, put_server, voters};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn everything_survives_a_restart_of_all_nodes_and_logs_are_purged() {
@@ -36,7 +36,7 @@ async fn everything_survives_a_restart_of_all_nodes_and_logs_are_purged() {
 
 /// Long election timeouts, so that a slow disk causes no election.
 fn unhurried(settings: &mut Settings) {
-    (settings.timing.election_min, settings.timing.election_max) = (PATIENCE / 5, PATIENCE / 4);
+    (settings.timing.election_min, settings.timing.election_max) = (WAIT_MAX / 5, WAIT_MAX / 4);
 }
 
 /// A log that is purged early: 256 KiB are kept behind a snapshot, which is made each 512 KiB.
@@ -87,7 +87,7 @@ async fn a_log_is_purged_by_its_bytes_and_nothing_is_lost() {
     }
     let leader = cluster.leader().await;
     for i in 0..3 {
-        timeout(PATIENCE, cluster.node(i).ready()).await.expect("it comes back");
+        timeout(WAIT_MAX, cluster.node(i).ready()).await.expect("it comes back");
         let state = cluster.node(i).read().await.expect("readable").state;
         assert!(state.revision() >= before);
         assert_eq!(state.servers().count(), servers, "n{i}");
@@ -107,7 +107,7 @@ async fn a_log_is_purged_however_often_its_node_is_started_again() {
         servers = fill(cluster.node(leader), servers, 384 << 10).await;
         cluster.stop(0).await;
         cluster.start(0).await;
-        timeout(PATIENCE, cluster.node(0).ready()).await.expect("it comes back");
+        timeout(WAIT_MAX, cluster.node(0).ready()).await.expect("it comes back");
     }
     eventually("a snapshot", || cluster.node(0).status().snapshot_index > 0).await;
     let leader = cluster.leader().await;
@@ -192,7 +192,7 @@ async fn restored_data_directory_is_detected_and_quarantined() {
     let backup = cluster.dir.path().join("backup");
     copy_tree(&data, &backup);
     cluster.start(victim).await;
-    timeout(PATIENCE, cluster.node(victim).ready()).await.expect("it comes back");
+    timeout(WAIT_MAX, cluster.node(victim).ready()).await.expect("it comes back");
     let session = open_session(cluster.node(leader), 3_600_000).await;
     for i in 0..20 {
         acquire(cluster.node(leader), session, &format!("after/{i}")).await;
@@ -255,7 +255,7 @@ async fn a_node_waits_for_no_voters_that_a_snapshot_says_are_gone() {
         let (id, began) = (cluster.node(gone).node(), Instant::now());
         while cluster.node(leader).status().membership.nodes.contains_key(&id) {
             let answer = cluster.node(leader).ask_self(RpcRequest::Members(MemberChange::Remove(id))).await;
-            assert!(began.elapsed() < PATIENCE, "{answer:?}");
+            assert!(began.elapsed() < WAIT_MAX, "{answer:?}");
         }
         cluster.stop(gone).await;
     }
@@ -267,7 +267,7 @@ async fn a_node_waits_for_no_voters_that_a_snapshot_says_are_gone() {
     give_snapshots(&cluster, leader, victim);
     for _ in 0..2 {
         cluster.start(victim).await;
-        timeout(PATIENCE, cluster.node(victim).ready()).await.expect("two of three are a quorum");
+        timeout(WAIT_MAX, cluster.node(victim).ready()).await.expect("two of three are a quorum");
         cluster.stop(victim).await;
     }
 }
@@ -277,7 +277,7 @@ async fn change(cluster: &Cluster, leader: usize, change: MemberChange, at: usiz
     let began = Instant::now();
     // A change is refused while the previous one is in progress.
     while cluster.node(leader).ask_self(RpcRequest::Members(change.clone())).await != RpcResponse::Done {
-        assert!(began.elapsed() < PATIENCE, "never: {change:?}");
+        assert!(began.elapsed() < WAIT_MAX, "never: {change:?}");
         sleep(Duration::from_millis(20)).await;
     }
     let wanted = [voters.iter().copied().collect()];
@@ -300,7 +300,7 @@ async fn non_voter_starts_although_the_only_voter_that_it_knew_is_gone() {
     assert!(cluster.node(heir).status().term > term, "the only voter took its own vote");
     cluster.stop(leader).await;
     cluster.start(away).await;
-    timeout(PATIENCE, cluster.node(away).ready()).await.expect("whoever votes now answers for them");
+    timeout(WAIT_MAX, cluster.node(away).ready()).await.expect("whoever votes now answers for them");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -350,7 +350,7 @@ async fn voter_that_lost_all_but_its_identity_is_quarantined() {
             std::fs::remove_dir_all(cluster.settings(victim).data.join(dir)).expect("removed");
         }
         cluster.start(victim).await;
-        timeout(PATIENCE, cluster.node(victim).ready_or_kept_out()).await.expect("in time").expect_err("kept out");
+        timeout(WAIT_MAX, cluster.node(victim).ready_or_kept_out()).await.expect("in time").expect_err("kept out");
     }
 }
 
@@ -427,7 +427,7 @@ async fn a_leader_that_lost_an_entry_which_a_follower_has_does_not_split_the_sta
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_was_started_again_is_elected_without_an_election_timeout() {
     let mut cluster = Cluster::with(3, |settings| {
-        (settings.timing.election_min, settings.timing.election_max) = (3 * PATIENCE, 4 * PATIENCE);
+        (settings.timing.election_min, settings.timing.election_max) = (3 * WAIT_MAX, 4 * WAIT_MAX);
     })
     .await;
     let leader = cluster.leader().await;
@@ -462,7 +462,7 @@ async fn follower_that_applied_an_entry_records_that_its_leader_had_it() {
 async fn lead(cluster: &Cluster, node: usize) {
     let began = Instant::now();
     while cluster.leader().await != node {
-        assert!(began.elapsed() < PATIENCE, "it never leads");
+        assert!(began.elapsed() < WAIT_MAX, "it never leads");
         let ask = RpcRequest::Members(MemberChange::Transfer(Some(cluster.node(node).node())));
         cluster.node(cluster.leader().await).ask_self(ask).await;
     }
@@ -478,7 +478,7 @@ async fn restored_while_all_were_stopped(follows: bool) {
     let backup = cluster.dir.path().join("backup");
     copy_tree(&data, &backup);
     cluster.start(victim).await;
-    timeout(PATIENCE, cluster.node(victim).ready()).await.expect("it comes back");
+    timeout(WAIT_MAX, cluster.node(victim).ready()).await.expect("it comes back");
     if !follows {
         lead(&cluster, victim).await;
     }
@@ -497,7 +497,7 @@ async fn restored_while_all_were_stopped(follows: bool) {
     };
     let began = Instant::now();
     while !told().await {
-        assert!(began.elapsed() < PATIENCE, "the others never hear of it");
+        assert!(began.elapsed() < WAIT_MAX, "the others never hear of it");
     }
     for i in 0..3 {
         cluster.stop(i).await;

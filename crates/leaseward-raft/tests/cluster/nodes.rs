@@ -17,7 +17,7 @@ pub(crate) use leaseward_test_support::wait::until as eventually;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// Returns a reserved port on a loopback address that no other node of this test has.
 pub(crate) fn free_address() -> SocketAddr {
@@ -90,7 +90,7 @@ impl Cluster {
             if let Some((i, _)) = self.live().find(|(_, node)| node.leading().is_some()) {
                 return i;
             }
-            assert!(start.elapsed() < PATIENCE, "nobody leads");
+            assert!(start.elapsed() < WAIT_MAX, "nobody leads");
             sleep(Duration::from_millis(5)).await;
         }
     }

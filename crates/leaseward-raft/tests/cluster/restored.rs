@@ -7,7 +7,7 @@ use leaseward_state::propose::Propose;
 use leaseward_state::{Generation, LeaseName, UnixMillis};
 use tokio::time::timeout;
 
-use crate::nodes::{Cluster, PATIENCE, acquire, eventually, free_address, open, open_session, voters};
+use crate::nodes::{Cluster, WAIT_MAX, acquire, eventually, free_address, open, open_session, voters};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_directory_begins_a_cluster_that_others_join() {
@@ -30,7 +30,7 @@ async fn a_restored_directory_begins_a_cluster_that_others_join() {
     for _ in 0..2 {
         // Once from the snapshot, once from what the first run left.
         new.start(0).await;
-        timeout(PATIENCE, new.node(0).ready()).await.expect("it takes part");
+        timeout(WAIT_MAX, new.node(0).ready()).await.expect("it takes part");
         let node = new.node(0).clone();
         let committed = node.propose(open(60_000)).await.expect("committed");
         assert!(committed.revision > anew.revision());

@@ -8,7 +8,7 @@ use leaseward_state::propose::{NotCommitted, Propose};
 use leaseward_state::{Command, LeaseName, Reply, Request, SessionId};
 use tokio::time::Instant;
 
-use crate::nodes::{Cluster, PATIENCE, eventually, open_session};
+use crate::nodes::{Cluster, WAIT_MAX, eventually, open_session};
 
 fn newer(lease: &str) -> Request {
     let acquire = Acquire {
@@ -60,7 +60,7 @@ async fn finish(node: &Replica) {
             RpcResponse::Failed { code, .. } if code == "LW0501" || code == "LW0502" || code == "LW0612" => {}
             other => panic!("{other:?}"),
         }
-        assert!(began.elapsed() < PATIENCE, "never finished");
+        assert!(began.elapsed() < WAIT_MAX, "never finished");
     }
 }
 
@@ -84,7 +84,7 @@ async fn what_an_older_node_cannot_read_is_proposed_only_after_the_upgrade_is_fi
         let mut settings = cluster.settings(i);
         settings.feature_level = FEATURE_LEVEL;
         cluster.nodes[i] = Some(Replica::start(settings, Start::Bootstrap).await.expect("it starts"));
-        tokio::time::timeout(PATIENCE, cluster.node(i).ready()).await.expect("in time");
+        tokio::time::timeout(WAIT_MAX, cluster.node(i).ready()).await.expect("in time");
         cluster.leader().await;
     }
     let node = cluster.node(cluster.leader().await).clone();

@@ -286,7 +286,7 @@ pub(crate) fn all_events() -> Vec<Event> {
     .concat()
 }
 
-pub(crate) fn all_asks() -> Vec<RpcRequest> {
+pub(crate) fn all_requests() -> Vec<RpcRequest> {
     let enrol = EnrolRequest {
         token: token_name(),
         secret: Secret("s".into()),

@@ -20,7 +20,7 @@ use leaseward_state::{Code, Command, Reply, State, UnixMillis};
 pub(super) const HELLO: Hello =
     Hello { protocol: PROTOCOL, cluster: None, node: None, instance: 1, purpose: Purpose::Client };
 
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(60);
 
 pub(super) struct Cluster {
     pub(super) replica: Replica,
@@ -56,7 +56,7 @@ impl Cluster {
         let tls = Tls::open(TlsFiles::in_dir(dir.path().join("n1")), false).expect("no files yet");
         let mut options = StartOptions::default();
         options.tls = Some(tls.clone());
-        let settings = Settings { propose_within: PATIENCE, ..Settings::new("n1", dir.path().join("data"), listen) };
+        let settings = Settings { propose_within: WAIT_MAX, ..Settings::new("n1", dir.path().join("data"), listen) };
         let replica = Replica::start_with(settings, Start::Bootstrap, options).await.expect("it starts");
         let ca = Signer::generate().expect("a CA");
         let pinned = ClientTls::pinned(ca.authority().id);
@@ -154,7 +154,7 @@ impl Cluster {
         drop(permit);
         match opened {
             Err(CallError::Refused { code, why }) => RpcResponse::Failed { code, why },
-            opened => opened.expect("a connection").call(request, PATIENCE).await.expect("a response"),
+            opened => opened.expect("a connection").call(request, WAIT_MAX).await.expect("a response"),
         }
     }
 }

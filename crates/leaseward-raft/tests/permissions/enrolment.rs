@@ -12,7 +12,7 @@ use leaseward_state::tls::{JoinToken, MachineRole, Subject, TlsChange};
 use leaseward_state::{Code, Command, Reply, UnixMillis};
 use tokio::time::timeout;
 
-use super::cluster::{Cluster, HELLO, PATIENCE, code, join_token};
+use super::cluster::{Cluster, HELLO, WAIT_MAX, code, join_token};
 
 #[tokio::test]
 async fn a_join_token_enrols_one_key_and_failed_attempts_do_not_use_it() {
@@ -58,9 +58,9 @@ async fn revocation_ends_open_connections() {
         [("m1", machine, Code::CertificateRevoked), ("viewer", token, Code::Unauthenticated)]
     {
         let open = Connection::open_with(cluster.caller(name), &cluster.address, &HELLO).await.unwrap();
-        assert_eq!(open.call(&RpcRequest::Ping, PATIENCE).await.unwrap(), RpcResponse::Done);
+        assert_eq!(open.call(&RpcRequest::Ping, WAIT_MAX).await.unwrap(), RpcResponse::Done);
         cluster.commit(revoke).await;
-        assert!(open.call(&RpcRequest::Ping, PATIENCE).await.is_err());
+        assert!(open.call(&RpcRequest::Ping, WAIT_MAX).await.is_err());
         assert_eq!(code(&cluster.call(cluster.caller(name), &RpcRequest::Ping).await), Some(expected));
     }
 }
@@ -88,5 +88,5 @@ async fn a_rotation_waits_for_absent_machines() {
     }
     let mut published = cluster.replica.published();
     let finished = published.wait_for(|now| now.state.tls().trust.authorities().eq([&next]));
-    assert!(timeout(PATIENCE, finished).await.is_ok());
+    assert!(timeout(WAIT_MAX, finished).await.is_ok());
 }

@@ -110,7 +110,8 @@ fn propose(command: Command) -> RpcRequest {
 #[tokio::test]
 async fn every_request_is_allowed_only_to_its_callers() {
     let cluster = Cluster::start().await;
-    let requests = samples::tls::all_asks().into_iter().filter(|request| !matches!(request, RpcRequest::Propose(_)));
+    let requests =
+        samples::tls::all_requests().into_iter().filter(|request| !matches!(request, RpcRequest::Propose(_)));
     let (polls, others): (Vec<_>, Vec<_>) = requests.partition(|it| match it {
         RpcRequest::Poll(poll) => variant(&poll.get().unwrap()) == "TimerStops",
         _ => ["View", "Questions", "Set", "Timers"].contains(&&*variant(it)),

@@ -14,7 +14,7 @@ use rand::{Rng, SeedableRng};
 use leaseward_raft::runtime::simulation::SimDisk;
 
 const SEGMENT: u64 = 4096;
-pub(crate) const WHOSE: WalIdentity = WalIdentity { cluster: 7, node: 3 };
+pub(crate) const IDENTITY: WalIdentity = WalIdentity { cluster: 7, node: 3 };
 
 /// What the log should hold.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -131,7 +131,7 @@ fn members(model: &Model) -> BTreeMap<u64, Membership> {
 /// One run: opens and checks the log, then writes until the power fails. Returns the states that may be on disk.
 fn live(disk: &SimDisk, allowed: &[Model], fuel: u64, random: &mut SmallRng) -> Vec<Model> {
     let handle: Arc<dyn Disk> = Arc::new(disk.clone());
-    let (mut wal, recovered) = Wal::open(Arc::clone(&handle), WHOSE, SEGMENT).expect("a log always opens");
+    let (mut wal, recovered) = Wal::open(Arc::clone(&handle), IDENTITY, SEGMENT).expect("a log always opens");
     let mut model = read(disk, &wal, &recovered);
     assert!(allowed.contains(&model), "after the crash: {model:#?}\nallowed: {allowed:#?}");
     let kept: BTreeMap<_, _> = recovered.memberships.into_iter().filter(|(index, _)| *index >= 1).collect();
@@ -167,7 +167,7 @@ fn whatever_was_acknowledged_is_there_after_any_number_of_power_cuts() {
             // The power may fail while the log is opened, too.
             if random.gen_bool(0.3) {
                 disk.fail_after(random.gen_range(0..4));
-                Wal::open(Arc::new(disk.clone()), WHOSE, SEGMENT).ok();
+                Wal::open(Arc::new(disk.clone()), IDENTITY, SEGMENT).ok();
                 disk = disk.after_power_cut(random.r#gen());
             }
             allowed = live(&disk, &allowed, fuel, &mut random);
@@ -182,7 +182,7 @@ fn a_power_cut_at_each_single_operation_loses_nothing() {
         for seed in 0..4 {
             let mut random = SmallRng::seed_from_u64(99);
             let disk = SimDisk::default();
-            Wal::open(Arc::new(disk.clone()), WHOSE, SEGMENT).expect("a log");
+            Wal::open(Arc::new(disk.clone()), IDENTITY, SEGMENT).expect("a log");
             let allowed = live(&disk, &[Model::default()], cut, &mut random);
             let disk = disk.after_power_cut(seed);
             live(&disk, &allowed, 10, &mut random);
@@ -196,14 +196,14 @@ fn unsynced_writes_of_a_dead_process_are_synced_before_use() {
     for death in 0..200 {
         let mut random = SmallRng::seed_from_u64(99);
         let disk = SimDisk::default();
-        Wal::open(Arc::new(disk.clone()), WHOSE, SEGMENT).expect("a log");
+        Wal::open(Arc::new(disk.clone()), IDENTITY, SEGMENT).expect("a log");
         live(&disk, &[Model::default()], death, &mut random);
         disk.only_the_process_died();
-        let (wal, recovered) = Wal::open(Arc::new(disk.clone()), WHOSE, SEGMENT).expect("a log");
+        let (wal, recovered) = Wal::open(Arc::new(disk.clone()), IDENTITY, SEGMENT).expect("a log");
         let believed = read(&disk, &wal, &recovered);
         for seed in 0..8 {
             let disk = disk.after_power_cut(seed);
-            let (wal, recovered) = Wal::open(Arc::new(disk.clone()), WHOSE, SEGMENT).expect("a log");
+            let (wal, recovered) = Wal::open(Arc::new(disk.clone()), IDENTITY, SEGMENT).expect("a log");
             assert_eq!(read(&disk, &wal, &recovered), believed, "death {death}, seed {seed}");
         }
     }
@@ -213,7 +213,7 @@ fn unsynced_writes_of_a_dead_process_are_synced_before_use() {
 fn segments_rotate_and_purged_ones_go() {
     let disk = SimDisk::default();
     let handle: Arc<dyn Disk> = Arc::new(disk.clone());
-    let (mut wal, _) = Wal::open(Arc::clone(&handle), WHOSE, SEGMENT).expect("a log");
+    let (mut wal, _) = Wal::open(Arc::clone(&handle), IDENTITY, SEGMENT).expect("a log");
     let mut random = SmallRng::seed_from_u64(1);
     let mut model = Model::default();
     let vote = Act::Vote(Vote { term: 5, node: 2, committed: true });
@@ -232,7 +232,7 @@ fn segments_rotate_and_purged_ones_go() {
     let names = disk.list().expect("a list");
     assert!(names.iter().filter(|name| name.ends_with(".log")).count() <= 2, "{names:?}");
     drop(wal);
-    let (wal, recovered) = Wal::open(handle, WHOSE, SEGMENT).expect("a log");
+    let (wal, recovered) = Wal::open(handle, IDENTITY, SEGMENT).expect("a log");
     assert_eq!(read(&disk, &wal, &recovered), model, "the vote stood in the first segment and is still known");
 }
 
@@ -240,7 +240,7 @@ fn segments_rotate_and_purged_ones_go() {
 fn an_entry_larger_than_a_segment_has_a_segment_of_its_size() {
     let disk = SimDisk::default();
     let handle: Arc<dyn Disk> = Arc::new(disk.clone());
-    let (mut wal, _) = Wal::open(Arc::clone(&handle), WHOSE, SEGMENT).expect("a log");
+    let (mut wal, _) = Wal::open(Arc::clone(&handle), IDENTITY, SEGMENT).expect("a log");
     let requests = vec![Request::from(Command::EndSession { session: SessionId(1) }); 1_000];
     let payload = Payload::Commands { at: UnixMillis(1), requests, elapsed: ClusterMillis(1) };
     let large = Entry { position: LogPosition { term: 1, node: 1, index: 1 }, payload };
@@ -251,6 +251,6 @@ fn an_entry_larger_than_a_segment_has_a_segment_of_its_size() {
         model.act(act);
     }
     drop(wal);
-    let (wal, recovered) = Wal::open(handle, WHOSE, SEGMENT).expect("a log");
+    let (wal, recovered) = Wal::open(handle, IDENTITY, SEGMENT).expect("a log");
     assert_eq!(read(&disk, &wal, &recovered), model);
 }

@@ -7,7 +7,7 @@ use leaseward_raft::runtime::disk::Disk;
 use leaseward_raft::storage::wal::{Record, RecordKind, Wal, WalError, WalIdentity};
 use leaseward_raft::stored::{Entry, LogPosition, Payload, Vote};
 
-use crate::crash::WHOSE;
+use crate::crash::IDENTITY;
 use leaseward_raft::runtime::simulation::SimDisk;
 
 const SEGMENT: u64 = 1024;
@@ -15,15 +15,15 @@ const FIRST: &str = "wal-00000000000000000001.log";
 /// Length, checksum, batch, kind, version, flags.
 const HEAD_BYTES: usize = 19;
 
-fn open(disk: &SimDisk, whose: WalIdentity) -> Result<usize, WalError> {
+fn open(disk: &SimDisk, owner: WalIdentity) -> Result<usize, WalError> {
     let handle: Arc<dyn Disk> = Arc::new(disk.clone());
-    Wal::open(handle, whose, SEGMENT).map(|(_, recovered)| recovered.entries.len())
+    Wal::open(handle, owner, SEGMENT).map(|(_, recovered)| recovered.entries.len())
 }
 
 /// A log of two segments, one entry in each batch.
 fn filled() -> (SimDisk, usize) {
     let disk = SimDisk::default();
-    let (mut wal, _) = Wal::open(Arc::new(disk.clone()), WHOSE, SEGMENT).expect("a log");
+    let (mut wal, _) = Wal::open(Arc::new(disk.clone()), IDENTITY, SEGMENT).expect("a log");
     let mut index = 0;
     while wal.segment_count() < 2 || index % 4 != 0 {
         index += 1;
@@ -50,11 +50,11 @@ fn starts(bytes: &[u8]) -> Vec<usize> {
 #[test]
 fn corruption_in_an_earlier_segment_is_located() {
     let (disk, count) = filled();
-    assert_eq!(open(&disk, WHOSE).expect("whole"), count);
+    assert_eq!(open(&disk, IDENTITY).expect("whole"), count);
     let end = disk.bytes(FIRST).iter().rposition(|byte| *byte != 0).expect("not empty");
     for at in 0..end {
         disk.flip(FIRST, at, 0x10);
-        match open(&disk, WHOSE) {
+        match open(&disk, IDENTITY) {
             Err(WalError::Rotten { segment, offset }) => {
                 assert_eq!(segment, FIRST);
                 assert!(offset as usize <= at, "it is at {at}, not at {offset}");
@@ -63,13 +63,13 @@ fn corruption_in_an_earlier_segment_is_located() {
         }
         disk.flip(FIRST, at, 0x10);
     }
-    assert_eq!(open(&disk, WHOSE).expect("whole again"), count);
+    assert_eq!(open(&disk, IDENTITY).expect("whole again"), count);
 }
 
 #[test]
 fn corruption_before_the_last_batch_is_not_taken_for_a_torn_tail() {
     let disk = SimDisk::default();
-    let (mut wal, _) = Wal::open(Arc::new(disk.clone()), WHOSE, 1 << 16).expect("a log");
+    let (mut wal, _) = Wal::open(Arc::new(disk.clone()), IDENTITY, 1 << 16).expect("a log");
     for index in 1..=5 {
         let entry = Entry { position: LogPosition { term: 1, node: 1, index }, payload: Payload::Blank };
         wal.commit(&[Record::new(RecordKind::Entry, codec::encode(&entry))]).expect("written");
@@ -78,7 +78,7 @@ fn corruption_before_the_last_batch_is_not_taken_for_a_torn_tail() {
     assert_eq!(starts.len(), 6, "a head and five entries");
     for (number, start) in starts.iter().enumerate() {
         disk.flip(FIRST, start + HEAD_BYTES + 2, 1);
-        let found = open(&disk.after_power_cut(0), WHOSE);
+        let found = open(&disk.after_power_cut(0), IDENTITY);
         if number < 5 {
             assert!(matches!(found, Err(WalError::Rotten { .. })), "record {number}: {found:?}");
         } else {
@@ -94,15 +94,15 @@ fn a_missing_segment_is_a_hole() {
     let (disk, _) = filled();
     disk.remove(FIRST).expect("removed");
     // What is left begins in the middle, and its head does not say that the rest was purged.
-    let second = open(&disk, WHOSE);
+    let second = open(&disk, IDENTITY);
     assert!(matches!(second, Err(WalError::Hole(_))), "{second:?}");
 }
 
 #[test]
 fn a_log_of_another_node_or_cluster_is_refused() {
     let (disk, _) = filled();
-    for whose in [WalIdentity { node: 4, ..WHOSE }, WalIdentity { cluster: 8, ..WHOSE }] {
-        match open(&disk, whose) {
+    for owner in [WalIdentity { node: 4, ..IDENTITY }, WalIdentity { cluster: 8, ..IDENTITY }] {
+        match open(&disk, owner) {
             Err(WalError::Foreign { segment, found_node: 3, found_cluster: 7 }) => assert_eq!(segment, FIRST),
             other => panic!("{other:?}"),
         }
@@ -117,10 +117,10 @@ fn reseal(bytes: &mut [u8], start: usize) {
 
 #[test]
 fn refused_segment_with_a_torn_tail_is_left_unchanged() {
-    let other_node = WalIdentity { node: 4, ..WHOSE };
-    for (identity, format, expected) in [(other_node, 1, "Foreign"), (WHOSE, 2, "Newer")] {
+    let other_node = WalIdentity { node: 4, ..IDENTITY };
+    for (identity, format, expected) in [(other_node, 1, "Foreign"), (IDENTITY, 2, "Newer")] {
         let disk = SimDisk::default();
-        let (mut wal, _) = Wal::open(Arc::new(disk.clone()), WHOSE, SEGMENT).expect("a log");
+        let (mut wal, _) = Wal::open(Arc::new(disk.clone()), IDENTITY, SEGMENT).expect("a log");
         let entry = Entry { position: LogPosition { term: 1, node: 1, index: 1 }, payload: Payload::Blank };
         wal.commit(&[Record::new(RecordKind::Entry, codec::encode(&entry))]).expect("written");
 
@@ -149,7 +149,7 @@ fn records_and_segments_of_a_newer_version_stop_the_node() {
         bytes[offset] = value;
         reseal(&mut bytes, if offset == HEAD_BYTES { 0 } else { entry });
         disk.put(FIRST, bytes);
-        match open(&disk, WHOSE) {
+        match open(&disk, IDENTITY) {
             Err(WalError::Newer(segment)) => assert_eq!(segment, FIRST),
             other => panic!("{offset}: {other:?}"),
         }
@@ -159,7 +159,7 @@ fn records_and_segments_of_a_newer_version_stop_the_node() {
 #[test]
 fn a_whole_record_that_makes_no_sense_is_refused() {
     let disk = SimDisk::default();
-    let (mut wal, _) = Wal::open(Arc::new(disk.clone()), WHOSE, SEGMENT).expect("a log");
+    let (mut wal, _) = Wal::open(Arc::new(disk.clone()), IDENTITY, SEGMENT).expect("a log");
     let vote = Vote { term: 1, node: 1, committed: true };
     let mut payload = codec::encode(&vote);
     wal.commit(&[Record::new(RecordKind::Vote, payload.clone())]).expect("written");
@@ -169,5 +169,5 @@ fn a_whole_record_that_makes_no_sense_is_refused() {
     bytes[start + HEAD_BYTES + payload.len() - 2] = 9;
     reseal(&mut bytes, start);
     disk.put(FIRST, bytes);
-    assert!(matches!(open(&disk, WHOSE), Err(WalError::Rotten { .. })), "a vote that is neither true nor false");
+    assert!(matches!(open(&disk, IDENTITY), Err(WalError::Rotten { .. })), "a vote that is neither true nor false");
 }

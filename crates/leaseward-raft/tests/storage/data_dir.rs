@@ -7,7 +7,7 @@ use leaseward_raft::storage::identity::DataDir;
 use leaseward_raft::{Replica, Settings, Start};
 
 /// A sole voter is elected well within this time.
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_MAX: Duration = Duration::from_secs(20);
 
 #[test]
 fn a_newer_format_is_refused_and_nothing_is_changed() {
@@ -80,7 +80,7 @@ async fn a_cluster_begins_though_its_first_start_did_not_come_to_it_and_begins_o
         replica.ready().await;
         let mut reign = replica.reign().expect("it takes part");
         let leads = reign.wait_for(Option::is_some);
-        tokio::time::timeout(PATIENCE, leads).await.is_ok_and(|leads| leads.is_ok())
+        tokio::time::timeout(WAIT_MAX, leads).await.is_ok_and(|leads| leads.is_ok())
     };
     for _ in 0..2 {
         let replica = Replica::start(settings(free), Start::Bootstrap).await.expect("it starts");

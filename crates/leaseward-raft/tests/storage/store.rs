@@ -73,7 +73,7 @@ fn check(store: &mut dyn StateStore, model: &Model, index: u64) {
 }
 
 /// Random changes; now and then everything is replaced, and the store is opened again.
-fn random_life(mut open: impl FnMut() -> Box<dyn StateStore>) {
+fn random_changes(mut open: impl FnMut() -> Box<dyn StateStore>) {
     let mut random = SmallRng::seed_from_u64(17);
     let mut store = open();
     assert!(store.load().expect("usable").is_none(), "a new store is empty");
@@ -133,13 +133,13 @@ fn sled(dir: &Path) -> Box<dyn StateStore> {
 #[test]
 fn sled_keeps_what_it_is_given() {
     let dir = tempfile::tempdir().expect("a directory");
-    random_life(|| sled(&dir.path().join("state")));
+    random_changes(|| sled(&dir.path().join("state")));
 }
 
 #[test]
 fn memory_keeps_what_it_is_given() {
     let store = MemoryStore::default();
-    random_life(|| Box::new(store.clone()));
+    random_changes(|| Box::new(store.clone()));
 }
 
 /// The simulation rebuilds states from snapshots and logs only as often as this loses them.

@@ -15,15 +15,15 @@ use leaseward_raft::types::TypeConfig;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use openraft::{CommittedLeaderId, LogId, RaftLogReader};
 
-use crate::crash::WHOSE;
+use crate::crash::IDENTITY;
 use leaseward_raft::runtime::simulation::SimDisk;
 
 const SEGMENT: u64 = 4096;
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_MAX: Duration = Duration::from_secs(20);
 
 fn start(disk: &SimDisk) -> (Writer, Recovered, Arc<AtomicUsize>) {
     let handle: Arc<dyn Disk> = Arc::new(disk.clone());
-    let (wal, recovered) = Wal::open(Arc::clone(&handle), WHOSE, SEGMENT).expect("a log always opens");
+    let (wal, recovered) = Wal::open(Arc::clone(&handle), IDENTITY, SEGMENT).expect("a log always opens");
     let fatal = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&fatal);
     let on_fatal = move |_: &str| {
@@ -37,7 +37,7 @@ fn write(writer: &Writer, index: u64) -> io::Result<Vec<EntryLocation>> {
     let (done, wait) = channel();
     let then = move |outcome| done.send(outcome).expect("somebody waits");
     writer.write(vec![Record::new(RecordKind::Entry, codec::encode(&entry))], Box::new(then));
-    wait.recv_timeout(PATIENCE).expect("every write is answered")
+    wait.recv_timeout(WAIT_MAX).expect("every write is answered")
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn after_an_error_of_a_directorys_sync_nothing_is_acknowledged_ever_again() {
             let (done, wait) = channel();
             let then = move |outcome| done.send(outcome).expect("somebody waits");
             writer.write(vec![Record::new(RecordKind::PurgeTo, codec::encode(&purged))], Box::new(then));
-            wait.recv_timeout(PATIENCE).expect("answered").expect("a segment has room for it");
+            wait.recv_timeout(WAIT_MAX).expect("answered").expect("a segment has room for it");
             writer.purged();
         }
         // The second of these writes is acknowledged only after the purge.

@@ -134,7 +134,7 @@ fn disown_sessions(state: &mut State, token: &TokenName) {
 pub fn signed_in(state: &State, name: &TokenName, secret: SignInSecret, now: UnixMillis) -> Option<AccessToken> {
     let token = state.access().tokens.get(name)?;
     let found = state.access.sign_ins.get(name)?.all.iter().find(|it| it.secret == Some(secret))?;
-    let end = UnixMillis(now.0.saturating_add(found.life_ms().saturating_sub(found.age_ms(now, state.elapsed()))));
+    let end = UnixMillis(now.0.saturating_add(found.lifetime_ms().saturating_sub(found.age_ms(now, state.elapsed()))));
     let until = token.until.map_or(end, |own| own.min(end));
     (until > now).then(|| AccessToken { until: Some(until), ..token.clone() })
 }
@@ -153,7 +153,7 @@ pub(crate) fn apply_sign_in(state: &mut State, command: &SignInCommand, events: 
         return Err(Refusal::NotFound { kind: "token".into(), name: name.to_string() });
     }
     let mut all = state.access.sign_ins.get(name).map(|stored| stored.all.clone()).unwrap_or_default();
-    all.retain(|it| it.age_ms(now, elapsed) < it.life_ms());
+    all.retain(|it| it.age_ms(now, elapsed) < it.lifetime_ms());
     match command.step {
         SignInStep::Link(link) | SignInStep::LocalLink(link) => {
             let secret = Some(SignInSecret::Link(link));

@@ -78,7 +78,7 @@ impl SignIn {
     }
 
     /// A sign-in that has ended is kept as long as a link, so that it counts against the rate limit.
-    pub(super) fn life_ms(&self) -> u64 {
+    pub(super) fn lifetime_ms(&self) -> u64 {
         if matches!(self.secret, Some(SignInSecret::Browser(_))) { SIGN_IN_MS } else { SIGN_IN_LINK_MS }
     }
 }

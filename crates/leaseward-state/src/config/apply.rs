@@ -15,7 +15,7 @@ use crate::config::inputs::rights::prune_rights;
 use crate::config::render_inputs::{RenderInputs, ReportContext};
 use crate::config::set::{ConfigSet, ForgottenSet, MemberReport};
 use crate::event::Event;
-use crate::feature::{NEW_SETS_GO_ON, NUMBERS_OUTLIVE_SETS, PINS_GO_WITH_MACHINES, REMOVALS_ARE_HEARD};
+use crate::feature::{NEW_SETS_GO_ON, NUMBERS_OUTLIVE_SETS, PINS_GO_WITH_MACHINES, REMOVALS_ARE_NOTIFIED};
 use crate::limits::{
     ANEW_VERSIONS, ATOMIC_COMMANDS_MAX, BAD_KEPT_MAX, DELTA_BYTES_MAX, FILES_MAX, FORGOTTEN_SETS_MAX, SET_BYTES_MAX,
     SETS_MAX, TEXT_BYTES_MAX,
@@ -197,7 +197,7 @@ fn prune_versions(state: &mut State, name: &SetName, set: &mut ConfigSet) {
 
 pub(crate) fn remove_set(state: &mut State, name: &SetName, events: &mut Vec<Event>) -> Outcome {
     let set = state.config.sets.all.remove(name).ok_or_else(|| not_found("config", name))?;
-    if state.feature_level() >= REMOVALS_ARE_HEARD {
+    if state.feature_level() >= REMOVALS_ARE_NOTIFIED {
         let members: Vec<_> = state.members_of(name, &set).map(|(machine, _)| machine.clone()).collect();
         for machine in members {
             state.machines.orders_changed(&machine, state.revision());

@@ -191,14 +191,14 @@ impl State {
     #[must_use]
     pub fn stale(&self, set_name: &SetName, set: &ConfigSet, name: &MachineName) -> Option<StaleReason> {
         let machine = self.machine(name)?;
-        let said = self.config.syncs.get(&(set_name.clone(), name.clone()))?.under.as_ref()?;
+        let reported = self.config.syncs.get(&(set_name.clone(), name.clone()))?.under.as_ref()?;
         let now = RenderInputs::of(set.attempt_of(name), &set.spec, &machine.profile.labels);
-        if said.terms.attempt != now.attempt {
+        if reported.terms.attempt != now.attempt {
             Some(StaleReason::Resync)
-        } else if said.terms != now {
+        } else if reported.terms != now {
             Some(StaleReason::Terms)
         } else {
-            (machine.session.is_some() && said.session != machine.session).then_some(StaleReason::Session)
+            (machine.session.is_some() && reported.session != machine.session).then_some(StaleReason::Session)
         }
     }
 }

@@ -16,7 +16,7 @@ use parse::Words;
 
 /// A state, and the leader and the clock that its entries come from.
 #[derive(Default)]
-pub(crate) struct Story {
+pub(crate) struct Scenario {
     state: State,
     term: Term,
     /// Cluster time.
@@ -27,7 +27,7 @@ pub(crate) struct Story {
 
 type Outcome = Result<String, Box<dyn Error>>;
 
-impl Runner for Story {
+impl Runner for Scenario {
     type Command = goldenscript::Command;
 
     fn start_script(&mut self) -> Result<(), Box<dyn Error>> {
@@ -69,7 +69,7 @@ fn word(argument: &Argument) -> (Option<String>, String) {
     }
 }
 
-impl Story {
+impl Scenario {
     fn entry(&mut self, words: &mut Words) -> Outcome {
         let key = words.key("key").map(|text| request_key(&text)).transpose()?;
         let named = words.flag("named");

@@ -3,11 +3,11 @@
 //! Each file in `scripts/` is one scenario, and every step checks the invariants. After an intended change, run
 //! `UPDATE_GOLDENFILES=1 cargo test -p leaseward-state` and review the diff.
 
-use crate::script::Story;
+use crate::script::Scenario;
 
 fn run(name: &str) {
     let path = format!("{}/tests/scripts/{name}", env!("CARGO_MANIFEST_DIR"));
-    goldenscript::run(&mut Story::default(), path).expect("the script runs");
+    goldenscript::run(&mut Scenario::default(), path).expect("the script runs");
 }
 
 macro_rules! stories {

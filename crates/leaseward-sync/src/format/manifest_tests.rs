@@ -191,12 +191,12 @@ fn read_both(text: &[u8], other: &EncodedManifest) -> Option<Manifest> {
         EncodedManifest::read(text.to_vec()),
         EncodedManifest::read_named(text.to_vec(), digest_of(text), Some(other)),
     );
-    let said = String::from_utf8_lossy(text);
-    assert_eq!(alone.as_ref().ok(), beside.as_ref().ok(), "{said}");
+    let shown = String::from_utf8_lossy(text);
+    assert_eq!(alone.as_ref().ok(), beside.as_ref().ok(), "{shown}");
     assert_eq!(
         alone.as_ref().map_err(ToString::to_string).err(),
         beside.map_err(|error| error.to_string()).err(),
-        "{said}"
+        "{shown}"
     );
     alone.ok().map(EncodedManifest::into_manifest)
 }

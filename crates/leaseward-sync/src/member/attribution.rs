@@ -48,7 +48,7 @@ impl ChangeAuthor {
     }
 
     /// Describes the author, as in `alice as root with vim`.
-    pub(crate) fn told(&self, names: &HashMap<u32, String>) -> String {
+    pub(crate) fn describe(&self, names: &HashMap<u32, String>) -> String {
         let name = |user: u32| names.get(&user).cloned().unwrap_or_else(|| format!("user {user}"));
         let user = match self.login.filter(|login| *login != self.user) {
             Some(login) => format!("{} as {}", name(login), name(self.user)),
@@ -147,9 +147,9 @@ impl AttributionTask {
         let reader = FanotifyGroup(Some((register(group.into())?, permit)));
         let (filter, ours) = (Arc::clone(&watched.filter), std::process::id() as i32);
         let noting = async move {
-            while let Ok(told) = reader.read_events().await {
+            while let Ok(raw) = reader.read_events().await {
                 let mut last: Option<(i32, Option<ChangeAuthor>)> = None;
-                for FanotifyEvent { directory, name, pid } in events(&told).filter(|told| told.pid != ours) {
+                for FanotifyEvent { directory, name, pid } in events(&raw).filter(|event| event.pid != ours) {
                     let Some(path) = directories.get(directory).map(|directory| join(directory, name)) else {
                         continue;
                     };
@@ -203,13 +203,13 @@ impl FanotifyGroup {
     /// Returns the next events in the kernel's format. Cancel safe.
     async fn read_events(&self) -> io::Result<Vec<u8>> {
         let (fd, _) = self.0.as_ref().ok_or(io::ErrorKind::NotConnected)?;
-        let mut told = vec![0; 16 << 10];
+        let mut raw = vec![0; 16 << 10];
         loop {
             let mut ready = fd.readable().await?;
-            match rustix::io::read(fd.get_ref(), &mut told[..]) {
+            match rustix::io::read(fd.get_ref(), &mut raw[..]) {
                 Ok(length) => {
-                    told.truncate(length);
-                    return Ok(told);
+                    raw.truncate(length);
+                    return Ok(raw);
                 }
                 Err(rustix::io::Errno::AGAIN) => ready.clear_ready(),
                 Err(rustix::io::Errno::INTR) => {}
@@ -239,11 +239,11 @@ struct FanotifyEvent<'a> {
 
 /// Parses the events that name a directory and an entry: a `fanotify_event_metadata` with one `fanotify_event_info_fid`
 /// each. Truncated events and other types are skipped.
-fn events(mut told: &[u8]) -> impl Iterator<Item = FanotifyEvent<'_>> {
+fn events(mut raw: &[u8]) -> impl Iterator<Item = FanotifyEvent<'_>> {
     let next = move || {
-        let length = word(told, offset_of!(libc::fanotify_event_metadata, event_len))? as usize;
-        let (event, rest) = told.split_at_checked(length).filter(|_| length > 0)?;
-        told = rest;
+        let length = word(raw, offset_of!(libc::fanotify_event_metadata, event_len))? as usize;
+        let (event, rest) = raw.split_at_checked(length).filter(|_| length > 0)?;
+        raw = rest;
         Some(event)
     };
     std::iter::from_fn(next).filter_map(event)
@@ -298,10 +298,10 @@ mod tests {
     fn only_complete_events_are_parsed() {
         let named = libc::FAN_EVENT_INFO_TYPE_DFID_NAME;
         let all = [raw(7, named, b"one", b"a"), raw(8, 1, b"no name", b""), raw(9, named, b"two", b".")].concat();
-        let read = |told: &[u8]| events(told).map(|told| (told.pid, told.name.to_vec())).collect::<Vec<_>>();
+        let read = |raw: &[u8]| events(raw).map(|event| (event.pid, event.name.to_vec())).collect::<Vec<_>>();
         assert_eq!(read(&all), [(7, b"a".to_vec()), (9, b".".to_vec())]);
         let one = raw(7, named, b"one", b"a");
-        assert_eq!(event(&one).map(|told| told.directory.to_vec()), Some(b"\x03\0\0\0\x01\0\0\0one".to_vec()));
+        assert_eq!(event(&one).map(|event| event.directory.to_vec()), Some(b"\x03\0\0\0\x01\0\0\0one".to_vec()));
         for end in 0..all.len() {
             assert!(read(&all[..end]).len() < 2, "{end}");
         }
@@ -331,6 +331,6 @@ mod tests {
         seen.forget();
         assert_eq!(who("d"), None);
         let names = HashMap::from([(0, "root".to_owned())]);
-        assert_eq!([vi.told(&names), sed.told(&names)], ["root with vi", "user 1000 as root with sed"]);
+        assert_eq!([vi.describe(&names), sed.describe(&names)], ["root with vi", "user 1000 as root with sed"]);
     }
 }

@@ -132,7 +132,7 @@ impl Run<'_> {
 
         // Close this process's write ends of the pipe, or the reader would never see the end of the output.
         drop(command);
-        let said = OutputTail::by(output);
+        let printed = OutputTail::by(output);
         let within = Duration::from_millis(self.hook.timeout_ms);
         let outcome = child.and_then(|child| wait(child, within, is_awaited, &note));
         drop(note);
@@ -140,11 +140,11 @@ impl Run<'_> {
 
         let name = argv.join(" ");
         mark.warn_about_survivors(self.environment.get("LEASEWARD_SET").cloned().unwrap_or_default(), name.clone());
-        let said = match outcome {
+        let printed = match outcome {
             Ok(has_ended) => return Ok(has_ended),
-            Err(_) => said.last(),
+            Err(_) => printed.last(),
         };
-        outcome.map_err(|why| self.failure(&name, &why, &said))
+        outcome.map_err(|why| self.failure(&name, &why, &printed))
     }
 
     /// Starts a check in a private mount namespace that discards its writes to the tree. With `is_shown`, also mounts

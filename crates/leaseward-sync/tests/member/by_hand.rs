@@ -177,7 +177,7 @@ async fn drift_stays_drift_after_a_layout_change() {
             assert!(!world.path(".app.leaseward-prev").exists(), "a whole tree is left over");
         }
     }
-    assert!(!world.story().iter().any(|word| word.contains("rejected")), "{:?}", world.story());
+    assert!(!world.states().iter().any(|word| word.contains("rejected")), "{:?}", world.states());
     // A directory with unmanaged files is not converted to the tree layout.
     fs::write(world.path("app/hosts"), "not ours").unwrap();
     world.keep("app", |spec| spec.layout = Layout::Tree);
@@ -271,7 +271,7 @@ async fn reload_interrupted_by_a_crash_runs_at_the_next_start() {
     world.stop().await;
     world.start();
     world.rejected(1).await;
-    assert!(!world.story().iter().any(|word| word == "1 applied"), "{:?}", world.story());
+    assert!(!world.states().iter().any(|word| word == "1 applied"), "{:?}", world.states());
     world.keep("app", |spec| spec.reload = hook(&["true"]));
     world.applied("app", 1).await;
 }
@@ -298,7 +298,7 @@ async fn owner_policy_is_enforced_like_content() {
             }
         };
         tokio::time::timeout(BOUND, given).await.expect("they are given away");
-        assert!(!world.story().iter().any(|word| word.contains("Drifted")), "{:?}", world.story());
+        assert!(!world.states().iter().any(|word| word.contains("Drifted")), "{:?}", world.states());
         // A manual change of the owner is drift.
         std::os::unix::fs::chown(world.path("app/d/b"), Some(3), None).unwrap();
         drifted(&mut world, |said| has(said, "d/b owner")).await;

@@ -122,7 +122,7 @@ async fn a_source_that_fails_and_then_works_is_asked_again() {
     world.applied("app", 1).await;
     // Five waits, each twice the one before: 0.2 s to 3.2 s.
     assert!(began.elapsed() >= Duration::from_millis(6200), "{:?}", began.elapsed());
-    assert_eq!(world.story(), ["1 applied"]);
+    assert_eq!(world.states(), ["1 applied"]);
     assert_eq!(world.voter.given.lock().unwrap()[&digest_of(b"y")], 1, "what was fetched stays");
 }
 
@@ -143,7 +143,7 @@ async fn unavailable_content_is_reported_and_applied_when_it_arrives() {
     world.voter.blobs.lock().unwrap().insert(digest_of(b"x"), lost);
     tokio::time::sleep(Duration::from_secs(10)).await;
     world.applied("app", 1).await;
-    let said = world.story();
+    let said = world.states();
     assert!(matches!(&said[..], [one, _] if one.contains("LW0801")), "{said:?}");
 }
 
@@ -256,7 +256,7 @@ async fn missing_or_corrupt_local_blob_is_fetched_without_a_rejection() {
         assert_eq!(world.read("app/a"), text);
         assert_eq!(world.voter.given.lock().unwrap().get(&digest_of(text.as_bytes())), Some(&1));
     }
-    let said = world.story();
+    let said = world.states();
     assert!(!said.iter().any(|word| word.contains("rejected")), "{said:?}");
 }
 

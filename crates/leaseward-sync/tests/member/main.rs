@@ -37,7 +37,7 @@ async fn versions_arrive_one_after_the_other_and_each_step_is_reported_once() {
     // Returning to older content is an ordinary version.
     world.want("app", world.voter.publish(3, &[("a", "1"), ("d/b", "1")]));
     world.applied("app", 3).await;
-    assert_eq!(world.story(), ["1 applied", "2 applied", "3 applied"], "what takes no time is not spoken of");
+    assert_eq!(world.states(), ["1 applied", "2 applied", "3 applied"], "what takes no time is not spoken of");
     assert_eq!(world.voter.given.lock().unwrap()[&digest_of(b"1")], 1, "the old file was not fetched again");
     world.stop().await;
     let blobs = leaseward_sync::BlobStore::open(&world.temp.path().join("state/sets/app/blobs")).unwrap();
@@ -59,7 +59,7 @@ async fn drift_just_before_a_version_is_repaired_without_a_rejection() {
     world.want("app", world.voter.publish(2, &files("2")));
     world.applied("app", 2).await;
     assert_eq!((world.read("app/f00"), world.read("app/f50")), ("2".into(), "stays".into()));
-    assert!(!world.story().iter().any(|word| word.contains("rejected")), "{:?}", world.story());
+    assert!(!world.states().iter().any(|word| word.contains("rejected")), "{:?}", world.states());
 }
 
 #[tokio::test]
@@ -76,7 +76,7 @@ async fn only_copy_edited_just_before_a_version_is_fetched_without_a_rejection()
     world.want("app", world.voter.publish(2, &files("2")));
     world.applied("app", 2).await;
     assert_eq!((world.read("app/f00"), world.read("app/f50")), ("2".into(), "f50".into()));
-    assert!(!world.story().iter().any(|word| word.contains("rejected")), "{:?}", world.story());
+    assert!(!world.states().iter().any(|word| word.contains("rejected")), "{:?}", world.states());
 }
 
 #[tokio::test]
@@ -109,7 +109,7 @@ async fn unmanaged_target_is_reported_until_it_is_moved_away() {
     assert_eq!(world.read("app/a"), "mine");
     fs::remove_file(world.temp.path().join("config/app/a")).unwrap();
     world.applied("app", 1).await;
-    assert_eq!(world.story(), ["0 rejected 1: LW0805", "1 applied"]);
+    assert_eq!(world.states(), ["0 rejected 1: LW0805", "1 applied"]);
 }
 
 #[tokio::test]
@@ -360,7 +360,7 @@ async fn files_layout_overrides_and_backs_up_drift_after_staging() {
         for path in ["a", "gone", "stays"] {
             assert_eq!(found(path), format!("{path} by hand"), "{rule:?}");
         }
-        assert!(!world.story().iter().any(|word| word.contains("rejected")), "{:?}", world.story());
+        assert!(!world.states().iter().any(|word| word.contains("rejected")), "{:?}", world.states());
         world.stop().await;
     }
 }

@@ -76,7 +76,7 @@ async fn version_is_not_live_if_its_path_moves_during_the_check() {
     world.keep("app", |spec| (spec.check, spec.scan_each_ms) = (check, 600_000));
     world.want("app", two);
     reports_that_it_moved(&mut world).await;
-    assert!(world.seen.iter().all(|report| report.applied < 2), "{:?}", world.story());
+    assert!(world.seen.iter().all(|report| report.applied < 2), "{:?}", world.states());
 }
 
 #[tokio::test]

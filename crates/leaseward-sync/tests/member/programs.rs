@@ -69,7 +69,11 @@ async fn hung_check_is_cancelled_once_its_result_is_not_needed() {
     world.until_file("runs", "bad1 bad2 good bad4 bad5 ").await;
     world.stop().await;
     assert_eq!(world.read("app/a"), "bad4 ");
-    assert!(!world.seen.iter().any(|report| matches!(report.state, SyncState::Rejected { .. })), "{:?}", world.story());
+    assert!(
+        !world.seen.iter().any(|report| matches!(report.state, SyncState::Rejected { .. })),
+        "{:?}",
+        world.states()
+    );
 }
 
 #[tokio::test]
@@ -232,7 +236,7 @@ async fn version_rolled_back_during_a_drain_never_becomes_live() {
     world.want("app", world.voter.publish(3, &[("a", "1")]));
     world.applied("app", 3).await;
     world.gate.opens().await;
-    assert!(!world.seen.iter().any(|report| report.applied == 2), "{:?}", world.story());
+    assert!(!world.seen.iter().any(|report| report.applied == 2), "{:?}", world.states());
 
     // Nor does it stay out if its live version is wanted again.
     let three = world.wanted.borrow()[&set("app")].live.unwrap();
@@ -258,7 +262,7 @@ async fn frequent_versions_share_one_drain_timeout() {
     world.gate.1.store(true, Ordering::Relaxed);
     let turns = world.gate.0.lock().unwrap().len();
     for number in 2.. {
-        assert!(number < 100, "it never takes any: {:?}", world.story());
+        assert!(number < 100, "it never takes any: {:?}", world.states());
         world.want("app", world.voter.publish(number, &[("a", &number.to_string())]));
         // Wait until this version is staged. Otherwise none ever would be on a slow disk.
         let ready = world.until(|report| report.applied > 1 || report.state == SyncState::Draining).await;
@@ -351,6 +355,6 @@ async fn a_repair_that_took_long_to_prepare_shows_the_drift_again_until_the_mach
     world.until(|report| matches!(report.state, SyncState::Running { .. })).await;
     fs::remove_file(&hangs).unwrap();
     let next = world.until(|_| true).await;
-    assert!(matches!(next.state, SyncState::Drifted { .. }), "{:?}", world.story());
+    assert!(matches!(next.state, SyncState::Drifted { .. }), "{:?}", world.states());
     world.until_file("app/a", "bad").await;
 }

@@ -256,7 +256,7 @@ impl World {
         };
         match tokio::time::timeout(BOUND, search).await {
             Ok(report) => report,
-            Err(_) => panic!("the report does not come: {:?}", self.story()),
+            Err(_) => panic!("the report does not come: {:?}", self.states()),
         }
     }
 
@@ -354,7 +354,7 @@ impl World {
     }
 
     /// Returns the states reported so far, in short.
-    pub(crate) fn story(&self) -> Vec<String> {
+    pub(crate) fn states(&self) -> Vec<String> {
         let word = |report: &Report| match &report.state {
             SyncState::Fetching { version, .. } => format!("{} fetching {version}", report.applied),
             SyncState::OnDisk { version } => format!("{} on disk {version}", report.applied),

@@ -208,7 +208,7 @@ impl Judge {
     }
 
     /// Checks what executes at this instant, which host has each address, and what is mounted where.
-    pub fn look_at_executions(&self, now: At) {
+    pub fn check_executions(&self, now: At) {
         let mut inner = self.lock();
         inner.shims.retain(|_, shim| shim.is_here());
         let living = inner.shims.values().filter(|shim| shim.acts(now));

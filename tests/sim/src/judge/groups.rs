@@ -28,7 +28,7 @@ impl Judge {
     }
 
     /// Checks that no group executes on two machines.
-    pub(crate) fn look_at_groups(&self, now: At) {
+    pub(crate) fn check_groups(&self, now: At) {
         let with = self.lock().groups.with.clone();
         for (one, other) in with {
             if let (Some(here), Some(there)) = (self.host_of(now, one.as_str()), self.host_of(now, other.as_str()))

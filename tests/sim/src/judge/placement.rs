@@ -38,7 +38,7 @@ impl Judge {
     }
 
     /// Checks that `server` was not assigned to a machine that was known to be unfit.
-    pub(crate) fn look_at_standbys(&self, now: At, server: &str) {
+    pub(crate) fn check_standbys(&self, now: At, server: &str) {
         let inner = self.lock();
         let misplaced =
             inner.shims.values().filter(|it| it.server.as_str() == server).find(|it| {
@@ -65,7 +65,7 @@ impl Judge {
     }
 
     /// Checks that `server` was not started beside a known stray. A start on the stray's own machine adopts it.
-    pub(crate) fn look_at_strays(&self, now: At, server: &str) {
+    pub(crate) fn check_strays(&self, now: At, server: &str) {
         let mut inner = self.lock();
         let Some((stray, Some(since))) = inner.standbys.stray else { return };
         let started = inner.shims.values().find(|it| it.server.as_str() == server && since < it.token.revision());
@@ -79,7 +79,7 @@ impl Judge {
         }
     }
 
-    pub(crate) fn look_at_anti_affinity(&self, now: At, pairs: &[(&str, &str)]) {
+    pub(crate) fn check_anti_affinity(&self, now: At, pairs: &[(&str, &str)]) {
         for (one, other) in pairs {
             if let Some(host) = self.host_of(now, one).filter(|host| self.host_of(now, other) == Some(*host)) {
                 self.violated(now, &format!("{one} and {other} must be apart, but both execute on host {host}"));

@@ -108,7 +108,7 @@ impl Judge {
     }
 
     /// Checks that each publish was applied once, including those that were never acknowledged.
-    pub fn look_at_contents(&self, now: At, state: &State) {
+    pub fn check_contents(&self, now: At, state: &State) {
         let mut wrong = Vec::new();
         for (set, register) in &mut self.lock().registers {
             for version in state.set(set).into_iter().flat_map(|set| set.versions.values()) {
@@ -124,7 +124,7 @@ impl Judge {
     }
 
     /// Checks that a voter has, at its own revision, every write that was acknowledged or read.
-    pub fn look_at_replica(&self, now: At, voter: usize, state: &State) {
+    pub fn check_replica(&self, now: At, voter: usize, state: &State) {
         let mut wrong = Vec::new();
         for (set, register) in &self.lock().registers {
             let newest = state.set(set).map_or(0, |set| set.head);
@@ -140,7 +140,7 @@ impl Judge {
     }
 
     /// Checks that a state has every acknowledged write.
-    pub fn look_at_registers(&self, now: At, state: &State) {
+    pub fn check_registers(&self, now: At, state: &State) {
         let mut wrong = Vec::new();
         for (set, register) in &self.lock().registers {
             let newest = state.set(set).map_or(0, |set| set.head);
@@ -212,13 +212,13 @@ mod tests {
         judge.answered(&set, Answered { began: 0, ended: MS, revision, version, content, write, parent });
         let mut state = State::default();
         for revision in [1, 2].map(Revision) {
-            judge.look_at_replica(MS, 0, &state);
+            judge.check_replica(MS, 0, &state);
             assert_eq!(judge.violation(), None, "it is behind, as it may be");
             let request = Command::OpenSession { name: "s".into(), ttl_ms: 1_000 }.into();
             let (term, at, elapsed) = (Term(1), UnixMillis(0), ClusterMillis(0));
             state.apply(&Entry { revision, term, at, elapsed, request });
         }
-        judge.look_at_replica(MS, 0, &state);
+        judge.check_replica(MS, 0, &state);
         assert!(judge.violation().is_some_and(|what| what.contains("somebody was told")));
     }
 }

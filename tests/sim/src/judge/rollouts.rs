@@ -23,7 +23,7 @@ pub(super) struct Rollout {
 
 impl Judge {
     /// `instances` gives each host and the name of its instance.
-    pub(crate) fn look_at_rollout(&self, now: At, state: &State, instances: impl Iterator<Item = (usize, ServerName)>) {
+    pub(crate) fn check_rollout(&self, now: At, state: &State, instances: impl Iterator<Item = (usize, ServerName)>) {
         if state.revision() <= self.lock().rollout.seen {
             return;
         }

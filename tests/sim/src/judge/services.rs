@@ -44,7 +44,7 @@ impl Judge {
         hosts.filter(|shim| shim.acts(now)).map(|shim| shim.server.clone()).collect()
     }
 
-    pub(crate) fn look_at_service(&self, now: At) {
+    pub(crate) fn check_service(&self, now: At) {
         if let [one, other, ..] = self.active_in(now).as_slice() {
             self.violated_unless_clocks_are_broken(now, &format!("the service is active in both {one} and {other}"));
         }

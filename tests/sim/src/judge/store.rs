@@ -211,7 +211,7 @@ impl Judge {
     }
 
     /// Records an order to stop a server. Unlike a crash, it excuses no loss.
-    pub(crate) fn told_to_stop(&self, host: usize, server: &ServerName) {
+    pub(crate) fn record_stop_order(&self, host: usize, server: &ServerName) {
         self.lock().node(host).process.is_told_to_stop |= is_instance(server);
     }
 
@@ -297,7 +297,7 @@ impl Judge {
     }
 
     /// Checks the address against the activation for which it was assigned. It may outlast only a crash of that host.
-    pub(crate) fn look_at_address(&self, now: At) {
+    pub(crate) fn check_address(&self, now: At) {
         let inner = self.lock();
         let Some((token, host)) = inner.address(now).map(|it| (it.token, it.host.id())) else { return };
         let serving = inner.store.serving.range(..token).next_back().and_then(|(_, host)| *host);

@@ -46,13 +46,13 @@ impl Judge {
     pub(crate) fn token_accepted(&self, now: At, secret: Digest, at: Revision) {
         self.count("writes with tokens");
         self.lock().tokens.record_valid(secret, at);
-        self.look_at_tokens(now);
+        self.check_tokens(now);
     }
 
     pub(crate) fn token_revoked(&self, now: At, at: Revision) {
         self.count("tokens revoked");
         self.lock().tokens.revocations.insert(at);
-        self.look_at_tokens(now);
+        self.check_tokens(now);
     }
 
     /// Returns whether a revocation after this revision has been acknowledged.
@@ -60,7 +60,7 @@ impl Judge {
         self.lock().tokens.revocations.last() > Some(&at)
     }
 
-    fn look_at_tokens(&self, now: At) {
+    fn check_tokens(&self, now: At) {
         let violation = self.lock().tokens.violation();
         if let Some(what) = violation {
             self.violated(now, &what);

@@ -76,7 +76,7 @@ pub const ALL: &[Scenario] = &[
         notices: &[Mutant::Lease(Rule::R4Word), Mutant::Lease(Rule::R4Names)],
     },
     Scenario { name: "new-holder-cut", cast: rivals, play: new_holder_cut, notices: &[Mutant::Lease(Rule::R4Own)] },
-    Scenario { name: "nobody-leads", cast: clinging, play: nobody_leads, notices: &[Mutant::Lease(Rule::R4Listen)] },
+    Scenario { name: "nobody-leads", cast: clinging, play: no_leader, notices: &[Mutant::Lease(Rule::R4Listen)] },
     Scenario { name: "slow-end", cast: rivals, play: slow_end, notices: &[Mutant::Lease(Rule::R5)] },
     Scenario { name: "deaf", cast: alone, play: deaf, notices: &[Mutant::Lease(Rule::R6)] },
     Scenario { name: "late-effects", cast: hasty, play: late_effects, notices: &[Mutant::Receiver] },
@@ -365,7 +365,7 @@ fn new_holder_cut(stage: &mut Stage) {
 }
 
 /// R4: there is no leader for longer than a TTL. Live clients keep their sessions.
-fn nobody_leads(stage: &mut Stage) {
+fn no_leader(stage: &mut Stage) {
     for _ in 0..3 {
         holder(stage);
         stage.judge.keep_sessions(true);

@@ -12,7 +12,7 @@ use crate::host::Lost;
 use crate::judge::StoreFaults;
 
 /// How often the operator checks whether the servers run, once all faults have ended: for a minute in all.
-const OPERATOR_LOOKS: usize = 12;
+const OPERATOR_CHECKS: usize = 12;
 
 /// The time for members to get a version without faults. They poll a possibly lagging voter for two seconds, and then
 /// another.
@@ -77,7 +77,7 @@ impl Stage {
         let servers = self.all_servers();
         self.until("a leader", 30 * SECOND, |stage| stage.leader().is_some());
         // The operator checks repeatedly, because the leader may evaluate earlier losses only now.
-        for _ in 0..OPERATOR_LOOKS {
+        for _ in 0..OPERATOR_CHECKS {
             self.forgive();
             if self.happens(5 * SECOND, |stage| stage.judge.executing() == servers) {
                 break;
@@ -157,6 +157,6 @@ impl Stage {
                 self.judge.violated(now, &format!("n{id} has another state than n0 at {}", state.revision()));
             }
         }
-        self.judge.look_at_registers(now, first);
+        self.judge.check_registers(now, first);
     }
 }

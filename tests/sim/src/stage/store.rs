@@ -29,15 +29,15 @@ impl Stage {
         name(&format!("{STORE}.{}", self.world.machines[host].host.name()))
     }
 
-    pub(super) fn look_at_store(&self) {
+    pub(super) fn check_store(&self) {
         let now = self.world.now;
-        self.judge.look_at_service(now);
-        self.judge.look_at_address(now);
+        self.judge.check_service(now);
+        self.judge.check_address(now);
         if now.is_multiple_of(10 * MS) {
             self.judge.step_store(now, &self.world.net);
         }
         if let Some(state) = self.leader_state() {
-            self.judge.look_at_rollout(now, &state, self.agents().map(|host| (host, self.instance_on(host))));
+            self.judge.check_rollout(now, &state, self.agents().map(|host| (host, self.instance_on(host))));
         }
     }
 

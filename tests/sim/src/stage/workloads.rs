@@ -92,17 +92,17 @@ impl Stage {
         }
     }
 
-    pub(super) fn look_at_workloads(&self) {
+    pub(super) fn check_workloads(&self) {
         let now = self.world.now;
         for workload in self.cast.workloads {
             match workload {
-                Workload::Groups => self.judge.look_at_groups(now),
-                Workload::Services => self.judge.look_at_service(now),
-                Workload::Store => self.look_at_store(),
+                Workload::Groups => self.judge.check_groups(now),
+                Workload::Services => self.judge.check_service(now),
+                Workload::Store => self.check_store(),
                 Workload::Placement => {
-                    self.judge.look_at_standbys(now, placement::CHECKED);
-                    self.judge.look_at_strays(now, crate::workload::units::UNIT_SERVER);
-                    self.judge.look_at_anti_affinity(now, placement::APART);
+                    self.judge.check_standbys(now, placement::CHECKED);
+                    self.judge.check_strays(now, crate::workload::units::UNIT_SERVER);
+                    self.judge.check_anti_affinity(now, placement::APART);
                 }
                 Workload::Timers if now.is_multiple_of(100 * MS) => {
                     if let Some(state) = self.leader_state() {

@@ -85,7 +85,7 @@ impl StoreHosts {
         match verb {
             "activate" => {
                 judge.activate(host.now(), shim, token);
-                judge.look_at_service(host.now());
+                judge.check_service(host.now());
                 judge.promote(host.now(), host.id(), token);
                 // An address that does not wait for the first activation must overtake it.
                 pause(if judge.counted("service activations") == 1 { 250 } else { 10 }, 250).await;

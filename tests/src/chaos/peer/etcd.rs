@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::history::number;
 use crate::hosts::{CLIENT, Hosts};
-use crate::{PATIENCE, end_child};
+use crate::{WAIT_MAX, end_child};
 
 use super::super::lockset::{self, Held};
 
@@ -68,7 +68,7 @@ impl Etcd {
             command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("etcd starts")
         };
         let etcd = Self { servers: names.iter().enumerate().map(start).collect() };
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_MAX;
         while leader(hosts).is_none() {
             assert!(Instant::now() < deadline, "never: etcd has a leader");
             sleep(Duration::from_millis(100)).await;

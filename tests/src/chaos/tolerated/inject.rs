@@ -10,9 +10,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::SPARE;
-use crate::PATIENCE;
-use crate::chaos::eye::Eye;
+use crate::WAIT_MAX;
 use crate::chaos::net::{Line, Lines};
+use crate::chaos::observer::Observer;
 use crate::etcd::Client;
 use crate::hosts::delay::{Delay, Latency};
 use crate::hosts::dns::Mode;
@@ -37,7 +37,7 @@ const OFFSET_SECONDS_MAX: i64 = 40 * 365 * 86_400;
 pub(super) struct Injector<'a> {
     hosts: &'a mut Hosts,
     ttl: Duration,
-    eye: Eye,
+    observer: Observer,
     bursts: mpsc::UnboundedSender<usize>,
     lines: Lines,
     /// The host of the latest fault of each kind.
@@ -53,7 +53,7 @@ impl<'a> Injector<'a> {
     pub(super) async fn new(hosts: &'a mut Hosts, ttl: Duration, bursts: mpsc::UnboundedSender<usize>) -> Self {
         let (lines, targets, filters) = Default::default();
         let injector = Self {
-            eye: Eye::open(hosts),
+            observer: Observer::open(hosts),
             hosts,
             ttl,
             bursts,
@@ -184,7 +184,7 @@ impl<'a> Injector<'a> {
         let write = async move {
             let Ok(client) = Client::connect(node).await else { return };
             for _ in 0..SEGMENT_BYTES / FILLER_BYTES as u64 + 1 {
-                timeout(PATIENCE, client.put("filler", vec![b'x'; FILLER_BYTES])).await.ok();
+                timeout(WAIT_MAX, client.put("filler", vec![b'x'; FILLER_BYTES])).await.ok();
             }
         };
         self.hosts.network().spawn(CLIENT, move || {
@@ -195,7 +195,7 @@ impl<'a> Injector<'a> {
     }
 
     async fn until_caught_up(&self, host: usize) -> Result<(), String> {
-        let (deadline, url) = (Instant::now() + 2 * PATIENCE, format!("http://{}/readyz", self.hosts.all_apis()[host]));
+        let (deadline, url) = (Instant::now() + 2 * WAIT_MAX, format!("http://{}/readyz", self.hosts.all_apis()[host]));
         while self.hosts.fetch(&url).is_none() {
             if Instant::now() > deadline {
                 return Err(format!("the voter on {} does not recover", HOSTS[host]));
@@ -226,13 +226,13 @@ impl<'a> Injector<'a> {
     }
 
     async fn leader(&self) -> Option<usize> {
-        let cluster = self.eye.cluster(&HOSTS).await?;
+        let cluster = self.observer.cluster(&HOSTS).await?;
         HOSTS.iter().position(|name| cluster["leader"] == *name)
     }
 
     /// Transfers the leadership to a host, and returns that host.
     async fn lead(&self, host: usize) -> Result<usize, String> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_MAX;
         while self.leader().await != Some(host) {
             let mut command = self.hosts.cli_command(&["node", "transfer-leader", "--to", HOSTS[host], "--yes"]);
             let output = tokio::task::spawn_blocking(move || command.output().expect("the binary starts"));

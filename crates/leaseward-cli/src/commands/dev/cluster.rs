@@ -192,8 +192,8 @@ impl DevCluster {
         let ended = all.find_map(|process| process.end().map(|how| (process.name.clone(), how)));
         let Some((name, how)) = ended else { return Ok(()) };
         let log = self.dir.join("log").join(format!("{name}.log"));
-        let said = fs::read_to_string(&log).unwrap_or_default();
-        let last = said.lines().last().unwrap_or("its log is empty");
+        let logged = fs::read_to_string(&log).unwrap_or_default();
+        let last = logged.lines().last().unwrap_or("its log is empty");
         Err(Diagnostic::new(Code::Unavailable, format!("{name} exited during startup ({how})"))
             .why(last)
             .hint(format!("see {}", log.display())))

@@ -108,13 +108,13 @@ async fn enrol_when_needed(settings: RemoteSettings, name: MachineName, client: 
 
 /// Manages a machine by its control script. Retries while that fails, such as while another process manages it.
 async fn manage(config: ControlConfig, client: Client, stop: CancellationToken) {
-    let mut told = false;
+    let mut is_reported = false;
     loop {
         match control::run(config.clone(), client.another(), stop.clone()).await {
             Ok(()) => return,
-            Err(why) if told => debug!(%why, "still cannot manage the machine"),
+            Err(why) if is_reported => debug!(%why, "still cannot manage the machine"),
             Err(why) => {
-                told = true;
+                is_reported = true;
                 error!(machine = %config.machine, %why, "cannot manage the machine; retrying");
             }
         }

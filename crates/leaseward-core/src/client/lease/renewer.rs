@@ -146,7 +146,7 @@ async fn request(client: &Client, batch: &[Arc<Tenure>]) -> Result<bool, CallErr
     // Rule R1: the clock is read before the request is sent.
     let sent = Moment::now();
     let (response, turn) =
-        client.ask_on(&connection, &RpcRequest::Renew(renewals), period.max(ANSWERED_WITHIN_MIN)).await?;
+        client.request_on(&connection, &RpcRequest::Renew(renewals), period.max(ANSWERED_WITHIN_MIN)).await?;
     match response {
         RpcResponse::Renewed(Some(results)) if results.len() == held.len() => {
             held.into_iter().zip(results).for_each(|(tenure, renewed)| tenure.record(sent, renewed));

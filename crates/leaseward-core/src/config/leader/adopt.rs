@@ -81,7 +81,7 @@ impl QuorumContent {
         let only = (found.spec.layout == Layout::Files).then(|| paths.collect());
         let tell = async |about| match self.replica().told(machine.clone(), about).await {
             Some(AgentQueryResult::Failed { code, why }) => Err(failed(&code, format!("{machine}: {why}"))),
-            Some(told) => Ok(told),
+            Some(result) => Ok(result),
             None => Err(unheard("timed out waiting for its agent")),
         };
         let ask = AgentQueryKind::Tree {

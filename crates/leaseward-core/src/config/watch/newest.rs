@@ -56,7 +56,7 @@ impl Prefetcher {
     /// # Errors
     /// As [`FileFollower::next_view`]. Polling continues after an error.
     pub(super) async fn next(&self) -> Result<FetchedVersion> {
-        let mut told = self.latest.subscribe();
+        let mut updates = self.latest.subscribe();
         loop {
             let mut taken = Latest::default();
             self.latest.send_if_modified(|latest| {
@@ -66,7 +66,7 @@ impl Prefetcher {
             match taken {
                 Latest { arrived: Some(arrived), .. } => return Ok(arrived),
                 Latest { refused: Some(error), .. } => return Err(error),
-                _ => self.closing.run_until_cancelled(told.changed()).await.ok_or_else(Error::shut_down)?.ok(),
+                _ => self.closing.run_until_cancelled(updates.changed()).await.ok_or_else(Error::shut_down)?.ok(),
             };
         }
     }

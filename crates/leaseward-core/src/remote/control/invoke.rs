@@ -161,9 +161,9 @@ impl ScriptClient {
 
         let exit = timeout(Duration::from_millis(200), child.wait()).await;
         let exit = exit.ok().and_then(Result::ok).map_or_else(String::new, describe_exit);
-        let (noise, said) = (reading.noise(), tail_line(&stderr_tail));
+        let (noise, stderr_line) = (reading.noise(), tail_line(&stderr_tail));
         Err(format!(
-            "{}: no response over ssh{exit}; ssh stderr: {said:?}; login output: {noise:?}",
+            "{}: no response over ssh{exit}; ssh stderr: {stderr_line:?}; login output: {noise:?}",
             Code::ControlScriptTimeout
         ))
     }

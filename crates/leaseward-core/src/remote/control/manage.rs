@@ -90,7 +90,7 @@ struct Manager {
 /// The handle of a server's controller task.
 struct ControllerHandle {
     token: FencingToken,
-    wish: watch::Sender<DesiredState>,
+    desired: watch::Sender<DesiredState>,
     /// The task returns whether it reported the server's exit.
     task: JoinHandle<bool>,
 }
@@ -134,12 +134,12 @@ impl Manager {
         }
     }
 
-    fn set_all_desired(&self, wish: &DesiredState) {
+    fn set_all_desired(&self, desired: &DesiredState) {
         for controller in self.controllers.values() {
-            controller.wish.send_if_modified(|known| {
-                let changes = *known != *wish && *known != DesiredState::Kill;
+            controller.desired.send_if_modified(|known| {
+                let changes = *known != *desired && *known != DesiredState::Kill;
                 if changes {
-                    known.clone_from(wish);
+                    known.clone_from(desired);
                 }
                 changes
             });
@@ -302,7 +302,7 @@ impl Manager {
             if self.ended.get(&order.server).is_some_and(|token| *token >= order.token) {
                 continue;
             }
-            let wish = match &order.action {
+            let desired = match &order.action {
                 Action::Run { spec, .. } => DesiredState::Run(spec.clone()),
                 Action::Stop { grace_ms } => DesiredState::Stop(Duration::from_millis(*grace_ms)),
                 Action::Kill => DesiredState::Kill,
@@ -312,16 +312,16 @@ impl Manager {
             match self.controllers.get(&order.server) {
                 Some(controller) if controller.token == order.token => {
                     // A kill is final: the server does not run again under the same token.
-                    controller.wish.send_if_modified(|known| {
-                        let changes = *known != wish && *known != DesiredState::Kill;
+                    controller.desired.send_if_modified(|known| {
+                        let changes = *known != desired && *known != DesiredState::Kill;
                         if changes {
-                            *known = wish;
+                            *known = desired;
                         }
                         changes
                     });
                 }
-                Some(older) => drop(older.wish.send_replace(DesiredState::Kill)),
-                None => self.start_controller(order.server.clone(), order.token, wish, keeper.standing()),
+                Some(older) => drop(older.desired.send_replace(DesiredState::Kill)),
+                None => self.start_controller(order.server.clone(), order.token, desired, keeper.standing()),
             }
         }
 
@@ -336,8 +336,8 @@ impl Manager {
                 continue;
             }
             match self.controllers.get(&server) {
-                Some(controller) if *controller.wish.borrow() == DesiredState::Kill => {}
-                Some(controller) => drop(controller.wish.send_replace(DesiredState::Kill)),
+                Some(controller) if *controller.desired.borrow() == DesiredState::Kill => {}
+                Some(controller) => drop(controller.desired.send_replace(DesiredState::Kill)),
                 None => self.start_controller(server, token, DesiredState::Kill, keeper.standing()),
             }
         }
@@ -347,24 +347,24 @@ impl Manager {
         &mut self,
         server: ServerName,
         token: FencingToken,
-        wish: DesiredState,
+        desired: DesiredState,
         standing: watch::Receiver<SessionStatus>,
     ) {
-        debug!(%server, %token, ?wish, "managing server");
-        let (wish, wished) = watch::channel(wish);
+        debug!(%server, %token, ?desired, "managing server");
+        let (desired, desired_receiver) = watch::channel(desired);
         let controller = ServerController {
             script_client: self.script_client.clone(),
             memory: self.memory.clone(),
             machine: self.config.machine.clone(),
             server: server.clone(),
             token,
-            wish: wished,
+            desired: desired_receiver,
             standing,
             reports: self.reports.clone(),
             poll: self.config.poll,
         };
         let task = tokio::spawn(controller.run());
-        self.controllers.insert(server, ControllerHandle { token, wish, task });
+        self.controllers.insert(server, ControllerHandle { token, desired, task });
     }
 }
 

@@ -78,13 +78,13 @@ fn endless_response_is_rejected() {
 
 #[test]
 fn the_first_line_of_a_status_counts() {
-    let said = |text: &str, exit| state(&ScriptResponse { boot_id: String::new(), text: text.into(), exit });
-    assert_eq!(said("\nRUNNING:Y:N\nSTOPPED\n", 0), Ok(State::Running));
-    assert_eq!(said("starting\n", 0), Ok(State::Starting));
-    assert_eq!(said("SHUTDOWN", 0), Ok(State::Stopped));
-    assert_eq!(said("FAILED:Y:N", 0), Ok(State::Unwell("FAILED:Y:N".into())));
+    let parse = |text: &str, exit| state(&ScriptResponse { boot_id: String::new(), text: text.into(), exit });
+    assert_eq!(parse("\nRUNNING:Y:N\nSTOPPED\n", 0), Ok(State::Running));
+    assert_eq!(parse("starting\n", 0), Ok(State::Starting));
+    assert_eq!(parse("SHUTDOWN", 0), Ok(State::Stopped));
+    assert_eq!(parse("FAILED:Y:N", 0), Ok(State::Unwell("FAILED:Y:N".into())));
     for (text, exit) in [("", 0), ("STOPPED", 1), ("no such server", 0), ("sh: control: not found", 127)] {
-        let unknown = said(text, exit).expect_err("unknown");
+        let unknown = parse(text, exit).expect_err("unknown");
         assert!(unknown.starts_with("LW0374"), "{unknown}");
     }
 }

@@ -45,7 +45,7 @@ pub(crate) struct ServerController {
     pub(crate) machine: MachineName,
     pub(crate) server: ServerName,
     pub(crate) token: FencingToken,
-    pub(crate) wish: watch::Receiver<DesiredState>,
+    pub(crate) desired: watch::Receiver<DesiredState>,
     pub(crate) standing: watch::Receiver<SessionStatus>,
     pub(crate) reports: mpsc::Sender<Command>,
     pub(crate) poll: Duration,
@@ -77,8 +77,8 @@ impl ServerController {
             return reported;
         }
         loop {
-            let wish = self.wish.borrow_and_update().clone();
-            let done = match wish {
+            let desired = self.desired.borrow_and_update().clone();
+            let done = match desired {
                 DesiredState::Run(spec) => self.keep(&spec, &mut history).await,
                 DesiredState::Stop(grace) => {
                     self.report_status(ServerStatus::Stopping, &mut history).await;
@@ -105,12 +105,12 @@ impl ServerController {
     async fn pause(&mut self, how_long: Duration) {
         tokio::select! {
             () = sleep(how_long) => {}
-            changed = self.wish.changed() => if changed.is_err() { sleep(how_long).await },
+            changed = self.desired.changed() => if changed.is_err() { sleep(how_long).await },
         }
     }
 
     fn wants_to_run(&self) -> Option<Box<ServerSpec>> {
-        match &*self.wish.borrow() {
+        match &*self.desired.borrow() {
             DesiredState::Run(spec) => Some(spec.clone()),
             _ => None,
         }
@@ -254,7 +254,7 @@ impl ServerController {
             if let Err(why) = self.script_client.control(verb, &environment, &words, grace + REQUEST_TIMEOUT).await {
                 warn!(server = %self.server, %why, "stop request failed; the server may still be running");
             }
-            while Instant::now() < deadline && *self.wish.borrow() != DesiredState::Kill {
+            while Instant::now() < deadline && *self.desired.borrow() != DesiredState::Kill {
                 if self.status().await == Ok(State::Stopped) {
                     return true;
                 }
@@ -362,7 +362,7 @@ mod tests {
             orders: Revision(0),
             renewals: 0,
         };
-        let (_wish, wish) = watch::channel(DesiredState::Run(Box::new(ServerSpec::new(["x"]))));
+        let (_sender, desired) = watch::channel(DesiredState::Run(Box::new(ServerSpec::new(["x"]))));
         let (_standing, standing) = watch::channel(standing);
         let (reports, mut reported) = mpsc::channel(8);
         let controller = ServerController {
@@ -371,7 +371,7 @@ mod tests {
             machine: MachineName::new("m1").expect("a name"),
             server: server.clone(),
             token: FencingToken(2),
-            wish,
+            desired,
             standing,
             reports,
             poll: Duration::from_millis(1),

@@ -44,7 +44,7 @@ pub(crate) async fn follow_views(
         };
         let answer = tokio::select! {
             answer = view => answer,
-            () = overdue(&mut standing, known, patience(ttl, known, misses)) => {
+            () = overdue(&mut standing, known, delivery_timeout(ttl, known, misses)) => {
                 misses += 1;
                 debug!("voter has not delivered new orders; trying another");
                 client.rotate(turn).await;
@@ -81,25 +81,25 @@ async fn silent(client: &Client, ttl: Duration) {
     let period = (ttl / 4).max(SILENT_MIN);
     loop {
         sleep(period).await;
-        if !client.is_heard(period).await {
+        if !client.is_responsive(period).await {
             return;
         }
     }
 }
 
 /// Waits until renewals have announced newer orders for a while, which means that the polled voter is stopped or lags.
-async fn overdue(standing: &mut watch::Receiver<SessionStatus>, known: Revision, patience: Duration) {
+async fn overdue(standing: &mut watch::Receiver<SessionStatus>, known: Revision, delivery_timeout: Duration) {
     if standing.wait_for(|standing| standing.orders > known).await.is_err() {
         std::future::pending::<()>().await;
     }
-    sleep(patience).await;
+    sleep(delivery_timeout).await;
 }
 
 /// Returns how long a voter may take to deliver announced orders, after `misses` voters in a row were too slow.
 ///
 /// If all voters are slow, leaving each in turn delivers nothing and adds load. The first poll gets the longest time,
 /// because it needs the leader, and thousands of agents may start together.
-fn patience(ttl: Duration, known: Revision, misses: u32) -> Duration {
+fn delivery_timeout(ttl: Duration, known: Revision, misses: u32) -> Duration {
     let longest = (ttl / 2).max(RETRY_AFTER);
     if known == Revision(0) { longest } else { RETRY_AFTER.saturating_mul(2_u32.saturating_pow(misses)).min(longest) }
 }
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn slow_voters_get_more_time_up_to_half_the_ttl() {
-        let millis = |known, misses| patience(Duration::from_secs(3), Revision(known), misses).as_millis();
+        let millis = |known, misses| delivery_timeout(Duration::from_secs(3), Revision(known), misses).as_millis();
         assert_eq!([0, 1, 2, 3, 99].map(|misses| millis(7, misses)), [250, 500, 1_000, 1_500, 1_500]);
         assert_eq!(millis(0, 0), 1_500);
     }

@@ -33,7 +33,7 @@ const STAGGER_STEP: Duration = Duration::from_secs(5);
 const STAGGER_NODES: u64 = 5;
 
 /// How often the directory is read.
-const LOOK_EACH: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The longest pause after repeated failures.
 const RETRY_MAX: Duration = Duration::from_secs(15 * 60);
@@ -104,7 +104,7 @@ struct Scheduler {
 impl Scheduler {
     async fn run(mut self, stream: Stream<'_>) {
         let (every, place) = (self.schedule.every, (self.replica.node() - 1) % STAGGER_NODES);
-        let look_each = LOOK_EACH.min(every / 4);
+        let look_each = POLL_INTERVAL.min(every / 4);
         let mut backups = Attempts::after((FIRST_AFTER + STAGGER_STEP * place as u32).min(every), look_each, every);
         let mut copies = Attempts::after(Duration::ZERO, look_each, every);
         loop {

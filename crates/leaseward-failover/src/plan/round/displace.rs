@@ -11,7 +11,7 @@ use leaseward_state::server::Placement;
 use leaseward_state::{MachineName, ServerName};
 
 use super::Round;
-use crate::placement::room::{Claim, Room, admit, has_sets};
+use crate::placement::room::{Claim, Displacement, admit, has_sets};
 use crate::placement::{
     Load, Member, Unfit, has_sound_links, home, members, rank_among, should_run, waiting_dependents,
 };
@@ -45,7 +45,7 @@ pub(super) fn make_room(round: &mut Round<'_>, (name, server): Member<'_>) -> Op
     if let Some(known) = round.awaited_rooms.get(root) {
         return known.clone();
     }
-    let awaited = find_room(round, (name, server), &members).map(|Room { machine, victims, leaving }| {
+    let awaited = find_capacity(round, (name, server), &members).map(|Displacement { machine, victims, leaving }| {
         members.iter().for_each(|member| round.load.reserve(&machine, *member));
         if !victims.is_empty() {
             send_away(round, &machine, &victims, Some(name));
@@ -60,7 +60,7 @@ pub(super) fn make_room(round: &mut Round<'_>, (name, server): Member<'_>) -> Op
     awaited
 }
 
-fn find_room<'a>(round: &mut Round<'a>, subject: Member<'_>, members: &[Member<'_>]) -> Option<Room<'a>> {
+fn find_capacity<'a>(round: &mut Round<'a>, subject: Member<'_>, members: &[Member<'_>]) -> Option<Displacement<'a>> {
     let state = round.state;
     if members.iter().any(|(_, server)| state.pause_of(server).is_some()) {
         return None;

@@ -113,7 +113,7 @@ fn lacks_instance(state: &State, of: &ServerName, machine: &MachineName) -> bool
 
 pub(super) fn is_due(round: &mut Round<'_>, due: Duration) -> bool {
     if round.now < due {
-        round.plan.look_again(due - round.now);
+        round.plan.schedule_round(due - round.now);
     }
     round.now >= due
 }
@@ -156,7 +156,7 @@ fn leave_link(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineN
     let Some(to) = ranking.choice.fit.iter().find(|machine| has_sound_links(state, &members, machine)) else {
         let recovering = ranking.choice.fit.iter().map(|machine| (machine, "its link has just recovered".to_owned()));
         let others = recovering.chain(ranking.reasons()).filter(|(machine, _)| *machine != from);
-        round.plan.look_when_one_is_late(&round.load);
+        round.plan.schedule_start_timeout(&round.load);
         return round.wait(name, format!("no machine is better: {}", nowhere(others)));
     };
     let due = since.unwrap_or(round.now) + settle;

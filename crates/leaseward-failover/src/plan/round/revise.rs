@@ -42,7 +42,7 @@ pub(super) fn revise(round: &mut Round<'_>, member: Member<'_>, from: &MachineNa
     if !server.spec.migrates {
         return Err("automatic migration is disabled: move or stop the server".into());
     }
-    round.plan.look_when_one_is_late(&round.load);
+    round.plan.schedule_start_timeout(&round.load);
     if is_queued {
         return Err(format!("the limit of {most} concurrent starts has been reached"));
     }

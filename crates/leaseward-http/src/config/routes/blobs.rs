@@ -104,9 +104,9 @@ async fn put_many(
 
 /// Returns the set in `Prefer: forward=SET`. This is a header (RFC 7240), because older nodes would refuse a parameter.
 pub(crate) fn forwarded_for(headers: &HeaderMap) -> Option<SetName> {
-    let mut wishes =
+    let mut preferences =
         headers.get_all("prefer").iter().filter_map(|list| list.to_str().ok()).flat_map(|list| list.split(','));
-    wishes.find_map(|wish| SetName::new(wish.trim().strip_prefix("forward=")?.trim_matches('"')).ok())
+    preferences.find_map(|preference| SetName::new(preference.trim().strip_prefix("forward=")?.trim_matches('"')).ok())
 }
 
 /// Returns a blob.

@@ -29,14 +29,15 @@ pub(crate) fn holders(point: &Path) -> String {
     }
     let more = found.len().saturating_sub(HOLDERS_NAMED_MAX);
     found.truncate(HOLDERS_NAMED_MAX);
-    let mut said = if found.is_empty() { String::new() } else { format!("held by process {}", found.join(", ")) };
+    let mut description =
+        if found.is_empty() { String::new() } else { format!("held by process {}", found.join(", ")) };
     if more > 0 {
-        said.push_str(&format!(" and {more} more"));
+        description.push_str(&format!(" and {more} more"));
     }
     for below in table().unwrap_or_default().iter().filter(|other| inside(&other.point) && other.point != point) {
-        said.push_str(&format!("; {} is mounted below it", below.point.display()));
+        description.push_str(&format!("; {} is mounted below it", below.point.display()));
     }
-    said.trim_start_matches("; ").to_owned()
+    description.trim_start_matches("; ").to_owned()
 }
 
 pub(super) fn name(pid: u32) -> String {

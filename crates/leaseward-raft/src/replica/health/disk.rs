@@ -32,11 +32,11 @@ impl DiskWatch {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        !self.has_room_for(0)
+        !self.has_space_for(0)
     }
 
     /// Returns whether a snapshot of this size leaves the free space that the log needs.
-    pub(crate) fn has_room_for(&self, bytes: u64) -> bool {
+    pub(crate) fn has_space_for(&self, bytes: u64) -> bool {
         self.free_bytes.load(Ordering::Relaxed) >= bytes + self.free_bytes_min
     }
 

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::database::offline::{self, Image};
-use crate::database::{mark, patience};
+use crate::database::{mark, query_timeout};
 use crate::replica::error::StartError;
 use crate::replica::health::marker::{MARKER, SUPERSEDED};
 use crate::replica::membership::join::WARN_AFTER;
@@ -70,7 +70,7 @@ pub(crate) async fn prepare(database: &Database) -> Result<(), StartError> {
 
 /// Waits until the database holds a cluster, and returns its ID. The first node may be starting too.
 pub(crate) async fn cluster_in(database: &Database, settings: &Settings) -> Result<u128, StartError> {
-    let (mut tables, mut began) = (Tables::new(database.clone(), patience(settings.timing)), Some(Instant::now()));
+    let (mut tables, mut began) = (Tables::new(database.clone(), query_timeout(settings.timing)), Some(Instant::now()));
     loop {
         let why = match tables.head().await {
             Ok(Some(head)) => return Ok(head.reign.cluster),
@@ -111,7 +111,7 @@ pub(crate) async fn attach(
     }
     // The node also starts during an outage: its agent has servers to adopt.
     let mut brief = Tables::new(database.clone(), BULK_WITHIN);
-    set_attempt_timeout(&mut brief, patience(settings.timing));
+    set_attempt_timeout(&mut brief, query_timeout(settings.timing));
     let head = brief.head().await.ok().flatten();
     let is_later =
         |head: &Head| ClusterId::of(own.cluster).meets(ClusterId::of(head.reign.cluster)) == ClusterRelation::Later;

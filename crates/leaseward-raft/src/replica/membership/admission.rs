@@ -35,7 +35,7 @@ const ROUND_TIMEOUT: Duration = Duration::from_millis(300);
 /// The longest timeout: a dead peer must not delay the responses of the others.
 const ROUND_TIMEOUT_MAX: Duration = Duration::from_secs(1);
 
-const NOBODY_TO_JOIN: &str =
+const NO_NODE_TO_JOIN: &str =
     ". The node knows no other voter; if there is none to join, see `leaseward explain LW0603`";
 
 /// The progress of the startup check for a disk rollback.
@@ -143,7 +143,7 @@ impl Members {
                 match response {
                     Ok(RpcResponse::Recalled { acknowledged }) => {
                         if let Some(acknowledged) = acknowledged.filter(|index| *index > last_index) {
-                            let advice = if is_only_voter { NOBODY_TO_JOIN } else { "" };
+                            let advice = if is_only_voter { NO_NODE_TO_JOIN } else { "" };
                             this.health.quarantine(format!(
                                 "node {me} acknowledged entry {acknowledged}, but its log ends at {last_index}: \
                                  this data directory was restored from a backup, copied, or lost writes{advice}"

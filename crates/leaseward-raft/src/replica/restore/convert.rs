@@ -147,7 +147,7 @@ impl StoppedNode {
             *node = self.settings.node_info();
         }
         let node = self.check_listed(&membership)?;
-        let peers = self.ask_peers(own.cluster, &[&membership]).await;
+        let peers = self.query_peers(own.cluster, &[&membership]).await;
         if let Some((name, _)) = peers.iter().find(|(_, peer)| *peer != Peer::Silent) {
             return Err(still_runs(name));
         }

@@ -31,7 +31,7 @@ pub(super) enum Peer {
 
 impl StoppedNode {
     /// Asks every other node of these memberships. Returns each with its name.
-    pub(super) async fn ask_peers(&self, cluster: u128, memberships: &[&Membership]) -> Vec<(String, Peer)> {
+    pub(super) async fn query_peers(&self, cluster: u128, memberships: &[&Membership]) -> Vec<(String, Peer)> {
         let me = self.data.identity().map(|own| (own.node, &self.settings.name));
         let nodes = memberships.iter().flat_map(|membership| &membership.nodes);
         let others = nodes.filter(|(id, node)| Some((**id, &node.name)) != me);

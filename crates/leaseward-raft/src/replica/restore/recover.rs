@@ -69,7 +69,7 @@ impl StoppedNode {
         let best = best.ok_or_else(|| refused(Code::NotFound, nothing.into()))?;
 
         let memberships: Vec<_> = other.iter().chain([&best]).map(|image| &image.membership).collect();
-        let peers = self.ask_until_halted(best.cluster, &memberships).await;
+        let peers = self.poll_until_halted(best.cluster, &memberships).await;
         let (node, membership) = match own {
             Some(_) => (self.check_listed(&best.membership)?, best.membership),
             None => (FIRST, self.alone(&peers)?),
@@ -100,7 +100,7 @@ impl StoppedNode {
     /// Installs the new generation. Every session of the old one must have expired, and its grace period passed.
     pub async fn finish_recovery(&mut self, next: &Transition) -> Result<(), StartError> {
         // A node may have returned during the wait.
-        let peers = self.ask_until_halted(next.cluster, &[&next.membership]).await;
+        let peers = self.poll_until_halted(next.cluster, &[&next.membership]).await;
         if self.head().await?.map(|head| head.reign.cluster) != next.replaces {
             return Err(changed_meanwhile());
         }
@@ -113,11 +113,11 @@ impl StoppedNode {
     }
 
     /// Gives the other nodes time to notice what happened to the tables.
-    async fn ask_until_halted(&self, cluster: u128, memberships: &[&Membership]) -> Vec<(String, Peer)> {
+    async fn poll_until_halted(&self, cluster: u128, memberships: &[&Membership]) -> Vec<(String, Peer)> {
         let deadline =
             Instant::now() + resumes_within(&self.database, self.settings.timing, allowance(&self.database, None));
         loop {
-            let peers = self.ask_peers(cluster, memberships).await;
+            let peers = self.query_peers(cluster, memberships).await;
             if Instant::now() >= deadline || peers.iter().all(|(_, peer)| *peer != Peer::Active) {
                 return peers;
             }

@@ -134,7 +134,7 @@ impl LogStarter<'_> {
             node: self.node.id(),
             raft: raft.clone(),
             log: log.clone(),
-            patience: self.node.settings().timing.election_max.max(DISK_WAIT_MIN),
+            time_limit: self.node.settings().timing.election_max.max(DISK_WAIT_MIN),
             links: self.node.links().clone(),
             memory: Arc::clone(self.view.peer_acks()),
         };

@@ -4,7 +4,7 @@
 use super::{cut, known_server, store_server};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
-use crate::feature::HEIRS_ARE_TOLD;
+use crate::feature::TARGETS_ARE_NOTIFIED;
 use crate::name::{MachineName, ServerName};
 use crate::refusal::{Refusal, not_found};
 use crate::server::{FailoverTarget, Placement, Readiness, Server};
@@ -69,7 +69,7 @@ pub(crate) fn report_prepared(
 
 /// Notifies the server's failover target that it is no longer needed.
 pub(super) fn wake_failover_target(state: &mut State, server: &Server) {
-    if state.feature_level() >= HEIRS_ARE_TOLD
+    if state.feature_level() >= TARGETS_ARE_NOTIFIED
         && let Some(heir) = &server.heir
     {
         state.machines.orders_changed(&heir.machine, state.revision());

@@ -156,8 +156,9 @@ fn copy(root: &Dir, path: &str, aside: &Dir, left: &mut u64) -> Result<Option<st
 
     if kind(&stat) == Kind::Symlink {
         // Copy the link itself and never follow it, wherever it points.
-        let said = std::fs::read_link(dir.path().join(name)).and_then(|said| std::os::unix::fs::symlink(said, &to));
-        return said.map_err(at("copy", &to)).map(|()| Some(to));
+        let link_target = std::fs::read_link(dir.path().join(name))
+            .and_then(|link_target| std::os::unix::fs::symlink(link_target, &to));
+        return link_target.map_err(at("copy", &to)).map(|()| Some(to));
     }
 
     let mut from = match dir.file(name) {

@@ -11,13 +11,13 @@ use crate::error::Result;
 use crate::limits::HALVES_MAX;
 
 /// The file name prefix of an interrupted switch's record. An increasing number follows.
-const HALF: &str = "half.";
+const INTERRUPTED_PREFIX: &str = "half.";
 
 impl InPlace {
     /// Returns the numbers of the records on disk, in ascending order.
     fn numbers(&self) -> Result<Vec<u64>> {
         let names = self.state_dir.names()?;
-        let number = |name: &std::ffi::OsString| name.to_str()?.strip_prefix(HALF)?.parse().ok();
+        let number = |name: &std::ffi::OsString| name.to_str()?.strip_prefix(INTERRUPTED_PREFIX)?.parse().ok();
         let mut numbers: Vec<u64> = names.iter().filter_map(number).collect();
         numbers.sort_unstable();
         Ok(numbers)
@@ -27,7 +27,7 @@ impl InPlace {
     /// as unmanaged.
     pub(super) fn read_interrupted(&mut self) -> Result<()> {
         for number in self.numbers()? {
-            if let Some(begun) = read_journal(&self.state_dir, &format!("{HALF}{number}")) {
+            if let Some(begun) = read_journal(&self.state_dir, &format!("{INTERRUPTED_PREFIX}{number}")) {
                 self.add_interrupted(begun);
             }
         }
@@ -51,13 +51,13 @@ impl InPlace {
             let numbers = self.numbers()?;
             // Write a new file instead of renaming the journal, which may be gone if the failure was in syncing its
             // removal.
-            let half = format!("{HALF}{}", numbers.last().map_or(0, |last| last + 1));
+            let half = format!("{INTERRUPTED_PREFIX}{}", numbers.last().map_or(0, |last| last + 1));
             write_durably(&self.state_dir, &half, &journal(newest))?;
 
             // Limit the records: days of retries would each leave the same one.
             let surplus = (numbers.len() + 1).saturating_sub(HALVES_MAX);
             for number in &numbers[..surplus] {
-                self.state_dir.unlink(format!("{HALF}{number}"))?;
+                self.state_dir.unlink(format!("{INTERRUPTED_PREFIX}{number}"))?;
             }
 
             // The journal must be durably gone before its staged files are, or a crash would replay it without them.
@@ -74,7 +74,7 @@ impl InPlace {
     /// Deletes the journal and all records of interrupted switches, once a version is completely installed.
     pub(super) fn clear_interrupted(&mut self) -> Result<()> {
         for number in self.numbers()? {
-            self.state_dir.unlink(format!("{HALF}{number}"))?;
+            self.state_dir.unlink(format!("{INTERRUPTED_PREFIX}{number}"))?;
         }
         // The journal goes last, so that the replay after a crash deletes any remaining records.
         self.state_dir.unlink(JOURNAL)?;

@@ -52,12 +52,12 @@ fn check(new: &str, source_trees: &[SourceTree], expected: Expect) {
     let path_of = |origin: &Origin| {
         format!("{}:{}", origin.tree, source_trees[origin.tree].record.manifest.entries[origin.entry].path)
     };
-    let mut said = String::new();
+    let mut description = String::new();
     for (entry, action) in manifest.entries.iter().zip(&planned.actions) {
         let _ = match action {
-            Action::Link(origin) => writeln!(said, "{} <- {}", entry.path, path_of(origin)),
-            Action::Write => writeln!(said, "{} written", entry.path),
-            other => writeln!(said, "{} {other:?}", entry.path),
+            Action::Link(origin) => writeln!(description, "{} <- {}", entry.path, path_of(origin)),
+            Action::Write => writeln!(description, "{} written", entry.path),
+            other => writeln!(description, "{} {other:?}", entry.path),
         };
     }
     let named: BTreeMap<String, String> = new
@@ -71,10 +71,10 @@ fn check(new: &str, source_trees: &[SourceTree], expected: Expect) {
         .collect();
     assert_eq!(named.len(), planned.chunks.len(), "nothing is looked for that nobody wants");
     for (word, place) in named {
-        let _ = writeln!(said, "chunk {word} from {place}");
+        let _ = writeln!(description, "chunk {word} from {place}");
     }
-    let _ = writeln!(said, "{} to fetch, {} inodes", planned.fetch.len(), planned.need.inodes);
-    expected.assert_eq(&said);
+    let _ = writeln!(description, "{} to fetch, {} inodes", planned.fetch.len(), planned.need.inodes);
+    expected.assert_eq(&description);
 }
 
 #[test]

@@ -27,12 +27,12 @@ impl SetTask {
     ) -> T {
         let mut work = std::pin::pin!(work);
         let mut heard = running.listen();
-        let mut said = false;
+        let mut is_reported = false;
         let (began, mut counted) = (Instant::now(), 0);
         let mut tick = interval_at(began + PROGRESS_EACH, PROGRESS_EACH);
         let mut has_run = false;
         loop {
-            let step = heard.borrow_and_update().clone().filter(|_| !said);
+            let step = heard.borrow_and_update().clone().filter(|_| !is_reported);
             has_run |= step.is_some();
             let long = async {
                 match &step {
@@ -42,7 +42,7 @@ impl SetTask {
             };
             tokio::select! {
                 done = &mut work => return done,
-                Ok(()) = heard.changed() => said = false,
+                Ok(()) = heard.changed() => is_reported = false,
                 // Writing is complete before any hook runs.
                 _ = tick.tick(), if !has_run => {
                     let (done, total) = running.written.read();
@@ -57,7 +57,7 @@ impl SetTask {
                         let elapsed_ms = STEP_SHOWN_AFTER.as_millis() as u64;
                         self.progress(SyncState::Running { version, step, command, elapsed_ms, timeout_ms }, version).await;
                     }
-                    said = true;
+                    is_reported = true;
                 }
             }
         }

@@ -86,8 +86,8 @@ impl SetTask {
 
         if self.now.has_owner_changed && drifts.iter().all(|drift| drift.kind == DriftKind::Owner) {
             // An owner change is enforced like a new version, whatever the drift rule.
-            let told = self.told(&drifts).await;
-            return self.repair_or_report(want, goal, &opened, (&told, drifts.len() as u64)).await;
+            let attributed = self.attribute(&drifts).await;
+            return self.repair_or_report(want, goal, &opened, (&attributed, drifts.len() as u64)).await;
         }
 
         tracing::warn!(set = %self.set, files = drifts.len(), first = %drifts[0].path, "drift detected");
@@ -96,8 +96,8 @@ impl SetTask {
             self.now.not_repaired = None;
         }
         let not_adopted = self.not_adopted(want, &drifts, &opened).await;
-        let (told, all) = (self.told(&drifts).await, drifts.len() as u64);
-        self.report(self.drifted(not_adopted.as_deref(), &told, all)).await;
+        let (attributed, all) = (self.attribute(&drifts).await, drifts.len() as u64);
+        self.report(self.drifted(not_adopted.as_deref(), &attributed, all)).await;
 
         // An operator's explicit request repairs drift whatever the rule.
         if want.spec.drift == DriftRule::Repair || deep {
@@ -105,10 +105,10 @@ impl SetTask {
                 let times = self.now.repairs.times();
                 self.now.not_repaired =
                     Some(format!("repaired {times} times, but drifted again immediately each time: backing off"));
-                self.report(self.drifted(None, &told, all)).await;
+                self.report(self.drifted(None, &attributed, all)).await;
                 return Err(Error::Changed { path: self.dirs.target.clone() }.into());
             }
-            self.repair_or_report(want, goal, &opened, (&told, all)).await?;
+            self.repair_or_report(want, goal, &opened, (&attributed, all)).await?;
         }
         Ok(())
     }
@@ -119,18 +119,18 @@ impl SetTask {
         want: &WantedSet,
         goal: WantedVersion,
         opened: &OpenSet,
-        (told, all): (&[DriftedPath], u64),
+        (attributed, all): (&[DriftedPath], u64),
     ) -> Result<(), Failure> {
         let repaired = self.repair(want, goal, opened).await;
         if let Err(Failure::Local(error)) = &repaired {
             self.now.not_repaired = Some(format!("not repaired: {}: {error}", error.code()));
-            self.report(self.drifted(None, told, all)).await;
+            self.report(self.drifted(None, attributed, all)).await;
         }
         repaired
     }
 
     /// Describes the first differences for a report, with their authors where known.
-    async fn told(&self, drifts: &[Drift]) -> Vec<DriftedPath> {
+    async fn attribute(&self, drifts: &[Drift]) -> Vec<DriftedPath> {
         let extra = |path: &str| {
             let at = drifts.binary_search_by(|drift| drift.path.as_str().cmp(path));
             at.is_ok_and(|at| drifts[at].kind == DriftKind::Extra)
@@ -138,16 +138,16 @@ impl SetTask {
         let some = drifts.iter().take(DRIFTS_REPORTED_MAX);
         let some: Vec<_> = some.map(|drift| (drift, self.now.authors.who(&drift.path, extra))).collect();
         let names = names(some.iter().filter_map(|(_, author)| author.as_ref())).await;
-        let told = |(drift, author): (&Drift, Option<ChangeAuthor>)| {
+        let attributed = |(drift, author): (&Drift, Option<ChangeAuthor>)| {
             let word = drift.kind.word();
             DriftedPath {
                 path: drift.path.clone(),
-                what: author.map_or_else(|| word.to_owned(), |author| format!("{word} by {}", author.told(&names))),
+                what: author.map_or_else(|| word.to_owned(), |author| format!("{word} by {}", author.describe(&names))),
                 owner: drift.owner,
                 at: drift.at.map(UnixMillis),
             }
         };
-        some.into_iter().map(told).collect()
+        some.into_iter().map(attributed).collect()
     }
 
     /// Returns why the drift cannot be adopted, if the drift rule is `adopt`. The leader, which adopts drift, reaches
@@ -189,9 +189,9 @@ impl SetTask {
     }
 
     /// Builds the drift report, with the reason why the drift was not adopted or its repair failed.
-    fn drifted(&self, not_adopted: Option<&str>, told: &[DriftedPath], all: u64) -> SyncState {
+    fn drifted(&self, not_adopted: Option<&str>, attributed: &[DriftedPath], all: u64) -> SyncState {
         let why = not_adopted.into_iter().chain(self.now.not_repaired.as_deref()).map(remark);
-        SyncState::Drifted { paths: why.chain(told.iter().cloned()).collect(), all }
+        SyncState::Drifted { paths: why.chain(attributed.iter().cloned()).collect(), all }
     }
 
     /// Repairs drift by installing the live version again.
@@ -201,15 +201,17 @@ impl SetTask {
         goal: WantedVersion,
         opened: &OpenSet,
     ) -> Result<(), Failure> {
-        let said = self.now.last.clone();
+        let last_report = self.now.last.clone();
         let Some(prepared) = self.fetch(want, goal, opened).await? else { return Ok(()) };
         if !self.stage(want, &prepared, opened).await? {
             return Ok(());
         }
 
-        if self.drains(want) && self.now.last != said {
+        if self.drains(want) && self.now.last != last_report {
             // Staging progress has replaced the drift report, and would hide it until a drain slot is free.
-            let drifted = said.map(|said| said.state).filter(|state| matches!(state, SyncState::Drifted { .. }));
+            let drifted = last_report
+                .map(|last_report| last_report.state)
+                .filter(|state| matches!(state, SyncState::Drifted { .. }));
             self.report(drifted.unwrap_or(SyncState::Behind)).await;
         }
 

@@ -80,8 +80,9 @@ impl AttackRound<'_> {
         let lease = if self.attack.beside == ExtraCondition::Suspend { ATTACK_SLEEP_LEASE } else { ATTACK_LEASE };
         let agent = arena.start_agent(self.dir, self.servers, kind, lease, first);
         let mut agent = agent.map_err(|e| Fault::Broken(format!("run {}: {e}", arena.exe().display())))?;
-        let said = agent.stdout.take().ok_or_else(|| Fault::Broken("cannot capture the test agent's output".into()))?;
-        self.wait_until_ready(said)?;
+        let agent_output =
+            agent.stdout.take().ok_or_else(|| Fault::Broken("cannot capture the test agent's output".into()))?;
+        self.wait_until_ready(agent_output)?;
         for n in 0..self.servers {
             self.wait("all processes of the test server", || {
                 let stamps = self.stamps(n);
@@ -221,16 +222,17 @@ impl AttackRound<'_> {
         }
     }
 
-    fn wait_until_ready(&self, mut said: ChildStdout) -> Result<(), Fault> {
+    fn wait_until_ready(&self, mut agent_output: ChildStdout) -> Result<(), Fault> {
         let mut text = Vec::new();
         let mut some = [0; 1024];
         let until = BootInstant::now() + ATTACK_PATIENCE;
         loop {
             self.check_on()?;
-            let mut look = [PollFd::new(said.as_fd(), PollFlags::POLLIN)];
+            let mut look = [PollFd::new(agent_output.as_fd(), PollFlags::POLLIN)];
             if poll(&mut look, PollTimeout::from(ATTACK_LOOK)).is_ok_and(|ready| ready > 0) {
-                let length =
-                    said.read(&mut some).map_err(|e| Fault::Broken(format!("read the test agent's output: {e}")))?;
+                let length = agent_output
+                    .read(&mut some)
+                    .map_err(|e| Fault::Broken(format!("read the test agent's output: {e}")))?;
                 text.extend_from_slice(&some[..length]);
                 if text.ends_with(b"ready\n") {
                     return Ok(());

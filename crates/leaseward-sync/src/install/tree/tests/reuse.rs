@@ -205,7 +205,7 @@ fn many_files_that_cannot_be_linked_are_not_kept_open_together() {
 }
 
 #[test]
-fn a_file_that_is_edited_between_the_plan_and_its_link_is_written_anew() {
+fn file_edited_between_the_plan_and_its_link_is_written_again() {
     let machine = Machine::new();
     let (one, two) = (Published::new(&[("keep", "good"), ("z", "1")]), Published::new(&[("keep", "good")]));
     put(&mut machine.open(), 1, &one).unwrap();

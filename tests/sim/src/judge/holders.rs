@@ -90,7 +90,7 @@ impl Judge {
     }
 
     /// Checks which holders consider each lease valid at this instant.
-    pub fn look_at_believers(&self, now: At) {
+    pub fn check_holders(&self, now: At) {
         let holds: Vec<(u64, Hold)> = self.lock().holds.iter().map(|(number, hold)| (*number, hold.clone())).collect();
         let mut believers: BTreeMap<LeaseName, (FencingToken, Arc<Host>)> = BTreeMap::new();
         let mut holder = None;
@@ -158,7 +158,7 @@ impl Judge {
     }
 
     /// Checks that the cluster accepted fenced writes in token order, including those that were never acknowledged.
-    pub fn look_at_guarded(&self, now: At, state: &State) {
+    pub fn check_guarded(&self, now: At, state: &State) {
         let mut wrong = Vec::new();
         for (set, (lease, sent)) in &self.lock().guards {
             let versions = state.set(set).into_iter().flat_map(|set| set.versions.values());

@@ -12,7 +12,7 @@ use leaseward_tests::stamps::{Life, Stamps, boot_ns};
 use leaseward_tests::{Lab, Plan};
 use serde_json::Value;
 
-/// The TTL of [`Story::lab`], [`Story::start`] and the default hosts.
+/// The TTL of [`Scenario::lab`], [`Scenario::start`] and the default hosts.
 pub(crate) const TTL: Duration = TTL_MIN;
 
 /// A machine without privileges has a grace of two seconds, and something has to start.
@@ -22,7 +22,7 @@ pub(crate) const GRACE_AND_START: Duration = Duration::from_millis(2_500);
 pub(crate) const NAME: &str = "pay";
 
 /// A lab with one server that stamps.
-pub(crate) struct Story {
+pub(crate) struct Scenario {
     pub(crate) lab: Lab,
     pub(crate) stamps: Stamps,
 }
@@ -31,7 +31,7 @@ pub(crate) fn victim() -> &'static str {
     env!("CARGO_BIN_EXE_leaseward-victim")
 }
 
-impl Story {
+impl Scenario {
     /// Starts three voters and three machines with a short TTL. Reports a skip if the machines cannot fence servers.
     pub(crate) async fn lab() -> Option<Self> {
         Self::planned(Plan::default().short_ttl()).await
@@ -54,12 +54,12 @@ impl Story {
         Self::start_on(Plan::default().short_ttl(), options, settings).await
     }
 
-    /// As [`Story::start`], with this plan.
+    /// As [`Scenario::start`], with this plan.
     pub(crate) async fn start_on(plan: Plan, options: &[&str], settings: &str) -> Option<Self> {
-        let story = Self::planned(plan).await?;
-        story.apply(options, settings);
-        story.next_life(0).await;
-        Some(story)
+        let scenario = Self::planned(plan).await?;
+        scenario.apply(options, settings);
+        scenario.next_instance(0).await;
+        Some(scenario)
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
@@ -102,12 +102,12 @@ impl Story {
     }
 
     /// Waits for the first instance under a token greater than this one.
-    pub(crate) async fn next_life(&self, token: u64) -> Life {
+    pub(crate) async fn next_instance(&self, token: u64) -> Life {
         self.lab.until_some("it lives under a new token", async |_| self.stamps.after(token)).await
     }
 
     /// Waits until the newest instance differs from this one, and returns it.
-    pub(crate) async fn other_life(&self, than: &Life) -> Life {
+    pub(crate) async fn other_instance(&self, than: &Life) -> Life {
         let newer = async |_: &Lab| self.stamps.newest().filter(|life| life.first > than.first);
         self.lab.until_some("it lives again", newer).await
     }

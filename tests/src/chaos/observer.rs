@@ -14,16 +14,16 @@ use tokio::task::JoinSet;
 use crate::hosts::{CLIENT, Hosts};
 
 /// A host that does not respond within this time is left out. It exceeds two round trips on the slowest links.
-const LOOK_WITHIN: Duration = Duration::from_millis(1_500);
+const STATUS_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 type Question = (String, oneshot::Sender<Vec<(usize, String)>>);
 
 /// The observer.
-pub(super) struct Eye {
+pub(super) struct Observer {
     asked: mpsc::UnboundedSender<Question>,
 }
 
-impl Eye {
+impl Observer {
     /// Opens it; it closes when it is dropped.
     pub(super) fn open(hosts: &Hosts) -> Self {
         let (asked, mut questions) = mpsc::unbounded_channel::<Question>();
@@ -31,10 +31,10 @@ impl Eye {
         hosts.network().spawn(CLIENT, move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
             runtime.block_on(async {
-                let http = Client::builder().no_proxy().timeout(LOOK_WITHIN).build().expect("a plain client");
+                let http = Client::builder().no_proxy().timeout(STATUS_TIMEOUT).build().expect("a plain client");
                 while let Some((path, answer)) = questions.recv().await {
                     let (http, apis) = (http.clone(), apis.clone());
-                    tokio::spawn(async move { answer.send(ask_all(&http, &apis, &path).await).ok() });
+                    tokio::spawn(async move { answer.send(query_all(&http, &apis, &path).await).ok() });
                 }
             });
         });
@@ -64,7 +64,7 @@ impl Eye {
     }
 }
 
-async fn ask_all(http: &Client, apis: &[SocketAddr], path: &str) -> Vec<(usize, String)> {
+async fn query_all(http: &Client, apis: &[SocketAddr], path: &str) -> Vec<(usize, String)> {
     let mut asked = JoinSet::new();
     for (host, api) in apis.iter().enumerate() {
         let question = http.get(format!("http://{api}{path}")).send();

@@ -14,7 +14,7 @@ use reqwest::Method;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::{Lab, PATIENCE, Wait};
+use crate::{Lab, WAIT_MAX, Wait};
 
 impl Lab {
     /// Returns a client of one voter.
@@ -35,7 +35,7 @@ impl Lab {
         self.until_some("the leader commits it", async |lab| {
             let leader = lab.peer(lab.leader().await).to_string();
             let answer =
-                Connection::open(Transport::PlainLoopback, &leader, &hello).await.ok()?.call(&ask, PATIENCE).await;
+                Connection::open(Transport::PlainLoopback, &leader, &hello).await.ok()?.call(&ask, WAIT_MAX).await;
             matches!(answer, Ok(RpcResponse::Proposed(Outcome::Committed { .. }))).then_some(())
         })
         .await;
@@ -157,7 +157,7 @@ impl Lab {
     /// Waits until `look` returns `wanted`.
     ///
     /// # Panics
-    /// If it does not within [`PATIENCE`].
+    /// If it does not within [`WAIT_MAX`].
     pub async fn until<T: PartialEq + std::fmt::Debug>(
         &self,
         what: &str,
@@ -170,7 +170,7 @@ impl Lab {
     /// Waits until `look` returns something.
     ///
     /// # Panics
-    /// If it does not within [`PATIENCE`].
+    /// If it does not within [`WAIT_MAX`].
     pub async fn until_some<T>(&self, what: &str, look: impl AsyncFn(&Self) -> Option<T>) -> T {
         let mut wait = Wait::start();
         loop {
