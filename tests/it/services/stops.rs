@@ -26,6 +26,24 @@ async fn a_server_without_an_agent_gets_the_stop_signal_before_its_deadline() {
 }
 
 #[tokio::test]
+async fn a_hook_that_asks_for_a_retry_adds_no_failure() {
+    let site = site().await;
+    let third_try = "['/bin/sh', '-c', 'echo >>$0; test $(($(wc -l <$0) % 3)) = 0 || exit 75']";
+    let failures = || {
+        let server: serde_json::Value = serde_json::from_str(&site.works("leaseward server get s -o json")).unwrap();
+        server["failures"].as_array().unwrap().len()
+    };
+
+    apply(&site, "s", &format!("{TRAPS}\nhooks.post_start.command = {third_try}"));
+    assert_eq!((site.works("wc -l <post_start"), failures()), ("3".into(), 0));
+
+    // The crash counts, but not the two retries of `post_start` that follow it.
+    site.works("kill -9 $(leaseward server get s -o field=.pid)");
+    site.until("test $(wc -l <post_start) = 6 && leaseward server get s -o field=.phase | grep -x running").await;
+    assert_eq!(failures(), 1);
+}
+
+#[tokio::test]
 async fn a_failed_post_start_is_named() {
     let site = site().await;
     let hook = "hooks.post_start.command = ['/bin/sh', '-c', 'until [ -e up ]; do sleep 0.1; done; echo why; exit 1']";

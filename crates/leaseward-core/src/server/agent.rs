@@ -150,6 +150,8 @@ struct LocalServers {
     clients: BTreeMap<ServerName, Vec<Connection>>,
     /// Why the current run of a server is failing, if an event has said so.
     causes: BTreeMap<ServerName, String>,
+    /// Servers whose latest event is a hook's request to retry later.
+    retrying: BTreeSet<ServerName>,
     /// Instances whose latest event is a failed stop step. A start must not hide that status.
     stuck: BTreeMap<ServerName, FencingToken>,
     sets: Sets,

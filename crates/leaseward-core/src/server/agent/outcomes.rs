@@ -182,6 +182,11 @@ impl Reconciler<'_> {
             NodeEventKind::Stuck { .. } => None,
             _ => here.causes.remove(&server),
         };
+        let is_retry_requested = here.retrying.remove(&server);
+        if matches!(what, NodeEventKind::HookFailed { outcome: HookOutcome::TryLater, .. }) {
+            here.retrying.insert(server.clone());
+        }
+
         let explain = |exit: Exit| cause.map_or_else(|| exit.to_string(), |cause| format!("{cause} ({exit})"));
         let report = match what {
             NodeEventKind::Started { pid } => {
@@ -198,6 +203,10 @@ impl Reconciler<'_> {
                 }
                 let pid = 0;
                 ServerReport::Status { status: ServerStatus::Unhealthy { pid, why }, restarts: attempt }
+            }
+            // A crash would count against the restart policy, and could halt a rolling update.
+            NodeEventKind::Exited { exit, restarts_in: Some(_), .. } if is_retry_requested => {
+                ServerReport::Status { status: ServerStatus::Restarting { why: explain(exit) }, restarts: attempt }
             }
             NodeEventKind::Exited { exit, restarts_in: Some(wait), .. } => {
                 let why = explain(exit);
