@@ -105,7 +105,7 @@ pub(crate) enum ServerCommand {
         #[arg(long)]
         no_rollback: bool,
     },
-    /// Move a server to the first machine in its `candidates` list.
+    /// Move a server to the first eligible machine in its `candidates` list.
     #[command(
         after_help = "Examples:\n  leaseward server failback pay-1 --dry-run\n  leaseward server failback pay-1 --yes"
     )]

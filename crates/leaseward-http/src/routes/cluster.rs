@@ -145,7 +145,7 @@ fn health(voters: &[Node], leader: Option<&str>, warnings: &[String], leasing: &
     match warnings.len() {
         0 => (Health::Ok, format!("all {all} voters up, {leader} leads, {spare} may fail")),
         1 => (Health::Degraded, warnings[0].clone()),
-        more => (Health::Degraded, format!("{more} warnings, first: {}", warnings[0])),
+        more => (Health::Degraded, format!("{more} problems, first: {}", warnings[0])),
     }
 }
 
