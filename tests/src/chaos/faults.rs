@@ -32,6 +32,10 @@ use crate::stamps::boot_ns;
 /// The time that a restarted node needs for its startup check for a disk rollback.
 const REMEMBERED_WITHIN: Duration = Duration::from_secs(2);
 
+/// The time that a node may take to replay its log after a power cut, on a busy machine. A node that is quarantined
+/// later than this is never replaced, which fails the run.
+const RECOVERS_WITHIN: Duration = Duration::from_secs(60);
+
 /// An agent that was started has a leader again within this, or the next one is started all the same.
 pub(super) const BACK_WITHIN: Duration = Duration::from_secs(10);
 
@@ -437,7 +441,7 @@ impl<'a> Faults<'a> {
         if self.hosts.borrow().database().is_some() {
             return Ok("it must catch up from the database, without being replaced".to_owned());
         }
-        let deadline = Instant::now() + BACK_WITHIN;
+        let deadline = Instant::now() + RECOVERS_WITHIN;
         let why = loop {
             let why = self.quarantined(host).await;
             if why.is_some() || Instant::now() > deadline {
