@@ -112,17 +112,20 @@ impl Browser {
     pub(crate) async fn until(&mut self, lab: &Lab, words: &[&str]) -> String {
         let browser = std::sync::Mutex::new(self);
         let look = async |_: &Lab| {
-            let text = browser.lock().expect("nobody panics").text();
+            let text = browser.lock().expect("no thread panics").text();
             words.iter().all(|word| text.contains(word)).then_some(text)
         };
         let seen = tokio::time::timeout(leaseward_tests::WAIT_MAX / 2, lab.until_some("the page", look)).await;
-        seen.unwrap_or_else(|_| panic!("never {words:?} in:\n{}", browser.into_inner().expect("nobody panics").text()))
+        seen.unwrap_or_else(|_| {
+            panic!("never {words:?} in:\n{}", browser.into_inner().expect("no thread panics").text())
+        })
     }
 
     /// Waits until an expression of the page is true.
     pub(crate) async fn until_true(&mut self, lab: &Lab, expression: &str) {
         let browser = std::sync::Mutex::new(self);
-        let look = async |_: &Lab| (browser.lock().expect("nobody panics").evaluate(expression) == true).then_some(());
+        let look =
+            async |_: &Lab| (browser.lock().expect("no thread panics").evaluate(expression) == true).then_some(());
         let seen = tokio::time::timeout(leaseward_tests::WAIT_MAX / 2, lab.until_some(expression, look)).await;
         assert!(seen.is_ok(), "never {expression} in:\n{}", browser.into_inner().expect("no look panicked").text());
     }

@@ -245,7 +245,7 @@ async fn leader_with_a_stalled_disk_is_replaced_during_the_stall() {
         let name = hosts.cluster()?["leader"].as_str()?.to_owned();
         HOSTS.iter().position(|host| *host == name)
     };
-    let old = hosts.until_some("somebody leads", async |hosts| leader(hosts)).await;
+    let old = hosts.until_some("there is a leader", async |hosts| leader(hosts)).await;
     let others = hosts.all_apis().into_iter().enumerate().filter(|(host, _)| *host != old);
     let others: Vec<String> = others.map(|(_, api)| api.to_string()).collect();
     hosts.disk(old).freeze();

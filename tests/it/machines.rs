@@ -49,7 +49,7 @@ fn written(hosts: &Hosts) -> Option<u64> {
 /// may be lost.
 async fn loses_what_it_acknowledged(leads: bool) {
     let Some(mut hosts) = hosts(Setup { disk_bytes: Some(DISK_BYTES), ..Setup::default() }).await else { return };
-    let was_leader = hosts.until_some("somebody leads", async |hosts| leader(hosts)).await;
+    let was_leader = hosts.until_some("there is a leader", async |hosts| leader(hosts)).await;
     let host = if leads { was_leader } else { (was_leader + 1) % HOSTS.len() };
     hosts.disk(host).begin_to_lie();
     for i in 1..=LOST {
@@ -252,7 +252,7 @@ async fn voters_far_from_each_other_agree_and_nothing_is_lost_on_the_way() {
     let took = connect(&hosts, 0);
     assert!(took >= 2 * least && took < 20 * least, "{took:?}");
     hosts.until("all vote", async |hosts| up(hosts) == Some(HOSTS.len())).await;
-    let led = hosts.until_some("somebody leads", async |hosts| leader(hosts)).await;
+    let led = hosts.until_some("there is a leader", async |hosts| leader(hosts)).await;
     let began = Instant::now();
     hosts.must(&["policy", "set", "poison_after=7"]);
     let write = began.elapsed();

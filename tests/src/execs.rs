@@ -79,7 +79,7 @@ mod tests {
             if let Some(at) = watched.first_after(before) {
                 break at;
             }
-            assert!(Instant::now() < give_up, "nobody saw it");
+            assert!(Instant::now() < give_up, "it was not observed");
             std::thread::yield_now();
         };
         assert!(at > before && at < after + 1_000_000_000, "{before} {at} {after}");

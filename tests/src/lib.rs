@@ -382,7 +382,7 @@ impl Lab {
         tokio::time::timeout(WAIT_MAX, ended)
             .await
             .expect("it stops")
-            .expect("nobody panics")
+            .expect("no thread panics")
             .expect("it was started here");
     }
 

@@ -100,7 +100,7 @@ impl Lab {
 
     /// Returns the voter that leads.
     pub async fn leader(&self) -> usize {
-        let name = self.until_some("somebody leads", async |lab| {
+        let name = self.until_some("there is a leader", async |lab| {
             let status = lab.status().await?;
             status["leader"].as_str().map(str::to_owned)
         });

@@ -116,7 +116,7 @@ impl World {
                     Ok(body) => return Some(body),
                     Err(error) => last = error.to_string(),
                 },
-                Ok(answer) if answer.status().as_u16() == 503 => last = "nobody leads".into(),
+                Ok(answer) if answer.status().as_u16() == 503 => last = "there is no leader".into(),
                 Ok(answer) => {
                     let status = answer.status();
                     last = format!("{status}: {}", answer.text().await.unwrap_or_default());
@@ -241,7 +241,7 @@ pub(super) async fn watch(world: World, mut random: SmallRng) {
             // The node may be starting; that it is for so long is odd.
             failed += 1;
             if failed == 60 {
-                world.tally.unexpected("a watcher found nobody for half a minute".into());
+                world.tally.unexpected("a watcher reached no node for 30 s".into());
             }
             sleep(Duration::from_millis(500)).await;
             continue;

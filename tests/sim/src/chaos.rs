@@ -44,7 +44,7 @@ pub const FAULTS: &[&str] = &[
 
 /// Counts a fault.
 pub fn note(judge: &Judge, kind: &'static str) {
-    debug_assert!(FAULTS.contains(&kind), "nobody would notice that there are no more {kind}");
+    debug_assert!(FAULTS.contains(&kind), "{kind} is missing from FAULTS");
     judge.count(kind);
 }
 
@@ -188,7 +188,7 @@ impl Chaos {
             18 | 19 => {
                 let id = self.anybody(stage);
                 note(&stage.judge, "processes that stand still");
-                stage.world.say(&format!("{id} stands still"));
+                stage.world.say(&format!("{id} stalls"));
                 stage.world.machines[id].hold(true);
                 self.end(stage, 20, 4_000, Undo::Hold(id));
             }

@@ -107,7 +107,7 @@ fn broken_clocks(stage: &mut Stage) {
     let pace = stage.world.draw(150, 1_500) * MS;
     stage.judge.break_clocks(true);
     // The holder's clocks stop until another client has the lease.
-    stage.until("somebody has the lease", 20 * SECOND, |stage| stage.judge.holder().is_some());
+    stage.until("a client has the lease", 20 * SECOND, |stage| stage.judge.holder().is_some());
     if let Some(before) = stage.judge.holder() {
         stage.world.machines[before].pause(stage.world.now, true);
         stage.happens(8 * SECOND, |stage| stage.judge.holder().is_some_and(|holder| holder != before));
@@ -129,7 +129,7 @@ fn upgrade(stage: &mut Stage) {
         let all_there = stage.world.draw(0, 1) == 0;
         if all_there {
             stage.end_faults();
-            stage.until("somebody leads", 20 * SECOND, |stage| stage.leader().is_some());
+            stage.until("there is a leader", 20 * SECOND, |stage| stage.leader().is_some());
         }
         stage.errand(Errand::Ask(RpcRequest::Members(MemberChange::FinishUpgrade)));
         if all_there {

@@ -553,7 +553,7 @@ impl Stage {
         host.put_disk(SimDisk::default(), MemoryStore::default());
         self.rolled_back.retain(|other| *other != id);
         self.install_voter(id, Some(address(by)), true);
-        self.world.say(&format!("{} begins anew", host.name()));
+        self.world.say(&format!("{} starts with an empty disk", host.name()));
         self.boot(id);
     }
 }

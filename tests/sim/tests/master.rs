@@ -224,7 +224,7 @@ async fn it_follows_the_state_and_proposes_each_thing_once() {
     world.server("a");
     world.server("b");
     sleep(LONG).await;
-    assert_eq!(world.proposals(), [""; 0], "it does not reign");
+    assert_eq!(world.proposals(), [""; 0], "it is not the leader");
 
     world.reigns(Some(1));
     world.placed("a").await;
@@ -262,7 +262,7 @@ async fn proposals_carry_the_leaders_term() {
         }
     })
     .await
-    .expect("it proposes in its new reign");
+    .expect("it proposes in its new term");
     let Command::Assign(assign) = world.inner().proposed[1].0.clone() else { panic!("{:?}", world.proposals()) };
     assert_eq!((assign.server, assign.term), (server("b"), Term(7)));
 }
@@ -312,14 +312,14 @@ async fn loop_stops_with_its_leadership_and_a_successor_resumes_at_any_point() {
     sleep(Duration::from_millis(1)).await;
     world.reigns(None);
     sleep(LONG).await;
-    assert_eq!(world.proposals(), ["assign"], "it acted after its reign");
+    assert_eq!(world.proposals(), ["assign"], "it acted after its term");
 
     // It leads again, and restarts the grace period, because it does not know what it missed.
     let again = Instant::now();
     world.reigns(Some(1));
     assert_ne!(world.placed("a").await, here);
     let grace = FenceLevel::F2.grace_ms().map(Duration::from_millis).expect("it has one");
-    assert!(again.elapsed() >= grace, "placed {:?} after its reign began", again.elapsed());
+    assert!(again.elapsed() >= grace, "placed {:?} after its term began", again.elapsed());
 
     // Its process ends while its proposal is under way, and is committed all the same: the next one finds it done.
     world.next([Fate::Unheard]);

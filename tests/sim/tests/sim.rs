@@ -80,9 +80,9 @@ fn every_failure_ends_with_its_replay_command() {
         stdout: Vec::new(),
         stderr: said.as_bytes().to_vec(),
     };
-    let violated = format!("{}seed 3 of calm: two believe\nreplay it: somehow\n", "an event\n".repeat(60));
+    let violated = format!("{}seed 3 of calm: two holders\nreplay it: somehow\n", "an event\n".repeat(60));
     let runs = [
-        (3, "calm", ended(1 << 8, &violated), "two believe"),
+        (3, "calm", ended(1 << 8, &violated), "two holders"),
         (4, "chaos", ended(101 << 8, "thread 'main' panicked at openraft\n"), "panicked at openraft"),
         // The run was killed, and printed nothing.
         (5, "crowd", ended(9, ""), "signal: 9"),
@@ -138,13 +138,13 @@ fn these_seeds_hold_and_a_few_new_ones() {
     // The other two cover its faults and its overlaps.
     work.retain(|(_, scenario)| is_slow_run() || *scenario != "tolerated-long");
     // Seeds that found a defect.
-    work.extend([(3, "nobody-leads"), (103, "stalled-leader"), (955_978_229_691, "broken-clocks")]);
+    work.extend([(3, "no-leader"), (103, "stalled-leader"), (955_978_229_691, "broken-clocks")]);
     // Together with the seeds above, these inject every kind of fault.
     work.extend((2..=8).map(|seed| (seed, "chaos")));
     if is_slow_run() {
         println!("new seeds from {new}");
         work.extend(scenario::ALL.iter().map(|scenario| (new, scenario.name)));
-        work.extend([4, 15, 25, 32, 38, 645_095_702_901].map(|seed| (seed, "nobody-leads")));
+        work.extend([4, 15, 25, 32, 38, 645_095_702_901].map(|seed| (seed, "no-leader")));
         work.extend((2..=4).flat_map(|seed| [(seed, "broken-clocks"), (seed, "upgrade"), (seed, "stalled-leader")]));
         work.extend((9..=12).chain(new + 1..new + 4).map(|seed| (seed, "chaos")));
         work.extend((2..=4).flat_map(|seed| [(seed, "all-workloads"), (seed, "store-chaos"), (seed, "store-churn")]));

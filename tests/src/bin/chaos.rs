@@ -243,7 +243,7 @@ fn chosen<T: Copy>(text: &str, known: &[(&str, T)]) -> Result<Vec<T>, String> {
         return Ok(known.iter().map(|(_, one)| *one).collect());
     }
     let find = |name: &str| known.iter().find(|(known, _)| *known == name).map(|(_, one)| *one);
-    text.split(',').map(|name| find(name.trim()).ok_or_else(|| format!("nobody knows `{name}`"))).collect()
+    text.split(',').map(|name| find(name.trim()).ok_or_else(|| format!("unknown name `{name}`"))).collect()
 }
 
 fn plan(words: &[String]) -> Result<Plan, String> {

@@ -115,7 +115,7 @@ fn stamp(path: &str, words: &[&str]) -> ExitCode {
 
 /// Serves connections at every address that this machine has or gets.
 fn greet(port: u16, words: String) {
-    let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).expect("nobody else listens");
+    let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).expect("the port is free");
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let words = words.clone();

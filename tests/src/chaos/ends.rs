@@ -25,7 +25,7 @@ const ECHO: Duration = Duration::from_secs(2);
 fn reason(code: &str, broken: Nemesis) -> Option<&'static str> {
     match (code, broken) {
         // A new node cannot start on a full disk, and reports that at once. Existing nodes keep running.
-        ("LW0605", Nemesis::DiskFull) => Some("it could not begin on a disk without room"),
+        ("LW0605", Nemesis::DiskFull) => Some("it could not start on a full disk"),
         _ => None,
     }
 }

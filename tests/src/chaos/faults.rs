@@ -173,7 +173,7 @@ impl<'a> Faults<'a> {
         };
         let record = Record::begun(op::FAULT, 0, name, fault.nemesis.name(), boot_ns());
         let Some(host) = whole else {
-            let why = "every host that it could meet has its fault, or no server";
+            let why = "every possible host has a fault, or no server";
             println!("{:>7.1} s  {}: {why}", self.began.elapsed().as_secs_f64(), fault.nemesis.name());
             self.history.add(record.failed(boot_ns(), json!({ "what": why })));
             return (fault, false);
@@ -385,7 +385,7 @@ impl<'a> Faults<'a> {
                 if step.is_set_right {
                     self.hosts.borrow_mut().wall_clock(host).set(0, 0);
                 }
-                missed_if(seen.is_none(), "its agent never said what its clock says")?;
+                missed_if(seen.is_none(), "its agent never reported its clock")?;
                 return Ok(Some(format!("{step:?}; its agent said {seen:.1?}")));
             }
             Nemesis::Restart => {
@@ -397,7 +397,7 @@ impl<'a> Faults<'a> {
             Nemesis::Churn => {
                 // One that was replaced a moment ago has no vote yet, and then the others could not do without this
                 // one.
-                missed_if(!self.until_up(self.names.len(), VOTES_WITHIN).await, "not all of them vote")?;
+                missed_if(!self.until_up(self.names.len(), VOTES_WITHIN).await, "not every node votes")?;
                 self.hosts.borrow_mut().power_off(host);
                 let is_removed = self.removed(name).await;
                 sleep_until(until).await;
@@ -426,7 +426,7 @@ impl<'a> Faults<'a> {
         // Wait until every acknowledged write is replicated.
         missed_if(
             !self.until_up(all, VOTES_WITHIN).await,
-            "not all of them vote: what this one lost, nobody might have",
+            "not every node votes, so the lost writes might have no other copy",
         )?;
         self.hosts.borrow_mut().disk(host).begin_to_lie();
         // Its time counts from here: the wait for the voters and the copy of the disk may have taken all that was
@@ -460,8 +460,8 @@ impl<'a> Faults<'a> {
             self.hosts.borrow_mut().replace(host);
             self.in_hand.borrow_mut().remove(&host);
         }
-        let others = if meanwhile { "" } else { "; the others were not all there" };
-        missed_if(why.is_none(), "nobody remembers more than it has")?;
+        let others = if meanwhile { "" } else { "; some other nodes were down" };
+        missed_if(why.is_none(), "no peer knows of a write that it lost")?;
         Ok(format!("{}{others}", why.unwrap_or_default()))
     }
 

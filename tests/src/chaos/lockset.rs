@@ -334,6 +334,6 @@ mod tests {
     #[tokio::test]
     async fn broken_lock_loses_elements_unless_the_resource_checks_tokens() {
         assert_eq!(found(false).await, ["exclusive", "lock-set"]);
-        assert_eq!(found(true).await, ["exclusive"], "two believe, and the resource loses nothing");
+        assert_eq!(found(true).await, ["exclusive"], "two holders, and the resource loses nothing");
     }
 }

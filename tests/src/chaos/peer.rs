@@ -302,7 +302,7 @@ async fn leader(service: Service, hosts: &Hosts) -> usize {
         if let Some(found) = found {
             return found;
         }
-        assert!(Instant::now() < deadline, "never: somebody leads");
+        assert!(Instant::now() < deadline, "never: there is a leader");
         sleep(Duration::from_millis(100)).await;
     }
 }

@@ -160,10 +160,10 @@ impl fmt::Display for Report {
             sick => writeln!(f, "NOT WELL      {}", sick.join("; "))?,
         }
         for (why, count) in &self.ended_by_themselves {
-            writeln!(f, "ended         {count} agents by themselves, and were started again: {why}")?;
+            writeln!(f, "ended         {count} agents exited and were restarted: {why}")?;
         }
         if self.clocks_seen > 0 {
-            writeln!(f, "clocks seen   {} agents went by the wall clock that was set for them", self.clocks_seen)?;
+            writeln!(f, "clocks seen   {} agents followed the injected wall clock", self.clocks_seen)?;
         }
         if self.snapshots > 0 {
             writeln!(f, "snapshots     {} installed", self.snapshots)?;
@@ -195,8 +195,8 @@ pub fn missed(planned: &[Fault], records: &[Record]) -> Vec<String> {
     let missed = |kind: Nemesis| {
         let of_kind = records.iter().filter(|record| record.op == op::FAULT && record.object == kind.name());
         let (met, missed): (Vec<_>, Vec<_>) = of_kind.partition(|record| record.outcome == Outcome::Ok);
-        let why = missed.last().and_then(|record| record.text("what")).unwrap_or("it was planned and never came");
-        met.is_empty().then(|| format!("no {} met anything: {why}", kind.name()))
+        let why = missed.last().and_then(|record| record.text("what")).unwrap_or("it was planned, but never injected");
+        met.is_empty().then(|| format!("no {} found a target: {why}", kind.name()))
     };
     kinds.into_iter().filter_map(missed).collect()
 }
@@ -220,7 +220,7 @@ pub fn idle(workloads: &[Workload], records: &[Record], since: u64) -> Vec<Strin
             let well = |record: &&Record| record.op == *kind && record.outcome == Outcome::Ok && record.invoke >= since;
             if !records.iter().filter(well).any(|record| is_about(&record)) {
                 let name = WORKLOADS.iter().find(|(_, known)| known == workload).map_or("?", |(name, _)| name);
-                idle.push(format!("no {kind} of the workload {name} went well, so nothing was judged"));
+                idle.push(format!("no {kind} of the workload {name} succeeded, so nothing was checked"));
             }
         }
     }
@@ -243,7 +243,10 @@ mod tests {
         found.sort();
         assert_eq!(
             found,
-            ["no flap met anything: it was planned and never came", "no kill-shims met anything: no shim was there"]
+            [
+                "no flap found a target: it was planned, but never injected",
+                "no kill-shims found a target: no shim was there"
+            ]
         );
         // Once is enough, and what was not planned need not come.
         let hit = fault(Nemesis::KillShims).done(4, json!({}));
@@ -258,7 +261,7 @@ mod tests {
         let refused = Record::begun(op::ADD, 1, "client", lockset::UNGUARDED, 1).failed(2, json!({}));
         let records = [added, effect, refused];
         assert_eq!(idle(&[Workload::Guarded], &records, 0), Vec::<String>::new());
-        assert_eq!(idle(&[Workload::Guarded], &records, 2).len(), 2, "all that went well was before");
+        assert_eq!(idle(&[Workload::Guarded], &records, 2).len(), 2, "every success came earlier");
         let [unguarded] = &idle(&[Workload::Guarded, Workload::Unguarded], &records, 0)[..] else {
             panic!("one is idle")
         };

@@ -53,7 +53,7 @@ impl Stamper {
     /// Returns why it does not run, if so.
     pub(super) fn is_sick(&self, hosts: &Hosts) -> Option<String> {
         let Some(shown) = hosts.get(&format!("/v1/{}/{}", self.collection, self.name)) else {
-            return Some(format!("nobody tells of {}", self.name));
+            return Some(format!("no node reports on {}", self.name));
         };
         if shown["phase"] != self.phase {
             return Some(format!("{} is {}", self.name, shown["phase"]));

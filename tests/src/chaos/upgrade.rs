@@ -132,7 +132,7 @@ fn raised_to(events: &Value) -> u64 {
 /// Finishes an upgrade after all faults have ended. Returns its result, and any problems with it.
 pub(super) fn finish(hosts: &Hosts, meanwhile: Option<Upgraded>) -> (Option<Upgraded>, Vec<String>) {
     let Some(mut upgraded) = meanwhile else {
-        return (None, vec!["nobody was upgraded: the run was over before that came".to_owned()]);
+        return (None, vec!["the run ended before the upgrade".to_owned()]);
     };
     upgraded.old_among_new = hosts.old_among_new();
     // It may be ended already; then nothing is left to do, and that is no error.

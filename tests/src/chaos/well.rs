@@ -33,7 +33,7 @@ fn sick(hosts: &Hosts, servers: Option<&[Stamper]>, set: Option<&str>) -> Vec<St
     let mut sick = Vec::new();
     let count = hosts.names().len();
     match hosts.cluster() {
-        None => sick.push("nobody leads".to_owned()),
+        None => sick.push("there is no leader".to_owned()),
         Some(cluster) => {
             let voters = cluster["voters"].as_array().into_iter().flatten();
             let up = voters.filter(|voter| voter["up"] == true).count();
@@ -57,7 +57,7 @@ fn sick(hosts: &Hosts, servers: Option<&[Stamper]>, set: Option<&str>) -> Vec<St
         };
         match members {
             // Nothing was ever published.
-            None => sick.push(format!("nobody tells how far the members of {set} are")),
+            None => sick.push(format!("no node reports the members of {set}")),
             Some(members) => sick.extend(behind(&members)),
         }
     }

@@ -217,7 +217,7 @@ fn effects_that_contradict_responses_are_found() {
     assert_eq!((found("a", Outcome::Ok, Some(1)), found("a", Outcome::Unknown, None)), (0, 0));
     assert_eq!((found("x", Outcome::Failed, None), found("x", Outcome::Unknown, None)), (0, 0));
     assert_eq!(found("b", Outcome::Ok, Some(2)), 1, "twice");
-    assert_eq!(found("b", Outcome::Unknown, None), 1, "twice, and nobody was told");
+    assert_eq!(found("b", Outcome::Unknown, None), 1, "twice, and never acknowledged");
     assert_eq!(found("x", Outcome::Ok, Some(4)), 1, "never");
     assert_eq!(found("a", Outcome::Ok, Some(2)), 1, "another version");
     assert_eq!(found("a", Outcome::Failed, None), 1, "refused, and done");
@@ -244,7 +244,7 @@ fn watchers_that_miss_or_repeat_are_found() {
         "told otherwise: one version twice, and each misses the other's"
     );
     let committed = |version| Committed { revision: 12, set: "r".into(), version };
-    assert_eq!(watch::check(&[watched("w", 11, 20, &[])], &[committed(2)]).len(), 1, "acknowledged, and nobody told");
+    assert_eq!(watch::check(&[watched("w", 11, 20, &[])], &[committed(2)]).len(), 1, "acknowledged, but not delivered");
     assert_eq!(watch::check(&[watched("w", 11, 20, &[event(12, 2, "b")])], &[committed(2)]).len(), 0);
     let back = watched("w", 0, 20, &[event(10, 2, "a"), event(11, 1, "b")]);
     assert_eq!(watch::check(&[back], &[]).len(), 1, "versions that fall");
@@ -307,7 +307,7 @@ fn members_that_tear_fall_back_or_stay_behind_are_found() {
     assert_eq!(found(relapse("m", 6, 8)), 1, "at another time");
     assert_eq!(found(relapse("other", 4, 6)), 1, "another disk");
     let power_at_4 = |kept| Relapse { kept, ..relapse("m", 4, 6) };
-    assert_eq!(found(power_at_4(1)), 0, "nobody had synced it yet");
+    assert_eq!(found(power_at_4(1)), 0, "it was not yet synced");
     assert_eq!(found(power_at_4(2)), 1, "it was seen long before, and had to be durable");
     let torn = [seen(1, &["b"]), seen(5, &["a", "b"]), seen(9, &["c"])];
     assert_eq!(converge::check(&torn, &ledger, &[relapse("m", 4, 6)], &members, Some("r")).len(), 1);

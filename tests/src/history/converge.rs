@@ -56,7 +56,7 @@ pub fn check(
             continue;
         };
         let Some(version) = published.get(&(set.as_str(), value.as_str())) else {
-            wrong.push(format!("{member} had {value} in {set}, which nobody published, at {at}"));
+            wrong.push(format!("{member} had {value} in {set}, which was never published, at {at}"));
             continue;
         };
         let before = has.insert((member, set), *version).unwrap_or(0);

@@ -147,7 +147,7 @@ impl Disk {
         // A reader may still have it open.
         while !Command::new("umount").arg(&self.at).stderr(Stdio::null()).status().is_ok_and(|status| status.success())
         {
-            assert!(Instant::now() < deadline, "never: nobody uses {}", self.at.display());
+            assert!(Instant::now() < deadline, "timed out waiting until {} is unused", self.at.display());
             std::thread::sleep(Duration::from_millis(5));
         }
         fs::rename(&kept, &image).expect("in one directory");

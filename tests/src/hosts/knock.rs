@@ -84,7 +84,7 @@ impl Knocks {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Responses> {
-        self.heard.lock().expect("nobody panics with it")
+        self.heard.lock().expect("the lock is not poisoned")
     }
 }
 
@@ -105,7 +105,7 @@ async fn knock_until(over: &AtomicBool, to: SocketAddr, heard: &Arc<Mutex<Respon
         let heard = Arc::clone(heard);
         tokio::spawn(async move {
             let Ok(outcome) = timeout(WAIT, knock(to)).await else { return };
-            let mut heard = heard.lock().expect("nobody panics with it");
+            let mut heard = heard.lock().expect("the lock is not poisoned");
             match outcome {
                 Ok(Some(answer)) => heard.greetings.push(answer),
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => heard.refusals.push(boot_ns()),

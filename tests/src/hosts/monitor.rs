@@ -29,7 +29,7 @@ impl Monitor {
         let (lines, heard) = (BufReader::new(ip.stdout.take().expect("it is piped")), Arc::clone(&said));
         let thread = std::thread::spawn(move || {
             for line in lines.lines().map_while(Result::ok) {
-                heard.lock().expect("nobody panics with it").push((boot_ns(), line));
+                heard.lock().expect("the lock is not poisoned").push((boot_ns(), line));
             }
         });
         Self { said, ip, thread: Some(thread) }
@@ -38,7 +38,7 @@ impl Monitor {
     /// Returns when this address was added, or prolonged, first after this moment.
     #[must_use]
     pub fn added(&self, address: IpAddr, after: u64) -> Option<u64> {
-        let said = self.said.lock().expect("nobody panics with it");
+        let said = self.said.lock().expect("the lock is not poisoned");
         let names = |line: &str| !line.starts_with("Deleted") && line.contains(&format!(" {address}/"));
         said.iter().find(|(at, line)| *at > after && names(line)).map(|(at, _)| *at)
     }

@@ -46,7 +46,7 @@ impl Probe {
         let thread = std::thread::spawn(move || {
             while !over.load(Ordering::Relaxed) {
                 if let Some(answer) = ask(to) {
-                    found.lock().expect("nobody panics with it").push(answer);
+                    found.lock().expect("the lock is not poisoned").push(answer);
                 }
                 std::thread::sleep(PAUSE);
             }
@@ -57,7 +57,7 @@ impl Probe {
     /// Returns the answers so far.
     #[must_use]
     pub fn answers(&self) -> Vec<Answer> {
-        self.answers.lock().expect("nobody panics with it").clone()
+        self.answers.lock().expect("the lock is not poisoned").clone()
     }
 
     /// Returns the newest answer, if it came after `since`.

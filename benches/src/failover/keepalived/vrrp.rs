@@ -151,7 +151,7 @@ impl Vrrp {
         let owners =
             || (0..PAIR.len()).filter(|host| self.network.has(PAIR[*host], self.floating())).collect::<Vec<_>>();
         eventually("one has the address", async || owners().len() == 1).await;
-        owners().first().copied().expect("nobody was stopped since")
+        owners().first().copied().expect("a host has the address")
     }
 
     /// Returns the owner, and a client that it answers steadily.

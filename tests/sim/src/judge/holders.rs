@@ -110,7 +110,7 @@ impl Judge {
             let (name, token) = (hold.lease.name().clone(), hold.lease.token());
             let newest = self.lock().believed.get(&name).copied();
             if newest.is_some_and(|newest| newest > token) {
-                let what = format!("{} believes in {name} under {token}, after {newest:?}", hold.host.name());
+                let what = format!("{} considers {name} valid under {token}, after {newest:?}", hold.host.name());
                 self.violated_unless_clocks_are_broken(now, &what);
             }
             self.lock().believed.insert(name.clone(), newest.map_or(token, |newest| newest.max(token)));
@@ -118,7 +118,7 @@ impl Judge {
                 self.violated_unless_clocks_are_broken(
                     now,
                     &format!(
-                        "two believe in {name} at once: {} under {other} and {} under {token}",
+                        "two holders of {name} at once: {} under {other} and {} under {token}",
                         host.name(),
                         hold.host.name()
                     ),

@@ -131,7 +131,7 @@ impl Judge {
             let shown = register.shown.range(..=state.revision().0).next_back();
             if let Some((at, version)) = shown.filter(|(_, version)| **version > newest) {
                 let has = format!("n{voter} has version {newest} of {set} at revision {}", state.revision());
-                wrong.push(format!("{has}, and somebody was told of {version} at {at}"));
+                wrong.push(format!("{has}, and a client was told of {version} at {at}"));
             }
         }
         for what in wrong {
@@ -219,6 +219,6 @@ mod tests {
             state.apply(&Entry { revision, term, at, elapsed, request });
         }
         judge.check_replica(MS, 0, &state);
-        assert!(judge.violation().is_some_and(|what| what.contains("somebody was told")));
+        assert!(judge.violation().is_some_and(|what| what.contains("a client was told")));
     }
 }

@@ -21,7 +21,7 @@ fn receiver(arrivals: Arrivals) -> Program {
     Arc::new(move |host| {
         let arrivals = Arc::clone(&arrivals);
         Box::pin(async move {
-            let mut listener = listen(&host).expect("nobody else listens here");
+            let mut listener = listen(&host).expect("the port is free");
             while let Ok((mut stream, _)) = listener.accept().await {
                 let (host, arrivals) = (Arc::clone(&host), Arc::clone(&arrivals));
                 tokio::spawn(async move {
@@ -41,7 +41,7 @@ fn sender(streams: usize) -> Program {
             let to = address(1).to_string();
             let mut all = Vec::new();
             for _ in 0..streams {
-                all.push(connect(&host, &to).await.expect("somebody listens there"));
+                all.push(connect(&host, &to).await.expect("the listener accepts"));
             }
             for stream in &mut all {
                 for _ in 0..BYTES / 100 {

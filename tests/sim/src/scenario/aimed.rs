@@ -76,7 +76,7 @@ pub const ALL: &[Scenario] = &[
         notices: &[Mutant::Lease(Rule::R4Word), Mutant::Lease(Rule::R4Names)],
     },
     Scenario { name: "new-holder-cut", cast: rivals, play: new_holder_cut, notices: &[Mutant::Lease(Rule::R4Own)] },
-    Scenario { name: "nobody-leads", cast: clinging, play: no_leader, notices: &[Mutant::Lease(Rule::R4Listen)] },
+    Scenario { name: "no-leader", cast: clinging, play: no_leader, notices: &[Mutant::Lease(Rule::R4Listen)] },
     Scenario { name: "slow-end", cast: rivals, play: slow_end, notices: &[Mutant::Lease(Rule::R5)] },
     Scenario { name: "deaf", cast: alone, play: deaf, notices: &[Mutant::Lease(Rule::R6)] },
     Scenario { name: "late-effects", cast: hasty, play: late_effects, notices: &[Mutant::Receiver] },
@@ -197,13 +197,13 @@ fn hasty() -> Cast {
 
 /// Waits until a program considers the lease valid, and returns its host.
 fn holder(stage: &mut Stage) -> usize {
-    stage.until("somebody has the lease", 20 * SECOND, |stage| stage.judge.holder().is_some());
+    stage.until("a client has the lease", 20 * SECOND, |stage| stage.judge.holder().is_some());
     stage.judge.holder().unwrap_or_default()
 }
 
 /// The leader, once there is one.
 pub(super) fn leader(stage: &mut Stage) -> usize {
-    stage.until("somebody leads", 20 * SECOND, |stage| stage.leader().is_some());
+    stage.until("there is a leader", 20 * SECOND, |stage| stage.leader().is_some());
     stage.leader().unwrap_or_default()
 }
 
@@ -510,7 +510,7 @@ fn stalled_leader(stage: &mut Stage) {
         stage.errand(Errand::ReadAt(led));
         stage.until("another one leads", 10 * SECOND, |stage| stage.leader().is_some_and(|leader| leader != led));
         // One second, plus the response's network delay.
-        stage.until("whoever asked the old leader is answered", SECOND + 50 * MS, |stage| {
+        stage.until("requests to the old leader get a response", SECOND + 50 * MS, |stage| {
             stage.judge.counted("answers of one voter") > answers
         });
         // Unless it is isolated, it learns of the new leader and forwards the write.
@@ -519,7 +519,7 @@ fn stalled_leader(stage: &mut Stage) {
         }
         // Without its disk it cannot serve a linearizable read. It refuses, so that the client tries other nodes.
         if !alone {
-            stage.until("whoever reads through the old leader is answered", SECOND, |stage| {
+            stage.until("reads through the old leader get a response", SECOND, |stage| {
                 stage.judge.counted("answers to who reads through one voter") > reads
             });
         }
