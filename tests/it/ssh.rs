@@ -220,7 +220,7 @@ async fn a_control_script_starts_stops_and_restarts_through_a_noisy_login() {
     let Some(mut scenario) = Scenario::with_control_script_and_ttl(ttl_ms).await else { return };
     let far = scenario.far().await;
     assert_eq!((&far["fence"], &far["labels"]["manager"]), (&"F0".into(), &"ssh".into()), "{far}");
-    eventually("somebody is warned", async || scenario.host.said().contains("LW0377")).await;
+    eventually("a warning is logged", async || scenario.host.said().contains("LW0377")).await;
     scenario.apply(&[], &format!("{FOR_EVER}\n[restart]\nin_place = 2\nbackoff = [\"0s\"]"));
     let first = scenario.runs_on("far").await;
     let life = scenario.instance_after(0).await;

@@ -118,7 +118,7 @@ async fn agent_that_exits_with_a_running_server_leaves_the_watchdog_armed() {
     drop(supervisor);
     let begun = tokio::time::Instant::now();
     while is_petted(&device).await {
-        assert!(begun.elapsed() < WAIT_MAX, "somebody pets it");
+        assert!(begun.elapsed() < WAIT_MAX, "it is still fed");
     }
     assert_ne!(pets(&device).last(), Some(&b'V'), "the machine is to be reset");
 }

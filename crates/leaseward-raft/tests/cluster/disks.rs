@@ -300,7 +300,7 @@ async fn non_voter_starts_although_the_only_voter_that_it_knew_is_gone() {
     assert!(cluster.node(heir).status().term > term, "the only voter took its own vote");
     cluster.stop(leader).await;
     cluster.start(away).await;
-    timeout(WAIT_MAX, cluster.node(away).ready()).await.expect("whoever votes now answers for them");
+    timeout(WAIT_MAX, cluster.node(away).ready()).await.expect("the current voters vouch for it");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
