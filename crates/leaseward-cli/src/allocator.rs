@@ -33,6 +33,27 @@ fn uses_mimalloc(size: usize) -> bool {
     size <= SMALL_BYTES_MAX && *IS_AGENT
 }
 
+/// Makes the agent return large blocks to the kernel as soon as it frees them.
+///
+/// glibc does so at first, for blocks of 128 KiB or more. After each such free, however, it raises that threshold to the
+/// block's size. Snapshots and config files then stay in the arena of every thread that has handled one, and a voter's
+/// memory keeps rising while its data does not. Setting a threshold turns the adjustment off.
+pub(crate) fn configure() {
+    if *IS_AGENT {
+        fix_thresholds();
+    }
+}
+
+fn fix_thresholds() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: `mallopt` only changes the allocator's settings, under its own lock.
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 128 << 10);
+        // Each arena may keep this much free memory at its end, so that a burst of smaller blocks causes no page faults.
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 1 << 20);
+    }
+}
+
 struct Allocator;
 
 // SAFETY: callers pass a block's current layout, so each call reaches the allocator that owns the block.
@@ -77,5 +98,19 @@ mod tests {
     fn only_the_agent_uses_mimalloc() {
         assert!(is_agent(b"/usr/bin/leaseward\0agent\0--bootstrap\0"));
         assert!(!is_agent(b"leaseward\0shim\0agent\0") && !is_agent(b"agent\0") && !is_agent(b""));
+    }
+
+    #[cfg(target_env = "gnu")]
+    #[test]
+    fn a_large_block_gets_its_own_mapping_after_a_larger_one_was_freed() {
+        fix_thresholds();
+        let larger = std::hint::black_box(vec![1_u8; 16 << 20]);
+        drop(larger);
+
+        // glibc rounds a mapped block up to whole pages, and a block in an arena only to 16 bytes.
+        let block = std::hint::black_box(vec![1_u8; 8 << 20]);
+        // SAFETY: the block is alive, and comes from libc's allocator.
+        let spare = unsafe { libc::malloc_usable_size(block.as_ptr().cast_mut().cast()) } - block.len();
+        assert!(spare > 1024, "the block is in an arena, which keeps it after it is freed: {spare} spare bytes");
     }
 }

@@ -83,6 +83,7 @@ fn start() -> ExitCode {
         Some(first) if first == "demo-server" => return demo_server::main(raw.collect()),
         _ => {}
     }
+    allocator::configure();
     let arguments = arguments();
     output::init(arguments.global.output_flags);
     let mut runtime = match arguments.command {
