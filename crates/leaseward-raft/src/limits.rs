@@ -85,7 +85,11 @@ pub const WORDS_NAMED_MAX: usize = 16_384;
 pub const RENEWED_NAMED_MAX: usize = 4_096;
 
 /// Timeout of a confirmation round.
-pub const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
+///
+/// With one of three voters down, a round depends on a single connection, so it must outlast a lost packet. At the
+/// largest tolerated delay, that is a round trip of 200 ms and a retransmission after 400 ms. It is no longer than a
+/// renewal's own timeout at the default TTL.
+pub const CONFIRM_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// After this much silence (six missed pings), another process may take over a node's ID.
 pub const SILENT_MAX: Duration = Duration::from_secs(3);

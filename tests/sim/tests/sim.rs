@@ -139,6 +139,8 @@ fn these_seeds_hold_and_a_few_new_ones() {
     work.retain(|(_, scenario)| is_slow_run() || *scenario != "tolerated-long");
     // Seeds that found a defect.
     work.extend([(3, "no-leader"), (103, "stalled-leader"), (955_978_229_691, "broken-clocks")]);
+    // A confirmation round loses a packet under the largest delay, just after the leader has lost its power.
+    work.push((25, "tolerated-long"));
     // Together with the seeds above, these inject every kind of fault.
     work.extend((2..=8).map(|seed| (seed, "chaos")));
     if is_slow_run() {
