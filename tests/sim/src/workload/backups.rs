@@ -51,9 +51,8 @@ pub(crate) fn kept(host: &Host) -> Vec<(UnixMillis, PathBuf)> {
 }
 
 pub(crate) fn check(host: &Host, judge: &Judge, now: At) {
-    // A power loss may bring back the file that was removed last.
     let (named, intact) = (files(host).count(), kept(host).len());
-    if named != intact || named > KEEP + 1 {
+    if named != intact || named > KEEP {
         judge.violated(now, &format!("{} has {named} backups, of which {intact} are intact", host.name()));
     }
 }

@@ -103,6 +103,11 @@ impl Shelf {
         remove(&self.copy_marker(name)).and_then(|()| remove(&self.dir.join(name)))
     }
 
+    /// Makes the directory's entries durable.
+    fn sync(&self) -> io::Result<()> {
+        if SafetyRule::BackupDurable.is_disabled() { Ok(()) } else { sync_names(&self.dir) }
+    }
+
     /// Begins a backup, in place of any that was interrupted.
     pub(super) fn begin(&self) -> io::Result<Partial> {
         let is_new = !self.dir.exists();
@@ -196,9 +201,7 @@ impl Partial {
         let name = format!("{}{}{ending}", self.shelf.stem, time.strftime(TIME_FORMAT));
         remove(&self.shelf.copy_marker(&name))?;
         fs::rename(&self.path, self.shelf.dir.join(&name))?;
-        if !SafetyRule::BackupDurable.is_disabled() {
-            sync_names(&self.shelf.dir)?;
-        }
+        self.shelf.sync()?;
 
         let mut used = self.file.metadata()?.len();
         for (place, file) in self.older.iter().filter(|file| file.name != name).enumerate() {
@@ -207,7 +210,8 @@ impl Partial {
                 self.shelf.remove(&file.name)?;
             }
         }
-        Ok(())
+        // Otherwise a power loss brings the removed backups back, one more each time.
+        self.shelf.sync()
     }
 
     /// Frees the space of a backup that has failed.
