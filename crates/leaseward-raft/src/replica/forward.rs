@@ -214,11 +214,16 @@ impl Forwarder {
         }
         let Some(core) = self.view.core() else { return };
         let timing = self.node.settings().timing;
-        let mut since = None;
+        let mut since: Option<Instant> = None;
         loop {
-            sleep(timing.election_min).await;
+            // A round that timed out has used up a part of the election timeout, so the next check comes sooner.
+            let left = timing.election_max.saturating_sub(since.map_or(Duration::ZERO, |since| since.elapsed()));
+            sleep(timing.election_min.min(left)).await;
+
+            // The check may queue behind a round that times out too, so it gets no longer than a read.
             let asked = Instant::now();
-            if core.confirmer.confirm().await.is_some() {
+            let confirmed = timeout(ATTEMPT + self.allowance(CONFIRM_COMMITS), core.confirmer.confirm()).await;
+            if confirmed.is_ok_and(|term| term.is_some()) {
                 since = None;
             } else if since.get_or_insert(asked).elapsed() >= timing.election_max {
                 return;
