@@ -13,7 +13,7 @@ use std::process::Command;
 use leaseward_tests::{Lab, binary};
 use serde_json::Value;
 
-const RELEASES: [&str; 3] = ["6acb461", "c21254e2", "07c39ee1"];
+const RELEASES: [&str; 4] = ["6acb461", "c21254e2", "07c39ee1", "9a650033"];
 
 fn recorded(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("compat").join(name)

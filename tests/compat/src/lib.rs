@@ -6,6 +6,7 @@
 #![doc = include_str!("../6acb461/rust-generic.md")]
 #![doc = include_str!("../c21254e2/rust-generic.md")]
 #![doc = include_str!("../07c39ee1/rust-generic.md")]
+#![doc = include_str!("../9a650033/rust-generic.md")]
 #![allow(unused, deprecated, irrefutable_let_patterns, clippy::all, reason = "items are named, not used")]
 
 /// A struct has exactly these fields. One more would break the programs that construct it.
@@ -113,3 +114,4 @@ macro_rules! implements {
 include!("../6acb461/rust.in");
 include!("../c21254e2/rust.in");
 include!("../07c39ee1/rust.in");
+include!("../9a650033/rust.in");

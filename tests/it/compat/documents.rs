@@ -1,4 +1,5 @@
-//! Starts nodes from what 07c39ee1 stored: its documents in CBOR, keys, replicas, notifications and template inputs.
+//! Starts nodes from what the releases since 07c39ee1 stored: documents in CBOR, keys, replicas, notifications and
+//! template inputs. Since 9a650033 they also have problems, watched followers and scheduled backups.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -12,21 +13,28 @@ use serde_json::Value;
 use super::data::{check_objects, load_database, recorded_site, renew_recorded_leases, restore_backup};
 use super::{etcd_call, includes, recorded, recorded_json};
 
-const RELEASE: &str = "07c39ee1";
-
 /// The recorded node `n1`, with the etcd API.
 struct Node {
     site: Site,
+    release: &'static str,
     backend: &'static str,
     etcd: SocketAddr,
 }
 
 impl Node {
-    fn new(backend: &'static str, leasing: &str) -> Option<Self> {
+    fn new(release: &'static str, backend: &'static str, leasing: &str) -> Option<Self> {
         let etcd = local();
-        let site = recorded_site(RELEASE, backend, &format!("[etcd]\nlisten = '{etcd}'\n{leasing}"));
+        let site = recorded_site(release, backend, &format!("[etcd]\nlisten = '{etcd}'\n{leasing}"));
         site.run("command -v curl").inspect_err(|_| left_out!("needs curl")).ok()?;
-        Some(Self { site, backend, etcd })
+        Some(Self { site, release, backend, etcd })
+    }
+
+    fn recorded_json(&self, name: &str) -> Value {
+        recorded_json(&format!("{}/{}/{name}", self.release, self.backend))
+    }
+
+    fn has_level_28(&self) -> bool {
+        self.release != "07c39ee1"
     }
 
     async fn etcd(&self, call: &str, body: &str) -> Value {
@@ -40,7 +48,7 @@ impl Node {
         self.site.start("n1");
         // First, because the etcd leases expire after a minute.
         let keys = self.etcd("kv/range", r#"{"key": "AA==", "range_end": "AA=="}"#).await;
-        assert_eq!(keys["kvs"], recorded_json(&format!("{RELEASE}/{}/keys.json", self.backend)));
+        assert_eq!(keys["kvs"], self.recorded_json("keys.json"));
         assert_eq!(self.site.works("leaseward kv status -o field=.quota_bytes"), (64 << 20).to_string());
     }
 
@@ -60,7 +68,7 @@ impl Node {
     /// Compares the delivered backlog with what the release itself delivered from the same data.
     async fn check_backlog(&self, is_restored: bool) {
         let comparable = |body| comparable(body, is_restored);
-        let then = recorded_json(&format!("{RELEASE}/{}/notifications.json", self.backend));
+        let then = self.recorded_json("notifications.json");
         for format in ["json", "slack", "alertmanager"] {
             let script = format!("cd {}; env >{format}.env; cat >>{format}.jsonl", self.site.path("").display());
             let spec = format!("command = ['/bin/sh', '-c', '{script}']\nformat = '{format}'");
@@ -88,7 +96,7 @@ impl Node {
         for name in then["variables"].as_array().expect("a list") {
             assert!(environment.lines().any(|known| name == known), "a command no longer gets {name}");
         }
-        let every_event = recorded(RELEASE).join("every-event.toml");
+        let every_event = recorded(self.release).join("every-event.toml");
         self.site.works(&format!("leaseward notify apply -f {}", every_event.display()));
     }
 
@@ -98,6 +106,10 @@ impl Node {
         self.site.until("leaseward explain service/primary | grep 'db-a.*1:5'").await;
         self.site.works("leaseward explain service/primary | grep 1:9; leaseward server start db-b");
         self.site.until("leaseward service ls | grep '^primary .* active .*db-b'").await;
+        if self.has_level_28() {
+            // The stored `follow_check` prints this lag.
+            self.site.until("leaseward service get primary | grep 'db-a .*following .* 314 '").await;
+        }
         self.site.works("leaseward server start each; leaseward wait server/each.n1=running");
     }
 
@@ -109,17 +121,49 @@ impl Node {
     }
 
     async fn check_objects_and_services(&self) {
-        check_objects(&self.site, RELEASE).await;
+        check_objects(&self.site, self.release).await;
         self.check_template_inputs().await;
         self.check_replicas().await;
+    }
+
+    /// A problem that lasts through an upgrade keeps its identity and its start.
+    async fn check_problems(&self) {
+        let then = self.recorded_json("problems.json");
+        let now = self.site.works("leaseward api GET /v1/cluster");
+        let now: Value = serde_json::from_str(&now).expect("JSON");
+        assert!(includes(&now["problems"], &then), "the problems were {then}, and now are {}", now["problems"]);
+    }
+
+    /// The node finds its scheduled backup, and the recorded secret opens the CA in it.
+    async fn check_scheduled_backup(&self) {
+        self.site.until("leaseward backup ls | grep -e -ca.lwb").await;
+        self.copy_scheduled_backup();
+        self.site.works("leaseward backup verify scheduled.lwb --ca-unlock ca-unlock");
+    }
+
+    fn copy_scheduled_backup(&self) {
+        let from = recorded(self.release).join(self.backend);
+        self.site.works(&format!("install -m 600 {0}/scheduled.lwb {0}/ca-unlock .", from.display()));
+    }
+
+    async fn check_restored(mut self) {
+        self.start_and_check().await;
+        self.check_objects_and_services().await;
+        self.check_backlog(true).await;
     }
 
     async fn check_directory(mut self) {
         self.start_and_check().await;
         renew_recorded_leases(&self.site);
         self.check_etcd_leases_and_history().await;
+        if self.has_level_28() {
+            self.check_problems().await;
+        }
         self.check_objects_and_services().await;
         self.check_backlog(false).await;
+        if self.has_level_28() {
+            self.check_scheduled_backup().await;
+        }
     }
 }
 
@@ -135,41 +179,73 @@ fn comparable(mut body: Value, is_restored: bool) -> Value {
     body
 }
 
-#[tokio::test]
-async fn directory_opens_with_everything() {
-    let Some(node) = Node::new("raft", "") else { return };
+/// Runs each test on the recording of each release, as `TEST::from_COMMIT`.
+macro_rules! for_each_release {
+    ($($test:ident),+) => {$(
+        mod $test {
+            #[tokio::test]
+            async fn from_07c39ee1() {
+                super::$test("07c39ee1").await;
+            }
+
+            #[tokio::test]
+            async fn from_9a650033() {
+                super::$test("9a650033").await;
+            }
+        }
+    )+};
+}
+
+for_each_release!(
+    directory_opens_with_everything,
+    snapshot_and_log_open_with_everything,
+    database_opens_with_everything,
+    backup_is_restored_with_everything,
+    every_spec_key_is_still_accepted_and_equals_its_stored_value
+);
+
+async fn directory_opens_with_everything(release: &'static str) {
+    let Some(node) = Node::new(release, "raft", "") else { return };
     node.check_directory().await;
 }
 
-#[tokio::test]
-async fn snapshot_and_log_open_with_everything() {
-    let Some(node) = Node::new("raft", "") else { return };
+async fn snapshot_and_log_open_with_everything(release: &'static str) {
+    let Some(node) = Node::new(release, "raft", "") else { return };
     node.site.works("rm -r n1/state");
     node.check_directory().await;
 }
 
-#[tokio::test]
-async fn database_opens_with_everything() {
+async fn database_opens_with_everything(release: &'static str) {
     let Some(postgres) = Postgres::new().await else { return };
-    let Some(node) = Node::new("postgres", &load_database(&postgres, RELEASE).await) else { return };
+    let Some(node) = Node::new(release, "postgres", &load_database(&postgres, release).await) else { return };
     node.check_directory().await;
 }
 
-#[tokio::test]
-async fn backup_is_restored_with_everything() {
-    let Some(mut node) = Node::new("raft", "") else { return };
-    restore_backup(&node.site, RELEASE);
-    node.start_and_check().await;
-    node.check_objects_and_services().await;
-    node.check_backlog(true).await;
+async fn backup_is_restored_with_everything(release: &'static str) {
+    let Some(node) = Node::new(release, "raft", "") else { return };
+    restore_backup(&node.site, release);
+    node.check_restored().await;
 }
 
+/// Nothing of the node is left, and the client still trusts only the recorded CA.
 #[tokio::test]
-async fn every_spec_key_is_still_accepted_and_equals_its_stored_value() {
+async fn scheduled_backup_is_restored_with_its_ca() {
+    let Some(mut node) = Node::new("9a650033", "raft", "") else { return };
+    node.copy_scheduled_backup();
+    let flags = node.site.flags("n1");
+    node.site.works(&format!(
+        "rm -r n1
+        leaseward backup restore scheduled.lwb --to n1
+        XDG_CONFIG_HOME=$PWD/elsewhere leaseward init {flags} --ca-unlock ca-unlock"
+    ));
+    node.check_restored().await;
+}
+
+async fn every_spec_key_is_still_accepted_and_equals_its_stored_value(release: &str) {
     let mut site = Site::new();
     let api = site.renumber("n1");
     site.configure("n1", &[], "[machine]\nenabled = false");
-    site.works(&format!("tar --no-same-owner -xpzf {}", recorded(RELEASE).join("every-key.tar.gz").display()));
+    site.works(&format!("tar --no-same-owner -xpzf {}", recorded(release).join("every-key.tar.gz").display()));
     site.start("n1");
     site.until(&format!("leaseward server get web --addr {api}")).await;
     site.works(&format!("leaseward diff -f specs --addr {api}"));

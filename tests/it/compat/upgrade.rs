@@ -142,12 +142,15 @@ struct LaterWorkload {
     etcd: SocketAddr,
     /// The primary's server and token.
     primary: (String, String),
+    /// The number of notifications that the failed runs have caused.
     failed_runs: usize,
-    is_finished: bool,
+    /// Whether the cluster announces problems, as it does from feature level 28 on.
+    has_problems: bool,
+    is_announced: bool,
 }
 
 impl LaterWorkload {
-    async fn start(site: &mut Site) -> Self {
+    async fn start(site: &mut Site, release: &str) -> Self {
         let etcd = local();
         site.works(&format!("printf '[etcd]\\nlisten = \"{etcd}\"\\n' >>n1.toml"));
         site.stop("n1");
@@ -156,7 +159,8 @@ impl LaterWorkload {
         site.works(LATER_WORKLOAD);
         site.works(&etcd_call(etcd, "etcd.token", "lease/grant", r#"{"ID": 7, "TTL": 60}"#));
         site.works(&etcd_call(etcd, "etcd.token", "kv/put", r#"{"key": "aGVsZA==", "value": "eWVz", "lease": 7}"#));
-        Self { etcd, primary: Self::primary(site), failed_runs: 0, is_finished: false }
+        let has_problems = release != "07c39ee1";
+        Self { etcd, primary: Self::primary(site), failed_runs: 0, has_problems, is_announced: false }
     }
 
     fn primary(site: &Site) -> (String, String) {
@@ -175,9 +179,9 @@ impl LaterWorkload {
         assert_eq!(Self::primary(site), self.primary, "{step}");
 
         site.fails("leaseward timer run fails", "LW0390");
-        // Once the upgrade is finished, all further failures belong to one problem, which is announced once.
-        self.failed_runs += usize::from(!self.is_finished);
-        self.is_finished |= step == "finish";
+        // With problems, all further failures belong to one, which is announced once.
+        self.failed_runs += usize::from(!self.is_announced);
+        self.is_announced |= self.has_problems || step == "finish";
     }
 
     /// Checks that the backlog has kept the notifications of both releases, in order.
@@ -204,7 +208,7 @@ async fn upgrade_site(release: &str, database: &str, nodes: &[&str]) {
     let all_vote = format!("leaseward status | grep -cE '(leader|voter) +● up' | grep -x {}", nodes.len());
     site.until(&all_vote).await;
     site.works("for machine in m1 m2; do leaseward machine label $machine zone=east; done");
-    let mut later = if release == "c21254e2" { None } else { Some(LaterWorkload::start(&mut site).await) };
+    let mut later = if release == "c21254e2" { None } else { Some(LaterWorkload::start(&mut site, release).await) };
     site.works(WORKLOAD);
     let program = site.program("program", "holder:job").await;
     let lease = program.lease("job").expect("a name").ttl(WAIT_MAX / 4).acquire().await.expect("granted");
@@ -266,4 +270,15 @@ async fn from_07c39ee1_on_raft_nothing_restarts() {
 async fn from_07c39ee1_on_postgres_nothing_restarts() {
     let Some(postgres) = Postgres::new().await else { return };
     upgrade_site("07c39ee1", &format!("--pg {}", postgres.url()), &["n1", "n2"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn from_9a650033_on_raft_nothing_restarts() {
+    upgrade_site("9a650033", "", &["n1", "n2", "n3"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn from_9a650033_on_postgres_nothing_restarts() {
+    let Some(postgres) = Postgres::new().await else { return };
+    upgrade_site("9a650033", &format!("--pg {}", postgres.url()), &["n1", "n2"]).await;
 }
