@@ -67,6 +67,12 @@ pub(crate) struct TokenRecord {
     pub(crate) retired: bool,
 }
 
+/// The least room that a directory must leave in a socket address to be named there directly.
+const STEM_BYTES_MIN: usize = 24;
+
+/// The room in any other directory, beside `/proc/self/fd/N/` and the suffix.
+const DEEP_STEM_BYTES_MAX: usize = 64;
+
 /// Where a server's files are.
 #[derive(Debug, Clone)]
 pub(crate) struct Files {
@@ -77,7 +83,10 @@ pub(crate) struct Files {
 impl Files {
     /// Returns the files of a server. A name too long for a socket's path is cut and made unique by its hash.
     pub(crate) fn of(dir: &Path, server: &str) -> Self {
+        // An agent must find the sockets of an earlier release's shims, so this rule cannot change for a directory that
+        // leaves room. In a deeper one, `SocketPath` shortens the directory instead.
         let room = SOCKET_PATH_BYTES_MAX.saturating_sub(dir.as_os_str().len() + "/.sock".len());
+        let room = if room < STEM_BYTES_MIN { DEEP_STEM_BYTES_MAX } else { room };
         let stem = if server.len() <= room {
             server.to_owned()
         } else {
@@ -179,11 +188,6 @@ impl Files {
         let record: ExitRecord = read(&self.exit()).ok()?;
         (record.init == init && record.order.boot_id == boot_id).then_some(record)
     }
-}
-
-/// Returns the longest path a run directory may have.
-pub(crate) const fn run_dir_bytes_max() -> usize {
-    SOCKET_PATH_BYTES_MAX - "/.sock".len() - 24
 }
 
 fn fnv1a(text: &str) -> u64 {
@@ -304,5 +308,11 @@ mod tests {
         let (a, b) = (Files::of(dir, &a).socket(), Files::of(dir, &b).socket());
         assert!(a.as_os_str().len() <= SOCKET_PATH_BYTES_MAX && a != b);
         assert_eq!(Files::of(dir, "pay-1").socket(), dir.join("pay-1.sock"));
+    }
+
+    #[test]
+    fn stem_fills_a_socket_address_unless_the_directory_is_deep() {
+        let stem = |dir_bytes: usize| Files::of(Path::new(&"d".repeat(dir_bytes)), &"x".repeat(128)).stem().len();
+        assert_eq!([20, 77, 78, 500].map(stem), [81, 24, 64, 64]);
     }
 }

@@ -1,5 +1,5 @@
 //! The operating-system jobs that several crates need: replacing a file, caching DNS, trusting certificates, backing
-//! off and running a command.
+//! off, running a command and addressing a socket.
 //!
 //! This crate knows nothing about leases or clusters. Callers pass in their own limits.
 
@@ -8,6 +8,7 @@ mod backoff;
 mod command;
 mod dns;
 mod file;
+mod socket;
 #[cfg(feature = "tls")]
 mod trust;
 
@@ -21,6 +22,7 @@ pub mod internal {
     };
     pub use crate::dns::{CachedName, format_addresses, parse_addresses};
     pub use crate::file::{Durability, Replacement};
+    pub use crate::socket::SocketPath;
     #[cfg(feature = "tls")]
     pub use crate::trust::{Trust, client_builder, parse_certificates, read_certificates};
 }

@@ -6,6 +6,7 @@
 use std::error::Error as _;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use axum::http::Uri;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use leaseward_os::internal::SocketPath;
 use leaseward_raft::BoxedFuture;
 use leaseward_raft::limits::{HELLO_TIMEOUT, IDLE_TIMEOUT};
 use leaseward_raft::net::transport::Duplex;
@@ -31,6 +33,8 @@ const CONNECT_WITHIN: Duration = Duration::from_millis(800);
 pub(super) struct Link {
     plain: reqwest::Client,
     tls: Option<Client<Dialer, Body>>,
+    /// Keeps the address of a UNIX socket valid.
+    _socket: Option<Arc<SocketPath>>,
 }
 
 /// Why a request got no response.
@@ -48,11 +52,14 @@ pub(super) enum Failure {
 impl Link {
     pub(super) fn tcp(tls: Option<ClientTls>) -> Self {
         let pool = |tls| Client::builder(TokioExecutor::new()).pool_idle_timeout(IDLE_TIMEOUT / 2).build(Dialer(tls));
-        Self { plain: plain(reqwest::Client::builder()), tls: tls.map(pool) }
+        Self { plain: plain(reqwest::Client::builder()), tls: tls.map(pool), _socket: None }
     }
 
     pub(super) fn unix(socket: &Path) -> Self {
-        Self { plain: plain(reqwest::Client::builder().unix_socket(socket)), tls: None }
+        // If the directory cannot be opened, the connection fails too, and that is reported.
+        let short = SocketPath::new(socket).ok();
+        let address = short.as_ref().map_or(socket, SocketPath::address);
+        Self { plain: plain(reqwest::Client::builder().unix_socket(address)), tls: None, _socket: short.map(Arc::new) }
     }
 
     pub(super) fn is_encrypted(&self) -> bool {

@@ -201,7 +201,9 @@ mod tests {
         settings.machine.targets.insert("app".into(), "/dev/null/app".into());
         preflight(&settings).await.unwrap();
 
-        settings.machine.run_dir = Some(dir.path().join("x".repeat(100)));
+        settings.machine.run_dir = Some(dir.path().join("x".repeat(200)));
+        preflight(&settings).await.unwrap();
+        settings.machine.run_dir = Some("/dev/null/run".into());
         assert_eq!(preflight(&settings).await.unwrap_err().what(), "preflight checks failed: run directory");
         settings.node.role = Role::Witness;
         preflight(&settings).await.unwrap();

@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Access, access};
 
 use super::checkup::{Finding, ScratchDir, State, bad, exchange, ok, space};
-use crate::files::run_dir_bytes_max;
 use crate::resources::mount;
 
 /// Returns `path` if it exists, otherwise the directory in which it would be created.
@@ -49,15 +48,7 @@ pub fn data(path: &Path) -> Vec<Finding> {
 /// Checks the directory of the shims' sockets.
 #[must_use]
 pub fn run_dir(path: &Path) -> Finding {
-    const NAME: &str = "run directory";
-    let existing = nearest_existing(path);
-    let rest = path.strip_prefix(&existing).unwrap_or(path);
-    let resolved: PathBuf = existing.canonicalize().unwrap_or(existing).join(rest).components().collect();
-    if resolved.as_os_str().len() > run_dir_bytes_max() {
-        let advice = format!("set machine.run_dir to a path of at most {} bytes", run_dir_bytes_max());
-        return bad(NAME, State::Failed, format!("{} is too long for a socket path", resolved.display()), &advice);
-    }
-    writable(NAME, path, "machine.run_dir")
+    writable("run directory", path, "machine.run_dir")
 }
 
 /// Checks the target of a config set with the tree layout, which is exchanged with a sibling directory.

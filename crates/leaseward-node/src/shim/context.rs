@@ -13,6 +13,7 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use leaseward_os::internal::SocketPath;
 use leaseward_state::server::{Exit, SignalName};
 use leaseward_state::token::FencingToken;
 use serde::de::DeserializeOwned;
@@ -138,7 +139,8 @@ impl Context {
 
     /// Connects to the current start attempt. The connection cannot reach a later one.
     pub(crate) async fn connect(&self) -> Result<UnixStream, CallError> {
-        UnixStream::connect(&self.socket).await.map_err(|error| self.error(&error))
+        let path = SocketPath::new(&self.socket).map_err(|error| self.error(&error))?;
+        UnixStream::connect(path.address()).await.map_err(|error| self.error(&error))
     }
 
     /// Sends a call, and returns the runner's response. After `cancel`, the runner kills the command and then responds.

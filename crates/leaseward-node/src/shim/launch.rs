@@ -13,6 +13,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_os::internal::SocketPath;
 use leaseward_state::limits::NAME_BYTES_MAX;
 use leaseward_state::server::Exit;
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
@@ -266,7 +267,8 @@ async fn end_init(files: &Files, shim: Option<u32>, order: &Order) -> std::io::R
 /// The shim is missing, does not respond, or belongs to another boot.
 pub(crate) async fn find(files: &Files, boot_id: &str) -> Result<Running, String> {
     let look = async {
-        let stream = UnixStream::connect(files.socket()).await.map_err(|e| format!("connect: {e}"))?;
+        let path = SocketPath::new(&files.socket()).map_err(|e| format!("connect: {e}"))?;
+        let stream = UnixStream::connect(path.address()).await.map_err(|e| format!("connect: {e}"))?;
         let mut lines = Lines::new(stream);
         lines.write(&Request::Status).await.map_err(|e| format!("request the shim's status: {e}"))?;
         match lines.read().await {

@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
+use leaseward_os::internal::SocketPath;
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, send, setsockopt, socketpair, sockopt};
@@ -238,7 +239,8 @@ fn listen(path: PathBuf) -> Result<UnixListener, String> {
         move |e: std::io::Error| format!("{doing} {path}: {e}")
     };
     let _ = std::fs::remove_file(&path);
-    let listener = UnixListener::bind(&path).map_err(step("listen on"))?;
+    let listener =
+        SocketPath::new(&path).and_then(|path| UnixListener::bind(path.address())).map_err(step("listen on"))?;
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).map_err(step("protect"))?;
     listener.set_nonblocking(true).map_err(step("listen on"))?;
     Ok(listener)

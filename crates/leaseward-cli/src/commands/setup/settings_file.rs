@@ -17,9 +17,6 @@ use crate::output::diagnostic::Diagnostic;
 use crate::settings::agent::own_address;
 use crate::settings::{Role, Settings};
 
-/// The longest path of a UNIX socket, in bytes.
-const SOCKET_PATH_MAX: usize = 107;
-
 /// A settings file with unsaved changes.
 pub(super) struct SettingsFile {
     path: PathBuf,
@@ -115,7 +112,7 @@ impl SettingsFile {
             self.set_default("node", "advertise", host);
         }
         let socket = absolute(&draft.node.data.join("agent.sock"))?;
-        if draft.node.role != Role::Member && draft.socket().is_none() && socket.len() <= SOCKET_PATH_MAX {
+        if draft.node.role != Role::Member && draft.socket().is_none() {
             self.set_default("node", "socket", socket);
         }
         Ok(())

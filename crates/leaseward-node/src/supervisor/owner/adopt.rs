@@ -44,15 +44,8 @@ impl Owner {
         config.run_dir = make_dir(&config.run_dir, 0o700)?;
         config.log_dir = make_dir(&config.log_dir, 0o750)?;
         let run_dir = config.run_dir.clone();
-        for dir in [&config.run_dir, &config.log_dir] {
-            let why = match dir.to_str() {
-                None => "must be UTF-8",
-                Some(path) if dir == &run_dir && path.len() > files::run_dir_bytes_max() => {
-                    "is too long for a socket path"
-                }
-                Some(_) => continue,
-            };
-            return Err(Error::BadOrder { server: "*".to_owned(), why: format!("{} {why}", dir.display()) });
+        if let Some(dir) = [&config.run_dir, &config.log_dir].into_iter().find(|dir| dir.to_str().is_none()) {
+            return Err(Error::BadOrder { server: "*".to_owned(), why: format!("{} must be UTF-8", dir.display()) });
         }
 
         let forbidden = tokio::task::spawn_blocking(fence::namespaces_forbidden).await.map_err(|_| Error::Closed)?;

@@ -9,6 +9,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use leaseward_os::internal::SocketPath;
 use leaseward_state::Code;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
@@ -36,7 +37,8 @@ pub(crate) async fn request_hand_over(socket: Option<&Path>) -> Result<(), Diagn
     let failed = |why: &str| Diagnostic::new(Code::HandOverFailed, "cannot hand over this machine's servers").why(why);
     let mut response = String::new();
     let exchange = async {
-        let mut stream = UnixStream::connect(socket).await?;
+        let path = SocketPath::new(socket)?;
+        let mut stream = UnixStream::connect(path.address()).await?;
         stream.write_all(HAND_OVER).await?;
         stream.read_to_string(&mut response).await
     };

@@ -8,6 +8,7 @@ use std::process::{Child, ChildStdout};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use leaseward_os::internal::SocketPath;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -206,7 +207,7 @@ impl AttackRound<'_> {
         let name = agent::server(n).map_err(Fault::Broken)?;
         let socket = Files::of(&self.dir.join("run"), name.as_str()).socket();
         let asked = || -> io::Result<Reply> {
-            let mut stream = UnixStream::connect(&socket)?;
+            let mut stream = SocketPath::new(&socket).and_then(|path| UnixStream::connect(path.address()))?;
             stream.set_read_timeout(Some(ATTACK_PATIENCE))?;
             let mut line = serde_json::to_vec(&Request::Status)?;
             line.push(b'\n');
