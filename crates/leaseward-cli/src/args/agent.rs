@@ -22,4 +22,7 @@ pub(crate) struct AgentArguments {
     /// Exit when the parent process exits.
     #[arg(long, hide = true)]
     pub(crate) die_with_parent: bool,
+    /// Take the voter's listening sockets from standard input. For `leaseward dev`.
+    #[arg(long, hide = true)]
+    pub(crate) inherit_listeners: bool,
 }

@@ -1,6 +1,7 @@
 //! `leaseward agent`: the daemon. Runs a voter, a machine agent or both, depending on the settings.
 
 pub(crate) mod credentials;
+pub(crate) mod inherited;
 mod machine;
 mod notify;
 mod ports;
@@ -8,6 +9,7 @@ mod service;
 mod voter;
 
 use std::io::{IsTerminal, stderr};
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -68,12 +70,20 @@ pub(crate) async fn main(arguments: AgentArguments) -> Result<(), Diagnostic> {
         printer::line(&format!("{} is valid", arguments.config.display()));
         return Ok(());
     }
-    run(settings, &arguments.config, arguments.control_socket.as_deref()).await
+    let inherited = if arguments.inherit_listeners { inherited::receive() } else { Ok(Vec::new()) };
+    let inherited =
+        inherited.map_err(|error| Diagnostic::new(Code::Io, format!("cannot inherit listeners: {error}")))?;
+    run(settings, &arguments.config, arguments.control_socket.as_deref(), inherited).await
 }
 
 /// Runs until SIGTERM or SIGINT. Servers keep running then, until their shims stop them at the end of their leases.
 /// SIGHUP reloads `file`.
-pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<&Path>) -> Result<(), Diagnostic> {
+async fn run(
+    settings: Settings,
+    file: &Path,
+    control_socket: Option<&Path>,
+    inherited: Vec<TcpListener>,
+) -> Result<(), Diagnostic> {
     telemetry::init(&settings.log);
     leaseward_node::os::file_limit::raise();
     // Whatever the caller's umask, other users write nothing of the agent's.
@@ -96,7 +106,7 @@ pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<
     let is_new = !voter::has_identity(&settings) && !settings.agent_dir().join("session.json").exists();
     let (stop, own_node) = (CancellationToken::new(), OwnNode::default());
     let voter = (settings.node.role != Role::Member)
-        .then(|| LocalVoter::start(settings.clone(), tls.clone(), own_node.clone(), stop.clone()));
+        .then(|| LocalVoter::start(settings.clone(), tls.clone(), own_node.clone(), stop.clone(), inherited));
     if let Some(voter) = voter.as_ref().filter(|_| is_new) {
         let Some(started) = stop_requested.run_until_cancelled(voter.first_run()).await else { return Ok(()) };
         started.map_err(|failure| failure.error)?;

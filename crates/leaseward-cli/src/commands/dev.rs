@@ -13,6 +13,7 @@ macro_rules! show {
 
 mod cluster;
 mod demo;
+mod ports;
 
 use std::path::PathBuf;
 
@@ -53,7 +54,7 @@ pub(crate) async fn run(arguments: DevArguments) -> Result<(), Diagnostic> {
         }
     };
     cluster.stop().await;
-    forget_context();
+    forget_context(&cluster.apis());
     if !keep {
         cluster.remove();
     }
@@ -68,8 +69,15 @@ async fn tell(cluster: &mut DevCluster, arguments: &DevArguments, began: Instant
         );
     }
     cluster.start(began).await?;
-    write_context(cluster.apis())?;
-    show!("  API http://{}       CLI   export LEASEWARD_CONTEXT=dev", cluster.apis()[0]);
+    let variable = match write_context(cluster.apis()) {
+        Ok(()) => "LEASEWARD_CONTEXT=dev".to_owned(),
+        // The context is only a convenience, and the home directory may be read-only.
+        Err(error) => {
+            show!("warning: the context `dev` is not saved: {}", error.what());
+            format!("LEASEWARD_ADDR={}", cluster.apis().join(","))
+        }
+    };
+    show!("  API http://{}       CLI   export {variable}", cluster.apis()[0]);
     show!("  Console {}", cluster.console());
     if let Some(endpoints) = cluster.etcd_endpoints() {
         show!("  etcd    export ETCDCTL_ENDPOINTS={endpoints}");
@@ -116,8 +124,11 @@ fn write_context(api: Vec<String>) -> Result<(), Diagnostic> {
     contexts.save()
 }
 
-fn forget_context() {
-    if let Ok(mut contexts) = Contexts::load() {
+/// Removes the context, unless it now belongs to another cluster.
+fn forget_context(api: &[String]) {
+    if let Ok(mut contexts) = Contexts::load()
+        && contexts.contexts.get("dev").is_some_and(|context| context.api == api)
+    {
         contexts.contexts.remove("dev");
         contexts.save().ok();
     }

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use leaseward_http::internal::{serve_unopened, serve_unopened_local};
+use leaseward_os::internal::SocketPath;
 use leaseward_raft::internal::refuse_peers;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::tls::Tls;
@@ -34,13 +35,25 @@ pub(super) struct Listeners {
 }
 
 impl Ports {
-    pub(super) async fn bind(settings: &Settings, tls: &Tls) -> Result<Self, Diagnostic> {
-        let api = listen(settings.node.listen, "node.listen").await?;
+    /// Binds the addresses in `settings`, except those for which it takes a listener from `inherited`.
+    pub(super) async fn bind(
+        settings: &Settings,
+        tls: &Tls,
+        inherited: &mut Vec<StdListener>,
+    ) -> Result<Self, Diagnostic> {
+        let mut take = async |address: SocketAddr, key: &str| match inherited
+            .iter()
+            .position(|listener| listener.local_addr().is_ok_and(|bound| bound == address))
+        {
+            Some(index) => Ok(inherited.swap_remove(index)),
+            None => listen(address, key).await,
+        };
+        let api = take(settings.node.listen, "node.listen").await?;
         let etcd = match settings.etcd.listen {
-            Some(address) => Some(listen(address, "etcd.listen").await?),
+            Some(address) => Some(take(address, "etcd.listen").await?),
             None => None,
         };
-        let peer = listen(settings.peer_listen(), "node.peer_listen").await?;
+        let peer = take(settings.peer_listen(), "node.peer_listen").await?;
         if let Err(error) = peer_transport(settings, tls).adopt(&peer) {
             return Err(Diagnostic::new(Code::Io, format!("cannot listen on {}: {error}", settings.peer_listen())));
         }
@@ -103,7 +116,7 @@ fn bind_api_socket(path: &Path) -> Option<StdUnixListener> {
 
 /// Returns a listener that does not block, unless another process listens there. A dead agent's socket is replaced.
 pub(super) fn bind_socket(path: &Path) -> io::Result<Option<StdUnixListener>> {
-    if UnixStream::connect(path).is_ok() {
+    if SocketPath::new(path).and_then(|path| UnixStream::connect(path.address())).is_ok() {
         return Ok(None);
     }
     if let Some(dir) = path.parent() {
@@ -112,7 +125,7 @@ pub(super) fn bind_socket(path: &Path) -> io::Result<Option<StdUnixListener>> {
     if std::fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket()) {
         std::fs::remove_file(path)?;
     }
-    let listener = StdUnixListener::bind(path)?;
+    let listener = SocketPath::new(path).and_then(|path| StdUnixListener::bind(path.address()))?;
     listener.set_nonblocking(true)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
     Ok(Some(listener))

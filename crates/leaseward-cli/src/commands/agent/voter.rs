@@ -7,6 +7,7 @@
 
 mod run;
 
+use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -87,11 +88,17 @@ struct Shared {
 impl LocalVoter {
     /// Starts the voter in the background. A new node refuses no caller while it opens, because it may be forming a
     /// cluster on its peer port.
-    pub(super) fn start(settings: Settings, tls: Tls, own_node: OwnNode, draining: CancellationToken) -> Self {
+    pub(super) fn start(
+        settings: Settings,
+        tls: Tls,
+        own_node: OwnNode,
+        draining: CancellationToken,
+        inherited: Vec<TcpListener>,
+    ) -> Self {
         let (sender, phase) = watch::channel(Phase::Opening);
         let (stop, stopped) = Default::default();
         let shared = Arc::new(Shared { settings, tls, own_node, phase: sender, draining, stop, stopped });
-        Self { phase, _task: JoinSet::from_iter([keep_running(Arc::clone(&shared))]), shared }
+        Self { phase, _task: JoinSet::from_iter([keep_running(Arc::clone(&shared), inherited)]), shared }
     }
 
     /// Waits until the first run listens or has failed. Cancel safe.
@@ -127,13 +134,13 @@ pub(super) fn has_identity(settings: &Settings) -> bool {
     !matches!(Identity::read(&settings.node.data), Ok(None))
 }
 
-async fn keep_running(shared: Arc<Shared>) {
+async fn keep_running(shared: Arc<Shared>, mut inherited: Vec<TcpListener>) {
     let (mut ports, mut refusals, mut backoff) = (None, Refusals::default(), Backoff::new(RETRY_FIRST, RETRY_MAX));
     let mut had_identity = false;
     while !shared.stop.is_cancelled() {
         let began = Instant::now();
         if ports.is_none() {
-            let bound = Ports::bind(&shared.settings, &shared.tls).await;
+            let bound = Ports::bind(&shared.settings, &shared.tls, &mut inherited).await;
             ports = bound.map_err(|error| shared.fail(error, true)).ok().map(Arc::new);
         }
 

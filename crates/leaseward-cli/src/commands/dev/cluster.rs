@@ -1,7 +1,7 @@
 //! Configures, starts and stops the agent processes of `leaseward dev`.
 
 use std::fs::{self, File};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
@@ -15,59 +15,43 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
+use super::ports::{self, Port, VoterPorts};
 use super::{counted, program, roles};
 use crate::api::Api;
 use crate::api::route::Route;
 use crate::api::target::Target;
+use crate::commands::agent::inherited;
 use crate::output::diagnostic::Diagnostic;
-use crate::unfinished::random_suffix;
 
 /// The cluster must be up within this.
 const UP_WITHIN: Duration = Duration::from_secs(30);
-
-/// Longest directory of sockets, in bytes: with the machine's and the server's names it must fit a socket's address.
-const RUN_DIR_BYTES_MAX: usize = 60;
 
 /// One process.
 struct Process {
     name: String,
     settings: PathBuf,
+    /// The sockets that a voter inherits at its start.
+    listeners: Vec<TcpListener>,
     child: Option<Child>,
 }
 
 /// A cluster of processes on this machine.
 pub(super) struct DevCluster {
     dir: PathBuf,
-    sockets: PathBuf,
     voters: Vec<Process>,
     machines: Vec<Process>,
     apis: Vec<String>,
     etcd: Vec<SocketAddr>,
-    server_address: SocketAddr,
+    server_port: Port,
 }
 
 fn failed(what: impl std::fmt::Display, error: impl std::fmt::Display) -> Diagnostic {
     Diagnostic::new(Code::Io, format!("{what}: {error}"))
 }
 
-/// Returns free addresses: from the first one on, or any if its port is 0. They stay bound in `held`, so that none is
-/// found twice.
-fn reserve(
-    first: SocketAddr,
-    count: usize,
-    flag: &str,
-    held: &mut Vec<TcpListener>,
-) -> Result<Vec<SocketAddr>, Diagnostic> {
-    let listen = |i: u16| {
-        let wanted = SocketAddr::new(first.ip(), if first.port() == 0 { 0 } else { first.port().saturating_add(i) });
-        let bound =
-            TcpListener::bind(wanted).and_then(|listener| listener.local_addr().inspect(|_| held.push(listener)));
-        bound.map_err(|error| {
-            failed(format!("cannot listen on {wanted}"), error)
-                .hint(format!("leaseward dev {flag}      use {count} free ports starting at N; 0 picks any"))
-        })
-    };
-    (0..count as u16).map(listen).collect()
+/// Returns a path as a TOML string.
+fn quoted(path: &Path) -> toml::Value {
+    path.display().to_string().into()
 }
 
 /// Returns how many of these nodes vote: the leader keeps that number odd, and within the policy's maximum.
@@ -83,49 +67,45 @@ impl DevCluster {
         first_port: u16,
         etcd: Option<SocketAddr>,
     ) -> Result<Self, Diagnostic> {
-        let mut held = Vec::new();
-        let ports = reserve((Ipv4Addr::LOCALHOST, first_port).into(), count * 2 + 1, "--port N", &mut held)?;
-        let etcd = etcd.map_or(Ok(Vec::new()), |first| reserve(first, count, "--etcd 127.0.0.1:N", &mut held))?;
+        let (voters, server_port) = ports::reserve(count, first_port, etcd)?;
         fs::create_dir_all(dir.join("log")).map_err(|error| failed(dir.display(), error))?;
         let dir = dir.canonicalize().map_err(|error| failed(dir.display(), error))?;
-        let peers: Vec<SocketAddr> = (0..count).map(|i| ports[i * 2 + 1]).collect();
-        // Sockets have short names, whatever the directory's own.
-        let mut sockets = dir.join("run");
-        if sockets.as_os_str().len() > RUN_DIR_BYTES_MAX {
-            sockets = std::env::temp_dir().join(format!("leaseward-run-{}", random_suffix()));
-        }
+        let peers: Vec<SocketAddr> = voters.iter().map(|voter| voter.peer.address).collect();
         let mut cluster = Self {
-            sockets,
             voters: Vec::new(),
             machines: Vec::new(),
-            apis: (0..count).map(|i| ports[i * 2].to_string()).collect(),
-            server_address: SocketAddr::from((Ipv4Addr::new(127, 0, 77, 1), ports[count * 2].port())),
-            etcd,
+            apis: voters.iter().map(|voter| voter.api.address.to_string()).collect(),
+            etcd: voters.iter().filter_map(|voter| Some(voter.etcd.as_ref()?.address)).collect(),
+            server_port,
             dir,
         };
-        for i in 0..count {
+
+        for (i, VoterPorts { api, peer, etcd }) in voters.into_iter().enumerate() {
             let name = format!("n{}", i + 1);
             let join = if i == 0 { String::new() } else { format!("\"{}\"", peers[0]) };
-            let etcd = cluster.etcd.get(i).map(|at| format!("[etcd]\nlisten = \"{at}\"\n")).unwrap_or_default();
+            let section = etcd.as_ref().map(|etcd| format!("[etcd]\nlisten = \"{}\"\n", etcd.address));
             let text = format!(
-                "[node]\nname = \"{name}\"\nrole = \"voter\"\nlisten = \"{}\"\npeer_listen = \"{}\"\ndata = \"{}\"\n\
-                 [cluster]\njoin = [{join}]\n[machine]\nenabled = false\n{etcd}[log]\nformat = \"text\"\n",
-                cluster.apis[i],
-                peers[i],
-                cluster.dir.join(&name).display(),
+                "[node]\nname = \"{name}\"\nrole = \"voter\"\nlisten = \"{}\"\npeer_listen = \"{}\"\ndata = {}\n\
+                 [cluster]\njoin = [{join}]\n[machine]\nenabled = false\n{}[log]\nformat = \"text\"\n",
+                api.address,
+                peer.address,
+                quoted(&cluster.dir.join(&name)),
+                section.unwrap_or_default(),
             );
-            let process = cluster.process(name, &text)?;
+            let listeners = [api, peer].into_iter().chain(etcd).map(|listener| listener.socket).collect();
+            let process = Process { listeners, ..cluster.process(name, &text)? };
             cluster.voters.push(process);
         }
+
         let all: Vec<String> = peers.iter().map(|peer| format!("\"{peer}\"")).collect();
         for i in 0..count {
             let name = format!("m{}", i + 1);
             let text = format!(
-                "[node]\nname = \"{name}\"\nrole = \"member\"\nlisten = \"127.0.0.1:0\"\ndata = \"{}\"\n\
-                 [cluster]\njoin = [{}]\n[machine]\nrun_dir = \"{}\"\n[log]\nformat = \"text\"\n",
-                cluster.dir.join(&name).display(),
+                "[node]\nname = \"{name}\"\nrole = \"member\"\nlisten = \"127.0.0.1:0\"\ndata = {}\n\
+                 [cluster]\njoin = [{}]\n[machine]\nrun_dir = {}\n[log]\nformat = \"text\"\n",
+                quoted(&cluster.dir.join(&name)),
                 all.join(", "),
-                cluster.run_dir(&name).display(),
+                quoted(&cluster.run_dir(&name)),
             );
             let process = cluster.process(name, &text)?;
             cluster.machines.push(process);
@@ -136,7 +116,7 @@ impl DevCluster {
     fn process(&self, name: String, text: &str) -> Result<Process, Diagnostic> {
         let settings = self.dir.join(format!("{name}.toml"));
         fs::write(&settings, text).map_err(|error| failed(settings.display(), error))?;
-        Ok(Process { name, settings, child: None })
+        Ok(Process { name, settings, listeners: Vec::new(), child: None })
     }
 
     /// Starts everything and waits until it is one cluster.
@@ -193,7 +173,9 @@ impl DevCluster {
         let Some((name, how)) = ended else { return Ok(()) };
         let log = self.dir.join("log").join(format!("{name}.log"));
         let logged = fs::read_to_string(&log).unwrap_or_default();
-        let last = logged.lines().last().unwrap_or("its log is empty");
+        // An error's hints follow it on further lines.
+        let error = logged.lines().rfind(|line| line.starts_with("error "));
+        let last = error.or(logged.lines().last()).unwrap_or("its log is empty");
         Err(Diagnostic::new(Code::Unavailable, format!("{name} exited during startup ({how})"))
             .why(last)
             .hint(format!("see {}", log.display())))
@@ -231,7 +213,7 @@ impl DevCluster {
 
     /// Returns the address of the demo's server, on whichever machine it runs.
     pub(super) fn server_address(&self) -> SocketAddr {
-        self.server_address
+        self.server_port.address
     }
 
     /// Returns the cluster's directory.
@@ -245,7 +227,7 @@ impl DevCluster {
     }
 
     fn run_dir(&self, machine: &str) -> PathBuf {
-        self.sockets.join(machine)
+        self.dir.join("run").join(machine)
     }
 
     /// Kills a machine: its agent and everything that runs on it, at once.
@@ -302,7 +284,6 @@ impl DevCluster {
     /// Removes everything that was stored.
     pub(super) fn remove(&self) {
         fs::remove_dir_all(&self.dir).ok();
-        fs::remove_dir_all(&self.sockets).ok();
     }
 }
 
@@ -318,10 +299,12 @@ impl Process {
     fn start(&mut self, dir: &Path) -> Result<(), Diagnostic> {
         let log = dir.join("log").join(format!("{}.log", self.name));
         let log = File::options().create(true).append(true).open(&log).map_err(|error| failed(log.display(), error))?;
+        // This process keeps no copy, so that the port of a killed voter refuses connections.
+        let listeners = inherited::send(&std::mem::take(&mut self.listeners));
         let child = Command::new(program())
-            .args(["agent", "--die-with-parent", "--config"])
+            .args(["agent", "--die-with-parent", "--inherit-listeners", "--config"])
             .arg(&self.settings)
-            .stdin(Stdio::null())
+            .stdin(listeners.map_err(|error| failed("cannot pass its sockets to an agent", error))?)
             .stdout(Stdio::null())
             .stderr(log)
             .spawn()
