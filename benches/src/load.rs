@@ -98,7 +98,7 @@ pub(crate) async fn load() -> Value {
     let full = rss(&lab);
 
     let mut watchers = JoinSet::new();
-    let http = reqwest::Client::new();
+    let http = reqwest::Client::builder().no_proxy().build().expect("a client");
     for number in 0..WATCHERS {
         let url = format!("http://{}/v1/events?kinds=lease&prefix=watched", lab.api(number % 3));
         watchers.spawn(watch(http.clone(), url, Arc::clone(&tally)));

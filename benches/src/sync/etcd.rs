@@ -178,10 +178,14 @@ fn requests(files: &[(String, Vec<u8>)]) -> Vec<String> {
     requests
 }
 
+fn client() -> reqwest::Client {
+    reqwest::Client::builder().no_proxy().build().expect("a client")
+}
+
 async fn until_healthy(url: &str) {
     let begun = Instant::now();
     loop {
-        if let Ok(answer) = reqwest::get(format!("{url}/health")).await
+        if let Ok(answer) = client().get(format!("{url}/health")).send().await
             && answer.text().await.is_ok_and(|text| text.contains("\"true\""))
         {
             return;
@@ -192,7 +196,7 @@ async fn until_healthy(url: &str) {
 }
 
 async fn put(url: &str, requests: &[String]) {
-    let client = reqwest::Client::new();
+    let client = client();
     for body in requests {
         let answer = client.post(format!("{url}/v3/kv/txn")).body(body.clone()).send().await.expect("etcd answers");
         let status = answer.status();
@@ -205,7 +209,7 @@ async fn put(url: &str, requests: &[String]) {
 async fn watch(url: &str, to: &Path) {
     // Every key: from the least one, without an end.
     let ask = json!({ "create_request": { "key": STANDARD.encode([0]), "range_end": STANDARD.encode([0]) } });
-    let answer = reqwest::Client::new().post(format!("{url}/v3/watch")).body(ask.to_string()).send().await;
+    let answer = client().post(format!("{url}/v3/watch")).body(ask.to_string()).send().await;
     let Ok(mut answer) = answer else { return };
     let mut pending = Vec::new();
     while let Ok(Some(piece)) = answer.chunk().await {

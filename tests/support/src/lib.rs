@@ -49,6 +49,18 @@ fn is_listed(list: &str, message: &str) -> bool {
     list.lines().filter(|line| !line.trim().is_empty() && !line.starts_with('#')).any(|line| message.contains(line))
 }
 
+/// Returns whether a program is installed. Otherwise it reports that the running test is left out.
+#[must_use]
+#[track_caller]
+pub fn has_program(program: &str) -> bool {
+    let found = system_command("sh").args(["-c", "command -v \"$0\"", program]).output();
+    let is_installed = found.is_ok_and(|output| output.status.success());
+    if !is_installed {
+        left_out!("it needs {program}");
+    }
+    is_installed
+}
+
 /// Returns a command whose `PATH` includes the `sbin` directories, which an ordinary Debian user lacks.
 pub fn system_command(program: impl AsRef<OsStr>) -> Command {
     let mut path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());

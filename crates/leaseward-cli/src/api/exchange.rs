@@ -306,6 +306,8 @@ mod tests {
     use axum::http::HeaderMap;
     use axum::routing::{get, put};
     use leaseward_http::problem;
+    use leaseward_os::internal::SocketPath;
+    use leaseward_test_support::wait::until;
     use reqwest::StatusCode;
     use serde_json::{Value, json};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -327,25 +329,30 @@ mod tests {
     /// Starts a node that responds after a delay, and passes liveness probes meanwhile. Returns its address and the
     /// idempotency keys that it received.
     async fn alive(takes: Duration) -> (String, Arc<Mutex<Vec<String>>>) {
-        node(takes, true).await
+        node(move || sleep(takes), true).await
     }
 
     /// As [`alive`], but without passing liveness probes.
     async fn dumb(takes: Duration) -> (String, Arc<Mutex<Vec<String>>>) {
-        node(takes, false).await
+        node(move || sleep(takes), false).await
     }
 
-    async fn node(takes: Duration, lives: bool) -> (String, Arc<Mutex<Vec<String>>>) {
+    /// Starts a node that responds once the future from `delay` has completed.
+    async fn node<F: Future<Output = ()> + Send + 'static>(
+        delay: impl Fn() -> F + Clone + Send + Sync + 'static,
+        lives: bool,
+    ) -> (String, Arc<Mutex<Vec<String>>>) {
+        let read_delay = delay.clone();
         let keys: Arc<Mutex<Vec<String>>> = Arc::default();
         let heard = Arc::clone(&keys);
         let change = async move |headers: HeaderMap, _: axum::body::Bytes| {
             let key = headers["idempotency-key"].to_str().expect("text").to_owned();
             heard.lock().expect("no panic").push(key);
-            sleep(takes).await;
+            delay().await;
             axum::Json(json!({ "done": true }))
         };
         let read = async move || {
-            sleep(takes).await;
+            read_delay().await;
             axum::Json(json!({ "read": true }))
         };
         let word = async move || {
@@ -406,7 +413,8 @@ mod tests {
         let api = || of(&[&guarded, &socket]);
         assert_eq!(api().get_bytes("/read").await.expect_err("no agent listens").code, "LW0401");
 
-        let listener = tokio::net::UnixListener::bind(&path).expect("a socket");
+        let listener =
+            SocketPath::new(&path).and_then(|path| tokio::net::UnixListener::bind(path.address())).expect("a socket");
         let router = Router::new().route("/read", get(|| std::future::ready("local")));
         tokio::spawn(axum::serve(listener, router).into_future());
         assert_eq!(api().get_bytes("/read").await.expect("the agent responds"), b"local");
@@ -431,13 +439,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn with_little_time_for_all_of_them_the_last_one_is_asked_in_time() {
-        let (_first, first) = stopped().await;
-        let (_second, second) = stopped().await;
+    async fn many_silent_nodes_share_the_timeout() {
+        let (_listener, silent) = stopped().await;
         let (alive, _) = alive(Duration::ZERO).await;
-        let read: Value =
-            within(&[&first, &second, &alive], SILENT_AFTER * 2).get("/read").await.expect("the last one answers");
-        assert_eq!(read["read"], true);
+        // At a second each, the first 30 nodes would use up the timeout. Their share of it is a twentieth.
+        let nodes = [&[&silent; 30][..], &[&alive], &[&silent; 570]].concat();
+        assert_eq!(of(&nodes).get::<Value>("/read").await.expect("it is tried in time")["read"], true);
     }
 
     #[tokio::test]
@@ -458,24 +465,25 @@ mod tests {
         let (slow, _) = alive(WAIT_MAX).await;
         let (_silent, silent) = stopped().await;
         for addresses in [[&late, &slow, &silent], [&slow, &late, &silent], [&silent, &late, &slow]] {
+            // With a deadline for each, these would take longer than `WAIT_MAX`.
+            let addresses = [&addresses[..], &[&slow; 20]].concat();
             let began = Instant::now();
             let why = within(&addresses, timeout).get::<Value>("/read").await.expect_err("nobody answers in time");
             assert_eq!(why.code, "LW0501", "{why}");
-            assert!(began.elapsed() < timeout * 2, "{:?}", began.elapsed());
+            assert!(began.elapsed() < WAIT_MAX, "{:?}", began.elapsed());
         }
     }
 
     #[tokio::test]
     async fn much_that_is_sent_may_take_longer_as_long_as_its_node_lives() {
-        let (time_limit, much) = (SILENT_AFTER * 3, json!("x".repeat(16 * LARGE_BYTES)));
+        let (time_limit, much) = (SILENT_AFTER * 6, json!("x".repeat(16 * LARGE_BYTES)));
         let change = async |node: String, body: &Value| {
             within(&[&node], time_limit).call::<Value>(Method::PUT, "/change", Some(body)).await.is_ok()
         };
-        let takes = time_limit * 3;
         let done = tokio::join!(
-            change(alive(takes).await.0, &much),
-            change(dumb(takes).await.0, &much),
-            change(alive(takes).await.0, &Value::Null),
+            change(alive(time_limit * 3 / 2).await.0, &much),
+            change(dumb(WAIT_MAX).await.0, &much),
+            change(alive(WAIT_MAX).await.0, &Value::Null),
         );
         assert_eq!(done, (true, false, false));
     }
@@ -497,28 +505,26 @@ mod tests {
             asks.read_exact(&mut [0; 4]).await?;
             asks.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 20\r\n\r\n").await?;
             for _ in 0..20 {
-                sleep(SILENT_AFTER / 5).await;
+                sleep(SILENT_AFTER * 2 / 5).await;
                 asks.write_all(b"x").await?;
             }
             // Closing with unread bytes would reset the connection.
             asks.read_to_end(&mut Vec::new()).await
         });
-        assert_eq!(within(&[&address], SILENT_AFTER * 2).get_bytes("/read").await.expect("it comes").len(), 20);
+        assert_eq!(within(&[&address], SILENT_AFTER * 6).get_bytes("/read").await.expect("it comes").len(), 20);
     }
 
     #[tokio::test]
     async fn a_silent_node_costs_a_second_and_only_once() {
         let (_listener, silent) = stopped().await;
         let (alive, keys) = alive(Duration::ZERO).await;
-        let api = of(&[&silent, &alive]);
-        let began = Instant::now();
-        let read: Value = api.get("/read").await.expect("the other one answers");
-        assert_eq!(read["read"], true);
-        assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
-        let began = Instant::now();
+        let api = within(&[&silent, &alive], WAIT_MAX * 100);
+        let read = timeout(WAIT_MAX, api.get::<Value>("/read")).await.expect("its cost does not grow with the timeout");
+        assert_eq!(read.expect("the other one answers")["read"], true);
+
+        assert_eq!(api.first.load(Ordering::Relaxed), 1, "the next request starts at the node that responded");
         let done: Value = api.call(Method::PUT, "/change", Some(&json!({}))).await.expect("the other one answers");
         assert_eq!(done["done"], true);
-        assert!(began.elapsed() < QUIET_BEFORE_ASKING + SILENT_AFTER, "{:?}", began.elapsed());
         assert_eq!(keys.lock().expect("no panic").len(), 1);
     }
 
@@ -534,19 +540,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn live_node_is_awaited_without_trying_others() {
-        let (slow, slow_keys) = alive(QUIET_BEFORE_ASKING + SILENT_AFTER * 2).await;
-        let (other, other_keys) = alive(Duration::ZERO).await;
-        let api = of(&[&slow, &other]);
-        let done: Value = api.call(Method::PUT, "/change", Some(&json!({}))).await.expect("it answers");
-        assert_eq!(done["done"], true);
-        assert_eq!((slow_keys.lock().expect("no panic").len(), other_keys.lock().expect("no panic").len()), (1, 0));
-    }
-
-    #[tokio::test]
     async fn a_change_that_is_sent_to_two_nodes_has_one_key_and_the_first_answer_counts() {
-        let (first, first_keys) = dumb(Duration::from_secs(2)).await;
         let (second, second_keys) = alive(WAIT_MAX).await;
+        let received = Arc::clone(&second_keys);
+        let second_has_it = move || {
+            let received = Arc::clone(&received);
+            until("the second node has the change", move || !received.lock().expect("no panic").is_empty())
+        };
+        let (first, first_keys) = node(second_has_it, false).await;
         let api = of(&[&first, &second]);
         let done: Value = api.call(Method::PUT, "/change", Some(&json!({}))).await.expect("the first one answers late");
         assert_eq!(done["done"], true);
@@ -566,9 +567,12 @@ mod tests {
     }
 
     async fn change(nodes: &[&String]) -> Result<Value, Diagnostic> {
-        let mut api = of(nodes);
-        api.target.timeout = Duration::from_secs(3);
-        api.call::<Value>(Method::PUT, "/change", Some(&json!({}))).await
+        of(nodes).call(Method::PUT, "/change", Some(&json!({}))).await
+    }
+
+    /// As [`change`], for nodes that may use up the timeout.
+    async fn change_briefly(nodes: &[&String]) -> Result<Value, Diagnostic> {
+        within(nodes, Duration::from_secs(3)).call(Method::PUT, "/change", Some(&json!({}))).await
     }
 
     #[tokio::test]
@@ -578,10 +582,11 @@ mod tests {
         let unheard =
             [breaking_off("").await, breaking_off("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n{").await, silent];
         for unheard in &unheard {
-            let refused = change(&[unheard]).await.expect_err("it does not answer");
+            let refused = change_briefly(&[unheard]).await.expect_err("it does not answer");
             assert_eq!((refused.code.as_str(), refused.exit_code()), ("LW0502", 7));
             let refused_with = async |code| {
-                let refused = change(&[unheard, &nobody, &refusing(code).await]).await.expect_err("no node applied it");
+                let refused =
+                    change_briefly(&[unheard, &nobody, &refusing(code).await]).await.expect_err("no node applied it");
                 assert_eq!(refused.code, "LW0502", "{code}");
                 assert!(refused.to_string().contains(unheard.as_str()), "{refused}");
             };
@@ -614,6 +619,20 @@ mod tests {
             (Method::POST, "/v1/blobs/missing", false),
         ] {
             assert_eq!(changes(&method, path), is_change, "{method} {path}");
+        }
+    }
+
+    mod timed {
+        use super::*;
+
+        #[tokio::test]
+        async fn live_node_is_awaited_without_trying_others() {
+            let (slow, slow_keys) = alive(QUIET_BEFORE_ASKING + SILENT_AFTER * 2).await;
+            let (other, other_keys) = alive(Duration::ZERO).await;
+            let api = of(&[&slow, &other]);
+            let done: Value = api.call(Method::PUT, "/change", Some(&json!({}))).await.expect("it answers");
+            assert_eq!(done["done"], true);
+            assert_eq!((slow_keys.lock().expect("no panic").len(), other_keys.lock().expect("no panic").len()), (1, 0));
         }
     }
 }

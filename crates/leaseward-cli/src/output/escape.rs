@@ -159,6 +159,9 @@ mod tests {
 
     #[test]
     fn shell_reads_a_quoted_word_back() {
+        if !leaseward_test_support::has_program("bash") {
+            return;
+        }
         for word in ["", "/a/b.toml", "a b", "it's $(echo x) `echo y`; *", "~", "日本", "'\\\n1", CONTROLS] {
             let script = format!("printf '<%s>' {}", line(&shell_word(word)));
             let output = std::process::Command::new("bash").args(["-c", &script]).output().unwrap();

@@ -14,7 +14,7 @@ use axum::http::{Method, StatusCode, Uri};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::runtime::Runtime;
+use tokio::runtime::{Builder, Runtime};
 
 /// The timeout of every wait.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -47,7 +47,8 @@ async fn answer(State(shared): State<Shared>, method: Method, uri: Uri, _: Bytes
 impl Fake {
     /// Starts an API whose responses `answers` computes from the method and the path with its query.
     pub(crate) fn start(answers: impl Fn(&str, &str) -> Answer + Send + Sync + 'static) -> Self {
-        let runtime = Runtime::new().expect("a runtime");
+        // A response may block its thread, so their number must not depend on the machine.
+        let runtime = Builder::new_multi_thread().worker_threads(4).enable_all().build().expect("a runtime");
         let asked = Arc::default();
         let shared = Shared { answers: Arc::new(answers), asked: Arc::clone(&asked) };
         let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).expect("a port");

@@ -102,6 +102,9 @@ fn typed(fake: &Fake, line: &str, answer: &str) -> String {
 
 #[test]
 fn publish_at_a_terminal_shows_the_changes_and_prompts() {
+    if !leaseward_test_support::has_program("script") {
+        return;
+    }
     let fake = taking();
     fs::create_dir_all(fake.home.path().join("tree")).expect("made");
     fs::write(fake.home.path().join("tree/a"), "a").expect("written");
@@ -117,7 +120,8 @@ fn publish_at_a_terminal_shows_the_changes_and_prompts() {
 #[test]
 fn a_member_that_has_written_much_is_given_time_for_its_disk_and_one_that_is_stuck_before_is_not() {
     const TOTAL: u64 = 500 << 20;
-    for (done, code) in [(TOTAL, 0), (TOTAL / 2, 7)] {
+    // Each member finishes after the timeout, and before the 50 s that its disk may take.
+    for (done, takes, code) in [(TOTAL, 6, 0), (TOTAL / 2, 40, 7)] {
         let first_look = OnceLock::new();
         let fake = Fake::start(move |_, path| match path.split('?').next().unwrap_or_default() {
             "/v1/configs/app/changes" => ok(&version("app", 4)),
@@ -125,7 +129,7 @@ fn a_member_that_has_written_much_is_given_time_for_its_disk_and_one_that_is_stu
             "/v1/configs/app/members" => {
                 let mut member = json!({ "machine": "m1", "connected": true, "applied": 3, "phase": "fetching",
                                          "version": 4, "done": done, "total": TOTAL, "at": null });
-                if first_look.get_or_init(Instant::now).elapsed() > Duration::from_secs(5) {
+                if first_look.get_or_init(Instant::now).elapsed() > Duration::from_secs(takes) {
                     member["applied"] = json!(4);
                 }
                 ok(&json!({ "revision": "9", "version": 4, "items": [member], "next_page": null }))
@@ -133,7 +137,7 @@ fn a_member_that_has_written_much_is_given_time_for_its_disk_and_one_that_is_stu
             "/v1/cluster" | "/v1/events" => ok(&json!({ "revision": "9", "compacted": "0", "items": [] })),
             _ => refusal(404, "LW0404", "it does not exist"),
         });
-        let mut put = fake.command(&["config", "put", "app", "a", "--text", "x", "--timeout", "3s"]);
+        let mut put = fake.command(&["config", "put", "app", "a", "--text", "x", "--timeout", "5s"]);
         let ended = put.env_remove("LEASEWARD_NO_WAIT").output().expect("it starts");
         assert_eq!(ended.status.code(), Some(code), "{}", stderr(&ended));
     }

@@ -3,10 +3,12 @@
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::Stdio;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
+use leaseward_test_support::wait::block_until;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -74,15 +76,24 @@ fn delayed_lease_is_neither_held_nor_free() {
 
 #[test]
 fn who_waits_for_a_lease_waits_longer_than_an_answer_may_take() {
-    let fake = Fake::start(|_, _| {
-        // Until the holder releases it.
-        std::thread::sleep(Duration::from_millis(1_500));
+    let (release, released) = channel();
+    let released = Mutex::new(released);
+    let fake = Fake::start(move |_, _| {
+        released.lock().expect("no panic").recv_timeout(WAIT_MAX).ok();
         ok(&lease("x", "held"))
     });
-    let output = fake.run(&["lease", "acquire", "x", "--wait", "1m", "--timeout", "500ms"]);
+    let mut waiter = fake.command(&["lease", "acquire", "x", "--wait", "5m", "--timeout", "500ms"]);
+    let waiter = waiter.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("it starts");
+    block_until("the waiter has sent its request", || !fake.asked().is_empty());
+
+    // This request starts later and has the same timeout, so the waiter's has passed when it fails.
+    let impatient = fake.run(&["lease", "acquire", "x", "--timeout", "500ms"]);
+    release.send(()).expect("the fake runs");
+    drop(release);
+
+    assert_eq!(impatient.status.code(), Some(7), "{}", stderr(&impatient));
+    let output = waiter.wait_with_output().expect("it ends");
     assert!(output.status.success(), "{}", stderr(&output));
-    let asked = fake.run(&["lease", "acquire", "x", "--timeout", "500ms"]);
-    assert_eq!(asked.status.code(), Some(7), "{}", stderr(&asked));
 }
 
 /// Runs a command that waits for its outcome.
@@ -114,20 +125,6 @@ fn a_changed_server_is_waited_for_until_another_process_runs() {
     assert!(output.status.success(), "{}", stderr(&output));
     let looks = fake.asked().iter().filter(|asked| asked.contains("GET") && asked.contains("/v1/servers/pay")).count();
     assert_eq!(looks, 5, "{:?}", fake.asked());
-}
-
-#[test]
-fn operation_timeout_does_not_suggest_a_retry() {
-    let operation = json!({ "id": "57", "verb": "restart", "subject": "server/pay", "phase": "running", "sentence": "",
-                            "steps": [], "asked": "2026-01-01T00:00:00Z" });
-    let fake = Fake::start(move |method, path| match (method, plain(path)) {
-        (_, "/v1/cluster") => ok(&json!({ "revision": "7" })),
-        (_, "/v1/events") => ok(&json!({ "revision": "7", "compacted": "0", "items": [] })),
-        _ => ok(&operation),
-    });
-    let output = waits(&fake, &["server", "restart", "pay", "--yes", "--timeout", "1s"]);
-    let said = stderr(&output);
-    assert!(output.status.code() == Some(7) && said.contains("leaseward wait op/57"), "{said}");
 }
 
 /// A cluster that accepts every change and never completes one.
@@ -164,26 +161,28 @@ fn stalled() -> Fake {
 #[test]
 fn a_timeout_does_not_read_like_success() {
     let cases = [
-        ("wait op/57", 7, "LW0504: timed out after 3s waiting for operation 57; it was still running"),
-        ("server restart pay", 7, "LW0504: timed out after 3s waiting for operation 57; it was still running"),
-        ("wait lease/x=free", 7, "LW0504: timed out after 3s waiting for lease/x=free"),
-        ("wait config/app=synced", 7, "LW0504: timed out after 3s waiting for config/app=synced"),
-        ("server apply -f pay.toml", 7, "LW0504: timed out after 3s waiting for server pay to start"),
-        ("config put app a --text x", 7, "LW0504: timed out after 3s waiting for members to apply app v4"),
+        ("wait op/57", 7, "LW0504: timed out after 5s waiting for operation 57; it was still running"),
+        ("server restart pay", 7, "LW0504: timed out after 5s waiting for operation 57; it was still running"),
+        ("wait lease/x=free", 7, "LW0504: timed out after 5s waiting for lease/x=free"),
+        ("wait config/app=synced", 7, "LW0504: timed out after 5s waiting for config/app=synced"),
+        ("server apply -f pay.toml", 7, "LW0504: timed out after 5s waiting for server pay to start"),
+        ("config put app a --text x", 7, "LW0504: timed out after 5s waiting for members to apply app v4"),
         ("lease acquire x --wait 1s", 5, "LW0202: timed out waiting for lease x: x is held by ops"),
         ("lease acquire x", 5, "LW0202: x is held by ops"),
-        ("node replace n1 --with n2", 7, "LW0504: timed out after 3s waiting for n2 to replace n1"),
+        ("node replace n1 --with n2", 7, "LW0504: timed out after 5s waiting for n2 to replace n1"),
     ];
     std::thread::scope(|scope| {
         for (line, code, expected) in cases {
             scope.spawn(move || {
                 let fake = stalled();
                 std::fs::write(fake.home.path().join("pay.toml"), "command = [\"new\"]\n").expect("written");
-                let arguments: Vec<_> = line.split(' ').chain(["--yes", "--timeout=3s"]).collect();
+                let arguments: Vec<_> = line.split(' ').chain(["--yes", "--timeout=5s"]).collect();
                 let output = waits(&fake, &arguments);
                 let text = stderr(&output);
                 assert_eq!(output.status.code(), Some(code), "{line}: {text}");
                 assert!(text.contains(expected), "{line}: {text}");
+                // A second restart would not help.
+                assert!(line != "server restart pay" || text.contains("leaseward wait op/57"), "{text}");
             });
         }
     });
@@ -245,14 +244,19 @@ fn who_waits_goes_on_while_there_is_no_quorum() {
     let output = fake.run(&["wait", "lease/x=held", "--timeout", "60s"]);
     assert!(output.status.success(), "{}", stderr(&output));
     let never = Fake::start(|_, _| refusal(503, "LW0501", "nobody leads"));
-    let output = never.ended(&["wait", "lease/x=held", "--timeout", "1s"]);
+    let output = never.ended(&["wait", "lease/x=held", "--timeout", "5s"]);
     let said = stderr(&output);
     assert!(output.status.code() == Some(7) && said.contains("LW0504") && said.contains("nobody leads"), "{said}");
-    let slow = Fake::start(|_, path| {
-        std::thread::sleep(Duration::from_millis(if plain(path) == "/v1/leases/x" { 3_000 } else { 0 }));
+    let (respond, may_respond) = channel::<()>();
+    let may_respond = Mutex::new(may_respond);
+    let slow = Fake::start(move |_, path| {
+        if plain(path) == "/v1/leases/x" {
+            may_respond.lock().expect("no panic").recv_timeout(WAIT_MAX).ok();
+        }
         ok(&json!({ "revision": "7", "compacted": "0", "items": [] }))
     });
     let output = slow.ended(&["wait", "lease/x=held", "--timeout", "500ms"]);
+    drop(respond);
     assert_eq!(output.status.code(), Some(7), "{}", stderr(&output));
 }
 

@@ -6,10 +6,10 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
-use std::time::Duration;
 
+use leaseward_os::internal::SocketPath;
 use leaseward_test_support::ports::free_address;
-use tokio::time::Instant;
+use leaseward_test_support::wait::block_until;
 
 struct Agent(Child);
 
@@ -29,7 +29,9 @@ fn leaseward(home: &Path) -> Command {
 #[test]
 fn the_agent_of_this_machine_is_found_by_its_socket() {
     let home = tempfile::tempdir().expect("a directory");
-    let (socket, settings) = (home.path().join("run/agent.sock"), home.path().join("leaseward.toml"));
+    // Its path is too long for a socket address.
+    let socket = home.path().join("run".repeat(40)).join("agent.sock");
+    let settings = home.path().join("leaseward.toml");
     let text = format!(
         "[node]\nname = \"solo\"\nlisten = \"{}\"\npeer_listen = \"{}\"\nsocket = \"{}\"\ndata = \"{}\"\n[machine]\nenabled \
          = false\n",
@@ -41,7 +43,11 @@ fn the_agent_of_this_machine_is_found_by_its_socket() {
     fs::write(&settings, text).expect("written");
     // A dead agent's socket does not block the start.
     fs::create_dir_all(socket.parent().expect("it has one")).expect("made");
-    drop(std::os::unix::net::UnixListener::bind(&socket).expect("bound"));
+    drop(
+        SocketPath::new(&socket)
+            .and_then(|path| std::os::unix::net::UnixListener::bind(path.address()))
+            .expect("bound"),
+    );
     let mut command = leaseward(home.path());
     command.args(["agent", "--config"]).arg(&settings).stderr(Stdio::null());
     let _agent = Agent(command.spawn().expect("it starts"));
@@ -51,15 +57,8 @@ fn the_agent_of_this_machine_is_found_by_its_socket() {
         command.env("LEASEWARD_SOCKET", socket).args(["status", "-o", "field=.leader"]).args(more);
         command.output().expect("it starts")
     };
-    let begun = Instant::now();
-    let found = loop {
-        let found = status(&socket, &[]);
-        if found.status.success() || begun.elapsed() > Duration::from_secs(30) {
-            break found;
-        }
-        // On one processor, a tight loop of processes would starve the agent.
-        std::thread::sleep(Duration::from_millis(20));
-    };
+    block_until("the agent serves", || status(&socket, &[]).status.success());
+    let found = status(&socket, &[]);
     assert_eq!(String::from_utf8_lossy(&found.stdout), "solo\n", "{}", String::from_utf8_lossy(&found.stderr));
     let mode = fs::metadata(&socket).expect("it is there").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
@@ -85,11 +84,7 @@ fn agent_without_servers_disarms_the_watchdog_when_it_stops() {
     let mut command = leaseward(home.path());
     command.args(["agent", "--config"]).arg(&settings).stderr(Stdio::null());
     let mut agent = Agent(command.spawn().expect("it starts"));
-    let begun = Instant::now();
-    while fs::read(&device).expect("readable").is_empty() {
-        assert!(begun.elapsed() < Duration::from_secs(30), "it never petted");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    block_until("the agent pets the watchdog", || !fs::read(&device).expect("readable").is_empty());
     let pid = rustix::process::Pid::from_child(&agent.0);
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("it lives");
     assert!(agent.0.wait().expect("it ends").success());

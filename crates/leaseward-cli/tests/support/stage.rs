@@ -91,6 +91,7 @@ fn shell(home: &Path, line: &str) -> Command {
         .env_clear()
         .env("PATH", format!("{}:/usr/local/bin:/usr/bin:/bin", bin.display()))
         .env("HOME", home)
+        .env("TMPDIR", std::env::temp_dir())
         .env("USER", "ops")
         .env("EDITOR", "echo '# edited' >>")
         .env("LEASEWARD_YES", "true")
@@ -170,7 +171,7 @@ impl Stage {
         });
         let said: Vec<String> = said.try_iter().collect();
         assert!(up.is_some(), "the cluster is not up: {said:?}");
-        let state = said[0].rsplit(' ').next().expect("it says where its state is").to_owned();
+        let state = said[0].split_once("state in ").expect("it says where its state is").1.to_owned();
         // The settings of `solo` stand for those of m1, as far as servers' output goes.
         let solo = work.join("solo/agent");
         fs::create_dir_all(&solo).expect("made");

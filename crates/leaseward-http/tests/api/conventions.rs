@@ -469,7 +469,7 @@ async fn what_the_router_refuses_is_a_problem_too() {
     }
     let mut request = cluster.request("GET", "/v1/leases").build().unwrap();
     request.headers_mut().insert("leaseward-timeout-ms", HeaderValue::from_bytes(b"\xff").unwrap());
-    let answer = reqwest::Client::new().execute(request).await.unwrap();
+    let answer = cluster.client.execute(request).await.unwrap();
     assert_eq!(
         (answer.status().as_u16(), &answer.headers()["content-type"]),
         (422, &"application/problem+json".parse().unwrap())

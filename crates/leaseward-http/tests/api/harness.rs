@@ -17,7 +17,7 @@ use leaseward_state::machine::MachineProfile;
 use leaseward_state::propose::Propose;
 use leaseward_state::server::FenceLevel;
 use leaseward_state::session::Incarnation;
-use leaseward_state::{Command, MachineName, Reply, SessionId, SetName};
+use leaseward_state::{Command, MachineName, Reply, SessionId, SetName, Term};
 use leaseward_test_support::ports::free_address;
 pub(crate) use leaseward_test_support::wait::until as eventually;
 use reqwest::{Method, RequestBuilder, StatusCode};
@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-pub(crate) const WAIT_MAX: Duration = Duration::from_secs(20);
+pub(crate) const WAIT_MAX: Duration = leaseward_test_support::wait::TIMEOUT;
 
 /// A content store in memory that counts as a quorum.
 #[derive(Default)]
@@ -132,7 +132,7 @@ pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Replica>,
     pub(crate) content: Arc<Memory>,
     addresses: Vec<SocketAddr>,
-    client: reqwest::Client,
+    pub(crate) client: reqwest::Client,
     _dir: TempDir,
 }
 
@@ -204,7 +204,8 @@ impl Cluster {
             tokio::spawn(leaseward_http::serve(listener, Api::new(replica.clone(), Arc::clone(&content) as _)));
             nodes.push(replica);
         }
-        let cluster = Self { nodes, content, addresses, client: reqwest::Client::new(), _dir: dir };
+        let client = reqwest::Client::builder().no_proxy().build().unwrap();
+        let cluster = Self { nodes, content, addresses, client, _dir: dir };
         let odd = if count.is_multiple_of(2) { count - 1 } else { count };
         let all_in = |node: &Replica| voters(node) == odd && node.status().membership.nodes.len() == count;
         eventually("an odd number votes", || cluster.nodes.iter().all(all_in)).await;
@@ -257,6 +258,12 @@ impl Cluster {
     pub(crate) async fn session(&self, name: &str) -> String {
         let session = self.post("/v1/sessions", json!({ "name": name, "ttl": "1h" })).await.ok(201);
         session["id"].as_str().expect("sessions are text").to_owned()
+    }
+
+    /// Commits a command that only the leader proposes, such as an expiry, so that a test need not wait for its time.
+    pub(crate) async fn as_leader(&self, command: impl FnOnce(Term) -> Command) {
+        let leader = &self.nodes[self.leader().await];
+        leader.propose_internal(command(leader.leading().expect("it leads")).into()).await.unwrap();
     }
 
     /// Registers a machine's agent, with a session that outlives any test.

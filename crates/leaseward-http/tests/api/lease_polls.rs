@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use leaseward_state::{Command, FencingToken, LeaseName, SessionId};
 use serde_json::json;
 use tokio::time::{Instant, timeout};
 
@@ -54,10 +55,15 @@ async fn changes_between_two_polls_are_not_missed() {
     release(&cluster, &acquire(&cluster).await).await;
     assert_eq!(poll(&cluster, &free).await.status, 404);
 
-    let held = cluster.put(JOB, json!({ "holder": "a", "ttl": "1s", "lock_delay": "2s" })).await;
+    let held = cluster.put(JOB, json!({ "holder": "a", "ttl": "1h", "lock_delay": "1m" })).await;
+    let number = |key: &str| held.json()[key].as_str().unwrap().parse::<u64>().unwrap();
+    let (sessions, token) = (vec![SessionId(number("session"))], FencingToken(number("token")));
+    cluster.as_leader(|term| Command::CloseSessions { sessions, term }).await;
     let delayed = poll(&cluster, &held).await;
     assert_eq!(delayed.json()["state"], "delayed");
-    assert_eq!(poll(&cluster, &delayed).await.status, 404, "the delay ends during the poll");
+    let lease = LeaseName::new("batch/job").unwrap();
+    let end = cluster.as_leader(|term| Command::EndDelay { lease, token, term });
+    assert_eq!(poll_during(&cluster, &delayed, end).await.status, 404, "the delay ends during the poll");
     let free = poll(&cluster, &delayed).await;
     assert_eq!(free.status, 404, "the delay ended before the poll");
     assert_eq!(poll_during(&cluster, &free, acquire(&cluster)).await.status, 200);

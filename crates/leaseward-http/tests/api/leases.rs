@@ -138,35 +138,6 @@ async fn errors_carry_their_codes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_gets_the_lease_the_moment_it_is_released() {
-    let cluster = Cluster::of(3).await;
-    let follower = (cluster.leader().await + 1) % 3;
-    let first = cluster.session("first").await;
-    let held = cluster.put("/v1/leases/a", json!({ "session": first, "holder": "first" })).await.ok(200);
-    let refused = cluster.put("/v1/leases/a", json!({ "holder": "second" })).await.problem(409, "LW0202");
-    assert_eq!((&refused["holder"], &refused["current_token"]), (&"first".into(), &held["token"]));
-
-    // The session that is opened for the waiter is shorter than its wait: it must be kept alive meanwhile.
-    let body = json!({ "holder": "second", "ttl": "400ms", "wait": "20s" });
-    let waiting = tokio::spawn(ask(cluster.request_at(follower, "PUT", "/v1/leases/a").json(&body)));
-    let name = LeaseName::new("a").unwrap();
-    let waiters = || cluster.nodes[0].published().borrow().state.lease(&name).map_or(0, |lease| lease.waiters.len());
-    eventually("it waits", || waiters() == 1).await;
-    assert_eq!(cluster.get("/v1/leases/a").await.ok(200)["waiting"][0]["holder"], "second");
-    tokio::time::sleep(Duration::from_millis(900)).await;
-    assert_eq!(waiters(), 1, "its session lives, though it is longer than its time to live");
-
-    let token = held["token"].as_str().unwrap();
-    cluster.delete(&format!("/v1/leases/a?token={token}")).await.ok(204);
-    let granted = timeout(WAIT_MAX, waiting).await.expect("in time").unwrap().ok(200);
-    assert_eq!(granted["holder"], "second");
-    let number = |lease: &serde_json::Value| lease["token"].as_str().unwrap().parse::<u64>().unwrap();
-    assert!(number(&granted) > number(&held), "tokens grow");
-    let session = granted["session"].as_str().unwrap();
-    cluster.delete(&format!("/v1/sessions/{session}")).await.ok(204);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_stops_waiting_leaves_the_queue() {
     let cluster = Cluster::of(1).await;
     let (first, second) = (cluster.session("first").await, cluster.session("second").await);
@@ -342,12 +313,46 @@ async fn follower_does_not_ask_an_older_leader_for_the_remaining_time() {
     assert_eq!(response.ok(200)["remaining"].is_string(), leads);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn released_session_can_be_reused_and_then_expires_with_its_new_lease() {
-    let cluster = Cluster::of(1).await;
-    let first = cluster.put("/v1/leases/first", json!({ "holder": "a", "ttl": "3s" })).await.ok(200);
-    cluster.delete(&format!("/v1/leases/first?token={}", first["token"].as_str().unwrap())).await.ok(204);
-    cluster.put("/v1/leases/second", json!({ "holder": "a", "session": first["session"] })).await.ok(200);
-    eventually("the session ends", || cluster.nodes[0].published().borrow().state.sessions().count() == 0).await;
-    assert_eq!(cluster.get("/v1/events?kinds=session&limit=1").await.ok(200)["items"][0]["data"]["why"], "expired");
+mod timed {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_waiter_gets_the_lease_the_moment_it_is_released() {
+        let cluster = Cluster::of(3).await;
+        let follower = (cluster.leader().await + 1) % 3;
+        let first = cluster.session("first").await;
+        let held = cluster.put("/v1/leases/a", json!({ "session": first, "holder": "first" })).await.ok(200);
+        let refused = cluster.put("/v1/leases/a", json!({ "holder": "second" })).await.problem(409, "LW0202");
+        assert_eq!((&refused["holder"], &refused["current_token"]), (&"first".into(), &held["token"]));
+
+        // The session that is opened for the waiter is shorter than its wait: it must be kept alive meanwhile.
+        let body = json!({ "holder": "second", "ttl": "3s", "wait": "1m" });
+        let waiting = tokio::spawn(ask(cluster.request_at(follower, "PUT", "/v1/leases/a").json(&body)));
+        let name = LeaseName::new("a").unwrap();
+        let waiters =
+            || cluster.nodes[0].published().borrow().state.lease(&name).map_or(0, |lease| lease.waiters.len());
+        eventually("it waits", || waiters() == 1).await;
+        assert_eq!(cluster.get("/v1/leases/a").await.ok(200)["waiting"][0]["holder"], "second");
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        assert_eq!(waiters(), 1, "its session lives, though it is longer than its time to live");
+
+        let token = held["token"].as_str().unwrap();
+        cluster.delete(&format!("/v1/leases/a?token={token}")).await.ok(204);
+        let granted = timeout(WAIT_MAX, waiting).await.expect("in time").unwrap().ok(200);
+        assert_eq!(granted["holder"], "second");
+        let number = |lease: &serde_json::Value| lease["token"].as_str().unwrap().parse::<u64>().unwrap();
+        assert!(number(&granted) > number(&held), "tokens grow");
+        let session = granted["session"].as_str().unwrap();
+        cluster.delete(&format!("/v1/sessions/{session}")).await.ok(204);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn released_session_can_be_reused_and_then_expires_with_its_new_lease() {
+        let cluster = Cluster::of(1).await;
+        let first = cluster.put("/v1/leases/first", json!({ "holder": "a", "ttl": "3s" })).await.ok(200);
+        cluster.delete(&format!("/v1/leases/first?token={}", first["token"].as_str().unwrap())).await.ok(204);
+        cluster.put("/v1/leases/second", json!({ "holder": "a", "session": first["session"] })).await.ok(200);
+        eventually("the session ends", || cluster.nodes[0].published().borrow().state.sessions().count() == 0).await;
+        assert_eq!(cluster.get("/v1/events?kinds=session&limit=1").await.ok(200)["items"][0]["data"]["why"], "expired");
+    }
 }

@@ -57,11 +57,12 @@ async fn a_node_that_is_cut_off_answers_with_503_rather_than_with_something_olde
     cluster.nodes[leader].stop().await;
     cluster.nodes[other].stop().await;
     while stopped.elapsed() < WAIT_MAX {
+        let sent = Instant::now();
         let answer = read("300ms").await;
         if answer.status == 503 {
             break;
         }
-        assert!(staleness(&answer) <= 1_000, "it was allowed: {answer:?}");
+        assert!(u128::from(staleness(&answer)) <= 301 + sent.elapsed().as_millis(), "it was allowed: {answer:?}");
         sleep(Duration::from_millis(20)).await;
     }
     let refused = read("300ms").await;

@@ -4,6 +4,7 @@ use leaseward_state::command::{Assign, ServerReport};
 use leaseward_state::propose::Propose;
 use leaseward_state::server::{Cause, Certificate, Exit, FenceProof, ServerStatus};
 use leaseward_state::{Command, FencingToken, MachineName, Reply, ServerName, SessionId};
+use leaseward_test_support::wait;
 use serde_json::{Value, json};
 
 use crate::harness::{Cluster, ask};
@@ -141,49 +142,6 @@ async fn failover_is_reported_phase_by_phase_against_its_bound() {
     let history = cluster.get("/v1/servers/pay/history").await.ok(200);
     assert_eq!(history["items"].as_array().unwrap().len(), 2);
     cluster.get("/v1/servers/nobody/history").await.problem(404, "LW0404");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_quorum_no_server_counts_as_healthy_for_longer_than_it_may_run() {
-    let cluster = Cluster::of(3).await;
-    let leader = cluster.leader().await;
-    let session = cluster.machine_for("m1", 8_000).await;
-    cluster.put("/v1/servers/pay", json!({ "command": ["/usr/bin/pay"] })).await.ok(201);
-    let assign = Assign {
-        server: ServerName::new("pay").unwrap(),
-        machine: MachineName::new("m1").unwrap(),
-        session,
-        after: None,
-        cause: Cause::Started,
-        fence: None,
-        term: cluster.nodes[leader].leading().expect("it leads"),
-    };
-    let Reply::Granted { grant, .. } =
-        cluster.nodes[leader].propose_internal(Command::Assign(assign).into()).await.unwrap().reply
-    else {
-        panic!("it is not placed")
-    };
-    let running = ServerReport::Status { status: ServerStatus::Running { pid: 7 }, restarts: 0 };
-    let server = ServerName::new("pay").unwrap();
-    let report = Command::ReportServer { server, token: grant.token, report: running };
-    cluster.nodes[leader].propose_internal(report.into()).await.unwrap();
-    let witness = (leader + 1) % 3;
-    let health = async || ask(cluster.request_at(witness, "GET", "/v1/health/server/pay")).await;
-    let began = tokio::time::Instant::now();
-    while health().await.status != 200 {
-        assert!(began.elapsed().as_secs() < 6, "the witness never hears that it runs");
-        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-    }
-    cluster.nodes[leader].stop().await;
-    cluster.nodes[(leader + 2) % 3].stop().await;
-    let began = tokio::time::Instant::now();
-    while health().await.status != 503 {
-        assert!(began.elapsed().as_secs() < 20, "a load balancer is still sent there");
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    }
-    health().await.problem(503, "LW0505");
-    let status = ask(cluster.request_at(witness, "GET", "/v1/cluster")).await.ok(200);
-    assert!(status["warnings"][0].as_str().unwrap().contains("as of the last contact with a leader"), "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -403,4 +361,43 @@ async fn machine_with_a_server_is_removed_or_revoked_only_by_force() {
     }
     // The node forwards the change to the leader, which must not check again.
     ask(cluster.request_at(1, "DELETE", &format!("{node}?force=true"))).await.ok(204);
+}
+
+mod timed {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn without_a_quorum_no_server_counts_as_healthy_for_longer_than_it_may_run() {
+        let cluster = Cluster::of(3).await;
+        let leader = cluster.leader().await;
+        let session = cluster.machine_for("m1", 8_000).await;
+        cluster.put("/v1/servers/pay", json!({ "command": ["/usr/bin/pay"] })).await.ok(201);
+        let assign = Assign {
+            server: ServerName::new("pay").unwrap(),
+            machine: MachineName::new("m1").unwrap(),
+            session,
+            after: None,
+            cause: Cause::Started,
+            fence: None,
+            term: cluster.nodes[leader].leading().expect("it leads"),
+        };
+        let Reply::Granted { grant, .. } =
+            cluster.nodes[leader].propose_internal(Command::Assign(assign).into()).await.unwrap().reply
+        else {
+            panic!("it is not placed")
+        };
+        let running = ServerReport::Status { status: ServerStatus::Running { pid: 7 }, restarts: 0 };
+        let server = ServerName::new("pay").unwrap();
+        let report = Command::ReportServer { server, token: grant.token, report: running };
+        cluster.nodes[leader].propose_internal(report.into()).await.unwrap();
+        let witness = (leader + 1) % 3;
+        let health = async || ask(cluster.request_at(witness, "GET", "/v1/health/server/pay")).await;
+        wait::eventually("the witness knows that it runs", async || health().await.status == 200).await;
+        cluster.nodes[leader].stop().await;
+        cluster.nodes[(leader + 2) % 3].stop().await;
+        wait::eventually("load balancers are sent away", async || health().await.status == 503).await;
+        health().await.problem(503, "LW0505");
+        let status = ask(cluster.request_at(witness, "GET", "/v1/cluster")).await.ok(200);
+        assert!(status["warnings"][0].as_str().unwrap().contains("as of the last contact with a leader"), "{status}");
+    }
 }

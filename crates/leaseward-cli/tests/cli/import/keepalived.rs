@@ -233,6 +233,9 @@ fn failed_notify_script_does_not_fail_its_hook() {
 
 #[test]
 fn tracked_process_becomes_a_check_that_finds_it() {
+    if !leaseward_test_support::has_program("/usr/bin/pgrep") {
+        return;
+    }
     let argument = format!("60.{}", std::process::id());
     let mut sleeper = Command::new("/bin/sleep").arg(&argument).spawn().unwrap();
     let passes = |lines: &str| {
