@@ -289,7 +289,7 @@ fn contradictions_are_refused() {
 
 #[test]
 fn address_stays_with_its_service_under_random_faults() {
-    for seed in 0..20 {
+    for seed in crate::seeds(8, 100) {
         let (mut scene, mut dice) = (Scene::new(), Dice(seed));
         scene.world.policy(|policy| policy.poison_after = 0);
         for _ in 0..120 {

@@ -24,3 +24,8 @@ mod standby;
 mod units;
 mod validation;
 mod world;
+
+/// Returns the seeds of a random test: a few, or many in the slow suite.
+fn seeds(quick: u64, slow: u64) -> std::ops::Range<u64> {
+    0..if std::env::var_os("LEASEWARD_SLOW").is_some() { slow } else { quick }
+}

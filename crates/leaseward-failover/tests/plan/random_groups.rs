@@ -62,7 +62,7 @@ fn step(world: &mut World, dice: &mut Dice) {
 
 #[test]
 fn random_groups_converge() {
-    for seed in 0..if std::env::var_os("LEASEWARD_SLOW").is_some() { 1_000 } else { 40 } {
+    for seed in crate::seeds(20, 1_000) {
         println!("seed {seed}");
         let (world, dice) = (&mut World::three(), &mut Dice(seed));
         world.machine_with("m2", |profile| profile.capacity = Some(3));

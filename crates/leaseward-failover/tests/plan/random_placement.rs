@@ -95,7 +95,7 @@ fn check_settled(before: &World, world: &World) {
 
 #[test]
 fn random_placements_converge() {
-    for seed in 0..if std::env::var_os("LEASEWARD_SLOW").is_some() { 2_000 } else { 40 } {
+    for seed in crate::seeds(20, 2_000) {
         println!("seed {seed}");
         let (world, dice, has_relations) = (&mut World::three(), &mut Dice(seed), seed % 2 == 0);
         for name in MACHINES {

@@ -342,7 +342,7 @@ fn a_stopped_server_and_a_cluster_without_machines_wait() {
 /// Random histories: equal states give equal plans, the state accepts each plan, and no placement precedes its proof.
 #[test]
 fn no_unproven_copy_is_ever_doubled_and_every_member_plans_alike() {
-    for seed in 0..60 {
+    for seed in crate::seeds(15, 200) {
         let mut dice = Dice(seed);
         let mut world = World::default();
         for name in ["m1", "m2", "m3"] {

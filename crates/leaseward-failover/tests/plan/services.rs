@@ -273,7 +273,7 @@ fn restored_service_waits_for_every_candidate_because_it_may_have_moved() {
 #[test]
 fn random_steps_never_grant_a_service_that_may_be_active() {
     let mut claims = 0;
-    for seed in 0..60 {
+    for seed in crate::seeds(15, 200) {
         let (mut scene, mut dice) = (Scene::defined(ExactlyOnce), Dice(seed));
         let (mut live, mut store) = (None::<Activation>, BTreeMap::new());
         for _ in 0..200 {
@@ -307,7 +307,7 @@ fn random_steps_never_grant_a_service_that_may_be_active() {
         let stored = State::restore(store.into_iter().filter_map(|(key, record)| Some((key, record?)))).unwrap();
         assert!(stored.records().eq(scene.world.state.records()), "seed {seed}");
     }
-    assert!(claims > 100, "{claims}");
+    assert!(claims > 25, "{claims}");
 }
 
 #[test]

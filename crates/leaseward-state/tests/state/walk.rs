@@ -12,7 +12,6 @@ use leaseward_state::{
 
 use crate::walk_commands::{Dice, command};
 
-const SEEDS: u64 = 24;
 const STEPS: u64 = 1_500;
 
 /// The state as an observer reconstructs it from the events alone.
@@ -124,7 +123,7 @@ fn walk(seed: u64) {
 
 #[test]
 fn whatever_is_asked_every_promise_of_the_state_holds() {
-    for seed in 0..SEEDS {
+    for seed in 0..if std::env::var_os("LEASEWARD_SLOW").is_some() { 100 } else { 8 } {
         if std::panic::catch_unwind(|| walk(seed)).is_err() {
             panic!("seed {seed}");
         }
