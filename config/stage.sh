@@ -37,6 +37,9 @@ cp -r --no-preserve=mode "$config/ansible" "$share/leaseward"
 grep -rlZ '^#!/' "$share/leaseward" | xargs -0 chmod 755
 # A packaged script must not depend on the user's PATH for its interpreter.
 sed -i '1s|^#!/usr/bin/env bash$|#!/bin/bash|' "$share"/leaseward/examples/*.sh
+# The alerts link to these pages.
+cp -r --no-preserve=mode "$config/../docs" "$share/leaseward/manual"
+rm "$share/leaseward/manual/book.toml"
 mkdir -p "$share"/{doc/leaseward,bash-completion/completions,"zsh/$zsh_completions",fish/vendor_completions.d}
 gzip -9n <"$config/../CHANGELOG.md" >"$share/doc/leaseward/NEWS.gz"
 "$generator" completion bash >"$share/bash-completion/completions/leaseward"

@@ -16,8 +16,7 @@ tests:
           - exp_labels: {job: leaseward, severity: warning, instance: n1}
             exp_annotations:
               summary: Prometheus cannot scrape n1
-              runbook_url:
-                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardnodedown
+              runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardnodedown
   - interval: 1m
     input_series:
       - series: leaseward_raft_has_leader{job="leaseward",instance="n1"}
@@ -32,8 +31,7 @@ tests:
           - exp_labels: {job: leaseward, severity: critical}
             exp_annotations:
               summary: No node reports a leader
-              runbook_url:
-                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardnoleader
+              runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardnoleader
   - interval: 1m
     input_series:
       - series: leaseward_quorum_nodes{job="leaseward",instance="n1",state="up"}
@@ -60,8 +58,7 @@ tests:
           - exp_labels: {job: leaseward, severity: critical}
             exp_annotations:
               summary: One more voter failure stops the cluster
-              runbook_url:
-                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardquorumatrisk
+              runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardquorumatrisk
   - interval: 1m
     input_series:
       - series: leaseward_raft_leader_changes_total{job="leaseward",instance="n1"}
@@ -76,8 +73,7 @@ tests:
           - exp_labels: {job: leaseward, severity: warning}
             exp_annotations:
               summary: The leader changed more than 3 times in 15 minutes
-              runbook_url:
-                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardleaderflapping
+              runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardleaderflapping
   - interval: 1m
     input_series:
       - series: leaseward_database_up{job="leaseward",instance="n1"}
@@ -92,8 +88,7 @@ tests:
           - exp_labels: {job: leaseward, severity: critical, instance: n1}
             exp_annotations:
               summary: n1 cannot use the leasing database
-              runbook_url:
-                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewarddatabaseunusable
+              runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewarddatabaseunusable
   - interval: 1m
     input_series:
       - series: leaseward_storage_fsync_seconds_bucket{job="leaseward",instance="n1",le="0.1"}
@@ -112,8 +107,7 @@ tests:
           - exp_labels: {job: leaseward, severity: warning, instance: n1}
             exp_annotations:
               summary: Over 1% of the syncs on n1 exceed 100 ms
-              runbook_url:
-                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardslowdisk
+              runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardslowdisk
   - interval: 1m
     input_series:
       - series: leaseward_clock_offset_seconds{job="leaseward",instance="n1"}
@@ -128,8 +122,7 @@ tests:
           - exp_labels: {job: leaseward, severity: warning, instance: n1}
             exp_annotations:
               summary: The clock of n1 is over 1 s from that of the leader
-              runbook_url:
-                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardclockoffset
+              runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardclockoffset
   - interval: 1m
     input_series:
       - series: leaseward_lease_margin_seconds_bucket{job="leaseward",instance="n1",le="0.5"}
@@ -144,8 +137,7 @@ tests:
           - exp_labels: {job: leaseward, severity: warning}
             exp_annotations:
               summary: Sessions are renewed within 500 ms of expiry
-              runbook_url:
-                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardleasemarginlow
+              runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardleasemarginlow
   - interval: 1m
     input_series:
       - series: leaseward_machines{job="leaseward",instance="n1",state="lost"}
@@ -164,8 +156,7 @@ tests:
           - exp_labels: {job: leaseward, severity: warning}
             exp_annotations:
               summary: A machine is disconnected
-              runbook_url:
-                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardmachinelost
+              runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardmachinelost
   - interval: 1m
     input_series:
       - series: leaseward_server_state{job="leaseward",instance="n1",server="web",state="running"}
@@ -188,8 +179,7 @@ tests:
           - exp_labels: {job: leaseward, severity: critical, server: web}
             exp_annotations:
               summary: Server web is not running
-              runbook_url:
-                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardserverdown
+              runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardserverdown
   - interval: 1m
     input_series:
       - series: leaseward_failover_total{job="leaseward",instance="n1",server="web",reason="crashed"}
@@ -208,8 +198,7 @@ tests:
           - exp_labels: {job: leaseward, severity: warning, server: web}
             exp_annotations:
               summary: Server web failed 3 or more times in 15 minutes
-              runbook_url:
-                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardserverflapping
+              runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardserverflapping
   - interval: 1m
     input_series:
       - series: leaseward_service_state{job="leaseward",instance="n1",service="queue",state="active"}
@@ -228,8 +217,7 @@ tests:
           - exp_labels: {job: leaseward, severity: critical, service: queue}
             exp_annotations:
               summary: Service queue is not active
-              runbook_url:
-                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardservicedown
+              runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardservicedown
   - interval: 1m
     input_series:
       - series: leaseward_timer_failing{job="leaseward",instance="n1",timer="report"}
@@ -252,8 +240,7 @@ tests:
           - exp_labels: {job: leaseward, severity: warning, timer: report}
             exp_annotations:
               summary: Timer report failed or is overdue
-              runbook_url:
-                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardtimerfailing
+              runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardtimerfailing
   - interval: 1m
     input_series:
       - series: leaseward_kv_bytes{job="leaseward",instance="n1"}
@@ -270,8 +257,7 @@ tests:
           - exp_labels: {job: leaseward, severity: warning}
             exp_annotations:
               summary: The key-value store uses at least 80% of its quota
-              runbook_url:
-                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardkeystorenearquota
+              runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardkeystorenearquota
   - interval: 1m
     input_series:
       - series: leaseward_config_members{job="leaseward",instance="n1",set="app",state="rejected"}
@@ -294,8 +280,7 @@ tests:
           - exp_labels: {job: leaseward, severity: warning, set: app}
             exp_annotations:
               summary: Members of config set app are out of sync
-              runbook_url:
-                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardconfigoutofsync
+              runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardconfigoutofsync
   - interval: 1m
     input_series:
       - series: leaseward_cert_expiry_seconds{job="leaseward",instance="n1",name="m1"}
@@ -314,8 +299,7 @@ tests:
           - exp_labels: {job: leaseward, severity: warning, name: m1}
             exp_annotations:
               summary: The certificate of m1 expires within 3 days
-              runbook_url:
-                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardcertificateexpiring
+              runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardcertificateexpiring
   - interval: 1m
     input_series:
       - series: leaseward_wall_clock_seconds{job="leaseward",instance="n1"}
@@ -338,8 +322,7 @@ tests:
           - exp_labels: {job: leaseward, severity: warning, instance: n1}
             exp_annotations:
               summary: n1 has no recent backup
-              runbook_url:
-                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardbackupold
+              runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardbackupold
   - interval: 1m
     input_series:
       - series: leaseward_ca_expiry_seconds{job="leaseward",subject="CN=ca"}
@@ -354,8 +337,7 @@ tests:
           - exp_labels: {job: leaseward, severity: warning, subject: CN=ca}
             exp_annotations:
               summary: The CA certificate CN=ca expires within 14 days
-              runbook_url:
-                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardcaexpiring
+              runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardcaexpiring
   - interval: 1m
     input_series:
       - series: leaseward_database_cert_expiry_seconds{job="leaseward",instance="n1"}
@@ -370,8 +352,7 @@ tests:
           - exp_labels: {job: leaseward, severity: warning, instance: n1}
             exp_annotations:
               summary: A certificate of the database connection of n1 expires within 3 days
-              runbook_url:
-                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewarddatabasecertificateexpiring
+              runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewarddatabasecertificateexpiring
   - interval: 1m
     input_series:
       - series: leaseward_raft_has_leader{job="leaseward",instance="n1"}
@@ -394,13 +375,11 @@ tests:
           - exp_labels: {job: leaseward, severity: warning, receiver: ops}
             exp_annotations:
               summary: Notifications to ops fail
-              runbook_url:
-                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardreceiverfailing
+              runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardreceiverfailing
       - alertname: LeasewardProblem
         eval_time: 20m
         exp_alerts:
           - exp_labels: {job: leaseward, severity: warning, problem: disk_full, object: node/n2}
             exp_annotations:
               summary: node/n2 has the problem disk_full
-              runbook_url:
-                https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardproblem
+              runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardproblem

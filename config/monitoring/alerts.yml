@@ -1,5 +1,6 @@
 # Alert rules for Leaseward. Each cluster is one job, whose name starts with "leaseward".
 # Every node reports the whole cluster, so rules on its state use only the nodes that have a leader.
+# The runbooks are in the manual that the package installs.
 groups:
   - name: leaseward
     rules:
@@ -9,16 +10,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Prometheus cannot scrape {{ $labels.instance }}"
-          runbook_url:
-            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardnodedown
+          runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardnodedown
       - alert: LeasewardNoLeader
         expr: max by (job) (leaseward_raft_has_leader or 0 * up{job=~"leaseward.*"}) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "No node reports a leader"
-          runbook_url:
-            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardnoleader
+          runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardnoleader
       - alert: LeasewardQuorumAtRisk
         expr: |
           max by (job) (
@@ -30,23 +29,20 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "One more voter failure stops the cluster"
-          runbook_url:
-            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardquorumatrisk
+          runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardquorumatrisk
       - alert: LeasewardLeaderFlapping
         expr: max by (job) (increase(leaseward_raft_leader_changes_total[15m])) > 3
         labels: {severity: warning}
         annotations:
           summary: "The leader changed more than 3 times in 15 minutes"
-          runbook_url:
-            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardleaderflapping
+          runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardleaderflapping
       - alert: LeasewardDatabaseUnusable
         expr: leaseward_database_up == 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot use the leasing database"
-          runbook_url:
-            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewarddatabaseunusable
+          runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewarddatabaseunusable
       - alert: LeasewardSlowDisk
         expr: |
           rate(leaseward_storage_fsync_seconds_bucket{le="0.1"}[5m])
@@ -55,23 +51,20 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Over 1% of the syncs on {{ $labels.instance }} exceed 100 ms"
-          runbook_url:
-            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardslowdisk
+          runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardslowdisk
       - alert: LeasewardClockOffset
         expr: abs(leaseward_clock_offset_seconds) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The clock of {{ $labels.instance }} is over 1 s from that of the leader"
-          runbook_url:
-            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardclockoffset
+          runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardclockoffset
       - alert: LeasewardLeaseMarginLow
         expr: sum by (job) (increase(leaseward_lease_margin_seconds_bucket{le="0.5"}[10m])) > 2
         labels: {severity: warning}
         annotations:
           summary: "Sessions are renewed within 500 ms of expiry"
-          runbook_url:
-            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardleasemarginlow
+          runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardleasemarginlow
       - alert: LeasewardMachineLost
         expr: |
           max by (job) (
@@ -82,8 +75,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A machine is disconnected"
-          runbook_url:
-            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardmachinelost
+          runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardmachinelost
       - alert: LeasewardServerDown
         expr: |
           max by (job, server) (
@@ -94,8 +86,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Server {{ $labels.server }} is not running"
-          runbook_url:
-            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardserverdown
+          runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardserverdown
       - alert: LeasewardServerFlapping
         expr: |
           max by (job, server) (
@@ -105,8 +96,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Server {{ $labels.server }} failed 3 or more times in 15 minutes"
-          runbook_url:
-            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardserverflapping
+          runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardserverflapping
       - alert: LeasewardServiceDown
         expr: |
           max by (job, service) (
@@ -117,8 +107,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Service {{ $labels.service }} is not active"
-          runbook_url:
-            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardservicedown
+          runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardservicedown
       - alert: LeasewardTimerFailing
         expr: |
           max by (job, timer) (
@@ -129,8 +118,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Timer {{ $labels.timer }} failed or is overdue"
-          runbook_url:
-            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardtimerfailing
+          runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardtimerfailing
       - alert: LeasewardKeyStoreNearQuota
         expr: |
           max by (job) (
@@ -140,8 +128,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The key-value store uses at least 80% of its quota"
-          runbook_url:
-            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardkeystorenearquota
+          runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardkeystorenearquota
       - alert: LeasewardConfigOutOfSync
         expr: |
           max by (job, set) (
@@ -152,8 +139,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Members of config set {{ $labels.set }} are out of sync"
-          runbook_url:
-            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardconfigoutofsync
+          runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardconfigoutofsync
       - alert: LeasewardCertificateExpiring
         expr: |
           max by (job, name) (
@@ -164,24 +150,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The certificate of {{ $labels.name }} expires within 3 days"
-          runbook_url:
-            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardcertificateexpiring
+          runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardcertificateexpiring
       - alert: LeasewardCaExpiring
         expr: min by (job, subject) (leaseward_ca_expiry_seconds) < 14 * 86400
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "The CA certificate {{ $labels.subject }} expires within 14 days"
-          runbook_url:
-            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardcaexpiring
+          runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardcaexpiring
       - alert: LeasewardDatabaseCertificateExpiring
         expr: min by (job, instance) (leaseward_database_cert_expiry_seconds) < 3 * 86400
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "A certificate of the database connection of {{ $labels.instance }} expires within 3 days"
-          runbook_url:
-            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewarddatabasecertificateexpiring
+          runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewarddatabasecertificateexpiring
       - alert: LeasewardReceiverFailing
         expr: |
           max by (job, receiver) (
@@ -192,8 +175,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Notifications to {{ $labels.receiver }} fail"
-          runbook_url:
-            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardreceiverfailing
+          runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardreceiverfailing
       - alert: LeasewardBackupOld
         expr: |
           min by (job, instance) (
@@ -203,8 +185,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has no recent backup"
-          runbook_url:
-            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardbackupold
+          runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardbackupold
       # Every other problem, including the kinds of later releases. The alert has the problem's severity.
       - alert: LeasewardProblem
         expr: |
@@ -220,5 +201,4 @@ groups:
         for: 10m
         annotations:
           summary: "{{ $labels.object }} has the problem {{ $labels.problem }}"
-          runbook_url:
-            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardproblem
+          runbook_url: file:///usr/share/leaseward/manual/reference/alerts.md#leasewardproblem

@@ -15,7 +15,6 @@ Release: 1
 Summary: Leases, server failover and versioned config on embedded Raft
 License: Apache-2.0 OR MIT
 Group: System/Daemons
-URL: https://github.com/leaseward/leaseward
 Packager: %{maintainer}
 # By path, because Red Hat and SUSE name these packages differently.
 Requires: /usr/bin/kill /usr/bin/pgrep

@@ -4,7 +4,7 @@
 # In seconds. The long lease allows for a loaded machine.
 lease_ttl=10
 
-# Installs or upgrades with the command of the upgrade guide: install_on HOST [PACKAGE]
+# Installs a package, also over the same version: install_on HOST [PACKAGE]
 install_on() {
     cp "${2:-leaseward.deb}" "$1/root/root/leaseward.deb"
     on "$1" apt-get install --yes --reinstall ./leaseward.deb >log 2>&1
@@ -161,7 +161,8 @@ with_apt() {
     leader=$(on m1 leaseward status -o field=.leader)
     for host in $(printf '%s\n' "$@" | sed "/^$leader$/d") "$leader"; do
         if [[ $host == "$leader" && $# -gt 1 ]]; then on m1 leaseward node transfer-leader --yes >log 2>&1; fi
-        install_on "$host"
+        cp leaseward.deb "$host/root/root"
+        on "$host" apt-get install --yes ./leaseward.deb >log 2>&1
         on m1 leaseward wait cluster=healthy --timeout 1m >log 2>&1
     done
 }

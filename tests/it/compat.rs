@@ -77,6 +77,27 @@ fn every_baseline_is_checked() {
 }
 
 #[test]
+fn version_is_newer_than_every_baseline_and_is_documented() {
+    // Only the last part may rise, or a program that depends on `leaseward = "0.1"` would not get the release.
+    let patch = |printed: &str| printed.trim().strip_prefix("leaseward 0.1.")?.parse::<u32>().ok();
+    let current = patch(&output(Command::new(binary()).arg("version"))).expect("a version 0.1.N");
+    for release in RELEASES {
+        let released = patch(&fs::read_to_string(recorded(release).join("version.txt")).expect("readable"));
+        assert!(released.expect("a version") < current, "{release} has this version: raise it in Cargo.toml");
+    }
+
+    for (page, text) in [
+        (include_str!("../../CHANGELOG.md"), format!("\n## 0.1.{current}\n")),
+        (include_str!("../../docs/explanation/compatibility.md"), format!("\n| 0.1.{current} |")),
+        (include_str!("../../docs/how-to/install.md"), format!("leaseward_0.1.{current}_amd64.deb")),
+        (include_str!("../../docs/how-to/install.md"), format!("leaseward-0.1.{current}-1.x86_64.rpm")),
+        (include_str!("../../docs/how-to/upgrade.md"), format!("leaseward_0.1.{current}_amd64.deb")),
+    ] {
+        assert!(page.contains(&text), "{:?} lacks {text:?}", page.lines().next());
+    }
+}
+
+#[test]
 fn released_commands_flags_and_variables_exist() {
     check_list("cli.txt", |command| {
         let help = output(Command::new(binary()).args(command.split_whitespace()).arg("--help"));

@@ -1,7 +1,7 @@
 //! Builds the manual with mdBook, and checks the links and anchors of the resulting site.
 //!
 //! The pages in `docs` are written to be read in the repository, so mdBook gets a copy. In that copy, the files of
-//! `docs/errors` are sections of one page, and links that leave the book lead to the repository.
+//! `docs/errors` are sections of one page, and a link that leaves the book becomes the path of its source file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -11,7 +11,6 @@ use std::{fs, io};
 use crate::links::targets;
 use crate::tidy::files;
 
-const REPOSITORY: &str = env!("CARGO_PKG_REPOSITORY");
 const SUMMARY: &str = "docs/SUMMARY.md";
 const ERRORS: &str = "docs/errors.md";
 
@@ -35,7 +34,7 @@ fn try_build(root: &Path, dir: &Path) -> io::Result<Vec<String>> {
     if dir.exists() {
         fs::remove_dir_all(dir)?;
     }
-    write(&dir.join("book.toml"), fs::read_to_string(root.join("docs/book.toml"))? + &redirects(&pages))?;
+    write(&dir.join("book.toml"), fs::read(root.join("docs/book.toml"))?)?;
     write(&dir.join(SUMMARY), summary)?;
     for (name, text) in &chapters {
         write(&dir.join(name), text)?;
@@ -100,35 +99,49 @@ fn chapters(pages: &Pages, listed: &BTreeSet<String>) -> Pages {
     chapters
 }
 
-/// Returns the settings that keep `/errors/CODE`, the path in the `type` of an API error, on the site.
-fn redirects(pages: &Pages) -> String {
-    let codes = pages.keys().filter_map(|name| error_code(name));
-    let lines: Vec<_> =
-        codes.map(|code| format!("\"/errors/{code}/index.html\" = \"../../errors.html#{code}\"\n")).collect();
-    format!("\n[output.html.redirect]\n{}", lines.concat())
-}
-
 /// Rewrites the links in the text of the file `source`, which the book shows as part of `chapter`.
 fn relink(text: &str, source: &str, chapter: &str, listed: &BTreeSet<String>) -> String {
     let up = "../".repeat(chapter.matches('/').count() - 1);
-    let rewrite = |link: &str| {
-        let (file, fragment) = link.split_at(link.find('#').unwrap_or(link.len()));
-        let target = resolve(source, file);
-        if let Some(code) = error_code(&target) {
-            format!("{up}errors.md#{code}")
+    let in_book = |target: &str, fragment: &str| {
+        if let Some(code) = error_code(target) {
+            Some(format!("{up}errors.md#{code}"))
         } else if target == "docs/errors" && source != ERRORS {
-            format!("{up}errors.md")
-        } else if listed.contains(&target) || target.starts_with("docs/images/") {
-            format!("{up}{}{fragment}", target.trim_start_matches("docs/"))
+            Some(format!("{up}errors.md"))
         } else {
-            format!("{REPOSITORY}/blob/main/{target}{fragment}")
+            let is_copied = listed.contains(target) || target.starts_with("docs/images/");
+            is_copied.then(|| format!("{up}{}{fragment}", target.trim_start_matches("docs/")))
         }
     };
-    let parts = text.split("](").enumerate().map(|(index, part)| match part.split_once(')') {
-        Some((link, rest)) if index > 0 && !link.contains(':') => format!("{}){rest}", rewrite(link)),
-        _ => part.to_owned(),
+
+    let mut parts = text.split("](");
+    let mut result = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let Some((link, rest)) = part.split_once(')').filter(|(link, _)| !link.contains(':')) else {
+            result += &format!("]({part}");
+            continue;
+        };
+        let (file, fragment) = link.split_at(link.find('#').unwrap_or(link.len()));
+        let target = resolve(source, file);
+        if let Some(link) = in_book(&target, fragment) {
+            result += &format!("]({link}){rest}");
+        } else {
+            remove_open_bracket(&mut result);
+            result += &format!(" (`{target}`){rest}");
+        }
+    }
+    result
+}
+
+/// Removes the last `[` that has no `]`.
+fn remove_open_bracket(text: &mut String) {
+    let mut depth = 0;
+    let open = text.rfind(|c| {
+        depth += i32::from(c == ']') - i32::from(c == '[');
+        depth < 0
     });
-    parts.collect::<Vec<_>>().join("](")
+    if let Some(open) = open {
+        text.remove(open);
+    }
 }
 
 /// Returns the path that `file` means in a link on `page`.
@@ -178,18 +191,27 @@ mod tests {
     }
 
     #[test]
-    fn links_lead_to_a_chapter_or_to_the_repository() {
+    fn links_within_the_book_lead_to_a_chapter() {
         for (link, expected) in [
             ("#b", "../how-to/a.md#b"),
             ("../errors/LW0100.md", "../errors.md#LW0100"),
             ("../errors/", "../errors.md"),
             ("../images/a.png", "../images/a.png"),
             ("https://example.com/a.md", "https://example.com/a.md"),
-            ("../design/a.md#b", &format!("{REPOSITORY}/blob/main/docs/design/a.md#b")),
-            ("../../README.md", &format!("{REPOSITORY}/blob/main/README.md")),
         ] {
             let page = "docs/how-to/a.md";
             assert_eq!(relink(&format!("(a) [b]({link})."), page, page, &listed()), format!("(a) [b]({expected})."));
+        }
+    }
+
+    #[test]
+    fn link_that_leaves_the_book_becomes_a_path() {
+        for (text, expected) in [
+            ("[x] [the design](../design/a.md#b).", "[x] the design (`docs/design/a.md`)."),
+            ("[`[backup]` keys](../../config/a.toml)", "`[backup]` keys (`config/a.toml`)"),
+            ("[a](#a), [b](../../README.md)", "[a](../how-to/a.md#a), b (`README.md`)"),
+        ] {
+            assert_eq!(relink(text, "docs/how-to/a.md", "docs/how-to/a.md", &listed()), expected);
         }
     }
 

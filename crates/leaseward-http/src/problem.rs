@@ -32,6 +32,7 @@ pub(crate) fn invalid(detail: impl Into<String>) -> Box<Problem> {
 pub fn with_code(code: &str, detail: impl Into<String>) -> Problem {
     let (status, title, retryable, hint) = page(code);
     Problem {
+        // Clients may compare this released identifier. Nothing may fetch it or link to it.
         page: format!("https://leaseward.dev/errors/{code}"),
         title: title.to_owned(),
         status,

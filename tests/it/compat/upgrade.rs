@@ -191,6 +191,17 @@ impl LaterWorkload {
     }
 }
 
+/// Checks that the cluster shows the new version for a machine that was just upgraded, and for no later node.
+async fn check_version(site: &Site, upgraded: &str, nodes: &[&str]) {
+    let version = env!("CARGO_PKG_VERSION");
+    site.until(&format!("leaseward machine get {upgraded} -o field=.agent_version | grep -Fx {version}")).await;
+    if let Some(index) = nodes.iter().position(|node| *node == upgraded) {
+        site.until(&format!("leaseward node ls | grep -cFw {version} | grep -x {}", index + 1)).await;
+        let is_uniform = site.run("leaseward version --check-cluster").is_ok();
+        assert_eq!(is_uniform, index + 1 == nodes.len(), "{upgraded}");
+    }
+}
+
 /// Upgrades a TLS cluster from c21254e2 or a later release. `database` holds the flags for PostgreSQL, if any.
 async fn upgrade_site(release: &str, database: &str, nodes: &[&str]) {
     let Some(released) = released(release) else { return };
@@ -238,6 +249,7 @@ async fn upgrade_site(release: &str, database: &str, nodes: &[&str]) {
             site.stop(name);
             site.start(name);
             site.until(&all_vote).await;
+            check_version(&site, name, nodes).await;
         }
         check(&site, name).await;
     }

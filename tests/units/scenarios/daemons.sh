@@ -42,9 +42,21 @@ start_daemons() {
     use_console m3
 }
 
+runbooks_are_installed() {
+    local url='s|.*runbook_url: file://\(.*\)#|\1 |p' rules page anchor found=0
+    rules=$(on m1 cat /usr/share/leaseward/monitoring/alerts.yml)
+    while read -r page anchor; do
+        on m1 "grep -qix '## $anchor' $page" </dev/null
+        found=$((found + 1))
+    done < <(sed -n "$url" <<<"$rules")
+    [ $found = "$(grep -c -e '- alert:' <<<"$rules")" ]
+    ok "the package has the runbook of each alert"
+}
+
 scenario_short() {
     local before
     start_cluster 5s
+    runbooks_are_installed
     before=$(on m1 systemctl cat nginx)
     observe nginx
     apply nginx "${nginx_spec[@]}" 'candidates = ["m1", "m2", "m3"]'

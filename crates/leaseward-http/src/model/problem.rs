@@ -10,7 +10,7 @@ use super::{Duration, Wide};
 /// An error, as an RFC 9457 problem document. `code` is stable; `detail` is human-readable and may change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Problem {
-    /// The URL of the error code's documentation.
+    /// The identifier of the error code, as a URI. It is no link: `leaseward explain CODE` prints the documentation.
     #[serde(rename = "type")]
     #[schema(example = "https://leaseward.dev/errors/LW0412")]
     pub page: String,
