@@ -10,11 +10,18 @@ use std::time::Duration;
 use leaseward_tests::{Lab, Plan, eventually};
 use serde_json::{Value, json};
 
-/// Starts a lab with a machine for each of these settings. Their sessions outlast a brief stall, because nothing waits
-/// for a member without a session.
+/// Starts one voter, and a machine for each of these settings.
 pub(crate) async fn lab(settings: &[String]) -> Lab {
-    Lab::start(Plan { machines: settings.len(), machine_settings: settings.to_vec(), ..Plan::default() }.short_ttl())
-        .await
+    lab_with(1, settings).await
+}
+
+/// The same with three voters, for a test in which a voter fails or content passes between voters.
+pub(crate) async fn replicated_lab(settings: &[String]) -> Lab {
+    lab_with(3, settings).await
+}
+
+async fn lab_with(voters: usize, settings: &[String]) -> Lab {
+    Lab::start(Plan { voters, machines: settings.len(), machine_settings: settings.to_vec(), ..Plan::default() }).await
 }
 
 pub(crate) fn published(lab: &Lab, set: &str, files: &[(&str, &str)]) -> u64 {
@@ -87,7 +94,7 @@ async fn a_server_that_needs_a_first_version_does_not_wait_until_that_has_proven
 
 #[tokio::test]
 async fn bad_version_stops_at_its_canary_and_is_rolled_back_automatically() {
-    let lab = lab(&["labels = { role = \"canary\" }".into(), String::new(), String::new()]).await;
+    let lab = replicated_lab(&["labels = { role = \"canary\" }".into(), String::new(), String::new()]).await;
     let check = "check.command=[\"sh\", \"-c\", \"! grep -q bad {tree}/app.conf\"]";
     lab.works(&[
         "config",
@@ -224,7 +231,7 @@ async fn rejection_by_a_staged_member_is_shown_until_an_operator_acts() {
 
 #[tokio::test]
 async fn drift_is_reported_and_then_repaired_or_adopted() {
-    let lab = lab(&[String::new(), String::new()]).await;
+    let lab = replicated_lab(&[String::new(), String::new()]).await;
     published(&lab, "app", &[("limits.toml", "max = 1\n"), ("conf.d/a", "a")]);
     lab.until("everybody has it", async |lab| members(lab, "app").await, all_at("applied", 1, 2)).await;
 
@@ -278,7 +285,7 @@ async fn drift_is_reported_and_then_repaired_or_adopted() {
 
 #[tokio::test]
 async fn many_small_changes_are_one_version_and_no_update_is_lost() {
-    let lab = lab(&[String::new()]).await;
+    let lab = replicated_lab(&[String::new()]).await;
     let batch = lab.dir().join("batch.ndjson");
     let lines: Vec<String> = (0..2000)
         .map(|i| json!({ "path": format!("users/{i}.toml"), "content": format!("id = {i}\n") }).to_string())
@@ -325,7 +332,7 @@ async fn a_secret_is_read_by_its_members_alone() {
         .output()
         .expect("it runs");
     let fingerprint = String::from_utf8_lossy(&created.stdout).trim().to_owned();
-    let lab = lab(&[format!("keys = [\"{}\"]", key.display()), String::new()]).await;
+    let lab = replicated_lab(&[format!("keys = [\"{}\"]", key.display()), String::new()]).await;
     lab.works(&["config", "policy", "vault", &format!("key=\"{fingerprint}\"")]);
     let plain = lab.dir().join("plain");
     fs::create_dir(&plain).expect("a directory");
@@ -451,7 +458,7 @@ async fn a_member_whose_disk_is_from_before_is_brought_up_to_date() {
 
 #[tokio::test]
 async fn a_member_that_was_away_for_long_joins_again_and_one_that_is_lost_is_replaced() {
-    let mut lab = lab(&[String::new(), String::new(), String::new()]).await;
+    let mut lab = replicated_lab(&[String::new(), String::new(), String::new()]).await;
     published(&lab, "app", &[("a", "1"), ("b", "b")]);
     lab.until("everybody has it", async |lab| members(lab, "app").await, all_at("applied", 1, 3)).await;
     lab.works(&["config", "policy", "app", "keep_versions=2"]);
@@ -518,7 +525,7 @@ async fn layers_and_templates_make_each_member_its_own() {
 
 #[tokio::test]
 async fn a_member_finds_its_cluster_after_a_restart_though_the_node_that_it_joined_is_gone() {
-    let mut lab = lab(&[String::new()]).await;
+    let mut lab = replicated_lab(&[String::new()]).await;
     lab.stop_agent(0).await;
     let settings = lab.dir().join("m1.toml");
     let text = fs::read_to_string(&settings).expect("it is there");

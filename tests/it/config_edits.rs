@@ -21,6 +21,11 @@ use tokio::time::Instant;
 const PUT_RIGHT_WITHIN: Duration = Duration::from_secs(3);
 
 async fn lab(machines: usize) -> Lab {
+    Lab::start(Plan { voters: 1, machines, ..Plan::default() }).await
+}
+
+/// For a test in which a voter fails, or a request passes between voters.
+async fn replicated_lab(machines: usize) -> Lab {
     Lab::start(Plan { machines, ..Plan::default() }).await
 }
 
@@ -185,7 +190,7 @@ async fn edit_of_a_removed_set_does_not_overwrite_its_successor() {
 
 #[tokio::test]
 async fn drift_is_adopted_once_although_the_leader_dies() {
-    let mut lab = lab(2).await;
+    let mut lab = replicated_lab(2).await;
     lab.works(&["config", "policy", "app", "drift=adopt", "scan_each=200ms"]);
     lab.works(&["config", "put", "app", "app.conf", "--text", "first"]);
     let mut version = 1;
@@ -256,7 +261,7 @@ async fn adoption_removes_only_files_that_were_removed() {
 
 #[tokio::test]
 async fn emptied_directory_is_adopted_only_on_request() {
-    let lab = lab(2).await;
+    let lab = replicated_lab(2).await;
     lab.works(&["config", "policy", "app", "drift=adopt", "ignore=[\"*.pid\"]", "quota=100"]);
     for path in ["app.pid", "app.conf"] {
         lab.works(&["config", "put", "app", path, "--text", path]);
@@ -316,7 +321,7 @@ async fn unadoptable_drift_does_not_block_that_of_other_members() {
 
 #[tokio::test]
 async fn a_member_that_cannot_give_its_files_says_why_whichever_node_is_asked() {
-    let lab = lab(1).await;
+    let lab = replicated_lab(1).await;
     lab.works(&["config", "put", "app", "app.conf", "--text", "first"]);
     lab.until("it has the first", async |lab| members(lab, "app").await, all_at(1, 1)).await;
     std::os::unix::fs::symlink("/etc", lab.set_dir(0, "app").join("out")).expect("linked");
@@ -456,7 +461,7 @@ async fn publish_beyond_the_storage_quota_is_refused() {
 
 #[tokio::test]
 async fn several_sets_are_published_together_or_not_at_all() {
-    let lab = lab(1).await;
+    let lab = replicated_lab(1).await;
     let [web, db] = ["web", "db"].map(|name| lab.dir().join(name));
     let put = |limit: u32| {
         for dir in [&web, &db] {

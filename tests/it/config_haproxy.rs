@@ -10,7 +10,7 @@ use reqwest::Method;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::config::lab;
+use crate::config::{lab, replicated_lab};
 use crate::config_programs::page;
 
 const GUIDE: &str = include_str!("../../docs/how-to/load-balancer.md");
@@ -85,7 +85,7 @@ async fn guide_keeps_backends_current_through_a_move_and_a_failover() {
 /// Also prints the times for `docs/benchmarks.md`.
 #[tokio::test]
 async fn every_move_is_reloaded_on_three_members() {
-    let lab = lab(&[const { String::new() }; 3]).await;
+    let lab = replicated_lab(&[const { String::new() }; 3]).await;
     apply_web(&lab, "command = ['sleep', '1000']");
     let reload = "reload.command=['sh', '-c', 'read m <$LEASEWARD_TARGET/backend; echo $m >$LEASEWARD_TARGET.loaded']";
     lab.works(&["config", "policy", "lb", "templates=true", reload]);

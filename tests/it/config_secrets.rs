@@ -50,10 +50,15 @@ impl Vault {
 }
 
 #[tokio::test]
-async fn a_new_key_comes_with_every_file_and_what_is_pulled_is_for_its_owner_alone() {
+async fn key_rotation_keeps_old_versions_verifiable_and_needs_a_full_publish() {
     let vault = Vault::new().await;
-    let (lab, (new, policy)) = (&vault.lab, &vault.keys[1]);
-    lab.works(&["config", "policy", "vault", policy]);
+    vault.lab.works(&["config", "policy", "vault", &vault.keys[1].1]);
+    a_version_is_verified_with_its_own_key_whichever_one_the_set_has_by_now(&vault);
+    a_new_key_comes_with_every_file_and_what_is_pulled_is_for_its_owner_alone(&vault);
+}
+
+fn a_new_key_comes_with_every_file_and_what_is_pulled_is_for_its_owner_alone(vault: &Vault) {
+    let (lab, (new, _)) = (&vault.lab, &vault.keys[1]);
     let put = ["config", "put", "vault", "more", "--text", "x", "--key", new];
     let (code, _, why) = lab.run(&put);
     assert!(code != Some(0) && why.contains("is encrypted with another key"), "{why}");
@@ -67,11 +72,8 @@ async fn a_new_key_comes_with_every_file_and_what_is_pulled_is_for_its_owner_alo
     }
 }
 
-#[tokio::test]
-async fn a_version_is_verified_with_its_own_key_whichever_one_the_set_has_by_now() {
-    let vault = Vault::new().await;
-    let (lab, [(old, _), (new, policy)]) = (&vault.lab, &vault.keys);
-    lab.works(&["config", "policy", "vault", policy]);
+fn a_version_is_verified_with_its_own_key_whichever_one_the_set_has_by_now(vault: &Vault) {
+    let (lab, [(old, _), (new, _)]) = (&vault.lab, &vault.keys);
     let live = lab.set_dir(0, "vault");
     let verify = |key| lab.run(&["config", "verify", "vault", "--dir", text(&live), "--key", key]);
     assert_eq!(verify(old).0, Some(0));
