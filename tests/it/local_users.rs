@@ -89,7 +89,13 @@ async fn other_user_may_only_read_and_hold_leases() {
         let hello = Hello { protocol: PROTOCOL, cluster: None, node: Some(9), instance: 1, purpose: Purpose::Control };
         let as_node = Connection::open(Transport::PlainLoopback, &lab.peer(0).to_string(), &hello).await;
         assert!(as_node.is_err_and(|error| error.to_string().contains("user 65534")));
-        let lease = Cluster::with_client(client).lease("mine").expect("a name").acquire().await.expect("granted");
+        let lease = Cluster::with_client(client)
+            .lease("mine")
+            .expect("a name")
+            .ttl(lab.ttl())
+            .acquire()
+            .await
+            .expect("granted");
         lease.standing().wait_for(|now| now.renewals > 0).await.expect("renewed");
         lease.release().await.expect("released");
     });

@@ -103,7 +103,7 @@ async fn prometheus_scrapes_a_failover_and_every_dashboard_query_has_data() {
     }
     let mut site = Site::new();
     // The queries below expect this TTL.
-    site.lease_ttl = "5s";
+    site.lease_ttl = "10s";
     site.init("").await;
     site.renumber("n2");
     site.renumber("n3");
@@ -129,14 +129,14 @@ async fn prometheus_scrapes_a_failover_and_every_dashboard_query_has_data() {
     for query in [
         "increase(leaseward_failover_total{server='web',reason='machine_lost'}[5m]) > 0",
         "leaseward_failover_seconds_count{phase='start'} == 1",
-        "leaseward_failover_seconds_sum{phase='detect'} == 5",
-        "leaseward_server_downtime_seconds_total > 5",
+        "leaseward_failover_seconds_sum{phase='detect'} == 10",
+        "leaseward_server_downtime_seconds_total > 10",
         "leaseward_lease_expired_total{kind='client'} == 1",
         "leaseward_lease_expired_total{kind='server'} == 1",
         "leaseward_shim_kills_total{reason='lease_expired'} == 1",
         "leaseward_timer_attempts_total{result='succeeded'} == 1",
         "leaseward_raft_leader_changes_total > 0",
-        "leaseward_lease_margin_seconds_sum / leaseward_lease_margin_seconds_count > 1 < 5",
+        "leaseward_lease_margin_seconds_sum / leaseward_lease_margin_seconds_count > 1 < 10",
     ] {
         prometheus.until_data(query).await;
     }

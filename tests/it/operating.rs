@@ -129,7 +129,7 @@ async fn watch_and_history_show_every_grant_of_exactly_one_lease() {
          lines() { until [ $(cat events | wc -l) -ge $1 ]; do kill -0 $watch; sleep 0.05; done; }
          lines 1
          leaseward lease acquire xz >/dev/null
-         leaseward lease release x --token $(leaseward lease acquire x --holder first -o field=.token)
+         leaseward lease release x --token $(leaseward lease acquire x --holder first --ttl 1h -o field=.token)
          leaseward lease acquire x --holder n1 --ttl 1h >/dev/null
          lines 4; cat events",
     );

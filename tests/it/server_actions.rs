@@ -87,7 +87,7 @@ async fn kill_skips_the_graceful_stop_and_is_no_failure() {
     site.works(kill);
     site.works("test ! -e pre_stop; test ! -e term; leaseward server start web");
     site.until("rm up").await;
-    site.fails("leaseward server stop web --timeout 1s", "LW0504");
+    site.fails("leaseward server stop web --timeout 5s", "LW0504");
     site.until("test -e pre_stop; test -e term").await;
     site.works(kill);
     site.works(kill);

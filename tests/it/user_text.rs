@@ -70,7 +70,8 @@ async fn start(log_format: &str) -> Site {
     let mut site = Site::new();
     site.renumber("n1");
     let text = quoted();
-    site.configure("n1", &[], &format!("[machine.labels]\n{text} = {text}\n[log]\nformat = '{log_format}'"));
+    let timing = "[timing]\nlease_ttl = '10s'";
+    site.configure("n1", &[], &format!("{timing}\n[machine.labels]\n{text} = {text}\n[log]\nformat = '{log_format}'"));
     fs::write(site.path("text"), TEXT).expect("written");
     fs::write(site.path("quoted"), text).expect("written");
     site.start("n1");

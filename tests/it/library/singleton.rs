@@ -4,6 +4,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use leaseward::{BoxError, Cluster, Lease, Singleton};
+use leaseward_test_support::tolerated::TTL_LONG;
 use leaseward_tests::relay::{Link, Who};
 use leaseward_tests::{Lab, Plan};
 use tokio::sync::{mpsc, oneshot};
@@ -91,7 +92,8 @@ async fn partitioned_task_ends_before_the_next_grant_and_returns_later() {
     let (_dir, cluster) = embedded().await;
     let ((relay, remote), (singleton, mut terms)) = (relayed(&cluster).await, puppet());
     // The delay keeps a stall of this process from reordering the abort and the grant.
-    let _handle = remote.lease("job").unwrap().lock_delay(std::time::Duration::from_secs(1)).singleton(singleton);
+    let request = remote.lease("job").unwrap().ttl(TTL_LONG).lock_delay(Duration::from_secs(1));
+    let _handle = request.singleton(singleton);
     let term = soon(terms.recv()).await.unwrap();
     term.act.send(Action::Hang).unwrap();
     relay.set(Who::Client, Link::Broken);

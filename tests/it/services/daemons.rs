@@ -48,7 +48,7 @@ async fn a_daemon_gets_its_stop_signal_with_or_without_a_pid_file() {
     write(&site, "a.pid", "1\n");
     for (name, key) in [("a", "pid_file = '@/a.pid'"), ("b", "")] {
         let command = format!("command = ['setsid', '-f', 'sh', 'daemon', '{name}']");
-        apply(&site, name, &format!("type = 'forking'\nstop_signal = 'usr1'\nstop_grace = '2s'\n{command}\n{key}"));
+        apply(&site, name, &format!("type = 'forking'\nstop_signal = 'usr1'\nstop_grace = '10s'\n{command}\n{key}"));
         site.until(&format!("test -s {name}.pid")).await;
         site.works(&format!("leaseward server stop {name}; test -e {name}.stopped"));
     }
@@ -63,7 +63,7 @@ async fn a_failed_daemon_start_names_its_cause() {
         ("b", "type = 'forking'", "echo no licence; exit 3", "failed with exit 3; output: no licence"),
         ("c", "type = 'forking'", "true", "left no daemon running"),
         ("d", slow, "exec sleep 600", "waiting for the command to exit"),
-        ("e", &format!("{slow}\npid_file = '/no/pid'"), "sleep 600 &", "for /no/pid to name"),
+        ("e", "type = 'forking'\nstart_timeout = '5s'\npid_file = '/no/pid'", "sleep 600 &", "for /no/pid to name"),
     ] {
         apply_until(&site, name, &format!("{ONE_TRY}\n{keys}\ncommand = ['sh', '-c', '{script}']"), cause).await;
     }

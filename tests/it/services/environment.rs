@@ -58,7 +58,7 @@ async fn a_process_left_by_a_hook_is_reported() {
 #[tokio::test]
 async fn run_passes_on_descriptors_and_rejects_unknown_flags() {
     let site = site().await;
-    assert_eq!(site.works("echo hello >file; leaseward run --lease x sh -c 'cat <&7' 7<file"), "hello");
+    assert_eq!(site.works("echo hello >file; leaseward run --lease x --ttl 1m sh -c 'cat <&7' 7<file"), "hello");
     assert_eq!(site.works("leaseward run --lease x echo --ttl -x"), "--ttl -x");
     site.fails("leaseward run --lease x --wiat 5m -- true", "unexpected argument '--wiat'");
 }

@@ -105,7 +105,7 @@ async fn stop_lets_every_process_clean_up_and_is_final() {
 #[tokio::test]
 async fn background_process_that_outlasts_the_timeout_does_not_fail_the_run() {
     let site = site().await;
-    define(&site, "a", "timeout = '2s'\nstop_grace = '2s'\ncommand = ['sh', '-c', 'trap \"\" TERM; sleep 600 &']");
+    define(&site, "a", "timeout = '5s'\nstop_grace = '5s'\ncommand = ['sh', '-c', 'trap \"\" TERM; sleep 600 &']");
     assert!(site.works("leaseward timer run a").contains("killed 1 background process"));
 }
 

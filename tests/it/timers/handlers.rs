@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use leaseward::testing::TestCluster;
 use leaseward::timer::{HistoryEntry, Outcome};
+use leaseward_test_support::tolerated::TTL_LONG;
 use leaseward_tests::{WAIT_MAX, eventually};
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
@@ -40,7 +41,7 @@ async fn isolated_stopped_or_killed_worker_drops_its_attempt_before_the_retry() 
     let resource = Arc::new(Mutex::new(()));
     for node in 0..3 {
         let (sender, resource) = (sender.clone(), Arc::clone(&resource));
-        tokio::spawn(cluster.node(node).timer("job").cron(RARELY).ttl(Duration::from_secs(3)).run(move |run| {
+        tokio::spawn(cluster.node(node).timer("job").cron(RARELY).ttl(TTL_LONG).run(move |run| {
             let guard = Arc::clone(&resource).try_lock_owned();
             sender.send((node, run, guard.is_ok())).ok();
             async move {

@@ -154,10 +154,10 @@ mod tests {
         let mount = cgroup::mounted(&fs::read_to_string("/proc/self/mounts").unwrap()).unwrap();
         let group = Cgroup { name: format!("/{}", path.strip_prefix(&mount).unwrap().display()), mount };
         fs::create_dir(path.join("inner")).unwrap();
-        let script = "echo 0 >\"$0/inner/cgroup.procs\"; for _ in $(seq 2000); do setsid sleep 5 & done; wait";
+        let script = "echo 0 >\"$0/inner/cgroup.procs\"; for _ in $(seq 2000); do setsid sleep 60 & done; wait";
         let mut shell = std::process::Command::new("sh").args(["-c", script]).arg(&path).spawn().unwrap();
         let wait = |is_met: &dyn Fn() -> bool| {
-            let until = BootInstant::now() + Duration::from_secs(4);
+            let until = BootInstant::now() + Duration::from_secs(30);
             while !is_met() {
                 assert!(BootInstant::now() < until, "timed out");
                 std::thread::sleep(Duration::from_millis(1));

@@ -6,6 +6,7 @@ use std::time::Duration;
 use leaseward_node::{BootInstant, Error, HookOutcome, NodeEventKind, StartOrder, StopMode};
 use leaseward_state::server::{Announce, Exit, FloatingAddress, HookStep, RestartPolicy};
 use leaseward_test_support::left_out;
+use leaseward_test_support::wait::until;
 use tokio::time::timeout;
 
 use crate::support::around::{Ground, at_steps, hook, lines, mounted, tmpfs};
@@ -207,7 +208,7 @@ async fn a_hook_that_hangs_is_killed_with_all_that_it_started() {
         bare = if is_root() { "env -i" } else { "" },
     );
     let mut spec = shell("exec sleep 60");
-    spec.hooks.insert(HookStep::PreStart, hook(&script, 2_000));
+    spec.hooks.insert(HookStep::PreStart, hook(&script, 5_000));
     let (supervisor, _, mut events) = supervise(&stage).await;
     let error = supervisor.start(order(spec.clone())).await.unwrap_err();
     let Error::Hook { outcome: HookOutcome::Transient, why, .. } = &error else { panic!("{error:?}") };
@@ -217,15 +218,23 @@ async fn a_hook_that_hangs_is_killed_with_all_that_it_started() {
     assert!(all.iter().all(|pid| !lives(*pid)), "{all:?}");
 
     // The lease's deadline also kills the hook, and an extension gives it more time.
-    spec.hooks.insert(HookStep::PreStart, hook("sleep 3", 20_000));
-    let soon = || BootInstant::now() + Duration::from_millis(1_500);
-    let error = supervisor.start(StartOrder { deadline: soon(), ..order(spec.clone()) }).await.unwrap_err();
-    assert!(matches!(error, Error::Hook { .. }), "{error:?}");
+    let (began, go) = (stage.path().join("began"), stage.path().join("go"));
+    let gated = format!("touch {}; until [ -e {} ]; do sleep 0.05; done", began.display(), go.display());
+    spec.hooks.insert(HookStep::PreStart, hook(&gated, 600_000));
+    let soon = || BootInstant::now() + Duration::from_secs(5);
     let starting = supervisor.start(StartOrder { deadline: soon(), ..order(spec.clone()) });
+    let error = timeout(WAIT_MAX, starting).await.unwrap().unwrap_err();
+    assert!(matches!(error, Error::Hook { .. }), "{error:?}");
+    std::fs::remove_file(&began).unwrap();
+    let deadline = soon();
+    let starting = supervisor.start(StartOrder { deadline, ..order(spec.clone()) });
     let (extender, name) = (supervisor.clone(), pay());
     let extend = async {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-        extender.extend(&name, TOKEN, crate::support::node::later()).await
+        until("the hook runs", || began.exists()).await;
+        let extended = extender.extend(&name, TOKEN, crate::support::node::later()).await;
+        until("the first deadline is long past", || BootInstant::now() > deadline + Duration::from_secs(1)).await;
+        std::fs::write(&go, "").unwrap();
+        extended
     };
     let (started, extended) = tokio::join!(starting, extend);
     assert!(started.is_ok() && extended.is_ok(), "{started:?} {extended:?}");

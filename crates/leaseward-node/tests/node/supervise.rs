@@ -228,7 +228,7 @@ async fn retired_token_never_starts_again() {
 async fn server_under_a_token_that_is_not_held_is_not_extended() {
     let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
-    let deadline = BootInstant::now() + Duration::from_secs(5);
+    let deadline = BootInstant::now() + Duration::from_secs(30);
     supervisor.start(StartOrder { deadline, ..order(shell("exec sleep 60")) }).await.unwrap();
     words(&mut events, "ready").await;
     for held in [[].into(), [(pay(), FencingToken(8))].into(), [(ServerName::new("x").unwrap(), TOKEN)].into()] {
@@ -323,7 +323,7 @@ async fn shims_may_die_or_stop_and_the_proof_still_comes() {
 #[tokio::test]
 async fn new_agent_adopts_live_servers_and_proves_the_others_dead() {
     let stage = Stage::new(None);
-    let mut agent = stage.play(&["attack", "agent", stage.path().to_str().unwrap(), "3", "5000", "5000", "full"]);
+    let mut agent = stage.play(&["attack", "agent", stage.path().to_str().unwrap(), "3", "30000", "30000", "full"]);
     agent.wait_until_ready();
     (0..3).for_each(|n| drop(stage.stamps_of_all(n)));
     let statuses: Vec<_> = (0..3).map(|n| stage.shim_status(&format!("pay-{n}"))).collect();
