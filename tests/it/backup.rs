@@ -4,7 +4,6 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Output;
-use std::time::Duration;
 
 use leaseward::{Cluster, Lease};
 use leaseward_tests::{Lab, Plan, WAIT_MAX};
@@ -12,8 +11,6 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::backends::on_both_backends;
-
-const TTL: Duration = Duration::from_secs(3);
 
 fn text(path: &Path) -> &str {
     path.to_str().expect("text")
@@ -55,7 +52,7 @@ async fn on_disk(lab: &Lab, machine: usize, what: &str) {
 
 async fn held(lab: &Lab, owner: &str) -> Lease {
     works(lab, &["lease", "resume"]);
-    let request = Cluster::with_client(lab.client()).lease("job").expect("a name").ttl(TTL).owner(owner);
+    let request = Cluster::with_client(lab.client()).lease("job").expect("a name").ttl(lab.ttl()).owner(owner);
     timeout(WAIT_MAX, request.acquire()).await.expect("in time").expect("it is granted")
 }
 
@@ -97,7 +94,7 @@ fn backup(lab: &Lab, name: &str) -> (PathBuf, Value) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_that_lost_every_disk_goes_on_from_its_backup() {
-    let mut lab = Lab::start(Plan { machines: 2, ..Plan::default() }.short_ttl()).await;
+    let mut lab = Lab::start(Plan { machines: 2, ..Plan::default() }).await;
     assert_eq!(publish(&lab, "app", "one"), 1);
     assert_eq!(publish(&lab, "app", "two"), 2);
     publish(&lab, "gone", "gone");
@@ -179,7 +176,7 @@ async fn a_cluster_that_lost_every_disk_goes_on_from_its_backup() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_restore_from_an_older_backup_goes_on_above_the_first() {
-    let mut lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }.short_ttl()).await;
+    let mut lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }).await;
     publish(&lab, "app", "monday");
     let (monday, _) = backup(&lab, "monday.lwb");
     let lost = publish(&lab, "app", "tuesday");
@@ -216,7 +213,7 @@ async fn a_second_restore_from_an_older_backup_goes_on_above_the_first() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_does_not_go_back_to_the_old_cluster_when_that_answers_again() {
-    let mut lab = Lab::start(Plan { machines: 1, ..Plan::default() }.short_ttl()).await;
+    let mut lab = Lab::start(Plan { machines: 1, ..Plan::default() }).await;
     publish(&lab, "app", "one");
     let (file, _) = backup(&lab, "monday.lwb");
     publish(&lab, "app", "two");
@@ -274,7 +271,7 @@ async fn publish_at(lab: &Lab, voter: usize, what: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_programs_wrote_under_a_policy_that_is_newer_than_the_backup_stays() {
-    let mut lab = Lab::start(Plan { machines: 2, ..Plan::default() }.short_ttl()).await;
+    let mut lab = Lab::start(Plan { machines: 2, ..Plan::default() }).await;
     publish(&lab, "app", "one");
     let (file, _) = backup(&lab, "monday.lwb");
     let ignore = ["config", "policy", "app", "ignore=[\"*.pem\"]"];

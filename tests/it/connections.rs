@@ -34,7 +34,7 @@ async fn until_spread_over(lab: &Lab, peers: &[String; 3], lost: Option<usize>) 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_hold_one_connection_each_and_spread_over_the_responsive_voters() {
-    let lab = Lab::start(Plan { machines: MACHINES, ..Plan::default() }.short_ttl()).await;
+    let lab = Lab::start(Plan { machines: MACHINES, ..Plan::default() }).await;
     until_spread(&lab, None).await;
     let follower = (lab.leader().await + 1) % 3;
     lab.signal_voter(follower, Signal::STOP);

@@ -32,7 +32,7 @@ async fn expect(lab: &Lab, expected: &str) {
 
 #[tokio::test]
 async fn group_stops_starts_moves_and_fails_over_in_order() {
-    let mut lab = Lab::start(Plan { voters: 1, machines: 2, ..Plan::default() }.short_ttl()).await;
+    let mut lab = Lab::start(Plan { voters: 1, machines: 2, ..Plan::default() }).await;
     apply(&lab, "db", 0.2, 0.0, "candidates = ['m1', 'm2']\ngrace = '200ms'");
     apply(&lab, "web", 0.0, 0.2, "after = ['db']\nwith = 'db'\ngrace = '200ms'");
     expect(&lab, "+db@m1 +web@m1").await;
@@ -53,7 +53,7 @@ async fn group_stops_starts_moves_and_fails_over_in_order() {
 
 #[tokio::test]
 async fn order_holds_across_machines() {
-    let lab = Lab::start(Plan { voters: 1, machines: 2, ..Plan::default() }.short_ttl()).await;
+    let lab = Lab::start(Plan { voters: 1, machines: 2, ..Plan::default() }).await;
     apply(&lab, "db", 0.2, 0.0, "candidates = ['m1']");
     apply(&lab, "web", 0.0, 0.2, "after = ['db']\ncandidates = ['m2']");
     expect(&lab, "+db@m1 +web@m2").await;

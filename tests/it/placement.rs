@@ -8,7 +8,7 @@ use crate::scenario::Scenario;
 
 async fn lab(settings: [&str; 3]) -> Option<Lab> {
     let plan = Plan { voters: 1, machine_settings: settings.map(str::to_owned).into(), ..Plan::default() };
-    Some(Scenario::planned(plan.short_ttl()).await?.lab)
+    Some(Scenario::planned(plan).await?.lab)
 }
 
 /// Applies a server that records each of its starts.

@@ -32,7 +32,7 @@ async fn two_of_three_voters_work_after_a_long_absence_of_one() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn survivor_of_a_lost_majority_gives_a_backup_and_a_new_generation() {
-    let mut lab = Lab::start(Plan { machines: 1, ..Plan::default() }.short_ttl()).await;
+    let mut lab = Lab::start(Plan { machines: 1, ..Plan::default() }).await;
     let dir = lab.dir().to_owned();
     let path = |name: &str| dir.join(name).display().to_string();
     fs::create_dir(path("tree")).expect("created");
@@ -72,7 +72,7 @@ async fn survivor_of_a_lost_majority_gives_a_backup_and_a_new_generation() {
         let began = Instant::now();
         let (_, generation, notes) = recover(&lab, "n2", to);
         assert_eq!(generation.trim(), expected, "{notes}");
-        assert!(began.elapsed() >= Duration::from_secs(5), "it did not wait for the old servers");
+        assert!(began.elapsed() >= lab.ttl() + Duration::from_secs(2), "it did not wait for the old servers");
         assert!(notes.contains("may be lost") && notes.contains("n1, n3"), "{notes}");
     }
     fs::rename(path("n2"), path("old")).expect("renamed");
