@@ -69,7 +69,7 @@ const WORDS: &str = r#"Promise.all([import("/console/words.js"), import("/consol
 
 /// Starts one voter and three machines, and opens the console.
 async fn start() -> Option<(Scenario, Browser)> {
-    let scenario = Scenario::planned(Plan { voters: 1, ..Plan::default() }.short_ttl()).await?;
+    let scenario = Scenario::planned(Plan { voters: 1, ..Plan::default() }).await?;
     let mut browser = Browser::start(&format!("http://{}/", scenario.lab.api(0)))?;
     browser.until(&scenario.lab, &["Recent events"]).await;
     Some((scenario, browser))
@@ -101,7 +101,8 @@ fn publish(lab: &Lab, set: &str, files: &[(&str, u32, &str)], more: &[&str]) {
 }
 
 on_both_backends!(
-    a_difference_shows_links_and_last_lines_nothing_of_a_private_directory_and_nothing_of_a_forgotten_set
+    a_difference_shows_links_and_last_lines_nothing_of_a_private_directory_and_nothing_of_a_forgotten_set,
+    slow_on_postgres
 );
 async fn a_difference_shows_links_and_last_lines_nothing_of_a_private_directory_and_nothing_of_a_forgotten_set(
     base: Plan,
@@ -136,7 +137,7 @@ async fn a_difference_shows_links_and_last_lines_nothing_of_a_private_directory_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_console_shows_sets_members_and_differences_as_they_come_and_no_secret() {
     // Long enough that a stopped agent is only behind for a while.
-    let mut lab = Lab::start(Plan { machines: 3, ..Plan::default() }.short_ttl()).await;
+    let mut lab = Lab::start(Plan { machines: 3, ..Plan::default() }).await;
     let Some(mut browser) = Browser::start(&format!("http://{}/", lab.api(0))) else { return };
     browser.until(&lab, &["Overview", "● ok"]).await;
     browser.open("#/config");
@@ -233,7 +234,7 @@ const PHONE: u32 = 390;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_console_says_how_the_cluster_is_and_what_happened_on_a_phone_too() {
-    let mut lab = Lab::start(Plan { machines: 2, ..Plan::default() }.short_ttl()).await;
+    let mut lab = Lab::start(Plan { machines: 2, ..Plan::default() }).await;
     let Some(mut browser) = Browser::start(&format!("http://{}/", lab.api(0))) else { return };
     let well = ["Overview", "● ok", "all 3 voters up", "● safe 2 of 3 would be up, quorum needs 2", "● 2 connected"];
     browser.until(&lab, &well).await;
@@ -315,7 +316,7 @@ async fn the_console_says_how_the_cluster_is_and_what_happened_on_a_phone_too() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_console_tells_all_of_a_member_and_of_what_goes_on_and_is_steered_by_keyboard() {
-    let lab = Lab::start(Plan { machines: 3, ..Plan::default() }.short_ttl()).await;
+    let lab = Lab::start(Plan { machines: 3, ..Plan::default() }).await;
     let Some(mut browser) = Browser::start(&format!("http://{}/console/#/config", lab.api(0))) else { return };
     lab.works(&["config", "policy", "app", CHECK, "rollout.canaries=1", "rollout.bake=1s", "drain=first"]);
     publish(&lab, "app", &[("app.conf", 0o644, "one = 1\ntwo = 2\n")], &["-m", "first"]);

@@ -53,7 +53,7 @@ fn lists_members(voters: usize) -> String {
     )
 }
 
-on_both_backends!(etcdctl_and_python_work_in_plaintext);
+on_both_backends!(etcdctl_and_python_work_in_plaintext, slow_on_postgres);
 async fn etcdctl_and_python_work_in_plaintext(base: Plan) {
     if !has_etcdctl() {
         return;

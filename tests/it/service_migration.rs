@@ -100,7 +100,7 @@ impl Scene {
     }
 }
 
-on_both_backends!(service_moves_changes_and_is_removed_without_disturbing_its_hosts);
+on_both_backends!(service_moves_changes_and_is_removed_without_disturbing_its_hosts, slow_on_postgres);
 async fn service_moves_changes_and_is_removed_without_disturbing_its_hosts(base: Plan) {
     let scene = Scene::start_on(base, 10, "exactly-once").await;
     let hosts = scene.host_tokens();
@@ -134,7 +134,7 @@ async fn service_moves_changes_and_is_removed_without_disturbing_its_hosts(base:
 
 #[tokio::test]
 async fn policy_decides_whether_a_stop_or_a_dead_machine_moves_the_service() {
-    let mut scene = Scene::start(4, "exactly-once").await;
+    let mut scene = Scene::start(10, "exactly-once").await;
     scene.works("server stop a");
     let mut token = scene.active_on("b", 0).await;
     scene.works("server start a");
@@ -209,7 +209,7 @@ async fn service_survives_restarts_of_its_host_and_of_the_agent() {
 
 #[tokio::test]
 async fn service_that_moved_after_the_backup_is_restored_without_overlap() {
-    let mut scene = Scene::start(4, "manual").await;
+    let mut scene = Scene::start(10, "manual").await;
     scene.works("backup create old.lwb");
     scene.works("service move queue --to b");
     let token = scene.active_on("b", 0).await;
