@@ -7,7 +7,6 @@ use std::process::{Command, Output};
 use leaseward_raft::net::frame::{self, HELLO};
 use leaseward_raft::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse, Welcome};
 use leaseward_test_support::left_out;
-use leaseward_tests::stamps::boot_ns;
 use leaseward_tests::{Lab, Plan, WAIT_MAX, binary, eventually, is_root, signal};
 use reqwest::Method;
 use rustix::process::Signal;
@@ -17,7 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::scenario::{Scenario, TTL};
+use crate::scenario::Scenario;
 
 /// The offset of the length in a frame's header. The format precedes it.
 const LENGTH_AT: usize = 4;
@@ -179,14 +178,14 @@ fn token(output: &Output) -> String {
 
 #[tokio::test]
 async fn leases_refuse_short_times_stale_tokens_and_bad_names() {
-    let lab = Lab::start(Plan::default()).await;
+    let lab = Lab::start(Plan { voters: 1, ..Plan::default() }).await;
     let acquire = |flags: &[&str]| lab.cli(&[&["lease", "acquire", "x", "-o", "json"], flags].concat());
     fails(&acquire(&["--ttl", "100ms"]), 2, "LW0102");
-    let first = token(&acquire(&["--holder", "one"]));
-    fails(&acquire(&["--holder", "two"]), 5, "LW0202");
+    let first = token(&acquire(&["--holder", "one", "--ttl", "1h"]));
+    fails(&acquire(&["--holder", "two", "--ttl", "1h"]), 5, "LW0202");
     parsed(&lab.cli(&["lease", "get", "x", "-o", "json"]));
     assert!(lab.cli(&["lease", "release", "x", "--token", &first]).status.success());
-    let second = token(&acquire(&["--holder", "two"]));
+    let second = token(&acquire(&["--holder", "two", "--ttl", "1h"]));
     let stale = fails(&lab.cli(&["lease", "release", "x", "--token", &first]), 5, "LW0203");
     assert!(stale.contains(&second) || stale.contains("token"), "{stale}");
     assert_eq!(parsed(&lab.cli(&["lease", "get", "x", "-o", "json"]))["token"], second.as_str(), "it was taken away");
@@ -258,7 +257,7 @@ async fn grow_log(lab: &Lab) {
 
 #[tokio::test]
 async fn sighup_reloads_the_settings_and_stops_nothing() {
-    let mut lab = Lab::start(Plan::default()).await;
+    let mut lab = Lab::start(Plan { voters: 1, ..Plan::default() }).await;
     lab.signal_voter(0, Signal::HUP);
     let logs = lab.dir().join("log");
     let said = || {
@@ -363,7 +362,7 @@ fn relocate(from: &Path, to: &Path) {
 #[tokio::test]
 async fn a_machine_with_a_full_disk_keeps_what_runs_and_what_it_cannot_start_goes_elsewhere() {
     let Some(small) = Small::mount(16) else { return };
-    let Some(mut scenario) = Scenario::lab().await else { return };
+    let Some(mut scenario) = Scenario::planned(Plan { voters: 1, ..Plan::default() }).await else { return };
     scenario.lab.kill_machine(0);
     for part in ["m1", "run/m1"] {
         relocate(&scenario.path(part), &small.path().join(part.replace('/', "-")));
@@ -378,8 +377,7 @@ async fn a_machine_with_a_full_disk_keeps_what_runs_and_what_it_cannot_start_goe
     assert_eq!(scenario.machine().await, 0);
 
     small.fill();
-    let full = boot_ns();
-    scenario.lives_beyond(&old, full + 2 * TTL.as_nanos() as u64).await;
+    scenario.outlives_ttl(&old).await;
     // The space that its exit frees is enough for a restart in place; otherwise it moves.
     let pid = scenario.server().await["pid"].as_u64().expect("a process") as u32;
     signal(pid, Signal::KILL);

@@ -15,6 +15,7 @@ use leaseward_tests::aged::Age;
 use leaseward_tests::chaos::nemesis::{DATABASE_NEMESES, Fault, NEMESES, Nemesis, Target, schedule};
 use leaseward_tests::chaos::report::Report;
 use leaseward_tests::chaos::{Plan, WORKLOADS, Workload, left_out, missing, run, tolerated};
+use leaseward_tests::hosts::outage::Timing;
 use leaseward_tests::hosts::{HOSTS, Hosts, Setup, clock};
 use leaseward_tests::stamps::Stamps;
 use leaseward_tests::{binary, is_root, owns_machine, print_logs_of, victim};
@@ -53,10 +54,6 @@ const IN_TURN: [Nemesis; 7] = [
     Nemesis::Churn,
 ];
 const AT_A_TIME: usize = 3;
-
-/// A stall is tolerated for a second, an election follows, and a request that was sent too early times out after two
-/// seconds.
-const REPLACED_WITHIN: Duration = Duration::from_secs(6);
 
 /// The output directory of a run. It is deleted on drop, unless the test fails. Then the end of each log is printed,
 /// and the report last, so that truncated output still shows the cause.
@@ -160,171 +157,194 @@ fn each_nemesis_has_its_turn_in_a_short_run() {
     assert_eq!(never.map(|(name, _)| *name).collect::<Vec<_>>(), ["pause-host", "disk-full", "upgrade"]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_short_run_finds_nothing() {
-    let mut out = Out::new();
-    let plan = short(first_seed(), out.path());
-    let in_turn: Vec<_> =
-        plan.nemeses.iter().filter(|nemesis| IN_TURN.contains(nemesis)).map(|nemesis| nemesis.name()).collect();
-    // Bypass the test's output capture, so that a successful run shows this too.
-    writeln!(std::io::stderr(), "chaos: seed {}, this time with {}", plan.seed, in_turn.join(", ")).ok();
-    let Some(report) = run(&plan).await else { return };
-    assert_well(&report, &mut out);
-    assert!(report.clocks_seen > 0, "no wall clock was stepped: {:?}", report.faults);
-}
+mod heavy {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_short_run_on_postgres_finds_nothing() {
-    let (mut out, hosts, lasting, overlap) = (Out::new(), 2, Duration::from_secs(22), 1);
-    let mut nemeses = DATABASE_NEMESES.map(|(_, nemesis)| nemesis).to_vec();
-    nemeses.extend([Nemesis::Partition, Nemesis::Power]);
-    // Every kind is planned once before any repeats.
-    let has_all = |seed: &u64| schedule(*seed, &nemeses, hosts, lasting, overlap).len() >= nemeses.len();
-    let seed = (first_seed()..).take(10_000).find(has_all).expect("some seed has all of them");
-    writeln!(std::io::stderr(), "chaos on postgres: seed {seed}").ok();
-    let plan = Plan {
-        hosts,
-        with_database: true,
-        seed,
-        lasting,
-        nemeses,
-        overlap,
-        workloads: WORKLOADS.map(|(_, workload)| workload).to_vec(),
-        out: out.path().to_owned(),
-        previous: None,
-    };
-    let Some(report) = run(&plan).await else { return };
-    assert_well(&report, &mut out);
-    for nemesis in plan.nemeses {
-        assert!(report.faults.contains_key(nemesis.name()), "{nemesis:?} never happened");
+    /// The faults that test the agent's independence of its voter. `.ci/slow aged` has every kind, and far more data.
+    async fn aged_cluster_keeps_its_servers(with_database: bool) {
+        let kinds = vec![Kind::DiskFull, Kind::PlannedRestart, Kind::LogStall, Kind::DnsOutage];
+        let mut out = Out::new();
+        let plan = tolerated::Plan {
+            with_database,
+            seed: first_seed(),
+            lasting: Duration::ZERO,
+            ttl: TTL_LONG,
+            age: Some(Age::SHORT),
+            only: Some(kinds.clone()),
+            exceeds: false,
+            out: out.path().to_owned(),
+        };
+        let Some(report) = tolerated::run(&plan).await else { return };
+        out.report = json!(report).to_string();
+        assert_eq!(report.failure, None);
+        assert_eq!(report.by_kind.len(), kinds.len());
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_aged_cluster_tolerates_faults() {
+        aged_cluster_keeps_its_servers(false).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_aged_cluster_tolerates_faults_on_postgres() {
+        if !leaseward_tests::is_slow_run() {
+            return left_out!("ageing a second cluster takes long; set LEASEWARD_SLOW=1");
+        }
+        aged_cluster_keeps_its_servers(true).await;
     }
 }
 
-/// The faults that test the agent's independence of its voter. `.ci/slow aged` has every kind, and far more data.
-async fn aged_cluster_keeps_its_servers(with_database: bool) {
-    let kinds = vec![Kind::DiskFull, Kind::PlannedRestart, Kind::LogStall, Kind::DnsOutage];
-    let mut out = Out::new();
-    let plan = tolerated::Plan {
-        with_database,
-        seed: first_seed(),
-        lasting: Duration::ZERO,
-        ttl: TTL_LONG,
-        age: Some(Age::SHORT),
-        only: Some(kinds.clone()),
-        exceeds: false,
-        out: out.path().to_owned(),
-    };
-    let Some(report) = tolerated::run(&plan).await else { return };
-    out.report = json!(report).to_string();
-    assert_eq!(report.failure, None);
-    assert_eq!(report.by_kind.len(), kinds.len());
+mod timed {
+    use super::*;
+
+    /// A stall is tolerated for a second, an election follows, and a request that was sent too early times out after
+    /// two seconds.
+    const REPLACED_WITHIN: Duration = Duration::from_secs(6);
+
+    /// Followers must not keep following a leader whose disk has stalled. Otherwise nothing would be granted or moved
+    /// for as long as the disk hangs.
+    #[tokio::test]
+    async fn leader_with_a_stalled_disk_is_replaced_during_the_stall() {
+        if let Some(missing) = missing() {
+            left_out!("needs {missing}");
+            return;
+        }
+        let setup = Setup { timing: Timing::short(), disk_bytes: Some(512 << 20), ..Setup::default() };
+        let Some(mut hosts) = Hosts::set_up(setup).await else { return };
+        let leader = |hosts: &Hosts| {
+            let name = hosts.cluster()?["leader"].as_str()?.to_owned();
+            HOSTS.iter().position(|host| *host == name)
+        };
+        let old = hosts.until_some("there is a leader", async |hosts| leader(hosts)).await;
+        let others = hosts.all_apis().into_iter().enumerate().filter(|(host, _)| *host != old);
+        let others: Vec<String> = others.map(|(_, api)| api.to_string()).collect();
+        hosts.disk(old).freeze();
+        let stands_still = Instant::now();
+        // Send the request to the other nodes: one sent to the old leader waits for its disk.
+        let words = ["policy", "set", "poison_after=0", "--yes", "--timeout", "2s", "--addr", &others.join(",")];
+        let written = async |hosts: &Hosts| hosts.cli(&words).status.success();
+        hosts.until("a write goes through", written).await;
+        let after = stands_still.elapsed();
+        println!("disk of the leader stands still: a write went through after {after:?}");
+        let new = hosts.until_some("somebody else leads", async |hosts| leader(hosts).filter(|new| *new != old)).await;
+        assert!(after < REPLACED_WITHIN, "{after:?}");
+        hosts.disk(old).thaw();
+        hosts.until_connected(HOSTS.len() as u64).await;
+        println!("{} led, now {}", HOSTS[old], HOSTS[new]);
+    }
+
+    /// A shim that waits for a disk cannot be killed, so it must not use one while its server runs.
+    #[tokio::test]
+    async fn server_ends_at_its_deadline_while_the_disk_is_stalled() {
+        if missing().is_some() || !owns_machine() {
+            return left_out!("needs root of the machine, with loop devices");
+        }
+        let setup = Setup { count: 1, timing: Timing::short(), disk_bytes: Some(512 << 20), ..Setup::default() };
+        let Some(mut hosts) = Hosts::set_up(setup).await else { return };
+        let stamps = Stamps::at(&hosts.dir().join("stamps"));
+        let spec = json!({ "command": [victim(), "stamp", stamps.path(), "--ignore-term"] });
+        hosts.must(&["api", "PUT", "/v1/servers/pay", &spec.to_string()]);
+        hosts.until_some("it executes", async |_| stamps.tail()).await;
+        hosts.kill_agent(0);
+        hosts.disk(0).freeze();
+        let stalled = Instant::now();
+        let has_ended = async |hosts: &Hosts| {
+            assert!(stalled.elapsed() < Duration::from_secs(15), "the last stamp is {:?} old", stamps.age());
+            hosts.shims(0).is_empty() && stamps.age() > Some(Duration::from_millis(500))
+        };
+        hosts.until("it has ended", has_ended).await;
+    }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_aged_cluster_tolerates_faults() {
-    aged_cluster_keeps_its_servers(false).await;
-}
+mod alone {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_aged_cluster_tolerates_faults_on_postgres() {
-    aged_cluster_keeps_its_servers(true).await;
-}
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_short_run_finds_nothing() {
+        let mut out = Out::new();
+        let plan = short(first_seed(), out.path());
+        let in_turn: Vec<_> =
+            plan.nemeses.iter().filter(|nemesis| IN_TURN.contains(nemesis)).map(|nemesis| nemesis.name()).collect();
+        // Bypass the test's output capture, so that a successful run shows this too.
+        writeln!(std::io::stderr(), "chaos: seed {}, this time with {}", plan.seed, in_turn.join(", ")).ok();
+        let Some(report) = run(&plan).await else { return };
+        assert_well(&report, &mut out);
+        assert!(report.clocks_seen > 0, "no wall clock was stepped: {:?}", report.faults);
+    }
 
-/// Followers must not keep following a leader whose disk has stalled. Otherwise nothing would be granted or moved for
-/// as long as the disk hangs.
-#[tokio::test]
-async fn leader_with_a_stalled_disk_is_replaced_during_the_stall() {
-    if let Some(missing) = missing() {
-        left_out!("needs {missing}");
-        return;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_short_run_on_postgres_finds_nothing() {
+        let (mut out, hosts, lasting, overlap) = (Out::new(), 2, Duration::from_secs(22), 1);
+        let mut nemeses = DATABASE_NEMESES.map(|(_, nemesis)| nemesis).to_vec();
+        nemeses.extend([Nemesis::Partition, Nemesis::Power]);
+        // Every kind is planned once before any repeats.
+        let has_all = |seed: &u64| schedule(*seed, &nemeses, hosts, lasting, overlap).len() >= nemeses.len();
+        let seed = (first_seed()..).take(10_000).find(has_all).expect("some seed has all of them");
+        writeln!(std::io::stderr(), "chaos on postgres: seed {seed}").ok();
+        let plan = Plan {
+            hosts,
+            with_database: true,
+            seed,
+            lasting,
+            nemeses,
+            overlap,
+            workloads: WORKLOADS.map(|(_, workload)| workload).to_vec(),
+            out: out.path().to_owned(),
+            previous: None,
+        };
+        let Some(report) = run(&plan).await else { return };
+        assert_well(&report, &mut out);
+        for nemesis in plan.nemeses {
+            assert!(report.faults.contains_key(nemesis.name()), "{nemesis:?} never happened");
+        }
     }
-    let Some(mut hosts) = Hosts::set_up(Setup { disk_bytes: Some(512 << 20), ..Setup::default() }).await else {
-        return;
-    };
-    let leader = |hosts: &Hosts| {
-        let name = hosts.cluster()?["leader"].as_str()?.to_owned();
-        HOSTS.iter().position(|host| *host == name)
-    };
-    let old = hosts.until_some("there is a leader", async |hosts| leader(hosts)).await;
-    let others = hosts.all_apis().into_iter().enumerate().filter(|(host, _)| *host != old);
-    let others: Vec<String> = others.map(|(_, api)| api.to_string()).collect();
-    hosts.disk(old).freeze();
-    let stands_still = Instant::now();
-    // Send the request to the other nodes: one sent to the old leader waits for its disk.
-    let words = ["policy", "set", "poison_after=0", "--yes", "--timeout", "2s", "--addr", &others.join(",")];
-    let written = async |hosts: &Hosts| hosts.cli(&words).status.success();
-    hosts.until("a write goes through", written).await;
-    let after = stands_still.elapsed();
-    println!("disk of the leader stands still: a write went through after {after:?}");
-    let new = hosts.until_some("somebody else leads", async |hosts| leader(hosts).filter(|new| *new != old)).await;
-    assert!(after < REPLACED_WITHIN, "{after:?}");
-    hosts.disk(old).thaw();
-    hosts.until_connected(HOSTS.len() as u64).await;
-    println!("{} led, now {}", HOSTS[old], HOSTS[new]);
-}
 
-/// A shim that waits for a disk cannot be killed, so it must not use one while its server runs.
-#[tokio::test]
-async fn server_ends_at_its_deadline_while_the_disk_is_stalled() {
-    if missing().is_some() || !owns_machine() {
-        return left_out!("needs root of the machine, with loop devices");
-    }
-    let setup = Setup { count: 1, disk_bytes: Some(512 << 20), ..Setup::default() };
-    let Some(mut hosts) = Hosts::set_up(setup).await else { return };
-    let stamps = Stamps::at(&hosts.dir().join("stamps"));
-    let spec = json!({ "command": [victim(), "stamp", stamps.path(), "--ignore-term"] });
-    hosts.must(&["api", "PUT", "/v1/servers/pay", &spec.to_string()]);
-    hosts.until_some("it executes", async |_| stamps.tail()).await;
-    hosts.kill_agent(0);
-    hosts.disk(0).freeze();
-    let stalled = Instant::now();
-    let has_ended = async |hosts: &Hosts| {
-        assert!(stalled.elapsed() < Duration::from_secs(15), "the last stamp is {:?} old", stamps.age());
-        hosts.shims(0).is_empty() && stamps.age() > Some(Duration::from_millis(500))
-    };
-    hosts.until("it has ended", has_ended).await;
-}
-
-/// Only devices need real root: an ordinary user runs the rest as root of a user namespace.
-#[test]
-fn an_ordinary_user_breaks_what_needs_no_devices() {
-    let (dir, out) = (tempfile::tempdir().expect("a directory"), Out::new());
-    let may = |path: &Path| fs::set_permissions(path, fs::Permissions::from_mode(0o777)).expect("our own");
-    may(dir.path());
-    may(out.path());
-    // Other users may be unable to read the build directory.
-    let chaos = dir.path().join("leaseward-chaos");
-    let built = PathBuf::from(env!("CARGO_BIN_EXE_leaseward-chaos"));
-    for (from, to) in [
-        (built, chaos.clone()),
-        (binary(), dir.path().join("leaseward")),
-        (victim(), dir.path().join("leaseward-victim")),
-        (clock::library(), dir.path().join(clock::LIBRARY)),
-    ] {
-        fs::copy(from, &to).expect("copied");
-        may(&to);
-    }
-    let mut program = Command::new(if is_root() { "setpriv" } else { "env" });
-    if is_root() {
-        program.args(["--reuid", "65534", "--regid", "65534", "--clear-groups"]);
-    }
-    program.arg(chaos).current_dir(dir.path()).env_remove("LEASEWARD_BIN").env("PATH", "/usr/bin:/bin");
-    program.args(["--nemesis", "partition,power,disk-full,pause-host,wall-clock,latency,lost-fsync", "--overlap", "2"]);
-    program.args(["--hosts", "3", "--for", "8s", "--seed", "3355", "--out"]).arg(out.path());
-    let output = program.output().expect("it starts");
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    println!("{said}{}", String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success(), "it was not well");
-    if let Some(missing) = said.lines().find_map(|line| line.strip_prefix("left out: needs ")) {
-        return left_out!("needs {missing}");
-    }
-    for nemesis in ["latency", "lost-fsync"] {
-        assert!(
-            said.contains(&format!("left out: {nemesis} needs root of the machine")),
-            "{nemesis} should be left out"
-        );
-    }
-    for done in ["well again", "partition 1", "power 1", "disk-full 1", "wall-clock 1", "clocks seen"] {
-        assert!(said.contains(done), "no word of {done}");
+    /// Only devices need real root: an ordinary user runs the rest as root of a user namespace.
+    #[test]
+    fn an_ordinary_user_breaks_what_needs_no_devices() {
+        let (dir, out) = (tempfile::tempdir().expect("a directory"), Out::new());
+        let may = |path: &Path| fs::set_permissions(path, fs::Permissions::from_mode(0o777)).expect("our own");
+        may(dir.path());
+        may(out.path());
+        // Other users may be unable to read the build directory.
+        let chaos = dir.path().join("leaseward-chaos");
+        let built = PathBuf::from(env!("CARGO_BIN_EXE_leaseward-chaos"));
+        for (from, to) in [
+            (built, chaos.clone()),
+            (binary(), dir.path().join("leaseward")),
+            (victim(), dir.path().join("leaseward-victim")),
+            (clock::library(), dir.path().join(clock::LIBRARY)),
+        ] {
+            fs::copy(from, &to).expect("copied");
+            may(&to);
+        }
+        let mut program = Command::new(if is_root() { "setpriv" } else { "env" });
+        if is_root() {
+            program.args(["--reuid", "65534", "--regid", "65534", "--clear-groups"]);
+        }
+        program.arg(chaos).current_dir(dir.path()).env_remove("LEASEWARD_BIN").env("PATH", "/usr/bin:/bin");
+        program.args([
+            "--nemesis",
+            "partition,power,disk-full,pause-host,wall-clock,latency,lost-fsync",
+            "--overlap",
+            "2",
+        ]);
+        program.args(["--hosts", "3", "--for", "8s", "--seed", "3355", "--out"]).arg(out.path());
+        let output = program.output().expect("it starts");
+        let said = String::from_utf8_lossy(&output.stdout).into_owned();
+        println!("{said}{}", String::from_utf8_lossy(&output.stderr));
+        assert!(output.status.success(), "it was not well");
+        if let Some(missing) = said.lines().find_map(|line| line.strip_prefix("left out: needs ")) {
+            return left_out!("needs {missing}");
+        }
+        for nemesis in ["latency", "lost-fsync"] {
+            assert!(
+                said.contains(&format!("left out: {nemesis} needs root of the machine")),
+                "{nemesis} should be left out"
+            );
+        }
+        for done in ["well again", "partition 1", "power 1", "disk-full 1", "wall-clock 1", "clocks seen"] {
+            assert!(said.contains(done), "no word of {done}");
+        }
     }
 }

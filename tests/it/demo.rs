@@ -9,20 +9,6 @@ use leaseward_tests::{binary, signal};
 use rustix::process::Signal;
 
 #[test]
-fn dev_starts_with_any_accepted_number_of_nodes() {
-    let site = leaseward_tests::site::Site::new();
-    for (flags, expected) in [
-        ("1", "skips the failover"),
-        ("2 --no-demo", "✓ 1 voter, 1 standby,"),
-        ("7 --no-demo", "✓ 5 voters, 2 standbys,"),
-    ] {
-        let output = site.works(&format!("leaseward dev --exit-after-demo --nodes {flags}"));
-        assert!(output.contains(expected) && output.contains("API http"), "{output}");
-    }
-    site.fails("leaseward dev --nodes 0", "LW0104");
-}
-
-#[test]
 fn dev_ignores_what_a_process_with_the_same_id_left_behind() {
     let site = leaseward_tests::site::Site::new();
     site.works("TMPDIR=$PWD sh -c 'touch leaseward-dev-$$; exec leaseward dev --exit-after-demo --no-demo --nodes 1'");
@@ -102,4 +88,21 @@ fn an_interrupt_leaves_no_process_behind() {
     assert!(child.wait().expect("it ends").success());
     assert_eq!(processes_of(&dir), 0, "processes live on");
     assert!(keep.join("n1").is_dir(), "what was to be kept is kept");
+}
+
+/// The demo's machines have the default TTL of 3 s.
+mod timed {
+    #[test]
+    fn dev_starts_with_any_accepted_number_of_nodes() {
+        let site = leaseward_tests::site::Site::new();
+        for (flags, expected) in [
+            ("1", "skips the failover"),
+            ("2 --no-demo", "✓ 1 voter, 1 standby,"),
+            ("7 --no-demo", "✓ 5 voters, 2 standbys,"),
+        ] {
+            let output = site.works(&format!("leaseward dev --exit-after-demo --nodes {flags}"));
+            assert!(output.contains(expected) && output.contains("API http"), "{output}");
+        }
+        site.fails("leaseward dev --nodes 0", "LW0104");
+    }
 }

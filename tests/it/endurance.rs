@@ -91,7 +91,7 @@ async fn renamed_machine_lets_its_servers_fail_over() {
         site.renumber(name);
     }
     site.configure("n1", &[], "[timing]\nlease_ttl = '10s'\n");
-    site.configure("m1", &["n1"], "[timing]\nlease_ttl = '3s'\n");
+    site.configure("m1", &["n1"], "[timing]\nlease_ttl = '10s'\n");
     edit(&site, "m1", "[node]", "[node]\nrole = 'member'");
     site.start("n1");
     site.start("m1");
@@ -105,26 +105,32 @@ async fn renamed_machine_lets_its_servers_fail_over() {
     site.works("leaseward machine ls | grep '^m2 .*connected'");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn embedded_agent_keeps_its_servers_without_its_node_or_its_hosts_runtime() {
-    let mut site = Site::new();
-    site.init("").await;
-    let (flags, peer) = (site.flags("n2"), site.peer("n1"));
-    site.works(&format!("leaseward join {peer} {flags} --token $(leaseward token create n2 --join --role voter)"));
-    let node = Cluster::builder().data_dir(site.path("n2")).listen(site.peer("n2").parse().unwrap()).peers([peer]);
-    let config =
-        || AgentConfig { real_time: false, ..AgentConfig::new("n2".parse().unwrap(), site.path("n2/agent"), binary()) };
+mod timed {
+    use super::*;
 
-    // The node never starts.
-    let agent = node.agent(config()).await.unwrap();
-    start_server(&site, &["n2", "n1"]).await;
-    agent.detach().await;
-    let agent = node.agent(config()).await.unwrap();
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn embedded_agent_keeps_its_servers_without_its_node_or_its_hosts_runtime() {
+        let mut site = Site::new();
+        site.init("").await;
+        let (flags, peer) = (site.flags("n2"), site.peer("n1"));
+        site.works(&format!("leaseward join {peer} {flags} --token $(leaseward token create n2 --join --role voter)"));
+        let node = Cluster::builder().data_dir(site.path("n2")).listen(site.peer("n2").parse().unwrap()).peers([peer]);
+        let config = || AgentConfig {
+            real_time: false,
+            ..AgentConfig::new("n2".parse().unwrap(), site.path("n2/agent"), binary())
+        };
 
-    // Both of the host's workers block for longer than the TTL.
-    let block = || tokio::spawn(async move { std::thread::sleep(leaseward::limits::TTL * 3 / 2) });
-    futures_util::future::join_all([block(), block()]).await;
-    assert_undisturbed(&site, "n2");
-    agent.stop().await.unwrap();
-    site.until("grep n1 starts").await;
+        // The node never starts.
+        let agent = node.agent(config()).await.unwrap();
+        start_server(&site, &["n2", "n1"]).await;
+        agent.detach().await;
+        let agent = node.agent(config()).await.unwrap();
+
+        // Both of the host's workers block for longer than the TTL.
+        let block = || tokio::spawn(async move { std::thread::sleep(leaseward::limits::TTL * 3 / 2) });
+        futures_util::future::join_all([block(), block()]).await;
+        assert_undisturbed(&site, "n2");
+        agent.stop().await.unwrap();
+        site.until("grep n1 starts").await;
+    }
 }

@@ -12,8 +12,8 @@ use leaseward_tests::{Lab, Plan, SHORT_LOG, WAIT_MAX, eventually, free_port, is_
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
+use crate::alone::memory::Memory;
 use crate::backends::on_both_backends;
-use crate::memory::Memory;
 
 /// Ranges of 4 MiB whose responses are never read.
 const UNREAD: usize = 300;
@@ -26,50 +26,6 @@ async fn put(lab: &Lab, voter: usize, key: &str, bytes: usize) -> i64 {
     let put =
         async |lab: &Lab| Client::connect(lab.etcd(voter)).await.ok()?.put(key, vec![7; bytes]).await.ok()?.header;
     lab.until_some("a put succeeds", put).await.revision
-}
-
-on_both_backends!(overload_has_bounded_memory_and_ends_no_session);
-async fn overload_has_bounded_memory_and_ends_no_session(base: Plan) {
-    let lab = Lab::start(Plan { etcd: true, machines: 1, ..base }).await;
-    let (leader, ttl) = (lab.leader().await, lab.ttl());
-    let memory = Memory::watch((0..lab.voter_count()).map(|voter| lab.voter_pid(voter)).collect(), MEMORY_MAX);
-    // The load reaches this quota.
-    lab.client().write(KvCommand::SetQuota { bytes: 9 << 19 }.into()).await.expect("the quota is set");
-    for number in 0..8 {
-        put(&lab, leader, &format!("big/{number}"), 512 << 10).await;
-    }
-    let session = async |lab: &Lab| {
-        lab.get_at(leader, "/v1/machines/m1").await?.get("session").filter(|id| !id.is_null()).cloned()
-    };
-    let before = lab.until_some("the agent has a session", session).await;
-    let cluster = Cluster::with_client(lab.client_of(leader));
-    let lease = cluster.lease("held").expect("a name").ttl(ttl).acquire_timeout(WAIT_MAX).await.expect("a lease");
-
-    let overload = async {
-        let load = KeyLoad::start(lab.etcd(leader));
-        sleep(ttl / 2 * if is_slow_run() { 12 } else { 1 }).await;
-        eventually("the load is served", async || load.served() > 200).await;
-        let range = pb::RangeRequest { key: "big/".into(), range_end: "big0".into(), ..Default::default() };
-        let mut unread = Vec::new();
-        for _ in 0..UNREAD / 30 {
-            let client = Client::connect(lab.etcd(leader)).await.expect("a connection");
-            for _ in 0..30 {
-                let mut stream = client.stream::<_, pb::RangeResponse>("KV/Range").await.expect("a stream");
-                stream.send(&range).ok();
-                stream.close();
-                unread.push(stream);
-            }
-        }
-        sleep(ttl / 2 * if is_slow_run() { 4 } else { 1 }).await;
-        println!("{} requests were served", load.served());
-    };
-    tokio::select! {
-        () = overload => {}
-        why = lease.lost() => panic!("{why}"),
-    }
-    put(&lab, leader, "big/0", 1).await;
-    assert_eq!(lab.until_some("the agent has a session", session).await, before);
-    memory.holds();
 }
 
 on_both_backends!(open_watch_continues_through_a_snapshot);
@@ -177,4 +133,52 @@ async fn port_borrows_most_descriptors_and_reports_when_they_run_out() {
     assert_eq!((watches.len(), refusal.code), (336, 8));
     connect().await.unwrap().put("b", "1").await.unwrap();
     site.until(&format!("leaseward --addr {} status | grep '100% of its 336 connections'", site.api("n1"))).await;
+}
+
+mod timed {
+    use super::*;
+
+    on_both_backends!(overload_has_bounded_memory_and_ends_no_session);
+    async fn overload_has_bounded_memory_and_ends_no_session(base: Plan) {
+        let lab = Lab::start(Plan { etcd: true, machines: 1, ..base }).await;
+        let (leader, ttl) = (lab.leader().await, lab.ttl());
+        let memory = Memory::watch((0..lab.voter_count()).map(|voter| lab.voter_pid(voter)).collect(), MEMORY_MAX);
+        // The load reaches this quota.
+        lab.client().write(KvCommand::SetQuota { bytes: 9 << 19 }.into()).await.expect("the quota is set");
+        for number in 0..8 {
+            put(&lab, leader, &format!("big/{number}"), 512 << 10).await;
+        }
+        let session = async |lab: &Lab| {
+            lab.get_at(leader, "/v1/machines/m1").await?.get("session").filter(|id| !id.is_null()).cloned()
+        };
+        let before = lab.until_some("the agent has a session", session).await;
+        let cluster = Cluster::with_client(lab.client_of(leader));
+        let lease = cluster.lease("held").expect("a name").ttl(ttl).acquire_timeout(WAIT_MAX).await.expect("a lease");
+
+        let overload = async {
+            let load = KeyLoad::start(lab.etcd(leader));
+            sleep(ttl / 2 * if is_slow_run() { 12 } else { 1 }).await;
+            eventually("the load is served", async || load.served() > 200).await;
+            let range = pb::RangeRequest { key: "big/".into(), range_end: "big0".into(), ..Default::default() };
+            let mut unread = Vec::new();
+            for _ in 0..UNREAD / 30 {
+                let client = Client::connect(lab.etcd(leader)).await.expect("a connection");
+                for _ in 0..30 {
+                    let mut stream = client.stream::<_, pb::RangeResponse>("KV/Range").await.expect("a stream");
+                    stream.send(&range).ok();
+                    stream.close();
+                    unread.push(stream);
+                }
+            }
+            sleep(ttl / 2 * if is_slow_run() { 4 } else { 1 }).await;
+            println!("{} requests were served", load.served());
+        };
+        tokio::select! {
+            () = overload => {}
+            why = lease.lost() => panic!("{why}"),
+        }
+        put(&lab, leader, "big/0", 1).await;
+        assert_eq!(lab.until_some("the agent has a session", session).await, before);
+        memory.holds();
+    }
 }

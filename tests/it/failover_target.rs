@@ -5,6 +5,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use leaseward_tests::stamps::boot_ns;
 use leaseward_tests::{Lab, Plan};
@@ -41,33 +42,10 @@ impl Scenario {
 }
 
 #[tokio::test]
-async fn the_next_machine_is_ready_before_the_old_ones_time_is_over() {
-    let Some(mut scenario) = Scenario::lab().await else { return };
-    let hook = scenario.hook("");
-    scenario.apply(&[], &scenario.on_every_machine(&hook));
-    let old = scenario.next_instance(0).await;
-    assert_eq!(scenario.machine().await, 0);
-
-    let killed = boot_ns();
-    scenario.lab.kill_machine(0);
-    let said = scenario.wait_for_hook().await;
-    let token = old.token;
-    assert_eq!(said, format!("m2 {token} {NAME}:{token}:prepare prepare\n"), "once, on the next candidate");
-    let new = scenario.next_instance(old.token).await;
-    after("machine killed", killed, &new, TTL + GRACE_AND_START);
-    assert_eq!(scenario.machine().await, 1, "where it was made ready");
-
-    let history: Value = scenario.lab.get(&format!("/v1/servers/{NAME}/history")).await.expect("it is told");
-    let phases = history["items"][0]["phases"].as_array().expect("a list");
-    let names: Vec<_> = phases.iter().filter_map(|phase| phase["name"].as_str()).collect();
-    let at = |name: &str| names.iter().position(|known| *known == name).unwrap_or_else(|| panic!("{name}: {history}"));
-    assert!(at("suspect") < at("prepared") && at("prepared") < at("expired"), "{names:?}");
-    assert_eq!(scenario.stamps.exclusive().len(), 2);
-}
-
-#[tokio::test]
 async fn returning_machine_keeps_its_server_and_the_preparation_ends() {
-    let Some(scenario) = Scenario::planned(Plan::default()).await else { return };
+    // The stopped agent is suspected after half of this TTL, and must continue within the other half.
+    let plan = Plan { voters: 1, ttl: Duration::from_secs(40), ..Plan::default() };
+    let Some(scenario) = Scenario::planned(plan).await else { return };
     // A preparation that would go on for ever, and what it started.
     let hook = scenario.hook("sleep 100000 & echo $! > $0.pid; wait");
     scenario.apply(&[], &scenario.on_every_machine(&hook));
@@ -108,7 +86,7 @@ async fn returning_machine_keeps_its_server_and_the_preparation_ends() {
 
 #[tokio::test]
 async fn a_machine_that_lacks_the_program_is_passed_over() {
-    let Some(mut scenario) = Scenario::lab().await else { return };
+    let Some(mut scenario) = Scenario::planned(Plan::default()).await else { return };
     let hook = scenario.hook("[ $LEASEWARD_MACHINE = m3 ] || { echo no disk here; exit 2; }");
     scenario.apply(&[], &scenario.on_every_machine(&hook));
     let old = scenario.next_instance(0).await;
@@ -120,4 +98,34 @@ async fn a_machine_that_lacks_the_program_is_passed_over() {
     let events = String::from_utf8_lossy(&events.stdout).into_owned();
     assert!(events.contains("m2 cannot take over") && events.contains("no disk here"), "{events}");
     assert_eq!(scenario.stamps.exclusive().len(), 2);
+}
+
+mod timed {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_next_machine_is_ready_before_the_old_ones_time_is_over() {
+        let Some(mut scenario) = Scenario::planned(Plan::default().short_ttl()).await else { return };
+        let hook = scenario.hook("");
+        scenario.apply(&[], &scenario.on_every_machine(&hook));
+        let old = scenario.next_instance(0).await;
+        assert_eq!(scenario.machine().await, 0);
+
+        let killed = boot_ns();
+        scenario.lab.kill_machine(0);
+        let said = scenario.wait_for_hook().await;
+        let token = old.token;
+        assert_eq!(said, format!("m2 {token} {NAME}:{token}:prepare prepare\n"), "once, on the next candidate");
+        let new = scenario.next_instance(old.token).await;
+        after("machine killed", killed, &new, TTL + GRACE_AND_START);
+        assert_eq!(scenario.machine().await, 1, "where it was made ready");
+
+        let history: Value = scenario.lab.get(&format!("/v1/servers/{NAME}/history")).await.expect("it is told");
+        let phases = history["items"][0]["phases"].as_array().expect("a list");
+        let names: Vec<_> = phases.iter().filter_map(|phase| phase["name"].as_str()).collect();
+        let at =
+            |name: &str| names.iter().position(|known| *known == name).unwrap_or_else(|| panic!("{name}: {history}"));
+        assert!(at("suspect") < at("prepared") && at("prepared") < at("expired"), "{names:?}");
+        assert_eq!(scenario.stamps.exclusive().len(), 2);
+    }
 }

@@ -135,42 +135,6 @@ fn acquire(lab: &Lab, lease: &str, ttl: &str) -> String {
     lab.works(&["lease", "acquire", lease, "--ttl", ttl, "-o", "field=.token"]).trim().to_owned()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn guide_programs_wait_survive_a_frozen_node_and_stop_when_the_lease_is_lost() {
-    if !installed(&["python3", "curl", "jq"]) {
-        return;
-    }
-    let mut lab = Lab::start(Plan::default()).await;
-    save_programs(lab.dir());
-    let marker = lab.dir().join("marker");
-    let tokens = PROGRAMS.map(|(language, ..)| acquire(&lab, &format!("revoked/{language}"), "10m"));
-    let mut kept = Holder::start_both(&lab, "kept");
-    for (holder, token) in Holder::start_both(&lab, "revoked").iter_mut().zip(tokens) {
-        let path = format!("/v1/leases/{}", holder.lease);
-        lab.until("it queues", async |lab| Some(lab.get::<model::Lease>(&path).await?.waiting.len()), 1).await;
-        assert_eq!(holder.steps(), 0);
-        lab.works(&["lease", "release", &holder.lease, "--token", &token]);
-        holder.works().await;
-        lab.works(&["lease", "revoke", &holder.lease]);
-        fs::write(&marker, "revoked").expect("written");
-        holder.stops_within(TTL / 2, &marker).await;
-    }
-
-    lab.signal_voter(0, Signal::STOP);
-    let frozen = Instant::now();
-    while frozen.elapsed() < TTL {
-        for holder in &kept {
-            holder.works().await;
-        }
-    }
-
-    (0..3).for_each(|voter| lab.kill_voter(voter));
-    fs::write(&marker, "unreachable").expect("written");
-    for holder in &mut kept {
-        holder.stops_within(TTL, &marker).await;
-    }
-}
-
 on_both_backends!(every_node_reports_the_remaining_time);
 async fn every_node_reports_the_remaining_time(base: Plan) {
     let lab = Lab::start(base).await;
@@ -208,15 +172,16 @@ async fn every_node_reports_the_remaining_time(base: Plan) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clean_release_is_not_reported_as_a_missed_renewal() {
     let lab = Lab::start(Plan { voters: 1, ..Plan::default() }).await;
-    let request = json!({ "holder": "http", "ttl": "3s" });
+    let request = json!({ "holder": "http", "ttl": "10s" });
     let (_, lease) = lab.call(Method::PUT, "/v1/leases/http", Some(&request)).await.expect("a response");
     let release = format!("/v1/leases/http?token={}", lease["token"].as_str().expect("a token"));
     assert_eq!(lab.call(Method::DELETE, &release, None).await.expect("a response").0, 204);
-    lab.works(&["lease", "release", "cli", "--token", &acquire(&lab, "cli", "3s")]);
-    assert!(lab.cli(&["run", "--lease", "run", "--", "true"]).status.success());
+    lab.works(&["lease", "release", "cli", "--token", &acquire(&lab, "cli", "10s")]);
+    assert!(lab.cli(&["run", "--lease", "run", "--ttl", "10s", "--", "true"]).status.success());
     let library = leaseward::Cluster::with_client(lab.client())
         .lease("library")
         .expect("a name")
+        .ttl(lab.ttl())
         .acquire()
         .await
         .expect("the lease");
@@ -232,5 +197,45 @@ async fn clean_release_is_not_reported_as_a_missed_renewal() {
     for log in fs::read_dir(lab.dir().join("log")).expect("logs") {
         let log = fs::read_to_string(log.expect("a log").path()).expect("text");
         assert!(!log.contains("not renewed"), "{log}");
+    }
+}
+
+mod timed {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn guide_programs_wait_survive_a_frozen_node_and_stop_when_the_lease_is_lost() {
+        if !installed(&["python3", "curl", "jq"]) {
+            return;
+        }
+        let mut lab = Lab::start(Plan::default()).await;
+        save_programs(lab.dir());
+        let marker = lab.dir().join("marker");
+        let tokens = PROGRAMS.map(|(language, ..)| acquire(&lab, &format!("revoked/{language}"), "10m"));
+        let mut kept = Holder::start_both(&lab, "kept");
+        for (holder, token) in Holder::start_both(&lab, "revoked").iter_mut().zip(tokens) {
+            let path = format!("/v1/leases/{}", holder.lease);
+            lab.until("it queues", async |lab| Some(lab.get::<model::Lease>(&path).await?.waiting.len()), 1).await;
+            assert_eq!(holder.steps(), 0);
+            lab.works(&["lease", "release", &holder.lease, "--token", &token]);
+            holder.works().await;
+            lab.works(&["lease", "revoke", &holder.lease]);
+            fs::write(&marker, "revoked").expect("written");
+            holder.stops_within(TTL / 2, &marker).await;
+        }
+
+        lab.signal_voter(0, Signal::STOP);
+        let frozen = Instant::now();
+        while frozen.elapsed() < TTL {
+            for holder in &kept {
+                holder.works().await;
+            }
+        }
+
+        (0..3).for_each(|voter| lab.kill_voter(voter));
+        fs::write(&marker, "unreachable").expect("written");
+        for holder in &mut kept {
+            holder.stops_within(TTL, &marker).await;
+        }
     }
 }

@@ -32,22 +32,27 @@ async fn waited_for(lab: &Lab, by: usize) {
     lab.until(&format!("{by} wait for the lease"), waiting, by).await;
 }
 
-on_both_backends!(a_lease_is_held_by_one_until_it_is_given_back);
-async fn a_lease_is_held_by_one_until_it_is_given_back(base: Plan) {
+on_both_backends!(lease_has_one_holder_and_passes_on_in_order);
+async fn lease_has_one_holder_and_passes_on_in_order(base: Plan) {
     let lab = Lab::start(base).await;
-    let first = acquired(&lab, "first").await;
+    longest_waiter_is_next(&lab).await;
+    lease_is_exclusive_until_released_or_revoked(&lab).await;
+}
+
+async fn lease_is_exclusive_until_released_or_revoked(lab: &Lab) {
+    let first = acquired(lab, "first").await;
     first.check().expect("it is held");
     assert!(first.remaining() <= lab.ttl());
     assert!(!first.cancelled().is_cancelled());
-    assert!(request(&lab, "second").try_acquire().await.expect("an answer").is_none(), "two hold it");
-    let soon = request(&lab, "second").acquire_timeout(Duration::from_millis(300)).await;
+    assert!(request(lab, "second").try_acquire().await.expect("an answer").is_none(), "two hold it");
+    let soon = request(lab, "second").acquire_timeout(Duration::from_millis(300)).await;
     assert!(matches!(soon, Err(leaseward::Error::NotGranted)), "{soon:?}");
 
     assert_eq!(first.hold(async { 5 }).await.expect("it is held meanwhile"), 5);
     let (token, cancelled) = (first.token(), first.cancelled());
     first.release().await.expect("it is given back");
     assert!(cancelled.is_cancelled());
-    let second = request(&lab, "second").try_acquire().await.expect("an answer").expect("it is free at once");
+    let second = request(lab, "second").try_acquire().await.expect("an answer").expect("it is free at once");
     assert!(second.token() > token, "a token is never given twice");
 
     // An operator revokes the lease, and its holder notices.
@@ -77,42 +82,9 @@ async fn waiter_that_lost_its_session_keeps_waiting() {
     drop(within("its turn comes", second).await.expect("no panic").expect("it is granted"));
 }
 
-on_both_backends!(a_lease_is_lost_here_before_anybody_else_can_have_it);
-async fn a_lease_is_lost_here_before_anybody_else_can_have_it(base: Plan) {
-    let lab = Lab::start(base.short_ttl()).await;
-    let first = acquired(&lab, "first").await;
-    let waiting = request(&lab, "second");
-    let second = tokio::spawn(async move { (waiting.acquire().await, boot_ns()) });
-    waited_for(&lab, 1).await;
-    for voter in 0..lab.voter_count() {
-        lab.signal_voter(voter, Signal::STOP);
-    }
-    let stopped = Instant::now();
-    let lost = within("the lease is lost", first.lost()).await;
-    let (after, lost_at) = (stopped.elapsed(), boot_ns());
-    println!("voters stopped: lost() after {after:?}");
-    assert_eq!(lost.reason, LostReason::Expired);
-    assert!(after < lab.ttl(), "lost() came after {after:?}, when another could have had it");
-    within("those who only have the token hear of it", first.cancelled().cancelled()).await;
-    // check() is exact: the stop budget is still the holder's.
-    while first.check().is_ok() {
-        assert!(stopped.elapsed() < lab.ttl(), "it believes in a lease that could be another's");
-        tokio::time::sleep(first.remaining()).await;
-    }
-    assert!(!second.is_finished());
-    drop(first);
-    for voter in 0..lab.voter_count() {
-        lab.signal_voter(voter, Signal::CONT);
-    }
-    let (second, granted_at) = within("the next one gets it", second).await.expect("no panic");
-    let second = second.expect("it is granted");
-    assert!(granted_at > lost_at);
-    assert!(second.token() > lost.token);
-}
-
 on_both_backends!(a_lease_outlives_its_leader);
 async fn a_lease_outlives_its_leader(base: Plan) {
-    let mut lab = Lab::start(base.short_ttl()).await;
+    let mut lab = Lab::start(base).await;
     let lease = acquired(&lab, "steady").await;
     let cancelled = lease.cancelled();
     for _ in 0..2 {
@@ -138,15 +110,13 @@ async fn a_lease_outlives_its_leader(base: Plan) {
     lease.release().await.expect("it is given back");
 }
 
-on_both_backends!(longest_waiter_is_next);
-async fn longest_waiter_is_next(base: Plan) {
-    let lab = Lab::start(base).await;
-    let mut holder = acquired(&lab, "w0").await;
+async fn longest_waiter_is_next(lab: &Lab) {
+    let mut holder = acquired(lab, "w0").await;
     let mut waiters = Vec::new();
     for i in 1..=4 {
-        let request = request(&lab, &format!("w{i}"));
+        let request = request(lab, &format!("w{i}"));
         waiters.push(tokio::spawn(request.acquire()));
-        waited_for(&lab, i).await;
+        waited_for(lab, i).await;
     }
     for (i, waiter) in waiters.into_iter().enumerate() {
         let before = holder.token();
@@ -155,6 +125,44 @@ async fn longest_waiter_is_next(base: Plan) {
         holder = within("the next one gets it", waiter).await.expect("no panic").expect("it is granted");
         println!("handed over in {:?}", released.elapsed());
         assert!(holder.token() > before);
-        waited_for(&lab, 3 - i).await;
+        waited_for(lab, 3 - i).await;
+    }
+    holder.release().await.expect("it is given back");
+}
+
+mod timed {
+    use super::*;
+
+    on_both_backends!(a_lease_is_lost_here_before_anybody_else_can_have_it);
+    async fn a_lease_is_lost_here_before_anybody_else_can_have_it(base: Plan) {
+        let lab = Lab::start(base.short_ttl()).await;
+        let first = acquired(&lab, "first").await;
+        let waiting = request(&lab, "second");
+        let second = tokio::spawn(async move { (waiting.acquire().await, boot_ns()) });
+        waited_for(&lab, 1).await;
+        for voter in 0..lab.voter_count() {
+            lab.signal_voter(voter, Signal::STOP);
+        }
+        let stopped = Instant::now();
+        let lost = within("the lease is lost", first.lost()).await;
+        let (after, lost_at) = (stopped.elapsed(), boot_ns());
+        println!("voters stopped: lost() after {after:?}");
+        assert_eq!(lost.reason, LostReason::Expired);
+        assert!(after < lab.ttl(), "lost() came after {after:?}, when another could have had it");
+        within("those who only have the token hear of it", first.cancelled().cancelled()).await;
+        // check() is exact: the stop budget is still the holder's.
+        while first.check().is_ok() {
+            assert!(stopped.elapsed() < lab.ttl(), "it believes in a lease that could be another's");
+            tokio::time::sleep(first.remaining()).await;
+        }
+        assert!(!second.is_finished());
+        drop(first);
+        for voter in 0..lab.voter_count() {
+            lab.signal_voter(voter, Signal::CONT);
+        }
+        let (second, granted_at) = within("the next one gets it", second).await.expect("no panic");
+        let second = second.expect("it is granted");
+        assert!(granted_at > lost_at);
+        assert!(second.token() > lost.token);
     }
 }

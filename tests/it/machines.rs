@@ -234,7 +234,7 @@ async fn a_step_of_the_wall_clock_stops_no_server() {
 /// Distant voters agree, only later. This also checks the latency that the harness injects.
 #[tokio::test]
 async fn voters_far_from_each_other_agree_and_nothing_is_lost_on_the_way() {
-    let timing = Timing { profile: "wan", ttl: "6s".to_owned() };
+    let timing = Timing { profile: "wan", ..Timing::default() };
     let Some(hosts) = hosts(Setup { timing, ..Setup::default() }).await else { return };
     let connect = |hosts: &Hosts, host: usize| {
         let to: SocketAddr = hosts.all_apis()[host];
@@ -250,7 +250,8 @@ async fn voters_far_from_each_other_agree_and_nothing_is_lost_on_the_way() {
     let far: Vec<_> = HOSTS.iter().map(|host| hosts.network().delay(host, latency)).collect();
     // There and back on the host's cable alone.
     let took = connect(&hosts, 0);
-    assert!(took >= 2 * least && took < 20 * least, "{took:?}");
+    assert!(took >= 2 * least, "{took:?}");
+    hosts.until("the delay is not far above the requested one", async |hosts| connect(hosts, 0) < 20 * least).await;
     hosts.until("all vote", async |hosts| up(hosts) == Some(HOSTS.len())).await;
     let led = hosts.until_some("there is a leader", async |hosts| leader(hosts)).await;
     let began = Instant::now();

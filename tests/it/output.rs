@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Output;
 
-use leaseward_tests::Lab;
+use leaseward_tests::{Lab, Plan};
 use serde_json::Value;
 
 use crate::scenario::Scenario;
@@ -29,7 +29,7 @@ async fn machine(lab: &Lab) -> Option<String> {
 
 #[tokio::test]
 async fn what_a_server_printed_is_asked_of_any_node() {
-    let Some(mut scenario) = Scenario::lab().await else { return };
+    let Some(mut scenario) = Scenario::planned(Plan::default()).await else { return };
     let file = scenario.path("talker.toml");
     fs::write(&file, format!("candidates = [\"m2\", \"m3\", \"m1\"]\n{COMMAND}")).expect("written");
     let applied = scenario.lab.cli(&["server", "apply", "-f", file.to_str().expect("text")]);

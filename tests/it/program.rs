@@ -274,32 +274,6 @@ async fn a_program_that_is_a_node_itself_follows_as_well() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn embedded_node_stops_with_its_last_handle() {
-    let data = tempfile::tempdir().expect("a directory");
-    let listen = format!("127.0.0.1:{}", free_port()).parse().expect("an address");
-    let start = || Cluster::builder().node("host").data_dir(data.path()).listen(listen).fast().start();
-    // The lease is all that is left of it.
-    let lease = async { start().await?.lease("alone")?.ttl(Duration::from_secs(3)).acquire().await };
-    let lease = within("it is had", lease).await.expect("nobody else wants it");
-    let lost = timeout(Duration::from_secs(4), lease.lost()).await;
-    assert!(lost.is_err(), "its node lives on, and renews it: {lost:?}");
-    // Dropped where no runtime is.
-    std::thread::spawn(move || drop(lease)).join().expect("no panic");
-    let again = async {
-        loop {
-            match start().await {
-                Ok(cluster) => return cluster,
-                // Its directory is locked, or its port taken.
-                Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
-            }
-        }
-    };
-    let cluster = within("it lets go of its directory and its port", again).await;
-    let again = within("an answer", cluster.lease("alone").expect("a name").try_acquire()).await.expect("it answers");
-    assert!(again.is_some(), "it was given back");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_program_that_never_waits_for_long_gets_its_versions_and_no_node_tells_it_what_it_cannot_know() {
     let mut lab = Lab::start(Plan { machines: 0, ..Plan::default() }).await;
     published(&lab, "max = 1\n", "");
@@ -314,11 +288,42 @@ async fn a_program_that_never_waits_for_long_gets_its_versions_and_no_node_tells
             }
         }
     };
-    assert_eq!(timeout(Duration::from_secs(20), looks).await.expect("the second arrives").value.max, 2);
+    assert_eq!(timeout(WAIT_MAX, looks).await.expect("the second arrives").value.max, 2);
 
     (1..3).for_each(|voter| lab.kill_voter(voter));
     let client = Client::new(vec![lab.peer(0).to_string()], Transport::PlainLoopback);
     let ask = RpcRequest::Set { set: SetName::new(SET).expect("a name"), known: Some(Revision(u64::MAX)) };
     let answer = client.ask_once(&ask, WAIT_MAX).await;
     assert!(matches!(answer, Ok(RpcResponse::Failed { .. })), "it says that nothing is new: {answer:?}");
+}
+
+mod timed {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn embedded_node_stops_with_its_last_handle() {
+        let data = tempfile::tempdir().expect("a directory");
+        let listen = format!("127.0.0.1:{}", free_port()).parse().expect("an address");
+        let start = || Cluster::builder().node("host").data_dir(data.path()).listen(listen).fast().start();
+        // The lease is all that is left of it.
+        let lease = async { start().await?.lease("alone")?.ttl(Duration::from_secs(3)).acquire().await };
+        let lease = within("it is had", lease).await.expect("nobody else wants it");
+        let lost = timeout(Duration::from_secs(4), lease.lost()).await;
+        assert!(lost.is_err(), "its node lives on, and renews it: {lost:?}");
+        // Dropped where no runtime is.
+        std::thread::spawn(move || drop(lease)).join().expect("no panic");
+        let again = async {
+            loop {
+                match start().await {
+                    Ok(cluster) => return cluster,
+                    // Its directory is locked, or its port taken.
+                    Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
+                }
+            }
+        };
+        let cluster = within("it lets go of its directory and its port", again).await;
+        let again =
+            within("an answer", cluster.lease("alone").expect("a name").try_acquire()).await.expect("it answers");
+        assert!(again.is_some(), "it was given back");
+    }
 }

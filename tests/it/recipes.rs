@@ -3,6 +3,7 @@
 mod hooks;
 mod replicas;
 
+use leaseward_test_support::tolerated::TTL_LONG;
 use leaseward_tests::recipes::INITDB;
 use leaseward_tests::recipes::disk::LoopDevice;
 use leaseward_tests::recipes::machines::{MACHINES, Machines};
@@ -18,7 +19,7 @@ fn attach_shared_disk(site: &Machines) -> LoopDevice {
 
 #[tokio::test]
 async fn hello_serves_and_moves() {
-    let Some(site) = Machines::start(&["python3", "curl"]).await else { return };
+    let Some(site) = Machines::start(&["python3", "curl"], TTL_LONG).await else { return };
     for (command, machine) in [("apply -f hello.toml", "m1"), ("move hello --to m2", "m2")] {
         site.works(&format!("leaseward server {command} --yes"));
         site.until_running("hello", machine).await;
@@ -28,7 +29,7 @@ async fn hello_serves_and_moves() {
 
 #[tokio::test]
 async fn address_follows_a_working_nginx() {
-    let Some(site) = Machines::start(&["nginx", "curl"]).await else { return };
+    let Some(site) = Machines::start(&["nginx", "curl"], TTL_LONG).await else { return };
     for machine in ["m1", "m2"] {
         let config = format!("events {{}} http {{ server {{ return 200 {machine}; }} }}");
         site.on(machine, &format!("echo '{config}' >/etc/nginx/nginx.conf; nginx"));
@@ -55,7 +56,7 @@ async fn address_follows_a_working_nginx() {
 
 #[tokio::test]
 async fn database_keeps_committed_rows_and_stops_cleanly() {
-    let Some(site) = Machines::start(&[INITDB, "psql", "mkfs.ext4"]).await else { return };
+    let Some(site) = Machines::start(&[INITDB, "psql", "mkfs.ext4"], TTL_LONG).await else { return };
     let _disk = attach_shared_disk(&site);
     let auth = "--auth-local=peer --auth-host=scram-sha-256";
     site.on("m1", "mkfs.ext4 -q /dev/mapper/db; mkdir -p /srv/db; mount /dev/mapper/db /srv/db");
@@ -89,7 +90,7 @@ async fn database_keeps_committed_rows_and_stops_cleanly() {
 
 #[tokio::test]
 async fn nginx_serves_the_newest_valid_config() {
-    let Some(site) = Machines::start(&["nginx", "curl"]).await else { return };
+    let Some(site) = Machines::start(&["nginx", "curl"], TTL_LONG).await else { return };
     for machine in MACHINES {
         site.on(machine, "mv /etc/nginx/sites-enabled /etc/nginx/sites-enabled.old");
     }
@@ -121,7 +122,7 @@ async fn nginx_serves_the_newest_valid_config() {
 
 #[tokio::test]
 async fn group_moves_together_and_in_order() {
-    let Some(site) = Machines::start(&["/usr/bin/python3", "haproxy", "curl"]).await else { return };
+    let Some(site) = Machines::start(&["/usr/bin/python3", "haproxy", "curl"], TTL_LONG).await else { return };
     for machine in MACHINES {
         site.on(machine, &format!("cp proxy.cfg /etc/haproxy; mkdir /srv/www; echo {machine} >/srv/www/index.html"));
     }

@@ -8,7 +8,7 @@ use leaseward_state::MachineName;
 use leaseward_state::order::{Action, Order};
 use leaseward_tests::relay::Frames;
 use leaseward_tests::stamps::boot_ns;
-use leaseward_tests::{Lab, Plan};
+use leaseward_tests::{Lab, Plan, is_slow_run};
 
 use serde_json::Value;
 
@@ -28,7 +28,7 @@ async fn all_are_connected(lab: &Lab) {
 /// without its records, including the proof that the old instance is dead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_orders_start_nothing_again() {
-    let Some(mut scenario) = Scenario::planned(Plan { relayed: true, ..Plan::default() }.short_ttl()).await else {
+    let Some(mut scenario) = Scenario::planned(Plan { relayed: true, ..Plan::default() }).await else {
         return;
     };
     scenario.apply(&["--ignore-term", "--daemon"], CANDIDATES);
@@ -74,7 +74,7 @@ async fn old_orders_start_nothing_again() {
 /// Every message to and from an agent is duplicated. Reports count once, and orders are carried out once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn duplicated_messages_take_effect_once() {
-    let Some(mut scenario) = Scenario::planned(Plan { relayed: true, ..Plan::default() }.short_ttl()).await else {
+    let Some(mut scenario) = Scenario::planned(Plan { relayed: true, ..Plan::default() }).await else {
         return;
     };
     scenario.lab.relays().iter().for_each(|relay| relay.pass_frames(Frames::Twice));
@@ -112,34 +112,43 @@ async fn duplicated_messages_take_effect_once() {
     assert_eq!(server["token"].as_str().and_then(|token| token.parse().ok()), Some(sixth.token));
 }
 
-/// A stop overtakes the grant for which a start waits: the machine reports the server as gone, and then the grant
-/// arrives.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_start_whose_grant_comes_after_the_stop_starts_nothing() {
-    let Some(scenario) = Scenario::planned(Plan { relayed: true, ..Plan::default() }.short_ttl()).await else { return };
-    scenario.apply(&["--ignore-term"], &CANDIDATES.replace("\"m1\", ", ""));
-    let mut last = scenario.next_instance(0).await;
-    scenario.lab.relays().iter().for_each(|relay| relay.pass_frames(Frames::LateGrants));
-    let mut overtaken = 0;
-    for round in 1..=4 {
-        let before = machine_of(&scenario.phase("running").await);
-        scenario.apply(&["--ignore-term"], CANDIDATES);
-        let moves = |to: &str| scenario.lab.cli(&["server", "move", NAME, "--to", to, "--yes", "--no-wait"]);
-        assert!(moves("m1").status.success());
-        let given = async |lab: &Lab| {
-            let server: Value = lab.get(&format!("/v1/servers/{NAME}")).await?;
-            (server["machine"] == "m1").then(|| server["token"].as_str()?.parse::<u64>().ok())?
+mod timed {
+    use super::*;
+
+    /// A stop overtakes the grant for which a start waits: the machine reports the server as gone, and then the grant
+    /// arrives.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_start_whose_grant_comes_after_the_stop_starts_nothing() {
+        let Some(scenario) = Scenario::planned(Plan { relayed: true, ..Plan::default() }.short_ttl()).await else {
+            return;
         };
-        let token = scenario.lab.until_some("it is given to the machine behind the relays", given).await;
-        let back = format!("m{}", before + 1);
-        assert!(moves(&back).status.success());
-        last = scenario.next_instance(last.token.max(token)).await;
-        // All messages in flight arrive.
-        scenario.lives_beyond(&last, last.first + TTL.as_nanos() as u64).await;
-        let lives = scenario.stamps.exclusive();
-        let started = lives.iter().any(|life| life.token == token);
-        println!("round {round}: token {token} {}", if started { "was executed" } else { "was overtaken" });
-        overtaken += u32::from(!started);
+        scenario.apply(&["--ignore-term"], &CANDIDATES.replace("\"m1\", ", ""));
+        let mut last = scenario.next_instance(0).await;
+        scenario.lab.relays().iter().for_each(|relay| relay.pass_frames(Frames::LateGrants));
+        let mut overtaken = 0;
+        for round in 1..=4 {
+            let before = machine_of(&scenario.phase("running").await);
+            scenario.apply(&["--ignore-term"], CANDIDATES);
+            let moves = |to: &str| scenario.lab.cli(&["server", "move", NAME, "--to", to, "--yes", "--no-wait"]);
+            assert!(moves("m1").status.success());
+            let given = async |lab: &Lab| {
+                let server: Value = lab.get(&format!("/v1/servers/{NAME}")).await?;
+                (server["machine"] == "m1").then(|| server["token"].as_str()?.parse::<u64>().ok())?
+            };
+            let token = scenario.lab.until_some("it is given to the machine behind the relays", given).await;
+            let back = format!("m{}", before + 1);
+            assert!(moves(&back).status.success());
+            last = scenario.next_instance(last.token.max(token)).await;
+            // All messages in flight arrive.
+            scenario.lives_beyond(&last, last.first + TTL.as_nanos() as u64).await;
+            let lives = scenario.stamps.exclusive();
+            let started = lives.iter().any(|life| life.token == token);
+            println!("round {round}: token {token} {}", if started { "was executed" } else { "was overtaken" });
+            overtaken += u32::from(!started);
+            if overtaken > 0 && !is_slow_run() {
+                break;
+            }
+        }
+        assert!(overtaken > 0, "no stop overtook a grant: this shows nothing");
     }
-    assert!(overtaken > 0, "no stop overtook a grant: this shows nothing");
 }

@@ -9,11 +9,8 @@ use leaseward_test_support::left_out;
 use leaseward_tests::stamps::{Stamps, boot_ns};
 use leaseward_tests::{Lab, Plan, eventually, signal};
 use rustix::process::Signal;
-use tokio::time::Instant;
 
 use crate::backends::on_both_backends;
-
-const TTL: Duration = Duration::from_secs(3);
 
 fn victim() -> &'static str {
     env!("CARGO_BIN_EXE_leaseward-victim")
@@ -59,8 +56,8 @@ impl Run {
     }
 }
 
-async fn lab() -> (Lab, Stamps) {
-    let lab = Lab::start(Plan { ttl: TTL, ..Plan::default() }).await;
+async fn lab(plan: Plan) -> (Lab, Stamps) {
+    let lab = Lab::start(plan).await;
     let stamps = Stamps::at(&lab.dir().join("stamps"));
     (lab, stamps)
 }
@@ -86,18 +83,9 @@ async fn waited_for(lab: &Lab) {
     lab.until("somebody waits for the lease", waiting, 1).await;
 }
 
-/// Returns whether every process of a command can be killed. Reports a skip if not.
-fn ends_trees() -> bool {
-    let ends = fence::level(true) > FenceLevel::F0;
-    if !ends {
-        left_out!("this system has no PID namespaces for us, so a daemon can escape");
-    }
-    ends
-}
-
 #[tokio::test]
 async fn its_exit_code_is_the_commands_or_says_why_there_was_none() {
-    let (lab, stamps) = lab().await;
+    let (lab, stamps) = lab(Plan { voters: 1, ..Plan::default() }).await;
     // Repeated, because the end of a short command may be reported together with its start.
     for code in (0..12).chain([120]) {
         assert_eq!(Run::start(&lab, &[], &[victim(), "exit", &code.to_string()]).code().await, code);
@@ -107,7 +95,9 @@ async fn its_exit_code_is_the_commands_or_says_why_there_was_none() {
     assert_eq!(Run::start(&lab, &[], &[directory.path().to_str().expect("text")]).code().await, 126);
 
     let file = stamps.path().to_str().expect("text").to_owned();
-    let mut first = Run::start(&lab, &[], &[victim(), "stamp", &file, "--for", "1500"]);
+    // This lease cannot expire during the test, so only its release lets the second command run.
+    let gated = r#""$0" stamp "$1" --for 50; until test -e "$1.go"; do sleep 0.05; done"#;
+    let mut first = Run::with_ttl(&lab, "1h", &[], &["sh", "-c", gated, victim(), &file]);
     let token = stamped(&stamps, 0, 1).await;
     let lease: serde_json::Value = lab.get("/v1/leases/batch%2Fnightly").await.expect("it is held");
     assert_eq!(lease["token"], token.to_string(), "LEASEWARD_TOKEN is the lease's token");
@@ -115,75 +105,18 @@ async fn its_exit_code_is_the_commands_or_says_why_there_was_none() {
     assert_eq!(refused.status.code(), Some(76));
     assert!(String::from_utf8_lossy(&refused.stderr).contains("LW0202"), "{refused:?}");
 
-    let mut second = Run::start(&lab, &["--wait", "20s"], &[victim(), "stamp", &file, "--for", "50"]);
-    assert_eq!(first.code().await, 0);
-    let ended = Instant::now();
-    assert_eq!(second.code().await, 0);
-    assert!(ended.elapsed() < TTL, "a lease given back is granted at once, not when it would have expired");
-    assert_eq!(stamps.exclusive().len(), 2);
-}
-
-#[tokio::test]
-async fn whole_tree_is_dead_before_a_regrant_if_no_voter_responds() {
-    if !ends_trees() {
-        return;
-    }
-    let (lab, stamps) = lab().await;
-    let file = stamps.path().to_str().expect("text").to_owned();
-    let mut run = Run::start(&lab, &[], &[victim(), "stamp", &file, "--ignore-term", "--daemon"]);
-    stamped(&stamps, 0, 2).await;
-    for voter in 0..3 {
-        lab.signal_voter(voter, Signal::STOP);
-    }
-    // Every acknowledged renewal was sent before now.
-    let stopped = boot_ns();
-    assert_eq!(run.code().await, 75, "the lease is lost");
-    let life = stamps.newest().expect("it lived");
-    let outlived = Duration::from_nanos(life.last.saturating_sub(stopped));
-    println!("voters stopped: the last process executed until {outlived:?} after; {TTL:?} are allowed");
-    assert!(outlived < TTL);
-}
-
-/// Sends this signal to a `leaseward run`, and checks the outcome.
-async fn after_the_guard_is(what: Signal) {
-    if !ends_trees() {
-        return;
-    }
-    let (lab, stamps) = lab().await;
-    let file = stamps.path().to_str().expect("text").to_owned();
-    let mut first = Run::start(&lab, &[], &[victim(), "stamp", &file, "--ignore-term", "--daemon"]);
-    let token = stamped(&stamps, 0, 2).await;
-    let mut second = Run::start(&lab, &["--wait", "30s"], &[victim(), "stamp", &file, "--for", "300"]);
+    let mut second = Run::start(&lab, &["--wait", "1h"], &[victim(), "stamp", &file, "--for", "50"]);
     waited_for(&lab).await;
-    let hit = boot_ns();
-    first.signal(what);
-    stamped(&stamps, token, 1).await;
+    std::fs::write(format!("{file}.go"), "").expect("written");
+    assert_eq!(first.code().await, 0);
     assert_eq!(second.code().await, 0);
-    let lives = stamps.exclusive();
-    assert_eq!(lives.len(), 2, "{lives:?}");
-    let waited = Duration::from_nanos(lives[1].first - hit);
-    println!("run got {what:?}: the next one runs after {waited:?}");
-    assert!(waited < TTL + Duration::from_secs(2), "{waited:?}");
-    if what == Signal::STOP {
-        first.signal(Signal::CONT);
-        assert_eq!(first.code().await, 75, "it wakes up and knows that its lease is lost");
-    }
-}
-
-#[tokio::test]
-async fn a_killed_run_leaves_nothing_that_executes_under_the_next_token() {
-    after_the_guard_is(Signal::KILL).await;
-}
-
-#[tokio::test]
-async fn a_stopped_run_leaves_nothing_that_executes_under_the_next_token() {
-    after_the_guard_is(Signal::STOP).await;
+    assert_eq!(stamps.exclusive().len(), 2);
 }
 
 /// A waiter that gave up may be gone before its turn, and must not keep others waiting for its TTL.
 #[tokio::test]
 async fn who_gives_up_waiting_leaves_the_queue() {
-    let (lab, stamps) = lab().await;
+    let (lab, stamps) = lab(Plan { voters: 1, ..Plan::default() }).await;
     let file = stamps.path().to_str().expect("text").to_owned();
     let mut holder = Run::start(&lab, &[], &[victim(), "stamp", &file, "--for", "60000"]);
     let token = stamped(&stamps, 0, 1).await;
@@ -200,10 +133,10 @@ async fn who_gives_up_waiting_leaves_the_queue() {
     // SIGQUIT stands in for the SIGHUP of a closed terminal, which may be ignored here.
     next.signal(Signal::QUIT);
     next.ended().await;
-    lab.works(&["wait", "lease/batch/nightly=free", "--timeout", "2s"]);
+    lab.works(&["wait", "lease/batch/nightly=free", "--timeout", "60s"]);
 }
 
-on_both_backends!(restart_runs_the_command_again_after_an_exit_or_a_loss_until_a_signal);
+on_both_backends!(restart_runs_the_command_again_after_an_exit_or_a_loss_until_a_signal, slow_on_postgres);
 async fn restart_runs_the_command_again_after_an_exit_or_a_loss_until_a_signal(base: Plan) {
     let lab = Lab::start(base).await;
     let file = lab.dir().join("tokens");
@@ -218,4 +151,76 @@ async fn restart_runs_the_command_again_after_an_exit_or_a_loss_until_a_signal(b
     assert_eq!(run.code().await, 143);
     assert!(tokens().is_sorted_by(|earlier, later| earlier < later));
     assert_eq!(Run::start(&lab, &["--restart"], &["/nonexistent"]).code().await, 127);
+}
+
+mod timed {
+    use super::*;
+
+    const TTL: Duration = Duration::from_secs(3);
+
+    /// Returns whether every process of a command can be killed. Reports a skip if not.
+    fn ends_trees() -> bool {
+        let ends = fence::level(true) > FenceLevel::F0;
+        if !ends {
+            left_out!("this system has no PID namespaces for us, so a daemon can escape");
+        }
+        ends
+    }
+
+    #[tokio::test]
+    async fn whole_tree_is_dead_before_a_regrant_if_no_voter_responds() {
+        if !ends_trees() {
+            return;
+        }
+        let (lab, stamps) = lab(Plan { ttl: TTL, ..Plan::default() }).await;
+        let file = stamps.path().to_str().expect("text").to_owned();
+        let mut run = Run::start(&lab, &[], &[victim(), "stamp", &file, "--ignore-term", "--daemon"]);
+        stamped(&stamps, 0, 2).await;
+        for voter in 0..3 {
+            lab.signal_voter(voter, Signal::STOP);
+        }
+        // Every acknowledged renewal was sent before now.
+        let stopped = boot_ns();
+        assert_eq!(run.code().await, 75, "the lease is lost");
+        let life = stamps.newest().expect("it lived");
+        let outlived = Duration::from_nanos(life.last.saturating_sub(stopped));
+        println!("voters stopped: the last process executed until {outlived:?} after; {TTL:?} are allowed");
+        assert!(outlived < TTL);
+    }
+
+    /// Sends this signal to a `leaseward run`, and checks the outcome.
+    async fn after_the_guard_is(what: Signal) {
+        if !ends_trees() {
+            return;
+        }
+        let (lab, stamps) = lab(Plan { ttl: TTL, ..Plan::default() }).await;
+        let file = stamps.path().to_str().expect("text").to_owned();
+        let mut first = Run::start(&lab, &[], &[victim(), "stamp", &file, "--ignore-term", "--daemon"]);
+        let token = stamped(&stamps, 0, 2).await;
+        let mut second = Run::start(&lab, &["--wait", "30s"], &[victim(), "stamp", &file, "--for", "300"]);
+        waited_for(&lab).await;
+        let hit = boot_ns();
+        first.signal(what);
+        stamped(&stamps, token, 1).await;
+        assert_eq!(second.code().await, 0);
+        let lives = stamps.exclusive();
+        assert_eq!(lives.len(), 2, "{lives:?}");
+        let waited = Duration::from_nanos(lives[1].first - hit);
+        println!("run got {what:?}: the next one runs after {waited:?}");
+        assert!(waited < TTL + Duration::from_secs(2), "{waited:?}");
+        if what == Signal::STOP {
+            first.signal(Signal::CONT);
+            assert_eq!(first.code().await, 75, "it wakes up and knows that its lease is lost");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_killed_run_leaves_nothing_that_executes_under_the_next_token() {
+        after_the_guard_is(Signal::KILL).await;
+    }
+
+    #[tokio::test]
+    async fn a_stopped_run_leaves_nothing_that_executes_under_the_next_token() {
+        after_the_guard_is(Signal::STOP).await;
+    }
 }

@@ -12,7 +12,7 @@ use leaseward_tests::stamps::{Life, Stamps, boot_ns};
 use leaseward_tests::{Lab, Plan};
 use serde_json::Value;
 
-/// The TTL of [`Scenario::lab`], [`Scenario::start`] and the default hosts.
+/// The short TTL on Raft, as in [`Scenario::start`]. Tests also watch for this long that nothing happens.
 pub(crate) const TTL: Duration = TTL_MIN;
 
 /// A machine without privileges has a grace of two seconds, and something has to start.
@@ -32,11 +32,7 @@ pub(crate) fn victim() -> &'static str {
 }
 
 impl Scenario {
-    /// Starts three voters and three machines with a short TTL. Reports a skip if the machines cannot fence servers.
-    pub(crate) async fn lab() -> Option<Self> {
-        Self::planned(Plan::default().short_ttl()).await
-    }
-
+    /// Starts a lab with three machines. Reports a skip if they cannot fence servers.
     pub(crate) async fn planned(plan: Plan) -> Option<Self> {
         let lab = Lab::start(Plan { machines: 3, ..plan }).await;
         let machines: Value = lab.until_some("machines are listed", async |lab| lab.get("/v1/machines").await).await;
@@ -49,7 +45,7 @@ impl Scenario {
         Some(Self { lab, stamps })
     }
 
-    /// Starts a lab with a server that runs.
+    /// Starts a lab with a short TTL, and a server that runs.
     pub(crate) async fn start(options: &[&str], settings: &str) -> Option<Self> {
         Self::start_on(Plan::default().short_ttl(), options, settings).await
     }
@@ -121,6 +117,11 @@ impl Scenario {
             (now.last > at).then_some(())
         };
         self.lab.until_some("it lives on", beyond).await;
+    }
+
+    /// Waits until this instance has executed for another TTL, which needs a renewal after now.
+    pub(crate) async fn outlives_ttl(&self, life: &Life) {
+        self.lives_beyond(life, boot_ns() + self.lab.ttl().as_nanos() as u64).await;
     }
 
     /// Returns the newest instance. A server may be running for a moment before its first timestamp is written.

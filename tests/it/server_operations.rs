@@ -39,8 +39,14 @@ fn one_voter() -> Plan {
 }
 
 #[tokio::test]
-async fn a_drained_machine_is_empty_and_serves_again_when_it_is_back() {
+async fn operator_restarts_a_server_and_drains_its_machine() {
     let Some(scenario) = Scenario::start_on(one_voter(), &[], EVERYWHERE).await else { return };
+    restart_starts_a_new_instance_under_a_new_token_on_the_same_machine(&scenario).await;
+    a_drained_machine_is_empty_and_serves_again_when_it_is_back(&scenario).await;
+}
+
+async fn a_drained_machine_is_empty_and_serves_again_when_it_is_back(scenario: &Scenario) {
+    let earlier = scenario.stamps.exclusive().len();
     let other = scenario.path("other.toml");
     std::fs::write(&other, format!("command = [\"sleep\", \"100000\"]\n{EVERYWHERE}\n")).expect("written");
     assert_eq!(scenario.operate(&["server", "apply", "-f", other.to_str().expect("text")]), 0);
@@ -61,12 +67,10 @@ async fn a_drained_machine_is_empty_and_serves_again_when_it_is_back() {
     assert_eq!(scenario.operate(&["machine", "resume", "m1"]), 0);
     assert_eq!(scenario.operate(&["server", "failback", NAME]), 0);
     scenario.on(0).await;
-    assert_eq!(scenario.stamps.exclusive().len(), 3);
+    assert_eq!(scenario.stamps.exclusive().len(), earlier + 2);
 }
 
-#[tokio::test]
-async fn restart_starts_a_new_instance_under_a_new_token_on_the_same_machine() {
-    let Some(scenario) = Scenario::start_on(one_voter(), &[], EVERYWHERE).await else { return };
+async fn restart_starts_a_new_instance_under_a_new_token_on_the_same_machine(scenario: &Scenario) {
     let (before, old) = (scenario.phase("running").await, scenario.newest().await);
     assert_eq!(scenario.operate(&["server", "restart", NAME]), 0);
     let new = scenario.next_instance(old.token).await;
@@ -93,9 +97,9 @@ async fn what_cannot_run_where_it_is_moved_goes_back() {
 
 #[tokio::test]
 async fn what_an_earlier_run_left_on_a_machine_sends_a_server_back() {
-    let Some(scenario) = Scenario::planned(one_voter().short_ttl()).await else { return };
+    let Some(scenario) = Scenario::planned(one_voter()).await else { return };
     let settings = format!(
-        "{EVERYWHERE}\nstart_timeout = \"2s\"\n\
+        "{EVERYWHERE}\nstart_timeout = \"5s\"\n\
          hooks.post_stop.command = [\"/bin/sh\", \"-c\", \"test $LEASEWARD_MACHINE != m1 || exit 1\"]"
     );
     scenario.apply(&[], &settings);
@@ -131,20 +135,22 @@ async fn a_start_that_is_to_be_tried_later_is_tried_later() {
 
 #[tokio::test]
 async fn in_maintenance_a_lost_machine_waits_and_the_end_comes_by_itself() {
-    let Some(mut scenario) = Scenario::start_on(one_voter().short_ttl(), &[], EVERYWHERE).await else { return };
+    let Some(mut scenario) = Scenario::start_on(one_voter(), &[], EVERYWHERE).await else { return };
     scenario.on(0).await;
     let old = scenario.newest().await;
-    let lasting = Duration::from_secs(8);
-    let begun = Instant::now();
-    assert_eq!(scenario.operate(&["maintenance", "on", "-m", "new switches", "--for", "8s"]), 0);
+    assert_eq!(scenario.operate(&["maintenance", "on", "-m", "new switches", "--for", "1h"]), 0);
     scenario.lab.kill_machine(0);
+    scenario.phase("fencing").await;
     let waiting = async |_: &_| {
         let explained: Value = scenario.lab.get(&format!("/v1/explain/server/{NAME}")).await?;
         explained["because"].to_string().contains("the server is paused until").then_some(())
     };
     scenario.lab.until_some("it says why it waits", waiting).await;
+
+    let (lasting, begun) = (Duration::from_secs(2), Instant::now());
+    assert_eq!(scenario.operate(&["maintenance", "on", "-m", "nearly done", "--for", "2s"]), 0);
     let new = scenario.next_instance(old.token).await;
-    assert!(begun.elapsed() >= lasting, "it was placed {:?} after maintenance began", begun.elapsed());
+    assert!(begun.elapsed() >= lasting, "it was placed {:?} after maintenance was shortened", begun.elapsed());
     assert!(new.token > old.token);
     assert_eq!(scenario.stamps.exclusive().len(), 2);
 }
@@ -152,8 +158,7 @@ async fn in_maintenance_a_lost_machine_waits_and_the_end_comes_by_itself() {
 #[tokio::test]
 async fn a_vouched_death_ends_the_wait_for_a_proof() {
     // A grace period of an hour, which the test must not have to wait for.
-    let Some(mut scenario) =
-        Scenario::start_on(one_voter().short_ttl(), &[], &format!("{EVERYWHERE}\ngrace = \"1h\"")).await
+    let Some(mut scenario) = Scenario::start_on(one_voter(), &[], &format!("{EVERYWHERE}\ngrace = \"1h\"")).await
     else {
         return;
     };
@@ -170,42 +175,6 @@ async fn a_vouched_death_ends_the_wait_for_a_proof() {
     scenario.next_instance(old.token).await;
     scenario.on(1).await;
     assert_eq!(scenario.stamps.exclusive().len(), 2);
-}
-
-#[tokio::test]
-async fn it_returns_by_itself_and_its_history_tells_all_of_it() {
-    let Some(mut scenario) =
-        Scenario::start_on(one_voter().short_ttl(), &[], &format!("{EVERYWHERE}\nfailback = \"auto-after 2s\"")).await
-    else {
-        return;
-    };
-    scenario.on(0).await;
-    scenario.lab.kill_machine(0);
-    scenario.on(1).await;
-    scenario.lab.start_machine(0);
-    let begun = Instant::now();
-    scenario.on(0).await;
-    assert!(begun.elapsed() >= Duration::from_secs(2), "back after {:?}", begun.elapsed());
-    let history = scenario.says(&["server", "history", NAME]);
-    let items = history["items"].as_array().expect("a list");
-    let causes: Vec<_> = items.iter().map(|item| item["cause"].as_str().unwrap_or_default()).collect();
-    assert_eq!(causes, ["machine_lost", "failed_back"], "{history}");
-    let phases: Vec<_> =
-        items[0]["phases"].as_array().expect("a list").iter().map(|phase| phase["name"].as_str().unwrap()).collect();
-    let told = ["last_renewal", "suspect", "expired", "fenced", "decided", "exec", "ready"];
-    assert!(told.iter().all(|name| phases.contains(name)), "{phases:?}");
-    // It was placed within the computed bound, plus the time of a commit.
-    let ms = |key: &str| {
-        let text = items[0][key].as_str().unwrap_or_else(|| panic!("{key}: {}", items[0]));
-        text.strip_suffix("ms").map_or_else(
-            || text.trim_end_matches('s').parse::<u64>().expect("seconds") * 1_000,
-            |ms| ms.parse().expect("ms"),
-        )
-    };
-    let (took, bound) = (ms("took"), ms("bound"));
-    println!("placed {took} ms after the last sign of life, {bound} ms by the rules");
-    assert!(took <= bound + 1_000, "{took} ms; {bound} ms by the rules");
-    assert_eq!(scenario.stamps.exclusive().len(), 3);
 }
 
 #[tokio::test]
@@ -239,7 +208,7 @@ async fn a_paused_server_is_left_as_it_is() {
 
 #[tokio::test]
 async fn fence_hook_proves_a_death_that_nothing_else_can() {
-    let Some(mut scenario) = Scenario::planned(one_voter().short_ttl()).await else { return };
+    let Some(mut scenario) = Scenario::planned(one_voter()).await else { return };
     let (switch, told, hook) = (scenario.path("off"), scenario.path("told"), scenario.path("fence.sh"));
     let script = format!(
         "#!/bin/sh\nenv | grep ^LEASEWARD_ | sort > {told}.new\nmv {told}.new {told}\ntest -e {switch}\n",
@@ -271,4 +240,49 @@ async fn fence_hook_proves_a_death_that_nothing_else_can() {
         scenario.lab.until_some("events", async |lab| lab.get("/v1/events?kinds=server&prefix=pay").await).await;
     assert!(events.to_string().contains("its fence hook on "), "{events}");
     assert_eq!(scenario.stamps.exclusive().len(), 2);
+}
+
+mod timed {
+    use super::*;
+
+    #[tokio::test]
+    async fn it_returns_by_itself_and_its_history_tells_all_of_it() {
+        let Some(mut scenario) =
+            Scenario::start_on(one_voter().short_ttl(), &[], &format!("{EVERYWHERE}\nfailback = \"auto-after 2s\""))
+                .await
+        else {
+            return;
+        };
+        scenario.on(0).await;
+        scenario.lab.kill_machine(0);
+        scenario.on(1).await;
+        scenario.lab.start_machine(0);
+        let begun = Instant::now();
+        scenario.on(0).await;
+        assert!(begun.elapsed() >= Duration::from_secs(2), "back after {:?}", begun.elapsed());
+        let history = scenario.says(&["server", "history", NAME]);
+        let items = history["items"].as_array().expect("a list");
+        let causes: Vec<_> = items.iter().map(|item| item["cause"].as_str().unwrap_or_default()).collect();
+        assert_eq!(causes, ["machine_lost", "failed_back"], "{history}");
+        let phases: Vec<_> = items[0]["phases"]
+            .as_array()
+            .expect("a list")
+            .iter()
+            .map(|phase| phase["name"].as_str().unwrap())
+            .collect();
+        let told = ["last_renewal", "suspect", "expired", "fenced", "decided", "exec", "ready"];
+        assert!(told.iter().all(|name| phases.contains(name)), "{phases:?}");
+        // It was placed within the computed bound, plus the time of a commit.
+        let ms = |key: &str| {
+            let text = items[0][key].as_str().unwrap_or_else(|| panic!("{key}: {}", items[0]));
+            text.strip_suffix("ms").map_or_else(
+                || text.trim_end_matches('s').parse::<u64>().expect("seconds") * 1_000,
+                |ms| ms.parse().expect("ms"),
+            )
+        };
+        let (took, bound) = (ms("took"), ms("bound"));
+        println!("placed {took} ms after the last sign of life, {bound} ms by the rules");
+        assert!(took <= bound + 1_000, "{took} ms; {bound} ms by the rules");
+        assert_eq!(scenario.stamps.exclusive().len(), 3);
+    }
 }

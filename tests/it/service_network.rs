@@ -5,15 +5,13 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use leaseward_test_support::left_out;
-use leaseward_tests::hosts::outage::Timing;
 use leaseward_tests::hosts::service::{FLOATING, FLOATING_V6};
 use leaseward_tests::hosts::{CLIENT, HOSTS, Hosts, Setup, is_installed};
 
 use crate::scenario::victim;
 
 async fn hosts(fenced: &'static [usize]) -> Option<Hosts> {
-    let timing = Timing { profile: "default", ttl: "5s".into() };
-    let hosts = Hosts::set_up(Setup { timing, fenced, ..Setup::default() }).await?;
+    let hosts = Hosts::set_up(Setup { fenced, ..Setup::default() }).await?;
     hosts.network().add_service_network();
     Some(hosts)
 }

@@ -22,7 +22,7 @@ const GRACE_AND_START: Duration = Duration::from_secs(4);
 
 const MS: u64 = 1_000_000;
 
-/// The TTL of tests in which the server must outlast a new login, which may wait for a retry.
+/// The TTL of tests that measure no time. A session outlasts a new login, which may wait for a retry.
 const LONG_TTL_MS: u64 = 12_000;
 
 /// A server that may run on a machine of level F0, and fails over only once it is proven dead.
@@ -48,10 +48,6 @@ impl Scenario {
     }
 
     /// Starts it with our program on the far machine, if servers can be fenced here.
-    async fn with_our_program() -> Option<Self> {
-        Self::with_our_program_on(Host::start().await?, TTL_MS).await
-    }
-
     async fn with_long_ttl() -> Option<Self> {
         Self::with_our_program_on(Host::start().await?, LONG_TTL_MS).await
     }
@@ -69,7 +65,7 @@ impl Scenario {
     }
 
     async fn with_control_script() -> Option<Self> {
-        Self::with_control_script_and_ttl(2 * TTL_MS).await
+        Self::with_control_script_and_ttl(LONG_TTL_MS).await
     }
 
     async fn with_control_script_and_ttl(ttl_ms: u64) -> Option<Self> {
@@ -85,7 +81,7 @@ impl Scenario {
     }
 
     fn manage_by_script_as(&mut self, name: &str) {
-        self.manage_by_script_with(name, 2 * TTL_MS);
+        self.manage_by_script_with(name, LONG_TTL_MS);
     }
 
     fn manage_by_script_with(&mut self, name: &str, ttl_ms: u64) {
@@ -150,7 +146,7 @@ impl Scenario {
 
 #[tokio::test]
 async fn a_server_moves_away_from_the_far_machine_and_back() {
-    let Some(scenario) = Scenario::with_our_program().await else { return };
+    let Some(scenario) = Scenario::with_long_ttl().await else { return };
     scenario.apply(&[], "");
     scenario.runs_on("far").await;
     let far = scenario.far().await;
@@ -160,37 +156,6 @@ async fn a_server_moves_away_from_the_far_machine_and_back() {
     scenario.operate(&["server", "move", "pay", "--to", "far"]);
     scenario.runs_on("far").await;
     assert_eq!(scenario.stamps.exclusive().len(), 3);
-}
-
-#[tokio::test]
-async fn ssh_is_cut_and_the_server_is_dead_before_it_runs_elsewhere() {
-    for (what, silent) in [(Signal::KILL, false), (Signal::STOP, true)] {
-        let Some(scenario) = Scenario::with_our_program().await else { return };
-        scenario.apply(&["--ignore-term", "--daemon"], "");
-        scenario.runs_on("far").await;
-        let old = scenario.instance_after(0).await;
-        scenario.host.close();
-        let cut = boot_ns();
-        scenario.host.signal_ssh(what);
-        let new = scenario.instance_after(old.token).await;
-        let took = Duration::from_nanos(new.first - cut);
-        println!("ssh cut (silent: {silent}): back after {took:?}");
-        assert!(took < Duration::from_millis(TTL_MS) + GRACE_AND_START, "back only after {took:?}");
-        scenario.runs_on("m1").await;
-        let lives = scenario.stamps.exclusive();
-        assert!(lives[0].last < cut + TTL_MS * MS, "it outlived its deadline: {lives:?}, cut at {cut}");
-        // If killed, no process is left to stop the server before its deadline. If silent, its agent stops it a stop
-        // budget earlier.
-        let least = if silent { TTL_MS / 3 } else { TTL_MS * 2 / 3 };
-        assert!(lives[0].last > cut + least * MS, "it ended early: {lives:?}, cut at {cut}");
-        assert_eq!(lives[0].processes, 2, "its daemon never stamped: {lives:?}");
-
-        // Reached again, it starts nothing by itself.
-        scenario.host.open();
-        scenario.connected(2).await;
-        scenario.lives_beyond(&new, boot_ns() + TTL_MS * MS).await;
-        assert_eq!(scenario.stamps.exclusive().len(), 2, "the one that came back moved something");
-    }
 }
 
 #[tokio::test]
@@ -211,104 +176,6 @@ async fn a_connection_that_is_back_in_time_costs_nothing() {
         assert_eq!((&now["pid"], &now["token"]), (&before["pid"], &before["token"]));
     }
     assert_eq!(scenario.stamps.exclusive().len(), 1, "it was started again");
-}
-
-#[tokio::test]
-async fn a_control_script_starts_stops_and_restarts_through_a_noisy_login() {
-    // A new gateway needs several logins before it renews, and each takes a second or more on a busy machine.
-    let ttl_ms = 2 * LONG_TTL_MS;
-    let Some(mut scenario) = Scenario::with_control_script_and_ttl(ttl_ms).await else { return };
-    let far = scenario.far().await;
-    assert_eq!((&far["fence"], &far["labels"]["manager"]), (&"F0".into(), &"ssh".into()), "{far}");
-    eventually("a warning is logged", async || scenario.host.said().contains("LW0377")).await;
-    scenario.apply(&[], &format!("{FOR_EVER}\n[restart]\nin_place = 2\nbackoff = [\"0s\"]"));
-    let first = scenario.runs_on("far").await;
-    let life = scenario.instance_after(0).await;
-
-    signal(pid_of(&scenario), Signal::KILL);
-    let again = async |_: &Lab| scenario.stamps.newest().filter(|newest| newest.first > life.first);
-    let second = scenario.lab.until_some("it lives again", again).await;
-    assert_eq!(second.token, life.token, "restarted in place");
-    assert_eq!(scenario.runs_on("far").await["token"], first["token"]);
-
-    // A manager that is started again goes on with it.
-    scenario.host.kill_near();
-    scenario.manage_by_script_with("near", ttl_ms);
-    scenario.lives_beyond(&second, boot_ns() + ttl_ms * MS).await;
-    assert_eq!(scenario.runs_on("far").await["token"], first["token"]);
-
-    scenario.operate(&["server", "stop", "pay"]);
-    let stopped = scenario.stamps.newest().expect("it lived");
-    scenario.operate(&["server", "start", "pay"]);
-    let third = scenario.instance_after(stopped.token).await;
-    scenario.operate(&["server", "move", "pay", "--to", "m1"]);
-    scenario.instance_after(third.token).await;
-    scenario.runs_on("m1").await;
-    assert_eq!(scenario.stamps.exclusive().len(), 4);
-}
-
-#[tokio::test]
-async fn control_script_stops_a_server_that_it_finds_through_the_environment() {
-    let Some(mut scenario) = Scenario::with_control_script().await else { return };
-    scenario.apply(&[], &format!("{FOR_EVER}\n[env]\nCONTROL_DIR = {:?}", scenario.lab.dir().join("control")));
-    scenario.runs_on("far").await;
-    let old = scenario.instance_after(0).await;
-    // The next gateway process sees only the order to stop, which carries no spec.
-    scenario.host.kill_near();
-    scenario.operate(&["server", "move", "pay", "--to", "m1", "--no-wait"]);
-    scenario.manage_by_script();
-    let new = scenario.instance_after(old.token).await;
-    scenario.lives_beyond(&new, new.first + 300 * MS).await;
-    assert_eq!(scenario.stamps.exclusive().len(), 2);
-}
-
-#[tokio::test]
-async fn a_server_that_ends_too_often_leaves_its_control_script() {
-    let Some(scenario) = Scenario::with_control_script().await else { return };
-    scenario.apply(&[], &format!("{FOR_EVER}\n[restart]\nin_place = 0"));
-    scenario.runs_on("far").await;
-    let old = scenario.instance_after(0).await;
-    signal(pid_of(&scenario), Signal::KILL);
-    let new = scenario.instance_after(old.token).await;
-    scenario.lives_beyond(&new, new.first + TTL_MS * MS).await;
-    assert_eq!(scenario.stamps.exclusive().len(), 2, "it was started again under the token that was given back");
-    let server: Value = scenario.lab.get("/v1/servers/pay").await.expect("it is shown");
-    assert_eq!(server["failures"][0]["machine"], "far", "{server}");
-}
-
-#[tokio::test]
-async fn a_control_script_that_is_cut_off_proves_nothing() {
-    let Some(scenario) = Scenario::with_control_script().await else { return };
-    scenario.apply(&[], FOR_EVER);
-    scenario.runs_on("far").await;
-    let old = scenario.instance_after(0).await;
-    scenario.host.close();
-    scenario.operate(&["server", "stop", "pay", "--no-wait"]);
-    scenario.connected(1).await;
-    // Nothing has stopped the instance, so the server must not run elsewhere, however long that takes.
-    scenario.lives_beyond(&old, boot_ns() + 2 * TTL_MS * MS).await;
-    let server: Value = scenario.lab.get("/v1/servers/pay").await.expect("it is shown");
-    assert!(server["phase"] != "running" && server["phase"] != "stopped", "nobody knows that: {server}");
-    assert_eq!(scenario.stamps.exclusive().len(), 1);
-    scenario.operate(&["server", "start", "pay", "--no-wait"]);
-
-    // Once reachable again, its script stops the instance and reports that. Only then is the server started again.
-    scenario.host.open();
-    let second = scenario.instance_after(old.token).await;
-    scenario.runs_on("far").await;
-    assert_eq!(scenario.stamps.exclusive().len(), 2);
-
-    // An operator who has switched the machine off can end that wait. Here the test kills the instance itself.
-    scenario.host.close();
-    scenario.connected(1).await;
-    signal(pid_of(&scenario), Signal::KILL);
-    scenario.apply(&[], "manager = \"ssh\"\nrequires_fence = \"F0\"\ngrace = \"100ms\"");
-    let third = scenario.instance_after(second.token).await;
-    scenario.runs_on("m1").await;
-    scenario.host.open();
-    scenario.connected(2).await;
-    scenario.lives_beyond(&third, boot_ns() + TTL_MS * MS).await;
-    assert_eq!(scenario.stamps.exclusive().len(), 3, "the one that came back moved something");
 }
 
 /// Returns the process id that the control script wrote down.
@@ -335,7 +202,7 @@ async fn bad_answers_have_codes_and_break_nothing() {
     scenario.host.login(&format!("{sentinel}\nprintf '\\007\\0\\0\\0\\0\\0\\0\\0\\0{{}}'; exec sleep 60"));
     said("LW0371", "ssh tunnel timed out").await;
     // After all that, a machine that works is taken.
-    scenario.host.with_our_program(TTL_MS);
+    scenario.host.with_our_program(LONG_TTL_MS);
     scenario.connected(2).await;
     assert!(scenario.host.near_lives());
 }
@@ -362,5 +229,141 @@ async fn machine_check_tells_an_unknown_host_from_a_refused_key() {
         let output = check.arg(format!("--ssh-option=-F{}", config.display())).output().unwrap();
         let printed = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.code() == Some(code) && printed.contains(expected), "{output:?}");
+    }
+}
+
+/// A control script's session is renewed by logins, each of which can take seconds on a busy machine.
+mod timed {
+    use super::*;
+
+    #[tokio::test]
+    async fn ssh_is_cut_and_the_server_is_dead_before_it_runs_elsewhere() {
+        for (what, silent) in [(Signal::KILL, false), (Signal::STOP, true)] {
+            let Some(host) = Host::start().await else { return };
+            let Some(scenario) = Scenario::with_our_program_on(host, TTL_MS).await else { return };
+            scenario.apply(&["--ignore-term", "--daemon"], "");
+            scenario.runs_on("far").await;
+            let old = scenario.instance_after(0).await;
+            scenario.host.close();
+            let cut = boot_ns();
+            scenario.host.signal_ssh(what);
+            let new = scenario.instance_after(old.token).await;
+            let took = Duration::from_nanos(new.first - cut);
+            println!("ssh cut (silent: {silent}): back after {took:?}");
+            assert!(took < Duration::from_millis(TTL_MS) + GRACE_AND_START, "back only after {took:?}");
+            scenario.runs_on("m1").await;
+            let lives = scenario.stamps.exclusive();
+            assert!(lives[0].last < cut + TTL_MS * MS, "it outlived its deadline: {lives:?}, cut at {cut}");
+            // If killed, no process is left to stop the server before its deadline. If silent, its agent stops it a
+            // stop budget earlier.
+            let least = if silent { TTL_MS / 3 } else { TTL_MS * 2 / 3 };
+            assert!(lives[0].last > cut + least * MS, "it ended early: {lives:?}, cut at {cut}");
+            assert_eq!(lives[0].processes, 2, "its daemon never stamped: {lives:?}");
+
+            // Reached again, it starts nothing by itself.
+            scenario.host.open();
+            scenario.connected(2).await;
+            scenario.lives_beyond(&new, boot_ns() + TTL_MS * MS).await;
+            assert_eq!(scenario.stamps.exclusive().len(), 2, "the one that came back moved something");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_control_script_starts_stops_and_restarts_through_a_noisy_login() {
+        // A new gateway needs several logins before it renews, and each takes a second or more on a busy machine.
+        let ttl_ms = 2 * LONG_TTL_MS;
+        let Some(mut scenario) = Scenario::with_control_script_and_ttl(ttl_ms).await else { return };
+        let far = scenario.far().await;
+        assert_eq!((&far["fence"], &far["labels"]["manager"]), (&"F0".into(), &"ssh".into()), "{far}");
+        eventually("a warning is logged", async || scenario.host.said().contains("LW0377")).await;
+        scenario.apply(&[], &format!("{FOR_EVER}\n[restart]\nin_place = 2\nbackoff = [\"0s\"]"));
+        let first = scenario.runs_on("far").await;
+        let life = scenario.instance_after(0).await;
+
+        signal(pid_of(&scenario), Signal::KILL);
+        let again = async |_: &Lab| scenario.stamps.newest().filter(|newest| newest.first > life.first);
+        let second = scenario.lab.until_some("it lives again", again).await;
+        assert_eq!(second.token, life.token, "restarted in place");
+        assert_eq!(scenario.runs_on("far").await["token"], first["token"]);
+
+        // A manager that is started again goes on with it.
+        scenario.host.kill_near();
+        scenario.manage_by_script_with("near", ttl_ms);
+        scenario.lives_beyond(&second, boot_ns() + ttl_ms * MS).await;
+        assert_eq!(scenario.runs_on("far").await["token"], first["token"]);
+
+        scenario.operate(&["server", "stop", "pay"]);
+        let stopped = scenario.stamps.newest().expect("it lived");
+        scenario.operate(&["server", "start", "pay"]);
+        let third = scenario.instance_after(stopped.token).await;
+        scenario.operate(&["server", "move", "pay", "--to", "m1"]);
+        scenario.instance_after(third.token).await;
+        scenario.runs_on("m1").await;
+        assert_eq!(scenario.stamps.exclusive().len(), 4);
+    }
+
+    #[tokio::test]
+    async fn control_script_stops_a_server_that_it_finds_through_the_environment() {
+        let Some(mut scenario) = Scenario::with_control_script().await else { return };
+        scenario.apply(&[], &format!("{FOR_EVER}\n[env]\nCONTROL_DIR = {:?}", scenario.lab.dir().join("control")));
+        scenario.runs_on("far").await;
+        let old = scenario.instance_after(0).await;
+        // The next gateway process sees only the order to stop, which carries no spec.
+        scenario.host.kill_near();
+        scenario.operate(&["server", "move", "pay", "--to", "m1", "--no-wait"]);
+        scenario.manage_by_script();
+        let new = scenario.instance_after(old.token).await;
+        scenario.lives_beyond(&new, new.first + 300 * MS).await;
+        assert_eq!(scenario.stamps.exclusive().len(), 2);
+    }
+
+    #[tokio::test]
+    async fn a_server_that_ends_too_often_leaves_its_control_script() {
+        let Some(scenario) = Scenario::with_control_script().await else { return };
+        scenario.apply(&[], &format!("{FOR_EVER}\n[restart]\nin_place = 0"));
+        scenario.runs_on("far").await;
+        let old = scenario.instance_after(0).await;
+        signal(pid_of(&scenario), Signal::KILL);
+        let new = scenario.instance_after(old.token).await;
+        scenario.lives_beyond(&new, new.first + TTL_MS * MS).await;
+        assert_eq!(scenario.stamps.exclusive().len(), 2, "it was started again under the token that was given back");
+        let server: Value = scenario.lab.get("/v1/servers/pay").await.expect("it is shown");
+        assert_eq!(server["failures"][0]["machine"], "far", "{server}");
+    }
+
+    #[tokio::test]
+    async fn a_control_script_that_is_cut_off_proves_nothing() {
+        // No gateway restarts here, and the test waits for two expiries.
+        let Some(scenario) = Scenario::with_control_script_and_ttl(2 * TTL_MS).await else { return };
+        scenario.apply(&[], FOR_EVER);
+        scenario.runs_on("far").await;
+        let old = scenario.instance_after(0).await;
+        scenario.host.close();
+        scenario.operate(&["server", "stop", "pay", "--no-wait"]);
+        scenario.connected(1).await;
+        // Nothing has stopped the instance, so the server must not run elsewhere, however long that takes.
+        scenario.lives_beyond(&old, boot_ns() + 2 * TTL_MS * MS).await;
+        let server: Value = scenario.lab.get("/v1/servers/pay").await.expect("it is shown");
+        assert!(server["phase"] != "running" && server["phase"] != "stopped", "nobody knows that: {server}");
+        assert_eq!(scenario.stamps.exclusive().len(), 1);
+        scenario.operate(&["server", "start", "pay", "--no-wait"]);
+
+        // Once reachable again, its script stops the instance and reports that. Only then is the server started again.
+        scenario.host.open();
+        let second = scenario.instance_after(old.token).await;
+        scenario.runs_on("far").await;
+        assert_eq!(scenario.stamps.exclusive().len(), 2);
+
+        // An operator who has switched the machine off can end that wait. Here the test kills the instance itself.
+        scenario.host.close();
+        scenario.connected(1).await;
+        signal(pid_of(&scenario), Signal::KILL);
+        scenario.apply(&[], "manager = \"ssh\"\nrequires_fence = \"F0\"\ngrace = \"100ms\"");
+        let third = scenario.instance_after(second.token).await;
+        scenario.runs_on("m1").await;
+        scenario.host.open();
+        scenario.connected(2).await;
+        scenario.lives_beyond(&third, boot_ns() + TTL_MS * MS).await;
+        assert_eq!(scenario.stamps.exclusive().len(), 3, "the one that came back moved something");
     }
 }

@@ -108,8 +108,8 @@ async fn five_nodes_that_are_lost_one_after_another_shrink_to_one_and_grow_again
     assert!(tokens.is_sorted() && tokens.len() == 5, "tokens only grow: {tokens:?}");
 
     // Wait until the clients of the last lost node have found the remaining one. Searching among four starting nodes
-    // would take longer than this short TTL.
-    scenario.lives_beyond(&server, boot_ns() + scenario.lab.ttl().as_nanos() as u64).await;
+    // would take longer than the TTL.
+    scenario.outlives_ttl(&server).await;
     for node in lost {
         scenario.lab.start_voter(node);
     }
@@ -236,59 +236,6 @@ async fn two_machines_and_a_witness_are_three_voters() {
     commit(&lab, "still").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_an_even_split_one_side_goes_on_and_the_others_servers_are_dead_before() {
-    let plan = Plan { voters: 4, relayed: true, ..Plan::default() }.short_ttl();
-    let Some(scenario) = Scenario::planned(plan).await else { return };
-    let lab = &scenario.lab;
-    scenario.apply(&["--ignore-term", "--daemon"], "candidates = [\"m1\", \"m2\", \"m3\"]");
-    let old = scenario.next_instance(0).await;
-    assert_eq!(scenario.machine().await, 0, "the one behind the relays");
-
-    // The leader and the standby on one side, with the server's machine; two voters on the other.
-    let voting = voters(lab, 3, &BTreeSet::new()).await;
-    let leader = lab.leader().await;
-    let minority = BTreeSet::from([leader, (0..4).find(|node| !voting.contains(node)).expect("one stands by")]);
-    let status = lab.status().await.expect("it answers");
-    let id = |i: usize| {
-        let mut nodes = status["voters"].as_array().into_iter().chain(status["learners"].as_array()).flatten();
-        let node = nodes.find(|node| node["name"] == format!("n{}", i + 1)).expect("it is a node");
-        Who::Node(node["id"].as_u64().expect("a number"))
-    };
-    let split = |link: Link| {
-        for (to, relay) in lab.relays().iter().enumerate() {
-            for from in (0..4).filter(|from| minority.contains(from) != minority.contains(&to)) {
-                relay.set(id(from), link);
-            }
-            if !minority.contains(&to) {
-                relay.set(Who::Client, link);
-            }
-        }
-    };
-    let cut = boot_ns();
-    split(Link::Silent);
-    let new = scenario.next_instance(old.token).await;
-    after("an even split", cut, &new, 2 * TTL + GRACE_AND_START);
-    let lives = scenario.stamps.exclusive();
-    assert!(lives[0].last > cut && lives[0].processes == 2, "it ran on for a while, daemon included: {lives:?}");
-
-    // The other side commits nothing.
-    let body = json!({ "holder": "somebody", "ttl": "10s" });
-    let url = format!("http://{}/v1/leases/nobodys", lab.api(leader));
-    let client = reqwest::Client::builder().no_proxy().build().expect("a plain client");
-    let refused = client.put(url).json(&body).timeout(Duration::from_secs(12)).send().await;
-    let status = refused.map(|answer| answer.status().as_u16());
-    assert!(status.as_ref().is_err() || status.as_ref().is_ok_and(|status| *status >= 500), "granted: {status:?}");
-    assert_eq!(token(lab, "nobodys").await, None);
-
-    split(Link::Open);
-    voters(lab, 3, &BTreeSet::new()).await;
-    let healed = boot_ns();
-    scenario.lives_beyond(&new, healed + TTL.as_nanos() as u64).await;
-    assert_eq!(scenario.stamps.exclusive().len(), 2, "the ones that came back moved {NAME}");
-    assert!(Duration::from_nanos(healed - cut) > TTL);
-}
-
 /// openraft logs eighty lines a second about a dead peer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_peer_is_one_line_of_the_leaders_log_when_it_goes_and_one_when_it_is_back() {
@@ -327,4 +274,61 @@ async fn a_leader_that_loses_its_vote_gives_up_the_lead_and_votes_again_when_it_
     assert_ne!(lab.leader().await, leader, "it leads without a vote");
     lab.works(&["node", "promote", &name]);
     voters(&lab, 3, &BTreeSet::new()).await;
+}
+
+mod timed {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn of_an_even_split_one_side_goes_on_and_the_others_servers_are_dead_before() {
+        let plan = Plan { voters: 4, relayed: true, ..Plan::default() }.short_ttl();
+        let Some(scenario) = Scenario::planned(plan).await else { return };
+        let lab = &scenario.lab;
+        scenario.apply(&["--ignore-term", "--daemon"], "candidates = [\"m1\", \"m2\", \"m3\"]");
+        let old = scenario.next_instance(0).await;
+        assert_eq!(scenario.machine().await, 0, "the one behind the relays");
+
+        // The leader and the standby on one side, with the server's machine; two voters on the other.
+        let voting = voters(lab, 3, &BTreeSet::new()).await;
+        let leader = lab.leader().await;
+        let minority = BTreeSet::from([leader, (0..4).find(|node| !voting.contains(node)).expect("one stands by")]);
+        let status = lab.status().await.expect("it answers");
+        let id = |i: usize| {
+            let mut nodes = status["voters"].as_array().into_iter().chain(status["learners"].as_array()).flatten();
+            let node = nodes.find(|node| node["name"] == format!("n{}", i + 1)).expect("it is a node");
+            Who::Node(node["id"].as_u64().expect("a number"))
+        };
+        let split = |link: Link| {
+            for (to, relay) in lab.relays().iter().enumerate() {
+                for from in (0..4).filter(|from| minority.contains(from) != minority.contains(&to)) {
+                    relay.set(id(from), link);
+                }
+                if !minority.contains(&to) {
+                    relay.set(Who::Client, link);
+                }
+            }
+        };
+        let cut = boot_ns();
+        split(Link::Silent);
+        let new = scenario.next_instance(old.token).await;
+        after("an even split", cut, &new, 2 * TTL + GRACE_AND_START);
+        let lives = scenario.stamps.exclusive();
+        assert!(lives[0].last > cut && lives[0].processes == 2, "it ran on for a while, daemon included: {lives:?}");
+
+        // The other side commits nothing.
+        let body = json!({ "holder": "somebody", "ttl": "10s" });
+        let url = format!("http://{}/v1/leases/nobodys", lab.api(leader));
+        let client = reqwest::Client::builder().no_proxy().build().expect("a plain client");
+        let refused = client.put(url).json(&body).timeout(Duration::from_secs(12)).send().await;
+        let status = refused.map(|answer| answer.status().as_u16());
+        assert!(status.as_ref().is_err() || status.as_ref().is_ok_and(|status| *status >= 500), "granted: {status:?}");
+        assert_eq!(token(lab, "nobodys").await, None);
+
+        split(Link::Open);
+        voters(lab, 3, &BTreeSet::new()).await;
+        let healed = boot_ns();
+        scenario.lives_beyond(&new, healed + TTL.as_nanos() as u64).await;
+        assert_eq!(scenario.stamps.exclusive().len(), 2, "the ones that came back moved {NAME}");
+        assert!(Duration::from_nanos(healed - cut) > TTL);
+    }
 }

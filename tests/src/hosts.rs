@@ -146,39 +146,28 @@ impl Hosts {
     ///
     /// # Panics
     /// If they are no cluster within [`crate::WAIT_MAX`]; the logs of all agents are printed then.
-    pub async fn start() -> Option<Self> {
-        Self::timed(Timing::default()).await
+    pub async fn timed(timing: Timing) -> Option<Self> {
+        Self::set_up(Setup { timing, ..Setup::default() }).await
     }
 
     /// The same, with the network fence on some hosts. Reports a skip without `nft`.
     ///
     /// # Panics
-    /// As [`Hosts::start`].
-    pub async fn fenced(fenced: &'static [usize]) -> Option<Self> {
+    /// As [`Hosts::timed`].
+    pub async fn fenced(timing: Timing, fenced: &'static [usize]) -> Option<Self> {
         if !is_installed("nft") {
             left_out!("needs nft");
             return None;
         }
-        Self::with(Timing::default(), fenced).await
-    }
-
-    /// The same, with other times.
-    ///
-    /// # Panics
-    /// As [`Hosts::start`].
-    pub async fn timed(timing: Timing) -> Option<Self> {
-        Self::with(timing, &[]).await
-    }
-
-    async fn with(timing: Timing, fenced: &'static [usize]) -> Option<Self> {
         Self::set_up(Setup { timing, fenced, ..Setup::default() }).await
     }
 
     /// The same, set up otherwise.
     ///
     /// # Panics
-    /// As [`Hosts::start`].
+    /// As [`Hosts::timed`].
     pub async fn set_up(setup: Setup) -> Option<Self> {
+        crate::short_ttl::check_ttl_setting(&setup.timing.ttl);
         if !is_root() {
             left_out!("needs root");
             return None;

@@ -15,6 +15,7 @@ pub mod processes;
 pub mod recipes;
 pub mod relay;
 mod requests;
+pub mod short_ttl;
 pub mod site;
 pub mod sockets;
 pub mod stamps;
@@ -97,9 +98,14 @@ impl Default for Plan {
 
 impl Plan {
     /// Sets the shortest TTL for which `docs/reference/tolerated-faults.md` holds on this backend. Use it in a test
-    /// that waits for a TTL to pass. With a shorter one, a busy machine can lose a session that the test needs.
+    /// that measures a time against the TTL. A test that only waits for an expiry keeps the default.
+    ///
+    /// # Panics
+    /// In a test that is in no module named `timed` or `alone`.
     #[must_use]
+    #[track_caller]
     pub fn short_ttl(self) -> Self {
+        short_ttl::require_module();
         Self { ttl: self.ttl_min(), ..self }
     }
 
@@ -184,6 +190,7 @@ impl Lab {
     /// If it is not within [`WAIT_MAX`]; the logs of all processes are printed then.
     pub async fn start(plan: Plan) -> Self {
         assert!(plan.ttl >= plan.ttl_min(), "a TTL of {:?} is outside the tolerated faults", plan.ttl);
+        short_ttl::check_ttl(plan.ttl);
         // Short: the sockets below it have short names.
         let dir = tempfile::Builder::new().prefix("lw").tempdir().expect("a directory");
         fs::create_dir_all(dir.path().join("log")).expect("a directory");

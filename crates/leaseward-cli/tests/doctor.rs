@@ -141,63 +141,6 @@ fn each_check_has_a_state_a_fact_and_advice_where_something_is_wrong() {
 }
 
 #[test]
-fn the_fence_holds_against_every_attack_and_leaves_no_process() {
-    as_each(|stage, root| {
-        let output = stage.run("doctor --fence --trials 1 -o json");
-        assert_eq!(stage.running(), Vec::<String>::new());
-        let said: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", text(&output.stderr)));
-        let keys = |value: &Value| value.as_object().expect("an object").keys().cloned().collect::<Vec<_>>();
-        assert_eq!(keys(&said), ["cells", "level", "network_fence", "suspend", "units", "watchdog", "why_not_next"]);
-        let (fence, dog) = (&said["network_fence"], &said["watchdog"]);
-        assert!(dog["measured"] == false && dog["fact"].as_str().expect("text").contains("--watchdog"), "{said}");
-        let why = said["suspend"]["left_out"].as_str().expect("nobody asked for it").to_owned();
-        assert_eq!(said["suspend"]["measured"], false);
-        let reasons = [
-            "suspend is not supported",
-            "cannot set a wake alarm",
-            "cannot be written",
-            "--suspend",
-            "no server can be fenced",
-        ];
-        assert!(reasons.iter().any(|reason| why.contains(reason)), "{why}");
-        if !has_namespaces(stage) {
-            left_out!("this user gets no namespaces here");
-            assert_eq!((said["level"].as_str(), output.status.code()), (Some("F0"), Some(1)));
-            return;
-        }
-        let cells = said["cells"].as_array().expect("a list");
-        // F3's packet test has no cell. Without nft, it is reported as left out.
-        let said_so = text(&output.stderr);
-        let left_out =
-            said_so.lines().filter(|line| line.starts_with("left out: ") && !line.contains("packets")).count();
-        assert_eq!(cells.len() + left_out, 11, "{said} {}", text(&output.stderr));
-        for cell in cells {
-            assert_eq!(keys(cell), ["attack", "epsilon_max_ms", "epsilon_p50_ms", "survivors", "trials"]);
-            assert_eq!((&cell["trials"], &cell["survivors"]), (&1.into(), &0.into()), "{cell}");
-            assert!(cell["epsilon_max_ms"].as_f64().is_some_and(|ms| ms <= 2_000.0), "{cell}");
-        }
-        let level = said["level"].as_str().expect("a level");
-        if root && has_nft() {
-            assert_eq!(
-                (&fence["measured"], &fence["trials"], &fence["survivors"]),
-                (&true.into(), &1.into(), &0.into())
-            );
-            assert!(["F1", "F2", "F3"].contains(&level), "{said}");
-        } else {
-            assert_eq!(fence["measured"], false);
-            let why = fence["left_out"].as_str().expect("a reason");
-            assert!(root || why.contains("run as root"), "{why}");
-            assert!(level == "F1" || (root && level == "F2"), "{said}");
-        }
-        assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
-    });
-}
-
-fn has_nft() -> bool {
-    ["/usr/sbin/nft", "/sbin/nft", "/usr/bin/nft"].iter().any(|path| Path::new(path).exists())
-}
-
-#[test]
 fn a_watchdog_is_looked_at_and_never_measured() {
     as_each(|stage, _| {
         let file = stage.dir.path().join("dog");
@@ -220,47 +163,113 @@ fn a_watchdog_is_looked_at_and_never_measured() {
     });
 }
 
-#[test]
-fn plan_is_printed_and_a_budget_ends_it_with_a_result_of_each_attack() {
-    let stage = &Stage::new(None);
-    if !has_namespaces(stage) {
-        left_out!("this user gets no namespaces here");
-        return;
-    }
-    let output = stage.run("doctor --fence --trials 1000 --budget 12s -o json");
-    let (said, errors): (Value, _) = (serde_json::from_slice(&output.stdout).expect("JSON"), text(&output.stderr));
-    assert_eq!(output.status.code(), Some(1), "fewer than asked: {errors}");
-    assert!(errors.contains(" attacks, 1000 trials of each: about "), "{errors}");
-    assert!(errors.contains("--budget expired"), "{errors}");
-    let trials: Vec<u64> =
-        said["cells"].as_array().expect("a list").iter().filter_map(|cell| cell["trials"].as_u64()).collect();
-    let (least, most) = (trials.iter().min().expect("a cell"), trials.iter().max().expect("a cell"));
-    assert!(most - least <= 4 && *most < 1_000, "the cells do not grow together: {trials:?}");
-    assert_eq!(stage.running(), Vec::<String>::new());
-}
+/// The attacks keep every processor busy.
+mod alone {
+    use super::*;
 
-#[test]
-fn interrupted_or_killed_it_leaves_no_process() {
-    as_each(|stage, _| {
+    #[test]
+    fn the_fence_holds_against_every_attack_and_leaves_no_process() {
+        as_each(|stage, root| {
+            let output = stage.run("doctor --fence --trials 1 -o json");
+            assert_eq!(stage.running(), Vec::<String>::new());
+            let said: Value =
+                serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", text(&output.stderr)));
+            let keys = |value: &Value| value.as_object().expect("an object").keys().cloned().collect::<Vec<_>>();
+            assert_eq!(
+                keys(&said),
+                ["cells", "level", "network_fence", "suspend", "units", "watchdog", "why_not_next"]
+            );
+            let (fence, dog) = (&said["network_fence"], &said["watchdog"]);
+            assert!(dog["measured"] == false && dog["fact"].as_str().expect("text").contains("--watchdog"), "{said}");
+            let why = said["suspend"]["left_out"].as_str().expect("nobody asked for it").to_owned();
+            assert_eq!(said["suspend"]["measured"], false);
+            let reasons = [
+                "suspend is not supported",
+                "cannot set a wake alarm",
+                "cannot be written",
+                "--suspend",
+                "no server can be fenced",
+            ];
+            assert!(reasons.iter().any(|reason| why.contains(reason)), "{why}");
+            if !has_namespaces(stage) {
+                left_out!("this user gets no namespaces here");
+                assert_eq!((said["level"].as_str(), output.status.code()), (Some("F0"), Some(1)));
+                return;
+            }
+            let cells = said["cells"].as_array().expect("a list");
+            // F3's packet test has no cell. Without nft, it is reported as left out.
+            let said_so = text(&output.stderr);
+            let left_out =
+                said_so.lines().filter(|line| line.starts_with("left out: ") && !line.contains("packets")).count();
+            assert_eq!(cells.len() + left_out, 11, "{said} {}", text(&output.stderr));
+            for cell in cells {
+                assert_eq!(keys(cell), ["attack", "epsilon_max_ms", "epsilon_p50_ms", "survivors", "trials"]);
+                assert_eq!((&cell["trials"], &cell["survivors"]), (&1.into(), &0.into()), "{cell}");
+                assert!(cell["epsilon_max_ms"].as_f64().is_some_and(|ms| ms <= 2_000.0), "{cell}");
+            }
+            let level = said["level"].as_str().expect("a level");
+            if root && has_nft() {
+                assert_eq!(
+                    (&fence["measured"], &fence["trials"], &fence["survivors"]),
+                    (&true.into(), &1.into(), &0.into())
+                );
+                assert!(["F1", "F2", "F3"].contains(&level), "{said}");
+            } else {
+                assert_eq!(fence["measured"], false);
+                let why = fence["left_out"].as_str().expect("a reason");
+                assert!(root || why.contains("run as root"), "{why}");
+                assert!(level == "F1" || (root && level == "F2"), "{said}");
+            }
+            assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
+        });
+    }
+
+    fn has_nft() -> bool {
+        ["/usr/sbin/nft", "/sbin/nft", "/usr/bin/nft"].iter().any(|path| Path::new(path).exists())
+    }
+
+    #[test]
+    fn plan_is_printed_and_a_budget_ends_it_with_a_result_of_each_attack() {
+        let stage = &Stage::new(None);
         if !has_namespaces(stage) {
             left_out!("this user gets no namespaces here");
             return;
         }
-        for how in [Signal::INT, Signal::KILL] {
-            let mut doctor = stage.start("doctor --fence --trials 1000");
-            wait_for("victims", || stage.running().iter().any(|line| line.contains("attack\0part\0")));
-            kill_process(Pid::from_raw(doctor.id().cast_signed()).expect("a process"), how).expect("sent");
-            let code = doctor.wait().expect("it ends").code();
-            if how == Signal::INT {
-                assert_eq!(code, Some(130));
-                assert_eq!(stage.running(), Vec::<String>::new());
-                assert_eq!(fs::read_dir(stage.data()).expect("there").count(), 0, "it leaves files");
-                let mut said = String::new();
-                doctor.stderr.take().expect("piped").read_to_string(&mut said).expect("read");
-                assert!(said.contains("LW0341"), "{said}");
+        let output = stage.run("doctor --fence --trials 1000 --budget 12s -o json");
+        let (said, errors): (Value, _) = (serde_json::from_slice(&output.stdout).expect("JSON"), text(&output.stderr));
+        assert_eq!(output.status.code(), Some(1), "fewer than asked: {errors}");
+        assert!(errors.contains(" attacks, 1000 trials of each: about "), "{errors}");
+        assert!(errors.contains("--budget expired"), "{errors}");
+        let trials: Vec<u64> =
+            said["cells"].as_array().expect("a list").iter().filter_map(|cell| cell["trials"].as_u64()).collect();
+        let (least, most) = (trials.iter().min().expect("a cell"), trials.iter().max().expect("a cell"));
+        assert!(most - least <= 4 && *most < 1_000, "the cells do not grow together: {trials:?}");
+        assert_eq!(stage.running(), Vec::<String>::new());
+    }
+
+    #[test]
+    fn interrupted_or_killed_it_leaves_no_process() {
+        as_each(|stage, _| {
+            if !has_namespaces(stage) {
+                left_out!("this user gets no namespaces here");
+                return;
             }
-            // No process was left to clean up, but every server had a deadline.
-            wait_for("the last process", || stage.running().is_empty());
-        }
-    });
+            for how in [Signal::INT, Signal::KILL] {
+                let mut doctor = stage.start("doctor --fence --trials 1000");
+                wait_for("victims", || stage.running().iter().any(|line| line.contains("attack\0part\0")));
+                kill_process(Pid::from_raw(doctor.id().cast_signed()).expect("a process"), how).expect("sent");
+                let code = doctor.wait().expect("it ends").code();
+                if how == Signal::INT {
+                    assert_eq!(code, Some(130));
+                    assert_eq!(stage.running(), Vec::<String>::new());
+                    assert_eq!(fs::read_dir(stage.data()).expect("there").count(), 0, "it leaves files");
+                    let mut said = String::new();
+                    doctor.stderr.take().expect("piped").read_to_string(&mut said).expect("read");
+                    assert!(said.contains("LW0341"), "{said}");
+                }
+                // No process was left to clean up, but every server had a deadline.
+                wait_for("the last process", || stage.running().is_empty());
+            }
+        });
+    }
 }

@@ -76,32 +76,6 @@ fn is_unanswered(client: &net::Client, start: BootInstant) {
 }
 
 #[test]
-fn an_address_is_reached_and_goes_with_its_release() {
-    let Some(stage) = Stage::new() else { return };
-    let mut a = stage.agent("a");
-    for (ip, prefix) in [(V4, 32), (V6, 128)] {
-        a.must(&format!("claim pay-1 {ip} - 60000 0"));
-        assert!(stage.net.shown("a", ip).unwrap().contains(&format!(" {ip}/{prefix} ")));
-        let _echo = stage.net.echo("a", ip);
-        let client = stage.net.client(ip);
-        client.wait_for_answer(BootInstant(0));
-
-        a.must(&format!("claim pay-1 {ip} - 60000 0"));
-        a.must("release pay-1");
-        let released = BootInstant::now();
-        assert_eq!(stage.net.shown("a", ip), None);
-        assert!(is_empty(&stage.records("a")));
-        // Responses that were in flight may still arrive.
-        assert_eq!(client.answered_since(released + Duration::from_millis(50)), None);
-        a.must("release pay-1");
-    }
-    assert!(a.ask(&format!("claim pay-1 {V4} - 0 0")).starts_with("LW0356 "), "a time that is over");
-    assert!(a.ask("claim pay-1 192.0.2.1 - 60000 0").starts_with("LW0351 "), "nobody's subnet");
-    assert!(a.ask("claim pay-1 0.0.0.0 - 60000 0").starts_with("LW0357 "));
-    assert!(is_empty(&stage.records("a")));
-}
-
-#[test]
 fn a_holder_that_answers_keeps_its_address() {
     let Some(stage) = Stage::new() else { return };
     let (mut a, mut b) = (stage.agent("a"), stage.agent("b"));
@@ -120,40 +94,6 @@ fn a_holder_that_answers_keeps_its_address() {
 }
 
 #[test]
-fn watched_free_address_skips_the_probe_but_a_holder_keeps_its_address() {
-    let Some(stage) = Stage::new() else { return };
-    let (mut a, mut b) = (stage.agent("a"), stage.agent("b"));
-    for ip in [V4, V6] {
-        let claim = format!("claim pay-1 {ip} - 60000 0");
-        let took = |b: &mut Player| {
-            let begun = BootInstant::now();
-            b.must(&claim);
-            ms(begun, BootInstant::now())
-        };
-        let asked = took(&mut b);
-        b.must("release pay-1");
-        assert!(asked >= 90.0, "{asked}");
-        // A claim that probes cannot be this fast, but one that does not may be slow on a busy machine.
-        let after_a_watch = |_| {
-            b.must(&format!("watch {ip} 300"));
-            let at_once = took(&mut b);
-            b.must("release pay-1");
-            at_once
-        };
-        let at_once = (0..10).map(after_a_watch).find(|took| *took < 60.0).expect("it asks all the same");
-        println!("{ip}: claimed in {asked:.1} ms, and in {at_once:.1} ms after a watch");
-        // A probe's result counts for one claim only, and expires soon.
-        assert!(took(&mut b) >= 90.0);
-        b.must("release pay-1");
-
-        a.must(&claim);
-        b.must(&format!("watch {ip} 300"));
-        assert!(b.ask(&claim).starts_with("LW0350 "), "it is not free");
-        a.must("release pay-1");
-    }
-}
-
-#[test]
 fn an_address_of_this_machine_that_is_not_ours_is_left_alone() {
     let Some(stage) = Stage::new() else { return };
     let mut a = stage.agent("a");
@@ -167,82 +107,6 @@ fn an_address_of_this_machine_that_is_not_ours_is_left_alone() {
         assert_eq!(a.must("sweep"), "");
         assert!(stage.net.shown("a", ip).is_some());
     }
-}
-
-#[test]
-fn takeover_from_a_machine_without_power() {
-    let Some(stage) = Stage::new() else { return };
-    let mut a = stage.agent("a");
-    let mut b = stage.agent("b");
-    let ips = [V4, V6].map(|ip| {
-        a.must(&format!("claim pay-1 {ip} - 60000 0"));
-        let echoes = [stage.net.echo("a", ip), stage.net.echo("b", ip)];
-        let client = stage.net.client(ip);
-        client.wait_for_answer(BootInstant(0));
-        (ip, client, echoes)
-    });
-    stage.net.power_off("a");
-    for (ip, client, _) in &ips {
-        let claimed = BootInstant::now();
-        b.must(&format!("claim pay-1 {ip} - 60000 0"));
-        let (last, first) = (client.last_before(claimed), client.wait_for_answer(claimed));
-        println!("{ip}: {:.1} ms from the claim, {:.1} ms without an answer", ms(claimed, first), ms(last, first));
-        assert!(first.saturating_since(claimed) < Duration::from_secs(1));
-        assert!(stage.net.shown("a", ip).is_some(), "it never gave it up");
-    }
-}
-
-/// Breaks the rule of the test above: without an announcement, the client gets no response.
-#[test]
-fn without_an_announcement_clients_stay_with_the_former_owner() {
-    let Some(stage) = Stage::new() else { return };
-    let (mut a, mut b) = (stage.agent("a"), stage.agent("b"));
-    let ips = [V4, V6].map(|ip| {
-        a.must(&format!("claim pay-1 {ip} - 60000 0"));
-        let echoes = [stage.net.echo("a", ip), stage.net.echo("b", ip)];
-        let client = stage.net.client(ip);
-        client.wait_for_answer(BootInstant(0));
-        (ip, client, echoes)
-    });
-    stage.net.power_off("a");
-    let start = BootInstant::now() + Duration::from_millis(50);
-    for (ip, ..) in &ips {
-        b.must(&format!("claim pay-1 {ip} silent 60000 0"));
-    }
-    for (_, client, _) in &ips {
-        is_unanswered(client, start);
-    }
-    let announced = BootInstant::now();
-    b.must("announce pay-1");
-    for (ip, client, _) in &ips {
-        let first = client.wait_for_answer(announced);
-        println!("{ip}: {:.1} ms from the announcement", ms(announced, first));
-        assert!(first.saturating_since(announced) < Duration::from_secs(1));
-    }
-}
-
-#[test]
-fn an_address_goes_by_itself_and_its_successor_waits_for_that() {
-    let Some(stage) = Stage::new() else { return };
-    let (mut a, mut b) = (stage.agent("a"), stage.agent("b"));
-    let valid = Duration::from_millis(2_500);
-    for ip in [V4, V6] {
-        a.must(&format!("claim pay-1 {ip} - {} 0", valid.as_millis()));
-    }
-    let claimed = BootInstant::now();
-    a.signal(Signal::KILL);
-    for ip in [V4, V6] {
-        assert!(
-            b.ask(&format!("claim pay-1 {ip} - 60000 0")).starts_with("LW0350 "),
-            "the address is still assigned after its removal"
-        );
-    }
-    for ip in [V4, V6] {
-        b.must(&format!("claim pay-1 {ip} - 60000 4000"));
-        println!("{ip}: claimed {:.0} ms after it was lent for {valid:?}", ms(claimed, BootInstant::now()));
-        assert_eq!(stage.net.shown("a", ip), None);
-    }
-    assert!(BootInstant::now() < claimed + valid + Duration::from_secs(2));
 }
 
 #[test]
@@ -272,34 +136,6 @@ fn a_claim_goes_no_further_after_its_release() {
     let run = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(scenario);
     assert_eq!(stage.net.within("b", run), "LW0356");
     assert!(stage.net.shown("b", V4).is_none() && is_empty(&stage.records("b")));
-}
-
-#[test]
-fn an_extended_address_stays() {
-    let Some(stage) = Stage::new() else { return };
-    let mut a = stage.agent("a");
-    for ip in [V4, V6] {
-        a.must(&format!("claim pay-1 {ip} - 1000 0"));
-    }
-    let claimed = BootInstant::now();
-    a.must("extend pay-1 9500");
-    for ip in [V4, V6] {
-        assert!((7..=9).contains(&stage.net.lifetime("a", ip)), "whole seconds, rounded down");
-    }
-    // Wait until the first deadline, and the kernel's extra second, have passed.
-    while BootInstant::now() < claimed + Duration::from_millis(2_300) {
-        std::thread::sleep(Duration::from_millis(20));
-        for ip in [V4, V6] {
-            assert!(stage.net.shown("a", ip).is_some());
-        }
-    }
-    // An IPv6 address vanishes when its link goes down. The next extension adds it again.
-    stage.net.ip("a", &["link", "set", LINK, "down"]);
-    stage.net.ip("a", &["link", "set", LINK, "up"]);
-    stage.net.ip("a", &["addr", "replace", "fd09::1/64", "dev", LINK, "nodad"]);
-    assert_eq!(stage.net.shown("a", V6), None);
-    a.must("extend pay-1 9500");
-    assert!(stage.net.shown("a", V6).is_some() && stage.net.shown("a", V4).is_some());
 }
 
 #[test]
@@ -365,4 +201,172 @@ fn the_settings_choose_the_interface() {
     let mut a = stage.net.play("a", &["address", dir.to_str().unwrap(), "192.0.2.0/24=eth0", "192.0.0.0/8=lo"]);
     a.must("claim pay-1 192.0.2.1 - 60000 0");
     assert!(stage.net.shown("a", "192.0.2.1").unwrap().contains(" eth0 "));
+}
+
+mod timed {
+    use super::*;
+
+    #[test]
+    fn an_address_is_reached_and_goes_with_its_release() {
+        let Some(stage) = Stage::new() else { return };
+        let mut a = stage.agent("a");
+        for (ip, prefix) in [(V4, 32), (V6, 128)] {
+            a.must(&format!("claim pay-1 {ip} - 60000 0"));
+            assert!(stage.net.shown("a", ip).unwrap().contains(&format!(" {ip}/{prefix} ")));
+            let _echo = stage.net.echo("a", ip);
+            let client = stage.net.client(ip);
+            client.wait_for_answer(BootInstant(0));
+
+            a.must(&format!("claim pay-1 {ip} - 60000 0"));
+            a.must("release pay-1");
+            let released = BootInstant::now();
+            assert_eq!(stage.net.shown("a", ip), None);
+            assert!(is_empty(&stage.records("a")));
+            // Responses that were in flight may still arrive.
+            assert_eq!(client.answered_since(released + Duration::from_millis(50)), None);
+            a.must("release pay-1");
+        }
+        assert!(a.ask(&format!("claim pay-1 {V4} - 0 0")).starts_with("LW0356 "), "a time that is over");
+        assert!(a.ask("claim pay-1 192.0.2.1 - 60000 0").starts_with("LW0351 "), "nobody's subnet");
+        assert!(a.ask("claim pay-1 0.0.0.0 - 60000 0").starts_with("LW0357 "));
+        assert!(is_empty(&stage.records("a")));
+    }
+
+    #[test]
+    fn watched_free_address_skips_the_probe_but_a_holder_keeps_its_address() {
+        let Some(stage) = Stage::new() else { return };
+        let (mut a, mut b) = (stage.agent("a"), stage.agent("b"));
+        for ip in [V4, V6] {
+            let claim = format!("claim pay-1 {ip} - 60000 0");
+            let took = |b: &mut Player| {
+                let begun = BootInstant::now();
+                b.must(&claim);
+                ms(begun, BootInstant::now())
+            };
+            let asked = took(&mut b);
+            b.must("release pay-1");
+            assert!(asked >= 90.0, "{asked}");
+            // A claim that probes cannot be this fast, but one that does not may be slow on a busy machine.
+            let after_a_watch = |_| {
+                b.must(&format!("watch {ip} 300"));
+                let at_once = took(&mut b);
+                b.must("release pay-1");
+                at_once
+            };
+            let at_once = (0..10).map(after_a_watch).find(|took| *took < 60.0).expect("it asks all the same");
+            println!("{ip}: claimed in {asked:.1} ms, and in {at_once:.1} ms after a watch");
+            // A probe's result counts for one claim only, and expires soon.
+            assert!(took(&mut b) >= 90.0);
+            b.must("release pay-1");
+
+            a.must(&claim);
+            b.must(&format!("watch {ip} 300"));
+            assert!(b.ask(&claim).starts_with("LW0350 "), "it is not free");
+            a.must("release pay-1");
+        }
+    }
+
+    #[test]
+    fn takeover_from_a_machine_without_power() {
+        let Some(stage) = Stage::new() else { return };
+        let mut a = stage.agent("a");
+        let mut b = stage.agent("b");
+        let ips = [V4, V6].map(|ip| {
+            a.must(&format!("claim pay-1 {ip} - 60000 0"));
+            let echoes = [stage.net.echo("a", ip), stage.net.echo("b", ip)];
+            let client = stage.net.client(ip);
+            client.wait_for_answer(BootInstant(0));
+            (ip, client, echoes)
+        });
+        stage.net.power_off("a");
+        for (ip, client, _) in &ips {
+            let claimed = BootInstant::now();
+            b.must(&format!("claim pay-1 {ip} - 60000 0"));
+            let (last, first) = (client.last_before(claimed), client.wait_for_answer(claimed));
+            println!("{ip}: {:.1} ms from the claim, {:.1} ms without an answer", ms(claimed, first), ms(last, first));
+            assert!(first.saturating_since(claimed) < Duration::from_secs(1));
+            assert!(stage.net.shown("a", ip).is_some(), "it never gave it up");
+        }
+    }
+
+    /// Breaks the rule of the test above: without an announcement, the client gets no response.
+    #[test]
+    fn without_an_announcement_clients_stay_with_the_former_owner() {
+        let Some(stage) = Stage::new() else { return };
+        let (mut a, mut b) = (stage.agent("a"), stage.agent("b"));
+        let ips = [V4, V6].map(|ip| {
+            a.must(&format!("claim pay-1 {ip} - 60000 0"));
+            let echoes = [stage.net.echo("a", ip), stage.net.echo("b", ip)];
+            let client = stage.net.client(ip);
+            client.wait_for_answer(BootInstant(0));
+            (ip, client, echoes)
+        });
+        stage.net.power_off("a");
+        let start = BootInstant::now() + Duration::from_millis(50);
+        for (ip, ..) in &ips {
+            b.must(&format!("claim pay-1 {ip} silent 60000 0"));
+        }
+        for (_, client, _) in &ips {
+            is_unanswered(client, start);
+        }
+        let announced = BootInstant::now();
+        b.must("announce pay-1");
+        for (ip, client, _) in &ips {
+            let first = client.wait_for_answer(announced);
+            println!("{ip}: {:.1} ms from the announcement", ms(announced, first));
+            assert!(first.saturating_since(announced) < Duration::from_secs(1));
+        }
+    }
+
+    #[test]
+    fn an_address_goes_by_itself_and_its_successor_waits_for_that() {
+        let Some(stage) = Stage::new() else { return };
+        let (mut a, mut b) = (stage.agent("a"), stage.agent("b"));
+        let valid = Duration::from_millis(2_500);
+        for ip in [V4, V6] {
+            a.must(&format!("claim pay-1 {ip} - {} 0", valid.as_millis()));
+        }
+        let claimed = BootInstant::now();
+        a.signal(Signal::KILL);
+        for ip in [V4, V6] {
+            assert!(
+                b.ask(&format!("claim pay-1 {ip} - 60000 0")).starts_with("LW0350 "),
+                "the address is still assigned after its removal"
+            );
+        }
+        for ip in [V4, V6] {
+            b.must(&format!("claim pay-1 {ip} - 60000 4000"));
+            println!("{ip}: claimed {:.0} ms after it was lent for {valid:?}", ms(claimed, BootInstant::now()));
+            assert_eq!(stage.net.shown("a", ip), None);
+        }
+        assert!(BootInstant::now() < claimed + valid + Duration::from_secs(2));
+    }
+
+    #[test]
+    fn an_extended_address_stays() {
+        let Some(stage) = Stage::new() else { return };
+        let mut a = stage.agent("a");
+        for ip in [V4, V6] {
+            a.must(&format!("claim pay-1 {ip} - 1000 0"));
+        }
+        let claimed = BootInstant::now();
+        a.must("extend pay-1 9500");
+        for ip in [V4, V6] {
+            assert!((7..=9).contains(&stage.net.lifetime("a", ip)), "whole seconds, rounded down");
+        }
+        // Wait until the first deadline, and the kernel's extra second, have passed.
+        while BootInstant::now() < claimed + Duration::from_millis(2_300) {
+            std::thread::sleep(Duration::from_millis(20));
+            for ip in [V4, V6] {
+                assert!(stage.net.shown("a", ip).is_some());
+            }
+        }
+        // An IPv6 address vanishes when its link goes down. The next extension adds it again.
+        stage.net.ip("a", &["link", "set", LINK, "down"]);
+        stage.net.ip("a", &["link", "set", LINK, "up"]);
+        stage.net.ip("a", &["addr", "replace", "fd09::1/64", "dev", LINK, "nodad"]);
+        assert_eq!(stage.net.shown("a", V6), None);
+        a.must("extend pay-1 9500");
+        assert!(stage.net.shown("a", V6).is_some() && stage.net.shown("a", V4).is_some());
+    }
 }

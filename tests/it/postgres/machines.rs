@@ -6,7 +6,6 @@ use leaseward_test_support::left_out;
 use leaseward_test_support::tolerated::TTL_LONG;
 use leaseward_tests::hosts::database::DATABASE;
 use leaseward_tests::hosts::filter::Filter;
-use leaseward_tests::hosts::outage::Timing;
 use leaseward_tests::hosts::{HOSTS, Hosts, Setup, is_installed};
 use leaseward_tests::stamps::{Life, Stamps, boot_ns, machine_number};
 use leaseward_tests::{eventually, victim};
@@ -24,8 +23,7 @@ impl Pair {
             left_out!("needs nft");
             return None;
         }
-        let timing = Timing { ttl: format!("{TTL_LONG:?}"), ..Timing::default() };
-        let hosts = Hosts::set_up(Setup { count: 2, with_database: true, timing, ..Setup::default() }).await?;
+        let hosts = Hosts::set_up(Setup { count: 2, with_database: true, ..Setup::default() }).await?;
         let stamps = [0, 1].map(|server| Stamps::at(&hosts.dir().join(format!("stamps-{server}"))));
         let pair = Self { hosts, stamps };
         for server in [0, 1] {

@@ -14,28 +14,6 @@ use super::log::{pair, request};
 use crate::scenario::Scenario;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restart_that_takes_the_survived_outage_stops_nothing() {
-    let Some(mut postgres) = Postgres::new().await else { return };
-    let Some(scenario) = Scenario::planned(Plan { ttl: Duration::from_secs(11), ..pair(postgres.leasing()) }).await
-    else {
-        return;
-    };
-    scenario.apply(&[], "");
-    let life = scenario.newest().await;
-    let survived = scenario
-        .lab
-        .until_some("the figure", async |lab| lab.status().await?["leasing"]["survived_outage_ms"].as_u64())
-        .await;
-    assert!((2_000..7_500).contains(&survived), "{survived}");
-    postgres.stop();
-    let stopped = boot_ns();
-    sleep(Duration::from_millis(survived)).await;
-    postgres.start().await;
-    scenario.lives_beyond(&life, stopped + 11_000_000_000).await;
-    assert_eq!(scenario.stamps.exclusive().len(), 1);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_long_outage_stops_servers_in_time_and_they_return() {
     let Some(mut postgres) = Postgres::new().await else { return };
     let Some(scenario) = Scenario::planned(pair(postgres.leasing())).await else { return };
@@ -138,4 +116,30 @@ async fn recurring_errors_do_not_postpone_an_expiry_forever() {
     })
     .await;
     assert!(boot_ns() - began > 5_000_000_000);
+}
+
+mod timed {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_restart_that_takes_the_survived_outage_stops_nothing() {
+        let Some(mut postgres) = Postgres::new().await else { return };
+        let Some(scenario) = Scenario::planned(Plan { ttl: Duration::from_secs(11), ..pair(postgres.leasing()) }).await
+        else {
+            return;
+        };
+        scenario.apply(&[], "");
+        let life = scenario.newest().await;
+        let survived = scenario
+            .lab
+            .until_some("the figure", async |lab| lab.status().await?["leasing"]["survived_outage_ms"].as_u64())
+            .await;
+        assert!((2_000..7_500).contains(&survived), "{survived}");
+        postgres.stop();
+        let stopped = boot_ns();
+        sleep(Duration::from_millis(survived)).await;
+        postgres.start().await;
+        scenario.lives_beyond(&life, stopped + 11_000_000_000).await;
+        assert_eq!(scenario.stamps.exclusive().len(), 1);
+    }
 }

@@ -75,54 +75,6 @@ async fn init_and_join_build_a_pair_whose_lost_node_is_replaced() {
 }
 
 #[tokio::test]
-async fn a_failed_init_leaves_nothing_and_an_interrupted_one_is_repeated() {
-    let Some(postgres) = Postgres::new().await else { return };
-    let (mut site, url) = (Site::new(), postgres.url());
-    let (init, public) = (format!("leaseward init {}", site.flags("n1")), Database::new(&url).unwrap());
-    postgres.sql("ALTER DATABASE postgres OWNER TO postgres").await;
-    for (more, text) in [
-        (url.clone(), "goes after --pg"),
-        (format!("--pg {url} --dry-run"), "--dry-run"),
-        (format!("--pg x{url}"), "invalid database URL"),
-        (format!("--pg {url}x"), "does not exist"),
-        (format!("--pg {}", url.replace('@', "x@")), "LW0641"),
-        (format!("--pg '{url}?sslrootcert=ca.pem'"), "absolute path"),
-        (format!("--pg {public} --pg-password-file {PASSWORD}"), "regular file"),
-        (format!("--pg {url}"), "leasing ddl"),
-    ] {
-        refused(&site, &format!("{init} {more}"), text);
-        assert_eq!(site.works("ls -A"), "log", "{more}");
-    }
-    refused(&site, &format!("PGPASSFILE=$PWD/pgpass {init} --pg {public}"), "passfile=");
-    refused(&site, &format!("PGSSLMODE=require {init} --pg {url}"), "does not support TLS");
-    refused(&site, &format!("PGSSLCRL=/crl {init} --pg {url}"), "PGSSLCRL");
-    assert!(!site.works(&format!("LEASEWARD_PG={url} leaseward init --help")).contains(PASSWORD));
-
-    let grant = |rights| format!("GRANT {rights} ON ALL TABLES IN SCHEMA leaseward TO app");
-    postgres
-        .sql(&format!("{} GRANT USAGE ON SCHEMA leaseward TO app; {}", public.ddl(), grant("SELECT, UPDATE")))
-        .await;
-    fs::write(site.path("password"), PASSWORD).unwrap();
-    let pg = format!("--pg {public} --pg-password-file password");
-    refused(&site, &format!("{init} {pg}"), "permission denied");
-    postgres.sql(&grant("INSERT, DELETE")).await;
-    // This run fills the tables, and then cannot save the admin token.
-    refused(&site, &format!("ln -s missing .config; {init} {pg}"), "admin.token");
-    refused(&site, &format!("rm .config; {init}"), "LW0643");
-    site.lease_ttl = "5s";
-    site.init(&pg).await;
-    until_status(&site, "n1", "any database outage can stop the servers of machine n1").await;
-    site.works("chmod 644 password; leaseward agent --check --config n1.toml 2>&1 | grep 'every user can read'");
-    refused(&site, "rm password; leaseward agent --check --config n1.toml", "leasing.password_file");
-    site.kill("n1");
-    refused(
-        &site,
-        "sed -i -E '/^(backend|url_file|password_file)/d' n1.toml; leaseward agent --config n1.toml",
-        "LW0643",
-    );
-}
-
-#[tokio::test]
 async fn a_raft_cluster_refuses_a_database() {
     let mut site = Site::new();
     let (line, n2) = (site.init("").await, site.flags("n2"));
@@ -200,4 +152,56 @@ async fn either_node_of_an_embedded_pair_runs_alone() {
 
     let secure = raft(0).data_dir(dir.path().join("secure")).node("n1").init_tls();
     last_token(secure.database(database.clone().schema("secure").unwrap()).start().await.unwrap()).await;
+}
+
+mod timed {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_failed_init_leaves_nothing_and_an_interrupted_one_is_repeated() {
+        let Some(postgres) = Postgres::new().await else { return };
+        let (mut site, url) = (Site::new(), postgres.url());
+        let (init, public) = (format!("leaseward init {}", site.flags("n1")), Database::new(&url).unwrap());
+        postgres.sql("ALTER DATABASE postgres OWNER TO postgres").await;
+        for (more, text) in [
+            (url.clone(), "goes after --pg"),
+            (format!("--pg {url} --dry-run"), "--dry-run"),
+            (format!("--pg x{url}"), "invalid database URL"),
+            (format!("--pg {url}x"), "does not exist"),
+            (format!("--pg {}", url.replace('@', "x@")), "LW0641"),
+            (format!("--pg '{url}?sslrootcert=ca.pem'"), "absolute path"),
+            (format!("--pg {public} --pg-password-file {PASSWORD}"), "regular file"),
+            (format!("--pg {url}"), "leasing ddl"),
+        ] {
+            refused(&site, &format!("{init} {more}"), text);
+            assert_eq!(site.works("ls -A"), "log", "{more}");
+        }
+        refused(&site, &format!("PGPASSFILE=$PWD/pgpass {init} --pg {public}"), "passfile=");
+        refused(&site, &format!("PGSSLMODE=require {init} --pg {url}"), "does not support TLS");
+        refused(&site, &format!("PGSSLCRL=/crl {init} --pg {url}"), "PGSSLCRL");
+        assert!(!site.works(&format!("LEASEWARD_PG={url} leaseward init --help")).contains(PASSWORD));
+
+        let grant = |rights| format!("GRANT {rights} ON ALL TABLES IN SCHEMA leaseward TO app");
+        postgres
+            .sql(&format!("{} GRANT USAGE ON SCHEMA leaseward TO app; {}", public.ddl(), grant("SELECT, UPDATE")))
+            .await;
+        fs::write(site.path("password"), PASSWORD).unwrap();
+        let pg = format!("--pg {public} --pg-password-file password");
+        refused(&site, &format!("{init} {pg}"), "permission denied");
+        postgres.sql(&grant("INSERT, DELETE")).await;
+        // This run fills the tables, and then cannot save the admin token.
+        refused(&site, &format!("ln -s missing .config; {init} {pg}"), "admin.token");
+        refused(&site, &format!("rm .config; {init}"), "LW0643");
+        site.lease_ttl = "5s";
+        site.init(&pg).await;
+        until_status(&site, "n1", "any database outage can stop the servers of machine n1").await;
+        site.works("chmod 644 password; leaseward agent --check --config n1.toml 2>&1 | grep 'every user can read'");
+        refused(&site, "rm password; leaseward agent --check --config n1.toml", "leasing.password_file");
+        site.kill("n1");
+        refused(
+            &site,
+            "sed -i -E '/^(backend|url_file|password_file)/d' n1.toml; leaseward agent --config n1.toml",
+            "LW0643",
+        );
+    }
 }

@@ -120,7 +120,7 @@ impl Drop for Epilogue<'_> {
 }
 
 async fn keeps_acknowledged_writes(recipe: Recipe) {
-    let Some(site) = Machines::start(&[recipe.program, "nft"]).await else { return };
+    let Some(site) = Machines::start(&[recipe.program, "nft"], leaseward::limits::TTL).await else { return };
     for machine in MACHINES {
         // Puts the data on a real disk.
         site.on(machine, "mount --bind $(mktemp -dp .) /srv; chmod 755 /srv");
@@ -133,16 +133,6 @@ async fn keeps_acknowledged_writes(recipe: Recipe) {
     survive_failures(&replicas).await;
 }
 
-#[tokio::test]
-async fn redis_keeps_acknowledged_writes() {
-    keeps_acknowledged_writes(REDIS).await;
-}
-
-#[tokio::test]
-async fn postgresql_keeps_acknowledged_writes() {
-    keeps_acknowledged_writes(POSTGRESQL).await;
-}
-
 #[test]
 fn redis_hook_handles_rare_situations() {
     let Some(site) = Machines::client(&["redis-server"]) else { return };
@@ -153,4 +143,19 @@ fn redis_hook_handles_rare_situations() {
 fn postgresql_hook_handles_rare_situations() {
     let Some(site) = Machines::client(&[INITDB]) else { return };
     site.works("\"$CONFIG\"/../tests/hooks/postgresql-replica");
+}
+
+/// These keep the default TTL of their guides, because `docs/benchmarks.md` quotes their outages.
+mod timed {
+    use super::*;
+
+    #[tokio::test]
+    async fn redis_keeps_acknowledged_writes() {
+        keeps_acknowledged_writes(REDIS).await;
+    }
+
+    #[tokio::test]
+    async fn postgresql_keeps_acknowledged_writes() {
+        keeps_acknowledged_writes(POSTGRESQL).await;
+    }
 }

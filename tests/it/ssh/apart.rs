@@ -6,33 +6,7 @@ use leaseward_tests::stamps::boot_ns;
 use leaseward_tests::{Lab, eventually};
 
 use super::host::{Host, TTL_MS};
-use super::{FOR_EVER, GRACE_AND_START, MS, Scenario};
-
-#[tokio::test]
-async fn the_cable_is_cut_and_the_server_is_dead_before_it_runs_elsewhere() {
-    let Some(host) = Host::with_a_cable().await else { return };
-    let Some(scenario) = Scenario::with_our_program_on(host, TTL_MS).await else { return };
-    scenario.apply(&["--ignore-term", "--daemon"], "");
-    scenario.runs_on("far").await;
-    let old = scenario.instance_after(0).await;
-    let cut = boot_ns();
-    scenario.host.set_cable(false);
-    let new = scenario.instance_after(old.token).await;
-    let took = Duration::from_nanos(new.first - cut);
-    println!("cable cut: back after {took:?}");
-    assert!(took < Duration::from_millis(TTL_MS) + GRACE_AND_START, "back only after {took:?}");
-    scenario.runs_on("m1").await;
-    let lives = scenario.stamps.exclusive();
-    assert!(lives[0].last < cut + TTL_MS * MS, "it outlived its deadline: {lives:?}, cut at {cut}");
-    assert!(lives[0].last > cut + TTL_MS / 3 * MS, "it ended early: {lives:?}, cut at {cut}");
-    assert_eq!(lives[0].processes, 2, "its daemon never stamped: {lives:?}");
-
-    // Plugged in again, it is reached and starts nothing by itself.
-    scenario.host.set_cable(true);
-    scenario.connected(2).await;
-    scenario.lives_beyond(&new, boot_ns() + TTL_MS * MS).await;
-    assert_eq!(scenario.stamps.exclusive().len(), 2, "the one that came back moved something");
-}
+use super::{FOR_EVER, GRACE_AND_START, LONG_TTL_MS, MS, Scenario};
 
 #[tokio::test]
 async fn two_near_ends_of_one_machine_carry_it_one_after_the_other() {
@@ -47,73 +21,103 @@ async fn two_near_ends_of_one_machine_carry_it_one_after_the_other() {
 
     // The first one's host dies: the second is in time.
     scenario.host.kill_near();
-    scenario.lives_beyond(&life, boot_ns() + super::LONG_TTL_MS * MS).await;
+    scenario.lives_beyond(&life, boot_ns() + LONG_TTL_MS * MS).await;
     let now = scenario.runs_on("far").await;
     assert_eq!((&now["pid"], &now["token"]), (&before["pid"], &before["token"]));
     assert_eq!(scenario.stamps.exclusive().len(), 1, "it was started again");
 }
 
-#[tokio::test]
-async fn two_near_ends_with_a_control_script_make_no_two_copies() {
-    let Some(mut scenario) = Scenario::with_control_script().await else { return };
-    scenario.apply(&[], FOR_EVER);
-    let before = scenario.runs_on("far").await;
-    let life = scenario.instance_after(0).await;
-    scenario.manage_by_script_as("second");
-    eventually("the second waits", async || scenario.host.log_of("second").contains("managing by control script"))
-        .await;
-    scenario.lives_beyond(&life, boot_ns() + 2 * TTL_MS * MS).await;
-    assert_eq!(scenario.runs_on("far").await["token"], before["token"]);
-    assert_eq!(scenario.stamps.exclusive().len(), 1, "the second did something");
+mod timed {
+    use super::*;
 
-    // The second knows nothing of what the first one started, and has to find out before it starts anything.
-    scenario.host.kill_near();
-    scenario.instance_after(life.token).await;
-    let running = async |lab: &Lab| {
-        let server: serde_json::Value = lab.get("/v1/servers/pay").await?;
-        (server["phase"] == "running").then_some(())
-    };
-    scenario.lab.until_some("it runs", running).await;
-    assert_eq!(scenario.stamps.exclusive().len(), 2);
-}
-
-#[tokio::test]
-async fn a_near_end_whose_memory_another_one_has_takes_over_when_that_is_gone() {
-    let Some(mut scenario) = Scenario::with_control_script().await else { return };
-    scenario.apply(&[], FOR_EVER);
-    scenario.runs_on("far").await;
-    let life = scenario.instance_after(0).await;
-    std::os::unix::fs::symlink(scenario.host.path("near"), scenario.host.path("second")).expect("linked");
-    scenario.manage_by_script_as("second");
-    eventually("the second says so", async || scenario.host.log_of("second").contains("cannot manage the machine"))
-        .await;
-    scenario.host.kill_near();
-    let killed = boot_ns();
-    scenario.lives_beyond(&life, killed + 3 * TTL_MS * MS).await;
-    scenario.runs_on("far").await;
-    assert_eq!(scenario.stamps.exclusive().len(), 1, "it knew what ran, and left it");
-}
-
-#[tokio::test]
-async fn a_near_end_without_its_memory_makes_no_two_copies() {
-    for lost in ["near/far/may-live.json", "near/far"] {
-        let Some(mut scenario) = Scenario::with_control_script().await else { return };
-        scenario.apply(&["--ignore-term"], FOR_EVER);
+    #[tokio::test]
+    async fn the_cable_is_cut_and_the_server_is_dead_before_it_runs_elsewhere() {
+        let Some(host) = Host::with_a_cable().await else { return };
+        let Some(scenario) = Scenario::with_our_program_on(host, TTL_MS).await else { return };
+        scenario.apply(&["--ignore-term", "--daemon"], "");
         scenario.runs_on("far").await;
         let old = scenario.instance_after(0).await;
-        scenario.host.kill_near();
-        let path = scenario.host.path(lost);
-        let removed = if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) };
-        removed.expect("it was there");
-        scenario.lives_beyond(&old, boot_ns()).await;
-
-        // It relies on the script: an instance that runs there is stopped before another is started.
-        scenario.manage_by_script();
-        let again = async |_: &Lab| scenario.stamps.newest().filter(|life| life.first > old.first);
-        let new = scenario.lab.until_some("it lives again", again).await;
-        scenario.lives_beyond(&new, new.first + TTL_MS * MS).await;
+        let cut = boot_ns();
+        scenario.host.set_cable(false);
+        let new = scenario.instance_after(old.token).await;
+        let took = Duration::from_nanos(new.first - cut);
+        println!("cable cut: back after {took:?}");
+        assert!(took < Duration::from_millis(TTL_MS) + GRACE_AND_START, "back only after {took:?}");
+        scenario.runs_on("m1").await;
         let lives = scenario.stamps.exclusive();
-        assert_eq!(lives.len(), 2, "{lost}: {lives:?}");
-        println!("{lost} lost: started again after {} ms", (new.first - lives[0].last) / MS);
+        assert!(lives[0].last < cut + TTL_MS * MS, "it outlived its deadline: {lives:?}, cut at {cut}");
+        assert!(lives[0].last > cut + TTL_MS / 3 * MS, "it ended early: {lives:?}, cut at {cut}");
+        assert_eq!(lives[0].processes, 2, "its daemon never stamped: {lives:?}");
+
+        // Plugged in again, it is reached and starts nothing by itself.
+        scenario.host.set_cable(true);
+        scenario.connected(2).await;
+        scenario.lives_beyond(&new, boot_ns() + TTL_MS * MS).await;
+        assert_eq!(scenario.stamps.exclusive().len(), 2, "the one that came back moved something");
+    }
+
+    #[tokio::test]
+    async fn two_near_ends_with_a_control_script_make_no_two_copies() {
+        let Some(mut scenario) = Scenario::with_control_script().await else { return };
+        scenario.apply(&[], FOR_EVER);
+        let before = scenario.runs_on("far").await;
+        let life = scenario.instance_after(0).await;
+        scenario.manage_by_script_as("second");
+        eventually("the second waits", async || scenario.host.log_of("second").contains("managing by control script"))
+            .await;
+        scenario.lives_beyond(&life, boot_ns() + 2 * TTL_MS * MS).await;
+        assert_eq!(scenario.runs_on("far").await["token"], before["token"]);
+        assert_eq!(scenario.stamps.exclusive().len(), 1, "the second did something");
+
+        // The second knows nothing of what the first one started, and has to find out before it starts anything.
+        scenario.host.kill_near();
+        scenario.instance_after(life.token).await;
+        let running = async |lab: &Lab| {
+            let server: serde_json::Value = lab.get("/v1/servers/pay").await?;
+            (server["phase"] == "running").then_some(())
+        };
+        scenario.lab.until_some("it runs", running).await;
+        assert_eq!(scenario.stamps.exclusive().len(), 2);
+    }
+
+    #[tokio::test]
+    async fn a_near_end_whose_memory_another_one_has_takes_over_when_that_is_gone() {
+        let Some(mut scenario) = Scenario::with_control_script().await else { return };
+        scenario.apply(&[], FOR_EVER);
+        scenario.runs_on("far").await;
+        let life = scenario.instance_after(0).await;
+        std::os::unix::fs::symlink(scenario.host.path("near"), scenario.host.path("second")).expect("linked");
+        scenario.manage_by_script_as("second");
+        eventually("the second says so", async || scenario.host.log_of("second").contains("cannot manage the machine"))
+            .await;
+        scenario.host.kill_near();
+        let killed = boot_ns();
+        scenario.lives_beyond(&life, killed + LONG_TTL_MS * MS).await;
+        scenario.runs_on("far").await;
+        assert_eq!(scenario.stamps.exclusive().len(), 1, "it knew what ran, and left it");
+    }
+
+    #[tokio::test]
+    async fn a_near_end_without_its_memory_makes_no_two_copies() {
+        for lost in ["near/far/may-live.json", "near/far"] {
+            let Some(mut scenario) = Scenario::with_control_script().await else { return };
+            scenario.apply(&["--ignore-term"], FOR_EVER);
+            scenario.runs_on("far").await;
+            let old = scenario.instance_after(0).await;
+            scenario.host.kill_near();
+            let path = scenario.host.path(lost);
+            let removed = if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) };
+            removed.expect("it was there");
+            scenario.lives_beyond(&old, boot_ns()).await;
+
+            // It relies on the script: an instance that runs there is stopped before another is started.
+            scenario.manage_by_script();
+            let again = async |_: &Lab| scenario.stamps.newest().filter(|life| life.first > old.first);
+            let new = scenario.lab.until_some("it lives again", again).await;
+            scenario.lives_beyond(&new, new.first + TTL_MS * MS).await;
+            let lives = scenario.stamps.exclusive();
+            assert_eq!(lives.len(), 2, "{lost}: {lives:?}");
+            println!("{lost} lost: started again after {} ms", (new.first - lives[0].last) / MS);
+        }
     }
 }

@@ -43,7 +43,7 @@ async fn completed_after(lab: &Lab, name: &str, time: u64) -> Vec<u64> {
 
 #[tokio::test]
 async fn run_of_a_frozen_dead_or_stopped_worker_is_repeated_without_overlap() {
-    let mut lab = Lab::start(Plan { voters: 1, machines: 4, ..Plan::default() }.short_ttl()).await;
+    let mut lab = Lab::start(Plan { voters: 1, machines: 4, ..Plan::default() }).await;
     let stamps = Stamps::at(&lab.dir().join("stamps"));
     define(
         &lab,
@@ -72,29 +72,9 @@ async fn run_of_a_frozen_dead_or_stopped_worker_is_repeated_without_overlap() {
     assert!(lab.works(&["timer", "history", "job"]).contains("lost"));
 }
 
-#[tokio::test]
-async fn agent_restart_keeps_servers_while_a_command_is_slow_to_stop() {
-    // The command takes a whole TTL to stop.
-    let mut lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }.short_ttl()).await;
-    let [server, job] = ["server", "job"].map(|name| Stamps::at(&lab.dir().join(name)));
-    let command = |stamps: &Stamps| json!([victim(), "stamp", stamps.path(), "--ignore-term"]);
-    let spec = lab.dir().join("pay.toml");
-    std::fs::write(&spec, format!("command = {}", command(&server))).expect("the spec is written");
-    lab.works(&["server", "apply", "-f", spec.to_str().expect("text")]);
-    define(&lab, "job", &json!({ "cron": "0 0 29 2 *", "command": command(&job) }));
-    lab.works(&["timer", "run", "job", "--no-wait"]);
-    lab.until_some("both execute", async |_| server.newest().and(job.newest())).await;
-
-    lab.stop_agent(0).await;
-    let stopped = boot_ns();
-    lab.start_machine(0);
-    lab.until_some("the server executes", async |_| server.newest().filter(|life| life.last > stopped)).await;
-    assert_eq!(server.lives().len(), 1, "the server was restarted");
-}
-
 on_both_backends!(leader_change_at_the_due_time_and_an_outage_lose_no_run);
 async fn leader_change_at_the_due_time_and_an_outage_lose_no_run(base: Plan) {
-    let mut lab = Lab::start(Plan { machines: 2, ..base }.short_ttl()).await;
+    let mut lab = Lab::start(Plan { machines: 2, ..base }).await;
     for policy in ["run-all", "run-once"] {
         define(&lab, policy, &json!({ "every": "1s", "misfire": policy, "command": ["true"] }));
         completed_after(&lab, policy, 0).await;
@@ -143,4 +123,28 @@ async fn leader_with_a_wrong_clock_starts_no_run() {
     let now = wall_millis();
     let due = hosts.until_some("runs continue", async |hosts| last(hosts).filter(|due| *due > now)).await;
     assert!(due <= wall_millis());
+}
+
+mod timed {
+    use super::*;
+
+    #[tokio::test]
+    async fn agent_restart_keeps_servers_while_a_command_is_slow_to_stop() {
+        // The command takes a whole TTL to stop.
+        let mut lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }.short_ttl()).await;
+        let [server, job] = ["server", "job"].map(|name| Stamps::at(&lab.dir().join(name)));
+        let command = |stamps: &Stamps| json!([victim(), "stamp", stamps.path(), "--ignore-term"]);
+        let spec = lab.dir().join("pay.toml");
+        std::fs::write(&spec, format!("command = {}", command(&server))).expect("the spec is written");
+        lab.works(&["server", "apply", "-f", spec.to_str().expect("text")]);
+        define(&lab, "job", &json!({ "cron": "0 0 29 2 *", "command": command(&job) }));
+        lab.works(&["timer", "run", "job", "--no-wait"]);
+        lab.until_some("both execute", async |_| server.newest().and(job.newest())).await;
+
+        lab.stop_agent(0).await;
+        let stopped = boot_ns();
+        lab.start_machine(0);
+        lab.until_some("the server executes", async |_| server.newest().filter(|life| life.last > stopped)).await;
+        assert_eq!(server.lives().len(), 1, "the server was restarted");
+    }
 }

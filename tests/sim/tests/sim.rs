@@ -131,67 +131,77 @@ fn a_run_is_the_same_when_its_hosts_log() {
     assert_eq!(figures(&logged)["trace"], figures(&sim(7, "calm", None))["trace"]);
 }
 
-#[test]
-fn these_seeds_hold_and_a_few_new_ones() {
-    let new = RandomState::new().hash_one(std::process::id()) % 1_000_000_000;
-    let mut work: Vec<(u64, &str)> = scenario::ALL.iter().map(|scenario| (1, scenario.name)).collect();
-    // The other two cover its faults and its overlaps.
-    work.retain(|(_, scenario)| is_slow_run() || *scenario != "tolerated-long");
-    // Seeds that found a defect.
-    work.extend([(3, "no-leader"), (103, "stalled-leader"), (955_978_229_691, "broken-clocks")]);
-    // A confirmation round loses a packet under the largest delay, just after the leader has lost its power.
-    work.push((25, "tolerated-long"));
-    // Together with the seeds above, these inject every kind of fault.
-    work.extend((2..=8).map(|seed| (seed, "chaos")));
-    if is_slow_run() {
-        println!("new seeds from {new}");
-        work.extend(scenario::ALL.iter().map(|scenario| (new, scenario.name)));
-        work.extend([4, 15, 25, 32, 38, 645_095_702_901].map(|seed| (seed, "no-leader")));
-        work.extend((2..=4).flat_map(|seed| [(seed, "broken-clocks"), (seed, "upgrade"), (seed, "stalled-leader")]));
-        work.extend((9..=12).chain(new + 1..new + 4).map(|seed| (seed, "chaos")));
-        work.extend((2..=4).flat_map(|seed| [(seed, "all-workloads"), (seed, "store-chaos"), (seed, "store-churn")]));
-        work.extend([(2, "crowd"), (3, "crowd")]);
-        // A demotion that is queued at a restore, and an operator's restart in a rolling update.
-        work.extend([(81_699_510_600_024, "all-workloads"), (81_699_510_600_038, "store-churn")]);
-        // A caller with a token on a voter that has just joined.
-        work.push((21_259_092_000_010, "all-workloads"));
-    }
-    let (began, all, known) = (Instant::now(), Mutex::default(), Mutex::default());
-    let wrong = in_pairs(work, |(seed, scenario)| {
-        let sums = [&all, &known];
-        let is_new = (new..new + 4).contains(&seed);
-        holds(seed, scenario, if is_new { &sums[..1] } else { &sums })
-    });
-    let (all, known) = (all.into_inner().expect("no panic"), known.into_inner().expect("no panic"));
-    say(&format!("simulated: {}", all.figures(began.elapsed().as_secs_f64())));
-    assert!(wrong.is_empty(), "{}", describe_failures(&wrong));
-    let never: Vec<&&str> = FAULTS.iter().filter(|kind| known.counted(kind) == 0).collect();
-    assert!(never.is_empty(), "of these faults the seeds that are always played have none: {never:?}");
-}
+mod heavy {
+    use super::*;
 
-#[test]
-fn each_broken_rule_is_noticed() {
-    let aims = |broken| scenario::ALL.iter().filter(move |scenario| scenario.notices.contains(&broken));
-    // Each scenario on its own must detect the mutants that it lists.
-    let all = mutant::ALL.iter().flat_map(|(rule, broken)| aims(*broken).map(move |scenario| (*rule, scenario.name)));
-    let all: Vec<(&str, &str)> = all.collect();
-    let unaimed = mutant::ALL.iter().map(|(rule, _)| *rule).filter(|rule| all.iter().all(|(of, _)| of != rule));
-    assert_eq!(unaimed.collect::<Vec<_>>(), [""; 0], "no scenario is about these");
-    let wrong = in_pairs(all, |(rule, scenario)| {
-        // These scenarios stage the violation, so they must not need a second seed.
-        let is_staged = matches!(mutant::Mutant::named(rule), Some(mutant::Mutant::Capability(_)));
-        let seeds = if is_staged { 1 } else { NOTICED_WITHIN };
-        for seed in 1..=seeds {
-            let output = sim(seed, scenario, Some(rule));
-            if !output.status.success() {
-                println!("{rule}: seed {seed} of {scenario}: {}", figures(&output)["violation"]);
-                // It is the rule that was noticed, and nothing else that is wrong with this seed. The first one of each
-                // scenario is played among the seeds that hold.
-                let holds = seed == 1 || sim(seed, scenario, None).status.success();
-                return (!holds).then(|| format!("seed {seed} of {scenario} fails without {rule} being broken, too"));
-            }
+    #[test]
+    fn these_seeds_hold_and_a_few_new_ones() {
+        let new = RandomState::new().hash_one(std::process::id()) % 1_000_000_000;
+        let mut work: Vec<(u64, &str)> = scenario::ALL.iter().map(|scenario| (1, scenario.name)).collect();
+        // The other two cover its faults and its overlaps.
+        work.retain(|(_, scenario)| is_slow_run() || *scenario != "tolerated-long");
+        // Seeds that found a defect.
+        work.extend([(3, "no-leader"), (103, "stalled-leader"), (955_978_229_691, "broken-clocks")]);
+        // A confirmation round loses a packet under the largest delay, just after the leader has lost its power.
+        work.push((25, "tolerated-long"));
+        // Together with the seeds above, these inject every kind of fault.
+        work.extend((2..=8).map(|seed| (seed, "chaos")));
+        if is_slow_run() {
+            println!("new seeds from {new}");
+            work.extend(scenario::ALL.iter().map(|scenario| (new, scenario.name)));
+            work.extend([4, 15, 25, 32, 38, 645_095_702_901].map(|seed| (seed, "no-leader")));
+            work.extend(
+                (2..=4).flat_map(|seed| [(seed, "broken-clocks"), (seed, "upgrade"), (seed, "stalled-leader")]),
+            );
+            work.extend((9..=12).chain(new + 1..new + 4).map(|seed| (seed, "chaos")));
+            work.extend(
+                (2..=4).flat_map(|seed| [(seed, "all-workloads"), (seed, "store-chaos"), (seed, "store-churn")]),
+            );
+            work.extend([(2, "crowd"), (3, "crowd")]);
+            // A demotion that is queued at a restore, and an operator's restart in a rolling update.
+            work.extend([(81_699_510_600_024, "all-workloads"), (81_699_510_600_038, "store-churn")]);
+            // A caller with a token on a voter that has just joined.
+            work.push((21_259_092_000_010, "all-workloads"));
         }
-        Some(format!("{scenario} did not notice within {seeds} seeds that {rule} is broken"))
-    });
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+        let (began, all, known) = (Instant::now(), Mutex::default(), Mutex::default());
+        let wrong = in_pairs(work, |(seed, scenario)| {
+            let sums = [&all, &known];
+            let is_new = (new..new + 4).contains(&seed);
+            holds(seed, scenario, if is_new { &sums[..1] } else { &sums })
+        });
+        let (all, known) = (all.into_inner().expect("no panic"), known.into_inner().expect("no panic"));
+        say(&format!("simulated: {}", all.figures(began.elapsed().as_secs_f64())));
+        assert!(wrong.is_empty(), "{}", describe_failures(&wrong));
+        let never: Vec<&&str> = FAULTS.iter().filter(|kind| known.counted(kind) == 0).collect();
+        assert!(never.is_empty(), "of these faults the seeds that are always played have none: {never:?}");
+    }
+
+    #[test]
+    fn each_broken_rule_is_noticed() {
+        let aims = |broken| scenario::ALL.iter().filter(move |scenario| scenario.notices.contains(&broken));
+        // Each scenario on its own must detect the mutants that it lists.
+        let all =
+            mutant::ALL.iter().flat_map(|(rule, broken)| aims(*broken).map(move |scenario| (*rule, scenario.name)));
+        let all: Vec<(&str, &str)> = all.collect();
+        let unaimed = mutant::ALL.iter().map(|(rule, _)| *rule).filter(|rule| all.iter().all(|(of, _)| of != rule));
+        assert_eq!(unaimed.collect::<Vec<_>>(), [""; 0], "no scenario is about these");
+        let wrong = in_pairs(all, |(rule, scenario)| {
+            // These scenarios stage the violation, so they must not need a second seed.
+            let is_staged = matches!(mutant::Mutant::named(rule), Some(mutant::Mutant::Capability(_)));
+            let seeds = if is_staged { 1 } else { NOTICED_WITHIN };
+            for seed in 1..=seeds {
+                let output = sim(seed, scenario, Some(rule));
+                if !output.status.success() {
+                    println!("{rule}: seed {seed} of {scenario}: {}", figures(&output)["violation"]);
+                    // It is the rule that was noticed, and nothing else that is wrong with this seed. The first one of
+                    // each scenario is played among the seeds that hold.
+                    let holds = seed == 1 || sim(seed, scenario, None).status.success();
+                    return (!holds)
+                        .then(|| format!("seed {seed} of {scenario} fails without {rule} being broken, too"));
+                }
+            }
+            Some(format!("{scenario} did not notice within {seeds} seeds that {rule} is broken"))
+        });
+        assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    }
 }

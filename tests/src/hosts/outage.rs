@@ -8,6 +8,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 
+use leaseward_test_support::tolerated::{TTL_LONG, TTL_MIN};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -25,9 +26,17 @@ pub struct Timing {
 }
 
 impl Default for Timing {
-    /// The shortest times for which the tolerated faults hold on Raft.
+    /// A TTL that a busy machine does not miss.
     fn default() -> Self {
-        Self { profile: "default", ttl: "3s".to_owned() }
+        Self { profile: "default", ttl: format!("{TTL_LONG:?}") }
+    }
+}
+
+impl Timing {
+    /// Returns the shortest times for which the tolerated faults hold on Raft. Only `timed` tests may use them.
+    #[must_use]
+    pub fn short() -> Self {
+        Self { ttl: format!("{TTL_MIN:?}"), ..Self::default() }
     }
 }
 

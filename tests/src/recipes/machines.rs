@@ -5,6 +5,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use leaseward_test_support::left_out;
 
@@ -49,8 +50,9 @@ impl Machines {
         Some(machines)
     }
 
-    /// As [`Self::client`], with the running cluster.
-    pub async fn start(programs: &[&str]) -> Option<Self> {
+    /// As [`Self::client`], with the running cluster. `ttl` is that of the machines' sessions.
+    pub async fn start(programs: &[&str], ttl: Duration) -> Option<Self> {
+        crate::short_ttl::check_ttl(ttl);
         let mut machines = Self::client(programs)?;
         for (name, ip) in MACHINES.into_iter().zip(ADDRESSES) {
             machines.add(name, ip);
@@ -58,7 +60,7 @@ impl Machines {
             let settings = format!(
                 "[node]\nname = '{name}'\nlisten = '{ip}:7420'\npeer_listen = '{ip}:7421'\nadvertise = '{ip}'\n\
                  data = '/run/data'\n[cluster]\njoin = [{join}]\n[tls]\nplain = true\n[log]\nformat = 'text'\n\
-                 [machine.targets]\nsites = '/etc/nginx/sites-enabled'"
+                 [timing]\nlease_ttl = '{ttl:?}'\n[machine.targets]\nsites = '/etc/nginx/sites-enabled'"
             );
             machines.write(&format!("{name}.toml"), &settings);
             machines.start_agent(name);

@@ -24,6 +24,8 @@ const SPEC: &str =
 fn container() -> Sandbox {
     let mut sandbox = Sandbox::new("");
     sandbox.refused = Some((UNSHARE, Errno::PERM));
+    let settings = fs::read_to_string(sandbox.path("node.toml")).expect("readable");
+    sandbox.write("node.toml", &format!("{settings}[timing]\nlease_ttl = '10s'"));
     sandbox.write("server", SERVER);
     sandbox.write("daemons", "");
     sandbox.write("pay.toml", SPEC);
@@ -53,14 +55,6 @@ fn signal(pid: i32, signal: Signal) {
 
 fn is_alive(pid: i32) -> bool {
     fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z"))
-}
-
-#[test]
-fn demo_runs_with_a_warning() {
-    let printed = container().expect(0, "dev --exit-after-demo");
-    for part in ["warning: fence level F0", "seccomp", "m3), fence level F0", "out of service for", "is back"] {
-        assert!(printed.contains(part), "no {part:?} in {printed}");
-    }
 }
 
 #[test]
@@ -130,7 +124,7 @@ fn no_proof_of_death_after_both_shim_and_init_are_killed() {
     sandbox.kill_agent();
     sandbox.start_agent();
     assert!(sandbox.agent_log().contains("pay.unfenced"));
-    sandbox.expect(7, "server stop pay --yes --timeout 1s");
+    sandbox.expect(7, "server stop pay --yes --timeout 5s");
     assert!(is_alive(survivor) && daemons(&sandbox).len() == 1);
 
     signal(survivor, Signal::KILL);
@@ -162,8 +156,7 @@ fn adopted_server_that_requires_fencing_never_restarts_unfenced() {
         return left_out!("needs namespaces");
     }
     let refused = sandbox.refused.take();
-    sandbox
-        .write("node.toml", &(fs::read_to_string(sandbox.path("node.toml")).unwrap() + "[timing]\nlease_ttl = '30s'"));
+    sandbox.write("node.toml", &fs::read_to_string(sandbox.path("node.toml")).unwrap().replace("'10s'", "'30s'"));
     sandbox.write("pay.toml", "command = ['@/server']");
     sandbox.start_agent();
     sandbox.expect(0, "server apply -f pay.toml");
@@ -185,7 +178,7 @@ fn run_needs_an_explicit_flag() {
     assert!(!sandbox.path("ran").exists());
     assert!(sandbox.expect(1, "run --lease a --allow-unfenced -- false").contains("warning: fence level F0"));
 
-    let mut run = sandbox.command("run --lease a --ttl 3s --allow-unfenced -- ./server");
+    let mut run = sandbox.command("run --lease a --ttl 10s --allow-unfenced -- ./server");
     let run = run.stderr(Stdio::piped()).spawn().unwrap();
     let daemon = daemon(&sandbox, 0);
     signal(run.id().cast_signed(), Signal::STOP);
@@ -194,4 +187,17 @@ fn run_needs_an_explicit_flag() {
     let output = run.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(75));
     assert!(text(&output.stderr).contains("may have outlived the lease"));
+}
+
+/// The demo's machines have the default TTL of 3 s.
+mod timed {
+    use super::*;
+
+    #[test]
+    fn demo_runs_with_a_warning() {
+        let printed = container().expect(0, "dev --exit-after-demo");
+        for part in ["warning: fence level F0", "seccomp", "m3), fence level F0", "out of service for", "is back"] {
+            assert!(printed.contains(part), "no {part:?} in {printed}");
+        }
+    }
 }

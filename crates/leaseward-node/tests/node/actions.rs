@@ -38,19 +38,6 @@ async fn exec_is_bounded_in_time_and_output() {
 }
 
 #[tokio::test]
-async fn exec_dies_at_the_servers_deadline() {
-    let stage = Stage::new(None);
-    let (supervisor, _, mut events) = supervise(&stage).await;
-    let deadline = BootInstant::now() + Duration::from_secs(3);
-    supervisor.start(StartOrder { deadline, ..order(shell("exec sleep 60")) }).await.unwrap();
-    let victim = format!("setsid {} attack victim {}/stamps-0 &", stage.lab().display(), stage.path().display());
-    supervisor.exec(&pay(), TOKEN, script(&victim, WAIT_MAX)).await.unwrap();
-    stage.stamps_of_all(0);
-    words(&mut events, "deadline passed").await;
-    assert_eq!(stage.survivors(0), 0);
-}
-
-#[tokio::test]
 async fn requested_restarts_do_not_use_the_restart_budget() {
     let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
@@ -79,4 +66,21 @@ async fn the_next_agent_resumes_a_suspended_server_when_its_pause_ends() {
     wait_for("SIGCONT", WAIT_MAX, || (!is_stopped()).then_some(()));
     assert_eq!(words(&mut events, "ready").await, ["0: ready"]);
     supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap();
+}
+
+mod timed {
+    use super::*;
+
+    #[tokio::test]
+    async fn exec_dies_at_the_servers_deadline() {
+        let stage = Stage::new(None);
+        let (supervisor, _, mut events) = supervise(&stage).await;
+        let deadline = BootInstant::now() + Duration::from_secs(3);
+        supervisor.start(StartOrder { deadline, ..order(shell("exec sleep 60")) }).await.unwrap();
+        let victim = format!("setsid {} attack victim {}/stamps-0 &", stage.lab().display(), stage.path().display());
+        supervisor.exec(&pay(), TOKEN, script(&victim, WAIT_MAX)).await.unwrap();
+        stage.stamps_of_all(0);
+        words(&mut events, "deadline passed").await;
+        assert_eq!(stage.survivors(0), 0);
+    }
 }

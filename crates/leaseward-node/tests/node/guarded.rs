@@ -28,41 +28,6 @@ fn init_of(player: &Player) -> u32 {
 }
 
 #[test]
-fn whatever_happens_to_the_caller_the_command_dies_with_its_lease() {
-    for attack in [Signal::KILL, Signal::STOP] {
-        let stage = Stage::new(None);
-        let mut player = stage.play(&["guard", stage.path().to_str().unwrap(), "2000"]);
-        player.wait_until_ready();
-        stage.stamps_of_all(0);
-        let process = open(init_of(&player));
-        signal(player.pid(), attack);
-        let text = std::fs::read_to_string(stage.path().join("deadline")).unwrap();
-        let deadline = BootInstant(text.parse().unwrap());
-        wait_for_end(&process, WAIT_MAX).expect("the kernel's proof");
-        assert_eq!(stage.survivors(0), 0, "{attack:?}");
-        let last = stage.stamps(0).into_iter().max().unwrap();
-        let epsilon = (last as f64 - deadline.0 as f64) / 1e6;
-        println!("run, caller {attack:?}: epsilon ms {epsilon:.2}");
-        assert!(epsilon <= if is_root() { 100.0 } else { 2_000.0 });
-        signal(player.pid(), Signal::CONT);
-    }
-}
-
-#[test]
-fn a_polite_command_ends_at_once_when_its_caller_is_killed() {
-    let stage = Stage::new(None);
-    let mark = stage.path().join("asked");
-    // The caller's first deadline is twenty seconds away.
-    let script = format!("trap 'echo asked > {}; exit 0' TERM; echo up; while :; do sleep 0.05; done", mark.display());
-    let mut player = stage.play(&["run", "sh", "-c", &script]);
-    assert_eq!(player.line(), "up");
-    let process = open(init_of(&player));
-    player.kill();
-    wait_for_end(&process, Duration::from_secs(5)).expect("its end");
-    assert!(mark.exists(), "it was not asked");
-}
-
-#[test]
 fn command_shares_its_callers_streams_and_returns_its_exit_code() {
     let stage = Stage::new(None);
     let script = "cat; echo $GREETING $LEASEWARD_TOKEN $LEASEWARD_LEASE; exit 3";
@@ -73,4 +38,48 @@ fn command_shares_its_callers_streams_and_returns_its_exit_code() {
     let output = run.wait_with_output().unwrap();
     assert_eq!(String::from_utf8(output.stdout).unwrap(), "from outside\nhello 7 batch/nightly\n");
     assert_eq!(output.status.code(), Some(3));
+}
+
+mod timed {
+    use super::*;
+
+    #[test]
+    fn a_polite_command_ends_at_once_when_its_caller_is_killed() {
+        let stage = Stage::new(None);
+        let mark = stage.path().join("asked");
+        // The caller's first deadline is twenty seconds away.
+        let script =
+            format!("trap 'echo asked > {}; exit 0' TERM; echo up; while :; do sleep 0.05; done", mark.display());
+        let mut player = stage.play(&["run", "sh", "-c", &script]);
+        assert_eq!(player.line(), "up");
+        let process = open(init_of(&player));
+        player.kill();
+        wait_for_end(&process, Duration::from_secs(5)).expect("its end");
+        assert!(mark.exists(), "it was not asked");
+    }
+}
+
+mod alone {
+    use super::*;
+
+    #[test]
+    fn whatever_happens_to_the_caller_the_command_dies_with_its_lease() {
+        for attack in [Signal::KILL, Signal::STOP] {
+            let stage = Stage::new(None);
+            let mut player = stage.play(&["guard", stage.path().to_str().unwrap(), "2000"]);
+            player.wait_until_ready();
+            stage.stamps_of_all(0);
+            let process = open(init_of(&player));
+            signal(player.pid(), attack);
+            let text = std::fs::read_to_string(stage.path().join("deadline")).unwrap();
+            let deadline = BootInstant(text.parse().unwrap());
+            wait_for_end(&process, WAIT_MAX).expect("the kernel's proof");
+            assert_eq!(stage.survivors(0), 0, "{attack:?}");
+            let last = stage.stamps(0).into_iter().max().unwrap();
+            let epsilon = (last as f64 - deadline.0 as f64) / 1e6;
+            println!("run, caller {attack:?}: epsilon ms {epsilon:.2}");
+            assert!(epsilon <= if is_root() { 100.0 } else { 2_000.0 });
+            signal(player.pid(), Signal::CONT);
+        }
+    }
 }

@@ -1,10 +1,10 @@
-//! Tests with real shims and servers. Those whose servers keep every processor busy run alone (`.config/nextest.toml`).
+//! Tests with real shims and servers.
 
 #[path = "../support/mod.rs"]
 mod support;
 
 mod actions;
-mod attacks;
+mod alone;
 mod guarded;
 mod mounts;
 mod resources;

@@ -57,7 +57,7 @@ async fn answering() -> (Sender<&'static str>, HealthCheck) {
         }
     });
     let probe = Probe::Http(format!("http://{address}/health"));
-    (set, HealthCheck { probe, interval_ms: 10, timeout_ms: 1_000, misses: 3 })
+    (set, HealthCheck { probe, interval_ms: 10, timeout_ms: 20_000, misses: 3 })
 }
 
 /// Starts a server, and returns once it has passed its health check.
@@ -132,7 +132,7 @@ async fn other_checks_tcp_and_a_command_that_hangs() {
     let listener = std::net::TcpListener::bind(leaseward_test_support::ports::free_address()).unwrap();
     let mut tcp = shell("exec sleep 60");
     let probe = Probe::Tcp(listener.local_addr().unwrap().to_string());
-    tcp.check = Some(HealthCheck { probe, interval_ms: 10, timeout_ms: 1_000, misses: 1 });
+    tcp.check = Some(HealthCheck { probe, interval_ms: 10, timeout_ms: 20_000, misses: 1 });
     supervisor.start(order(tcp)).await.unwrap();
     assert_eq!(words(&mut events, "ready").await, ["0: started", "0: ready"]);
     drop(listener);
@@ -148,7 +148,7 @@ async fn other_checks_tcp_and_a_command_that_hangs() {
     hanging.start_timeout_ms = 1;
     hanging.restart.in_place = 0;
     let probe = Probe::Command(["sh", "-c", &script].map(str::to_owned).to_vec());
-    hanging.check = Some(HealthCheck { probe, interval_ms: 10, timeout_ms: 300, misses: 1 });
+    hanging.check = Some(HealthCheck { probe, interval_ms: 10, timeout_ms: 3_000, misses: 1 });
     let started = supervisor.start(order(hanging)).await.unwrap();
     assert!(started.attempt >= 1);
     let words = words(&mut events, "gave up").await;
@@ -157,15 +157,21 @@ async fn other_checks_tcp_and_a_command_that_hangs() {
     wait_for("the check's child to die", WAIT_MAX, || (!lives(pid)).then_some(()));
 }
 
-#[tokio::test]
-async fn unextended_server_ends_at_its_deadline() {
-    let stage = Stage::new(None);
-    let (supervisor, _, mut events) = supervise(&stage).await;
-    let deadline = BootInstant::now() + Duration::from_secs(2);
-    supervisor.start(StartOrder { deadline, ..order(shell("exec sleep 60")) }).await.unwrap();
-    words(&mut events, "ready").await;
-    let (_, NodeEventKind::Exited { certificate, restarts_in: None, .. }) = next(&mut events).await else { panic!() };
-    let late = BootInstant(certificate.proven_at_boottime_ns).saturating_since(deadline);
-    assert!(late > Duration::ZERO && late < Duration::from_secs(2), "{late:?}");
-    assert_eq!(next(&mut events).await.1, NodeEventKind::DeadlinePassed { certificate });
+mod timed {
+    use super::*;
+
+    #[tokio::test]
+    async fn unextended_server_ends_at_its_deadline() {
+        let stage = Stage::new(None);
+        let (supervisor, _, mut events) = supervise(&stage).await;
+        let deadline = BootInstant::now() + Duration::from_secs(2);
+        supervisor.start(StartOrder { deadline, ..order(shell("exec sleep 60")) }).await.unwrap();
+        words(&mut events, "ready").await;
+        let (_, NodeEventKind::Exited { certificate, restarts_in: None, .. }) = next(&mut events).await else {
+            panic!()
+        };
+        let late = BootInstant(certificate.proven_at_boottime_ns).saturating_since(deadline);
+        assert!(late > Duration::ZERO && late < Duration::from_secs(2), "{late:?}");
+        assert_eq!(next(&mut events).await.1, NodeEventKind::DeadlinePassed { certificate });
+    }
 }

@@ -53,75 +53,6 @@ async fn a_request_in_flight_while_the_leader_dies_is_applied_exactly_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_session_lives_while_it_is_renewed_and_ends_exactly_when_it_is_not() {
-    const TTL: Duration = Duration::from_secs(2);
-    let cluster = Cluster::of(3).await;
-    let leader = cluster.leader().await;
-    let node = cluster.node(leader).clone();
-    let session = open_session(&node, TTL.as_millis() as u64).await;
-    let renewal = Renewal { session, known: Revision(0) };
-    for _ in 0..25 {
-        let renewed = node.renew(vec![renewal.clone()]).await.expect("it leads");
-        assert!(matches!(renewed[0], Renewed::Alive { .. }));
-        sleep(TTL / 20).await;
-    }
-    let sent = Instant::now();
-    node.renew(vec![renewal.clone()]).await.expect("it leads");
-    let mut published = node.published();
-    timeout(WAIT_MAX, published.wait_for(|p| p.state.session(session).is_none())).await.expect("it ends").expect("on");
-    let lived = sent.elapsed();
-    assert!(lived >= TTL, "it ended {lived:?} after its last renewal, before its time");
-    println!("overshoot {:?}", lived - TTL);
-    assert!(matches!(node.renew(vec![renewal]).await.expect("it leads")[0], Renewed::Over));
-}
-
-/// Rule R4: a deadline counts from the voters' last acknowledgement to the old leader, not from the election, and never
-/// ends too early.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_leader_expires_no_session_early() {
-    const TTL: Duration = Duration::from_millis(1_000);
-    let mut cluster = Cluster::of(3).await;
-    for round in 0..5 {
-        let leader = cluster.leader().await;
-        // All voters have an older acknowledgement time, so what follows must be recorded too.
-        cluster.node(leader).read().await.expect("readable");
-        sleep(TTL * 4 / 10).await;
-        let asked = Instant::now();
-        let session = open_session(cluster.node(leader), TTL.as_millis() as u64).await;
-        // The session is either only opened or also renewed, and its TTL has either just begun or nearly passed.
-        let mut sent = asked;
-        if round % 2 == 1 {
-            sleep(TTL * 4 / 10).await;
-            let renewal = Renewal { session, known: Revision(0) };
-            sent = Instant::now();
-            let renewed = cluster.node(leader).renew(vec![renewal]).await.expect("it leads");
-            assert!(matches!(renewed[0], Renewed::Alive { .. }));
-        }
-        if round > 2 {
-            sleep(TTL * 7 / 10).await;
-        }
-        let (led, died) = (cluster.node(leader).leading().is_some(), Instant::now());
-        cluster.stop(leader).await;
-        let next = cluster.leader().await;
-        let mut published = cluster.node(next).published();
-        let over = published.wait_for(|p| p.state.session(session).is_none());
-        timeout(WAIT_MAX, over).await.expect("it ends").expect("on");
-        let (lived, listened) = (sent.elapsed(), died.elapsed());
-        println!("round {round}: it ended {lived:?} after its renewal, {listened:?} after the leader's end");
-        // The holder's validity under rule R1.
-        assert!(lived >= TTL.mul_f64(0.999 / 1.001), "rule R4: it ended {lived:?} after its last renewal");
-        // On a busy machine, the leadership may have changed by then.
-        assert!(
-            !led || listened >= TTL / 2,
-            "rule R4: it ended {listened:?} after the leader, before anybody could be heard"
-        );
-        cluster.start(leader).await;
-        let new = cluster.node(next).node();
-        eventually("it follows", || cluster.node(leader).status().leader == Some(new)).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_is_handed_over_while_others_write_without_a_pause() {
     let cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
@@ -234,4 +165,80 @@ async fn leader_contact_alone_does_not_make_a_followers_state_fresh() {
         follower.ask_self(RpcRequest::Append { vote, previous: None, entries: Vec::new(), committed: None }).await;
     assert_eq!(answer, RpcResponse::Appended(Appended::Success));
     assert!(follower.state_age() >= old, "{:?}", follower.state_age());
+}
+
+mod timed {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_session_lives_while_it_is_renewed_and_ends_exactly_when_it_is_not() {
+        const TTL: Duration = Duration::from_secs(2);
+        let cluster = Cluster::of(3).await;
+        let leader = cluster.leader().await;
+        let node = cluster.node(leader).clone();
+        let session = open_session(&node, TTL.as_millis() as u64).await;
+        let renewal = Renewal { session, known: Revision(0) };
+        for _ in 0..25 {
+            let renewed = node.renew(vec![renewal.clone()]).await.expect("it leads");
+            assert!(matches!(renewed[0], Renewed::Alive { .. }));
+            sleep(TTL / 20).await;
+        }
+        let sent = Instant::now();
+        node.renew(vec![renewal.clone()]).await.expect("it leads");
+        let mut published = node.published();
+        timeout(WAIT_MAX, published.wait_for(|p| p.state.session(session).is_none()))
+            .await
+            .expect("it ends")
+            .expect("on");
+        let lived = sent.elapsed();
+        assert!(lived >= TTL, "it ended {lived:?} after its last renewal, before its time");
+        println!("overshoot {:?}", lived - TTL);
+        assert!(matches!(node.renew(vec![renewal]).await.expect("it leads")[0], Renewed::Over));
+    }
+
+    /// Rule R4: a deadline counts from the voters' last acknowledgement to the old leader, not from the election, and
+    /// never ends too early.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn new_leader_expires_no_session_early() {
+        const TTL: Duration = Duration::from_millis(1_000);
+        let mut cluster = Cluster::of(3).await;
+        for round in 0..5 {
+            let leader = cluster.leader().await;
+            // All voters have an older acknowledgement time, so what follows must be recorded too.
+            cluster.node(leader).read().await.expect("readable");
+            sleep(TTL * 4 / 10).await;
+            let asked = Instant::now();
+            let session = open_session(cluster.node(leader), TTL.as_millis() as u64).await;
+            // The session is either only opened or also renewed, and its TTL has either just begun or nearly passed.
+            let mut sent = asked;
+            if round % 2 == 1 {
+                sleep(TTL * 4 / 10).await;
+                let renewal = Renewal { session, known: Revision(0) };
+                sent = Instant::now();
+                let renewed = cluster.node(leader).renew(vec![renewal]).await.expect("it leads");
+                assert!(matches!(renewed[0], Renewed::Alive { .. }));
+            }
+            if round > 2 {
+                sleep(TTL * 7 / 10).await;
+            }
+            let (led, died) = (cluster.node(leader).leading().is_some(), Instant::now());
+            cluster.stop(leader).await;
+            let next = cluster.leader().await;
+            let mut published = cluster.node(next).published();
+            let over = published.wait_for(|p| p.state.session(session).is_none());
+            timeout(WAIT_MAX, over).await.expect("it ends").expect("on");
+            let (lived, listened) = (sent.elapsed(), died.elapsed());
+            println!("round {round}: it ended {lived:?} after its renewal, {listened:?} after the leader's end");
+            // The holder's validity under rule R1.
+            assert!(lived >= TTL.mul_f64(0.999 / 1.001), "rule R4: it ended {lived:?} after its last renewal");
+            // On a busy machine, the leadership may have changed by then.
+            assert!(
+                !led || listened >= TTL / 2,
+                "rule R4: it ended {listened:?} after the leader, before anybody could be heard"
+            );
+            cluster.start(leader).await;
+            let new = cluster.node(next).node();
+            eventually("it follows", || cluster.node(leader).status().leader == Some(new)).await;
+        }
+    }
 }

@@ -67,7 +67,7 @@ pub(super) struct Bench {
 impl Bench {
     /// Starts the cluster. Returns `None`, and says why, if it cannot run here.
     pub(super) async fn start(recipe: Recipe) -> Option<Self> {
-        let site = Machines::start(&[recipe.program, "python3"]).await?;
+        let site = Machines::start(&[recipe.program, "python3"], leaseward::limits::TTL).await?;
         let disks = MACHINES.map(|machine| LoopDevice::attach(&site, &format!("{machine}.disk"), "3G", &[machine]));
         Some(Self { replicas: Replicas::new(site, recipe, WRITE_TIMEOUT), disks })
     }

@@ -127,41 +127,6 @@ async fn held_leases_add_no_tasks_and_fill_their_batches() {
 }
 
 #[tokio::test]
-async fn leases_acquired_at_different_times_converge_on_one_request() {
-    let (node, cluster) = start().await;
-    let mut leases = Vec::new();
-    for _ in 0..50 {
-        leases.push(acquire(&cluster, 2 * SECOND).await);
-        sleep(Duration::from_millis(10)).await;
-    }
-    let full = || node.batches.lock().unwrap().iter().rev().take_while(|batch| batch.len() == leases.len()).count();
-    until("consecutive requests renew all leases", || full() >= 2).await;
-}
-
-#[tokio::test]
-async fn short_ttl_outlives_a_hung_batch_whose_lease_is_lost_on_time() {
-    let (node, cluster) = start().await;
-    let (long, short) = (acquire(&cluster, 4 * SECOND).await, acquire(&cluster, 2 * SECOND).await);
-    node.inject(&long, Fault::Silent);
-    timeout(30 * SECOND, long.cancelled().cancelled()).await.unwrap();
-    let left = long.standing().borrow().remaining();
-    assert!(!left.is_zero() && left <= SECOND, "{left:?} of the stop budget is left");
-    assert_eq!(long.lost().await.reason, LostReason::Expired);
-    short.check().unwrap();
-}
-
-#[tokio::test]
-async fn ended_or_refused_session_does_not_harm_its_batch() {
-    for (fault, reason) in [(Fault::Ended, LostReason::Revoked), (Fault::Refused, LostReason::Expired)] {
-        let (node, cluster) = start().await;
-        let (healthy, faulty) = (acquire(&cluster, 2 * SECOND).await, acquire(&cluster, 2 * SECOND).await);
-        node.inject(&faulty, fault);
-        assert_eq!(timeout(30 * SECOND, faulty.lost()).await.unwrap().reason, reason);
-        healthy.check().unwrap();
-    }
-}
-
-#[tokio::test]
 async fn clock_step_triggers_a_renewal_and_counts_if_none_succeeds() {
     let (_node, cluster) = start().await;
     let lease = acquire(&cluster, HOUR).await;
@@ -185,4 +150,43 @@ async fn first_renewal_does_not_share_a_request_with_older_leases() {
     leases.iter().for_each(|lease| schedule.update(Arc::clone(&lease.inner.tenure)));
     schedule.advance(now.after(HOUR / 4, Duration::ZERO));
     assert_eq!(std::iter::from_fn(|| schedule.next_batch()).count(), 2);
+}
+
+mod timed {
+    use super::*;
+
+    #[tokio::test]
+    async fn leases_acquired_at_different_times_converge_on_one_request() {
+        let (node, cluster) = start().await;
+        let mut leases = Vec::new();
+        for _ in 0..50 {
+            leases.push(acquire(&cluster, 2 * SECOND).await);
+            sleep(Duration::from_millis(10)).await;
+        }
+        let full = || node.batches.lock().unwrap().iter().rev().take_while(|batch| batch.len() == leases.len()).count();
+        until("consecutive requests renew all leases", || full() >= 2).await;
+    }
+
+    #[tokio::test]
+    async fn short_ttl_outlives_a_hung_batch_whose_lease_is_lost_on_time() {
+        let (node, cluster) = start().await;
+        let (long, short) = (acquire(&cluster, 4 * SECOND).await, acquire(&cluster, 2 * SECOND).await);
+        node.inject(&long, Fault::Silent);
+        timeout(30 * SECOND, long.cancelled().cancelled()).await.unwrap();
+        let left = long.standing().borrow().remaining();
+        assert!(!left.is_zero() && left <= SECOND, "{left:?} of the stop budget is left");
+        assert_eq!(long.lost().await.reason, LostReason::Expired);
+        short.check().unwrap();
+    }
+
+    #[tokio::test]
+    async fn ended_or_refused_session_does_not_harm_its_batch() {
+        for (fault, reason) in [(Fault::Ended, LostReason::Revoked), (Fault::Refused, LostReason::Expired)] {
+            let (node, cluster) = start().await;
+            let (healthy, faulty) = (acquire(&cluster, 2 * SECOND).await, acquire(&cluster, 2 * SECOND).await);
+            node.inject(&faulty, fault);
+            assert_eq!(timeout(30 * SECOND, faulty.lost()).await.unwrap().reason, reason);
+            healthy.check().unwrap();
+        }
+    }
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use leaseward_test_support::{left_out, system_command};
 use leaseward_tests::hosts::network::is_mounted;
+use leaseward_tests::hosts::outage::Timing;
 use leaseward_tests::hosts::{HOSTS, Hosts};
 use leaseward_tests::stamps::{Stamps, boot_ns};
 use leaseward_tests::{eventually, is_root, signal};
@@ -69,7 +70,7 @@ async fn a_database() {
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let versions = versions.map(|version| version.path().join("bin/postgres"));
     let Some(postgres) = needed("postgresql", versions) else { return };
-    let Some(mut hosts) = Hosts::start().await else { return };
+    let Some(mut hosts) = Hosts::timed(Timing::short()).await else { return };
     let (data, address) = (make_database(&hosts, &postgres), hosts.floating().to_string());
     // A listening socket shows that it runs on this host. The process ID in the file is another host's.
     let hook = hosts.dir().join("tidy.sh");
@@ -131,7 +132,7 @@ async fn a_database() {
 #[tokio::test]
 async fn a_web_server() {
     let Some(nginx) = needed("nginx", ["/usr/sbin/nginx".into()]) else { return };
-    let Some(hosts) = Hosts::start().await else { return };
+    let Some(hosts) = Hosts::timed(Timing::short()).await else { return };
     let (address, own) = (hosts.floating(), hosts.own_dir());
     let site = hosts.dir().join("site");
     fs::create_dir(&site).expect("a directory");
@@ -261,7 +262,7 @@ async fn a_file_system() {
     // Made before the hosts, so that it goes after them.
     let directory = tempfile::tempdir().expect("a directory");
     let Some(disk) = Disk::new(&directory.path().join("disk")) else { return };
-    let Some(mut hosts) = Hosts::start().await else { return };
+    let Some(mut hosts) = Hosts::timed(Timing::short()).await else { return };
     let at = hosts.dir().join("disk");
     let stamps = Stamps::at(&at.join("stamps"));
     // The timestamps are on the disk itself, so only a host that has mounted it can read them.

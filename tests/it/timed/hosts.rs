@@ -59,7 +59,7 @@ struct Floating {
 
 impl Floating {
     async fn hosts() -> Option<Self> {
-        Self::timed(Timing::default()).await
+        Self::timed(Timing::short()).await
     }
 
     async fn timed(timing: Timing) -> Option<Self> {
@@ -70,7 +70,7 @@ impl Floating {
 
     /// Starts hosts with a server that runs on the first of them, and answers.
     async fn start(options: &[&str]) -> Option<Self> {
-        Self::start_timed(options, Timing::default()).await
+        Self::start_timed(options, Timing::short()).await
     }
 
     async fn start_timed(options: &[&str], timing: Timing) -> Option<Self> {
@@ -302,8 +302,7 @@ async fn a_planned_move() {
 /// The TTL is long enough for a busy machine to restart a voter and its agent.
 #[tokio::test]
 async fn restarted_agent_keeps_its_server_and_addresses() {
-    let timing = Timing { ttl: "10s".into(), ..Timing::default() };
-    let Some(mut scenario) = Floating::start_timed(&[], timing).await else { return };
+    let Some(mut scenario) = Floating::start_timed(&[], Timing::default()).await else { return };
     let before = scenario.hosts.phase(NAME, "running").await;
     scenario.hosts.lead(2).await;
     let killed = boot_ns();

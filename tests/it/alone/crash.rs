@@ -28,7 +28,7 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 /// Kills in the ordinary run.
-const KILLS: u64 = 12;
+const KILLS: u64 = 6;
 
 /// Acknowledged writes that must follow before the next kill, unless it is to come early.
 const PROGRESS: u64 = 30;

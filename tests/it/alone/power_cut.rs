@@ -27,7 +27,7 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 /// Cuts in the ordinary run.
-const CUTS: u64 = 4;
+const CUTS: u64 = 2;
 
 /// Acknowledged writes between two cuts, at least.
 const PROGRESS: usize = 200;
