@@ -196,7 +196,7 @@ async fn no_request_fails_while_a_version_goes_round_behind_a_real_load_balancer
         lab.until("the first went round", async |lab| members(lab, set).await, all_at("applied", 1, 3)).await;
     }
     // Every member gets the version during its bake time, and it is then rolled back.
-    lab.works(&["config", "policy", "web", "rollout.bake=8s"]);
+    lab.works(&["config", "policy", "web", "rollout.canaries=3", "rollout.bake=1h"]);
     assert_eq!(published(&lab, "web", &[("page", "v4")]), 4);
     lab.until("it went round", async |lab| members(lab, "web").await, all_at("applied", 4, 3)).await;
     lab.works(&["config", "rollout", "web", "abort"]);

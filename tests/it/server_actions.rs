@@ -224,7 +224,7 @@ async fn risky_specs_and_policies_are_pointed_out() {
     warns(&format!("{policy} reload.server=web"), "not defined");
     define(&site, "exec sleep 600", "config = ['app']");
     warns(&format!("leaseward config put app a --text 1; {APPLY}"), "cannot reload server web");
-    let daemon = format!(r#"{policy} reload= 'reload.command=["sh","-c","env -i setsid sleep 5 >/dev/null 2>&1 &"]'"#);
+    let daemon = format!(r#"{policy} reload= 'reload.command=["sh","-c","env -i setsid sleep 30 >/dev/null 2>&1 &"]'"#);
     for line in [&daemon, APPLY, "leaseward config put app a --text 2", "leaseward status"] {
         warns(line, "reload.server=web");
     }

@@ -147,15 +147,17 @@ fn postgresql_hook_handles_rare_situations() {
 
 /// These keep the default TTL of their guides, because `docs/benchmarks.md` quotes their outages.
 mod timed {
-    use super::*;
+    mod heavy {
+        use super::super::*;
 
-    #[tokio::test]
-    async fn redis_keeps_acknowledged_writes() {
-        keeps_acknowledged_writes(REDIS).await;
-    }
+        #[tokio::test]
+        async fn redis_keeps_acknowledged_writes() {
+            keeps_acknowledged_writes(REDIS).await;
+        }
 
-    #[tokio::test]
-    async fn postgresql_keeps_acknowledged_writes() {
-        keeps_acknowledged_writes(POSTGRESQL).await;
+        #[tokio::test]
+        async fn postgresql_keeps_acknowledged_writes() {
+            keeps_acknowledged_writes(POSTGRESQL).await;
+        }
     }
 }
