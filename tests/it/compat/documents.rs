@@ -230,14 +230,13 @@ async fn backup_is_restored_with_everything(release: &'static str) {
 /// Nothing of the node is left, and the client still trusts only the recorded CA.
 #[tokio::test]
 async fn scheduled_backup_is_restored_with_its_ca() {
-    let Some(mut node) = Node::new("9a650033", "raft", "") else { return };
+    let Some(node) = Node::new("9a650033", "raft", "") else { return };
     node.copy_scheduled_backup();
-    let flags = node.site.flags("n1");
-    node.site.works(&format!(
+    node.site.works(
         "rm -r n1
         leaseward backup restore scheduled.lwb --to n1
-        XDG_CONFIG_HOME=$PWD/elsewhere leaseward init {flags} --ca-unlock ca-unlock"
-    ));
+        XDG_CONFIG_HOME=$PWD/elsewhere leaseward init --config n1.toml --no-start --ca-unlock ca-unlock",
+    );
     node.check_restored().await;
 }
 

@@ -80,9 +80,7 @@ impl Node {
     /// `NAME.hold` exists.
     fn apply(&self, name: &str, keys: &str) {
         let log = self.path(name).display().to_string();
-        let hook = |wait: &str| {
-            format!("{{ command = ['/bin/sh', '-c', 'env >>{log}.env; {wait} echo $0 >>{log}'] }}")
-        };
+        let hook = |wait: &str| format!("{{ command = ['/bin/sh', '-c', 'env >>{log}.env; {wait} echo $0 >>{log}'] }}");
         let is_unfenced = leaseward_node::fence::namespaces_forbidden().is_some();
         let fence = if is_unfenced { "requires_fence = 'F0'\ngrace = '2s'" } else { "" };
         let spec = format!(
