@@ -34,7 +34,7 @@ fn package_checkout(format: &str, arguments: &[String], usage: &str) -> Result<(
         _ => return Err(format!("usage: cargo xtask {usage}")),
     };
     let script = root().join("config").join(format).join("build");
-    package(&script, &binary, &generator, env!("CARGO_PKG_VERSION"), &target().join(format))
+    package(&script, &binary, &generator, &target().join(format))
 }
 
 fn package_commit(commit: &str) -> Result<(), String> {
@@ -43,13 +43,14 @@ fn package_commit(commit: &str) -> Result<(), String> {
     // The script of c21254e2 does not strip the binary.
     let binary = built.with_file_name("leaseward-stripped");
     output(Command::new("strip").arg("-o").args([&binary, &built]))?;
-    let version = output(Command::new(&binary).arg("--version"))?;
-    package(&script, &binary, &binary, version.trim_start_matches("leaseward "), &built.with_file_name("debian"))
+    package(&script, &binary, &binary, &built.with_file_name("debian"))
 }
 
-fn package(script: &Path, binary: &Path, generator: &Path, version: &str, out: &Path) -> Result<(), String> {
+fn package(script: &Path, binary: &Path, generator: &Path, out: &Path) -> Result<(), String> {
+    // The binary may be of another release than this checkout.
+    let version = output(Command::new(generator).arg("--version"))?;
     // dpkg and rpm sort a pre-release before its release only after a tilde.
-    let version = version.replace('-', "~");
+    let version = version.trim_start_matches("leaseward ").replace('-', "~");
     let path = output(Command::new(script).args([binary, generator]).arg(version).arg(out))?;
     println!("{path}");
     Ok(())
