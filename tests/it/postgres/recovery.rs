@@ -140,9 +140,18 @@ async fn a_restored_dump() {
         .await;
 }
 
+/// Returns a database only in the slow suite, which repeats the recovery for further kinds of damage.
+async fn slow_database() -> Option<Postgres> {
+    if !leaseward_tests::is_slow_run() {
+        leaseward_test_support::left_out!("other kinds of damage cover the recovery; set LEASEWARD_SLOW=1");
+        return None;
+    }
+    Postgres::new().await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_data_only_dump() {
-    let Some(mut postgres) = Postgres::new().await else { return };
+    let Some(mut postgres) = slow_database().await else { return };
     survives(&mut postgres, async |postgres, _, _| {
         let empty = "SELECT string_agg('DELETE FROM leaseward.' || tablename, ';' ORDER BY tablename <> 'head') \
                      FROM pg_tables WHERE schemaname = 'leaseward'";
@@ -153,13 +162,13 @@ async fn a_restored_data_only_dump() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_truncated_table() {
-    let Some(mut postgres) = Postgres::new().await else { return };
+    let Some(mut postgres) = slow_database().await else { return };
     survives(&mut postgres, async |postgres, _, _| drop(postgres.sql("TRUNCATE leaseward.log").await)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dropped_table() {
-    let Some(mut postgres) = Postgres::new().await else { return };
+    let Some(mut postgres) = slow_database().await else { return };
     survives(&mut postgres, async |postgres, _, _| drop(postgres.sql("DROP TABLE leaseward.head").await)).await;
 }
 

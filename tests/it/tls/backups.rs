@@ -47,7 +47,11 @@ async fn failures_of_backups_and_copies_are_problems_until_they_are_repaired() {
     site.works("! leaseward status -o json | grep hunter2; grep hunter2 log/n1");
 
     site.works(&format!("{PASSPHRASE}; mkdir copies"));
-    site.until("test $(ls copies/*-ca.lwb | wc -l) -ge 3; ! leaseward status | grep backup").await;
+    // Each backup derives a key from the passphrase, which takes long on a busy machine. So each has its own deadline.
+    for count in 1..=3 {
+        site.until(&format!("test $(ls copies/*-ca.lwb | wc -l) -ge {count}")).await;
+    }
+    site.until("! leaseward status | grep backup").await;
     site.until("test $(ls 'disk/a b' | wc -l) = 2").await;
     site.works("leaseward backup verify $(ls copies/*-ca.lwb | head -1) --ca-unlock passphrase");
 }
