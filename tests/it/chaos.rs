@@ -182,6 +182,9 @@ mod heavy {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn an_aged_cluster_tolerates_faults() {
+        if !leaseward_tests::is_slow_run() {
+            return left_out!("ageing a cluster takes minutes; set LEASEWARD_SLOW=1");
+        }
         aged_cluster_keeps_its_servers(false).await;
     }
 
